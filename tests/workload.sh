@@ -20,10 +20,10 @@ on() {
 
 # await SECONDS DESCRIPTION FUNCTION: polls until the function succeeds. On timeout, reports its last `$seen`.
 await() {
-    local deadline=$((SECONDS + $1)) what=$2
+    local deadline=$((SECONDS + $1)) description=$2
     seen=nothing
     until "$3"; do
-        ((SECONDS < deadline)) || fail "waited $1 s for $what; last seen: $seen"
+        ((SECONDS < deadline)) || fail "waited $1 s for $description; last seen: $seen"
         sleep 0.5
     done
 }
@@ -86,11 +86,11 @@ swarm() {
 
 common="--detach --no-resolve-image --constraint engine.labels.castrum.role==agent"
 label() {
-    swarm "service inspect --format '{{index .Spec.Labels \"castrum.proof\"}}' hello 2>/dev/null" || true
+    swarm "service inspect --format '{{index .Spec.Labels \"castrum.image-tag\"}}' hello 2>/dev/null" || true
 }
 if [[ $(label) != "$tag" ]]; then
     swarm "service rm hello >/dev/null 2>&1" || true
-    swarm "service create $common --name hello --label castrum.proof=$tag --network castrum --endpoint-mode dnsrr \
+    swarm "service create $common --name hello --label castrum.image-tag=$tag --network castrum --endpoint-mode dnsrr \
         --replicas $replicas --hostname '{{.Service.Name}}-{{.Task.Slot}}' $image" >/dev/null ||
         fail "the service hello was not created"
 fi
@@ -120,14 +120,14 @@ for edge in "${edges[@]}"; do
 done
 
 # Run a one-off job. Remove it afterwards, so that the next run can create it again.
-swarm "service rm castrum-proof >/dev/null 2>&1" || true
-swarm "service create $common --name castrum-proof --mode replicated-job --restart-condition none \
+swarm "service rm castrum-test-job >/dev/null 2>&1" || true
+swarm "service create $common --name castrum-test-job --mode replicated-job --restart-condition none \
     $image /bin/busybox true" >/dev/null || fail "the job was not created"
 complete() {
-    seen=$(swarm "service ps castrum-proof --format '{{.Name}} on {{.Node}}: {{.CurrentState}} {{.Error}}'")
+    seen=$(swarm "service ps castrum-test-job --format '{{.Name}} on {{.Node}}: {{.CurrentState}} {{.Error}}'")
     [[ $seen != *": Failed "* && $seen != *": Rejected "* ]] || fail "the job has failed: $seen"
     [[ $seen == *": Complete "* ]]
 }
 await 180 "the job to complete" complete
-swarm "service rm castrum-proof" >/dev/null
+swarm "service rm castrum-test-job" >/dev/null
 printf '%-10s %s\n' job "completed on $(sed 's/.* on \(.*\): Complete.*/\1/' <<<"$seen" | head -1)"

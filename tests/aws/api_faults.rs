@@ -42,7 +42,7 @@ async fn fault_free_account(cluster: Cluster) -> String {
 /// Creates and destroys a cluster while the scenario's faults are active.
 async fn run_scenario(scenario: FaultScenario) {
     let FaultScenario { name: scenario, faults, limits, stale, mut cluster } = scenario;
-    let whole = fault_free_account(cluster.clone()).await;
+    let expected_account = fault_free_account(cluster.clone()).await;
     let emulator = Emulator::start();
     let before = emulator.account().await;
     let site = cluster.blueprint.sites.values_mut().next().unwrap();
@@ -57,7 +57,7 @@ async fn run_scenario(scenario: FaultScenario) {
     let (calls, applied) = (harness.emulator.calls().await, began.elapsed());
     // Printed only if the next assertion fails, to show which calls were missing.
     calls.iter().filter(|call| !call.is_read_only()).for_each(|call| println!("{call:?}"));
-    assert_same(&harness.emulator.normalized_account().await, &whole);
+    assert_same(&harness.emulator.normalized_account().await, &expected_account);
     let (outcome, removals) = harness.destroy_until_gone().await;
     assert_eq!(outcome.progress, Some(Progress::Converged), "{scenario}: {:#?}", outcome.plan);
     println!(
@@ -70,8 +70,8 @@ async fn run_scenario(scenario: FaultScenario) {
 }
 
 async fn run_with_lost_responses(percent: u32) {
-    // Retries repeat a whole provider operation, not one API call. If half of all reads were lost, no machine
-    // would ever be created.
+    // Lose at most 5% of read responses. A retry repeats a whole provider operation with all its reads, so at
+    // a higher rate no machine would ever be created.
     let read_percent = percent.min(5);
     let lost = json!([
         { "action": "*", "changes": true, "chance": percent, "when": "after", "close": true },
@@ -118,7 +118,7 @@ async fn unresponsive_api_ends_the_run_with_an_unobserved_site() {
     let harness = MotoCluster::new(Emulator::start(), minimal_cluster()).await;
     let empty = harness.emulator.account().await;
     ClusterOperation::Apply.run(&harness).await;
-    let whole = harness.emulator.account().await;
+    let expected_account = harness.emulator.account().await;
     harness.emulator.faults(json!([{ "action": "*", "chance": 100, "when": "after", "close": true }])).await;
     let ((applied, _), (destroyed, _)) = tokio::join!(harness.apply(), harness.destroy());
     for outcome in [applied, destroyed] {
@@ -126,7 +126,7 @@ async fn unresponsive_api_ends_the_run_with_an_unobserved_site() {
         assert_eq!((outcome.progress, unobserved.len()), (Some(Progress::Partial), 1), "{unobserved:?}");
         assert!(unobserved[0].reason.contains("received no response"), "{unobserved:?}");
     }
-    assert_same(&harness.emulator.account().await, &whole);
+    assert_same(&harness.emulator.account().await, &expected_account);
     harness.emulator.clear_faults().await;
     ClusterOperation::Destroy.run(&harness).await;
     assert_same(&harness.emulator.account().await, &empty);

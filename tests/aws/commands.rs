@@ -49,8 +49,8 @@ impl ExampleProject {
             .env("HOME", self.dir.path())
             // Shares the artifact cache with the end-to-end tests, which need the same bundles.
             .env("XDG_CACHE_HOME", Cache::default_root().parent().unwrap())
-            // Needed because a provider next to the `castrum` binary takes precedence over the wrapper in the
-            // project directory.
+            // Set the emulator's variables here too, because a provider next to the `castrum` binary takes
+            // precedence over the wrapper script that sets them.
             .envs(environment(&self.emulator))
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
@@ -76,7 +76,7 @@ impl ExampleProject {
     }
 
     /// Kills an `apply` with SIGKILL after `calls` API calls. Returns false if it exited first, which can
-    /// happen on a busy machine when the previous run got far past its own limit.
+    /// happen on a busy machine if the previous run was killed late and left little to do.
     async fn apply_killed_after(&self, calls: usize) -> bool {
         self.emulator.clear_calls().await;
         let (out, all) = (Stdio::null(), Stdio::inherit());
@@ -88,13 +88,17 @@ impl ExampleProject {
         match apply.wait().unwrap().code() {
             None => true,
             Some(code) => {
-                assert_eq!(code, BOOT_FAILED, "an apply that makes less than {calls} calls");
+                assert_eq!(
+                    code, BOOT_FAILED,
+                    "an `apply` that exits before {calls} API calls should report a boot failure"
+                );
                 false
             }
         }
     }
 
-    /// The IDs of the cluster's tagged AWS objects, grouped by resource and part.
+    /// The IDs of the cluster's tagged AWS objects, grouped by their `castrum-resource` and `castrum-part`
+    /// tags.
     async fn parts(&self) -> BTreeMap<(String, String), BTreeSet<String>> {
         let account: Value = serde_json::from_str(&self.emulator.account().await).unwrap();
         let mut tags: BTreeMap<&str, BTreeMap<&str, &str>> = BTreeMap::new();
@@ -119,7 +123,10 @@ fn castrum() -> PathBuf {
     let program = std::env::current_exe().unwrap();
     let target = program.ancestors().nth(3).unwrap();
     let candidates = ["dist", "release", "debug"].map(|candidate| target.join(candidate).join("castrum"));
-    candidates.into_iter().find(|candidate| candidate.is_file()).expect("castrum is built: `make build`")
+    candidates
+        .into_iter()
+        .find(|candidate| candidate.is_file())
+        .expect("the `castrum` binary was not found: run `make build`")
 }
 
 fn check_output(code: i32, args: &str, done: &Output) -> (String, String) {
@@ -130,7 +137,7 @@ fn check_output(code: i32, args: &str, done: &Output) -> (String, String) {
 }
 
 /// Runs two applies at once. The second must exit immediately and name the first one's PID.
-async fn two_at_once(project: &ExampleProject) {
+async fn assert_concurrent_apply_is_locked_out(project: &ExampleProject) {
     project.emulator.clear_calls().await;
     let mut first = project.command("apply aws.yaml --yes").spawn().unwrap();
     project.first_call(&mut first).await;
@@ -161,8 +168,8 @@ async fn aws_example_survives_kills_without_duplicates_and_destroys_cleanly() {
     for calls in KILL_AFTER_CALLS {
         kills += usize::from(project.apply_killed_after(calls).await);
     }
-    assert!(kills >= 2, "{kills} of {} were killed", KILL_AFTER_CALLS.len());
-    two_at_once(&project).await;
+    assert!(kills >= 2, "only {kills} of {} applies were killed", KILL_AFTER_CALLS.len());
+    assert_concurrent_apply_is_locked_out(&project).await;
     let resources = project.json("get resources -f aws.yaml -o json");
     let states: Vec<&str> =
         resources["items"].as_array().unwrap().iter().map(|item| item["state"].as_str().unwrap()).collect();

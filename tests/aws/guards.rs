@@ -1,4 +1,5 @@
-//! Safeguards against destructive mistakes: site identity, ownership, replacement checks and changed settings.
+//! Safeguards against destructive mistakes: site identity, ownership, replacement checks and changed
+//! settings.
 
 use std::fs;
 
@@ -36,7 +37,7 @@ async fn tag(emulator: &Emulator, id: &str, key: &str, value: &str) {
         .await;
 }
 
-/// Copies all tags of the part of `path` whose ID has the same prefix as `copy`.
+/// Gives the AWS object `copy` all tags of the object of the same type (ID prefix) that belongs to `path`.
 async fn copy_tags(emulator: &Emulator, path: &str, copy: &str) {
     let prefix = copy.split_once('-').unwrap().0;
     let original = emulator.labelled(CLUSTER, path).await.into_iter().find(|id| id.starts_with(prefix));
@@ -86,12 +87,12 @@ async fn copy_everything(emulator: &Emulator) -> Vec<String> {
         copy_tags(emulator, path, &copy).await;
         ids.push(copy);
     }
-    // The emulator does not tag an instance's network interface, so there are no tags to copy.
+    // Tag the interface by hand: the emulator leaves the original untagged.
     let interface = create(emulator, "CreateNetworkInterface", &[in_subnet], "networkInterfaceId").await;
     tag(emulator, &interface, "castrum-cluster", CLUSTER).await;
     tag(emulator, &interface, "castrum-resource", "here/machine/agents-1").await;
     ids.push(interface);
-    // The emulator can only tag a placement group when it creates it.
+    // Pass the tags at creation, because the emulator cannot tag a placement group later.
     let placement = [
         ("GroupName", "copy"),
         ("TagSpecification.1.Tag.1.Key", "castrum-cluster"),
@@ -134,20 +135,20 @@ async fn copy_elb(emulator: &Emulator, kind: &str, name: &str, fields: &[(&str, 
     copy.to_owned()
 }
 
-async fn applied() -> MotoCluster {
+async fn converged_cluster() -> MotoCluster {
     let harness = MotoCluster::new(Emulator::start(), small(1)).await;
     assert_eq!(harness.apply().await.0.progress, Some(Progress::Converged));
     harness
 }
 
-async fn set(harness: &mut MotoCluster, name: &str, value: Value) {
+async fn set_site_setting(harness: &mut MotoCluster, name: &str, value: Value) {
     harness.cluster.blueprint.sites.get_mut(&site()).unwrap().settings.insert(name.to_owned(), value);
     harness.restart().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn copies_with_our_tags_survive_apply_and_destroy() {
-    let harness = applied().await;
+async fn foreign_copies_with_the_cluster_tags_survive_apply_and_destroy() {
+    let harness = converged_cluster().await;
     let copies = copy_everything(&harness.emulator).await;
     assert_nothing_to_do(&harness).await;
     for (path, spec) in harness.desired().resources.iter() {
@@ -165,7 +166,7 @@ async fn copies_with_our_tags_survive_apply_and_destroy() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_duplicate_volume_is_announced_and_deleted_only_if_it_never_held_data() {
+async fn duplicate_volume_is_reported_and_deleted_only_if_it_never_held_data() {
     let harness = MotoCluster::new(Emulator::start(), small(1)).await;
     let path = VOLUME.parse().unwrap();
     let request = EnsureRequest { spec: harness.desired().resources[&path].clone(), path, user_data: None };
@@ -193,7 +194,7 @@ async fn duplicate_gateways_and_route_tables_are_in_the_plan_before_they_are_del
     const NETWORK: &str = "here/network/nodes";
     const PUBLIC: &str = "here/subnet/public-eu-central-1a";
     const PRIVATE: &str = "here/subnet/private-eu-central-1a";
-    let harness = applied().await;
+    let harness = converged_cluster().await;
     let emulator = &harness.emulator;
     let original = async |path: &str, prefix: &str| {
         emulator.labelled(CLUSTER, path).await.into_iter().find(|id| id.starts_with(prefix)).unwrap()
@@ -217,16 +218,17 @@ async fn duplicate_gateways_and_route_tables_are_in_the_plan_before_they_are_del
         assert!(plan.values().any(is_announced), "{duplicate}: {plan:#?}");
         emulator.clear_calls().await;
         assert_eq!(harness.apply().await.0.progress, Some(Progress::Converged));
-        // A single call, and nothing left to do afterwards: the duplicate was deleted and the original is intact.
+        // A single call, and nothing left to do afterwards: the duplicate was deleted and the original is
+        // intact.
         assert_eq!(mutating_calls(&emulator.calls().await), [(action.replace("Create", "Delete"), 1)].into());
         assert_nothing_to_do(&harness).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_size_that_the_instance_type_overrides_keeps_the_instance() {
+async fn size_change_keeps_the_instance_if_an_instance_type_is_set() {
     let mut harness = MotoCluster::new(Emulator::start(), small(1)).await;
-    set(&mut harness, "instanceType", json!({ "agent": "t3.large" })).await;
+    set_site_setting(&mut harness, "instanceType", json!({ "agent": "t3.large" })).await;
     assert_eq!(harness.apply().await.0.progress, Some(Progress::Converged));
     assert_eq!(record_machine_changes(&harness).await, []);
     harness.cluster.blueprint.groups.get_mut("agents").unwrap().size.cpus = 16;
@@ -238,7 +240,7 @@ async fn a_size_that_the_instance_type_overrides_keeps_the_instance() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_identity_names_the_account_and_the_region() {
+async fn site_identity_contains_the_aws_account_and_region() {
     let (emulator, dir) = (Emulator::start(), tempfile::tempdir().unwrap());
     let role = [("RoleArn", "arn:aws:iam::210987654321:role/admin"), ("RoleSessionName", "test")];
     let assumed = emulator.call("sts", "AssumeRole", &role).await;
@@ -289,26 +291,26 @@ async fn preflight_reports_machines_that_cannot_be_launched() {
         ("t3.banana", good.clone(), "`t3.banana` does not exist"),
         ("t4g.micro", good.clone(), "x86-64"),
     ] {
-        set(&mut harness, "instanceType", instance_type.into()).await;
+        set_site_setting(&mut harness, "instanceType", instance_type.into()).await;
         let findings = harness.cloud.preflight(&[machine.clone(), machine]).await;
         assert!(findings.len() == 1 && findings[0].message.contains(reason), "{reason}: {findings:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn launch_settings_replace_the_machines_that_they_apply_to() {
-    let mut harness = applied().await;
+async fn changing_a_launch_setting_replaces_only_the_affected_machines() {
+    let mut harness = converged_cluster().await;
     assert_eq!(record_machine_changes(&harness).await, []);
-    set(&mut harness, "instanceType", json!({ "agent": "t3.large" })).await;
+    set_site_setting(&mut harness, "instanceType", json!({ "agent": "t3.large" })).await;
     assert_eq!(
         record_machine_changes(&harness).await,
         [(ChangeClass::Recreate, vec!["agents-1".to_owned()])]
     );
     assert_apply_replaces(&harness, &["agents-1"]).await;
     assert_eq!(harness.emulator.account().await.matches("\"instanceType\": \"t3.large\"").count(), 1);
-    set(&mut harness, "spot", true.into()).await;
+    set_site_setting(&mut harness, "spot", true.into()).await;
     let agents = ["agents-1", "edges-1"].map(|node| (ChangeClass::Recreate, vec![node.to_owned()]));
     assert_eq!(record_machine_changes(&harness).await, agents);
-    set(&mut harness, "instanceProfile", "nodes".into()).await;
+    set_site_setting(&mut harness, "instanceProfile", "nodes".into()).await;
     assert_eq!(record_machine_changes(&harness).await.len(), Role::ALL.len());
 }

@@ -29,7 +29,7 @@ pub fn all_points() -> bool {
     std::env::var_os("CASTRUM_ALL_POINTS").is_some_and(|value| value == "1" || value == "each")
 }
 
-/// Whether to also test kill points that leave identical state.
+/// Whether to test each kill point separately, even if several leave the same state.
 pub fn each_point() -> bool {
     std::env::var_os("CASTRUM_ALL_POINTS").is_some_and(|value| value == "each")
 }
@@ -84,7 +84,7 @@ impl Operation {
         harness.restart().await;
         harness.emulator.pause_at(stop).await;
         let (cloud, operation) = (Arc::clone(&harness.cloud), self.clone());
-        let under_way = tokio::spawn(async move {
+        let in_flight = tokio::spawn(async move {
             if operation.removes {
                 cloud.remove(&operation.request.path).await.map(drop)
             } else {
@@ -93,7 +93,7 @@ impl Operation {
         });
         let action = harness.emulator.paused_action(20).await;
         harness.cloud.kill_process().await;
-        under_way.abort();
+        in_flight.abort();
         harness.emulator.resume().await;
         harness.restart().await;
         action
@@ -113,7 +113,7 @@ impl Case<'_> {
         let text =
             format!("{} at its call {} ({action}), {}", self.operation.request.path, stop.nth, stop.moment);
         harness.emulator.restore(self.before).await;
-        // Concurrent reads arrive in any order, so the nth call may differ from `action`.
+        // Accept whichever action is reached: concurrent reads arrive in any order.
         let reached = self.operation.run_and_kill(harness, stop).await;
         assert!(reached.is_some(), "{}: never reached {text}", verb(self.operation));
         println!("{} killed: {text}", verb(self.operation));
@@ -127,7 +127,8 @@ impl Case<'_> {
 /// account state.
 async fn check_all_kill_points(
     harness: &mut MotoCluster,
-    (operation, undo): (&Operation, &Operation),
+    operation: &Operation,
+    undo: &Operation,
     coverage: &mut Coverage,
 ) {
     let (account, before) = (harness.emulator.account().await, harness.emulator.snapshot().await);
@@ -144,7 +145,7 @@ async fn check_all_kill_points(
     for (at, call) in calls.iter().enumerate() {
         for moment in CALL_PHASES {
             coverage.points += 1;
-            // A read-only call leaves the same state in all its phases.
+            // Test a read-only call only at `before`, because all its phases leave the same state.
             let same = call.is_read_only() && moment != "before";
             let new = coverage.seen.insert((operation.removes, kind.clone(), call.action.clone(), moment));
             if (!new || same) && !all_points() {
@@ -197,25 +198,25 @@ pub fn in_dependency_order(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by `make test-soak`"]
-async fn a_provider_killed_at_any_call_is_completed_by_the_next() {
+async fn operation_killed_at_any_api_call_is_completed_by_a_new_provider_process() {
     let emulator = Emulator::start();
     let mut harness = MotoCluster::new(emulator, small(1)).await;
     let (mut coverage, mut tested) = (Coverage::default(), BTreeSet::new());
     for (path, spec) in in_dependency_order(&harness.desired().resources) {
         let request = ensure_request(&path, &spec);
-        let (create, removes) =
+        let (create, remove) =
             (Operation { request: request.clone(), removes: false }, Operation { request, removes: true });
         if tested.insert(variant(&spec)) {
-            check_all_kill_points(&mut harness, (&create, &removes), &mut coverage).await;
+            check_all_kill_points(&mut harness, &create, &remove, &mut coverage).await;
             create.run(&harness).await;
-            check_all_kill_points(&mut harness, (&removes, &create), &mut coverage).await;
+            check_all_kill_points(&mut harness, &remove, &create, &mut coverage).await;
         } else {
             create.run(&harness).await;
         }
     }
     println!(
-        "{} of {} points covered in {:?}: duplicates 0, orphans 0",
+        "{} of {} points covered in {:?}: no duplicate or orphaned resources",
         coverage.covered, coverage.points, coverage.took
     );
-    assert!(coverage.covered > 100, "only {} points were covered", coverage.covered);
+    assert!(coverage.covered > 100, "only {} kill points were tested", coverage.covered);
 }

@@ -12,7 +12,7 @@ use crate::lifecycle::assert_same;
 
 const CALL_PHASES: [&str; 3] = ["effect", "before", "answer"];
 /// The number of evenly spaced kill points per command, by default and with `CASTRUM_ALL_POINTS`.
-/// `partial_states.rs` covers the states that all other points leave.
+/// `partial_states.rs` tests the remaining kill points from snapshots.
 const DEFAULT_KILL_POINTS: usize = 2;
 const EXTENDED_KILL_POINTS: usize = 12;
 
@@ -26,7 +26,7 @@ pub enum ClusterOperation {
 }
 
 /// Twelve nodes: three masters, one public agent and eight private agents.
-fn twelve() -> Cluster {
+fn twelve_nodes() -> Cluster {
     small(8)
 }
 
@@ -34,10 +34,10 @@ impl ClusterOperation {
     /// The initial cluster, if any, and the desired cluster.
     fn clusters(self) -> (Option<Cluster>, Cluster) {
         match self {
-            Self::Apply => (None, twelve()),
-            Self::Grow => (Some(small(6)), twelve()),
-            Self::Shrink => (Some(twelve()), small(6)),
-            Self::Destroy => (Some(twelve()), twelve()),
+            Self::Apply => (None, twelve_nodes()),
+            Self::Grow => (Some(small(6)), twelve_nodes()),
+            Self::Shrink => (Some(twelve_nodes()), small(6)),
+            Self::Destroy => (Some(twelve_nodes()), twelve_nodes()),
         }
     }
 
@@ -93,7 +93,10 @@ impl ClusterOperation {
             self.run(&harness).await;
             assert_same(&harness.emulator.normalized_account().await, &done);
         }
-        println!("{chosen} of {} points covered, {missed} not reached: duplicates 0, orphans 0", calls * 3);
+        println!(
+            "{chosen} of {} points covered, {missed} not reached: no duplicate or orphaned resources",
+            calls * 3
+        );
         assert!(missed < chosen, "{missed} of {chosen} points were not reached");
     }
 }

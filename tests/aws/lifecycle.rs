@@ -80,7 +80,7 @@ async fn cluster_is_created_and_destroyed_without_leftovers() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn drift_is_shown_in_the_plan_and_repaired() {
     let (harness, before) = create_cluster().await;
-    let whole = harness.emulator.normalized_account().await;
+    let expected_account = harness.emulator.normalized_account().await;
     let group = find_id(&harness, "here/firewall/nodes", "sg-").await;
     let rule = [
         ("GroupId", group.as_str()),
@@ -98,7 +98,7 @@ async fn drift_is_shown_in_the_plan_and_repaired() {
     let tag = [("ResourceId.1", vpc.as_str()), ("Tag.1.Key", "Name"), ("Tag.1.Value", "mine")];
     harness.emulator.call("ec2", "CreateTags", &tag).await;
     assert_drift_repaired(&harness, "ensure here/network/nodes", "`Name`").await;
-    assert_same(&harness.emulator.normalized_account().await, &whole);
+    assert_same(&harness.emulator.normalized_account().await, &expected_account);
     assert_nothing_to_do(&harness).await;
     assert_destroy_restores_account(&harness, &before).await;
 }
@@ -119,7 +119,7 @@ async fn find_id(harness: &MotoCluster, path: &str, kind: &str) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scaling_touches_only_added_and_removed_machines() {
     let (mut harness, before) = create_cluster().await;
-    let small_one = harness.emulator.normalized_account().await;
+    let before_scaling = harness.emulator.normalized_account().await;
     harness.emulator.clear_calls().await;
     harness.declare(small(4));
     let (outcome, events) = harness.apply().await;
@@ -141,6 +141,6 @@ async fn scaling_touches_only_added_and_removed_machines() {
     let shrunk = mutating_calls(&harness.emulator.calls().await);
     println!("shrinking by two: {shrunk:?}");
     assert_eq!(shrunk.get("RunInstances"), None, "{shrunk:?}");
-    assert_same(&harness.emulator.normalized_account().await, &small_one);
+    assert_same(&harness.emulator.normalized_account().await, &before_scaling);
     assert_destroy_restores_account(&harness, &before).await;
 }

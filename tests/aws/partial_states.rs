@@ -70,8 +70,8 @@ async fn check_partial_states(command: ClusterOperation) {
         (covered, run) = (covered + same.len(), run + 1);
     }
     println!(
-        "{command:?}: {covered} of {} points, which leave {run} of {} states, covered: duplicates 0, orphans 0; \
-         watched in {watching:?}, in all {:?}",
+        "{command:?}: tested {covered} of {} kill points ({run} of {} distinct states), no duplicate or orphaned resources; \
+         recording took {watching:?}, the whole test {:?}",
         snapshots.len(),
         states.len(),
         began.elapsed()

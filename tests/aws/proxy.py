@@ -2,12 +2,12 @@
 """An AWS emulator for tests: moto behind a fault-injecting proxy, in one process on loopback.
 
 Prints its port, and exits when its parent does. moto emulates EC2, load balancers, S3, STS and IAM. The proxy adds
-AWS behaviour that moto lacks (see `proxylib`). Tests control the proxy through routes under `/_gate/`:
+AWS behaviour that moto lacks (see `proxylib`). Tests control the proxy through routes under `/_control/`:
 
     GET  calls          list the recorded calls        DELETE calls       clear the recorded calls
     POST faults [..]    add fault rules                DELETE faults      remove all faults
     POST settings {..}  set limits, delays and seeds   POST reset         empty the account
-    POST hold {..}      pause at one call              GET  held          wait until paused
+    POST hold {..}      pause at one call              GET  paused        wait until paused
     POST release        drop the paused calls          GET  account       dump all resources (also account?named)
     POST watch          pause at every call phase      POST on            continue to the next phase
     POST copy           snapshot the account           POST restore {..}  restore the snapshot `state`
@@ -193,7 +193,8 @@ class Proxy:
         """Returns the response and a callback to run after sending it. A `None` response closes the connection."""
         with self.lock:
             number = len(self.calls) + 1
-            entry = {"nth": number, "action": call.action, "service": call.service, "who": call.who}
+            entry = {"nth": number, "action": call.action, "service": call.service}
+            entry["access_key"] = call.access_key
             entry |= {"ms": int((time.monotonic() - self.began) * 1000), "attempt": attempt(call)}
             entry["token"] = call.params.get("ClientToken")
             self.calls.append(entry)
@@ -286,7 +287,7 @@ class Proxy:
         """Pauses at the `nth` next call that matches `action`, in the phase `moment`: before, effect or answer."""
         self.hold.arm(payload)
 
-    def get_held(self, _payload, query):
+    def get_paused(self, _payload, query):
         """Waits until a call is paused. The query string is the timeout in seconds."""
         return self.hold.wait(float(query or 30))
 

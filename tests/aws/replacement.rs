@@ -22,9 +22,9 @@ const OLDER_IMAGE: &str = "ami-0c1e0a8e5d3f4b201";
 /// Maps each machine's name to its instance ID.
 async fn instances(harness: &MotoCluster) -> BTreeMap<String, String> {
     let (engine, _events, _canceller) = harness.engine();
-    let seen = engine.observe(&harness.desired()).await.resources;
-    let machines = seen.into_iter().filter(|(path, _)| path.kind == ResourceKind::Machine);
-    machines.map(|(path, seen)| (path.name, seen.id)).collect()
+    let resources = engine.observe(&harness.desired()).await.resources;
+    let machines = resources.into_iter().filter(|(path, _)| path.kind == ResourceKind::Machine);
+    machines.map(|(path, machine)| (path.name, machine.id)).collect()
 }
 
 /// The names of the machines whose instance ID changed.
@@ -38,10 +38,10 @@ pub async fn record_machine_changes(harness: &MotoCluster) -> Vec<(ChangeClass, 
     let (engine, _events, _canceller) = harness.engine();
     let (capabilities, desired) = (engine.sites.capabilities(), harness.desired());
     let desired_machines = machine_configs(&harness.cluster.blueprint, &capabilities);
-    let remade = MachineDiff::new(&harness.project.lock(), desired_machines, &capabilities);
+    let diff = MachineDiff::new(&harness.project.lock(), desired_machines, &capabilities);
     let observed = engine.observe(&desired).await;
-    harness.project.change(|lock| remade.record(&mut lock.state, &desired, &observed));
-    let reported = remade.changes(&harness.project.lock().state).into_iter();
+    harness.project.change(|lock| diff.record(&mut lock.state, &desired, &observed));
+    let reported = diff.changes(&harness.project.lock().state).into_iter();
     reported.map(|change| (change.class, change.nodes.iter().map(ToString::to_string).collect())).collect()
 }
 

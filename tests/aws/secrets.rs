@@ -49,7 +49,10 @@ async fn aws_provider_does_not_leak_secrets() {
         outputs.iter().any(|text| text.contains("machine/agents-1")),
         "machines should have been created"
     );
-    assert!(outputs.iter().any(|text| text.starts_with("Err")), "there were failures");
+    assert!(
+        outputs.iter().any(|text| text.starts_with("Err")),
+        "some calls should have failed, so that error messages are checked"
+    );
     assert!(!cloud.leaked_user_data());
     for secret in [USER_DATA_SECRET, ACCESS_KEY_SECRET] {
         let leaks: Vec<_> = outputs.iter().filter(|text| text.contains(secret)).collect();

@@ -42,7 +42,7 @@ def tearDownModule():
 def control(method, path, payload=None):
     """Sends a control request to the proxy."""
     data = None if payload is None else json.dumps(payload).encode()
-    request = urllib.request.Request(f"{base_url}/_gate/{path}", data, method=method)
+    request = urllib.request.Request(f"{base_url}/_control/{path}", data, method=method)
     with urllib.request.urlopen(request, timeout=60) as response:
         return json.load(response)
 
@@ -389,7 +389,7 @@ class Pausing(ProxyTest):
 
         caller = threading.Thread(target=create_vpcs)
         caller.start()
-        self.assertEqual(control("GET", "held?20"), {"action": "CreateVpc", "nth": 2, "moment": moment})
+        self.assertEqual(control("GET", "paused?20"), {"action": "CreateVpc", "nth": 2, "moment": moment})
         time.sleep(0.3)
         control("POST", "release")
         caller.join()
@@ -409,7 +409,7 @@ class Pausing(ProxyTest):
     def test_no_pause_without_a_matching_call(self):
         control("POST", "hold", {"action": "CreateVpc", "nth": 2, "moment": "before"})
         create("CreateVpc", "vpc", CidrBlock="10.1.0.0/16")
-        self.assertIsNone(control("GET", "held?0.2"))
+        self.assertIsNone(control("GET", "paused?0.2"))
 
 
     def test_single_step_mode_pauses_at_every_phase(self):
@@ -419,15 +419,15 @@ class Pausing(ProxyTest):
             caller.start()
         seen, counts = [], []
         for _ in range(6):
-            paused = control("GET", "held?20")
+            paused = control("GET", "paused?20")
             time.sleep(0.05)
-            self.assertEqual(paused, control("GET", "held?20"))
+            self.assertEqual(paused, control("GET", "paused?20"))
             seen.append((paused["nth"], paused["moment"]))
             counts.append(json.dumps(control("GET", "account")).count('"10.'))
             control("POST", "on")
         for caller in callers:
             caller.join()
-        self.assertIsNone(control("GET", "held?0.2"))
+        self.assertIsNone(control("GET", "paused?0.2"))
         self.assertEqual(sorted(seen), [(one, moment) for one in (1, 2) for moment in ("answer", "before", "effect")])
         self.assertEqual(counts, sorted(counts))
         self.assertEqual(counts[0], 0)
@@ -501,7 +501,7 @@ class Account(ProxyTest):
     def test_calls_are_recorded(self):
         call("DescribeVpcs")
         create("CreateVpc", "vpc", CidrBlock="10.1.0.0/16")
-        calls = [(one["action"], one["who"], one["outcome"]) for one in control("GET", "calls")]
+        calls = [(one["action"], one["access_key"], one["outcome"]) for one in control("GET", "calls")]
         self.assertEqual(calls, [("DescribeVpcs", "TEST", 200), ("CreateVpc", "TEST", 200)])
         control("DELETE", "calls")
         self.assertEqual(control("GET", "calls"), [])

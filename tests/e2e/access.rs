@@ -22,12 +22,13 @@ const EDGE: u16 = 80;
 const ETCD: u16 = 2379;
 const ROUTER: u16 = 8443;
 const EXPORTER: u16 = 9100;
-/// The swarm authenticates its members itself, with its own CA and gossip key.
+/// The swarm's manager port. The swarm authenticates members with its own CA and gossip key.
 const SWARM_MANAGER: u16 = 2377;
 const SWARM_GOSSIP: u16 = 7946;
 const VXLAN: u16 = 4789;
 
-/// Tries every listening port of every node, and the node agent's routes, with a public agent's keys from its network namespace.
+/// Tries every listening port of every node, and the node agent's routes, with a public agent's keys from its
+/// network namespace.
 pub fn assert_agent_key_opens_only_its_own_api(world: &TestCluster) {
     let nodes = Node::all(world);
     let (master, agent) = (first(&nodes, Role::Master), first(&nodes, Role::PublicAgent));
@@ -38,7 +39,7 @@ pub fn assert_agent_key_opens_only_its_own_api(world: &TestCluster) {
     assert_accepted_only(&health_checks, &ports, |request| {
         request.port == EXPORTER && request.node.name == agent.name
     });
-    // Positive control: the same requests succeed with a master's key.
+    // As a control, the same requests succeed with a master's key.
     assert_accepted_only(&master.client("node.crt", "node.key"), &ports, |request| {
         request.port != SWARM_MANAGER
     });
@@ -101,7 +102,8 @@ pub fn assert_admin_certificate_opens_the_router(world: &TestCluster) {
     });
 }
 
-/// Asserts that the TLS ports selected by `accepts` accept the client's certificate, and that all others reject it.
+/// Asserts that the TLS ports selected by `accepts` accept the client's certificate, and that all others
+/// reject it.
 #[track_caller]
 fn assert_accepted_only(client: &Client, ports: &[Request<'_>], accepts: impl Fn(&Request<'_>) -> bool) {
     let outcomes = client.send(ports);
@@ -133,7 +135,7 @@ fn assert_outcome(client: &Client, requests: &[Request<'_>], expected: &str) {
 /// Asserts that a client that verifies the master's name, role or address rejects the agent's certificate.
 fn assert_cannot_serve_as(agent: &Node, master: &Node) {
     let identities = [
-        ("-verify_hostname", node_dns(&master.name.parse().expect("a name"))),
+        ("-verify_hostname", node_dns(&master.name.parse().expect("a valid name"))),
         ("-verify_hostname", role_dns(Role::Master)),
         ("-verify_ip", master.address.to_string()),
     ];
@@ -148,7 +150,8 @@ fn assert_cannot_serve_as(agent: &Node, master: &Node) {
     }
 }
 
-/// One request for each TCP port that a node listens on. No certificate applies to UDP, so only the swarm may listen there.
+/// One request for each TCP port that a node listens on. No certificate applies to UDP, so only the swarm may
+/// listen there.
 fn listening_ports<'a>(world: &TestCluster, nodes: &'a [Node]) -> Vec<Request<'a>> {
     let mut requests = Vec::new();
     for node in nodes {

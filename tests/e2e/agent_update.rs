@@ -94,7 +94,7 @@ fn status(world: &TestCluster, node: &str) -> NodeStatus {
     serde_json::from_str(&text).expect("a status")
 }
 
-/// Returns the agent digest that each node reports, after checking it against the running executable.
+/// The node agent digest that each node reports, after checking it against the running executable.
 fn agent_digests(world: &TestCluster) -> BTreeMap<String, Digest> {
     let process = "sha256sum /proc/$(systemctl show --property=MainPID --value castrum-agent.service)/exe";
     let reported = world.nodes().iter().map(|node| {

@@ -35,13 +35,18 @@ fn etcd_and_swarm_are_backed_up_and_restored() {
     let [item, swarm] = ["etcd", "swarm"].map(|component| backup_for(&backups, component));
     assert!(swarm["content"]["services"] == 2 && swarm["content"]["configs"] == 20, "{backups}");
     let snapshot_digest = swarm["sha256"].as_str().expect("a digest").to_owned();
-    let [name, swarm] = [item, swarm].map(|item| item["name"].as_str().expect("a name").to_owned());
+    let [name, swarm] =
+        [item, swarm].map(|item| item["name"].as_str().expect("the name is a string").to_owned());
     let path = world.dir().join(format!(".castrum/backups/{name}.castrum-backup"));
     let encrypted = std::fs::read(&path).expect("the backup");
     assert!(!encrypted.windows(6).any(|window| window == b"legion"), "the backup is not encrypted");
     let key = world.dir().join("config/castrum/keys").join(world.id().as_str());
     let snapshot = Command::new("age").args(["-d", "-i"]).args([&key, &path]).output().expect("`age` runs");
-    assert_eq!(item["sha256"], Digest::of(&snapshot.stdout).as_str(), "`age` decrypts the backup");
+    assert_eq!(
+        item["sha256"],
+        Digest::of(&snapshot.stdout).as_str(),
+        "`age` should decrypt the backup to the original snapshot"
+    );
     assert_no_scratch_left(&world);
 
     put(&world, "legion", "ninth");
@@ -50,11 +55,11 @@ fn etcd_and_swarm_are_backed_up_and_restored() {
     let mut tampered = encrypted.clone();
     let middle = tampered.len() / 2;
     tampered[middle] ^= 1;
-    std::fs::write(&path, &tampered).expect("written");
+    std::fs::write(&path, &tampered).expect("the file is written");
     let refused = run(&world, &["backup", "verify", &name]);
     assert_eq!(refused.code, 1, "{}", refused.tail());
     assert!(refused.stderr.contains("modified or truncated"), "{}", refused.tail());
-    std::fs::write(&path, &encrypted).expect("written");
+    std::fs::write(&path, &encrypted).expect("the file is written");
     assert_no_scratch_left(&world);
 
     let elsewhere = world.dir().join("elsewhere");
@@ -90,18 +95,19 @@ fn another_master_bootstraps_the_restored_swarm_if_the_first_is_lost() {
     world.exec("masters-1", SERVICES);
     let backups = take_backup(&world, &[]);
     let [store, swarm] = ["etcd", "swarm"].map(|component| backup_for(&backups, component));
-    let name = |item: &Value| item["name"].as_str().expect("a name").to_owned();
+    let name = |item: &Value| item["name"].as_str().expect("the name is a string").to_owned();
     let names = [name(store), name(swarm)];
     expire_swarm_certificates(&world);
     start_and_kill_invalid_restore(&world, swarm);
     let [_, swarm] = &names;
     world.partition("masters-1", Partition::Port(2377));
     let restore = world.start(&["restore", swarm, "--yes"]);
-    // A Docker engine that is stuck joining keeps retrying, and must leave before it can join another swarm.
+    // Wait until Docker is stuck retrying its join, a state that it must leave to join another swarm.
     poll_until(APPLY_TIMEOUT, "the other masters to be stuck joining", || {
         let statuses = world.statuses();
-        let half_way = |master: &&str| statuses.get(*master).is_some_and(|it| swarm_note_contains(it, "503"));
-        ok_if(MASTERS[1..].iter().all(half_way))
+        let is_stuck_joining =
+            |master: &&str| statuses.get(*master).is_some_and(|it| swarm_note_contains(it, "503"));
+        ok_if(MASTERS[1..].iter().all(is_stuck_joining))
     });
     world.delete_machines(&["masters-1"]);
     let restored = restore.wait(APPLY_TIMEOUT);
@@ -126,20 +132,20 @@ fn backup_restores_into_a_new_cluster() {
     let backup_dir = world.dir().join("kept");
     let backups = take_backup(&world, &["--to", backup_dir.to_str().expect("a path")]);
     let path = |component| {
-        let name = backup_for(&backups, component)["name"].as_str().expect("a name");
+        let name = backup_for(&backups, component)["name"].as_str().expect("the name is a string");
         backup_dir.join(format!("{name}.castrum-backup")).to_str().expect("a path").to_owned()
     };
-    let (store, swarm, former) = (path("etcd"), path("swarm"), world.id().to_string());
+    let (store, swarm, old_cluster_id) = (path("etcd"), path("swarm"), world.id().to_string());
     world.destroy_ok();
     std::fs::remove_file(world.dir().join("castrum.lock")).expect("the lock file");
     std::fs::remove_dir_all(world.dir().join(".castrum")).expect("the state directory");
     world.apply_ok();
-    assert_ne!(world.id().as_str(), former);
+    assert_ne!(world.id().as_str(), old_cluster_id);
     let refused = run(&world, &["restore", &store, "--yes"]);
     assert_eq!(refused.code, 24, "{}", refused.tail());
-    assert!(refused.stderr.contains(&format!("--from-cluster {former}")), "{}", refused.tail());
+    assert!(refused.stderr.contains(&format!("--from-cluster {old_cluster_id}")), "{}", refused.tail());
     assert_eq!(get(&world, "masters-1", "legion"), "");
-    let restoring = world.start(&["restore", &store, &swarm, "--from-cluster", &former, "--yes"]);
+    let restoring = world.start(&["restore", &store, &swarm, "--from-cluster", &old_cluster_id, "--yes"]);
     leave_bootstrapped_swarm_while_agent_is_stopped(&world);
     let restored = restoring.wait(APPLY_TIMEOUT);
     assert_eq!(restored.code, 0, "{}", restored.tail());
@@ -285,7 +291,7 @@ fn assert_swarm_restore(world: &TestCluster, name: &str) {
     eprintln!("the restore of the swarm took {:?}", restored.took);
     assert_ne!(identity("agents-1"), agent, "the agent should have a new swarm identity");
     assert_service_restored(world);
-    // Docker may also restart, if it still gossips with the old swarm.
+    // Exempt Docker from the restart check: it restarts if it still gossips with the old swarm.
     let others = |(node, unit): &(String, String)| {
         let killed = node == bootstrap_node && unit == "castrum-agent.service";
         node != "masters-1" && unit != "castrum-docker.service" && !killed
@@ -310,9 +316,10 @@ fn assert_service_restored(world: &TestCluster) {
     });
     assert_workload_runs(world);
     let idle = world.docker("masters-2", "node ls --filter role=manager --format '{{.Availability}}'");
-    assert!(idle.lines().all(|line| line.trim() == "Drain"), "masters take workload: {idle}");
-    let ever = world.docker("masters-2", "service ps idle --format '{{.Node}} {{.CurrentState}}'");
-    assert_eq!(ever.trim(), "", "a master took workload for a moment");
+    assert!(idle.lines().all(|line| line.trim() == "Drain"), "a master is not drained: {idle}");
+    let tasks_on_masters =
+        world.docker("masters-2", "service ps idle --format '{{.Node}} {{.CurrentState}}'");
+    assert_eq!(tasks_on_masters.trim(), "", "a task was briefly scheduled on a master");
 }
 
 /// Restores etcd on every master. Only etcd may restart.
@@ -423,5 +430,5 @@ fn assert_no_scratch_left(world: &TestCluster) {
         "masters-1",
         "sudo sh -c 'ls -d /var/lib/castrum/backup.scratch-* 2>/dev/null; pgrep -f \"name scratc[h]\"; true'",
     );
-    assert_eq!(left.trim(), "", "left on the master");
+    assert_eq!(left.trim(), "", "backup verification left files or processes on the master");
 }

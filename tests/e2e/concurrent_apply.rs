@@ -26,7 +26,7 @@ fn concurrent_applies_in_one_directory_create_one_cluster() {
 #[test]
 fn concurrent_applies_in_copied_directories_create_one_cluster() {
     let world = TestCluster::new("copies", SMALL, "");
-    // Leaves a lock file and a keyring, but no machines.
+    // Kill a run early, to get a lock file and a keyring but no machines.
     kill_when(&world, "the run has started", |event| is_event(event, "run-started"));
     let copy = world.dir().join("copy");
     fs::create_dir_all(copy.join(".castrum")).expect("a directory");

@@ -15,8 +15,8 @@ fn existing_hosts_form_a_cluster_and_destroy_restores_them() {
     let before: Vec<_> = machines.clone().map(|number| stable_inventory(&hosts, number)).collect();
 
     world.edit("stack:", "timeouts: { boot: 10m, ready: 8m, heartbeat: 2m }\nstack:");
-    let made = world.apply_ok();
-    println!("healthy after {:?}", made.took);
+    let created = world.apply_ok();
+    println!("healthy after {:?}", created.took);
     let nodes: Vec<&str> = world.nodes().iter().map(String::as_str).collect();
     assert!(hosts.exec(1, "cat /etc/castrum/owner").contains(world.id().as_str()));
 
@@ -55,13 +55,13 @@ fn existing_hosts_form_a_cluster_and_destroy_restores_them() {
     }
 }
 
-/// Removes the private agent's host from the blueprint. Only that host may be released.
+/// Removes the private agent's host from the blueprint. Castrum must uninstall itself from that host only.
 fn assert_removed_host_is_released(world: &TestCluster, hosts: &ExistingHosts) {
     let declared = std::fs::read_to_string(world.blueprint()).expect("a blueprint");
     let fewer: String =
         declared.split_inclusive('\n').filter(|line| !line.starts_with("  agents:")).collect();
     assert_ne!(fewer, declared);
-    std::fs::write(world.blueprint(), fewer).expect("written");
+    std::fs::write(world.blueprint(), fewer).expect("the file is written");
     world.apply_ok();
     let owners = [1, 2, 3].map(|number| hosts.exec(number, "cat /etc/castrum/owner 2>/dev/null || true"));
     assert_eq!(owners.map(|owner| owner.is_empty()), [false, true, false]);

@@ -52,7 +52,9 @@ fn faults_during_rollouts_stay_within_availability_limits() {
     faults.run_scenario("full disk on a canary", FaultTest::fill_canary_disks);
     faults.run_scenario("clock skew", FaultTest::skew_cli_clock);
     let (written, found) = faults.monitor.finish();
-    print_uncaptured(format!("{written} writes were acknowledged, and the masters have {found:?}"));
+    print_uncaptured(format!(
+        "{written} writes were acknowledged, and the masters have these key counts: {found:?}"
+    ));
     assert!(written > 100 && found.len() == 3 && found.values().all(|found| *found >= written), "{found:?}");
     world.destroy_ok();
 }
@@ -69,10 +71,13 @@ impl FaultTest<'_> {
     fn run_scenario(&self, scenario: &str, inject: fn(&Self)) {
         let (samples, begun) = (self.monitor.samples(), Instant::now());
         inject(self);
-        let seen = self.monitor.since(samples);
-        print_uncaptured(format!("{scenario}: {:?}; {seen}", begun.elapsed()));
-        assert!(seen.samples > 10 && seen.min_masters() >= 2 && seen.min_public() >= 1, "{scenario}: {seen}");
-        assert!(seen.longest_write_gap < MAX_WRITE_GAP, "{scenario}: {seen}");
+        let stats = self.monitor.since(samples);
+        print_uncaptured(format!("{scenario}: {:?}; {stats}", begun.elapsed()));
+        assert!(
+            stats.samples > 10 && stats.min_masters() >= 2 && stats.min_public() >= 1,
+            "{scenario}: {stats}"
+        );
+        assert!(stats.longest_write_gap < MAX_WRITE_GAP, "{scenario}: {stats}");
         self.assert_converged(scenario);
     }
 
@@ -95,7 +100,7 @@ impl FaultTest<'_> {
         );
         let text = self.blueprint.replace("stack: { name: swarm }\n", &settings);
         assert_ne!(text, self.blueprint);
-        fs::write(self.world.blueprint(), text).expect("written");
+        fs::write(self.world.blueprint(), text).expect("the file is written");
     }
 
     /// Starts an `apply` and waits until a node of `group` gets its new manifest. Returns the run and that
@@ -117,8 +122,8 @@ impl FaultTest<'_> {
     /// Kills the CLI at each kind of step in a rollout.
     fn kill_cli_at_each_step(&self) {
         self.change_settings(1, 1);
-        for (kill_point, is_now) in KILL_POINTS {
-            kill_when(self.world, kill_point, *is_now);
+        for (kill_point, matches_event) in KILL_POINTS {
+            kill_when(self.world, kill_point, *matches_event);
         }
         self.world.apply_ok();
         self.publish_to_one_master();
@@ -127,7 +132,7 @@ impl FaultTest<'_> {
     /// Sets up a state that a kill rarely leaves: only one master has a node's new manifest, and the node
     /// polls a different master.
     fn publish_to_one_master(&self) {
-        let (world, node): (_, NodeName) = (self.world, "public-2".parse().expect("a name"));
+        let (world, node): (_, NodeName) = (self.world, "public-2".parse().expect("a valid name"));
         let heartbeat_age = |master: &&str| {
             let heartbeats = block_on(world.master(master).watch(0)).expect("an answer").statuses;
             heartbeats
@@ -135,12 +140,16 @@ impl FaultTest<'_> {
                 .find(|heartbeats| heartbeats.status.node == node)
                 .map_or(u64::MAX, |heartbeats| heartbeats.age_ms)
         };
-        let other =
-            ["masters-1", "masters-2", "masters-3"].into_iter().max_by_key(heartbeat_age).expect("three");
+        let other = ["masters-1", "masters-2", "masters-3"]
+            .into_iter()
+            .max_by_key(heartbeat_age)
+            .expect("there are masters");
         let published = block_on(world.master(other).manifest(&node)).expect("its manifest");
         let generation = published.generation + 1;
-        let manifest =
-            Manifest { generation, ..world.trust().verify_manifest(&published).expect("one of ours") };
+        let manifest = Manifest {
+            generation,
+            ..world.trust().verify_manifest(&published).expect("the manifest has a valid signature")
+        };
         let next =
             world.trust().sign(&[Publication { manifest: manifest.into(), content: published.content }]);
         let answer = block_on(world.master(other).publish(&next.expect("signed"))).expect("an answer");
@@ -186,23 +195,23 @@ impl FaultTest<'_> {
 
     /// Partitions a master during its update. The rollout must not touch another master meanwhile.
     fn partition_masters(&self) {
-        for (quota, cut) in [(3, Partition::Full), (4, Partition::Outbound), (5, Partition::Inbound)] {
+        for (quota, partition) in [(3, Partition::Full), (4, Partition::Outbound), (5, Partition::Inbound)] {
             self.change_settings(quota, 2);
             let (apply, master) = self.apply_until_published("masters-");
-            self.world.partition(&master, cut);
+            self.world.partition(&master, partition);
             let (samples, before) = (self.monitor.samples(), self.invocation_ids("etcd", "masters-"));
             let ran = apply.run.wait(APPLY_TIMEOUT);
-            let (seen, after) = (self.monitor.since(samples), self.invocation_ids("etcd", "masters-"));
+            let (stats, after) = (self.monitor.since(samples), self.invocation_ids("etcd", "masters-"));
             self.world.heal_partitions();
-            eprintln!("  {master} cut off ({cut:?}): code {} after {:?}; {seen}", ran.code, ran.took);
+            eprintln!("  {master} cut off ({partition:?}): code {} after {:?}; {stats}", ran.code, ran.took);
             assert!(ran.code == HEALTH || ran.code == PARTIAL, "{}", ran.tail());
             assert!(ran.stderr.contains(&master), "the output does not name the master\n{}", ran.tail());
             let others = |(node, start): (&String, &String)| *node == master || after[node] == *start;
             assert!(before.iter().all(others), "etcd was restarted on another master: {before:?} {after:?}");
             // Ignores the public agents, which may miss a probe on a busy machine. `run_scenario` checks that
-            // one always serves.
-            let mut others = seen.unavailable.iter().filter(|node| node.starts_with("masters-"));
-            assert!(others.all(|node| *node == master), "{seen}");
+            // at least one public agent always serves.
+            let mut others = stats.unavailable.iter().filter(|node| node.starts_with("masters-"));
+            assert!(others.all(|node| *node == master), "{stats}");
             let nodes: Vec<&str> = self.world.nodes().iter().map(String::as_str).collect();
             self.world.await_healthy(RECOVERY_TIMEOUT, &nodes, |_| true);
         }
@@ -225,10 +234,13 @@ impl FaultTest<'_> {
                 None => command.env_remove(name),
             };
         }
-        let read = |name: &str| fs::read_to_string(dir.join(name)).expect("what was written");
+        let read = |name: &str| fs::read_to_string(dir.join(name)).expect("the file is readable");
         let before = read("castrum.lock");
         let ran = RunningProcess::start(command, dir).wait(APPLY_TIMEOUT);
-        eprintln!("  full at start, full mid-run, not full: codes {:?} after {:?}", ran.stdout, ran.took);
+        eprintln!(
+            "  disk full at start, full mid-run, not full: exit codes {:?} after {:?}",
+            ran.stdout, ran.took
+        );
         assert_eq!(
             ran.stdout,
             format!("{FAILED}\n{FAILED}\n0\n"),
@@ -238,8 +250,8 @@ impl FaultTest<'_> {
             read("freed")
         );
         for name in ["full", "filled"] {
-            let args = ["`./castrum.lock`", "No space left on device", "free up disk space"];
-            assert!(args.iter().all(|word| read(name).contains(word)), "{}", read(name));
+            let expected_texts = ["`./castrum.lock`", "No space left on device", "free up disk space"];
+            assert!(expected_texts.iter().all(|expected| read(name).contains(expected)), "{}", read(name));
             Lock::from_text(&read(&format!("{name}.lock"))).expect("a valid lock file");
         }
         assert_eq!(read("full.lock"), before);
@@ -260,8 +272,8 @@ impl FaultTest<'_> {
             let message = ran.stderr.split_whitespace().collect::<Vec<_>>().join(" ");
             eprintln!("  {disk} of {node} is full: code {} after {:?}", ran.code, ran.took);
             assert_eq!(ran.code, code, "{}", ran.tail());
-            for word in [node, disk, "No space left on device", "free up space on that disk"] {
-                assert!(message.contains(word), "no `{word}`\n{}", ran.tail());
+            for expected in [node, disk, "No space left on device", "free up space on that disk"] {
+                assert!(message.contains(expected), "the output lacks `{expected}`\n{}", ran.tail());
             }
             self.world.free_disk(node, disk);
         }
@@ -274,13 +286,17 @@ impl FaultTest<'_> {
     /// rollout.
     fn skew_cli_clock(&self) {
         let agents = "  agents: { role: agent, count: 1 }\nstack:";
-        for (offset, word, port) in [("+600s", "ahead of", 4), ("-600s", "behind", 5)] {
+        for (offset, direction, port) in [("+600s", "ahead of", 4), ("-600s", "behind", 5)] {
             self.change_settings(6, port);
             self.world.edit("stack:", agents);
             let preflight = self.run_with_clock_offset(offset, &["preflight"]);
             assert_eq!(preflight.code, PREFLIGHT, "{}", preflight.tail());
-            for word in ["the clock of this machine is ", word, "enable time synchronization"] {
-                assert!(preflight.stdout.contains(word), "no `{word}`\n{}", preflight.tail());
+            for expected in ["the clock of this machine is ", direction, "enable time synchronization"] {
+                assert!(
+                    preflight.stdout.contains(expected),
+                    "the output lacks `{expected}`\n{}",
+                    preflight.tail()
+                );
             }
             let ran = self.run_with_clock_offset(offset, &["apply", "--yes"]);
             assert_eq!(ran.code, 0, "{}", ran.tail());

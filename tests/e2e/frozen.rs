@@ -23,7 +23,7 @@ fn nodes_frozen_at_boot_are_skipped_and_completed_after_resuming() {
         (TestCluster::new("frozen-at-boot", LARGE, BOOT_TIMEOUT), ["agents-1", "masters-2"]);
     let mut apply = world.follow(&["apply", "--yes"]);
     for _ in frozen {
-        let created = apply.find("a machine that is to freeze", |event| {
+        let created = apply.find("agents-1 or masters-2 to be created", |event| {
             frozen
                 .into_iter()
                 .find(|node| is_step_event(event, "step-done", &format!("ensure here/machine/{node}")))
@@ -40,8 +40,10 @@ fn frozen_master_catches_up_on_manifests_after_resuming() {
     apply.wait_for_event("the last component to bootstrap", |event| {
         is_step_event(event, "step-done", "bootstrap overlay")
     });
-    let lock =
-        Project::for_blueprint(&world.blueprint()).read_lock().expect("a lock file").expect("it exists");
+    let lock = Project::for_blueprint(&world.blueprint())
+        .read_lock()
+        .expect("a lock file")
+        .expect("the lock file exists");
     let bootstrap_nodes: Vec<&str> = lock.state.bootstrap_nodes().values().map(NodeName::as_str).collect();
     let mut masters = world.nodes().iter().filter(|node| node.starts_with("masters-"));
     let frozen = masters
@@ -89,5 +91,5 @@ fn last_run_failures(world: &TestCluster) -> Vec<(String, String)> {
     else {
         panic!("the journal does not end with `run-finished`");
     };
-    failures.iter().map(|failures| (failures.subject.to_string(), failures.reason.to_string())).collect()
+    failures.iter().map(|failure| (failure.subject.to_string(), failure.reason.to_string())).collect()
 }

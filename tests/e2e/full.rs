@@ -10,7 +10,7 @@ use crate::secret_leaks::{ClusterSecrets, CommandLineRecorder};
 use crate::world::{LARGE, RunningProcess, TestCluster, castrum_binary, is_step_event};
 
 const READY_TIMEOUT: Duration = Duration::from_mins(3);
-/// The exit code of a safety guard.
+/// Exit code of a command that a safety check refused.
 const REFUSED: i32 = 24;
 
 #[test]
@@ -20,10 +20,10 @@ fn cluster_is_created_runs_workload_survives_faults_and_is_destroyed() {
     std::fs::write(world.dir().join("checks/own.sh"), CUSTOM_CHECK_SCRIPT).expect("a script");
     let argv = CommandLineRecorder::start();
     let waiting = world.start(&["wait-for", "healthy"]);
-    let made = world.start(&["-vv", "apply", "--yes"]).wait(crate::world::APPLY_TIMEOUT);
+    let created = world.start(&["-vv", "apply", "--yes"]).wait(crate::world::APPLY_TIMEOUT);
     let argv = argv.finish();
-    assert_eq!(made.code, 0, "apply has failed\n{}", made.tail());
-    eprintln!("healthy after {:?}", made.took);
+    assert_eq!(created.code, 0, "`apply` failed\n{}", created.tail());
+    eprintln!("healthy after {:?}", created.took);
     let waited = waiting.wait(READY_TIMEOUT);
     assert_eq!(
         waited.code,
@@ -37,7 +37,7 @@ fn cluster_is_created_runs_workload_survives_faults_and_is_destroyed() {
     assert_all_healthy(&world);
     world.assert_no_duplicates();
     assert_agent_footprint(&world);
-    ClusterSecrets::collect(&world).assert_not_leaked(&world, &made, &argv);
+    ClusterSecrets::collect(&world).assert_not_leaked(&world, &created, &argv);
     assert_second_apply_changes_nothing(&world);
     assert_custom_check_affects_health(&world);
     assert_workload_runs(&world);
@@ -48,7 +48,7 @@ fn cluster_is_created_runs_workload_survives_faults_and_is_destroyed() {
     assert_apply_refuses_without_keyring(&world);
     world.destroy_ok();
     let again = world.start(&["destroy", "--yes"]).wait(READY_TIMEOUT);
-    assert_eq!(again.code, 0, "a second destroy has failed\n{}", again.tail());
+    assert_eq!(again.code, 0, "a second `destroy` failed\n{}", again.tail());
 }
 
 /// A custom check that fails while `/tmp/fail` exists and times out while `/tmp/slow` exists.
@@ -67,7 +67,7 @@ fn assert_custom_check_affects_health(world: &TestCluster) {
         world.start(&["wait-for", "component/check-own", "--timeout", timeout]).wait(READY_TIMEOUT)
     };
     let checks = world.start(&["get", "checks", "--output", "json"]).wait(READY_TIMEOUT);
-    let runs = |node: &str| checks.stdout.contains("all clear") && on_node(&checks.stdout, node);
+    let runs = |node: &str| checks.stdout.contains("all clear") && has_custom_check(&checks.stdout, node);
     assert!(runs("agents-1") && runs("public-1") && !runs("masters-1"), "{}", checks.stdout);
     for (marker, expected) in [("fail", "is critical: failure injected"), ("slow", "is unknown")] {
         world.ssh("agents-1", &format!("touch /tmp/{marker}"));
@@ -82,7 +82,7 @@ fn assert_custom_check_affects_health(world: &TestCluster) {
 }
 
 /// Whether the JSON list `checks` contains the custom check for `node`.
-fn on_node(checks: &str, node: &str) -> bool {
+fn has_custom_check(checks: &str, node: &str) -> bool {
     let list: serde_json::Value = serde_json::from_str(checks).expect("JSON");
     let items = list["items"].as_array().expect("a list");
     items.iter().any(|item| item["node"] == node && item["component"] == "check-own")
@@ -127,7 +127,7 @@ pub(crate) fn assert_workload_runs(world: &TestCluster) {
     let ran = RunningProcess::start(command, world.dir()).wait(crate::world::APPLY_TIMEOUT);
     assert_eq!(ran.code, 0, "the test workload failed\n{}", ran.tail());
     for expected in ["hello-1 hello-2", "job        completed"] {
-        assert!(ran.stdout.contains(expected), "no `{expected}`\n{}", ran.tail());
+        assert!(ran.stdout.contains(expected), "the output lacks `{expected}`\n{}", ran.tail());
     }
 }
 
@@ -180,7 +180,7 @@ fn assert_apply_refuses_without_keyring(world: &TestCluster) {
     assert!(ran.stderr.contains("keyring"), "{}", ran.tail());
 }
 
-/// When each agent's process started.
+/// When the node agent process on each node started.
 fn agent_start_times(world: &TestCluster) -> std::collections::BTreeMap<String, u64> {
     world.statuses().into_iter().map(|(node, heartbeat)| (node, heartbeat.status.started_at.0)).collect()
 }

@@ -1,4 +1,4 @@
-//! "Healthy" means that containers work, and a failure shows its cause.
+//! Tests that a node is reported healthy only if containers work on it, and that failures show their cause.
 //!
 //! The `assert_` functions work on any cluster with a node `agents-1`, and leave it as it was.
 
@@ -11,7 +11,7 @@ use crate::world::{ExistingHosts, RunOutput, TestCluster, ok_if, poll_until};
 const TIMEOUT: Duration = Duration::from_mins(10);
 const AGENT: &str = "agents-1";
 const DOCKER: &str = "/opt/castrum/active/docker/store/usr/bin/docker";
-/// The addresses of two test DNS servers on the agent (RFC 5737).
+/// The addresses of two test DNS servers on `agents-1` (RFC 5737).
 const HOST_DNS: &str = "198.51.100.53";
 const OTHER_DNS: &str = "198.51.100.54";
 
@@ -28,7 +28,7 @@ while True:
     server.sendto(query[:2] + bytes([0x81, 0x80, 0, 1, 0, is_a, 0, 0, 0, 0]) + question + answer, client)
 "#;
 
-/// The agent has started a real container, and the check has left nothing behind.
+/// Asserts that the health check has started a real container on `agents-1` and removed it again.
 pub fn assert_container_check_passes(world: &TestCluster) {
     await_container_check(world, "ok", "a container started");
     poll_until(TIMEOUT, "the check to clean up", || {
@@ -37,7 +37,7 @@ pub fn assert_container_check_passes(world: &TestCluster) {
     });
 }
 
-/// Containers resolve an outside name through the resolver in the host's `/etc/resolv.conf`.
+/// Asserts that containers resolve an outside name through the resolver in the host's `/etc/resolv.conf`.
 pub fn assert_containers_use_host_resolvers(world: &TestCluster) {
     as_root(
         world,
@@ -47,7 +47,8 @@ pub fn assert_containers_use_host_resolvers(world: &TestCluster) {
     as_root(world, "cat /run/resolv.conf.saved >/etc/resolv.conf; rm /run/resolv.conf.saved");
 }
 
-/// `apply` (whose result is `ran`), `status` and `explain wait` all show `cause` in the log of a crashed unit.
+/// Asserts that `apply` (whose result is `ran`), `status` and `explain wait` all show `cause` in the log of a
+/// crashed unit.
 pub fn assert_log_is_shown(world: &TestCluster, ran: &RunOutput, cause: &str) {
     for ran in [ran, &run(world, &["status"]), &run(world, &["explain", "wait"])] {
         let mut lines = ran.stdout.lines().chain(ran.stderr.lines());
@@ -59,14 +60,16 @@ pub fn assert_log_is_shown(world: &TestCluster, ran: &RunOutput, cause: &str) {
 fn conflicts_crashes_and_broken_containers_are_reported_with_their_cause() {
     let (world, hosts) =
         TestCluster::on_existing_hosts("health", &[("masters", "master", 1), ("agents", "agent", 1)]);
-    // Longer than this test waits for any command: only an early report ends a run in time.
+    // These timeouts exceed `TIMEOUT`, so the test passes only if `apply` reports failures before they
+    // expire.
     world.edit(
         "stack: { name: swarm }",
         "timeouts: { boot: 30m, ready: 30m, heartbeat: 5m }\nstack: { name: swarm }",
     );
-    refuses_a_host_with_docker(&world, &hosts);
+    assert_host_with_docker_is_refused(&world, &hosts);
 
-    // The agent is a minimal host with the stub resolver of systemd-resolved. Its node agent cannot read its state.
+    // Make `agents-1` a minimal host with the stub resolver of systemd-resolved, and make the state of its
+    // node agent unreadable.
     hosts.exec(
         2,
         &format!(
@@ -92,9 +95,10 @@ fn conflicts_crashes_and_broken_containers_are_reported_with_their_cause() {
     assert_container_check_passes(&world);
     assert_eq!(resolve(&world, HOST_DNS, "bridge"), HOST_DNS);
 
-    // Docker chooses the file to read when it starts.
+    // Docker picks its `resolv.conf` at startup, so replace the stub resolver before the next step restarts
+    // Docker.
     as_root(&world, "echo nameserver 127.0.0.1 >/etc/resolv.conf");
-    a_broken_container_network_is_not_healthy(&world);
+    assert_broken_container_network_is_unhealthy(&world);
     assert_containers_use_host_resolvers(&world);
 
     world.edit("settings: {", &format!("settings: {{ docker: {{ dns: [{OTHER_DNS}, 198.51.100.55] }},"));
@@ -106,7 +110,7 @@ fn conflicts_crashes_and_broken_containers_are_reported_with_their_cause() {
     world.destroy_ok();
 }
 
-fn refuses_a_host_with_docker(world: &TestCluster, hosts: &ExistingHosts) {
+fn assert_host_with_docker_is_refused(world: &TestCluster, hosts: &ExistingHosts) {
     hosts.exec(
         2,
         r"cd /etc/systemd/system
@@ -126,11 +130,11 @@ fn refuses_a_host_with_docker(world: &TestCluster, hosts: &ExistingHosts) {
     }
     run(world, &["destroy", "--yes"]);
     hosts.exec(2, "test -S /run/docker.sock && systemctl is-active docker.socket && ip link show docker0");
-    // Follow the hint.
+    // Remove the conflicting Docker installation, as the error's hint suggests.
     hosts.exec(2, "systemctl disable --now docker.socket docker.service && ip link delete docker0");
 }
 
-fn a_broken_container_network_is_not_healthy(world: &TestCluster) {
+fn assert_broken_container_network_is_unhealthy(world: &TestCluster) {
     let iptables = "usr=/opt/castrum/active/docker/store/usr; lib=$usr/lib/x86_64-linux-gnu; \
         LD_LIBRARY_PATH=$lib XTABLES_LIBDIR=$lib/xtables $usr/sbin/iptables";
     as_root(
@@ -152,7 +156,8 @@ fn assert_containers_resolve_through(world: &TestCluster, server: &str) {
     as_root(world, &format!("{DOCKER} network rm test-dns"));
 }
 
-/// Runs a DNS server at `server`, and returns the address that a container on `network` gets for an outside name.
+/// Runs a DNS server at `server`, and returns the address that a container on `network` gets for an outside
+/// name.
 fn resolve(world: &TestCluster, server: &str, network: &str) -> String {
     let output = as_root(
         world,
@@ -183,7 +188,7 @@ fn agent_status(world: &TestCluster) -> Value {
     serde_json::from_str(&ran.stdout).unwrap_or_else(|error| panic!("{error}\n{}", ran.tail()))
 }
 
-/// Runs a shell script on the agent, and returns its output.
+/// Runs a shell script as root on `agents-1`, and returns its output.
 fn as_root(world: &TestCluster, script: &str) -> String {
     let command = format!("sudo sh -ec '{}'", script.replace('\'', r"'\''"));
     let ran = run(world, &["node", "ssh", AGENT, "--", &command]);

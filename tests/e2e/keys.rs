@@ -43,9 +43,9 @@ fn keys_rotate_under_writes_and_expired_certificates_are_renewed() {
     eprintln!("rotated in {:?}; {written} writes, longest gap {gap} ms", rotated.took);
     assert_no_write_lost(&world, &masters, written);
     old.assert_rejected(&world);
-    assert!(KeyringCopy::capture(&world).logs_in(&world, "masters-2"), "the new keyring logs in");
-    let asked = python(&world, QUERY_WITH_OLD_CERTIFICATE, &masters[0]);
-    assert!(asked.contains("refused"), "etcd accepts a certificate from the old CA: {asked}");
+    assert!(KeyringCopy::capture(&world).logs_in(&world, "masters-2"), "SSH should accept the new keyring");
+    let response = python(&world, QUERY_WITH_OLD_CERTIFICATE, &masters[0]);
+    assert!(response.contains("refused"), "etcd accepts a certificate from the old CA: {response}");
     assert_key_list_shows_new_ca(&world);
     world.apply_ok();
     assert_eq!(world.journal().last_steps(), Vec::<String>::new(), "a second `apply` changed something");
@@ -74,7 +74,7 @@ fn keys_rotate_under_writes_and_expired_certificates_are_renewed() {
 fn assert_no_write_lost(world: &TestCluster, masters: &[String], written: u64) {
     for master in masters {
         let found: u64 = python(world, READER, master).trim().parse().expect("a number");
-        assert!(written > 10 && found >= written, "{found} of {written} keys by {master}");
+        assert!(written > 10 && found >= written, "{master} has {found} of {written} written keys");
     }
 }
 
@@ -97,8 +97,11 @@ fn expire_node_certificates(world: &TestCluster) {
     let keyring = world.keyring();
     for node in world.nodes() {
         let role = if node.starts_with("masters-") { Role::Master } else { Role::Agent };
-        let identity =
-            NodeIdentity { node: node.parse().expect("a name"), role, addresses: vec![world.address(node)] };
+        let identity = NodeIdentity {
+            node: node.parse().expect("a valid name"),
+            role,
+            addresses: vec![world.address(node)],
+        };
         let rng = SystemRandom::new();
         let expired = keyring.update(|keyring| {
             keyring.renew(&identity, now - 2 * 365 * 24 * 3600, &rng).map(|issued| issued.pem)

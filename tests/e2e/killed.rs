@@ -31,7 +31,7 @@ const KILL_POINTS: &[KillPoint] = &[
 ];
 
 #[test]
-fn an_apply_killed_at_any_moment_is_completed_by_the_next() {
+fn apply_killed_at_any_stage_is_completed_by_the_next_apply() {
     let world = TestCluster::new("killed", SMALL, "");
     for (kill_point, matches_event) in KILL_POINTS {
         kill_when(&world, kill_point, *matches_event);

@@ -15,7 +15,7 @@ use crate::world::{APPLY_TIMEOUT, LARGE, TestCluster, is_component_phase, is_ste
 use crate::{access, health, user_data};
 
 const MASTERS: [&str; 3] = ["masters-1", "masters-2", "masters-3"];
-/// Long enough for a busy machine. No stage waits for one of these to expire.
+/// Blueprint timeouts that are long enough for a busy machine. No stage waits for a timeout to expire.
 const LIMITS: &str = "timeouts: { boot: 10m, ready: 8m, heartbeat: 2m }\n";
 
 /// A named part of the test. Each stage starts from the cluster that the previous one left.
@@ -96,8 +96,8 @@ fn replaced_master_rejoins(world: &TestCluster) {
 fn restore_returns_to_the_backup(world: &TestCluster) {
     put(world, "written", "before-backup");
     let backups = take_backup(world, &[]);
-    let [etcd, swarm] =
-        ["etcd", "swarm"].map(|store| backup_for(&backups, store)["name"].as_str().expect("a name"));
+    let [etcd, swarm] = ["etcd", "swarm"]
+        .map(|store| backup_for(&backups, store)["name"].as_str().expect("the name is a string"));
     put(world, "written", "after-backup");
     world.docker("masters-1", "service rm hello");
 
@@ -117,7 +117,7 @@ fn succeed(world: &TestCluster, arguments: &[&str]) {
     assert_eq!(ran.code, 0, "castrum {arguments:?} failed\n{}", ran.tail());
 }
 
-/// All nodes are healthy, no resource exists twice, and another `apply` has nothing to do.
+/// Asserts that all nodes are healthy, no resource exists twice, and another `apply` has nothing to do.
 fn assert_converged(world: &TestCluster) {
     let nodes: Vec<&str> = world.nodes().iter().map(String::as_str).collect();
     world.await_healthy(Duration::from_mins(2), &nodes, |_| true);

@@ -2,7 +2,8 @@
 //!
 //! They need root and the built binaries: `CASTRUM_BIN` or `target/dist/castrum`, with `castrum-agent` in the
 //! same directory. At most two clusters exist at once, whatever the number of test threads. Each run cleans
-//! up after killed earlier runs. Tests start in name order, so a long test that sorts last would run alone.
+//! up after killed earlier runs. Tests start in name order: give a long test an early name, so that
+//! it overlaps with the others.
 
 mod access;
 mod agent_update;

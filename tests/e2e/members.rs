@@ -16,7 +16,7 @@ const DOCKER: &str = "/opt/castrum/active/docker/store/usr/bin/docker";
 #[test]
 fn master_membership_changes_lose_no_etcd_writes() {
     let world = TestCluster::new("members", GROUPS, LIMITS);
-    let made = world.apply_ok();
+    let created = world.apply_ok();
     let store = etcd_invocation_id(&world);
     start_writer(&world);
 
@@ -27,8 +27,8 @@ fn master_membership_changes_lose_no_etcd_writes() {
     world.create_stray_manager_entry();
     assert_swarm_leader_is_reported(&world);
 
-    // Agents are created before the lost master is removed from etcd, and one of them reuses that master's
-    // address.
+    // Provoke address reuse: agent nodes are created before the lost master is removed from etcd, so one of
+    // them gets that master's address.
     let before = world.address("masters-2");
     world.delete_machines(&["masters-2", "agents-1"]);
     world.edit("agents: { role: agent, count: 1 }", "agents: { role: agent, count: 2 }");
@@ -60,7 +60,7 @@ fn master_membership_changes_lose_no_etcd_writes() {
     assert_eq!(etcd_invocation_id(&world), store, "etcd was restarted on a master that did not change");
     assert_no_write_lost(&world);
     assert_converged(&world);
-    let growth = [("made", made), ("1 to 3", grown), ("3 to 5", five), ("5 to 3", shrunk)];
+    let growth = [("created", created), ("1 to 3", grown), ("3 to 5", five), ("5 to 3", shrunk)];
     let losses = [("lost", replaced), ("replaced", recreated)];
     eprintln!(
         "{:?} {:?}",
@@ -82,8 +82,8 @@ fn renaming_the_master_group_preserves_etcd_and_the_swarm() {
     eprintln!("renamed in {:?}", ran.took);
     let value = world.ssh("heads-2", &format!("sudo {ETCDCTL} get kept --print-value-only"));
     assert_eq!((value.trim(), swarm("heads-3")), ("yes", before));
-    assert_eq!(members_by(&world, "heads-1"), ["heads-1", "heads-2", "heads-3"]);
-    assert_eq!(managers_by(&world, "heads-1"), 3);
+    assert_eq!(members_listed_by(&world, "heads-1"), ["heads-1", "heads-2", "heads-3"]);
+    assert_eq!(managers_listed_by(&world, "heads-1"), 3);
     assert_eq!(world.machines().len(), 4, "three masters and an agent");
     assert_converged(&world);
     world.destroy_ok();
@@ -118,18 +118,19 @@ fn assert_no_write_lost(world: &TestCluster) {
         ))
     );
     let message = world.ssh("masters-1", &check);
-    let numbers: Vec<u64> = message.split_whitespace().map(|word| word.parse().expect("a number")).collect();
-    let [noted, lost] = numbers.as_slice() else { panic!("{message}") };
-    eprintln!("{noted} writes were acknowledged during the membership changes, and {lost} were lost");
-    assert!(*noted > 20 && *lost == 0, "{message}");
+    let numbers: Vec<u64> =
+        message.split_whitespace().map(|number| number.parse().expect("a number")).collect();
+    let [acknowledged, lost] = numbers.as_slice() else { panic!("{message}") };
+    eprintln!("{acknowledged} writes were acknowledged during the membership changes, and {lost} were lost");
+    assert!(*acknowledged > 20 && *lost == 0, "{message}");
 }
 
 /// The names of the etcd members. Asserts that all are started and none is a learner.
 pub(crate) fn members(world: &TestCluster) -> Vec<String> {
-    members_by(world, "masters-1")
+    members_listed_by(world, "masters-1")
 }
 
-fn members_by(world: &TestCluster, master: &str) -> Vec<String> {
+fn members_listed_by(world: &TestCluster, master: &str) -> Vec<String> {
     let list = world.ssh(master, &format!("sudo {ETCDCTL} member list"));
     let mut names = Vec::new();
     for line in list.lines() {
@@ -143,12 +144,12 @@ fn members_by(world: &TestCluster, master: &str) -> Vec<String> {
 
 /// The number of swarm managers. Asserts that all are reachable.
 pub(crate) fn managers(world: &TestCluster) -> usize {
-    managers_by(world, "masters-1")
+    managers_listed_by(world, "masters-1")
 }
 
-fn managers_by(world: &TestCluster, master: &str) -> usize {
+fn managers_listed_by(world: &TestCluster, master: &str) -> usize {
     let mut list = world.swarm_members(master, "{{.Hostname}} {{.ManagerStatus}}");
-    // An agent that was promoted to manager has a manager status, so it is counted.
+    // Drop the agent nodes, except any that has a manager status because it was promoted.
     list.retain(|line| {
         !(line.starts_with("agents-") || line.starts_with("public-")) || line.trim().contains(' ')
     });
@@ -161,17 +162,18 @@ fn assert_swarm_leader_is_reported(world: &TestCluster) {
     poll_until(Duration::from_mins(2), "the swarm leader to be reported", || {
         let list = format!("sudo {DOCKER} node ls --format '{{{{.Hostname}}}} {{{{.ManagerStatus}}}}'");
         let list = world.ssh("masters-1", &list);
-        let leads: Vec<&str> = list.lines().filter_map(|line| line.trim().strip_suffix(" Leader")).collect();
+        let leaders: Vec<&str> =
+            list.lines().filter_map(|line| line.trim().strip_suffix(" Leader")).collect();
         let statuses = world.statuses();
         let reported = statuses.iter().filter(|(_, heartbeat)| {
             let swarm = heartbeat.status.components.iter().find(|(name, _)| name.as_str() == "swarm");
             swarm.is_some_and(|(_, status)| status.checks.values().any(|result| result.is_leader))
         });
         let reported: Vec<&str> = reported.map(|(node, _)| node.as_str()).collect();
-        if leads.len() == 1 && reported == leads {
+        if leaders.len() == 1 && reported == leaders {
             Ok(())
         } else {
-            Err(format!("reported {reported:?}, but the leader is {leads:?}"))
+            Err(format!("reported {reported:?}, but the leader is {leaders:?}"))
         }
     });
 }

@@ -31,20 +31,22 @@ fn preflight_failures_have_hints_and_fixed_machines_join() {
     println!("preflight failures found after {:?}", ran.took);
     assert_eq!(ran.code, 11, "{}", ran.tail());
     let nodes = by_name(&run_json(&world, &["status", "-o", "json"])["nodes"]);
-    // Of two nodes that cannot reach each other, the one that is checked first passes.
+    // Accept either outcome: of two nodes that cannot reach each other, the first one checked passes.
     let is_first = nodes["agents-2"]["healthy"] == true;
-    let (first, far) = if is_first { ("agents-2", "agents-3") } else { ("agents-3", "agents-2") };
+    let (first, unreachable_peer) =
+        if is_first { ("agents-2", "agents-3") } else { ("agents-3", "agents-2") };
     for node in ["masters-1", first] {
         assert_eq!(nodes[node]["healthy"], true, "{node} should meet all requirements");
     }
-    for node in ["agents-1", far, "agents-4"] {
+    for node in ["agents-1", unreachable_peer, "agents-4"] {
         assert_eq!(nodes[node]["components"]["healthy"], 0, "nothing should be installed on {node}");
     }
     let reports = by_name(&run_json(&world, &["preflight", "-o", "json"])["nodes"]);
-    let assert_failure = |node: &str, subject: PreflightCategory, args: &[&str]| {
+    let assert_failure = |node: &str, subject: PreflightCategory, expected_texts: &[&str]| {
         let failure = reports[node]["failures"].as_array().expect("a list").iter().find(|failure| {
             let text = failure["message"].as_str().unwrap_or_default();
-            failure["category"] == subject.as_str() && args.iter().all(|word| text.contains(word))
+            failure["category"] == subject.as_str()
+                && expected_texts.iter().all(|expected| text.contains(expected))
         });
         let failure =
             failure.unwrap_or_else(|| panic!("{node} has no preflight failure for {subject}: {reports:#?}"));
@@ -57,7 +59,7 @@ fn preflight_failures_have_hints_and_fixed_machines_join() {
         PreflightCategory::Names,
         &["the machine's address", &world.address("agents-1").to_string()],
     );
-    assert_failure(far, PreflightCategory::Reach, &[first]);
+    assert_failure(unreachable_peer, PreflightCategory::Reach, &[first]);
     assert_failure("agents-4", PreflightCategory::Mtu, &["1500", "masters-1"]);
 
     machines.fix(&unreachable);
@@ -114,8 +116,8 @@ impl Machines {
     /// Breaks a requirement on every agent but one. Returns the address of `agents-3`, which `agents-2` can
     /// no longer reach.
     fn break_requirements(&self, world: &TestCluster) -> String {
-        let far = world.address("agents-3").to_string();
-        self.network("agents-2", &format!("ip route replace unreachable {far}"));
+        let unreachable_peer = world.address("agents-3").to_string();
+        self.network("agents-2", &format!("ip route replace unreachable {unreachable_peer}"));
         self.network("agents-4", &format!("ip link set dev {LINK} mtu 1300"));
         let script = format!(
             "mkdir -p {SMALL_MOUNT}; mount -t tmpfs -o size=64m tmpfs {SMALL_MOUNT}; touch {EMPTY_HOSTS_FILE}; mount --bind {EMPTY_HOSTS_FILE} /etc/hosts"
@@ -134,11 +136,11 @@ impl Machines {
                 std::thread::sleep(Duration::from_millis(200));
             }
         });
-        far
+        unreachable_peer
     }
 
-    fn fix(&self, far: &str) {
-        self.network("agents-2", &format!("ip route del unreachable {far}"));
+    fn fix(&self, unreachable_peer: &str) {
+        self.network("agents-2", &format!("ip route del unreachable {unreachable_peer}"));
         self.network("agents-4", &format!("ip link set dev {LINK} mtu 1500"));
         let free = format!("pkill -f 'http.server 910[0]'; umount {SMALL_MOUNT} /etc/hosts");
         assert!(self.inside("agents-1", &free).status().expect("`nsenter` starts").success());
@@ -152,5 +154,7 @@ fn run_json(world: &TestCluster, args: &[&str]) -> Value {
 
 fn by_name(nodes: &Value) -> BTreeMap<String, Value> {
     let nodes = nodes.as_array().expect("a list").iter();
-    nodes.map(|node| (node["name"].as_str().expect("a name").to_owned(), node.clone())).collect()
+    nodes
+        .map(|node| (node["name"].as_str().expect("the name is a string").to_owned(), node.clone()))
+        .collect()
 }

@@ -77,12 +77,12 @@ fn recover_uses_the_blueprint_login_on_existing_hosts() {
 
 /// Whether each re-enrollment step ended before the next one started.
 fn steps_were_sequential(world: &TestCluster) -> bool {
-    let mut under_way = 0;
+    let mut in_progress = 0;
     let journal = world.journal();
     journal.last_run().iter().all(|event| {
-        under_way += i32::from(is_step_event(event, "step-started", "re-enroll "));
-        under_way -= i32::from(is_step_event(event, "step-done", "re-enroll "));
-        under_way <= 1
+        in_progress += i32::from(is_step_event(event, "step-started", "re-enroll "));
+        in_progress -= i32::from(is_step_event(event, "step-done", "re-enroll "));
+        in_progress <= 1
     })
 }
 
@@ -92,7 +92,7 @@ fn generations(world: &TestCluster) -> BTreeMap<String, u64> {
 
 fn delete_local_state(world: &TestCluster) {
     for dir in [".castrum", "config"] {
-        fs::remove_dir_all(world.dir().join(dir)).expect("it was there");
+        fs::remove_dir_all(world.dir().join(dir)).expect("the directory is removed");
     }
 }
 
@@ -169,7 +169,7 @@ fn assert_second_recover_changes_nothing(world: &TestCluster, key: &UserSshKey) 
     assert!(ran.stderr.contains("nothing to recover"), "{}", ran.tail());
     assert_eq!(read(), before);
     fs::remove_file(world.dir().join(".castrum/journal.jsonl")).expect("a journal");
-    assert_eq!(recover(world, key, &[]).code, 0, "only the journal is lost");
+    assert_eq!(recover(world, key, &[]).code, 0, "`recover` should succeed if only the journal is missing");
 }
 
 /// Reboots all nodes, so that components load the new keys from disk, and asserts that the cluster is
@@ -238,12 +238,12 @@ impl KeyringCopy {
         }
         let unlock = Unlock::KeyFile(dir.path().join("keyring.key"));
         let file = KeyringFile::new(dir.path().join("keyring"), world.id(), unlock);
-        let lost = Self { trust: Trust::open(file, Vec::new()).expect("it opens"), dir };
+        let copy = Self { trust: Trust::open(file, Vec::new()).expect("the keyring opens"), dir };
         assert!(
-            lost.can_call_agent(world, "masters-1") && lost.logs_in(world, "agents-1"),
+            copy.can_call_agent(world, "masters-1") && copy.logs_in(world, "agents-1"),
             "the copied keyring should have access to the cluster"
         );
-        lost
+        copy
     }
 
     pub(super) fn assert_rejected(&self, world: &TestCluster) {
@@ -259,22 +259,26 @@ impl KeyringCopy {
         let authorities = [self.trust.ca_pem(), world.trust().ca_pem()].concat();
         let tls = ClientTls::from_pem(&identity.certificate.pem, &identity.private_key_pem(), &authorities);
         let dialer = DirectDialer(SocketAddr::new(world.address(node), AGENT_PORT));
-        let client =
-            MasterClient::new(node.parse().expect("a name"), Arc::new(dialer), tls.expect("an identity"));
+        let client = MasterClient::new(
+            node.parse().expect("a valid name"),
+            Arc::new(dialer),
+            tls.expect("an identity"),
+        );
         block_on(client.self_status()).is_ok()
     }
 
     pub(super) fn logs_in(&self, world: &TestCluster, node: &str) -> bool {
         use std::os::unix::fs::PermissionsExt as _;
         let path = self.dir.path().join("ssh-key");
-        let key = self.trust.keyring().expect("it opens").ssh_key_openssh().expect("a key");
-        fs::write(&path, &*key).expect("written");
+        let key = self.trust.keyring().expect("the keyring opens").ssh_key_openssh().expect("a key");
+        fs::write(&path, &*key).expect("the file is written");
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).expect("private");
         ssh(world, node, &path, "true")
     }
 }
 
-/// Adds a key to `access.authorizedKeys` of a running cluster and removes it again. Neither change replaces a machine.
+/// Adds a key to `access.authorizedKeys` of a running cluster and removes it again. Neither change replaces a
+/// machine.
 pub fn assert_authorized_keys_reach_existing_nodes(world: &TestCluster) {
     let (key, units) = (UserSshKey::new(), world.units());
     let private = key.home.join(".ssh/id_ed25519");

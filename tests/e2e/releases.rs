@@ -98,7 +98,7 @@ fn upgrade_loses_no_writes_and_only_reversible_components_roll_back() {
     }
     for master in &masters {
         let found: u64 = python(&world, READER, master).trim().parse().expect("a number");
-        assert!(written > 10 && found >= written, "{found} of {written} keys by {master}");
+        assert!(written > 10 && found >= written, "{master} has {found} of {written} written keys");
     }
     assert_eq!(restarted(&before, &world), names(&UPGRADED));
 
@@ -107,7 +107,7 @@ fn upgrade_loses_no_writes_and_only_reversible_components_roll_back() {
     assert_eq!(refused.code, REFUSED, "{}", refused.tail());
     let message = refused.stderr.split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(message.contains("this downgrade is not supported"), "{}", refused.tail());
-    assert_eq!(world.units(), before, "a rollback that is refused does nothing");
+    assert_eq!(world.units(), before, "a refused rollback restarted a unit");
     let back = run(&world, &["rollback", "--yes"], &["containerd", "prometheus"]);
     assert_eq!(back.code, 0, "{}", back.tail());
     eprintln!("rolled back in {:?}", back.took);
@@ -196,8 +196,10 @@ fn versions(world: &TestCluster, component: &str) -> BTreeSet<String> {
 
 /// The bundle of a component, as the lock file pins it.
 fn bundle(world: &TestCluster, component: &str) -> Digest {
-    let lock =
-        Project::for_blueprint(&world.blueprint()).read_lock().expect("a lock file").expect("it exists");
+    let lock = Project::for_blueprint(&world.blueprint())
+        .read_lock()
+        .expect("a lock file")
+        .expect("the lock file exists");
     lock.pins.components[component].bundle.as_ref().expect("a bundle").digest.clone()
 }
 
@@ -224,11 +226,15 @@ fn assert_upgrade_check_changes_nothing(world: &TestCluster) {
     for expected in
         ["etcd-server 3.4.", "docker.io 20.10.", "restart, irreversible", "containerd 1.6.", "prometheus 2."]
     {
-        assert!(checked.stdout.contains(expected), "no `{expected}`\n{}", checked.stdout);
+        assert!(checked.stdout.contains(expected), "the output lacks `{expected}`\n{}", checked.stdout);
     }
     assert_eq!(world.units(), before);
     world.apply_ok();
-    assert_eq!(world.journal().last_steps(), Vec::<String>::new(), "an apply upgrades nothing");
+    assert_eq!(
+        world.journal().last_steps(),
+        Vec::<String>::new(),
+        "`apply` should not upgrade pinned versions"
+    );
 }
 
 /// Starts the etcd writer on `agents-1`, and returns the masters' addresses.
@@ -250,7 +256,7 @@ pub(super) fn start_writing(world: &TestCluster) -> Vec<String> {
 /// milliseconds.
 pub(super) fn stop_writing(world: &TestCluster) -> (u64, u64) {
     let output = world.ssh("agents-1", "sudo systemctl stop writer; cat /run/written");
-    let mut numbers = output.split_whitespace().map(|word| word.parse().expect("a number"));
+    let mut numbers = output.split_whitespace().map(|number| number.parse().expect("a number"));
     (numbers.next().expect("a count"), numbers.next().expect("a time"))
 }
 
@@ -259,11 +265,12 @@ pub(super) fn python(world: &TestCluster, script: &str, arg: &str) -> String {
     world.ssh("agents-1", &format!("sudo python3 - {arg} <<'END'\n{script}\nEND"))
 }
 
-/// Copies the current certificate and key of `masters-1` to `path` on `agents-1`, because etcd rejects an agent's own key.
+/// Copies the current certificate and key of `masters-1` to `path` on `agents-1`, because etcd rejects an
+/// agent's own key.
 pub(super) fn copy_master_key_to_agent(world: &TestCluster, path: &str) {
     let pair = world.exec("masters-1", "cd /var/lib/castrum/pki && cat node.crt node.key");
     let path = world.root("agents-1").join(path.trim_start_matches('/'));
-    atomic::write(&path, pair.as_bytes(), 0o600).expect("written");
+    atomic::write(&path, pair.as_bytes(), 0o600).expect("the file is written");
 }
 
 fn address(world: &TestCluster, node: &str) -> String {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::world::{APPLY_TIMEOUT, SMALL, TestCluster, poll_until};
 
-/// The exit code of a safety guard.
+/// Exit code of a command that a safety check refused.
 const REFUSED: i32 = 24;
 
 #[test]

@@ -58,7 +58,7 @@ impl<'a> Operator<'a> {
         let listed: Value =
             serde_json::from_str(&self.run(0, &["backup", "list", "-o", "json"]).stdout).expect("JSON");
         let items = listed["items"].as_array().expect("a list");
-        items.iter().map(|item| item["name"].as_str().expect("a name").to_owned()).collect()
+        items.iter().map(|item| item["name"].as_str().expect("the name is a string").to_owned()).collect()
     }
 }
 

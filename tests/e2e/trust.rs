@@ -63,8 +63,8 @@ fn an_expired_token_is_refused(world: &TestCluster) {
         keyring.update(|keyring| keyring.offer_token(&boot.node, boot.incarnation, boot.expires, now));
     let rogue = RogueNode::new(world, "expired", &boot, &offered.expect("a token").expose());
     sleep(Duration::from_secs(2));
-    let asked = rogue.request_join();
-    let reason = asked.await_refusal(|| {
+    let pending_join = rogue.request_join();
+    let reason = pending_join.await_refusal(|| {
         let mut command = world.castrum_in(&copy);
         command.args(["apply", "--yes"]);
         let ran = RunningProcess::start(command, world.dir()).wait(APPLY_TIMEOUT);
@@ -95,7 +95,7 @@ fn manifests_that_are_old_or_forged_are_refused(world: &TestCluster) {
     forged.signature = STANDARD.encode(signature);
     let foreign = sign(&|manifest| {
         manifest.generation += 1;
-        manifest.cluster = "0123456789ab".parse().expect("an id");
+        manifest.cluster = "0123456789ab".parse().expect("a valid id");
     });
     let master = world.master("masters-1");
     for (kind, signed) in [("older", older), ("other", other), ("forged", forged), ("foreign", foreign)] {
@@ -104,7 +104,7 @@ fn manifests_that_are_old_or_forged_are_refused(world: &TestCluster) {
         assert!(reason.is_some_and(|reason| !reason.is_empty()), "the {kind} manifest was accepted");
     }
     let answer = block_on(master.publish(std::slice::from_ref(&published_manifest))).expect("an answer");
-    assert!(answer.refused.is_empty(), "the same manifest again: {:?}", answer.refused);
+    assert!(answer.refused.is_empty(), "republishing the current manifest was refused: {:?}", answer.refused);
     let published = &world.watch()[0].published[&manifest.node];
     assert_eq!(published.generation, published_manifest.generation);
 }
@@ -113,8 +113,8 @@ fn a_corrupted_blob_is_not_unpacked(world: &TestCluster) {
     let lock = castrum_engine::state::Project::for_blueprint(&world.blueprint())
         .read_lock()
         .expect("a lock file")
-        .expect("it exists");
-    let component: ComponentName = "node-exporter".parse().expect("a name");
+        .expect("the lock file exists");
+    let component: ComponentName = "node-exporter".parse().expect("a valid name");
     let bundle = lock.pins.components[&component].bundle.as_ref().expect("a bundle").digest.clone();
     let blob = format!("/var/lib/castrum/artifacts/{bundle}");
     for node in ["masters-1", "public-1"] {

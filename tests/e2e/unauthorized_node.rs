@@ -46,7 +46,7 @@ impl<'w> RogueNode<'w> {
         let (body, ca) = (self.root.join("request.json"), self.root.join("ca.pem"));
         fs::write(&body, &request.stdout).expect("a request");
         fs::write(&ca, self.world.trust().ca_pem()).expect("a certificate");
-        let host = node_dns(&"masters-1".parse().expect("a name"));
+        let host = node_dns(&"masters-1".parse().expect("a valid name"));
         let port = BootConfig::PORT;
         let mut curl = Command::new("curl");
         curl.args(["--silent", "--show-error", "--noproxy", "*", "--max-time", "40", "--cacert"]).arg(&ca);

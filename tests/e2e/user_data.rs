@@ -8,7 +8,8 @@ use castrum_model::trust::JoinToken;
 
 use crate::world::TestCluster;
 
-/// Validates against cloud-init's schema: the user data of one node per group, and the variant with disks that AWS machines get.
+/// Validates against cloud-init's schema: the user data of one node per group, and the variant with disks
+/// that AWS machines get.
 pub fn assert_user_data_is_valid(world: &TestCluster) {
     let mut nodes: Vec<String> = world.machines().into_keys().collect();
     let group = |node: &mut String| node.rsplit_once('-').map(|(group, _)| group.to_owned());
@@ -34,6 +35,6 @@ pub fn assert_user_data_is_valid(world: &TestCluster) {
         disks: vec![BootDisk { volume: "vol-0a1b2c".to_owned(), mount: "/srv/data".to_owned() }],
         boot_config: Some(&boot),
     });
-    fs::write(world.root(node).join("run/with-disks"), with_disks).expect("written");
+    fs::write(world.root(node).join("run/with-disks"), with_disks).expect("the file is written");
     world.exec(node, "cloud-init schema --config-file /run/with-disks && rm /run/with-disks");
 }

@@ -18,14 +18,14 @@ fn agent(text: &str) -> Blob {
 }
 
 fn node(text: &str) -> NodeName {
-    text.parse().expect("a name")
+    text.parse().expect("a valid name")
 }
 
-/// Applies with another agent binary. Returns the outcome and the time at which each node updated.
+/// Applies with another node agent binary. Returns the outcome and when each node updated.
 async fn update_agent(harness: &Harness, binary: &Blob) -> (Outcome, Vec<(NodeName, Timestamp)>) {
     harness.project.change(|lock| lock.pins.agent = Some(binary.clone()));
     harness.world.record();
-    let (outcome, _) = harness.apply().await.expect("rendered");
+    let (outcome, _) = harness.apply().await.expect("manifests render");
     let mut updated = Vec::new();
     for event in harness.world.events() {
         match event.kind {
@@ -45,13 +45,16 @@ fn names(updated: &[(NodeName, Timestamp)]) -> BTreeSet<&str> {
 fn agent_update_reaches_masters_one_at_a_time_and_agents_in_batches() {
     on_sim(async {
         let harness = Harness::new(small(5), Settings::default());
-        harness.apply().await.expect("rendered").0.progress.expect("ended");
+        harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
         let (outcome, updated) = update_agent(&harness, &agent("next")).await;
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-        assert_eq!(updated.len(), harness.world.summary().len(), "each once: {updated:?}");
+        assert_eq!(updated.len(), harness.world.summary().len(), "each node should update once: {updated:?}");
         let masters: Vec<_> =
             updated.iter().filter(|(name, _)| name.as_str().starts_with("masters-")).collect();
-        assert!(masters.windows(2).all(|pair| pair[0].1 < pair[1].1), "one after the other: {masters:?}");
+        assert!(
+            masters.windows(2).all(|pair| pair[0].1 < pair[1].1),
+            "masters should update one at a time: {masters:?}"
+        );
         let reported_agent = |name: &NodeName| {
             outcome.observed.nodes[name]
                 .heartbeat
@@ -72,7 +75,7 @@ fn failed_agent_update_keeps_the_old_agent_and_stops_the_rollout() {
     for (bad, untouched) in [("masters-2", "masters-3"), ("agents-1", "")] {
         on_sim(async {
             let mut harness = Harness::new(small(3), Settings::default());
-            harness.apply().await.expect("rendered").0.progress.expect("ended");
+            harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
             harness.set_settings(Settings {
                 faults: Faults { bad_agents: [node(bad)].into(), ..Faults::default() },
                 ..Settings::default()
@@ -85,7 +88,11 @@ fn failed_agent_update_keeps_the_old_agent_and_stops_the_rollout() {
             assert!(names(&updated).contains(bad) && !names(&updated).contains(untouched), "{updated:?}");
             assert_converged(&harness);
             let (outcome, updated) = update_agent(&harness, &agent("next")).await;
-            assert_eq!((outcome.progress, updated), (Some(Progress::Partial), Vec::new()), "not tried again");
+            assert_eq!(
+                (outcome.progress, updated),
+                (Some(Progress::Partial), Vec::new()),
+                "the failed update should not be retried"
+            );
             harness.set_settings(Settings::default());
             let (outcome, updated) = update_agent(&harness, &agent("third")).await;
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);

@@ -12,9 +12,9 @@ use castrum_tests::cluster::small;
 use castrum_tests::fixture::{PlanFixture, machine, name};
 use castrum_tests::harness::{Harness, on_sim};
 
-fn pinned(want: Availability, fixture: &PlanFixture) -> PinnedAvailability {
+fn pinned(availability: Availability, fixture: &PlanFixture) -> PinnedAvailability {
     PinnedAvailability {
-        desired: want,
+        desired: availability,
         since: fixture.now,
         reason: None,
         timeout_seconds: None,
@@ -23,38 +23,43 @@ fn pinned(want: Availability, fixture: &PlanFixture) -> PinnedAvailability {
 }
 
 /// A converged cluster in which `agents-1` should have the availability `want`.
-fn with_desired_availability(want: Availability) -> PlanFixture {
+fn with_desired_availability(availability: Availability) -> PlanFixture {
     let mut fixture = PlanFixture::converged(&small(2));
-    let pinned = pinned(want, &fixture);
+    let pinned = pinned(availability, &fixture);
     fixture.desired.state.apply(StateChange::Cordon { node: name("agents-1"), cordon: pinned });
     fixture
 }
 
 /// Like `with_desired_availability`, after the node has accepted its manifest and reported this status.
-fn with_reported_availability(want: Availability, reached: bool, workload: Option<u32>) -> PlanFixture {
-    let mut fixture = with_desired_availability(want);
+fn with_reported_availability(
+    availability: Availability,
+    reached: bool,
+    workload: Option<u32>,
+) -> PlanFixture {
+    let mut fixture = with_desired_availability(availability);
     let plan = fixture.plan();
     let Action::Publish { manifest, content } = &plan.steps[0].action else { panic!("{plan:#?}") };
-    let observed_node = fixture.observed.nodes.get_mut(&name("agents-1")).expect("known");
-    let published = observed_node.published.as_mut().expect("published");
+    let observed_node = fixture.observed.nodes.get_mut(&name("agents-1")).expect("the node is observed");
+    let published = observed_node.published.as_mut().expect("the node has a manifest");
     (published.generation, published.content) = (manifest.generation, content.clone());
     let content = content.clone();
     fixture.edit_status("agents-1", |status| {
         (status.generation, status.content) = (manifest.generation, Some(content));
-        status.availability = Some(AvailabilityStatus { desired: want, reached, workload, note: None });
+        status.availability =
+            Some(AvailabilityStatus { desired: availability, reached, workload, note: None });
     });
     fixture
 }
 
 #[test]
 fn cordon_changes_only_the_availability_in_the_node_manifest() {
-    for want in [Availability::Cordoned, Availability::Drained] {
-        let fixture = with_desired_availability(want);
+    for availability in [Availability::Cordoned, Availability::Drained] {
+        let fixture = with_desired_availability(availability);
         let plan = fixture.plan();
         let [step] = plan.steps.as_slice() else { panic!("{plan:#?}") };
         let Action::Publish { manifest, .. } = &step.action else { panic!("{step:#?}") };
-        assert_eq!((manifest.node.as_str(), manifest.availability), ("agents-1", want));
-        assert_eq!(step.reason.to_string(), format!("it will be {want}"));
+        assert_eq!((manifest.node.as_str(), manifest.availability), ("agents-1", availability));
+        assert_eq!(step.reason.to_string(), format!("it will be {availability}"));
         let status =
             &fixture.observed.nodes[&name("agents-1")].heartbeat.as_ref().expect("a heartbeat").status;
         let same = manifest.components.iter().all(|c| status.components[&c.name].applied == c.digest);
@@ -91,7 +96,7 @@ fn advance_time(fixture: &mut PlanFixture, millis: u64) {
     fixture.now = fixture.now.plus(millis);
     for node in fixture.nodes() {
         fixture.edit_status(node.as_str(), |status| status.at = status.at.plus(millis));
-        let observed_node = fixture.observed.nodes.get_mut(&node).expect("known");
+        let observed_node = fixture.observed.nodes.get_mut(&node).expect("the node is observed");
         observed_node.heartbeat.as_mut().expect("a heartbeat").at = fixture.now;
     }
 }
@@ -103,7 +108,7 @@ fn drain_timeout_restarts_with_a_new_manifest() {
     advance_time(&mut fixture, late);
     assert_eq!(fixture.plan().progress(), Progress::Partial);
     let (node, now) = (name("agents-1"), fixture.now);
-    let current = fixture.observed.nodes[&node].published.clone().expect("published");
+    let current = fixture.observed.nodes[&node].published.clone().expect("the node has a manifest");
     fixture.observed.record_published(&node, current.clone(), now);
     assert_eq!(fixture.plan().progress(), Progress::Partial, "the manifest is unchanged");
     let next = ManifestVersion { generation: current.generation + 1, ..current };
@@ -134,8 +139,8 @@ fn remaining_tasks_are_awaited_until_the_drain_timeout() {
     );
     let plan = fixture.plan();
     assert_eq!((plan.progress(), plan.failures.len()), (Progress::Pending, 0));
-    let outlook = plan.blocked[0].explain(&fixture.desired, &fixture.observed);
-    assert_eq!(outlook.timeout_seconds, Some(fixture.desired.limits.drain_seconds));
+    let explanation = plan.blocked[0].explain(&fixture.desired, &fixture.observed);
+    assert_eq!(explanation.timeout_seconds, Some(fixture.desired.limits.drain_seconds));
     // The node keeps sending heartbeats while the drain times out.
     let late = u64::from(fixture.desired.limits.drain_seconds) * 1000;
     assert!(plan.wake_at.is_some_and(|at| at <= fixture.now.plus(late)));
@@ -157,8 +162,8 @@ fn remaining_tasks_are_awaited_until_the_drain_timeout() {
 
 #[test]
 fn cordoned_node_needs_no_steps_until_it_is_uncordoned() {
-    for (want, workload) in [(Availability::Cordoned, None), (Availability::Drained, Some(0))] {
-        let mut fixture = with_reported_availability(want, true, workload);
+    for (availability, workload) in [(Availability::Cordoned, None), (Availability::Drained, Some(0))] {
+        let mut fixture = with_reported_availability(availability, true, workload);
         assert_eq!((fixture.steps().len(), fixture.plan().progress()), (0, Progress::Converged));
         fixture.desired.apply(StateChange::Uncordon(name("agents-1")));
         let plan = fixture.plan();
@@ -191,12 +196,12 @@ fn slow(millis: u64) -> Settings {
     Settings { component, ..Settings::default() }
 }
 
-fn set_availability(harness: &Harness, nodes: &[&str], want: Availability) {
+fn set_availability(harness: &Harness, nodes: &[&str], availability: Availability) {
     harness.project.change(|lock| {
         for node in nodes {
             let since = harness.world.now();
             let pinned = PinnedAvailability {
-                desired: want,
+                desired: availability,
                 since,
                 reason: None,
                 timeout_seconds: None,
@@ -219,12 +224,12 @@ fn is_drained(outcome: &castrum_engine::reconcile::Outcome, node: &str) -> bool 
 fn parallel_drain_is_idempotent_and_restarts_nothing() {
     on_sim(async {
         let harness = Harness::new(small(3), slow(4_000));
-        harness.apply().await.expect("rendered");
+        harness.apply().await.expect("manifests render");
         harness.world.record();
         set_availability(&harness, &["agents-1", "agents-3", "edges-1"], Availability::Drained);
         for round in 0..2 {
             let before = harness.world.now();
-            let (outcome, recorder) = harness.apply().await.expect("rendered");
+            let (outcome, recorder) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
             assert!(["agents-1", "agents-3", "edges-1"].iter().all(|node| is_drained(&outcome, node)));
             let took = harness.world.now().since(before);
@@ -236,7 +241,7 @@ fn parallel_drain_is_idempotent_and_restarts_nothing() {
         for node in harness.project.lock().state.cordons().keys() {
             harness.project.apply(StateChange::Uncordon(node.clone()));
         }
-        let (outcome, recorder) = harness.apply().await.expect("rendered");
+        let (outcome, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!((outcome.progress, recorder.started().len()), (Some(Progress::Converged), 3));
         let all_active = |outcome: &castrum_engine::reconcile::Outcome| {
             outcome.observed.nodes.values().all(|observed_node| {
@@ -244,8 +249,12 @@ fn parallel_drain_is_idempotent_and_restarts_nothing() {
             })
         };
         assert!(all_active(&outcome), "a node is not active again");
-        let started =
-            harness.world.events().into_iter().filter(|h| matches!(h.kind, SimEventKind::Started(_))).count();
+        let started = harness
+            .world
+            .events()
+            .into_iter()
+            .filter(|event| matches!(event.kind, SimEventKind::Started(_)))
+            .count();
         assert_eq!(started, 0);
     });
 }
@@ -254,19 +263,19 @@ fn parallel_drain_is_idempotent_and_restarts_nothing() {
 fn node_that_dies_during_a_drain_fails_and_is_drained_after_recovery() {
     on_sim(async {
         let harness = Harness::new(small(2), slow(30_000));
-        harness.apply().await.expect("rendered");
+        harness.apply().await.expect("manifests render");
         set_availability(&harness, &["agents-1"], Availability::Drained);
         let dies = async {
             let clock = harness.world.clock();
             clock.sleep_until(clock.now().plus(20_000)).await;
-            harness.sim.set(&machine("agents-1"), PowerState::Paused).await.expect("paused");
+            harness.sim.set(&machine("agents-1"), PowerState::Paused).await.expect("the machine is paused");
         };
         let (outcome, ()) = tokio::join!(harness.apply(), dies);
-        let outcome = outcome.expect("rendered").0;
+        let outcome = outcome.expect("manifests render").0;
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
         assert_eq!(outcome.plan.failures[0].subject.to_string(), "agents-1", "{:#?}", outcome.plan.failures);
-        harness.sim.set(&machine("agents-1"), PowerState::On).await.expect("thawed");
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        harness.sim.set(&machine("agents-1"), PowerState::On).await.expect("the machine is resumed");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert!(outcome.progress == Some(Progress::Converged) && is_drained(&outcome, "agents-1"));
     });
 }
@@ -276,10 +285,10 @@ fn interrupted_drain_is_finished_by_the_next_run() {
     for after in (0..16_000).step_by(1_000) {
         on_sim(async {
             let harness = Harness::new(small(1), slow(4_000));
-            harness.apply().await.expect("rendered");
+            harness.apply().await.expect("manifests render");
             set_availability(&harness, &["agents-1"], Availability::Drained);
             harness.apply_stopped_after(after).await;
-            let (outcome, _) = harness.apply().await.expect("rendered");
+            let (outcome, _) = harness.apply().await.expect("manifests render");
             assert!(
                 outcome.progress == Some(Progress::Converged) && is_drained(&outcome, "agents-1"),
                 "{after}"

@@ -22,10 +22,11 @@ use castrum_tests::interceptor::{Interceptor, KillPoint};
 use serde_json::json;
 
 fn runtime() -> ComponentName {
-    "runtime".parse().expect("a name")
+    "runtime".parse().expect("a valid name")
 }
 
-/// The canary is edges-1. The batches are 2 to 4, 5 to 7, and 8, which starts while 7 is still draining.
+/// One master and eight public agents, with the runtime setting `level`. A change reaches the canary edges-1,
+/// then the batches edges-2 to 4, edges-5 to 7, and edges-8, which starts while edges-7 is still draining.
 fn cluster(level: u32) -> Cluster {
     let base = Cluster::new(castrum_tests::stack::stack()).group("masters", Role::Master, 1);
     let base = base.group("edges", Role::PublicAgent, 8).set("runtime", "level", json!(level));
@@ -53,7 +54,7 @@ async fn before_a_change_that_fails_on(node: &str) -> (Harness, Observed) {
 }
 
 async fn apply_expecting(harness: &Harness, expected: Progress) -> Outcome {
-    let (outcome, _) = harness.apply().await.expect("rendered");
+    let (outcome, _) = harness.apply().await.expect("manifests render");
     assert_eq!(outcome.progress, Some(expected), "{:#?}", outcome.plan);
     outcome
 }
@@ -73,7 +74,9 @@ fn restarts(harness: &Harness, node: &str) -> Vec<bool> {
     let (mut drained, mut restarts) = (false, Vec::new());
     for event in harness.world.events().iter().filter(|event| event.node == name(node)) {
         match &event.kind {
-            SimEventKind::AvailabilitySet(_, want) => drained = *want == Availability::Drained,
+            SimEventKind::AvailabilitySet(_, availability) => {
+                drained = *availability == Availability::Drained;
+            }
             SimEventKind::Restarting(component, ..) if *component == runtime() => restarts.push(drained),
             _ => {}
         }
@@ -84,27 +87,31 @@ fn restarts(harness: &Harness, node: &str) -> Vec<bool> {
 
 #[test]
 fn failed_batch_rolls_back_and_earlier_batches_keep_the_change() {
-    for (fails, mates, keep) in
+    for (failing_node, batch_peers, still_changed) in
         [("edges-3", vec![2, 4], vec![1]), ("edges-7", vec![5, 6, 8], vec![1, 2, 3, 4])]
     {
         on_sim(async {
-            let (mut harness, before) = before_a_change_that_fails_on(fails).await;
+            let (mut harness, before) = before_a_change_that_fails_on(failing_node).await;
             let outcome = apply_expecting(&harness, Progress::Partial).await;
-            assert_eq!(changed(&before, &outcome.observed), keep);
-            for mate in mates {
+            assert_eq!(changed(&before, &outcome.observed), still_changed);
+            for peer in batch_peers {
                 assert_eq!(
-                    restarts(&harness, &format!("edges-{mate}")),
+                    restarts(&harness, &format!("edges-{peer}")),
                     [true, true],
                     "drained for both the change and the rollback"
                 );
             }
             let failures: Vec<String> =
                 outcome.plan.failures.iter().map(|failure| failure.subject.to_string()).collect();
-            assert_eq!(failures, [format!("change of {fails}")], "only the cause is reported");
-            let (_, recorder) = harness.apply().await.expect("rendered");
+            assert_eq!(
+                failures,
+                [format!("change of {failing_node}")],
+                "only the node that caused the rollback should be reported"
+            );
+            let (_, recorder) = harness.apply().await.expect("manifests render");
             assert_eq!(recorder.started(), [""; 0], "the change is not retried automatically");
             harness.set_settings(sim_settings(ComponentBehavior::default()));
-            let retried = harness.apply_with_retry(&outcome.observed).await.expect("rendered");
+            let retried = harness.apply_with_retry(&outcome.observed).await.expect("manifests render");
             assert_eq!(retried.progress, Some(Progress::Converged), "{:#?}", retried.plan);
             assert_eq!(changed(&before, &retried.observed).len(), 8);
             assert_converged(&harness);
@@ -136,7 +143,7 @@ async fn cancel_before_rollback(harness: &Harness) {
         canceller.cancel();
     };
     let (outcome, ()) = tokio::join!(engine.converge(harness.desired()), stops);
-    assert_eq!(outcome.expect("rendered").progress, None);
+    assert_eq!(outcome.expect("manifests render").progress, None);
     tokio::time::sleep(Duration::from_hours(1)).await;
 }
 
@@ -148,7 +155,7 @@ fn later_run_previews_and_performs_the_batch_rollback() {
         let (desired, now) = (harness.desired(), harness.world.now());
         let observed = harness.engine().0.observe(&desired).await;
         assert_eq!(changed(&before, &observed), [1, 2, 4]);
-        let preview = forecast(&desired, &observed, now).expect("rendered");
+        let preview = forecast(&desired, &observed, now).expect("manifests render");
         let steps = preview.rounds.iter().flat_map(|round| &round.steps);
         let reasons: Vec<_> = steps.map(|step| (step.action.node(), step.reason.to_string())).collect();
         let why = "it rolls back because edges-3 in the same batch rolled back";
@@ -162,23 +169,27 @@ fn later_run_previews_and_performs_the_batch_rollback() {
 #[test]
 fn batch_rollback_respects_min_available() {
     // With five nodes serving, one may be down at a time. With four, none may.
-    for (hanging, at_once, keep) in [(6..=8, Some(1), vec![1]), (5..=8, None, vec![1, 2, 4])] {
+    for (hanging, at_once, still_changed) in [(6..=8, Some(1), vec![1]), (5..=8, None, vec![1, 2, 4])] {
         on_sim(async {
             let (harness, before) = before_a_change_that_fails_on("edges-3").await;
             cancel_before_rollback(&harness).await;
             hanging.for_each(|number| harness.world.hang(&name(&format!("edges-{number}"))));
             tokio::time::sleep(Duration::from_mins(5)).await;
             let observed = harness.engine().0.observe(&harness.desired()).await;
-            let preview = forecast(&harness.desired(), &observed, harness.world.now()).expect("rendered");
+            let preview =
+                forecast(&harness.desired(), &observed, harness.world.now()).expect("manifests render");
             let rollbacks = preview.rounds.iter().map(|round| round.steps.len()).filter(|steps| *steps > 0);
             assert_eq!(rollbacks.max(), at_once);
-            assert_eq!(changed(&before, &apply_expecting(&harness, Progress::Partial).await.observed), keep);
+            assert_eq!(
+                changed(&before, &apply_expecting(&harness, Progress::Partial).await.observed),
+                still_changed
+            );
         });
     }
 }
 
 #[test]
-fn node_that_is_also_unhealthy_without_the_change_does_not_roll_back_its_batch() {
+fn batch_keeps_the_change_if_the_failed_node_stays_unhealthy_after_its_rollback() {
     on_sim(async {
         let (mut harness, before) = before_a_change_that_fails_on("edges-3").await;
         harness.set_settings(sim_settings(ComponentBehavior {
@@ -199,13 +210,13 @@ fn node_that_cannot_drain_keeps_the_change_and_is_not_retried() {
         harness.set_settings(slow);
         assert_eq!(changed(&before, &apply_expecting(&harness, Progress::Partial).await.observed), [1, 2, 4]);
         assert_eq!(restarts(&harness, "edges-2"), [true]);
-        assert_eq!(harness.apply().await.expect("rendered").1.started(), [""; 0]);
+        assert_eq!(harness.apply().await.expect("manifests render").1.started(), [""; 0]);
     });
 }
 
 #[test]
 fn killed_batch_rollback_is_finished_by_the_next_run() {
-    // Covers every operation from the first observation until the run only waits.
+    // Kill at each operation from the first observation until the run only waits.
     for nth in 0..8 {
         on_sim(async {
             let (harness, before) = before_a_change_that_fails_on("edges-3").await;
@@ -239,7 +250,7 @@ fn node_that_succeeds_on_retry_still_rolls_back_with_its_failed_batch() {
         harness.set_settings(fails_on(&["edges-2", "edges-3"]));
         let failed = apply_expecting(&harness, Progress::Partial).await.observed;
         harness.set_settings(fails_on(&["edges-3"]));
-        let again = harness.apply_with_retry(&failed).await.expect("rendered");
+        let again = harness.apply_with_retry(&failed).await.expect("manifests render");
         assert_eq!((again.progress, changed(&before, &again.observed)), (Some(Progress::Partial), vec![1]));
     });
 }
@@ -249,9 +260,14 @@ fn node_cordoned_after_the_change_rolls_back_with_its_batch() {
     on_sim(async {
         let (harness, before) = before_a_change_that_fails_on("edges-3").await;
         cancel_before_rollback(&harness).await;
-        let (want, since) = (Availability::Cordoned, harness.world.now());
-        let pinned =
-            PinnedAvailability { desired: want, since, reason: None, timeout_seconds: None, force: false };
+        let (availability, since) = (Availability::Cordoned, harness.world.now());
+        let pinned = PinnedAvailability {
+            desired: availability,
+            since,
+            reason: None,
+            timeout_seconds: None,
+            force: false,
+        };
         harness.project.apply(StateChange::Cordon { node: name("edges-2"), cordon: pinned });
         assert_eq!(changed(&before, &apply_expecting(&harness, Progress::Partial).await.observed), [1]);
     });
@@ -261,7 +277,7 @@ fn node_cordoned_after_the_change_rolls_back_with_its_batch() {
 fn with_runtime(version: &str) -> Cluster {
     let mut cluster = cluster(1);
     let rule = json!({"package": "runtime", "forward": "minor", "back": "patch", "reason": "A test rule."});
-    let declared = cluster.stack.components.get_mut(&runtime()).expect("declared");
+    let declared = cluster.stack.components.get_mut(&runtime()).expect("the stack has the component");
     declared.changes.versions = Some(serde_json::from_value(rule).expect("a rule"));
     let (name, architecture) = ("runtime".to_owned(), "amd64".to_owned());
     let (bundle, sha256) = (Some(blob(version)), Digest::of(version.as_bytes()));
@@ -289,7 +305,8 @@ fn irreversible_upgrade_has_no_batch_rollback() {
                     undeployed: std::collections::BTreeSet::new(),
                 });
             });
-            let preview = forecast(&harness.desired(), &observed, harness.world.now()).expect("rendered");
+            let preview =
+                forecast(&harness.desired(), &observed, harness.world.now()).expect("manifests render");
             let named =
                 preview.rounds.iter().flat_map(|round| &round.steps).filter_map(|step| match &step.action {
                     Action::Publish { manifest, .. } => {
@@ -303,7 +320,7 @@ fn irreversible_upgrade_has_no_batch_rollback() {
 }
 
 #[test]
-fn component_that_fails_to_start_is_not_mistaken_for_a_drain() {
+fn rollout_continues_past_a_draining_node_but_not_past_a_starting_component() {
     for (phase, continues) in [(Phase::Waiting, true), (Phase::Starting, false)] {
         let (before, mut fixture) =
             (PlanFixture::converged(&cluster(1)), PlanFixture::converged(&cluster(2)));

@@ -22,7 +22,7 @@ use castrum_tests::state::{DesiredFixture as _, StateFixture as _};
 /// A converged cluster of three masters with these provider settings.
 async fn converged_cluster(settings: &Settings) -> Harness {
     let harness = Harness::new(with_masters(3), settings.clone());
-    let outcome = harness.apply_until_observed().await.expect("rendered");
+    let outcome = harness.apply_until_observed().await.expect("manifests render");
     assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
     harness.world.record();
     harness
@@ -31,7 +31,7 @@ async fn converged_cluster(settings: &Settings) -> Harness {
 /// Runs `apply` and panics if it does not terminate.
 async fn apply(harness: &Harness) -> Outcome {
     let run = tokio::time::timeout(Duration::from_hours(4), harness.apply()).await;
-    run.expect("it ends").expect("rendered").0
+    run.expect("the run ends").expect("manifests render").0
 }
 
 fn store(harness: &Harness) -> MemberList {
@@ -41,7 +41,10 @@ fn store(harness: &Harness) -> MemberList {
 /// How often the machine of a node was created.
 fn times_created(harness: &Harness, node: &str) -> usize {
     let events = harness.world.events();
-    events.iter().filter(|h| h.node.as_str() == node && matches!(h.kind, SimEventKind::Created)).count()
+    events
+        .iter()
+        .filter(|event| event.node.as_str() == node && matches!(event.kind, SimEventKind::Created))
+        .count()
 }
 
 #[test]
@@ -63,7 +66,7 @@ fn hung_master_is_replaced_even_during_a_scale_up() {
     }
 }
 
-/// Masters that hang, and are to be replaced.
+/// The masters that `two_of_five_hang` freezes and marks for replacement.
 const HUNG: [&str; 2] = ["masters-2", "masters-3"];
 
 async fn two_of_five_hang() -> Harness {
@@ -104,8 +107,8 @@ fn masters_that_recover_halfway_through_removal_are_still_replaced() {
         for node in HUNG {
             harness.world.thaw(&name(node));
         }
-        let outcome = tokio::time::timeout(Duration::from_hours(4), run).await.expect("it ends");
-        assert_replaced(&harness, &outcome.expect("rendered"));
+        let outcome = tokio::time::timeout(Duration::from_hours(4), run).await.expect("the run ends");
+        assert_replaced(&harness, &outcome.expect("manifests render"));
     });
 }
 
@@ -113,7 +116,7 @@ fn masters_that_recover_halfway_through_removal_are_still_replaced() {
 fn renamed(masters: u32) -> Cluster {
     let mut cluster = with_masters(masters);
     let group = cluster.blueprint.groups.remove("masters").expect("a group");
-    cluster.blueprint.groups.insert("heads".parse().expect("a name"), group);
+    cluster.blueprint.groups.insert("heads".parse().expect("a valid name"), group);
     cluster
 }
 
@@ -203,7 +206,7 @@ fn agents_are_created_while_a_master_machine_fails_to_create() {
     on_sim(async {
         let mut harness = converged_cluster(&Settings::default()).await;
         for lost in ["masters-2", "agents-2"] {
-            harness.sim.remove(&machine(lost)).await.expect("lost");
+            harness.sim.remove(&machine(lost)).await.expect("the machine is deleted");
         }
         let mut settings = Settings::default();
         settings.faults.dead.insert("masters-2".to_owned());

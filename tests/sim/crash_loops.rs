@@ -8,7 +8,7 @@ use castrum_tests::fixture::{PlanFixture, name};
 fn crash(fixture: &mut PlanFixture, node: &str, component: &str) {
     fixture.set_phase(node, component, Phase::Starting);
     fixture.edit_status(node, |status| {
-        status.components.get_mut(component).expect("installed").crash_loop = true;
+        status.components.get_mut(component).expect("the component is installed").crash_loop = true;
     });
 }
 
@@ -22,7 +22,7 @@ fn failed_after(fixture: &mut PlanFixture, seconds: u64) -> Vec<String> {
 }
 
 #[test]
-fn a_crash_loop_ends_the_run_after_seconds_together_with_its_dependents() {
+fn crash_looping_component_and_its_dependents_fail_after_20_seconds() {
     let mut fixture = PlanFixture::converged(&small(2));
     crash(&mut fixture, "agents-1", "runtime");
     fixture.set_phase("agents-1", "engine", Phase::Waiting);
@@ -44,7 +44,7 @@ fn a_crash_loop_is_tolerated_while_a_dependency_is_not_healthy() {
 }
 
 #[test]
-fn a_quorum_member_may_crash_until_a_majority_has_started() {
+fn crash_loop_of_a_quorum_member_is_tolerated_until_a_majority_has_started() {
     let mut fixture = PlanFixture::converged(&small(2));
     crash(&mut fixture, "masters-1", "store");
     fixture.set_phase("masters-2", "store", Phase::Fetching);
@@ -56,7 +56,7 @@ fn a_quorum_member_may_crash_until_a_majority_has_started() {
 }
 
 #[test]
-fn a_crash_loop_is_tolerated_while_a_new_manifest_is_on_its_way() {
+fn crash_loop_is_tolerated_until_the_node_accepts_its_new_manifest() {
     let mut fixture = PlanFixture::converged(&small(2));
     crash(&mut fixture, "agents-1", "runtime");
     let node = fixture.observed.nodes.get_mut(&name("agents-1")).expect("a node");

@@ -15,7 +15,8 @@ fn master_with_a_missing_machine_is_removed_only_after_its_heartbeat_times_out()
     let mut fixture = PlanFixture::converged(&with_masters(3));
     fixture.observed.record_deletion(&machine("masters-2"));
     let mut plan_with_heartbeat = |ago_ms: i64| {
-        let at = &mut fixture.observed.nodes.get_mut(&name("masters-2")).expect("known").heartbeat;
+        let at =
+            &mut fixture.observed.nodes.get_mut(&name("masters-2")).expect("the node is observed").heartbeat;
         at.as_mut().expect("a heartbeat").at =
             Timestamp(fixture.observed.taken_at.0.saturating_add_signed(-ago_ms));
         fixture.now = fixture.observed.taken_at.plus(1_000);
@@ -57,7 +58,7 @@ fn dependents_of_a_failed_resource_are_not_awaited() {
         !pending.iter().any(|subject| subject.contains("/firewall/") || subject.contains("/subnet/")),
         "{pending:?}"
     );
-    // A subnet is useless without its gateway, and so are the resources in it.
+    // When a gateway's address fails, the private subnet behind it is not awaited either.
     let pending = lost(ResourceKind::Address, "gateway-a");
     assert!(!pending.iter().any(|subject| subject.ends_with("subnet/private-a")), "{pending:?}");
     assert!(
@@ -66,8 +67,8 @@ fn dependents_of_a_failed_resource_are_not_awaited() {
     );
 }
 
-/// A backstop: a run ends even if the stall analysis misses a case. `tests/mutants/run.sh` runs this
-/// test again with that analysis disabled.
+/// A run must end even if the planner's deadlock detection misses a case. `tests/mutants/run.sh` runs this
+/// test again with the detection disabled.
 #[test]
 fn run_ends_after_no_progress_for_the_longest_timeout() {
     let apply = |deadlocked: bool| {
@@ -75,7 +76,7 @@ fn run_ends_after_no_progress_for_the_longest_timeout() {
         on_sim(async move {
             let harness = Harness::new(small(2), Settings { faults, ..Settings::default() });
             let begun = harness.world.now();
-            let (outcome, _) = harness.apply().await.expect("rendered");
+            let (outcome, _) = harness.apply().await.expect("manifests render");
             let (plan, took) = (outcome.plan, harness.world.now().since(begun) / 1000);
             assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", plan.blocked);
             assert_eq!(
@@ -95,8 +96,9 @@ fn run_ends_after_no_progress_for_the_longest_timeout() {
 }
 
 #[test]
-fn first_pinned_bootstrap_node_wins_between_concurrent_runs() {
-    let (mut state, component): (_, ComponentName) = (small(1).lock.state, "pool".parse().expect("a name"));
+fn concurrent_runs_keep_the_bootstrap_node_that_was_recorded_first() {
+    let (mut state, component): (_, ComponentName) =
+        (small(1).lock.state, "pool".parse().expect("a valid name"));
     let mut set = |node: &NodeName, replaces: Option<&NodeName>| {
         let (node, replaces) = (node.clone(), replaces.cloned());
         state.apply(StateChange::SetBootstrapNode { component: component.clone(), node, replaces });
@@ -105,7 +107,11 @@ fn first_pinned_bootstrap_node_wins_between_concurrent_runs() {
     assert_eq!(set(&name("masters-2"), None), name("masters-2"));
     assert_eq!(set(&name("masters-1"), None), name("masters-2"));
     let (other, gone) = (name("masters-3"), name("masters-1"));
-    assert_eq!(set(&other, Some(&gone)), name("masters-2"), "the replaced node is not the pinned one");
+    assert_eq!(
+        set(&other, Some(&gone)),
+        name("masters-2"),
+        "the bootstrap node should change only if `replaces` names the current one"
+    );
     assert_eq!(set(&other, Some(&name("masters-2"))), other);
 }
 
@@ -115,10 +121,10 @@ fn member_missing_from_a_stale_observation_is_not_treated_as_dead() {
         on_sim(async {
             let faults = Faults { stale: 60_000, ..Faults::default() };
             let harness = Harness::new(with_masters(5), Settings { seed, faults, ..Settings::default() });
-            harness.apply().await.expect("rendered");
+            harness.apply().await.expect("manifests render");
             let members = harness.project.lock().state.members().clone();
             tokio::time::sleep(std::time::Duration::from_secs(45)).await;
-            let (outcome, recorder) = harness.apply().await.expect("rendered");
+            let (outcome, recorder) = harness.apply().await.expect("manifests render");
             assert_eq!(harness.project.lock().state.members(), &members, "{:#?}", recorder.started());
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         });
@@ -130,7 +136,7 @@ fn cancellation_does_not_wait_for_a_stale_provider() {
     on_sim(async {
         let faults = Faults { stale: 600_000, ..Faults::default() };
         let harness = Harness::new(with_masters(5), Settings { faults, ..Settings::default() });
-        harness.apply().await.expect("rendered");
+        harness.apply().await.expect("manifests render");
         let (engine, recorder, canceller) = harness.engine();
         let begun = engine.clock.now();
         let stop = async {
@@ -138,8 +144,8 @@ fn cancellation_does_not_wait_for_a_stale_provider() {
             canceller.cancel();
         };
         let (outcome, ()) = tokio::join!(engine.converge(harness.desired()), stop);
-        assert_eq!((outcome.expect("rendered").progress, recorder.started()), (None, Vec::new()));
-        assert!(engine.clock.now().since(begun) < 60_000, "it waited");
+        assert_eq!((outcome.expect("manifests render").progress, recorder.started()), (None, Vec::new()));
+        assert!(engine.clock.now().since(begun) < 60_000, "the cancelled run kept waiting for the provider");
         let observations =
             recorder.all().iter().filter(|event| matches!(event.kind, EventKind::Refreshed { .. })).count();
         assert_eq!(observations, 1);

@@ -20,8 +20,8 @@ use castrum_tests::fixture::{PlanFixture, machine, name};
 use castrum_tests::harness::{Harness, on_sim};
 use castrum_tests::state::{DesiredFixture as _, StateFixture as _};
 
-/// A converged cluster of three agents, scaled down to one.
-fn shrunk(at_once: u32) -> PlanFixture {
+/// A converged cluster of three agents whose blueprint now declares one, with `at_once` as `max_unavailable`.
+fn scaled_down(at_once: u32) -> PlanFixture {
     let cluster = |agents| small(agents).limits(|limits| limits.max_unavailable = at_once);
     let mut fixture = PlanFixture::converged(&cluster(3));
     let bootstrap_nodes = fixture.desired.state.bootstrap_nodes().clone();
@@ -42,18 +42,18 @@ fn mark_both_cordoned(fixture: &mut PlanFixture) {
 
 #[test]
 fn leaving_nodes_are_all_cordoned_then_drained_then_deleted() {
-    let mut fixture = shrunk(1);
+    let mut fixture = scaled_down(1);
     assert_eq!(steps(&fixture), ["cordon agents-2", "cordon agents-3"]);
     fixture.observed.record_decommission_stage(&name("agents-2"), DecommissionStage::Cordoned);
     assert_eq!(steps(&fixture), ["cordon agents-3"]);
     assert_eq!(fixture.condition("remove here/machine/agents-2"), Some(Condition::Turn));
     fixture.observed.record_decommission_stage(&name("agents-3"), DecommissionStage::Cordoned);
-    assert_eq!(steps(&fixture), ["drain agents-2"], "no more at once than the limit");
+    assert_eq!(steps(&fixture), ["drain agents-2"], "at most `max_unavailable` nodes should drain at once");
     assert_eq!(fixture.condition("remove here/machine/agents-3"), Some(Condition::Turn));
     fixture.observed.record_decommission_stage(&name("agents-2"), DecommissionStage::Removed);
     assert_eq!(steps(&fixture), ["remove here/machine/agents-2", "drain agents-3"]);
     let both = {
-        let mut fixture = shrunk(2);
+        let mut fixture = scaled_down(2);
         mark_both_cordoned(&mut fixture);
         steps(&fixture)
     };
@@ -62,7 +62,7 @@ fn leaving_nodes_are_all_cordoned_then_drained_then_deleted() {
 
 #[test]
 fn drain_timeout_forces_the_decommission() {
-    let mut fixture = shrunk(2);
+    let mut fixture = scaled_down(2);
     mark_both_cordoned(&mut fixture);
     fixture.observed.record_decommission_stage(&name("agents-3"), DecommissionStage::Removed);
     let (message, at) = ("no master answers".to_owned(), None);
@@ -75,12 +75,12 @@ fn drain_timeout_forces_the_decommission() {
     assert!(matches!(fixture.condition("drain agents-2"), Some(Condition::Retry { .. })));
     fixture.observed.record_decommission_stage(&name("agents-2"), DecommissionStage::DrainTimedOut(3));
     let plan = fixture.plan();
-    let forget = plan
+    let force_remove = plan
         .steps
         .iter()
         .find(|step| step.id.to_string() == "force-remove agents-2")
         .expect("the node is force-removed");
-    assert_eq!(forget.reason.to_string(), "the drain timed out with 3 of its tasks still running");
+    assert_eq!(force_remove.reason.to_string(), "the drain timed out with 3 of its tasks still running");
     failed(&mut fixture, &StepId::Decommission { node: name("agents-2"), stage: DecommissionStep::Force });
     fixture.now = fixture.now.plus(1_000_000);
     let plan = fixture.plan();
@@ -97,7 +97,7 @@ fn drain_timeout_forces_the_decommission() {
 
 #[test]
 fn nodes_are_not_decommissioned_if_the_platform_was_never_bootstrapped() {
-    let mut fixture = shrunk(1);
+    let mut fixture = scaled_down(1);
     fixture.desired = fixture.desired.with_bootstrap_nodes(&BTreeMap::new());
     let steps = fixture.steps();
     assert!(steps.contains(&"remove here/machine/agents-2".to_owned()), "{steps:?}");
@@ -134,7 +134,7 @@ fn masters_on_unlisted_existing_hosts_are_removed() {
     fixture.desired = with_existing_hosts(small(1), "masters", &["y"]).desired_with(&lock);
     let all = ["masters-1", "masters-2", "masters-3"].map(name).into();
     assert_eq!(masters_to_pin(&all, &fixture.desired, &fixture.observed), Ok([name("masters-2")].into()));
-    let rounds = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("rendered");
+    let rounds = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("manifests render");
     assert_eq!(rounds.progress, Progress::Converged, "{:#?}", rounds.rounds.last());
     let steps = rounds.rounds.iter().flat_map(|round| &round.steps).map(|step| step.id.to_string());
     let removed: BTreeSet<String> = steps.filter(|id| id.starts_with("remove here/machine")).collect();
@@ -186,7 +186,7 @@ fn existing_host_is_identified_by_its_private_address() {
 }
 
 /// Settings in which each node has three tasks that end one after another, each in `millis` milliseconds.
-fn busy(millis: u64) -> Settings {
+fn with_task_duration(millis: u64) -> Settings {
     let component =
         ComponentBehavior { tasks: 3, end: Range::exactly(millis), ..ComponentBehavior::default() };
     Settings { component, ..Settings::default() }
@@ -214,29 +214,29 @@ fn decommission_log(harness: &Harness) -> Vec<(NodeName, &'static str)> {
 fn decommission_stages(harness: &Harness, node: &str) -> Vec<&'static str> {
     decommission_log(harness)
         .into_iter()
-        .filter(|(leaver, _)| leaver.as_str() == node)
-        .map(|(_, what)| what)
+        .filter(|(event_node, _)| event_node.as_str() == node)
+        .map(|(_, stage)| stage)
         .collect()
 }
 
 #[test]
 fn scale_down_drains_leaving_nodes_and_leaves_the_others_alone() {
     on_sim(async {
-        let mut harness = Harness::new(small(3), busy(4_000));
-        harness.apply().await.expect("rendered");
+        let mut harness = Harness::new(small(3), with_task_duration(4_000));
+        harness.apply().await.expect("manifests render");
         harness.world.record();
         scale_agents(&mut harness, 1);
         let before = harness.world.now();
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert_converged(&harness);
-        assert!(harness.world.now().since(before) >= 12_000, "its tasks were waited for");
+        assert!(harness.world.now().since(before) >= 12_000, "the run should wait for the tasks to end");
         for node in ["agents-2", "agents-3"] {
             let stages = decommission_stages(&harness, node);
             assert_eq!(stages, ["cordoned", "drained", "off"], "{node}");
         }
         assert_eq!(decommission_log(&harness).len(), 6, "no other node is decommissioned");
-        let (outcome, recorder) = harness.apply().await.expect("rendered");
+        let (outcome, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!((outcome.progress, recorder.started().len()), (Some(Progress::Converged), 0));
     });
 }
@@ -245,13 +245,13 @@ fn scale_down_drains_leaving_nodes_and_leaves_the_others_alone() {
 fn endless_workload_is_cut_off_by_the_drain_timeout() {
     on_sim(async {
         let small = |agents| small(agents).limits(|limits| limits.drain_seconds = 60);
-        let mut harness = Harness::new(small(2), busy(3_600_000));
-        harness.apply().await.expect("rendered");
+        let mut harness = Harness::new(small(2), with_task_duration(3_600_000));
+        harness.apply().await.expect("manifests render");
         harness.world.record();
         scale_agents(&mut harness, 1);
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-        let stages: Vec<_> = decommission_log(&harness).into_iter().map(|(_, what)| what).collect();
+        let stages: Vec<_> = decommission_log(&harness).into_iter().map(|(_, stage)| stage).collect();
         assert_eq!(stages, ["cordoned", "forced", "off"]);
     });
 }
@@ -260,12 +260,12 @@ fn endless_workload_is_cut_off_by_the_drain_timeout() {
 fn interrupted_decommission_is_finished_by_the_next_run() {
     for after in (0..18_000).step_by(500) {
         on_sim(async {
-            let mut harness = Harness::new(small(3), busy(4_000));
-            harness.apply().await.expect("rendered");
+            let mut harness = Harness::new(small(3), with_task_duration(4_000));
+            harness.apply().await.expect("manifests render");
             scale_agents(&mut harness, 1);
             harness.world.record();
             harness.apply_stopped_after(after).await;
-            let (outcome, _) = harness.apply().await.expect("rendered");
+            let (outcome, _) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{after} {:#?}", outcome.plan);
             assert_converged(&harness);
             for node in ["agents-2", "agents-3"] {
@@ -277,28 +277,28 @@ fn interrupted_decommission_is_finished_by_the_next_run() {
 }
 
 /// Two private agents and a public one, in groups of these names.
-fn named(agents: &str, edges: &str) -> Cluster {
+fn with_group_names(agents: &str, edges: &str) -> Cluster {
     Cluster::new(castrum_tests::stack::stack())
         .group("masters", Role::Master, 3)
         .group(agents, Role::Agent, 2)
         .group(edges, Role::PublicAgent, 1)
 }
 
-const AGENTS: (&[&str], &[&str]) = (&["agents-1", "agents-2"], &["workers-1", "workers-2"]);
-const EDGES: (&[&str], &[&str]) = (&["edges-1"], &["ways-1"]);
-
 #[test]
 fn old_nodes_stay_until_their_replacements_serve() {
     on_sim(async {
-        let mut harness = Harness::new(named("agents", "edges"), busy(1_000));
-        harness.apply().await.expect("rendered");
+        let mut harness = Harness::new(with_group_names("agents", "edges"), with_task_duration(1_000));
+        harness.apply().await.expect("manifests render");
         harness.world.record();
-        harness.cluster = named("workers", "ways");
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        harness.cluster = with_group_names("workers", "ways");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert_converged(&harness);
-        assert_eq!(min_serving_nodes(&harness, Role::Agent, AGENTS), 2);
-        assert_eq!(min_serving_nodes(&harness, Role::PublicAgent, EDGES), 1);
+        assert_eq!(
+            min_serving_nodes(&harness, Role::Agent, &["agents-1", "agents-2"], &["workers-1", "workers-2"]),
+            2
+        );
+        assert_eq!(min_serving_nodes(&harness, Role::PublicAgent, &["edges-1"], &["ways-1"]), 1);
     });
 }
 
@@ -307,13 +307,13 @@ fn old_nodes_stay_if_their_replacements_never_boot() {
     on_sim(async {
         let faults = |never: &[&str]| {
             let never_boots = never.iter().map(|node| name(node)).collect();
-            Settings { faults: Faults { never_boots, ..Faults::default() }, ..busy(1_000) }
+            Settings { faults: Faults { never_boots, ..Faults::default() }, ..with_task_duration(1_000) }
         };
-        let mut harness = Harness::new(named("agents", "edges"), faults(&["workers-2"]));
-        harness.apply().await.expect("rendered");
+        let mut harness = Harness::new(with_group_names("agents", "edges"), faults(&["workers-2"]));
+        harness.apply().await.expect("manifests render");
         harness.world.record();
-        harness.cluster = named("workers", "ways");
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        harness.cluster = with_group_names("workers", "ways");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
         assert_eq!(
             decommission_stages(&harness, "agents-1").len() + decommission_stages(&harness, "agents-2").len(),
@@ -325,12 +325,13 @@ fn old_nodes_stay_if_their_replacements_never_boot() {
             "the group whose replacement booted is not blocked"
         );
         let mut waits = outcome.plan.blocked.iter();
-        let blocked =
-            waits.find(|wait| wait.subject.to_string() == "remove here/machine/agents-1").expect("it stays");
+        let blocked = waits
+            .find(|wait| wait.subject.to_string() == "remove here/machine/agents-1")
+            .expect("the removal of agents-1 is blocked");
         assert!(blocked.stalled && blocked.waits_for.to_string().contains("workers-2"), "{blocked:?}");
         harness.set_settings(faults(&[]));
         replace(&harness, &["workers-2"]);
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert_converged(&harness);
     });
@@ -338,7 +339,7 @@ fn old_nodes_stay_if_their_replacements_never_boot() {
 
 #[test]
 fn unhealthy_remaining_node_does_not_block_a_scale_down() {
-    let mut fixture = shrunk(1);
+    let mut fixture = scaled_down(1);
     fixture.set_phase("agents-1", "gauge", Phase::Failing);
     assert_eq!(steps(&fixture), ["cordon agents-2", "cordon agents-3"]);
 }
@@ -347,14 +348,15 @@ fn unhealthy_remaining_node_does_not_block_a_scale_down() {
 fn existing_hosts_move_between_groups_one_at_a_time() {
     let on_existing_hosts =
         |cluster: Cluster, group: &str| with_existing_hosts(cluster, group, &["10.9.0.1", "10.9.0.2"]);
-    let mut fixture = PlanFixture::converged(&on_existing_hosts(named("agents", "edges"), "agents"));
+    let mut fixture =
+        PlanFixture::converged(&on_existing_hosts(with_group_names("agents", "edges"), "agents"));
     for number in 1..=2 {
         let observed_resource =
             fixture.observed.resources.get_mut(&machine(&format!("agents-{number}"))).expect("created");
         observed_resource.id = format!("10.9.0.{number}");
     }
     let bootstrap_nodes = fixture.desired.state.bootstrap_nodes().clone();
-    fixture.desired = on_existing_hosts(named("workers", "edges"), "workers")
+    fixture.desired = on_existing_hosts(with_group_names("workers", "edges"), "workers")
         .desired()
         .with_bootstrap_nodes(&bootstrap_nodes);
     let steps = |fixture: &PlanFixture| -> Vec<String> {
@@ -362,7 +364,7 @@ fn existing_hosts_move_between_groups_one_at_a_time() {
         all.filter(|step| step.contains("agents-") || step.contains("machine/workers-")).collect()
     };
     assert_eq!(steps(&fixture), ["cordon agents-1"]);
-    let rounds = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("rendered");
+    let rounds = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("manifests render");
     assert_eq!(rounds.progress, Progress::Converged, "{:#?}", rounds.rounds.last());
     let report = check_disruption(&fixture.desired, &fixture.observed, &rounds, &[], fixture.now);
     assert!(report.is_safe(), "{:#?}", report.violations);
@@ -377,21 +379,27 @@ fn replace(harness: &Harness, nodes: &[&str]) {
 #[test]
 fn replaced_node_is_decommissioned_and_recreated_in_one_run() {
     on_sim(async {
-        let harness = Harness::new(small(3), busy(4_000));
-        harness.apply().await.expect("rendered");
+        let harness = Harness::new(small(3), with_task_duration(4_000));
+        harness.apply().await.expect("manifests render");
         harness.world.record();
         replace(&harness, &["agents-2"]);
-        let (outcome, recorder) = harness.apply().await.expect("rendered");
+        let (outcome, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert_converged(&harness);
-        let stages: Vec<_> =
-            decommission_log(&harness).into_iter().map(|(leaver, what)| (leaver.to_string(), what)).collect();
-        assert_eq!(stages, ["cordoned", "drained", "off"].map(|what| ("agents-2".to_owned(), what)));
+        let stages: Vec<_> = decommission_log(&harness)
+            .into_iter()
+            .map(|(event_node, stage)| (event_node.to_string(), stage))
+            .collect();
+        assert_eq!(stages, ["cordoned", "drained", "off"].map(|stage| ("agents-2".to_owned(), stage)));
         assert!(recorder.started().contains(&"end replacement of agents-2".to_owned()));
         assert!(harness.project.lock().state.replaced_nodes().is_empty());
-        let (outcome, recorder) = harness.apply().await.expect("rendered");
+        let (outcome, recorder) = harness.apply().await.expect("manifests render");
         let again = (outcome.progress, recorder.started());
-        assert_eq!(again, (Some(Progress::Converged), Vec::new()), "once, and with its new address");
+        assert_eq!(
+            again,
+            (Some(Progress::Converged), Vec::new()),
+            "a second `apply` should have nothing to do"
+        );
     });
 }
 
@@ -399,12 +407,12 @@ fn replaced_node_is_decommissioned_and_recreated_in_one_run() {
 fn interrupted_replacement_recreates_the_machine_once() {
     for after in (0..40_000).step_by(1_000) {
         on_sim(async {
-            let harness = Harness::new(small(2), busy(2_000));
-            harness.apply().await.expect("rendered");
+            let harness = Harness::new(small(2), with_task_duration(2_000));
+            harness.apply().await.expect("manifests render");
             let created = harness.world.audit().created;
             replace(&harness, &["agents-1"]);
             harness.apply_stopped_after(after).await;
-            let (outcome, _) = harness.apply().await.expect("rendered");
+            let (outcome, _) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{after} {:#?}", outcome.plan);
             assert_converged(&harness);
             assert_eq!(

@@ -32,7 +32,7 @@ fn changed(fixture: &PlanFixture, cluster: &Cluster) -> PlanFixture {
 }
 
 fn preview(fixture: &PlanFixture) -> Forecast {
-    forecast(&fixture.desired, &fixture.observed, fixture.now).expect("rendered")
+    forecast(&fixture.desired, &fixture.observed, fixture.now).expect("manifests render")
 }
 
 fn check_plan(fixture: &PlanFixture) -> DisruptionReport {
@@ -50,12 +50,12 @@ fn all_change(cluster: &Cluster) -> PlanFixture {
 }
 
 fn pause(fixture: &mut PlanFixture, node: &str) {
-    let observed_resource = fixture.observed.resources.get_mut(&machine(node)).expect("it is there");
+    let observed_resource = fixture.observed.resources.get_mut(&machine(node)).expect("the machine exists");
     observed_resource.machine.as_mut().expect("a machine").power = PowerState::Paused;
 }
 
 fn switch_off(fixture: &mut PlanFixture, node: &str) {
-    let observed_resource = fixture.observed.resources.get_mut(&machine(node)).expect("it is there");
+    let observed_resource = fixture.observed.resources.get_mut(&machine(node)).expect("the machine exists");
     observed_resource.machine.as_mut().expect("a machine").power = PowerState::Off;
 }
 
@@ -82,7 +82,7 @@ fn no_master_of_three_is_changed_while_one_is_down() {
         ]
     );
     assert_eq!((refused.violations[0].rule, refused.violations[0].round), (AvailabilityRule::Quorum, None));
-    // With two masters down, there is no quorum left to lose.
+    // With two masters down, the plan passes, because there is no quorum left to lose.
     pause(&mut fixture, "masters-2");
     assert!(check_plan(&fixture).is_safe(), "{:#?}", check_plan(&fixture));
     // An unhealthy component other than the store delays the rollout, but is not a violation.
@@ -187,7 +187,7 @@ fn serving_nodes_are_removed_only_after_their_replacements_serve() {
     assert!(check_plan(&changed(&converged, &test_cluster(3, 1, 1))).is_safe());
     let none = Cluster::new(castrum_tests::stack::stack()).group("masters", Role::Master, 3);
     assert!(check_plan(&changed(&converged, &none)).is_safe());
-    // The remaining node does not serve.
+    // Scaling down is refused if the remaining node is unhealthy.
     let mut unhealthy = changed(&converged, &test_cluster(3, 1, 1));
     unhealthy.set_phase("edges-1", "edge", Phase::Failing);
     assert_eq!(
@@ -201,7 +201,7 @@ fn serving_nodes_are_removed_only_after_their_replacements_serve() {
 }
 
 #[test]
-fn a_group_that_is_spread_over_zones_serves_somewhere_and_no_zone_is_emptied() {
+fn plan_that_takes_down_a_multi_zone_group_in_all_zones_is_refused() {
     let cluster = test_cluster(3, 2, 2).cloud();
     let mut fixture = all_change(&cluster);
     assert!(check_plan(&fixture).is_safe(), "{:#?}", check_plan(&fixture));
@@ -225,7 +225,7 @@ fn a_group_that_is_spread_over_zones_serves_somewhere_and_no_zone_is_emptied() {
     assert!(check_plan(&fixture).is_safe());
     let refused = check_forecast(&fixture, &merge_all_rounds(&forecast));
     let zone = refused.violations.iter().find(|violation| violation.rule == AvailabilityRule::Zone);
-    assert!(zone.is_none(), "the group rule applies instead");
+    assert!(zone.is_none(), "the violation should be reported for the group, not for a zone");
     assert!(
         refused.violations.iter().any(|violation| violation.rule == AvailabilityRule::Group),
         "{:#?}",
@@ -239,7 +239,7 @@ fn a_group_that_is_spread_over_zones_serves_somewhere_and_no_zone_is_emptied() {
 }
 
 #[test]
-fn half_of_a_private_agent_group_keeps_serving() {
+fn plan_that_takes_down_more_than_half_of_a_private_agent_group_is_refused() {
     let fixture = all_change(&test_cluster(3, 5, 2));
     let forecast = preview(&fixture);
     let counts: Vec<usize> =
@@ -252,7 +252,7 @@ fn half_of_a_private_agent_group_keeps_serving() {
         "with agents-2, agents-3, agents-4 and 1 more taken down at once, only 1 of 5 nodes of group agents would \
          be available, but the minimum is 2, plus one spare in case another fails\n  change fewer nodes at once"
     );
-    // With one of two agents down, no agent would be left.
+    // With one of two agent nodes down, changing the other is refused.
     let mut two = all_change(&test_cluster(3, 2, 2));
     pause(&mut two, "agents-1");
     let fails = "with agents-2 taken down as well, no node of group agents would be available\n  bring agents-1 back or \
@@ -305,7 +305,7 @@ fn restarting_all_masters_at_once_is_refused() {
 #[test]
 fn plans_that_only_start_or_repair_nodes_are_never_refused() {
     let cluster = test_cluster(3, 2, 2);
-    assert!(check_plan(&PlanFixture::empty(&cluster)).is_safe(), "a first install");
+    assert!(check_plan(&PlanFixture::empty(&cluster)).is_safe(), "a first install should be safe");
     let converged = PlanFixture::converged(&cluster);
     for nodes in [
         &["masters-1"][..],
@@ -343,7 +343,7 @@ fn plans_that_only_start_or_repair_nodes_are_never_refused() {
 fn live_and_reload_changes_are_not_disruptive() {
     let mut fixture = store_changes(3);
     pause(&mut fixture, "masters-3");
-    let store: ComponentName = "store".parse().expect("a name");
+    let store: ComponentName = "store".parse().expect("a valid name");
     let change = |class| Change {
         component: store.clone(),
         nodes: BTreeMap::new(),
@@ -351,7 +351,7 @@ fn live_and_reload_changes_are_not_disruptive() {
         reversibility: Reversibility::Reversible,
         differences: Vec::new(),
     };
-    let holds = |class| {
+    let is_safe = |class| {
         check_disruption(
             &fixture.desired,
             &fixture.observed,
@@ -361,7 +361,7 @@ fn live_and_reload_changes_are_not_disruptive() {
         )
         .is_safe()
     };
-    assert!(holds(ChangeClass::Live) && holds(ChangeClass::Reload) && !holds(ChangeClass::Restart));
+    assert!(is_safe(ChangeClass::Live) && is_safe(ChangeClass::Reload) && !is_safe(ChangeClass::Restart));
 }
 
 fn check_forecast(fixture: &PlanFixture, forecast: &Forecast) -> DisruptionReport {
@@ -416,10 +416,10 @@ impl ClusterModel {
         !self.nodes[node].is_empty() && self.nodes[node].values().all(|(_, serves)| *serves)
     }
 
-    fn without(&self, away: &[(NodeName, BTreeSet<ComponentName>)]) -> Self {
+    fn without(&self, down: &[(NodeName, BTreeSet<ComponentName>)]) -> Self {
         let mut left = self.clone();
-        for (node, interrupted) in away {
-            for (name, (_, serves)) in left.nodes.get_mut(node).expect("known") {
+        for (node, interrupted) in down {
+            for (name, (_, serves)) in left.nodes.get_mut(node).expect("the node is observed") {
                 *serves &= !interrupted.contains(name);
             }
         }
@@ -469,16 +469,16 @@ fn quorum(world: &ClusterModel, masters: &[NodeName], name: &ComponentName) -> (
     (majority(None), masters.iter().all(|failed| majority(Some(failed))))
 }
 
-/// The avoidable violations while the nodes in `away` are down. A violation is unavoidable if taking down any
+/// The avoidable violations while the nodes in `down` are down. A violation is unavoidable if taking down any
 /// single node causes it.
-fn broken(
+fn avoidable_violations(
     fixture: &PlanFixture,
     world: &ClusterModel,
-    away: &[(NodeName, BTreeSet<ComponentName>)],
+    down: &[(NodeName, BTreeSet<ComponentName>)],
 ) -> Violations {
-    let (left, mut found) = (world.without(away), Violations::new());
+    let (left, mut found) = (world.without(down), Violations::new());
     let masters = nodes(fixture, Role::Master);
-    let store: ComponentName = "store".parse().expect("a name");
+    let store: ComponentName = "store".parse().expect("a valid name");
     let (before, after) = (quorum(world, &masters, &store), quorum(&left, &masters, &store));
     let best = |needs_more: usize| masters.len().saturating_sub(1 + needs_more) * 2 > masters.len();
     if before.0 && !after.0 && best(0) {
@@ -515,7 +515,7 @@ fn broken(
             }
         }
     }
-    let agents = away.iter().filter(|(node, _)| fixture.desired.nodes[node].role != Role::Master).count();
+    let agents = down.iter().filter(|(node, _)| fixture.desired.nodes[node].role != Role::Master).count();
     if agents > fixture.desired.limits.max_unavailable as usize {
         found.insert((AvailabilityRule::Batch, String::new()));
     }
@@ -539,15 +539,15 @@ fn brute_force_violations(fixture: &PlanFixture, forecast: &Forecast) -> Violati
         let disrupted = disrupted_nodes(fixture, &world, round);
         let mut at_once = Violations::new();
         for chosen in 0..1_u32 << disrupted.len() {
-            let away: Vec<_> = disrupted
+            let down: Vec<_> = disrupted
                 .iter()
                 .enumerate()
                 .filter(|(at, _)| chosen >> at & 1 == 1)
                 .map(|(_, one)| one.clone())
                 .collect();
-            at_once.extend(broken(fixture, &world, &away));
+            at_once.extend(avoidable_violations(fixture, &world, &down));
         }
-        found.extend(worst(&at_once));
+        found.extend(most_severe(&at_once));
         for step in &round.steps {
             if let Action::Publish { manifest, .. } = &step.action {
                 let updated =
@@ -560,13 +560,12 @@ fn brute_force_violations(fixture: &PlanFixture, forecast: &Forecast) -> Violati
 }
 
 /// Drops the violations that a more severe violation of the same round implies.
-fn worst(found: &Violations) -> Violations {
-    let worse = |(rule, about): &(AvailabilityRule, String)| match rule {
-        AvailabilityRule::OneMoreFailure => found.contains(&(AvailabilityRule::Quorum, about.clone())),
-        AvailabilityRule::Half => found.contains(&(AvailabilityRule::Group, about.clone())),
-        AvailabilityRule::Zone => {
-            found.contains(&(AvailabilityRule::Group, about.split(' ').next().unwrap_or_default().to_owned()))
-        }
+fn most_severe(found: &Violations) -> Violations {
+    let worse = |(rule, subject): &(AvailabilityRule, String)| match rule {
+        AvailabilityRule::OneMoreFailure => found.contains(&(AvailabilityRule::Quorum, subject.clone())),
+        AvailabilityRule::Half => found.contains(&(AvailabilityRule::Group, subject.clone())),
+        AvailabilityRule::Zone => found
+            .contains(&(AvailabilityRule::Group, subject.split(' ').next().unwrap_or_default().to_owned())),
         _ => false,
     };
     found.iter().filter(|one| !worse(one)).cloned().collect()
@@ -599,7 +598,7 @@ fn inject(fixture: &mut PlanFixture, problem: &NodeProblem) {
                 .observed
                 .nodes
                 .get_mut(&node)
-                .expect("known")
+                .expect("the node is observed")
                 .heartbeat
                 .as_mut()
                 .expect("a heartbeat")

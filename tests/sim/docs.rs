@@ -29,7 +29,7 @@ fn documents() -> Vec<(PathBuf, String)> {
 fn parses(line: &str, in_prose: bool) -> bool {
     let matches = match castrum::command().try_get_matches_from(shell_words(line)) {
         Ok(matches) => matches,
-        // `--help` and `--version` are the errors that go to standard output.
+        // Accept `--help` and `--version`, which clap returns as errors for standard output.
         Err(error) => {
             return !error.use_stderr() || (in_prose && format!("{:?}", error.kind()).contains("Missing"));
         }
@@ -44,7 +44,7 @@ fn parses(line: &str, in_prose: bool) -> bool {
 }
 
 #[test]
-fn commands_parse() {
+fn castrum_commands_in_the_docs_are_accepted_by_the_cli() {
     let (mut count, mut invalid) = (0, Vec::new());
     for (path, text) in documents() {
         let blocks = commands(&text);

@@ -1,5 +1,5 @@
-//! An agent drains itself before it restarts a component that hosts workload, and accepts workload again once
-//! it is healthy.
+//! An agent node drains itself before it restarts a component that hosts workload, and accepts workload again
+//! once it is healthy.
 
 use castrum_model::availability::{Availability, PinnedAvailability};
 use castrum_model::names::Timestamp;
@@ -24,11 +24,15 @@ fn changed(cluster: Cluster) -> Cluster {
 
 /// The availability changes and restarts of a node, with their times.
 fn timeline(harness: &Harness, node: &str) -> Vec<(String, Timestamp)> {
-    let of_node = harness.world.events().into_iter().filter(|event| event.node == name(node));
+    let node_events = harness.world.events().into_iter().filter(|event| event.node == name(node));
     let mut last = None;
-    let entries = of_node.filter_map(|event| match event.kind {
-        SimEventKind::AvailabilitySet(_, want) if last.replace(want) == Some(want) => None,
-        SimEventKind::AvailabilitySet(_, want) => Some((want.to_string(), event.at)),
+    let entries = node_events.filter_map(|event| match event.kind {
+        SimEventKind::AvailabilitySet(_, availability)
+            if last.replace(availability) == Some(availability) =>
+        {
+            None
+        }
+        SimEventKind::AvailabilitySet(_, availability) => Some((availability.to_string(), event.at)),
         SimEventKind::Restarting(component, ..) => Some((format!("restart {component}"), event.at)),
         _ => None,
     });
@@ -36,13 +40,13 @@ fn timeline(harness: &Harness, node: &str) -> Vec<(String, Timestamp)> {
 }
 
 fn history(harness: &Harness, node: &str) -> Vec<String> {
-    timeline(harness, node).into_iter().map(|(word, _)| word).collect()
+    timeline(harness, node).into_iter().map(|(entry, _)| entry).collect()
 }
 
 /// A converged cluster with a pending runtime change. Events are recorded from now on.
 async fn with_pending_change(cluster: Cluster, settings: Settings) -> Harness {
     let mut harness = Harness::new(cluster.clone(), settings);
-    let (outcome, _) = harness.apply().await.expect("rendered");
+    let (outcome, _) = harness.apply().await.expect("manifests render");
     assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
     harness.world.record();
     harness.cluster = changed(cluster);
@@ -55,7 +59,7 @@ const AGENTS: [&str; 3] = ["agents-1", "agents-2", "edges-1"];
 fn node_is_drained_before_a_runtime_restart_and_active_afterwards() {
     on_sim(async {
         let harness = with_pending_change(small(2), tasks(4_000)).await;
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         for node in AGENTS {
             assert_eq!(history(&harness, node), ["drained", "restart runtime", "active"], "{node}");
@@ -64,10 +68,10 @@ fn node_is_drained_before_a_runtime_restart_and_active_afterwards() {
         }
         assert_eq!(history(&harness, "masters-1"), ["restart runtime"], "masters have no workload");
         let all_active = outcome.observed.nodes.values().all(|observed_node| {
-            observed_node.heartbeat.as_ref().is_some_and(|recorder| recorder.status.availability.is_none())
+            observed_node.heartbeat.as_ref().is_some_and(|heartbeat| heartbeat.status.availability.is_none())
         });
         assert!(all_active);
-        let (_, recorder) = harness.apply().await.expect("rendered");
+        let (_, recorder) = harness.apply().await.expect("manifests render");
         assert!(recorder.started().is_empty());
     });
 }
@@ -77,11 +81,11 @@ fn drain_is_skipped_for_components_without_workload_or_with_a_zero_timeout() {
     on_sim(async {
         let mut harness = with_pending_change(small(2), tasks(4_000)).await;
         harness.cluster = small(2).set("edge", "page", json!("open"));
-        harness.apply().await.expect("rendered");
+        harness.apply().await.expect("manifests render");
         assert_eq!(history(&harness, "edges-1"), ["restart edge"]);
         harness.cluster =
             changed(small(2)).set("edge", "page", json!("open")).limits(|limits| limits.drain_seconds = 0);
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert_eq!(history(&harness, "agents-1"), ["restart runtime"]);
     });
@@ -99,12 +103,12 @@ fn reloading() -> Cluster {
 fn reload_needs_no_drain_or_restart() {
     on_sim(async {
         let harness = with_pending_change(reloading(), tasks(4_000)).await;
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         for node in AGENTS.iter().chain(&["masters-1"]) {
             assert_eq!(history(&harness, node), Vec::<String>::new(), "{node}");
         }
-        let (_, recorder) = harness.apply().await.expect("rendered");
+        let (_, recorder) = harness.apply().await.expect("manifests render");
         assert!(recorder.started().is_empty());
     });
 }
@@ -118,7 +122,7 @@ fn failed_reload_rolls_back_on_the_first_node_and_stops_the_rollout() {
             ..ComponentBehavior::default()
         };
         harness.set_settings(Settings { component: broken, ..Settings::default() });
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
         // The state of the process after a failed reload is unknown, so it is restarted with the previous
         // files.
@@ -135,7 +139,7 @@ fn drain_timeout_stops_the_rollout_and_leaves_the_node_unchanged() {
     on_sim(async {
         let cluster = small(2).limits(|limits| limits.drain_seconds = 40);
         let harness = with_pending_change(cluster, tasks(1_000_000)).await;
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
         let health: Vec<_> =
             outcome.plan.failures.iter().filter(|failure| failure.area == FailureArea::Health).collect();
@@ -155,7 +159,7 @@ fn drain_timeout_stops_the_rollout_and_leaves_the_node_unchanged() {
             Vec::<String>::new(),
             "no other node of the group was changed"
         );
-        let (_, recorder) = harness.apply().await.expect("rendered");
+        let (_, recorder) = harness.apply().await.expect("manifests render");
         assert!(recorder.started().is_empty(), "the change is not retried automatically");
     });
 }
@@ -164,15 +168,22 @@ fn drain_timeout_stops_the_rollout_and_leaves_the_node_unchanged() {
 fn operator_cordon_survives_a_rollout() {
     on_sim(async {
         let harness = with_pending_change(small(2), tasks(1_000)).await;
-        for (node, want) in [("agents-1", Availability::Cordoned), ("agents-2", Availability::Drained)] {
+        for (node, availability) in
+            [("agents-1", Availability::Cordoned), ("agents-2", Availability::Drained)]
+        {
             let (since, reason) = (harness.world.now(), None);
-            let pinned =
-                PinnedAvailability { desired: want, since, reason, timeout_seconds: None, force: false };
+            let pinned = PinnedAvailability {
+                desired: availability,
+                since,
+                reason,
+                timeout_seconds: None,
+                force: false,
+            };
             harness.project.apply(StateChange::Cordon { node: name(node), cordon: pinned });
         }
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-        let last = |node| history(&harness, node).into_iter().rfind(|word| !word.starts_with("restart"));
+        let last = |node| history(&harness, node).into_iter().rfind(|entry| !entry.starts_with("restart"));
         assert_eq!(last("agents-1").as_deref(), Some("cordoned"), "{:?}", history(&harness, "agents-1"));
         assert_eq!(last("agents-2").as_deref(), Some("drained"), "{:?}", history(&harness, "agents-2"));
         assert_eq!(last("edges-1").as_deref(), Some("active"));
@@ -195,7 +206,7 @@ fn interrupted_rollout_leaves_no_node_drained_and_never_restarts_under_workload(
                     "{after}: {entries:?}"
                 );
             }
-            let (outcome, _) = harness.apply().await.expect("rendered");
+            let (outcome, _) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{after}: {:#?}", outcome.plan);
             for node in ["agents-1", "edges-1"] {
                 assert_eq!(history(&harness, node), ["drained", "restart runtime", "active"], "{after}");

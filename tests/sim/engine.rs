@@ -13,11 +13,11 @@ use castrum_tests::fixture::PlanFixture;
 use castrum_tests::harness::{Harness, on_sim};
 
 fn node(text: &str) -> NodeName {
-    text.parse().expect("a name")
+    text.parse().expect("a valid name")
 }
 
 fn component(text: &str) -> ComponentName {
-    text.parse().expect("a name")
+    text.parse().expect("a valid name")
 }
 
 fn machine(name: &str) -> ResourcePath {
@@ -33,10 +33,10 @@ fn three_masters_and_agents_converge_and_the_second_apply_has_no_steps() {
     for settings in [Settings::instant(), Settings::default()] {
         on_sim(async {
             let harness = Harness::new(small(3), settings);
-            let (outcome, _) = harness.apply().await.expect("rendered");
+            let (outcome, _) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
             assert_converged(&harness);
-            let (outcome, recorder) = harness.apply().await.expect("rendered");
+            let (outcome, recorder) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged));
             assert_eq!(recorder.started(), Vec::<String>::new());
             let (outcome, _) = harness.destroy().await;
@@ -52,7 +52,7 @@ fn runs_are_deterministic_for_each_seed() {
         let mut events = Vec::new();
         on_sim(async {
             let harness = Harness::new(small(3), Settings { seed, ..Settings::default() });
-            let (_, recorder) = harness.apply().await.expect("rendered");
+            let (_, recorder) = harness.apply().await.expect("manifests render");
             events = recorder.all();
         });
         serde_json::to_string(&events).expect("events are plain data")
@@ -65,18 +65,21 @@ fn runs_are_deterministic_for_each_seed() {
 fn bootstrap_node_is_pinned_first_and_bootstraps_once() {
     on_sim(async {
         let harness = Harness::new(small(2), Settings::default());
-        let (_, recorder) = harness.apply().await.expect("rendered");
+        let (_, recorder) = harness.apply().await.expect("manifests render");
         let events = recorder.all();
         let position =
             |predicate: &dyn Fn(&EventKind) -> bool| events.iter().position(|event| predicate(&event.kind));
         let bootstrap_node = harness.project.lock().state.bootstrap_nodes()[&component("pool")].clone();
         let pinned = position(
-            &|what| matches!(what, EventKind::StepDone { id, .. } if id.to_string() == "bootstrap pool"),
+            &|kind| matches!(kind, EventKind::StepDone { id, .. } if id.to_string() == "bootstrap pool"),
         );
         let joined = position(
-            &|what| matches!(what, EventKind::ComponentPhase { node, component: c, .. } if *node == bootstrap_node && c.as_str() == "pool"),
+            &|kind| matches!(kind, EventKind::ComponentPhase { node, component: c, .. } if *node == bootstrap_node && c.as_str() == "pool"),
         );
-        assert!(pinned.expect("pinned") < joined.expect("joined"), "the pin comes first");
+        assert!(
+            pinned.expect("pinned") < joined.expect("joined"),
+            "the bootstrap node should be recorded before it starts the pool"
+        );
         assert_eq!(harness.world.audit().bootstrapped_twice.len(), 0);
     });
 }
@@ -87,7 +90,7 @@ fn node_that_never_boots_fails_and_the_others_come_up() {
         on_sim(async {
             let faults = Faults { never_boots: [node(dead)].into(), ..Faults::default() };
             let mut harness = Harness::new(small(3), Settings { faults, ..Settings::default() });
-            let (outcome, _) = harness.apply().await.expect("rendered");
+            let (outcome, _) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Partial));
             assert_eq!(failed_subjects(&outcome), [dead.to_owned()].into(), "{:#?}", outcome.plan);
             assert_eq!(outcome.plan.failures[0].area, FailureArea::Boot);
@@ -104,7 +107,7 @@ fn node_that_never_boots_fails_and_the_others_come_up() {
             // The operator power-cycles the machine, and this time it boots.
             harness.set_settings(Settings::default());
             harness.sim.kill(&machine(dead)).await.expect("off");
-            let (outcome, recorder) = harness.apply().await.expect("rendered");
+            let (outcome, recorder) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
             assert!(recorder.started().iter().all(|id| id.contains(dead)), "{:?}", recorder.started());
             assert_converged(&harness);
@@ -118,11 +121,11 @@ fn frozen_node_fails_and_converges_after_it_thaws() {
         on_sim(async {
             let faults = Faults { freezes: [(node(frozen), after)].into(), ..Faults::default() };
             let harness = Harness::new(small(3), Settings { faults, ..Settings::default() });
-            let (outcome, _) = harness.apply().await.expect("rendered");
+            let (outcome, _) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Partial), "{frozen} {:#?}", outcome.plan);
             assert!(failed_subjects(&outcome).contains(frozen), "{:#?}", outcome.plan);
             harness.world.thaw(&node(frozen));
-            let (outcome, _) = harness.apply().await.expect("rendered");
+            let (outcome, _) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{frozen} {:#?}", outcome.plan);
             assert_converged(&harness);
         });
@@ -130,14 +133,14 @@ fn frozen_node_fails_and_converges_after_it_thaws() {
 }
 
 #[test]
-fn a_node_that_hung_when_its_power_was_cut_is_switched_on_again() {
+fn apply_powers_on_a_node_that_lost_power_while_frozen() {
     on_sim(async {
         let harness = Harness::new(small(1), Settings::default());
-        harness.apply().await.expect("rendered");
+        harness.apply().await.expect("manifests render");
         harness.world.hang(&node("agents-1"));
         harness.world.cut_power(&node("agents-1"));
         harness.world.thaw(&node("agents-1"));
-        let (outcome, recorder) = harness.apply().await.expect("rendered");
+        let (outcome, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert!(
             recorder.started().contains(&"ensure here/machine/agents-1".to_owned()),
@@ -149,18 +152,18 @@ fn a_node_that_hung_when_its_power_was_cut_is_switched_on_again() {
 }
 
 #[test]
-fn an_agent_that_restarts_after_its_clock_was_set_back_is_reachable_again() {
+fn node_agent_that_restarts_after_its_clock_was_set_back_is_reachable_again() {
     let mut fixture = PlanFixture::converged(&small(1));
     let heartbeat = fixture.observed.nodes[&node("agents-1")].heartbeat.clone().expect("a heartbeat");
     let mut status = (*heartbeat.status).clone();
     status.started_at.0 -= 600_000;
     assert!(
         !fixture.observed.record_status(status.clone(), 0, heartbeat.at.plus(1_000)),
-        "it may be a delayed status"
+        "a status with an earlier start time should be ignored at first, because it may be delayed"
     );
     assert!(
         !fixture.observed.record_status(status.clone(), 60_000, heartbeat.at.plus(15_000)),
-        "it is an old status"
+        "a status that is a minute old should be ignored"
     );
     assert!(fixture.observed.record_status(status, 0, heartbeat.at.plus(15_000)));
 }
@@ -185,7 +188,11 @@ fn replacement_machine_starts_with_no_enabled_components() {
         (0, &published),
         "only the manifest generation carries over"
     );
-    assert_eq!(fixture.newly_enabled("agents-1"), ["gauge", "runtime"], "in the order of waves");
+    assert_eq!(
+        fixture.newly_enabled("agents-1"),
+        ["gauge", "runtime"],
+        "only components without dependencies should be enabled first"
+    );
 }
 
 #[test]
@@ -195,7 +202,7 @@ fn failed_observations_do_not_cause_heartbeat_timeouts() {
             let faults = Faults { unobserved: 0.8, ..Faults::default() };
             let cluster = small(1).limits(|limits| limits.heartbeat_seconds = 5);
             let harness = Harness::new(cluster, Settings { seed, faults, ..Settings::default() });
-            let (outcome, recorder) = harness.apply().await.expect("rendered");
+            let (outcome, recorder) = harness.apply().await.expect("manifests render");
             let is_boot_failure = |event: &castrum_planner::event::Event| match &event.kind {
                 EventKind::MarkedFailed { failure } => failure.area == FailureArea::Boot,
                 _ => false,
@@ -212,7 +219,7 @@ fn stale_observation_does_not_hide_resources_the_run_created() {
         on_sim(async {
             let faults = Faults { stale: 60_000, ..Faults::default() };
             let harness = Harness::new(small(3), Settings { seed, faults, ..Settings::default() });
-            let (outcome, recorder) = harness.apply().await.expect("rendered");
+            let (outcome, recorder) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
             let started = recorder.started();
             let once: BTreeSet<&String> = started.iter().collect();
@@ -226,15 +233,15 @@ fn stale_observation_does_not_hide_resources_the_run_created() {
 fn paused_machine_is_reported_and_not_resumed() {
     on_sim(async {
         let harness = Harness::new(small(2), Settings::default());
-        harness.apply().await.expect("rendered").0.progress.expect("ended");
-        harness.sim.set(&machine("agents-1"), PowerState::Paused).await.expect("paused");
-        let (outcome, recorder) = harness.apply().await.expect("rendered");
+        harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
+        harness.sim.set(&machine("agents-1"), PowerState::Paused).await.expect("the machine is paused");
+        let (outcome, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Partial));
         assert_eq!(failed_subjects(&outcome), ["agents-1".to_owned()].into());
         assert!(outcome.plan.failures[0].reason.to_string().contains("paused"));
         assert_eq!(recorder.started(), Vec::<String>::new());
         harness.sim.set(&machine("agents-1"), PowerState::On).await.expect("on");
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged));
         assert_converged(&harness);
     });
@@ -245,14 +252,14 @@ fn deleted_machine_is_recreated_and_rejoins() {
     on_sim(async {
         use castrum_provider::Provider as _;
         let harness = Harness::new(small(2), Settings::default());
-        harness.apply().await.expect("rendered").0.progress.expect("ended");
+        harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
         harness.sim.remove(&machine("agents-2")).await.expect("removed");
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert_converged(&harness);
         // The remaining masters add a re-created master as a member.
         harness.sim.remove(&machine("masters-3")).await.expect("removed");
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert_converged(&harness);
     });
@@ -264,7 +271,7 @@ fn failed_calls_and_lost_responses_are_retried() {
         let faults = Faults { before: 0.25, after: 0.25, ..Faults::default() };
         let bucket = Some(RateLimit { capacity: 4, refill_per_second: 2.0 });
         let harness = Harness::new(small(12), Settings { faults, bucket, seed: 3, ..Settings::default() });
-        let (outcome, recorder) = harness.apply().await.expect("rendered");
+        let (outcome, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert!(recorder.failures() > 5, "{} failures", recorder.failures());
         assert_converged(&harness);
@@ -278,16 +285,20 @@ fn denied_call_fails_without_retry_and_blocks_no_other_node() {
     on_sim(async {
         let faults = Faults { denied: ["agents-2".to_owned()].into(), ..Faults::default() };
         let harness = Harness::new(small(3), Settings { faults, ..Settings::default() });
-        let (outcome, recorder) = harness.apply().await.expect("rendered");
+        let (outcome, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Partial));
         assert_eq!(failed_subjects(&outcome), ["agents-2".to_owned()].into());
         assert_eq!(outcome.plan.failures[0].area, FailureArea::Infrastructure);
-        assert_eq!(recorder.started().iter().filter(|id| id.contains("agents-2")).count(), 1, "tried once");
+        assert_eq!(
+            recorder.started().iter().filter(|id| id.contains("agents-2")).count(),
+            1,
+            "the denied call should not be retried"
+        );
         assert_eq!(harness.world.audit().agents, 6);
         // If the network is denied, nothing can be created, and the run reports that.
         let faults = Faults { denied: ["nodes".to_owned()].into(), ..Faults::default() };
         let harness = Harness::new(small(3), Settings { faults, ..Settings::default() });
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Partial));
         assert_eq!(harness.world.audit().resources, 0);
         assert_eq!(failed_subjects(&outcome), ["ensure here/network/nodes".to_owned()].into());
@@ -298,7 +309,7 @@ fn denied_call_fails_without_retry_and_blocks_no_other_node() {
 fn machines_beyond_the_site_capacity_fail_and_the_rest_come_up() {
     on_sim(async {
         let harness = Harness::new(small(6), Settings { machines: Some(7), ..Settings::default() });
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Partial));
         assert_eq!(outcome.plan.failures.len(), 3, "{:#?}", outcome.plan.failures);
         assert_eq!(harness.world.audit().agents, 7);
@@ -315,7 +326,7 @@ fn unhealthy_component_fails_and_its_dependents_are_not_awaited() {
         };
         let components = [(component("store"), broken)].into();
         let harness = Harness::new(small(3), Settings { components, ..Settings::default() });
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Partial));
         let expected = ["store on masters-1", "store on masters-2"].map(str::to_owned);
         assert_eq!(failed_subjects(&outcome), expected.into(), "{:#?}", outcome.plan.failures);
@@ -332,12 +343,12 @@ fn unhealthy_component_fails_and_its_dependents_are_not_awaited() {
 }
 
 #[test]
-fn starts_that_fail_are_tried_again_by_the_node() {
+fn node_retries_a_component_that_fails_to_start() {
     on_sim(async {
         let shaky = ComponentBehavior { failing_starts: 3, ..ComponentBehavior::default() };
         let components = [(component("engine"), shaky)].into();
         let harness = Harness::new(small(2), Settings { components, ..Settings::default() });
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert_converged(&harness);
     });
@@ -347,11 +358,11 @@ fn starts_that_fail_are_tried_again_by_the_node() {
 fn unobserved_site_is_never_changed() {
     on_sim(async {
         let mut harness = Harness::new(small(1), Settings::default());
-        harness.apply().await.expect("rendered").0.progress.expect("ended");
+        harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
         let before = harness.world.audit();
         let faults = Faults { unobserved: 1.0, ..Faults::default() };
         harness.set_settings(Settings { faults, ..Settings::default() });
-        let (outcome, recorder) = harness.apply().await.expect("rendered");
+        let (outcome, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Partial));
         assert_eq!(recorder.started(), Vec::<String>::new());
         let (outcome, recorder) = harness.destroy().await;
@@ -371,24 +382,24 @@ fn cancelled_run_starts_no_more_steps_and_the_next_run_continues() {
             recorder.started().len()
         };
         let (outcome, started) = tokio::join!(engine.converge(harness.desired()), stop);
-        assert_eq!(outcome.expect("rendered").progress, None);
-        assert_eq!(recorder.started().len(), started, "nothing was started after it");
+        assert_eq!(outcome.expect("manifests render").progress, None);
+        assert_eq!(recorder.started().len(), started, "no step should start after the cancellation");
         let ended =
-            |what: &EventKind| matches!(what, EventKind::StepDone { .. } | EventKind::StepFailed { .. });
+            |kind: &EventKind| matches!(kind, EventKind::StepDone { .. } | EventKind::StepFailed { .. });
         assert_eq!(
             recorder.all().iter().filter(|event| ended(&event.kind)).count(),
             started,
             "every started step finished"
         );
         drop(engine);
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged));
         assert_converged(&harness);
     });
 }
 
 #[test]
-fn two_applies_at_once_make_one_cluster() {
+fn two_concurrent_applies_create_each_resource_once() {
     for seed in 0..20 {
         on_sim(async {
             let harness = Harness::new(small(4), Settings { seed, ..Settings::default() });
@@ -399,32 +410,32 @@ fn two_applies_at_once_make_one_cluster() {
             };
             let (one, two) = tokio::join!(one.converge(harness.desired()), later);
             for outcome in [one, two] {
-                let outcome = outcome.expect("rendered");
+                let outcome = outcome.expect("manifests render");
                 assert_eq!(outcome.progress, Some(Progress::Converged), "seed {seed}: {:#?}", outcome.plan);
             }
             assert_converged(&harness);
-            assert_eq!(harness.world.audit().created, 9, "a network and eight machines");
+            assert_eq!(harness.world.audit().created, 9, "one network and eight machines should be created");
         });
     }
 }
 
 #[test]
-fn an_agent_that_is_killed_comes_back_and_restarts_nothing() {
+fn killed_node_agent_recovers_without_restarting_components() {
     on_sim(async {
         let harness = Harness::new(small(2), Settings::default());
-        harness.apply().await.expect("rendered").0.progress.expect("ended");
+        harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
         harness.world.record();
         for name in harness.world.summary().keys() {
             harness.world.kill_agent(name);
         }
-        let (outcome, recorder) = harness.apply().await.expect("rendered");
+        let (outcome, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!((outcome.progress, recorder.started()), (Some(Progress::Converged), Vec::new()));
         let restarted = harness.world.events().into_iter();
         let restarted =
-            restarted.filter(|h| matches!(h.kind, castrum_provider_sim::SimEventKind::Started(_)));
+            restarted.filter(|event| matches!(event.kind, castrum_provider_sim::SimEventKind::Started(_)));
         assert_eq!(restarted.count(), 0);
         harness.world.crash(&node("agents-1"), &component("engine"));
-        let (outcome, recorder) = harness.apply().await.expect("rendered");
+        let (outcome, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!((outcome.progress, recorder.started()), (Some(Progress::Converged), Vec::new()));
         assert_converged(&harness);
     });
@@ -434,17 +445,17 @@ fn an_agent_that_is_killed_comes_back_and_restarts_nothing() {
 fn a_cluster_can_grow_and_shrink() {
     on_sim(async {
         let mut harness = Harness::new(small(2), Settings::default());
-        harness.apply().await.expect("rendered").0.progress.expect("ended");
+        harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
         harness.cluster = small(5);
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert_converged(&harness);
         harness.cluster = small(1);
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert_converged(&harness);
         harness.cluster.blueprint.groups.get_mut("masters").expect("a group").count = 1;
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert_converged(&harness);
     });
@@ -454,12 +465,16 @@ fn a_cluster_can_grow_and_shrink() {
 fn partial_destroy_terminates_and_the_next_one_finishes() {
     on_sim(async {
         let mut harness = Harness::new(small(2), Settings::default());
-        harness.apply().await.expect("rendered").0.progress.expect("ended");
+        harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
         let faults = Faults { denied: ["agents-1".to_owned()].into(), ..Faults::default() };
         harness.set_settings(Settings { faults, ..Settings::default() });
         let (outcome, _) = harness.destroy().await;
         assert_eq!(outcome.progress, Some(Progress::Partial));
-        assert_eq!(harness.world.audit().resources, 2, "the machine, and the network that it is in");
+        assert_eq!(
+            harness.world.audit().resources,
+            2,
+            "the undeletable machine and its network should remain"
+        );
         harness.set_settings(Settings::default());
         let (outcome, _) = harness.destroy().await;
         assert_eq!((outcome.progress, harness.world.audit().resources), (Some(Progress::Converged), 0));
@@ -480,7 +495,7 @@ fn simulated_world_persists_in_its_state_file() {
             cluster.lock = lock.clone().unwrap_or(cluster.lock);
             let harness = Harness::new(cluster, settings.clone());
             assert!(at.is_none_or(|at| harness.world.now() >= at), "time does not go backwards");
-            let (outcome, recorder) = harness.apply().await.expect("rendered");
+            let (outcome, recorder) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
             assert_eq!(!recorder.started().is_empty(), expected);
             assert_converged(&harness);
@@ -497,7 +512,7 @@ fn simulated_world_persists_in_its_state_file() {
     assert_eq!(
         std::fs::read_dir(dir.path()).expect("a directory").count(),
         0,
-        "a destroyed world leaves nothing"
+        "`destroy` should delete the state file"
     );
 }
 
@@ -509,14 +524,14 @@ fn slow_component_fails_only_after_the_ready_timeout() {
             small(1),
             Settings { components: [(component("gauge"), slow)].into(), ..Settings::default() },
         );
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged));
         let slow = ComponentBehavior { check: Range::exactly(190_000), ..ComponentBehavior::default() };
         let harness = Harness::new(
             small(1),
             Settings { components: [(component("gauge"), slow)].into(), ..Settings::default() },
         );
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Partial));
         assert!(failed_subjects(&outcome).contains("gauge on agents-1"));
     });

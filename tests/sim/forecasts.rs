@@ -23,10 +23,10 @@ use proptest::prelude::*;
 use serde_json::json;
 
 fn swarm() -> Stack {
-    Stack::read(&stacks::files("swarm").expect("a built-in stack")).expect("valid")
+    Stack::read(&stacks::files("swarm").expect("a built-in stack")).expect("the stack is valid")
 }
 
-fn cluster_of(stack: Stack, (masters, agents, edges): (u32, u32, u32)) -> Cluster {
+fn cluster_of(stack: Stack, masters: u32, agents: u32, edges: u32) -> Cluster {
     Cluster::new(stack).group("masters", Role::Master, masters).group("agents", Role::Agent, agents).group(
         "edges",
         Role::PublicAgent,
@@ -35,11 +35,11 @@ fn cluster_of(stack: Stack, (masters, agents, edges): (u32, u32, u32)) -> Cluste
 }
 
 #[test]
-fn node_waiting_for_its_turn_counts_with_its_deployed_version() {
+fn nodes_not_yet_reached_by_a_rollout_are_reported_with_their_old_version() {
     let converged = PlanFixture::converged(&small(2));
-    let store: ComponentName = "store".parse().expect("a name");
+    let store: ComponentName = "store".parse().expect("a valid name");
     let deployed_counts = |fixture: &PlanFixture| {
-        let forecast = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("rendered");
+        let forecast = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("manifests render");
         let versions = deployed::compare(&fixture.desired, &fixture.observed, &forecast);
         let version = versions.of_component(&store);
         (version.up_to_date, version.differing.values().map(BTreeSet::len).sum::<usize>())
@@ -49,7 +49,7 @@ fn node_waiting_for_its_turn_counts_with_its_deployed_version() {
     changed.desired = small(2).set("store", "quota", json!(11)).desired();
     changed.desired.state.copy_membership(&converged.desired.state);
     assert_eq!(deployed_counts(&changed), (0, 3));
-    let away = changed.observed.resources.get_mut(&machine("masters-3")).expect("it is there");
+    let away = changed.observed.resources.get_mut(&machine("masters-3")).expect("the machine exists");
     away.machine.as_mut().expect("a machine").power = PowerState::Paused;
     assert!(changed.steps().is_empty(), "no master may be changed");
     assert_eq!(deployed_counts(&changed), (0, 3));
@@ -57,7 +57,7 @@ fn node_waiting_for_its_turn_counts_with_its_deployed_version() {
 
 /// The sorted step ids of all rounds. Duplicates are kept, because such a step runs twice.
 fn previewed_steps(cluster: &Cluster, observed: &Observed, now: Timestamp) -> Vec<String> {
-    let forecast = forecast(&cluster.desired(), observed, now).expect("rendered");
+    let forecast = forecast(&cluster.desired(), observed, now).expect("manifests render");
     assert_eq!(forecast.progress, Progress::Converged);
     let mut steps: Vec<String> =
         forecast.rounds.into_iter().flat_map(|r| r.steps).map(|s| s.id.to_string()).collect();
@@ -67,16 +67,17 @@ fn previewed_steps(cluster: &Cluster, observed: &Observed, now: Timestamp) -> Ve
 
 #[test]
 fn preview_lists_exactly_the_steps_of_the_run() {
-    // Stay within the number of machines that a run creates at once. Later machines would cause additional
-    // manifests.
+    // Stay within the number of machines that a run creates at once. Machines that are created later
+    // would make the run publish manifests that the preview does not list.
     let sizes = [(1, 0, 0), (1, 2, 1), (3, 0, 0), (3, 4, 2), (5, 8, 3)];
     for (stack, sizes) in [(stack::stack(), &sizes[..]), (swarm(), &sizes[..])] {
         for size in sizes {
-            let cluster = cluster_of(stack.clone(), *size);
+            let (masters, agents, edges) = *size;
+            let cluster = cluster_of(stack.clone(), masters, agents, edges);
             on_sim(async {
                 let harness = Harness::new(cluster.clone(), Settings::instant());
                 let expected = previewed_steps(&cluster, &Observed::default(), harness.world.now());
-                let (outcome, recorder) = harness.apply().await.expect("rendered");
+                let (outcome, recorder) = harness.apply().await.expect("manifests render");
                 assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
                 let mut done = recorder.started();
                 done.sort();
@@ -90,12 +91,12 @@ fn preview_lists_exactly_the_steps_of_the_run() {
 fn preview_of_a_change_lists_exactly_the_steps_of_the_run() {
     on_sim(async {
         let mut harness = Harness::new(small(3), Settings::instant());
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         harness.cluster =
             small(5).set("runtime", "level", json!(3)).limits(|limits| limits.max_unavailable = 2);
         harness.cluster.lock = harness.project.lock();
         let expected = previewed_steps(&harness.cluster, &outcome.observed, harness.world.now());
-        let (outcome, recorder) = harness.apply().await.expect("rendered");
+        let (outcome, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         let nodes = |steps: &[String]| {
             steps
@@ -108,14 +109,14 @@ fn preview_of_a_change_lists_exactly_the_steps_of_the_run() {
 }
 
 #[test]
-fn the_same_input_gives_the_same_bytes() {
-    for cluster in [cluster_of(stack::stack(), (3, 20, 2)), cluster_of(swarm(), (3, 20, 2))] {
+fn same_input_gives_a_byte_identical_plan_and_preview() {
+    for cluster in [cluster_of(stack::stack(), 3, 20, 2), cluster_of(swarm(), 3, 20, 2)] {
         let converged = PlanFixture::converged(&cluster);
         for observed in [Observed::default(), converged.observed] {
             let bytes = || {
                 let desired = cluster.desired();
-                let plan = plan(&desired, &observed, converged.now).expect("rendered");
-                let forecast = forecast(&desired, &observed, converged.now).expect("rendered");
+                let plan = plan(&desired, &observed, converged.now).expect("manifests render");
+                let forecast = forecast(&desired, &observed, converged.now).expect("manifests render");
                 (serde_json::to_vec(&plan).expect("data"), serde_json::to_vec(&forecast).expect("data"))
             };
             assert_eq!(bytes(), bytes());
@@ -190,11 +191,11 @@ fn with_deviations(mut fixture: PlanFixture, deviations: Vec<Deviation>) -> Plan
                 fixture.observed.nodes.remove(&at(n));
             }
             Deviation::Phase(n, c, phase) => {
-                on_component(&mut fixture, (&at(n), c), |fixture, node, name| {
+                on_component(&mut fixture, &at(n), c, |fixture, node, name| {
                     fixture.set_phase(node, name, phase);
                 });
             }
-            Deviation::Disabled(n, c) => on_component(&mut fixture, (&at(n), c), PlanFixture::disable),
+            Deviation::Disabled(n, c) => on_component(&mut fixture, &at(n), c, PlanFixture::disable),
             Deviation::NoBlobs(n) => {
                 if let Some(entry) = fixture.observed.nodes.get_mut(&at(n)) {
                     entry.uploaded.clear();
@@ -228,7 +229,8 @@ fn with_deviations(mut fixture: PlanFixture, deviations: Vec<Deviation>) -> Plan
 
 fn on_component(
     fixture: &mut PlanFixture,
-    (node, c): (&NodeName, usize),
+    node: &NodeName,
+    index: usize,
     change: impl FnOnce(&mut PlanFixture, &str, &str),
 ) {
     let heartbeat =
@@ -238,7 +240,7 @@ fn on_component(
     else {
         return;
     };
-    let name = components.keys().nth(c % components.len()).expect("within").clone();
+    let name = components.keys().nth(index % components.len()).expect("the index is in range").clone();
     change(fixture, node.as_str(), name.as_str());
 }
 
@@ -247,7 +249,9 @@ fn assert_plan_is_safe(fixture: &PlanFixture, plan: &Plan) {
     let (desired, observed) = (&fixture.desired, &fixture.observed);
     let healthy = |node: &NodeName, name: &str| {
         let heartbeat = observed.nodes.get(node).and_then(|observed_node| observed_node.heartbeat.as_ref());
-        heartbeat.is_some_and(|h| h.status.components.get(name).is_some_and(|c| c.phase == Phase::Healthy))
+        heartbeat.is_some_and(|heartbeat| {
+            heartbeat.status.components.get(name).is_some_and(|c| c.phase == Phase::Healthy)
+        })
     };
     let ids: BTreeSet<_> = plan.steps.iter().map(|step| &step.id).collect();
     assert_eq!(ids.len(), plan.steps.len(), "a step is planned twice");
@@ -261,9 +265,9 @@ fn assert_plan_is_safe(fixture: &PlanFixture, plan: &Plan) {
             observed_node.published.as_ref().map_or(0, |p| p.generation).max(heartbeat.status.generation);
         assert!(manifest.generation > latest, "generations only grow");
         for component in &manifest.components {
-            let open = observed_node.enabled.contains(&component.name)
+            let is_enabled = observed_node.enabled.contains(&component.name)
                 || heartbeat.status.components.contains_key(&component.name);
-            for required in component.requires.iter().filter(|_| !open) {
+            for required in component.requires.iter().filter(|_| !is_enabled) {
                 assert!(
                     healthy(&manifest.node, required.as_str()),
                     "{} is enabled before {required}",
@@ -282,8 +286,9 @@ fn assert_plan_is_safe(fixture: &PlanFixture, plan: &Plan) {
         for (other, _) in others {
             let is_healthy = desired.role_components[&Role::Master].iter().all(|name| {
                 let observed_node = observed.nodes.get(other);
-                let open = observed_node.is_some_and(|observed_node| observed_node.enabled.contains(name));
-                !open || healthy(other, name.as_str())
+                let is_enabled =
+                    observed_node.is_some_and(|observed_node| observed_node.enabled.contains(name));
+                !is_enabled || healthy(other, name.as_str())
             });
             assert!(!changed_masters.contains(other), "two masters are changed at once");
             assert!(
@@ -314,12 +319,12 @@ proptest! {
         assert_plan_is_safe(&fixture, &first);
         let mut again = Planner::default();
         for _ in 0..2 {
-            let cached = again.plan(&fixture.desired, &fixture.observed, fixture.now).expect("rendered");
+            let cached = again.plan(&fixture.desired, &fixture.observed, fixture.now).expect("manifests render");
             prop_assert_eq!(&cached, &first, "the render cache does not change the plan");
         }
-        let forecast = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("rendered");
+        let forecast = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("manifests render");
         prop_assert!(forecast.rounds.len() < 60, "{} rounds", forecast.rounds.len());
-        prop_assert!(forecast.rounds.last().is_none_or(|round| round.steps.is_empty()), "it ends when nothing is left to do");
+        prop_assert!(forecast.rounds.last().is_none_or(|round| round.steps.is_empty()), "the last round of a preview has no steps");
         if !first.steps.is_empty() {
             prop_assert_eq!(&forecast.rounds[0], &first, "the first round is the plan");
         }

@@ -75,14 +75,14 @@ fn private_agents_use_a_private_subnet_and_masters_are_spread() {
 fn resources_are_created_and_removed_in_dependency_order() {
     on_sim(async {
         let mut harness = Harness::new(cloud(4), Settings::default());
-        let (outcome, recorder) = harness.apply().await.expect("rendered");
+        let (outcome, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!((outcome.progress, recorder.failures()), (Some(Progress::Converged), 0));
         assert_converged(&harness);
-        let (_, recorder) = harness.apply().await.expect("rendered");
+        let (_, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!(recorder.started(), Vec::<String>::new(), "a second apply does nothing");
         for agents in [6, 1, 0, 2] {
             harness.cluster = Cluster { lock: harness.project.lock(), ..cloud(agents) };
-            let (outcome, recorder) = harness.apply().await.expect("rendered");
+            let (outcome, recorder) = harness.apply().await.expect("manifests render");
             assert_eq!((outcome.progress, recorder.failures()), (Some(Progress::Converged), 0), "{agents}");
             assert_converged(&harness);
         }
@@ -118,7 +118,7 @@ fn failed_resource_blocks_only_its_dependents() {
         let faults = Faults { denied, ..Faults::default() };
         let harness = Harness::new(cloud(4), Settings { faults, ..Settings::instant() });
         let begun = harness.world.now();
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Partial));
         assert!(harness.world.now().since(begun) < 60_000, "the run fails without waiting");
         let waiting: BTreeSet<String> =
@@ -127,7 +127,7 @@ fn failed_resource_blocks_only_its_dependents() {
         assert_eq!(waiting, expected.map(String::from).into());
         let machines =
             harness.world.resources().into_iter().filter(|path| path.kind == ResourceKind::Machine);
-        assert_eq!(machines.count(), 6, "all others are there");
+        assert_eq!(machines.count(), 6, "the machines outside the failed subnet should exist");
     });
 }
 

@@ -29,11 +29,11 @@ async fn with_aged_certificates(used: u64) -> Harness {
 
 async fn apply_and_age_certificates(cluster: Cluster, used: u64) -> Harness {
     let harness = Harness::new(cluster, Settings::instant());
-    let (outcome, _) = harness.apply().await.expect("rendered");
+    let (outcome, _) = harness.apply().await.expect("manifests render");
     assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
     let issued = Timestamp(harness.world.now().0 - YEAR / 100 * used);
     let nodes = harness.desired().nodes.keys().cloned().collect::<Vec<_>>();
-    let node_keys = NodeCertificate {
+    let certificate = NodeCertificate {
         certificate: None,
         issued,
         expires: issued.plus(YEAR),
@@ -45,7 +45,7 @@ async fn apply_and_age_certificates(cluster: Cluster, used: u64) -> Harness {
         keys.authorities = vec!["CA 1".to_owned()];
         keys.verify_keys = vec!["key 1".to_owned()];
         keys.login_keys = vec!["login 1".to_owned()];
-        keys.nodes = nodes.into_iter().map(|node| (node, node_keys.clone())).collect();
+        keys.nodes = nodes.into_iter().map(|node| (node, certificate.clone())).collect();
     });
     harness.world.record();
     harness
@@ -69,9 +69,8 @@ fn assert_rotation_finished(harness: &Harness) {
     for node in keys.nodes.keys() {
         assert_eq!(keys.credentials(node).expect("credentials").login_keys, ["login 2"], "{node}");
     }
-    let signed_by_new_ca = |node_keys: &NodeCertificate| {
-        node_keys.certificate.as_ref().is_some_and(|pem| pem.contains("by CA 2"))
-    };
+    let signed_by_new_ca =
+        |entry: &NodeCertificate| entry.certificate.as_ref().is_some_and(|pem| pem.contains("by CA 2"));
     assert!(keys.nodes.values().all(signed_by_new_ca), "{keys:#?}");
     assert_converged(harness);
 }
@@ -80,14 +79,14 @@ fn assert_rotation_finished(harness: &Harness) {
 fn renewal_restarts_only_certificate_users_one_master_at_a_time() {
     on_sim(async {
         let early = with_aged_certificates(57).await;
-        let (outcome, recorder) = early.apply().await.expect("rendered");
+        let (outcome, recorder) = early.apply().await.expect("manifests render");
         assert_eq!(
             (outcome.progress, recorder.started().len()),
             (Some(Progress::Converged), 0),
-            "none is due"
+            "no certificate is due for renewal yet"
         );
         let harness = with_aged_certificates(68).await;
-        let (outcome, recorder) = harness.apply().await.expect("rendered");
+        let (outcome, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         let started = recorder.started();
         let renewed = started.iter().filter(|id| id.starts_with("renew ")).count();
@@ -96,25 +95,26 @@ fn renewal_restarts_only_certificate_users_one_master_at_a_time() {
         let expected = BTreeMap::from([("gauge".to_owned(), 7), ("store".to_owned(), 3)]);
         assert_eq!(restarts(&events), expected);
         assert_masters_one_at_a_time(&harness, &events);
-        let (outcome, recorder) = harness.apply().await.expect("rendered");
+        let (outcome, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!((outcome.progress, recorder.started().len()), (Some(Progress::Converged), 0));
     });
 }
 
 #[test]
 fn killed_renewal_is_completed_by_the_next_run() {
-    killed_everywhere(
+    kill_at_every_operation(
         |_| {},
         |harness| {
             let keys = harness.project.keys();
-            assert!(keys.nodes.values().all(|node_keys| node_keys.certificate.is_some()), "{keys:#?}");
+            assert!(keys.nodes.values().all(|entry| entry.certificate.is_some()), "{keys:#?}");
             assert_converged(harness);
         },
     );
 }
 
-/// Kills an `apply` at each call and write in turn, then runs one more and checks the result with `end`.
-fn killed_everywhere(before: fn(&mut PublicKeys), end: fn(&Harness)) {
+/// Kills an `apply` at each call and write in turn, then runs one more and checks the result with
+/// `assert_final_state`.
+fn kill_at_every_operation(before: fn(&mut PublicKeys), assert_final_state: fn(&Harness)) {
     let small = || {
         Cluster::new(stack_with_certificates()).group("masters", Role::Master, 1).group(
             "agents",
@@ -131,15 +131,15 @@ fn killed_everywhere(before: fn(&mut PublicKeys), end: fn(&Harness)) {
         interceptor
             .run_until_killed(engine.converge(harness.desired()))
             .await
-            .expect("alive")
-            .expect("rendered");
-        end(&harness);
+            .expect("the run is not killed")
+            .expect("manifests render");
+        assert_final_state(&harness);
         operations = interceptor.operations().iter().filter(|operation| !operation.journal).count();
     });
     assert!(operations > 10, "{operations} operations");
     let mut kills = 0;
     for nth in 0.. {
-        let mut died = false;
+        let mut was_killed = false;
         on_sim(async {
             let harness = apply_and_age_certificates(small(), 68).await;
             harness.project.change_keys(before);
@@ -148,13 +148,13 @@ fn killed_everywhere(before: fn(&mut PublicKeys), end: fn(&Harness)) {
                 Some((nth, [KillPoint::Before, KillPoint::AfterEffect, KillPoint::AfterResponse][nth % 3])),
             );
             let (engine, _canceller) = interceptor.engine(&harness);
-            died = interceptor.run_until_killed(engine.converge(harness.desired())).await.is_none();
+            was_killed = interceptor.run_until_killed(engine.converge(harness.desired())).await.is_none();
             drop(engine);
-            let (outcome, _) = harness.apply().await.expect("rendered");
+            let (outcome, _) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "killed at {nth}: {:#?}", outcome.plan);
-            end(&harness);
+            assert_final_state(&harness);
         });
-        if !died {
+        if !was_killed {
             break;
         }
         kills += 1;
@@ -167,30 +167,33 @@ fn rotation_takes_three_rollouts_and_leaves_only_the_new_keys() {
     on_sim(async {
         let harness = with_aged_certificates(10).await;
         harness.project.change_keys(begin_rotation);
-        let (outcome, recorder) = harness.apply().await.expect("rendered");
+        let (outcome, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert_rotation_finished(&harness);
         let started = recorder.started();
-        let turns: Vec<&String> =
+        let stage_changes: Vec<&String> =
             started.iter().filter(|id| id.starts_with("advance key rotation")).collect();
-        assert_eq!(turns, ["advance key rotation from overlap", "advance key rotation from reissue"]);
+        assert_eq!(stage_changes, ["advance key rotation from overlap", "advance key rotation from reissue"]);
         let at = |step: &str| started.iter().position(|id| id == step).expect("a step");
         let renewals = started.iter().enumerate().filter(|(_, id)| id.starts_with("renew "));
         let renewals: Vec<usize> = renewals.map(|(at, _)| at).collect();
         assert_eq!(renewals.len(), 7, "{started:?}");
-        assert!(renewals.iter().all(|nth| (at(turns[0])..at(turns[1])).contains(nth)), "{started:?}");
+        assert!(
+            renewals.iter().all(|nth| (at(stage_changes[0])..at(stage_changes[1])).contains(nth)),
+            "{started:?}"
+        );
         let events = harness.world.events();
         let step = BTreeMap::from([("gauge".to_owned(), 21), ("store".to_owned(), 9)]);
         assert_eq!(restarts(&events), step, "components that read keys restart once per stage");
         assert_masters_one_at_a_time(&harness, &events);
-        let (outcome, recorder) = harness.apply().await.expect("rendered");
+        let (outcome, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!((outcome.progress, recorder.started().len()), (Some(Progress::Converged), 0));
     });
 }
 
 #[test]
 fn killed_rotation_is_completed_by_the_next_run() {
-    killed_everywhere(begin_rotation, assert_rotation_finished);
+    kill_at_every_operation(begin_rotation, assert_rotation_finished);
 }
 
 #[test]
@@ -199,12 +202,12 @@ fn unreachable_node_blocks_the_next_rotation_stage_and_is_reported() {
         let harness = with_aged_certificates(10).await;
         harness.world.hang(&name("agents-4"));
         harness.project.change_keys(begin_rotation);
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Partial));
         assert_eq!(
             harness.project.keys().stage,
             RotationStage::Overlap,
-            "it does not trust the new keys yet"
+            "the rotation should not advance while agents-4 does not trust the new keys"
         );
         let waits = outcome
             .plan
@@ -216,7 +219,7 @@ fn unreachable_node_blocks_the_next_rotation_stage_and_is_reported() {
         assert_eq!(waits[0].waits_for.to_string(), "agents-4 to trust both the old and the new keys");
         assert_eq!((&waits[0].condition, waits[0].stalled), (&WaitsFor::Agent { reconnect: true }, true));
         harness.world.thaw(&name("agents-4"));
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert_rotation_finished(&harness);
     });
@@ -227,17 +230,20 @@ fn recreated_machine_does_not_get_the_old_certificate() {
     on_sim(async {
         let harness = Harness::new(test_cluster(), Settings::instant());
         harness.project.track_keys(&harness.world);
-        harness.apply().await.expect("rendered");
+        harness.apply().await.expect("manifests render");
         harness.project.change_keys(begin_rotation);
-        harness.apply().await.expect("rendered");
+        harness.apply().await.expect("manifests render");
         assert_rotation_finished(&harness);
         harness.world.lose(&name("agents-1"));
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         let keys = harness.project.keys();
         let certificate = &keys.nodes[&name("agents-1")].certificate;
-        assert_eq!(*certificate, None, "it has one from joining");
-        let (outcome, recorder) = harness.apply().await.expect("rendered");
+        assert_eq!(
+            *certificate, None,
+            "the new machine should keep the certificate that it got when it joined"
+        );
+        let (outcome, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!((outcome.progress, recorder.started().len()), (Some(Progress::Converged), 0));
     });
 }
@@ -249,10 +255,10 @@ fn rotation_on_an_unobserved_site_ends_as_partial() {
         harness.project.change_keys(begin_rotation);
         let faults = Faults { unobserved: 1.0, ..Faults::default() };
         harness.set_settings(Settings { faults, ..Settings::instant() });
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Partial));
         harness.set_settings(Settings::instant());
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert_rotation_finished(&harness);
     });
@@ -262,12 +268,12 @@ fn rotation_on_an_unobserved_site_ends_as_partial() {
 fn expired_certificates_are_replaced_without_waiting_for_healthy_peers() {
     let mut fixture = PlanFixture::converged(&test_cluster());
     let renewed_after_expiry = |name: &str| {
-        let (issued, until) = (fixture.now, fixture.now.plus(YEAR));
+        let (issued, expires) = (fixture.now, fixture.now.plus(YEAR));
         let certificate = Some(format!("another of {name}"));
         NodeCertificate {
             certificate,
             issued,
-            expires: until,
+            expires,
             from_current_ca: true,
             replaces_expired: true,
             renewable: true,
@@ -282,19 +288,19 @@ fn expired_certificates_are_replaced_without_waiting_for_healthy_peers() {
         let steps = fixture.steps().into_iter().filter(|id| id.starts_with("publish masters-"));
         steps.map(|id| id.split('@').next().unwrap_or_default().to_owned()).collect::<Vec<_>>()
     };
-    assert!(published(&fixture).len() < 2, "as long as the stores serve, one after the other");
+    assert!(published(&fixture).len() < 2, "masters should change one at a time while the store is healthy");
     for master in ["masters-1", "masters-2", "masters-3"] {
         fixture.set_phase(master, "store", Phase::Failing);
     }
     let all = ["publish masters-1", "publish masters-2", "publish masters-3"];
     assert_eq!(published(&fixture), all, "the masters would otherwise deadlock");
-    // The expired certificates are replaced, and the stores are unhealthy for another reason.
+    // Once the certificates are replaced, unhealthy stores no longer justify changing masters together.
     for node in fixture.nodes() {
         let credentials =
             fixture.desired.keys.credentials(&node).map(|credentials| credentials.digest.clone());
         fixture.edit_status(node.as_str(), |status| status.credentials = credentials);
     }
-    assert!(published(&fixture).len() < 2, "the order of changes holds again");
+    assert!(published(&fixture).len() < 2, "masters should change one at a time again");
 }
 
 #[test]
@@ -316,7 +322,7 @@ fn node_fails_only_if_it_does_not_install_the_keys_it_received() {
     let plan = fixture.plan();
     assert_eq!((plan.failures.len(), waits(&plan)), (0, 0), "{plan:#?}");
     let last = castrum_planner::forecast::forecast_outcome(&fixture.desired, &fixture.observed, fixture.now)
-        .expect("rendered");
+        .expect("manifests render");
     let mut fixture = PlanFixture { desired: last.desired, observed: last.observed, ..fixture };
     fixture.edit_status("agents-1", |status| status.credentials = None);
     for observed_node in fixture.observed.nodes.values_mut() {
@@ -330,16 +336,16 @@ fn node_fails_only_if_it_does_not_install_the_keys_it_received() {
 #[test]
 fn expired_certificates_are_renewed_and_delivered_over_ssh_to_unreachable_nodes() {
     let mut fixture = PlanFixture::converged(&test_cluster());
-    let (issued, until) = (Timestamp(fixture.now.0 - 2 * YEAR), Timestamp(fixture.now.0 - YEAR));
-    let node_keys = NodeCertificate {
+    let (issued, expires) = (Timestamp(fixture.now.0 - 2 * YEAR), Timestamp(fixture.now.0 - YEAR));
+    let certificate = NodeCertificate {
         certificate: None,
         issued,
-        expires: until,
+        expires,
         from_current_ca: true,
         replaces_expired: false,
         renewable: true,
     };
-    let nodes = fixture.nodes().into_iter().map(|node| (node, node_keys.clone())).collect();
+    let nodes = fixture.nodes().into_iter().map(|node| (node, certificate.clone())).collect();
     let (authorities, verify_keys) = (vec!["CA 1".to_owned()], vec!["key 1".to_owned()]);
     fixture.desired =
         fixture.desired.with_keys(PublicKeys { authorities, verify_keys, nodes, ..PublicKeys::default() });
@@ -358,15 +364,15 @@ fn expired_certificates_are_renewed_and_delivered_over_ssh_to_unreachable_nodes(
     let named = waits.filter(|blocked| blocked.last_seen.contains("certificate has expired"));
     assert_eq!(named.count(), fixture.nodes().len(), "{blocked:#?}");
     let mut keys = (*fixture.desired.keys).clone();
-    for node_keys in keys.nodes.values_mut() {
-        (node_keys.issued, node_keys.expires, node_keys.replaces_expired) =
+    for certificate in keys.nodes.values_mut() {
+        (certificate.issued, certificate.expires, certificate.replaces_expired) =
             (fixture.now, fixture.now.plus(YEAR), true);
-        node_keys.certificate = Some("another".to_owned());
+        certificate.certificate = Some("another".to_owned());
     }
-    let brought = PlanFixture { desired: fixture.desired.clone().with_keys(keys), ..fixture.clone() };
+    let renewed_fixture = PlanFixture { desired: fixture.desired.clone().with_keys(keys), ..fixture.clone() };
     assert_eq!(
-        steps(&brought),
+        steps(&renewed_fixture),
         ids("enroll").into_iter().collect(),
-        "including nodes that did not enroll over SSH"
+        "every node should get its certificate over SSH, even if it first joined another way"
     );
 }

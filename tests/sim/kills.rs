@@ -17,9 +17,9 @@ use proptest::prelude::*;
 
 /// Counts the events that start or end a step.
 #[derive(Clone, Default)]
-struct Boundaries(Arc<AtomicUsize>);
+struct StepBoundaryCounter(Arc<AtomicUsize>);
 
-impl castrum_engine::events::Listener for Boundaries {
+impl castrum_engine::events::Listener for StepBoundaryCounter {
     fn on_event(&mut self, event: &Event) {
         if matches!(
             event.kind,
@@ -30,12 +30,12 @@ impl castrum_engine::events::Listener for Boundaries {
     }
 }
 
-/// Polls `run` until it ends. Drops it and returns `None` if `dead` is true after a poll.
-async fn until<T>(run: impl Future<Output = T>, dead: impl Fn() -> bool) -> Option<T> {
+/// Polls `run` until it ends. Drops it and returns `None` if `should_kill` is true after a poll.
+async fn poll_until_killed<T>(run: impl Future<Output = T>, should_kill: impl Fn() -> bool) -> Option<T> {
     let mut run = pin!(run);
     std::future::poll_fn(|cx: &mut Context<'_>| match run.as_mut().poll(cx) {
         Poll::Ready(result) => Poll::Ready(Some(result)),
-        Poll::Pending if dead() => Poll::Ready(None),
+        Poll::Pending if should_kill() => Poll::Ready(None),
         Poll::Pending => Poll::Pending,
     })
     .await
@@ -44,7 +44,7 @@ async fn until<T>(run: impl Future<Output = T>, dead: impl Fn() -> bool) -> Opti
 /// When the CLI is killed.
 #[derive(Debug, Clone, Copy)]
 enum KillTrigger {
-    /// After this many step boundaries.
+    /// After this many events that start or end a step.
     Boundary(usize),
     /// After this many polls, which can be in the middle of a step.
     Poll(usize),
@@ -53,20 +53,20 @@ enum KillTrigger {
 /// Kills an `apply`, then runs another to completion. Returns `false` if the first one finished before the
 /// kill.
 async fn kill_and_resume(harness: &Harness, kill: KillTrigger) -> bool {
-    let boundaries = Boundaries::default();
+    let boundaries = StepBoundaryCounter::default();
     let (engine, canceller) = harness.engine_with_listeners(vec![Box::new(boundaries.clone())]);
     let polls = Cell::new(0);
-    let dead = || {
+    let should_kill = || {
         polls.set(polls.get() + 1);
         match kill {
             KillTrigger::Boundary(n) => boundaries.0.load(Ordering::Relaxed) >= n,
             KillTrigger::Poll(n) => polls.get() >= n,
         }
     };
-    let ended = until(engine.converge(harness.desired()), dead).await;
+    let ended = poll_until_killed(engine.converge(harness.desired()), should_kill).await;
     drop((engine, canceller));
     assert_no_duplicates(harness);
-    let (outcome, _) = harness.apply().await.expect("rendered");
+    let (outcome, _) = harness.apply().await.expect("manifests render");
     assert_eq!(outcome.progress, Some(Progress::Converged), "{kill:?}: {:#?}", outcome.plan);
     assert_converged(harness);
     assert_eq!(
@@ -78,71 +78,71 @@ async fn kill_and_resume(harness: &Harness, kill: KillTrigger) -> bool {
 }
 
 #[test]
-fn killed_at_every_step_boundary_the_next_apply_makes_the_same_cluster() {
+fn apply_killed_at_any_step_boundary_is_completed_by_the_next_apply() {
     let mut points = 0;
     for settings in [Settings::instant(), Settings { seed: 5, ..Settings::default() }] {
         for boundary in 1.. {
-            let died = Cell::new(false);
+            let was_killed = Cell::new(false);
             on_sim(async {
                 let harness = Harness::new(small(2), settings.clone());
-                died.set(kill_and_resume(&harness, KillTrigger::Boundary(boundary)).await);
+                was_killed.set(kill_and_resume(&harness, KillTrigger::Boundary(boundary)).await);
             });
-            if !died.get() {
+            if !was_killed.get() {
                 break;
             }
             points += 1;
         }
     }
-    println!("killed at {points} step boundaries: duplicates 0, orphans 0");
-    assert!(points > 60, "only {points} points were covered");
+    println!("killed at {points} step boundaries: no duplicate or orphaned resources");
+    assert!(points > 60, "only {points} kill points were tested");
 }
 
 #[test]
-fn killed_between_any_two_polls_the_next_apply_makes_the_same_cluster() {
+fn apply_killed_in_the_middle_of_a_step_is_completed_by_the_next_apply() {
     let mut points = 0;
     // Use every third poll to keep the test fast. The test above covers every step boundary.
     for poll in (1..).step_by(3) {
-        let died = Cell::new(false);
+        let was_killed = Cell::new(false);
         on_sim(async {
             let harness = Harness::new(small(2), Settings { seed: 9, ..Settings::default() });
-            died.set(kill_and_resume(&harness, KillTrigger::Poll(poll)).await);
+            was_killed.set(kill_and_resume(&harness, KillTrigger::Poll(poll)).await);
         });
-        if !died.get() {
+        if !was_killed.get() {
             break;
         }
         points += 1;
     }
-    println!("killed after {points} different polls: duplicates 0, orphans 0");
-    assert!(points > 60, "only {points} points were covered");
+    println!("killed after {points} different polls: no duplicate or orphaned resources");
+    assert!(points > 60, "only {points} kill points were tested");
 }
 
 #[test]
-fn a_destroy_that_was_killed_anywhere_is_finished_by_the_next() {
+fn destroy_killed_at_any_point_is_completed_by_the_next_destroy() {
     let mut points = 0;
     for poll in 1.. {
-        let died = Cell::new(false);
+        let was_killed = Cell::new(false);
         on_sim(async {
             let harness = Harness::new(small(2), Settings::default());
-            harness.apply().await.expect("rendered").0.progress.expect("ended");
+            harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
             let (engine, _, canceller) = harness.engine();
             let polls = Cell::new(0);
-            let dead = || {
+            let should_kill = || {
                 polls.set(polls.get() + 1);
                 polls.get() >= poll
             };
-            died.set(until(engine.destroy(), dead).await.is_none());
+            was_killed.set(poll_until_killed(engine.destroy(), should_kill).await.is_none());
             drop((engine, canceller));
             let (outcome, _) = harness.destroy().await;
             assert_eq!(outcome.progress, Some(Progress::Converged));
             assert_eq!((harness.world.audit().resources, harness.world.audit().agents), (0, 0));
         });
-        if !died.get() {
+        if !was_killed.get() {
             break;
         }
         points += 1;
     }
     println!("destroy killed after each of {points} polls: nothing left");
-    assert!(points > 5, "only {points} points were covered");
+    assert!(points > 5, "only {points} kill points were tested");
 }
 
 proptest! {
@@ -161,15 +161,15 @@ proptest! {
             for poll in kills {
                 let (engine, _, canceller) = harness.engine();
                 let polls = Cell::new(0);
-                let dead = || {
+                let should_kill = || {
                     polls.set(polls.get() + 1);
                     polls.get() >= poll
                 };
-                until(engine.converge(harness.desired()), dead).await;
+                poll_until_killed(engine.converge(harness.desired()), should_kill).await;
                 drop((engine, canceller));
                 assert_no_duplicates(&harness);
             }
-            let outcome = harness.apply_until_observed().await.expect("rendered");
+            let outcome = harness.apply_until_observed().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
             assert_converged(&harness);
         });

@@ -18,7 +18,7 @@ use castrum_tests::state::{DesiredFixture as _, StateFixture as _};
 use serde_json::json;
 
 fn component(text: &str) -> ComponentName {
-    text.parse().expect("a name")
+    text.parse().expect("a valid name")
 }
 
 #[test]
@@ -33,7 +33,7 @@ fn masters_are_not_changed_while_undeclared_members_count_for_quorum() {
     let steps = fixture.steps();
     assert!(
         !steps.iter().any(|step| step.starts_with("publish masters-")),
-        "2 of 5 would be left: {steps:?}"
+        "changing a master would leave only 2 of 5 members serving: {steps:?}"
     );
     assert_eq!(fixture.waits_for("change of masters-1"), "masters-4 to be removed as a member first");
 }
@@ -57,7 +57,7 @@ fn unreachable_leaving_member_is_removed_before_a_healthy_one() {
     let mut fewer = with_masters(1);
     fewer.lock.state.copy_membership(&converged.desired.state);
     fewer.lock.state.edit_members(|members| {
-        let store = members.get_mut("store").expect("it has members");
+        let store = members.get_mut("store").expect("the store has a member list");
         let (executor, node) = (name("masters-1"), name("masters-3"));
         let address = store.members[&node].address;
         *store =
@@ -70,8 +70,12 @@ fn unreachable_leaving_member_is_removed_before_a_healthy_one() {
             _ => None,
         })
     };
-    assert_eq!(member_to_remove(&fixture), None, "masters-3 is under way");
-    let observed_node = fixture.observed.nodes.get_mut(&name("masters-2")).expect("known");
+    assert_eq!(
+        member_to_remove(&fixture),
+        None,
+        "no removal should start while that of masters-3 is pending"
+    );
+    let observed_node = fixture.observed.nodes.get_mut(&name("masters-2")).expect("the node is observed");
     observed_node.heartbeat.as_mut().expect("a heartbeat").at = Timestamp(0);
     assert_eq!(member_to_remove(&fixture), Some(name("masters-2")));
 }
@@ -82,7 +86,7 @@ fn missing_member_is_added_even_if_a_dependent_component_lists_it() {
     let mut cluster = with_masters(3);
     cluster.lock.state.copy_membership(&converged.desired.state);
     cluster.lock.state.edit_members(|members| {
-        let store = members.get_mut("store").expect("it has members");
+        let store = members.get_mut("store").expect("the store has a member list");
         store.members.remove(&name("masters-3"));
     });
     let mut fixture = PlanFixture { desired: cluster.desired(), ..converged };
@@ -100,12 +104,10 @@ fn lost_bootstrap_node_is_replaced_by_another_master() {
     let mut fixture = PlanFixture::converged(&with_masters(3));
     let lost = fixture.desired.state.bootstrap_nodes()["pool"].clone();
     fixture.observed.record_deletion(&machine(lost.as_str()));
-    fixture.observed.nodes.get_mut(&lost).expect("known").heartbeat = None;
+    fixture.observed.nodes.get_mut(&lost).expect("the node is observed").heartbeat = None;
     let next = fixture.plan().steps.into_iter().find_map(|step| match step.action {
-        Action::SetBootstrapNode { component, node, replaces: instead_of }
-            if component.as_str() == "pool" =>
-        {
-            Some((node, instead_of))
+        Action::SetBootstrapNode { component, node, replaces } if component.as_str() == "pool" => {
+            Some((node, replaces))
         }
         _ => None,
     });
@@ -114,7 +116,7 @@ fn lost_bootstrap_node_is_replaced_by_another_master() {
 }
 
 #[test]
-fn most_advanced_master_replacement_finishes_first() {
+fn master_replacement_with_the_most_progress_finishes_before_another_continues() {
     let mut fixture = PlanFixture::converged(&with_masters(5));
     let (slow, fast) = (name("masters-2"), name("masters-4"));
     fixture.desired.state.mark_for_replacement([slow.clone(), fast.clone()]);
@@ -128,7 +130,11 @@ fn most_advanced_master_replacement_finishes_first() {
     });
     let steps = fixture.steps();
     assert!(steps.iter().any(|step| step.ends_with("masters-4")), "{steps:?}");
-    assert_eq!(fixture.waits_for("members of store"), "", "masters-2 stays in it for now");
+    assert_eq!(
+        fixture.waits_for("members of store"),
+        "",
+        "the removal of masters-2 from the store should not start yet"
+    );
 }
 
 #[test]
@@ -152,7 +158,7 @@ fn member_operation_goes_to_one_member_and_moves_if_that_member_is_lost() {
     let mut fixture = PlanFixture { desired: converged, ..PlanFixture::converged(&small(1)) };
     let gone = |fixture: &mut PlanFixture, node: &str| {
         fixture.observed.record_deletion(&machine(node));
-        fixture.observed.nodes.get_mut(&name(node)).expect("known").heartbeat = None;
+        fixture.observed.nodes.get_mut(&name(node)).expect("the node is observed").heartbeat = None;
     };
     gone(&mut fixture, "masters-3");
     let begun = member_steps(&fixture);
@@ -177,7 +183,8 @@ fn superseded_member_addition_is_undone_by_a_removal() {
     let (store, converged) = (component("store"), PlanFixture::converged(&with_masters(3)));
     let mut grown = with_masters(5);
     grown.lock.state.copy_membership(&converged.desired.state);
-    let (executor, node, address) = (name("masters-1"), name("masters-4"), "10.0.0.99".parse().expect("one"));
+    let (executor, node, address) =
+        (name("masters-1"), name("masters-4"), "10.0.0.99".parse().expect("a valid address"));
     let pending = PendingMemberChange { executor, kind: MemberChange::Add, node: node.clone(), address };
     let member_list = converged.desired.state.members()[&store].begin_change(pending);
     let mut fixture =
@@ -188,34 +195,34 @@ fn superseded_member_addition_is_undone_by_a_removal() {
             _ => None,
         })
     };
-    assert_eq!(next(&fixture), None, "it is waited for");
+    assert_eq!(next(&fixture), None, "the pending addition should be awaited");
     fixture.observed.record_deletion(&machine("masters-3"));
-    fixture.observed.nodes.get_mut(&name("masters-3")).expect("known").heartbeat = None;
-    let instead = next(&fixture).expect("no member is added while another is dead");
-    let change = instead.change.clone().expect("a change");
+    fixture.observed.nodes.get_mut(&name("masters-3")).expect("the node is observed").heartbeat = None;
+    let removal = next(&fixture).expect("no member is added while another is dead");
+    let change = removal.change.clone().expect("a change");
     assert_eq!(
         (change.executor.as_str(), change.kind, &change.node),
         ("masters-1", MemberChange::Remove, &node)
     );
     // A member that may still run an earlier operation blocks all new operations.
     let mut elsewhere = fixture.clone();
-    let other = elsewhere.observed.nodes.get_mut(&name("masters-2")).expect("known");
+    let other = elsewhere.observed.nodes.get_mut(&name("masters-2")).expect("the node is observed");
     let manifest = std::sync::Arc::make_mut(other.manifest.as_mut().expect("a manifest"));
-    let (what, script) = (MemberChange::Add, String::new());
-    let operation =
-        MemberOperation { serial: instead.serial - 1, kind: what, node: node.clone(), address, script };
+    let (kind, script) = (MemberChange::Add, String::new());
+    let operation = MemberOperation { serial: removal.serial - 1, kind, node: node.clone(), address, script };
     manifest.member_operations.insert(store.clone(), operation);
     assert_eq!(next(&elsewhere), None);
-    fixture.desired = fixture.desired.with_members(store.clone(), instead.clone());
-    let has_done = |fixture: &mut PlanFixture, serial| {
+    fixture.desired = fixture.desired.with_members(store.clone(), removal.clone());
+    let report_completed_operation = |fixture: &mut PlanFixture, serial| {
         fixture.edit_status("masters-1", |status| {
-            status.components.get_mut(&store).expect("installed").last_member_operation = Some(serial);
+            status.components.get_mut(&store).expect("the component is installed").last_member_operation =
+                Some(serial);
         });
     };
-    has_done(&mut fixture, instead.serial - 1);
+    report_completed_operation(&mut fixture, removal.serial - 1);
     assert_eq!(next(&fixture), None, "the addition ran, but the removal has not");
-    has_done(&mut fixture, instead.serial);
-    let done = next(&fixture).expect("it has done that");
+    report_completed_operation(&mut fixture, removal.serial);
+    let done = next(&fixture).expect("the completed removal is recorded");
     assert!(done.change.is_none() && !done.members.contains_key(&node), "{done:?}");
 }
 
@@ -262,7 +269,7 @@ fn masters_cannot_be_added_without_a_majority() {
     }
     let renamed = declaring(&|blueprint| {
         let group = blueprint.groups.remove("masters").expect("a group");
-        blueprint.groups.insert("heads".parse().expect("a name"), group);
+        blueprint.groups.insert("heads".parse().expect("a valid name"), group);
     });
     let heads = Ok(["heads-1", "heads-2", "heads-3"].map(name).into());
     assert_eq!(
@@ -272,13 +279,16 @@ fn masters_cannot_be_added_without_a_majority() {
     );
     let mut observed = converged.observed.clone();
     observed.record_deletion(&machine("masters-3"));
-    assert!(masters_to_pin(&pinned, &masters(5), &observed).is_ok(), "a majority is there");
+    assert!(masters_to_pin(&pinned, &masters(5), &observed).is_ok(), "two of three masters are a majority");
     observed.record_deletion(&machine("masters-2"));
     let refused = masters_to_pin(&pinned, &masters(5), &observed);
     assert_eq!(refused, Err(MasterChangeError::NoMajority { present: 1, all: 3 }));
     let mut observed = converged.observed.clone();
     observed.record_deletion(&machine("masters-1"));
-    assert!(masters_to_pin(&pinned, &masters(1), &observed).is_ok(), "the leaving masters add it again");
+    assert!(
+        masters_to_pin(&pinned, &masters(1), &observed).is_ok(),
+        "the two leaving masters can add the re-created masters-1"
+    );
 }
 
 #[test]
@@ -287,7 +297,7 @@ fn existing_host_cannot_become_a_master_under_another_name() {
     let pinned = ["masters-1", "masters-2", "masters-3"].map(name).into();
     let mut cluster = small(1);
     let group = cluster.blueprint.groups.remove("masters").expect("a group");
-    cluster.blueprint.groups.insert("heads".parse().expect("a name"), group);
+    cluster.blueprint.groups.insert("heads".parse().expect("a valid name"), group);
     let mut desired = cluster.desired();
     desired.state.set_members(converged.desired.state.members());
     let host_id = converged.observed.resources[&machine("masters-2")].id.clone();
@@ -307,13 +317,14 @@ fn existing_host_cannot_become_a_master_under_another_name() {
 /// Removed masters no longer count towards quorum.
 #[test]
 fn renaming_the_master_group_passes_the_disruption_check() {
-    let stack = Stack::read(&castrum_config::stacks::files("swarm").expect("a stack")).expect("valid");
+    let stack =
+        Stack::read(&castrum_config::stacks::files("swarm").expect("a stack")).expect("the stack is valid");
     let cluster = |masters| Cluster::new(stack.clone()).group(masters, Role::Master, 3);
     let converged = PlanFixture::converged(&cluster("masters"));
     let mut other = cluster("heads");
     other.lock.state.copy_membership(&converged.desired.state);
     let desired = other.desired();
-    let preview = forecast(&desired, &converged.observed, converged.now).expect("rendered");
+    let preview = forecast(&desired, &converged.observed, converged.now).expect("manifests render");
     assert_eq!(preview.progress, Progress::Converged);
     let report = check_disruption(&desired, &converged.observed, &preview, &[], converged.now);
     assert!(report.is_safe(), "{:#?}", report.violations);
@@ -322,11 +333,12 @@ fn renaming_the_master_group_passes_the_disruption_check() {
 /// Renders the membership scripts of the `swarm` stack for a cluster of three masters.
 #[test]
 fn membership_scripts_are_rendered_for_the_executing_member() {
-    let stack = Stack::read(&castrum_config::stacks::files("swarm").expect("a stack")).expect("valid");
+    let stack =
+        Stack::read(&castrum_config::stacks::files("swarm").expect("a stack")).expect("the stack is valid");
     let cluster = Cluster::new(stack).group("masters", Role::Master, 3);
     let mut fixture = PlanFixture::converged(&cluster);
     let address = fixture.desired.state.members()[&component("etcd")].members[&name("masters-3")].address;
-    for (component, what) in [
+    for (component, kind) in [
         ("etcd", MemberChange::Add),
         ("etcd", MemberChange::Promote),
         ("etcd", MemberChange::Remove),
@@ -334,7 +346,7 @@ fn membership_scripts_are_rendered_for_the_executing_member() {
     ] {
         let component = self::component(component);
         let pending =
-            PendingMemberChange { executor: name("masters-1"), kind: what, node: name("masters-3"), address };
+            PendingMemberChange { executor: name("masters-1"), kind, node: name("masters-3"), address };
         let member_list = fixture.desired.state.members()[&component].begin_change(pending);
         let converged = fixture.desired.clone();
         fixture.desired = converged.with_members(component.clone(), member_list);

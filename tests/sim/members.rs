@@ -22,7 +22,7 @@ use proptest::prelude::*;
 use serde_json::json;
 
 fn component(text: &str) -> ComponentName {
-    text.parse().expect("a name")
+    text.parse().expect("a valid name")
 }
 
 /// Tracks the members of the store from simulator events.
@@ -52,8 +52,8 @@ impl MemberTracker {
     /// Processes events and asserts the preconditions of each membership change.
     fn process(&mut self, events: &[SimEvent]) {
         let store = component("store");
-        for SimEvent { node, kind: what, .. } in events {
-            match what {
+        for SimEvent { node, kind, .. } in events {
+            match kind {
                 SimEventKind::PoweredOff => {
                     self.off.insert(node.clone());
                     self.healthy.remove(node);
@@ -67,45 +67,47 @@ impl MemberTracker {
                 SimEventKind::Restarting(component, ..) if *component == store => {
                     panic!("the store was restarted on {node}");
                 }
-                SimEventKind::MembersChanged(component, what, target, address) if *component == store => {
-                    self.changes.push(format!("{} {target}", what.as_str()));
-                    self.change((node, target), *what, (target.clone(), *address));
+                SimEventKind::MembersChanged(component, change, target, address) if *component == store => {
+                    self.changes.push(format!("{} {target}", change.as_str()));
+                    self.check_change(node, *change, target, *address);
                 }
                 _ => {}
             }
         }
     }
 
-    fn change(
+    fn check_change(
         &mut self,
-        (executor, target): (&NodeName, &NodeName),
-        what: MemberChange,
-        member: (NodeName, IpAddr),
+        executor: &NodeName,
+        change: MemberChange,
+        target: &NodeName,
+        address: IpAddr,
     ) {
-        let context = || format!("{executor} ran `{}` for {target}", what.as_str());
+        let member = (target.clone(), address);
+        let context = || format!("{executor} ran `{}` for {target}", change.as_str());
         assert!(
             self.voters.iter().any(|(voter, _)| voter == executor),
             "{}: the executor is not a voter",
             context()
         );
-        assert!(self.alive() * 2 > self.voters.len(), "{}: without a majority", context());
-        match what {
+        assert!(self.alive() * 2 > self.voters.len(), "{}: no majority of voters was running", context());
+        match change {
             MemberChange::Add => {
                 assert_eq!(self.alive(), self.voters.len(), "{}: another member is dead", context());
                 assert!(
                     self.learners.is_empty() || self.learners.contains(&member),
-                    "{}: two at once",
+                    "{}: another learner exists",
                     context()
                 );
                 assert!(
                     !self.voters.iter().any(|(voter, _)| voter == target),
-                    "{}: already a voter",
+                    "{}: the target is already a voter",
                     context()
                 );
                 self.learners.insert(member);
             }
             MemberChange::Promote => {
-                assert!(self.healthy.contains(target), "{}: it has not caught up", context());
+                assert!(self.healthy.contains(target), "{}: the learner has not caught up", context());
                 if self.learners.remove(&member) {
                     self.voters.insert(member);
                 }
@@ -121,7 +123,7 @@ impl MemberTracker {
 
 /// Applies the cluster, expects convergence, and checks the new events.
 async fn apply(harness: &Harness, tracker: &mut MemberTracker, cursor: &mut usize) {
-    let outcome = harness.apply_until_observed().await.expect("rendered");
+    let outcome = harness.apply_until_observed().await.expect("manifests render");
     assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
     process_new_events(harness, tracker, cursor);
     assert_settled(harness, tracker);
@@ -160,7 +162,7 @@ fn assert_settled(harness: &Harness, tracker: &MemberTracker) {
 async fn converged_cluster(cluster: Cluster, settings: Settings) -> (Harness, MemberTracker, usize) {
     let harness = Harness::new(cluster, settings);
     harness.world.record();
-    let outcome = harness.apply_until_observed().await.expect("rendered");
+    let outcome = harness.apply_until_observed().await.expect("manifests render");
     assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
     let (mut tracker, mut cursor) = (MemberTracker::new(&harness), 0);
     process_new_events(&harness, &mut tracker, &mut cursor);
@@ -175,15 +177,15 @@ fn masters_join_and_leave_one_at_a_time_without_restarting_the_others() {
         for count in [3, 5, 3, 1] {
             harness.cluster = with_masters(count);
             apply(&harness, &mut tracker, &mut cursor).await;
-            let (_, recorder) = harness.apply().await.expect("rendered");
+            let (_, recorder) = harness.apply().await.expect("manifests render");
             assert_eq!(recorder.started(), Vec::<String>::new(), "{count}");
         }
-        // New masters join in the order in which they become ready.
-        let (come, gone) = tracker.changes.split_at(8);
-        for pair in come.chunks(2) {
-            assert_eq!(pair[0].strip_prefix("add"), pair[1].strip_prefix("promote"), "{come:?}");
+        // Check only that each addition is followed by its promotion: masters join in any order.
+        let (additions, removals) = tracker.changes.split_at(8);
+        for pair in additions.chunks(2) {
+            assert_eq!(pair[0].strip_prefix("add"), pair[1].strip_prefix("promote"), "{additions:?}");
         }
-        assert_eq!(gone, [5, 4, 3, 2].map(|node| format!("remove masters-{node}")));
+        assert_eq!(removals, [5, 4, 3, 2].map(|node| format!("remove masters-{node}")));
     });
 }
 
@@ -195,9 +197,9 @@ fn dead_master_is_removed_before_its_replacement_is_added() {
             let bootstrap_nodes = harness.project.lock().state.bootstrap_nodes().clone();
             let before =
                 harness.project.lock().state.members()[&component("store")].members[&name(lost)].address;
-            harness.sim.remove(&machine(lost)).await.expect("lost");
+            harness.sim.remove(&machine(lost)).await.expect("the machine is deleted");
             apply(&harness, &mut tracker, &mut cursor).await;
-            let changes = ["remove", "add", "promote"].map(|what| format!("{what} {lost}"));
+            let changes = ["remove", "add", "promote"].map(|change| format!("{change} {lost}"));
             assert_eq!(tracker.changes, changes);
             let lock = harness.project.lock();
             let member = &lock.state.members()[&component("store")].members[&name(lost)];
@@ -212,7 +214,7 @@ fn dead_master_is_removed_before_its_replacement_is_added() {
                 "{:?}",
                 lock.state.bootstrap_nodes()
             );
-            let (_, recorder) = harness.apply().await.expect("rendered");
+            let (_, recorder) = harness.apply().await.expect("manifests render");
             assert_eq!(recorder.started(), Vec::<String>::new(), "{lost}");
         });
     }
@@ -223,24 +225,24 @@ fn dead_master_is_replaced_before_a_pending_store_change() {
     for lost in ["masters-1", "masters-3"] {
         on_sim(async {
             let (mut harness, _, cursor) = converged_cluster(small(2), Settings::default()).await;
-            harness.sim.remove(&machine(lost)).await.expect("lost");
+            harness.sim.remove(&machine(lost)).await.expect("the machine is deleted");
             harness.cluster = small(2).set("store", "quota", json!(11));
-            let outcome = harness.apply_until_observed().await.expect("rendered");
+            let outcome = harness.apply_until_observed().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
             assert_converged(&harness);
             let store = component("store");
-            let (mut vote, mut restarted) = (None, Vec::new());
+            let (mut promoted_at, mut restarted) = (None, Vec::new());
             for (at, event) in harness.world.events().into_iter().enumerate().skip(cursor) {
                 match event.kind {
                     SimEventKind::MembersChanged(name, MemberChange::Promote, ..) if name == store => {
-                        vote = Some(at);
+                        promoted_at = Some(at);
                     }
                     SimEventKind::Restarting(name, ..) if name == store => restarted.push((event.node, at)),
                     _ => {}
                 }
             }
             assert_eq!(restarted.len(), 2, "each surviving master restarts once: {restarted:?}");
-            assert!(restarted.iter().all(|(_, at)| Some(*at) > vote), "{vote:?} {restarted:?}");
+            assert!(restarted.iter().all(|(_, at)| Some(*at) > promoted_at), "{promoted_at:?} {restarted:?}");
         });
     }
 }
@@ -251,18 +253,18 @@ fn undeclared_learner_is_removed() {
         let (mut harness, mut tracker, mut cursor) =
             converged_cluster(with_masters(3), Settings::default()).await;
         harness.cluster = with_masters(5);
-        let learns = || {
+        let has_learner = || {
             let member_lists = harness.project.lock().state.members().clone();
             member_lists[&component("store")].members.values().any(|member| member.is_learner)
         };
         {
             let (engine, _, _canceller) = harness.engine();
             let mut run = pin!(engine.converge(harness.desired()));
-            let until_one_learns = std::future::poll_fn(|cx: &mut Context<'_>| {
+            let until_learner_added = std::future::poll_fn(|cx: &mut Context<'_>| {
                 assert!(run.as_mut().poll(cx).is_pending(), "no learner was added");
-                if learns() { Poll::Ready(()) } else { Poll::Pending }
+                if has_learner() { Poll::Ready(()) } else { Poll::Pending }
             });
-            until_one_learns.await;
+            until_learner_added.await;
         }
         let learner = harness.project.lock().state.members()[&component("store")].clone();
         let learner = learner
@@ -289,26 +291,27 @@ async fn until<T>(run: impl Future<Output = T>, condition: impl Fn() -> bool) {
     .await;
 }
 
-/// The store adds no member while one is lost, and three members cannot lose a second one.
+/// The dead member must be removed first: the store adds no member while one is down, and removing a healthy
+/// member of three would lose quorum.
 #[test]
 fn removing_a_dead_member_preempts_a_pending_membership_change() {
     let all = ["masters-1", "masters-2", "masters-3"];
-    for (count, what, those) in [
+    for (count, change, losable_masters) in [
         (5, MemberChange::Add, &all[..]),
         (5, MemberChange::Promote, &all),
         (1, MemberChange::Remove, &all[1..]),
     ] {
-        for lost in those {
+        for lost in losable_masters {
             on_sim(async {
                 let (mut harness, mut tracker, mut cursor) =
                     converged_cluster(with_masters(3), Settings::default()).await;
                 harness.cluster = with_masters(count);
                 let pending = || harness.project.lock().state.members()[&component("store")].change.clone();
                 let (engine, _, canceller) = harness.engine();
-                let is_pending = || pending().is_some_and(|pending| pending.kind == what);
+                let is_pending = || pending().is_some_and(|pending| pending.kind == change);
                 until(engine.converge(harness.desired()), is_pending).await;
                 drop((engine, canceller));
-                harness.sim.remove(&machine(lost)).await.expect("lost");
+                harness.sim.remove(&machine(lost)).await.expect("the machine is deleted");
                 apply(&harness, &mut tracker, &mut cursor).await;
                 assert!(tracker.changes.contains(&format!("remove {lost}")), "{:?}", tracker.changes);
             });
@@ -325,38 +328,38 @@ fn losing_the_remaining_master_during_a_scale_down_ends_the_run_with_a_failure()
         let (engine, _, canceller) = harness.engine();
         until(engine.converge(harness.desired()), changes).await;
         drop((engine, canceller));
-        harness.sim.remove(&machine("masters-1")).await.expect("lost");
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        harness.sim.remove(&machine("masters-1")).await.expect("the machine is deleted");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
         assert!(!outcome.plan.failures.is_empty());
     });
 }
 
 #[test]
-fn master_unreachable_during_its_turn_is_changed_only_by_the_next_run() {
+fn master_that_misses_its_manifest_while_unreachable_is_changed_only_by_the_next_run() {
     on_sim(async {
         let latency = Latencies { deliver: Range::exactly(2_000), ..Latencies::default() };
         let settings = Settings { latency, ..Settings::default() };
         let (mut harness, _, cursor) = converged_cluster(with_masters(3), settings).await;
         harness.cluster = with_masters(3).set("store", "quota", json!(11));
         let unreachable = name("masters-2");
-        let has_event = |what: fn(&SimEventKind) -> bool| {
+        let has_event = |predicate: fn(&SimEventKind) -> bool| {
             let events = harness.world.events();
-            events[cursor..].iter().any(|event| event.node == unreachable && what(&event.kind))
+            events[cursor..].iter().any(|event| event.node == unreachable && predicate(&event.kind))
         };
         let restarted = || {
             has_event(
-                |what| matches!(what, SimEventKind::Restarting(restarted_component, ..) if restarted_component.as_str() == "store"),
+                |kind| matches!(kind, SimEventKind::Restarting(restarted_component, ..) if restarted_component.as_str() == "store"),
             )
         };
         {
             let (engine, _, _canceller) = harness.engine();
             let mut run = pin!(engine.converge(harness.desired()));
-            until(run.as_mut(), || has_event(|what| matches!(what, SimEventKind::Published(..)))).await;
+            until(run.as_mut(), || has_event(|kind| matches!(kind, SimEventKind::Published(..)))).await;
             harness
                 .world
                 .change_faults(&unreachable, |faults| (faults.unreachable, faults.cut_off) = (true, true));
-            let outcome = run.await.expect("rendered");
+            let outcome = run.await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
         }
         // Another master is lost before this one returns, so a restart now would break quorum.
@@ -364,7 +367,7 @@ fn master_unreachable_during_its_turn_is_changed_only_by_the_next_run() {
         harness.world.change_faults(&unreachable, |faults| *faults = NodeFaults::default());
         tokio::time::sleep(std::time::Duration::from_mins(10)).await;
         assert!(!restarted(), "the master applied its change without a new quorum check");
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert!(restarted());
         assert_converged(&harness);
@@ -379,7 +382,7 @@ fn rolled_back_master_does_not_block_new_members() {
         harness.world.change_faults(&name("masters-3"), |faults| faults.disk_full = true);
         harness.cluster = with_masters(5);
         let run = tokio::time::timeout(std::time::Duration::from_hours(1), harness.apply()).await;
-        let (outcome, _) = run.expect("it ends").expect("rendered");
+        let (outcome, _) = run.expect("the run ends").expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
         let failures = &outcome.plan.failures;
         assert!(
@@ -396,10 +399,10 @@ fn without_a_majority_no_master_is_removed_or_created() {
     on_sim(async {
         let (harness, mut tracker, mut cursor) = converged_cluster(small(2), Settings::default()).await;
         for lost in ["masters-2", "masters-3"] {
-            harness.sim.remove(&machine(lost)).await.expect("lost");
+            harness.sim.remove(&machine(lost)).await.expect("the machine is deleted");
         }
         let before = harness.project.lock();
-        let (outcome, recorder) = harness.apply().await.expect("rendered");
+        let (outcome, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
         assert!(
             outcome.plan.failures.iter().any(|failure| failure.area == FailureArea::Safety),
@@ -425,8 +428,8 @@ fn lost_master_is_replaced_only_after_an_unreachable_one_returns() {
         let (harness, mut tracker, mut cursor) =
             converged_cluster(with_masters(3), Settings::default()).await;
         harness.world.hang(&name("masters-2"));
-        harness.sim.remove(&machine("masters-3")).await.expect("lost");
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        harness.sim.remove(&machine("masters-3")).await.expect("the machine is deleted");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
         assert!(
             outcome.plan.failures.iter().any(|failure| failure.subject.to_string() == "masters-2"),
@@ -445,7 +448,7 @@ fn unreachable_member_blocks_additions_and_is_reported() {
             converged_cluster(with_masters(3), Settings::default()).await;
         harness.world.hang(&name("masters-2"));
         harness.cluster = with_masters(5);
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
         let failed: Vec<String> =
             outcome.plan.failures.iter().map(|failure| failure.subject.to_string()).collect();
@@ -484,7 +487,7 @@ fn killed_membership_change_is_finished_by_the_next_run() {
             died.set(kill_after_polls(engine.converge(harness.desired()), poll).await);
             drop((engine, canceller));
             apply(&harness, &mut tracker, &mut cursor).await;
-            harness.sim.remove(&machine("masters-1")).await.expect("lost");
+            harness.sim.remove(&machine("masters-1")).await.expect("the machine is deleted");
             let (engine, _, canceller) = harness.engine();
             died.set(kill_after_polls(engine.converge(harness.desired()), poll).await | died.get());
             drop((engine, canceller));
@@ -497,7 +500,7 @@ fn killed_membership_change_is_finished_by_the_next_run() {
         }
         points += 1;
     }
-    assert!(points > 8, "only {points} points were covered");
+    assert!(points > 8, "only {points} kill points were tested");
 }
 
 /// The cluster with its masters in a group of another name.
@@ -505,7 +508,7 @@ fn renamed(to: &str, count: u32) -> Cluster {
     let mut cluster = small(2);
     let mut group = cluster.blueprint.groups.remove("masters").expect("a group");
     group.count = count;
-    cluster.blueprint.groups.insert(to.parse().expect("a name"), group);
+    cluster.blueprint.groups.insert(to.parse().expect("a valid name"), group);
     cluster
 }
 
@@ -517,11 +520,11 @@ fn renaming_the_master_group_replaces_members_one_by_one_in_one_apply() {
                 converged_cluster(with_masters(before), Settings::default()).await;
             harness.cluster = renamed("heads", after);
             apply(&harness, &mut tracker, &mut cursor).await;
-            let (come, gone) = tracker.changes.split_at(2 * after as usize);
-            assert!(come.iter().all(|change| change.contains(" heads-")), "{come:?}");
-            assert_eq!(gone.len(), before as usize, "{gone:?}");
-            assert!(gone.iter().all(|change| change.starts_with("remove masters-")), "{gone:?}");
-            let (_, recorder) = harness.apply().await.expect("rendered");
+            let (additions, removals) = tracker.changes.split_at(2 * after as usize);
+            assert!(additions.iter().all(|change| change.contains(" heads-")), "{additions:?}");
+            assert_eq!(removals.len(), before as usize, "{removals:?}");
+            assert!(removals.iter().all(|change| change.starts_with("remove masters-")), "{removals:?}");
+            let (_, recorder) = harness.apply().await.expect("manifests render");
             assert_eq!(recorder.started(), Vec::<String>::new(), "{before} to {after}");
         });
     }
@@ -546,7 +549,7 @@ fn killed_master_group_rename_is_finished_by_the_next_run() {
         }
         points += 1;
     }
-    assert!(points > 8, "only {points} points were covered");
+    assert!(points > 8, "only {points} kill points were tested");
 }
 
 proptest! {
@@ -573,7 +576,7 @@ proptest! {
                     let masters = with_masters(count).desired();
                     let masters: Vec<_> = masters.nodes.keys().filter(|n| n.as_str().starts_with("masters")).collect();
                     if count > 1 {
-                        // The call may report a failure even though the machine was deleted.
+                        // Ignore the result: the call may fail even though the machine was deleted.
                         drop(harness.sim.remove(&machine(masters[victim % masters.len()].as_str())).await);
                     }
                     apply(&harness, &mut tracker, &mut cursor).await;
@@ -599,7 +602,7 @@ fn master_lost_during_install_does_not_block_the_other_members() {
                 harness.world.lose(&name("masters-3"));
             };
             tokio::join!(harness.apply_stopped_after(after * 1_000), loses);
-            let (outcome, _) = harness.apply().await.expect("rendered");
+            let (outcome, _) = harness.apply().await.expect("manifests render");
             let end = (outcome.progress, &outcome.plan.failures);
             assert_eq!(end, (Some(Progress::Converged), &Vec::new()), "{seed}: after {after} s");
             assert_converged(&harness);
@@ -610,20 +613,22 @@ fn master_lost_during_install_does_not_block_the_other_members() {
 #[test]
 fn member_operation_does_not_time_out_before_it_is_sent() {
     on_sim(async {
-        let quick =
+        let with_short_timeouts =
             |cluster: Cluster| cluster.limits(|it| (it.ready_seconds, it.heartbeat_seconds) = (15, 30));
-        let (mut harness, _, cursor) = converged_cluster(quick(with_masters(3)), Settings::default()).await;
-        harness.cluster = quick(with_masters(3).set("store", "quota", json!(11)));
+        let (mut harness, _, cursor) =
+            converged_cluster(with_short_timeouts(with_masters(3)), Settings::default()).await;
+        harness.cluster = with_short_timeouts(with_masters(3).set("store", "quota", json!(11)));
         let lost = name("masters-3");
-        let given = |it: &SimEvent| it.node == lost && matches!(it.kind, SimEventKind::Published(..));
+        let is_manifest_for_lost_node =
+            |it: &SimEvent| it.node == lost && matches!(it.kind, SimEventKind::Published(..));
         let (engine, recorder, _canceller) = harness.engine();
         let mut run = pin!(engine.converge(harness.desired()));
-        until(run.as_mut(), || harness.world.events()[cursor..].iter().any(given)).await;
+        until(run.as_mut(), || harness.world.events()[cursor..].iter().any(is_manifest_for_lost_node)).await;
         harness.world.lose(&lost);
-        let outcome = run.await.expect("rendered");
+        let outcome = run.await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         let events = recorder.all();
-        let is_timeout = |what: &EventKind| matches!(what, EventKind::MarkedFailed { failure } if failure.reason.to_string().contains("timed out waiting for"));
+        let is_timeout = |kind: &EventKind| matches!(kind, EventKind::MarkedFailed { failure } if failure.reason.to_string().contains("timed out waiting for"));
         assert!(!events.iter().any(|event| is_timeout(&event.kind)), "{events:#?}");
     });
 }

@@ -30,14 +30,15 @@ struct KillCase {
 /// The final state after a run.
 #[derive(Debug, Clone, PartialEq)]
 struct FinalState {
-    portrait: BTreeMap<NodeName, Vec<String>>,
+    summary: BTreeMap<NodeName, Vec<String>>,
     resources: BTreeSet<ResourcePath>,
     audit: Audit,
     lock: Lock,
 }
 
 impl KillCase {
-    /// All nodes have the same latencies, so that many journal entries share a timestamp.
+    /// Settings with fixed latencies. Many journal entries then share a timestamp, which leaves fewer
+    /// distinct states to test.
     fn settings() -> Settings {
         Settings { seed: 3, ..clouds::fixed_latencies(30_000, BTreeMap::new()) }
     }
@@ -47,7 +48,7 @@ impl KillCase {
             return Harness::new(self.cluster.clone(), Self::settings());
         };
         let mut harness = Harness::new(before, Settings::instant());
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         harness.set_settings(Self::settings());
         harness.cluster = Cluster { lock: harness.project.lock(), ..self.cluster.clone() };
@@ -63,46 +64,48 @@ impl KillCase {
         }
         let outcome = interceptor.run_until_killed(engine.converge(harness.desired())).await;
         let ended = |outcome: Result<castrum_engine::reconcile::Outcome, _>| {
-            let outcome = outcome.expect("rendered");
+            let outcome = outcome.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         };
         outcome.map(ended).is_some()
     }
 
-    fn end(&self, harness: &Harness) -> FinalState {
-        let (portrait, resources, audit) =
+    fn final_state(&self, harness: &Harness) -> FinalState {
+        let (summary, resources, audit) =
             (harness.world.summary(), harness.world.resources(), harness.world.audit());
         if self.destroys {
             assert_eq!((audit.resources, audit.agents), (0, 0));
         } else {
             assert_converged(harness);
         }
-        FinalState { portrait, resources, audit, lock: harness.project.lock() }
+        FinalState { summary, resources, audit, lock: harness.project.lock() }
     }
 
     /// Runs the command without a kill.
-    fn undisturbed(&self) -> (FinalState, Vec<InterceptedOperation>) {
+    fn run_without_kill(&self) -> (FinalState, Vec<InterceptedOperation>) {
         let result = Mutex::new(None);
         on_sim(async {
             let harness = self.harness().await;
             let interceptor = Interceptor::new(&harness, None);
             assert!(self.run(&harness, &interceptor).await);
-            *result.lock().expect("free") = Some((self.end(&harness), interceptor.operations()));
+            *result.lock().expect("the mutex is not poisoned") =
+                Some((self.final_state(&harness), interceptor.operations()));
         });
-        result.into_inner().expect("free").expect("it ran")
+        result.into_inner().expect("the mutex is not poisoned").expect("the simulation ran")
     }
 
     /// Kills a run at `kill_at`, then runs one more. Also returns whether the kill happened, because a run
     /// occasionally has one journal entry fewer.
-    fn killed(&self, kill_at: (usize, KillPoint)) -> (FinalState, bool) {
+    fn run_with_kill(&self, kill_at: (usize, KillPoint)) -> (FinalState, bool) {
         let result = Mutex::new(None);
         on_sim(async {
             let harness = self.harness().await;
-            let died = !self.run(&harness, &Interceptor::new(&harness, Some(kill_at))).await;
+            let was_killed = !self.run(&harness, &Interceptor::new(&harness, Some(kill_at))).await;
             assert!(self.run(&harness, &Interceptor::new(&harness, None)).await);
-            *result.lock().expect("free") = Some((self.end(&harness), died));
+            *result.lock().expect("the mutex is not poisoned") =
+                Some((self.final_state(&harness), was_killed));
         });
-        result.into_inner().expect("free").expect("it ran")
+        result.into_inner().expect("the mutex is not poisoned").expect("the simulation ran")
     }
 
     /// All kill points of all operations. Journal entries that leave the same state are tested once.
@@ -124,47 +127,51 @@ impl KillCase {
         (all, points)
     }
 
-    /// Kills the command at every point, on two threads, and asserts that at least `least` points were
+    /// Kills the command at every point, on two threads, and asserts that at least `min_points` points were
     /// covered.
-    fn kill_at_every_point(&self, least: usize) {
-        let (expected, operations) = self.undisturbed();
+    fn kill_at_every_point(&self, min_points: usize) {
+        let (expected, operations) = self.run_without_kill();
         let (all, points) = Self::points(&operations);
         let (next, missed) = (AtomicUsize::new(0), AtomicUsize::new(0));
         let work = || {
             while let Some(kill_at) = points.get(next.fetch_add(1, Ordering::Relaxed)) {
-                let (end, died) = self.killed(*kill_at);
-                missed.fetch_add(usize::from(!died), Ordering::Relaxed);
-                assert_eq!(end, expected, "{} killed at {kill_at:?}, {:?}", self.name, operations[kill_at.0]);
+                let (final_state, was_killed) = self.run_with_kill(*kill_at);
+                missed.fetch_add(usize::from(!was_killed), Ordering::Relaxed);
+                assert_eq!(
+                    final_state, expected,
+                    "{} killed at {kill_at:?}, {:?}",
+                    self.name, operations[kill_at.0]
+                );
             }
         };
         std::thread::scope(|scope| {
             let threads: Vec<_> = (0..2).map(|_| scope.spawn(work)).collect();
             for thread in threads {
-                thread.join().expect("every point holds");
+                thread.join().expect("the run converges after every kill");
             }
         });
         let missed = missed.into_inner();
         let all = all - missed;
         let calls = operations.iter().filter(|operation| !operation.journal).count();
         println!(
-            "{}: {all} points at {calls} calls and {} journal entries, {} distinct states: duplicates 0, orphans 0",
+            "{}: {all} points at {calls} calls and {} journal entries, {} distinct states: no duplicate or orphaned resources",
             self.name,
             operations.len() - calls,
             points.len() - missed,
         );
         assert!(missed < 5, "{missed} points were not reached");
-        assert!(all >= least, "only {all} points were covered");
+        assert!(all >= min_points, "only {all} kill points were tested");
     }
 }
 
 /// Twelve nodes: three masters, one public agent and eight private agents.
-fn twelve() -> Cluster {
+fn twelve_nodes() -> Cluster {
     small(8)
 }
 
 #[test]
 fn killed_apply_is_completed_by_the_next_run() {
-    let apply = KillCase { name: "apply", before: None, cluster: twelve().cloud(), destroys: false };
+    let apply = KillCase { name: "apply", before: None, cluster: twelve_nodes().cloud(), destroys: false };
     apply.kill_at_every_point(1_050);
 }
 
@@ -173,7 +180,7 @@ fn killed_scale_up_is_completed_by_the_next_run() {
     let grow = KillCase {
         name: "scale up",
         before: Some(small(4).cloud()),
-        cluster: twelve().cloud(),
+        cluster: twelve_nodes().cloud(),
         destroys: false,
     };
     grow.kill_at_every_point(430);
@@ -183,7 +190,7 @@ fn killed_scale_up_is_completed_by_the_next_run() {
 fn killed_scale_down_is_completed_by_the_next_run() {
     let shrink = KillCase {
         name: "scale down",
-        before: Some(twelve().cloud()),
+        before: Some(twelve_nodes().cloud()),
         cluster: small(4).cloud(),
         destroys: false,
     };
@@ -194,23 +201,23 @@ fn killed_scale_down_is_completed_by_the_next_run() {
 fn killed_destroy_is_completed_by_the_next_run() {
     let destroy = KillCase {
         name: "destroy",
-        before: Some(twelve().cloud()),
-        cluster: twelve().cloud(),
+        before: Some(twelve_nodes().cloud()),
+        cluster: twelve_nodes().cloud(),
         destroys: true,
     };
     destroy.kill_at_every_point(250);
 }
 
-/// Repeats `apply` until it converges, at most `most` times. Returns the number of runs.
+/// Repeats `apply` until it converges, at most `max_runs` times. Returns the number of runs.
 async fn apply_until_converged(
     harness: &Harness,
     interceptors: impl Fn(u64) -> Interceptor,
-    most: u64,
+    max_runs: u64,
 ) -> u64 {
-    for nth in 1..=most {
-        let gate = interceptors(nth);
-        let (engine, _canceller) = gate.engine(harness);
-        let outcome = engine.converge(harness.desired()).await.expect("rendered");
+    for nth in 1..=max_runs {
+        let interceptor = interceptors(nth);
+        let (engine, _canceller) = interceptor.engine(harness);
+        let outcome = engine.converge(harness.desired()).await.expect("manifests render");
         assert_no_duplicates(harness);
         match outcome.progress {
             Some(Progress::Converged) => return nth,
@@ -224,7 +231,7 @@ async fn apply_until_converged(
             }
         }
     }
-    panic!("not converged after {most} applies");
+    panic!("not converged after {max_runs} applies");
 }
 
 async fn assert_destroy_succeeds(harness: &Harness) {
@@ -240,22 +247,22 @@ fn assert_created_once(harness: &Harness) {
 
 #[test]
 fn lost_responses_cause_no_duplicates_or_orphans() {
-    for (percent, most) in [(1, 2), (10, 2), (50, 4), (100, 6)] {
+    for (percent, max_runs) in [(1, 2), (10, 2), (50, 4), (100, 6)] {
         for seed in 0..3 {
             on_sim(async {
-                let harness = Harness::new(twelve(), Settings { seed, ..Settings::default() });
+                let harness = Harness::new(twelve_nodes(), Settings { seed, ..Settings::default() });
                 let runs = apply_until_converged(
                     &harness,
                     |nth| Interceptor::dropping_responses(&harness, percent, seed * 100 + nth),
-                    most,
+                    max_runs,
                 )
                 .await;
                 println!("{percent} % of all responses lost: converged after {runs} runs");
                 assert_converged(&harness);
                 assert_created_once(&harness);
-                let gate = Interceptor::dropping_responses(&harness, percent, seed);
-                let (engine, _canceller) = gate.engine(&harness);
-                engine.destroy().await.progress.expect("it ends");
+                let interceptor = Interceptor::dropping_responses(&harness, percent, seed);
+                let (engine, _canceller) = interceptor.engine(&harness);
+                engine.destroy().await.progress.expect("the run ends");
                 drop(engine);
                 assert_destroy_succeeds(&harness).await;
             });
@@ -266,16 +273,16 @@ fn lost_responses_cause_no_duplicates_or_orphans() {
 #[test]
 fn run_ends_with_a_failure_when_every_response_is_lost() {
     on_sim(async {
-        let mut harness = Harness::new(twelve(), Settings::default());
-        harness.apply().await.expect("rendered");
+        let mut harness = Harness::new(twelve_nodes(), Settings::default());
+        harness.apply().await.expect("manifests render");
         let faults = Faults { after: 1.0, ..Faults::default() };
         harness.set_settings(Settings { faults, ..Settings::default() });
-        let (applied, _) = harness.apply().await.expect("rendered");
+        let (applied, _) = harness.apply().await.expect("manifests render");
         let (ended, _) = harness.destroy().await;
         for outcome in [applied, ended] {
             assert_eq!(outcome.progress, Some(Progress::Partial));
             let reasons: Vec<String> =
-                outcome.plan.failures.iter().map(|failures| failures.reason.to_string()).collect();
+                outcome.plan.failures.iter().map(|failure| failure.reason.to_string()).collect();
             assert!(reasons.iter().any(|reason| reason.contains("the response was lost")), "{reasons:?}");
         }
         assert_created_once(&harness);
@@ -288,16 +295,16 @@ fn run_ends_with_a_failure_when_every_response_is_lost() {
 fn hanging_observation_marks_the_site_unobserved_and_ends_the_run() {
     on_sim(async {
         let mut harness = Harness::new(small(2), Settings::instant());
-        harness.apply().await.expect("rendered").0.progress.expect("ended");
+        harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
         let hangs = ["observe".to_owned()].into();
         harness
             .set_settings(Settings { faults: Faults { hangs, ..Faults::default() }, ..Settings::default() });
         let begun = harness.world.now();
-        let (applied, _) = harness.apply().await.expect("rendered");
+        let (applied, _) = harness.apply().await.expect("manifests render");
         let (ended, _) = harness.destroy().await;
         assert!(
             harness.world.now().since(begun) < 10 * 60_000,
-            "a few observations of at most two minutes each"
+            "both runs should give up after a few observation timeouts"
         );
         for outcome in [applied, ended] {
             assert_eq!((outcome.progress, outcome.observed.unobserved.len()), (Some(Progress::Partial), 1));
@@ -308,11 +315,11 @@ fn hanging_observation_marks_the_site_unobserved_and_ends_the_run() {
 }
 
 #[test]
-fn half_of_all_calls_may_fail() {
+fn apply_and_destroy_succeed_when_half_of_all_provider_calls_fail() {
     for seed in 0..6 {
         on_sim(async {
             let faults = Faults { before: 0.5, ..Faults::default() };
-            let harness = Harness::new(twelve(), Settings { seed, faults, ..Settings::default() });
+            let harness = Harness::new(twelve_nodes(), Settings { seed, faults, ..Settings::default() });
             apply_until_converged(&harness, |_| Interceptor::new(&harness, None), 2).await;
             assert_converged(&harness);
             assert_created_once(&harness);
@@ -325,7 +332,7 @@ fn half_of_all_calls_may_fail() {
 fn throttling_causes_no_step_failures() {
     on_sim(async {
         let harness = Harness::new(small(56), clouds::fixed_latencies(30_000, clouds::ec2()));
-        let (outcome, recorder) = harness.apply().await.expect("rendered");
+        let (outcome, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!((outcome.progress, recorder.failures()), (Some(Progress::Converged), 0));
         assert_converged(&harness);
         let (outcome, recorder) = harness.destroy().await;
@@ -335,7 +342,7 @@ fn throttling_causes_no_step_failures() {
 }
 
 #[test]
-fn stale_observations_hide_nothing_from_destroy() {
+fn destroy_removes_all_resources_despite_stale_observations() {
     let stale = |seed| {
         let faults = Faults { stale: 60_000, ..Faults::default() };
         Settings { seed, faults, ..Settings::default() }
@@ -346,7 +353,7 @@ fn stale_observations_hide_nothing_from_destroy() {
             apply_until_converged(&harness, |_| Interceptor::new(&harness, None), 2).await;
             assert_converged(&harness);
             assert_created_once(&harness);
-            for cluster in [twelve(), small(4)] {
+            for cluster in [twelve_nodes(), small(4)] {
                 harness.cluster = Cluster { lock: harness.project.lock(), ..cluster };
                 // Wait until the provider lists the previous run's resources, because a new run has no other
                 // way to find them.
@@ -361,10 +368,13 @@ fn stale_observations_hide_nothing_from_destroy() {
     // An `apply` is killed midway, and its resources are not listed yet when `destroy` begins.
     for operation in (5..80).step_by(5) {
         on_sim(async {
-            let harness = Harness::new(twelve(), stale(operation));
+            let harness = Harness::new(twelve_nodes(), stale(operation));
             let interceptor = Interceptor::new(
                 &harness,
-                Some((usize::try_from(operation).expect("small"), KillPoint::AfterResponse)),
+                Some((
+                    usize::try_from(operation).expect("the value fits in usize"),
+                    KillPoint::AfterResponse,
+                )),
             );
             let (engine, _canceller) = interceptor.engine(&harness);
             assert!(interceptor.run_until_killed(engine.converge(harness.desired())).await.is_none());
@@ -380,9 +390,9 @@ fn combined_faults_and_repeated_kills_leave_no_orphans() {
         on_sim(async {
             let faults = Faults { before: 0.2, after: 0.2, stale: 60_000, ..Faults::default() };
             let settings = Settings { seed, faults, buckets: clouds::ec2(), ..Settings::default() };
-            let harness = Harness::new(twelve(), settings);
-            for kill in
-                [7, 23, 61, 140].map(|operation| operation + usize::try_from(seed).expect("small") * 3)
+            let harness = Harness::new(twelve_nodes(), settings);
+            for kill in [7, 23, 61, 140]
+                .map(|operation| operation + usize::try_from(seed).expect("the value fits in usize") * 3)
             {
                 let interceptor = Interceptor::new(&harness, Some((kill, KillPoint::AfterEffect)));
                 let (engine, _canceller) = interceptor.engine(&harness);
@@ -403,12 +413,17 @@ fn combined_faults_and_repeated_kills_leave_no_orphans() {
 /// Destroys a cluster under faults that block a removal. Returns the failures, the remaining resources and
 /// the duration in seconds.
 async fn stuck_destroy(faults: Faults) -> (BTreeMap<String, String>, BTreeSet<ResourcePath>, u64) {
-    let mut harness = Harness::new(twelve(), Settings::instant());
-    harness.apply().await.expect("rendered").0.progress.expect("ended");
+    let mut harness = Harness::new(twelve_nodes(), Settings::instant());
+    harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
     harness.set_settings(Settings { faults, ..Settings::default() });
     let begun = harness.world.now();
     let (outcome, recorder) = harness.destroy().await;
-    assert_eq!(outcome.progress, Some(Progress::Partial), "the exit code is 30: {:#?}", outcome.plan);
+    assert_eq!(
+        outcome.progress,
+        Some(Progress::Partial),
+        "`destroy` should end as partial: {:#?}",
+        outcome.plan
+    );
     let (left, took) = (harness.world.resources(), harness.world.now().since(begun) / 1000);
     let declared: BTreeSet<String> =
         harness.desired().resources.keys().map(|path| format!("remove {path}")).collect();
@@ -424,7 +439,7 @@ async fn stuck_destroy(faults: Faults) -> (BTreeMap<String, String>, BTreeSet<Re
         .plan
         .failures
         .into_iter()
-        .map(|failures| (failures.subject.to_string(), failures.reason.to_string()));
+        .map(|failure| (failure.subject.to_string(), failure.reason.to_string()));
     (failures.collect(), left, took)
 }
 
@@ -451,7 +466,11 @@ fn destroy_terminates_when_a_machine_cannot_be_removed() {
             );
             assert_eq!(failures.len(), 1, "{failures:?}");
             let left: Vec<String> = left.iter().map(ToString::to_string).collect();
-            assert_eq!(left, ["here/network/nodes", machine], "all others are gone");
+            assert_eq!(
+                left,
+                ["here/network/nodes", machine],
+                "only the stuck machine and its network should remain"
+            );
             assert!(took < 7 * 60, "{faults:?}: it took {took} s");
         });
     }
@@ -462,7 +481,7 @@ fn resources_without_an_id_or_with_another_owner_are_not_removed() {
     let fixture = PlanFixture::converged(&small(2));
     let mut observed = fixture.observed.clone();
     for nameless in ["agents-1", "agents-2"] {
-        observed.resources.get_mut(&machine(nameless)).expect("it is there").id.clear();
+        observed.resources.get_mut(&machine(nameless)).expect("the machine exists").id.clear();
     }
     let plan = plan_destroy(&observed, fixture.now);
     let removed: Vec<String> = plan.steps.iter().map(|step| step.id.to_string()).collect();
@@ -476,14 +495,14 @@ fn resources_without_an_id_or_with_another_owner_are_not_removed() {
     assert_eq!(
         plan_destroy(&observed, fixture.now).progress(),
         Progress::Partial,
-        "the network is not waited for"
+        "`destroy` should not wait for a network that unremovable machines still use"
     );
     // `apply` does not remove an undeclared resource without an id either.
     let shrunk = PlanFixture { desired: small(1).desired(), observed, now: fixture.now };
     assert!(!shrunk.steps().iter().any(|step| step.starts_with("remove")), "{:?}", shrunk.steps());
     on_sim(async {
         let mut harness = Harness::new(small(2), Settings::instant());
-        harness.apply().await.expect("rendered").0.progress.expect("ended");
+        harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
         let foreign = ["agents-1".to_owned()].into();
         harness.set_settings(Settings {
             faults: Faults { foreign, ..Faults::default() },
@@ -495,7 +514,7 @@ fn resources_without_an_id_or_with_another_owner_are_not_removed() {
         assert_eq!(
             (attempts, harness.world.resources().contains(&machine("agents-1"))),
             (1, true),
-            "one attempt, and the machine remains"
+            "the removal should be tried once, and the machine should remain"
         );
     });
 }
@@ -509,13 +528,13 @@ fn destroy_terminates_when_a_network_stays_in_use_or_a_deleted_machine_stays_lis
         assert_eq!((failures.len(), left.len()), (1, 1));
         assert!(took < 7 * 60, "it took {took} s");
         let lingers = Faults { lingers: ["agents-3".to_owned()].into(), ..Faults::default() };
-        let mut harness = Harness::new(twelve(), Settings::instant());
-        harness.apply().await.expect("rendered").0.progress.expect("ended");
+        let mut harness = Harness::new(twelve_nodes(), Settings::instant());
+        harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
         harness.set_settings(Settings { faults: lingers, ..Settings::default() });
         let (outcome, _) = harness.destroy().await;
         assert_eq!((outcome.progress, harness.world.audit().resources), (Some(Progress::Partial), 0));
         let reasons: Vec<String> =
-            outcome.plan.failures.iter().map(|failures| failures.reason.to_string()).collect();
+            outcome.plan.failures.iter().map(|failure| failure.reason.to_string()).collect();
         assert!(reasons.len() == 1 && reasons[0].contains("still lists it"), "{:#?}", outcome.plan);
     });
 }
@@ -526,9 +545,13 @@ fn machines_are_created_at_the_rate_limit_without_extra_calls() {
     let machines = if cfg!(debug_assertions) { 400 } else { 1_000 };
     for (name, buckets) in [("requests", clouds::ec2()), ("machines", clouds::ec2_machines())] {
         let measured = makespan::measure(machines, buckets);
-        let bound = measured.critical.max(measured.bucket);
+        let bound = measured.critical.max(measured.rate_limited);
         println!("bucket of {name}: {measured:?}");
-        assert!(measured.taken <= 1.05 * bound, "{name}: {} s, and {bound} s are the bound", measured.taken);
+        assert!(
+            measured.taken <= 1.05 * bound,
+            "{name}: took {} s, but the lower bound is {bound} s",
+            measured.taken
+        );
         assert!(measured.calls <= 1.05 * measured.needed, "{name}: {measured:?}");
     }
 }

@@ -17,14 +17,14 @@ use serde_json::json;
 const NONE: Vec<String> = Vec::new();
 
 #[test]
-fn done_means_an_empty_plan() {
+fn converged_cluster_has_an_empty_plan() {
     let plan = PlanFixture::converged(&small(3)).plan();
     assert_eq!((plan.steps.len(), plan.blocked.len(), plan.failures.len()), (0, 0, 0), "{plan:#?}");
     assert_eq!(plan.progress(), Progress::Converged);
 }
 
 #[test]
-fn a_changed_spec_does_not_hide_a_duplicate_that_will_be_deleted() {
+fn plan_reports_a_duplicate_to_delete_even_if_the_resource_spec_changed() {
     let mut fixture = PlanFixture::converged(&small(1));
     let mut network = fixture.observed.resources[&"here/network/nodes".parse().expect("a path")].clone();
     let note = Some("the duplicate igw-2 will be deleted".to_owned());
@@ -73,7 +73,7 @@ fn component_waits_for_its_bundle_in_the_artifact_store() {
         fixture.edit_status(master, |status| {
             status.blobs.remove(&bundle);
         });
-        fixture.observed.nodes.get_mut(&name(master)).expect("known").uploaded.clear();
+        fixture.observed.nodes.get_mut(&name(master)).expect("the node is observed").uploaded.clear();
     }
     assert_eq!(fixture.newly_enabled("agents-1"), NONE);
     assert_eq!(fixture.waits_for("gauge on agents-1"), "the bundle of gauge to be uploaded");
@@ -95,9 +95,9 @@ fn component_waits_for_its_dependencies_on_its_node() {
 fn dependents_of_a_quorum_store_wait_for_a_healthy_majority() {
     let mut fixture = PlanFixture::converged(&small(1));
     fixture.disable("agents-1", "pool");
-    for (node, opens) in [("masters-1", true), ("masters-3", false)] {
+    for (node, is_enabled) in [("masters-1", true), ("masters-3", false)] {
         fixture.set_phase(node, "store", Phase::Failing);
-        assert_eq!(!fixture.newly_enabled("agents-1").is_empty(), opens, "after {node}");
+        assert_eq!(!fixture.newly_enabled("agents-1").is_empty(), is_enabled, "after {node}");
     }
     assert_eq!(
         fixture.waits_for("pool on agents-1"),
@@ -117,7 +117,7 @@ fn one_master_bootstraps_before_any_node_joins() {
         fixture.nodes().iter().all(|node| fixture.newly_enabled(node.as_str()).is_empty()),
         "the bootstrap node is pinned first"
     );
-    let pinned = [("pool".parse().expect("a name"), name("masters-2"))].into();
+    let pinned = [("pool".parse().expect("a valid name"), name("masters-2"))].into();
     fixture.desired = fixture.desired.with_bootstrap_nodes(&pinned);
     assert_eq!(fixture.newly_enabled("masters-2"), ["pool"]);
     assert_eq!((fixture.newly_enabled("masters-1"), fixture.newly_enabled("agents-1")), (NONE, NONE));
@@ -125,7 +125,7 @@ fn one_master_bootstraps_before_any_node_joins() {
 }
 
 #[test]
-fn a_config_that_names_all_nodes_waits_for_all_addresses() {
+fn component_whose_config_lists_all_nodes_waits_for_all_their_addresses() {
     let mut fixture = PlanFixture::converged(&small(2));
     fixture.disable("masters-1", "panel");
     assert_eq!(fixture.newly_enabled("masters-1"), ["panel"]);
@@ -170,12 +170,12 @@ fn batch_that_stays_unhealthy_stops_the_rollout() {
     // Only agents-1 to agents-3 differ from the desired state.
     for node in ["agents-1", "agents-2", "agents-3"] {
         fixture.edit_status(node, |status| {
-            let gauge = status.components.get_mut("gauge").expect("installed");
+            let gauge = status.components.get_mut("gauge").expect("the component is installed");
             gauge.applied = castrum_model::names::Digest::of(b"another");
             status.content = Some(castrum_model::names::Digest::of(b"another"));
         });
-        let observed_node = fixture.observed.nodes.get_mut(&name(node)).expect("known");
-        observed_node.published.as_mut().expect("published").content =
+        let observed_node = fixture.observed.nodes.get_mut(&name(node)).expect("the node is observed");
+        observed_node.published.as_mut().expect("the node has a manifest").content =
             castrum_model::names::Digest::of(b"another");
     }
     assert_eq!(fixture.steps(), ["publish agents-1@4", "publish agents-2@4"]);
@@ -183,10 +183,14 @@ fn batch_that_stays_unhealthy_stops_the_rollout() {
     let blocked = |s: &PlanFixture| {
         s.plan().blocked.into_iter().find(|b| b.subject.to_string() == "change of agents-1")
     };
-    assert!(blocked(&fixture).is_some_and(|blocked| !blocked.stalled), "the next batch waits for the last");
+    assert!(
+        blocked(&fixture).is_some_and(|blocked| !blocked.stalled),
+        "the next batch should wait for the previous one"
+    );
     let overdue = |fixture: &mut PlanFixture, node: &str| {
-        let striving = &mut fixture.observed.nodes.get_mut(&name(node)).expect("known").furthest_phase;
-        for (_, since) in striving.values_mut() {
+        let furthest_phases =
+            &mut fixture.observed.nodes.get_mut(&name(node)).expect("the node is observed").furthest_phase;
+        for (_, since) in furthest_phases.values_mut() {
             *since = Timestamp(0);
         }
     };
@@ -236,17 +240,20 @@ fn undeclared_resources_are_removed_except_masters_and_those_in_use() {
         .failures
         .iter()
         .find(|failure| failure.subject.to_string() == "here/machine/masters-3")
-        .expect("it is kept");
+        .expect("the removal of the master is refused");
     assert_eq!(refusal.area, FailureArea::Safety);
     let network = "here/network/old".parse().expect("a path");
     let mut old_network = fixture.observed.resources[&"here/network/nodes".parse().expect("a path")].clone();
     old_network.path = network;
     fixture.observed.record_resource(old_network);
-    assert!(!fixture.steps().contains(&"remove here/network/old".to_owned()), "machines may be in it");
+    assert!(
+        !fixture.steps().contains(&"remove here/network/old".to_owned()),
+        "machines may still use the old network"
+    );
 }
 
 #[test]
-fn a_master_is_not_added_to_a_quorum_store_that_runs() {
+fn without_a_member_list_no_master_is_created_for_a_running_quorum_store() {
     let mut fixture = PlanFixture::converged(&small(1));
     let mut more = small(1);
     more.blueprint.groups.get_mut("masters").expect("a group").count = 5;
@@ -275,7 +282,7 @@ fn a_master_is_not_added_to_a_quorum_store_that_runs() {
     let mut fixture = PlanFixture::converged(&small(1));
     fixture.desired.state.edit_members(std::collections::BTreeMap::clear);
     fixture.observed.record_deletion(&machine("masters-2"));
-    let unreachable = fixture.observed.nodes.get_mut(&name("masters-2")).expect("known");
+    let unreachable = fixture.observed.nodes.get_mut(&name("masters-2")).expect("the node is observed");
     unreachable.heartbeat.as_mut().expect("a heartbeat").at = Timestamp(0);
     assert!(!fixture.steps().contains(&"ensure here/machine/masters-2".to_owned()));
     assert!(
@@ -289,7 +296,7 @@ fn a_master_is_not_added_to_a_quorum_store_that_runs() {
     let mut fixture = PlanFixture::converged(&small(1));
     let mut renamed = small(1);
     let group = renamed.blueprint.groups.remove("masters").expect("a group");
-    renamed.blueprint.groups.insert("heads".parse().expect("a name"), group);
+    renamed.blueprint.groups.insert("heads".parse().expect("a valid name"), group);
     fixture.desired = renamed.desired().with_bootstrap_nodes(fixture.desired.state.bootstrap_nodes());
     assert!(!fixture.steps().iter().any(|step| step.contains("heads-")), "{:?}", fixture.steps());
     // Before the store has started, a master can be re-created freely.
@@ -305,11 +312,12 @@ fn a_master_is_not_added_to_a_quorum_store_that_runs() {
 }
 
 #[test]
-fn pinned_masters_are_kept_even_without_heartbeats() {
+fn changing_the_recorded_masters_is_refused_while_their_machines_may_exist() {
     let mut fixture = PlanFixture::converged(&small(1));
     fixture.observed.nodes.clear();
     let none = std::collections::BTreeSet::new();
-    let pinned = masters_to_pin(&none, &fixture.desired, &fixture.observed).expect("the first time");
+    let pinned = masters_to_pin(&none, &fixture.desired, &fixture.observed)
+        .expect("any masters are accepted when none are recorded");
     assert_eq!(pinned, ["masters-1", "masters-2", "masters-3"].map(name).into());
     assert_eq!(masters_to_pin(&pinned, &fixture.desired, &fixture.observed), Ok(pinned.clone()));
     let changed = |change: &dyn Fn(&mut castrum_config::blueprint::Blueprint)| {
@@ -322,16 +330,16 @@ fn pinned_masters_are_kept_even_without_heartbeats() {
     };
     let renamed = changed(&|blueprint| {
         let group = blueprint.groups.remove("masters").expect("a group");
-        blueprint.groups.insert("heads".parse().expect("a name"), group);
+        blueprint.groups.insert("heads".parse().expect("a valid name"), group);
     });
     for other in [count(1), count(5), renamed] {
-        masters_to_pin(&pinned, &other, &fixture.observed).expect_err("other masters");
+        masters_to_pin(&pinned, &other, &fixture.observed).expect_err("changing the masters is refused");
         let mut unobserved = fixture.observed.clone();
         unobserved.resources.clear();
         let reason = "no response".to_owned();
         unobserved.unobserved.push(UnobservedSite { site: site(), kind: None, reason });
         masters_to_pin(&pinned, &other, &unobserved).expect_err("unobserved does not mean absent");
-        // Without machines, no store exists.
+        // Once the machines are known to be gone, no store exists and the change is allowed.
         unobserved.unobserved.clear();
         assert!(masters_to_pin(&pinned, &other, &unobserved).is_ok_and(|masters| masters != pinned));
     }
@@ -353,20 +361,20 @@ fn lost_master_is_not_recreated_while_another_exists_but_is_unreachable() {
         |fixture: &PlanFixture| fixture.steps().contains(&"ensure here/machine/masters-2".to_owned());
     assert!(
         !is_recreated(&fixture),
-        "no split brain is possible, but the data must not be discarded implicitly"
+        "even with all masters gone, re-creating them needs an explicit restore"
     );
     fixture.desired = fixture.desired.with_bootstrap_nodes(&std::collections::BTreeMap::new());
     assert!(is_recreated(&fixture), "a restore lets the platform be bootstrapped again");
 }
 
 #[test]
-fn a_member_of_a_quorum_store_does_not_change_its_role() {
+fn changing_a_group_between_the_master_and_agent_roles_is_refused() {
     let mut fixture = PlanFixture::converged(&small(3));
-    let mut turned = small(3);
+    let mut swapped = small(3);
     for (group, role) in [("masters", Role::Agent), ("agents", Role::Master)] {
-        turned.blueprint.groups.get_mut(group).expect("a group").role = role;
+        swapped.blueprint.groups.get_mut(group).expect("a group").role = role;
     }
-    fixture.desired = turned.desired().with_bootstrap_nodes(fixture.desired.state.bootstrap_nodes());
+    fixture.desired = swapped.desired().with_bootstrap_nodes(fixture.desired.state.bootstrap_nodes());
     let plan = fixture.plan();
     let published = plan.steps.iter().any(|step| matches!(step.action, Action::Publish { .. }));
     assert!(!published, "{:?}", fixture.steps());
@@ -384,10 +392,11 @@ fn a_member_of_a_quorum_store_does_not_change_its_role() {
 }
 
 #[test]
-fn a_machine_that_is_off_is_switched_on_and_a_paused_one_is_left() {
+fn powered_off_machine_is_started_and_paused_machine_is_reported_as_failed() {
     let mut fixture = PlanFixture::converged(&small(1));
     let power = |fixture: &mut PlanFixture, state: PowerState| {
-        let observed_resource = fixture.observed.resources.get_mut(&machine("agents-1")).expect("created");
+        let observed_resource =
+            fixture.observed.resources.get_mut(&machine("agents-1")).expect("the machine exists");
         observed_resource.machine.as_mut().expect("a machine").power = state;
     };
     power(&mut fixture, PowerState::Off);
@@ -404,7 +413,7 @@ fn wait_becomes_a_failure_exactly_at_its_timeout() {
     let limits = fixture.desired.limits;
     let at = |fixture: &PlanFixture, seconds: u32, more: u64| {
         let now = fixture.now.plus(u64::from(seconds) * 1000).plus(more).0 - 1;
-        plan(&fixture.desired, &fixture.observed, Timestamp(now)).expect("rendered")
+        plan(&fixture.desired, &fixture.observed, Timestamp(now)).expect("manifests render")
     };
     // The heartbeat timeout.
     let failures = |plan: &castrum_planner::plan::Plan| {
@@ -423,14 +432,14 @@ fn wait_becomes_a_failure_exactly_at_its_timeout() {
     assert_eq!(failures(&at(&fixture, limits.heartbeat_seconds, 1)), ["agents-1"]);
     assert!(at(&fixture, limits.heartbeat_seconds, 0).wake_at.is_some(), "the plan has a wake-up time");
     // The boot timeout.
-    let observed_node = fixture.observed.nodes.get_mut(&name("agents-1")).expect("known");
+    let observed_node = fixture.observed.nodes.get_mut(&name("agents-1")).expect("the node is observed");
     (observed_node.heartbeat, observed_node.awaited_since) = (None, Some(fixture.now));
     assert_eq!(failures(&at(&fixture, limits.boot_seconds, 0)), NONE);
     assert_eq!(failures(&at(&fixture, limits.boot_seconds, 1)), ["agents-1"]);
     // The ready timeout.
     let mut fixture = PlanFixture::converged(&small(1));
     for node in fixture.nodes() {
-        let observed_node = fixture.observed.nodes.get_mut(&node).expect("known");
+        let observed_node = fixture.observed.nodes.get_mut(&node).expect("the node is observed");
         observed_node.heartbeat.as_mut().expect("a heartbeat").at = fixture.now.plus(3_600_000);
     }
     fixture.set_phase("agents-1", "gauge", Phase::Settling);
@@ -442,20 +451,27 @@ fn wait_becomes_a_failure_exactly_at_its_timeout() {
 fn flapping_component_does_not_reset_its_ready_timeout() {
     let mut fixture = PlanFixture::converged(&small(1));
     let mut now = fixture.now;
-    let gauge: castrum_model::names::ComponentName = "gauge".parse().expect("a name");
+    let gauge: castrum_model::names::ComponentName = "gauge".parse().expect("a valid name");
     for turn in 0..40_u64 {
         now = now.plus(10_000);
         let heartbeat = fixture.observed.nodes[&name("agents-1")].heartbeat.as_ref().expect("a heartbeat");
         let mut status = (*heartbeat.status).clone();
         status.sequence += 1;
         let phases = [Phase::Starting, Phase::Settling, Phase::Failing];
-        status.components.get_mut(&gauge).expect("installed").phase =
-            phases[usize::try_from(turn % 3).expect("small")];
+        status.components.get_mut(&gauge).expect("the component is installed").phase =
+            phases[usize::try_from(turn % 3).expect("the value fits in usize")];
         assert!(fixture.observed.record_status(status, 0, now));
     }
     for node in fixture.nodes() {
-        fixture.observed.nodes.get_mut(&node).expect("known").heartbeat.as_mut().expect("a heartbeat").at =
-            now;
+        fixture
+            .observed
+            .nodes
+            .get_mut(&node)
+            .expect("the node is observed")
+            .heartbeat
+            .as_mut()
+            .expect("a heartbeat")
+            .at = now;
     }
     fixture.now = now;
     assert!(fixture.plan().failures.iter().any(|failure| failure.subject.to_string() == "gauge on agents-1"));
@@ -496,11 +512,18 @@ fn heartbeat_of_a_previous_machine_is_ignored() {
         observed_resource.machine.as_mut().expect("a machine").created_at = fixture.now;
     }
     for node in fixture.nodes().iter().filter(|node| !["masters-2", "agents-1"].contains(&node.as_str())) {
-        fixture.observed.nodes.get_mut(node).expect("known").heartbeat.as_mut().expect("a heartbeat").at =
-            fixture.now;
+        fixture
+            .observed
+            .nodes
+            .get_mut(node)
+            .expect("the node is observed")
+            .heartbeat
+            .as_mut()
+            .expect("a heartbeat")
+            .at = fixture.now;
     }
     let plan = fixture.plan();
-    assert_eq!(plan.failures, [], "they boot");
+    assert_eq!(plan.failures, [], "new machines that are still booting should not fail");
     assert_eq!(plan.steps.iter().map(|step| step.id.to_string()).collect::<Vec<_>>(), ["enroll masters-2"]);
     assert_eq!(fixture.waits_for("node agents-1"), "its agent to connect");
 }
@@ -508,8 +531,8 @@ fn heartbeat_of_a_previous_machine_is_ignored() {
 #[test]
 fn node_is_not_converged_until_it_accepts_its_manifest() {
     let mut fixture = PlanFixture::converged(&small(1));
-    let observed_node = fixture.observed.nodes.get_mut(&name("agents-1")).expect("known");
-    let published = observed_node.published.as_mut().expect("published");
+    let observed_node = fixture.observed.nodes.get_mut(&name("agents-1")).expect("the node is observed");
+    let published = observed_node.published.as_mut().expect("the node has a manifest");
     published.generation += 1;
     let status = Arc::clone(&observed_node.heartbeat.as_ref().expect("a heartbeat").status);
     assert_eq!(status.content.as_ref(), Some(&published.content));
@@ -526,7 +549,7 @@ fn upload_continues_on_the_master_that_has_some_blobs() {
         fixture.edit_status(master, |status| {
             status.blobs = std::mem::take(&mut status.blobs).into_iter().take(blobs).collect();
         });
-        fixture.observed.nodes.get_mut(&name(master)).expect("known").uploaded.clear();
+        fixture.observed.nodes.get_mut(&name(master)).expect("the node is observed").uploaded.clear();
     }
     let steps = fixture.steps();
     assert_eq!(steps, ["upload to masters-2"], "the other masters fetch from the one that has blobs");

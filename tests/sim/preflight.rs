@@ -63,7 +63,7 @@ fn preflight_failure_from_before_the_run_is_rechecked_first() {
             .observed
             .nodes
             .get_mut(&name("agents-1"))
-            .expect("known")
+            .expect("the node is observed")
             .heartbeat
             .as_mut()
             .expect("a heartbeat")
@@ -82,9 +82,9 @@ fn preflight_failure_from_before_the_run_is_rechecked_first() {
 }
 
 /// Makes each node report that it cannot reach the listed peers.
-fn report_unreachable_peers(fixture: &mut PlanFixture, complaints: &[(&str, &[&str])]) {
+fn report_unreachable_peers(fixture: &mut PlanFixture, reports: &[(&str, &[&str])]) {
     fixture.observed.listening_since = None;
-    for (node, peers) in complaints {
+    for (node, peers) in reports {
         let role = fixture.desired.nodes[&name(node)].role;
         let digest = fixture.desired.preflight[&role].digest.clone();
         let problem = |peer: &&str| PreflightFailure {
@@ -121,19 +121,19 @@ fn node_that_most_peers_cannot_reach_is_marked_as_failed() {
     report_unreachable_peers(&mut fixture, &[("agents-1", &["masters-2"])]);
     assert_eq!(failed_nodes(&fixture), ["masters-2"]);
     // The other nodes may ignore their failure to reach that node.
-    let excused = |fixture: &PlanFixture, node: &str| {
+    let exempt_peers = |fixture: &PlanFixture, node: &str| {
         let published = fixture.plan().steps.into_iter().find_map(|step| match step.action {
             Action::Publish { manifest, .. } if manifest.node.as_str() == node => Some(manifest),
             _ => None,
         });
         published.map(|manifest| manifest.failed_peers.iter().map(ToString::to_string).collect::<Vec<_>>())
     };
-    assert_eq!(excused(&fixture, "agents-1"), Some(vec!["masters-2".to_owned()]));
-    // Once a node proceeds, its report no longer fails any node, and its exemption remains.
+    assert_eq!(exempt_peers(&fixture, "agents-1"), Some(vec!["masters-2".to_owned()]));
+    // Once agents-1 has passed preflight, its manifest still exempts it from reaching masters-2.
     fixture.edit_status("agents-1", |status| {
         status.preflight.as_mut().expect("a report").blocks_install = false;
     });
-    assert_eq!(excused(&fixture, "agents-1"), Some(vec!["masters-2".to_owned()]));
+    assert_eq!(exempt_peers(&fixture, "agents-1"), Some(vec!["masters-2".to_owned()]));
 }
 
 #[test]

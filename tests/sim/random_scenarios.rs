@@ -8,7 +8,7 @@ const SEEDS: u64 = 25;
 /// How many seeds `make test-soak` runs.
 const SOAK_SEEDS: u64 = 300;
 
-/// Seeds that cover cases that the first seeds miss:
+/// Seeds that cover cases that the seeds below `SEEDS` miss:
 ///
 /// - a change that must be retried
 /// - masters that die while others leave
@@ -21,7 +21,7 @@ const SOAK_SEEDS: u64 = 300;
 /// - rarely timed disk, clock and power faults
 /// - a member that the provider does not list yet
 /// - a master that is lost while it is being added
-/// - a new master that is due while another one boots
+/// - a new master that is ready to be added while another master boots
 /// - two runs that replace the same node
 const REGRESSION_SEEDS: [u64; 33] = [
     239, 361, 401, 481, 535, 1074, 1353, 1489, 1509, 1952, 1971, 2147, 2318, 2576, 2692, 2875, 2896, 3299,
@@ -60,8 +60,8 @@ fn assert_no_violations(seeds: impl IntoIterator<Item = u64>) -> Counters {
     let mut violations = Vec::new();
     for seed in seeds {
         let report = run_scenario(&Scenario::generate(seed));
-        violations.extend(report.findings.first().map(|finding| (seed, finding.to_string())));
-        counters.add(&report.tally);
+        violations.extend(report.violations.first().map(|violation| (seed, violation.to_string())));
+        counters.add(&report.counters);
     }
     print_uncaptured(&counters);
     let again = "to reproduce: cargo run -p castrum-tests --bin simulate -- --seed N";
@@ -74,15 +74,13 @@ fn scenarios_are_deterministic_for_each_seed() {
     for seed in [3, 8, 21] {
         let reports = [(); 2].map(|()| run_scenario(&Scenario::generate(seed)));
         assert_eq!(format!("{:?}", reports[0]), format!("{:?}", reports[1]));
-        assert!(reports[0].happenings.len() > 50);
+        assert!(reports[0].events.len() > 50);
     }
-    assert_ne!(
-        run_scenario(&Scenario::generate(3)).happenings,
-        run_scenario(&Scenario::generate(8)).happenings
-    );
+    assert_ne!(run_scenario(&Scenario::generate(3)).events, run_scenario(&Scenario::generate(8)).events);
 }
 
-/// `make test-soak` applies these patches. Checking them here reveals at once when an edit makes one stale.
+/// `make test-soak` injects bugs with the patches in `tests/mutants`.
+/// Checking them here reveals at once when an edit to the code makes a patch stale.
 #[test]
 fn every_mutant_patch_applies() {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/mutants/run.sh");

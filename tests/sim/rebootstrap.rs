@@ -23,7 +23,7 @@ use castrum_tests::state::StateFixture as _;
 const MASTERS: [&str; 3] = ["masters-1", "masters-2", "masters-3"];
 
 fn name(text: &str) -> ComponentName {
-    text.parse().expect("a name")
+    text.parse().expect("a valid name")
 }
 
 fn restore(component_name: &str, id: &str) -> PendingRestore {
@@ -37,24 +37,24 @@ fn restore(component_name: &str, id: &str) -> PendingRestore {
 async fn converged_cluster(agents: u32) -> Harness {
     let harness = Harness::new(small(agents), Settings::instant());
     harness.world.record();
-    harness.apply().await.expect("rendered").0.progress.expect("ended");
+    harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
     harness
 }
 
-fn begin(harness: &Harness, id: &str) {
+fn begin_pool_restore(harness: &Harness, id: &str) {
     harness.project.change(|lock| lock.state.begin_restore(&name("pool"), restore("pool", id), true));
 }
 
 /// The nodes that joined the pool since event `from`, in order.
 fn joined(harness: &Harness, from: usize) -> Vec<(NodeName, JoinMode)> {
     let events = harness.world.events().into_iter().skip(from);
-    let of_pool = |event: SimEvent| match event.kind {
-        SimEventKind::Joined(component_name, how) if component_name == name("pool") => {
-            Some((event.node, how))
+    let pool_join = |event: SimEvent| match event.kind {
+        SimEventKind::Joined(component_name, mode) if component_name == name("pool") => {
+            Some((event.node, mode))
         }
         _ => None,
     };
-    events.filter_map(of_pool).collect()
+    events.filter_map(pool_join).collect()
 }
 
 /// Asserts that one master bootstrapped the pool and that every other node then joined once.
@@ -64,8 +64,8 @@ fn assert_rebootstrapped(harness: &Harness, from: usize, nodes: usize) {
         joined[0].1 == JoinMode::Bootstrapped && joined[0].0.as_str().starts_with("masters-"),
         "{joined:?}"
     );
-    assert!(joined[1..].iter().all(|(_, how)| *how == JoinMode::Joined), "{joined:?}");
-    let each: BTreeMap<&NodeName, JoinMode> = joined.iter().map(|(node, how)| (node, *how)).collect();
+    assert!(joined[1..].iter().all(|(_, mode)| *mode == JoinMode::Joined), "{joined:?}");
+    let each: BTreeMap<&NodeName, JoinMode> = joined.iter().map(|(node, mode)| (node, *mode)).collect();
     assert_eq!((joined.len(), each.len()), (nodes, nodes), "{joined:?}");
     let lock = harness.project.lock();
     assert!(lock.state.restores().is_empty(), "the restore is cleared from the lock file");
@@ -81,7 +81,7 @@ fn nodes_leave_the_old_cluster_only_after_the_backup_is_restored() {
     fixture.desired = cluster.desired();
     assert_eq!(fixture.steps(), ["upload to masters-1"], "the snapshot is uploaded first");
     assert_eq!(fixture.waits_for("restore of pool"), "its snapshot to be uploaded to a master");
-    let preview = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("rendered");
+    let preview = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("manifests render");
     let rounds = rounds(&preview);
     assert_eq!(
         rounds[1..3],
@@ -141,8 +141,8 @@ fn all_nodes_join_the_restored_cluster_and_only_dependents_restart() {
         let harness = converged_cluster(2).await;
         for id in ["one", "two"] {
             let before = harness.world.events().len();
-            begin(&harness, id);
-            let (outcome, recorder) = harness.apply().await.expect("rendered");
+            begin_pool_restore(&harness, id);
+            let (outcome, recorder) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
             assert_eq!(recorder.failures(), 0);
             assert_rebootstrapped(&harness, before, 6);
@@ -153,11 +153,14 @@ fn all_nodes_join_the_restored_cluster_and_only_dependents_restart() {
             };
             let started: Vec<String> = events.iter().skip(before).filter_map(started).collect();
             assert_eq!(started, ["edge on edges-1"], "only dependents with a process restart");
-            let net = |what: &SimEventKind| matches!(what, SimEventKind::Joined(component_name, JoinMode::Bootstrapped) if *component_name == name("net"));
+            let net = |kind: &SimEventKind| matches!(kind, SimEventKind::Joined(component_name, JoinMode::Bootstrapped) if *component_name == name("net"));
             let bootstraps = events.iter().skip(before).filter(|event| net(&event.kind)).count();
-            assert_eq!(bootstraps, 1, "a backup may be older than the network");
+            assert_eq!(
+                bootstraps, 1,
+                "`net` should be bootstrapped again, because the backup may predate it"
+            );
             assert_converged(&harness);
-            assert_eq!(harness.apply().await.expect("rendered").1.started(), Vec::<String>::new());
+            assert_eq!(harness.apply().await.expect("manifests render").1.started(), Vec::<String>::new());
         }
     });
 }
@@ -168,12 +171,12 @@ fn paused_node_joins_the_restored_cluster_when_it_returns() {
         on_sim(async {
             let harness = converged_cluster(2).await;
             let before = harness.world.events().len();
-            harness.sim.set(&machine(away), PowerState::Paused).await.expect("paused");
-            begin(&harness, "one");
-            let (outcome, _) = harness.apply().await.expect("rendered");
+            harness.sim.set(&machine(away), PowerState::Paused).await.expect("the machine is paused");
+            begin_pool_restore(&harness, "one");
+            let (outcome, _) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Partial), "{away}: {:#?}", outcome.plan);
-            harness.sim.set(&machine(away), PowerState::On).await.expect("thawed");
-            let (outcome, _) = harness.apply().await.expect("rendered");
+            harness.sim.set(&machine(away), PowerState::On).await.expect("the machine is resumed");
+            let (outcome, _) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{away}: {:#?}", outcome.plan);
             assert_rebootstrapped(&harness, before, 6);
             assert_converged(&harness);
@@ -182,14 +185,14 @@ fn paused_node_joins_the_restored_cluster_when_it_returns() {
 }
 
 #[test]
-fn restoring_both_stores_of_a_running_cluster_restores_the_quorum_store_on_all_masters_first() {
+fn store_is_restored_on_all_masters_before_the_pool_is_restored() {
     let mut fixture = PlanFixture::converged(&small(2));
     let mut cluster = small(2);
     cluster.lock.state.copy_membership(&fixture.desired.state);
     cluster.lock.state.begin_restore(&name("store"), restore("store", "one"), false);
     cluster.lock.state.begin_restore(&name("pool"), restore("pool", "two"), true);
     fixture.desired = cluster.desired();
-    let preview = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("rendered");
+    let preview = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("manifests render");
     let rounds = rounds(&preview);
     assert_eq!(rounds[1], MASTERS.map(|master| format!("publish {master}")), "{rounds:#?}");
     assert!(rounds[2].contains(&"bootstrap pool".to_owned()), "{rounds:#?}");
@@ -199,11 +202,11 @@ fn restoring_both_stores_of_a_running_cluster_restores_the_quorum_store_on_all_m
 }
 
 #[test]
-fn after_the_loss_of_all_masters_both_stores_come_back_together() {
+fn store_and_pool_are_restored_in_one_run_after_losing_all_masters() {
     on_sim(async {
         let harness = converged_cluster(2).await;
         for master in MASTERS {
-            harness.sim.remove(&machine(master)).await.expect("lost");
+            harness.sim.remove(&machine(master)).await.expect("the machine is deleted");
         }
         let before = harness.world.events().len();
         harness.project.change(|lock| {
@@ -211,7 +214,7 @@ fn after_the_loss_of_all_masters_both_stores_come_back_together() {
             lock.state.begin_restore(&name("store"), restore("store", "one"), false);
             lock.state.begin_restore(&name("pool"), restore("pool", "two"), true);
         });
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert_eq!(harness.world.summary(), converged_summary(&harness));
         assert_rebootstrapped(&harness, before, 6);
@@ -219,7 +222,7 @@ fn after_the_loss_of_all_masters_both_stores_come_back_together() {
             let status = &outcome.observed.nodes[master].heartbeat.as_ref().expect("a heartbeat").status;
             assert_eq!(status.components["store"].restored.as_deref(), Some("one"), "{master}");
         }
-        assert_eq!(harness.apply().await.expect("rendered").1.started(), Vec::<String>::new());
+        assert_eq!(harness.apply().await.expect("manifests render").1.started(), Vec::<String>::new());
     });
 }
 
@@ -227,25 +230,25 @@ fn after_the_loss_of_all_masters_both_stores_come_back_together() {
 async fn apply_until(harness: &Harness, from: usize, should_stop: impl Fn(&[(NodeName, JoinMode)]) -> bool) {
     let (engine, _, _canceller) = harness.engine();
     let clock = harness.world.clock();
-    let comes = async {
+    let stop_condition = async {
         while !should_stop(&joined(harness, from)) {
             clock.sleep_until(clock.now().plus(10)).await;
         }
     };
     tokio::select! {
-        outcome = engine.converge(harness.desired()) => panic!("it ended before: {:#?}", outcome.map(|o| o.plan)),
-        () = comes => {}
+        outcome = engine.converge(harness.desired()) => panic!("the run ended before the stop condition held: {:#?}", outcome.map(|o| o.plan)),
+        () = stop_condition => {}
     }
 }
 
-fn masters_of(joined: &[(NodeName, JoinMode)]) -> usize {
+fn count_masters(joined: &[(NodeName, JoinMode)]) -> usize {
     joined.iter().filter(|(node, _)| node.as_str().starts_with("masters-")).count()
 }
 
 /// Asserts that all nodes belong to the last bootstrapped pool. Returns the number of bootstraps.
 fn assert_one_pool(harness: &Harness, from: usize, nodes: usize) -> usize {
     let joined = joined(harness, from);
-    let is_bootstrap = |(_, how): &(NodeName, JoinMode)| *how == JoinMode::Bootstrapped;
+    let is_bootstrap = |(_, mode): &(NodeName, JoinMode)| *mode == JoinMode::Bootstrapped;
     let last = joined.iter().rposition(is_bootstrap).expect("the pool was bootstrapped");
     let members: BTreeSet<&NodeName> = joined[last..].iter().map(|(node, _)| node).collect();
     assert_eq!(members.len(), nodes, "{joined:?}");
@@ -262,16 +265,16 @@ async fn stopped_after(masters: usize) -> (Harness, NodeName, usize) {
     // Pause the third master so that the other two do not join at the same time.
     let third = machine("masters-3");
     if masters == 2 {
-        harness.sim.set(&third, PowerState::Paused).await.expect("paused");
+        harness.sim.set(&third, PowerState::Paused).await.expect("the machine is paused");
     }
     let before = harness.world.events().len();
-    begin(&harness, "one");
+    begin_pool_restore(&harness, "one");
     apply_until(&harness, before, |joined| {
-        masters_of(joined) >= masters
+        count_masters(joined) >= masters
             && harness.project.lock().state.bootstrap_nodes().contains_key(&name("pool"))
     })
     .await;
-    harness.sim.set(&third, PowerState::On).await.expect("thawed");
+    harness.sim.set(&third, PowerState::On).await.expect("the machine is resumed");
     let bootstrap_node = harness.project.lock().state.bootstrap_nodes()[&name("pool")].clone();
     (harness, bootstrap_node, before)
 }
@@ -282,8 +285,8 @@ fn restore_survives_losing_the_bootstrap_node_at_any_time() {
     for (masters, bootstraps) in [(0, 1), (1, 2), (2, 2), (3, 1)] {
         on_sim(async {
             let (harness, bootstrap_node, before) = stopped_after(masters).await;
-            harness.sim.remove(&machine(bootstrap_node.as_str())).await.expect("lost");
-            let (outcome, _) = harness.apply().await.expect("rendered");
+            harness.sim.remove(&machine(bootstrap_node.as_str())).await.expect("the machine is deleted");
+            let (outcome, _) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{masters}: {:#?}", outcome.plan);
             assert_eq!(assert_one_pool(&harness, before, 6), bootstraps, "{masters}");
             assert_ne!(harness.project.lock().state.bootstrap_nodes()[&name("pool")], bootstrap_node);
@@ -292,19 +295,27 @@ fn restore_survives_losing_the_bootstrap_node_at_any_time() {
 }
 
 #[test]
-fn returning_bootstrap_node_joins_the_newer_cluster() {
+fn bootstrap_node_paused_during_a_restore_joins_its_successor_after_resuming() {
     on_sim(async {
         let (harness, bootstrap_node, before) = stopped_after(1).await;
-        harness.sim.set(&machine(bootstrap_node.as_str()), PowerState::Paused).await.expect("paused");
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        harness
+            .sim
+            .set(&machine(bootstrap_node.as_str()), PowerState::Paused)
+            .await
+            .expect("the machine is paused");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
         assert!(
             harness.project.lock().state.restores().is_empty(),
             "the restore does not wait for the paused node: {:#?}",
             outcome.plan
         );
-        harness.sim.set(&machine(bootstrap_node.as_str()), PowerState::On).await.expect("thawed");
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        harness
+            .sim
+            .set(&machine(bootstrap_node.as_str()), PowerState::On)
+            .await
+            .expect("the machine is resumed");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert_eq!(assert_one_pool(&harness, before, 6), 2);
         assert_eq!(joined(&harness, before).last(), Some(&(bootstrap_node, JoinMode::Joined)));
@@ -316,13 +327,13 @@ fn failed_restore_ends_the_run_and_nodes_stay_in_the_old_cluster() {
     on_sim(async {
         let mut harness = converged_cluster(1).await;
         let broken = ComponentBehavior {
-            unrestorable_on: ["masters-1".parse().expect("a name")].into(),
+            unrestorable_on: ["masters-1".parse().expect("a valid name")].into(),
             ..ComponentBehavior::instant()
         };
         harness.set_settings(Settings { components: [(name("pool"), broken)].into(), ..Settings::instant() });
         let before = harness.world.events().len();
-        begin(&harness, "one");
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        begin_pool_restore(&harness, "one");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.plan.progress(), Progress::Partial, "{:#?}", outcome.plan.blocked);
         let failure: Vec<String> =
             outcome.plan.failures.iter().map(|failure| failure.subject.to_string()).collect();
@@ -330,7 +341,7 @@ fn failed_restore_ends_the_run_and_nodes_stay_in_the_old_cluster() {
         assert_eq!(joined(&harness, before), [], "the other nodes stay in the old pool");
         assert_eq!(harness.project.lock().state.restores().len(), 1, "the next run continues the restore");
         harness.set_settings(Settings::instant());
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert_rebootstrapped(&harness, before, 5);
     });
@@ -341,16 +352,18 @@ fn failed_restore_can_be_superseded_by_another_backup() {
     on_sim(async {
         let mut harness = converged_cluster(1).await;
         let broken = ComponentBehavior {
-            unrestorable_on: [MASTERS[0], MASTERS[1], MASTERS[2]].map(|m| m.parse().expect("a name")).into(),
+            unrestorable_on: [MASTERS[0], MASTERS[1], MASTERS[2]]
+                .map(|m| m.parse().expect("a valid name"))
+                .into(),
             ..ComponentBehavior::instant()
         };
         harness.set_settings(Settings { components: [(name("pool"), broken)].into(), ..Settings::instant() });
         let before = harness.world.events().len();
-        begin(&harness, "torn");
-        assert_eq!(harness.apply().await.expect("rendered").0.progress, Some(Progress::Partial));
+        begin_pool_restore(&harness, "torn");
+        assert_eq!(harness.apply().await.expect("manifests render").0.progress, Some(Progress::Partial));
         harness.set_settings(Settings::instant());
-        begin(&harness, "good");
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        begin_pool_restore(&harness, "good");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert_rebootstrapped(&harness, before, 5);
         let heartbeat =
@@ -366,7 +379,7 @@ fn lost_master_does_not_block_a_restore() {
     for component_name in [vec!["pool"], vec!["store"], vec!["store", "pool"]] {
         on_sim(async {
             let harness = converged_cluster(2).await;
-            harness.sim.remove(&machine("masters-3")).await.expect("lost");
+            harness.sim.remove(&machine("masters-3")).await.expect("the machine is deleted");
             harness.project.change(|lock| {
                 for component_name in &component_name {
                     lock.state.begin_restore(
@@ -376,7 +389,7 @@ fn lost_master_does_not_block_a_restore() {
                     );
                 }
             });
-            let (outcome, _) = harness.apply().await.expect("rendered");
+            let (outcome, _) = harness.apply().await.expect("manifests render");
             assert_eq!(
                 outcome.progress,
                 Some(Progress::Converged),
@@ -390,15 +403,16 @@ fn lost_master_does_not_block_a_restore() {
 }
 
 #[test]
-fn one_surviving_master_restores_both_stores_and_adds_the_others() {
+fn one_surviving_master_restores_store_and_pool_and_adds_new_masters() {
     on_sim(async {
         let harness = converged_cluster(2).await;
         for lost in ["masters-1", "masters-2"] {
-            harness.sim.remove(&machine(lost)).await.expect("lost");
+            harness.sim.remove(&machine(lost)).await.expect("the machine is deleted");
         }
         let observed = harness.engine().0.observe(&harness.desired()).await;
         let both = [name("store"), name("pool")];
-        let lost = lost_members(&both.clone().into(), &harness.desired(), &observed).expect("it may begin");
+        let lost = lost_members(&both.clone().into(), &harness.desired(), &observed)
+            .expect("the restore is allowed");
         harness.project.change(|lock| {
             for component_name in &both {
                 lock.state.apply(StateChange::BeginRestore {
@@ -409,7 +423,7 @@ fn one_surviving_master_restores_both_stores_and_adds_the_others() {
                 });
             }
         });
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert!(harness.project.lock().state.restores().is_empty());
         assert_converged(&harness);
@@ -446,7 +460,8 @@ fn surviving_master_bootstraps_from_a_backup_without_a_store_majority() {
     assert!(!steps.contains(&"bootstrap pool".to_owned()), "{steps:?}");
     fixture.set_phase("masters-3", "store", Phase::Healthy);
     fixture.edit_status("masters-3", |status| {
-        status.components.get_mut("store").expect("installed").restored = Some("one".to_owned());
+        status.components.get_mut("store").expect("the component is installed").restored =
+            Some("one".to_owned());
     });
     assert!(fixture.steps().contains(&"bootstrap pool".to_owned()), "{:?}", fixture.steps());
 }
@@ -457,7 +472,9 @@ fn membership_change_interrupted_by_a_restore_finishes_afterwards() {
         harness.cluster.blueprint.groups.get_mut("masters").expect("a group").count = 5;
     };
     let replaces = |harness: &mut Harness| {
-        harness.project.change(|lock| lock.state.request_replacement(&"masters-3".parse().expect("a name")));
+        harness
+            .project
+            .change(|lock| lock.state.request_replacement(&"masters-3".parse().expect("a valid name")));
     };
     let changes: [(fn(&mut Harness), _); 2] = [(grows, 5), (replaces, 3)];
     for (component_name, (change, masters)) in ["store", "pool"]
@@ -478,7 +495,7 @@ fn membership_change_interrupted_by_a_restore_finishes_afterwards() {
                     component_name == "pool",
                 );
             });
-            let (outcome, _) = harness.apply().await.expect("rendered");
+            let (outcome, _) = harness.apply().await.expect("manifests render");
             assert_eq!(
                 outcome.progress,
                 Some(Progress::Converged),
@@ -497,14 +514,14 @@ fn killed_rebootstrap_is_completed_by_the_next_run() {
     let mut operations = 0;
     on_sim(async {
         let harness = converged_cluster(1).await;
-        begin(&harness, "one");
+        begin_pool_restore(&harness, "one");
         let interceptor = Interceptor::new(&harness, None);
         let (engine, _canceller) = interceptor.engine(&harness);
         interceptor
             .run_until_killed(engine.converge(harness.desired()))
             .await
-            .expect("it ended")
-            .expect("rendered");
+            .expect("the run is not killed")
+            .expect("manifests render");
         operations = interceptor.operations().len();
     });
     assert!(operations > 20, "{operations}");
@@ -513,12 +530,12 @@ fn killed_rebootstrap_is_completed_by_the_next_run() {
             on_sim(async {
                 let harness = converged_cluster(1).await;
                 let before = harness.world.events().len();
-                begin(&harness, "one");
+                begin_pool_restore(&harness, "one");
                 let interceptor = Interceptor::new(&harness, Some((operation, point)));
                 let (engine, _canceller) = interceptor.engine(&harness);
                 interceptor.run_until_killed(engine.converge(harness.desired())).await;
                 drop(engine);
-                let (outcome, _) = harness.apply().await.expect("rendered");
+                let (outcome, _) = harness.apply().await.expect("manifests render");
                 let ended = outcome.progress;
                 assert_eq!(ended, Some(Progress::Converged), "{operation} {point:?}: {:#?}", outcome.plan);
                 assert_rebootstrapped(&harness, before, 5);

@@ -30,8 +30,8 @@ fn agent_report(fixture: &PlanFixture, node: &str) -> ReportedIdentity {
     }
 }
 
-/// Survey results in which every agent's report matches its machine's label.
-fn matching_survey(fixture: &PlanFixture) -> ProbeResults {
+/// Probe results in which every node agent's report matches its machine's label.
+fn matching_probes(fixture: &PlanFixture) -> ProbeResults {
     let nodes = fixture.nodes();
     let answer = |node: &NodeName| {
         (machine(node.as_str()), ProbeResult::Identified(agent_report(fixture, node.as_str())))
@@ -39,13 +39,13 @@ fn matching_survey(fixture: &PlanFixture) -> ProbeResults {
     ProbeResults { answers: nodes.iter().map(answer).collect(), authority: None }
 }
 
-fn finding(fixture: &PlanFixture, survey: &ProbeResults, node: &str) -> Finding {
-    let findings = assess(&fixture.desired, &fixture.observed, survey);
+fn finding(fixture: &PlanFixture, probes: &ProbeResults, node: &str) -> Finding {
+    let findings = assess(&fixture.desired, &fixture.observed, probes);
     findings.into_iter().find(|finding| finding.resource == machine(node)).expect("a finding")
 }
 
 #[test]
-fn label_confidence_depends_on_the_agent_report() {
+fn confidence_in_a_machine_label_depends_on_what_its_node_agent_reports() {
     let converged = PlanFixture::converged(&small(2));
     let other = |change: fn(&mut ReportedIdentity)| {
         let mut report = agent_report(&converged, "agents-1");
@@ -58,7 +58,7 @@ fn label_confidence_depends_on_the_agent_report() {
         ("another node", other(|report| report.node = name("masters-1")), Confidence::Ambiguous),
         (
             "another cluster",
-            other(|report| report.cluster = "ba9876543210".parse().expect("an id")),
+            other(|report| report.cluster = "ba9876543210".parse().expect("a valid id")),
             Confidence::Ambiguous,
         ),
         (
@@ -72,12 +72,12 @@ fn label_confidence_depends_on_the_agent_report() {
         ("no agent", ProbeResult::NoAgent, Confidence::Likely),
     ];
     for (case, answer, expected) in table {
-        let mut survey = matching_survey(&converged);
-        survey.answers.insert(machine("agents-1"), answer);
-        let finding = finding(&converged, &survey, "agents-1");
+        let mut probes = matching_probes(&converged);
+        probes.answers.insert(machine("agents-1"), answer);
+        let finding = finding(&converged, &probes, "agents-1");
         assert_eq!(finding.confidence, expected, "{case}: {finding:?}");
         assert!(expected != Confidence::Ambiguous || finding.hint.is_some(), "{case}: no hint");
-        let findings = assess(&converged.desired, &converged.observed, &survey);
+        let findings = assess(&converged.desired, &converged.observed, &probes);
         assert_eq!(is_refused(&converged.desired, &findings), expected == Confidence::Ambiguous, "{case}");
     }
 }
@@ -85,7 +85,7 @@ fn label_confidence_depends_on_the_agent_report() {
 #[test]
 fn findings_list_both_observed_and_missing_resources() {
     let mut fixture = PlanFixture::converged(&small(2));
-    let mut survey = matching_survey(&fixture);
+    let mut probes = matching_probes(&fixture);
     let mut extra = fixture.observed.resources[&machine("agents-1")].clone();
     extra.path = machine("agents-9");
     fixture.observed.record_resource(extra);
@@ -93,17 +93,20 @@ fn findings_list_both_observed_and_missing_resources() {
     let mut off = fixture.observed.resources[&machine("agents-2")].clone();
     off.machine.as_mut().expect("a machine").power = PowerState::Off;
     fixture.observed.record_resource(off);
-    survey.answers.remove(&machine("agents-2"));
-    survey
+    probes.answers.remove(&machine("agents-2"));
+    probes
         .answers
         .insert(machine("masters-3"), ProbeResult::Unreachable("it refused every identity".to_owned()));
     let mut twice = fixture.observed.resources[&machine("masters-2")].clone();
     twice.note = Some("also found on `10.0.0.9`".to_owned());
     fixture.observed.record_resource(twice);
-    let findings = assess(&fixture.desired, &fixture.observed, &survey);
+    let findings = assess(&fixture.desired, &fixture.observed, &probes);
     let opts = castrum::view::Opts { width: 100, color: false, now: fixture.now };
     insta::assert_snapshot!("findings", castrum::view::recover::findings_text(&findings, &opts));
-    assert!(is_refused(&fixture.desired, &findings), "a duplicate label");
+    assert!(
+        is_refused(&fixture.desired, &findings),
+        "two machines with the same label should stop the recovery"
+    );
 }
 
 #[test]
@@ -120,21 +123,21 @@ fn resources_of_an_unobserved_site_are_not_reported_as_lost() {
 }
 
 #[test]
-fn one_node_cannot_add_a_trusted_ca() {
+fn recover_does_not_trust_a_ca_that_only_one_node_reports() {
     let fixture = PlanFixture::converged(&small(1));
-    let mut survey = matching_survey(&fixture);
+    let mut probes = matching_probes(&fixture);
     let injected = Digest::of(b"injected");
     let mut report = agent_report(&fixture, "masters-1");
     report.former.insert(injected.clone());
-    survey.answers.insert(machine("masters-1"), ProbeResult::Identified(report));
-    assert_eq!(survey.accepted_cas(&fixture.desired.cluster), BTreeSet::from([lost_ca()]));
-    assert_eq!(finding(&fixture, &survey, "masters-1").confidence, Confidence::Certain);
+    probes.answers.insert(machine("masters-1"), ProbeResult::Identified(report));
+    assert_eq!(probes.accepted_cas(&fixture.desired.cluster), BTreeSet::from([lost_ca()]));
+    assert_eq!(finding(&fixture, &probes, "masters-1").confidence, Confidence::Certain);
 }
 
 /// A cluster right after its keyring was lost, with no node reachable.
 fn after_keyring_loss(agents: u32) -> (PlanFixture, OldCaNodes) {
     let mut fixture = PlanFixture::converged(&small(agents));
-    let old_nodes = old_ca_nodes(&fixture.desired, &fixture.observed, &matching_survey(&fixture));
+    let old_nodes = old_ca_nodes(&fixture.desired, &fixture.observed, &matching_probes(&fixture));
     fixture.observed.nodes.clear();
     fixture.observed.listening_since = Some(fixture.now);
     (fixture, old_nodes)
@@ -202,8 +205,12 @@ fn master_unhealthy_after_reenrollment_stops_the_recovery() {
         .reachable
         .get_mut(&name("masters-1"))
         .expect("a node with the old CA")
-        .insert("store".parse().expect("a name"));
-    assert_eq!(steps(&fixture, &already_failing).0, ["re-enroll masters-2"], "it was failing before");
+        .insert("store".parse().expect("a valid name"));
+    assert_eq!(
+        steps(&fixture, &already_failing).0,
+        ["re-enroll masters-2"],
+        "a component that was already failing should not stop the recovery"
+    );
 }
 
 #[test]
@@ -226,12 +233,12 @@ fn node_that_cannot_be_queried_fails_without_blocking_others() {
 #[test]
 fn node_with_the_current_ca_needs_no_reenrollment() {
     let fixture = PlanFixture::converged(&small(1));
-    let mut survey = matching_survey(&fixture);
-    survey.authority = Some(lost_ca());
-    let pending = old_ca_nodes(&fixture.desired, &fixture.observed, &survey);
+    let mut probes = matching_probes(&fixture);
+    probes.authority = Some(lost_ca());
+    let pending = old_ca_nodes(&fixture.desired, &fixture.observed, &probes);
     assert_eq!(pending, OldCaNodes::default());
-    survey.authority = Some(Digest::of(b"new"));
-    let pending: BTreeMap<_, _> = old_ca_nodes(&fixture.desired, &fixture.observed, &survey).reachable;
+    probes.authority = Some(Digest::of(b"new"));
+    let pending: BTreeMap<_, _> = old_ca_nodes(&fixture.desired, &fixture.observed, &probes).reachable;
     assert_eq!(pending.len(), fixture.desired.nodes.len());
     assert!(fixture.desired.nodes.values().any(|node| node.role == Role::Master));
 }

@@ -78,12 +78,12 @@ fn max_down_at_once(periods: &[(NodeName, Timestamp, Timestamp)]) -> usize {
 fn replacing_all_machines_starts_with_masters_and_proceeds_in_batches() {
     on_sim(async {
         let harness = Harness::new(cluster(5, 2), busy());
-        harness.apply().await.expect("rendered");
+        harness.apply().await.expect("manifests render");
         harness.world.record();
         let nodes: Vec<NodeName> = harness.desired().nodes.keys().cloned().collect();
         let created = harness.world.audit().created;
         replace(&harness, nodes.clone());
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert_converged(&harness);
         assert_eq!(
@@ -101,7 +101,7 @@ fn replacing_all_machines_starts_with_masters_and_proceeds_in_batches() {
             (outages_of(Role::Master), outages_of(Role::Agent), outages_of(Role::PublicAgent));
         assert_eq!((masters.len(), agents.len(), edges.len()), (3, 5, 3));
         assert_eq!(max_down_at_once(&masters), 1, "{masters:?}");
-        let last = masters.iter().map(|(.., until)| *until).max().expect("three");
+        let last = masters.iter().map(|(.., until)| *until).max().expect("masters were replaced");
         let others: Vec<_> = agents.iter().chain(&edges).cloned().collect();
         assert!(others.iter().all(|(_, from, _)| *from >= last), "agents come after masters: {all:?}");
         assert_eq!(max_down_at_once(&others), 2, "{others:?}");
@@ -110,13 +110,13 @@ fn replacing_all_machines_starts_with_masters_and_proceeds_in_batches() {
             let (_, _, first_healthy) = group[0];
             assert!(group[1..].iter().all(|(_, from, _)| from.since(first_healthy) >= canary), "{group:?}");
         }
-        let (_, recorder) = harness.apply().await.expect("rendered");
+        let (_, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!(recorder.started(), Vec::<String>::new());
     });
 }
 
 #[test]
-fn a_machine_that_does_not_come_up_keeps_the_others_from_being_replaced() {
+fn replacement_machine_that_never_boots_blocks_further_replacements() {
     on_sim(async {
         let faults = |never: &[&str]| Settings {
             faults: Faults {
@@ -126,11 +126,11 @@ fn a_machine_that_does_not_come_up_keeps_the_others_from_being_replaced() {
             ..busy()
         };
         let mut harness = Harness::new(cluster(4, 2), faults(&[]));
-        harness.apply().await.expect("rendered");
+        harness.apply().await.expect("manifests render");
         harness.set_settings(faults(&["agents-1"]));
         replace(&harness, (1..=4).map(|n| name(&format!("agents-{n}"))));
         harness.world.record();
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
         let off: Vec<NodeName> = outages(&harness, 0).into_iter().map(|(node, ..)| node).collect();
         assert_eq!(off, [name("agents-1")]);
@@ -140,7 +140,7 @@ fn a_machine_that_does_not_come_up_keeps_the_others_from_being_replaced() {
         // Once the machine boots, the next run replaces the rest.
         harness.set_settings(faults(&[]));
         replace(&harness, [name("agents-1")]);
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert_converged(&harness);
     });
@@ -151,12 +151,12 @@ fn interrupted_master_replacement_never_loses_quorum() {
     for after in (0..120_000).step_by(8_000) {
         on_sim(async {
             let harness = Harness::new(small(1), Settings::default());
-            harness.apply().await.expect("rendered");
+            harness.apply().await.expect("manifests render");
             let created = harness.world.audit().created;
             replace(&harness, [1, 2, 3].map(|n| name(&format!("masters-{n}"))));
             harness.world.record();
             harness.apply_stopped_after(after).await;
-            let (outcome, _) = harness.apply().await.expect("rendered");
+            let (outcome, _) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{after} {:#?}", outcome.plan);
             assert_converged(&harness);
             assert_eq!(harness.world.audit().created, created + 3, "{after}");
@@ -173,7 +173,7 @@ fn to_replace(cluster: &Cluster, nodes: &[&str]) -> PlanFixture {
 }
 
 #[test]
-fn replaced_master_is_deleted_after_member_removal_and_not_readded_before() {
+fn replaced_master_is_removed_as_a_member_before_its_machine_is_deleted() {
     let mut fixture = to_replace(&small(1), &["masters-2"]);
     let waits = fixture.condition("remove here/machine/masters-2");
     assert_eq!(waits, Some(Condition::Turn), "{:#?}", fixture.plan().blocked);
@@ -216,7 +216,7 @@ fn the_only_master_is_not_replaced() {
 }
 
 #[test]
-fn where_members_cannot_be_changed_no_master_is_replaced() {
+fn no_master_is_replaced_if_the_stack_has_no_membership_scripts() {
     let mut fixed = small(1);
     fixed.stack.components.values_mut().for_each(|component| component.members = None);
     let fixture = to_replace(&fixed, &["masters-1"]);
@@ -277,7 +277,8 @@ fn unhealthy_master_is_replaced_first() {
 fn member_removal_counts_as_one_master_down() {
     let check_replacement = |cluster: &Cluster| {
         let fixture = to_replace(cluster, &["masters-1"]);
-        let mut rounds = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("rendered");
+        let mut rounds =
+            forecast(&fixture.desired, &fixture.observed, fixture.now).expect("manifests render");
         assert_eq!(rounds.progress, Progress::Converged, "{:#?}", rounds.rounds.last());
         // Keep only the first member removal.
         let removes_member = |step: &Step| {
@@ -305,7 +306,7 @@ fn member_removal_counts_as_one_master_down() {
 }
 
 fn elsewhere() -> SiteName {
-    "there".parse().expect("a name")
+    "there".parse().expect("a valid name")
 }
 
 /// The cluster with one of its groups in another site.
@@ -333,7 +334,7 @@ fn group_moves_to_another_site_in_batches() {
             "{:?}",
             fixture.steps()
         );
-        let rounds = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("rendered");
+        let rounds = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("manifests render");
         assert_eq!(rounds.progress, Progress::Converged, "{group}: {:#?}", rounds.rounds.last());
         let report = check_disruption(&fixture.desired, &fixture.observed, &rounds, &[], fixture.now);
         assert!(report.is_safe(), "{group}: {:#?}", report.violations);
@@ -362,22 +363,23 @@ fn group_moves_to_another_site_in_batches() {
 }
 
 #[test]
-fn groups_move_to_another_site_in_one_apply_while_others_of_them_serve() {
+fn groups_keep_serving_while_one_apply_moves_them_to_another_site() {
     on_sim(async {
         let mut harness = Harness::new(cluster(4, 2), busy());
-        harness.apply().await.expect("rendered");
+        harness.apply().await.expect("manifests render");
         harness.world.record();
         harness.cluster = moved(moved(cluster(4, 2), "agents"), "edges");
         let (mut engine, _, _canceller) = harness.engine();
-        let there = Sim::with(&harness.world, elsewhere(), busy()).expect("a world without a file");
+        let there =
+            Sim::with(&harness.world, elsewhere(), busy()).expect("the simulator has no state file to load");
         engine.sites.0.insert(elsewhere(), std::sync::Arc::new(there));
-        let outcome = engine.converge(harness.desired()).await.expect("rendered");
+        let outcome = engine.converge(harness.desired()).await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert_converged(&harness);
         let agents = ["agents-1", "agents-2", "agents-3", "agents-4"];
-        assert_eq!(min_serving_nodes(&harness, Role::Agent, (&agents, &agents)), 3);
+        assert_eq!(min_serving_nodes(&harness, Role::Agent, &agents, &agents), 3);
         let edges = ["edges-1", "edges-2", "edges-3"];
-        assert_eq!(min_serving_nodes(&harness, Role::PublicAgent, (&edges, &edges)), 2);
+        assert_eq!(min_serving_nodes(&harness, Role::PublicAgent, &edges, &edges), 2);
     });
 }
 
@@ -402,17 +404,17 @@ fn role_change_replaces_machines_while_each_role_keeps_serving() {
     for (count, public) in [(3, 2), (1, 1)] {
         on_sim(async {
             let mut harness = Harness::new(small(count).group("edges", Role::PublicAgent, count), busy());
-            let (outcome, _) = harness.apply().await.expect("rendered");
+            let (outcome, _) = harness.apply().await.expect("manifests render");
             let created = harness.world.audit().created;
             harness.world.record();
             change_roles(&mut harness, &outcome.observed, SWAPPED_ROLES);
-            let rounds =
-                forecast(&harness.desired(), &outcome.observed, harness.world.now()).expect("rendered");
+            let rounds = forecast(&harness.desired(), &outcome.observed, harness.world.now())
+                .expect("manifests render");
             assert_eq!(rounds.progress, Progress::Converged, "{:#?}", rounds.rounds.last());
             let report =
                 check_disruption(&harness.desired(), &outcome.observed, &rounds, &[], harness.world.now());
             assert!(report.is_safe(), "{:#?}", report.violations);
-            let (outcome, _) = harness.apply().await.expect("rendered");
+            let (outcome, _) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
             assert_converged(&harness);
             assert_eq!(
@@ -427,9 +429,9 @@ fn role_change_replaces_machines_while_each_role_keeps_serving() {
             );
             let (agents, edges) = (["agents-1", "agents-2", "agents-3"], ["edges-1", "edges-2", "edges-3"]);
             let (agents, edges) = (&agents[..count as usize], &edges[..count as usize]);
-            assert!(min_serving_nodes(&harness, Role::PublicAgent, (edges, agents)) >= public);
+            assert!(min_serving_nodes(&harness, Role::PublicAgent, edges, agents) >= public);
             // The only private agent must go down to become the public one.
-            assert!(min_serving_nodes(&harness, Role::Agent, (agents, edges)) >= usize::from(count > 1));
+            assert!(min_serving_nodes(&harness, Role::Agent, agents, edges) >= usize::from(count > 1));
             assert_old_machines_keep_their_role(&harness, agents);
         });
     }
@@ -453,7 +455,7 @@ fn interrupted_role_change_can_be_finished_or_reverted() {
     for after in (0..60_000).step_by(4_000) {
         on_sim(async {
             let mut harness = Harness::new(small(1), busy());
-            let (outcome, _) = harness.apply().await.expect("rendered");
+            let (outcome, _) = harness.apply().await.expect("manifests render");
             let created = harness.world.audit().created;
             change_roles(&mut harness, &outcome.observed, SWAPPED_ROLES);
             harness.apply_stopped_after(after).await;
@@ -467,7 +469,7 @@ fn interrupted_role_change_can_be_finished_or_reverted() {
                     [("agents", Role::Agent), ("edges", Role::PublicAgent)],
                 );
             }
-            let (outcome, _) = harness.apply().await.expect("rendered");
+            let (outcome, _) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{after} {:#?}", outcome.plan);
             assert_converged(&harness);
             let created = harness.world.audit().created - created;
@@ -490,7 +492,7 @@ fn moved_machine_is_not_created_while_its_old_site_is_unobserved() {
     fixture.observed.record_resource(new_network);
     fixture.observed.resources.retain(|path, _| path.name != "agents-1");
     fixture.observed.unobserved.push(UnobservedSite {
-        site: SITE.parse().expect("a name"),
+        site: SITE.parse().expect("a valid name"),
         kind: None,
         reason: "asleep".to_owned(),
     });
@@ -501,12 +503,12 @@ fn moved_machine_is_not_created_while_its_old_site_is_unobserved() {
     );
     assert_eq!(
         fixture.condition("there/machine/agents-1"),
-        Some(Condition::Site { site: SITE.parse().expect("a name") })
+        Some(Condition::Site { site: SITE.parse().expect("a valid name") })
     );
     assert!(
         fixture.plan().blocked.iter().all(|wait| wait.condition != Condition::Site { site: elsewhere() })
     );
-    // This holds even after the heartbeat timeout.
+    // The new machine is not created even after the heartbeat timeout.
     let timeout_ms = u64::from(fixture.desired.limits.heartbeat_seconds) * 1000;
     fixture.now = fixture.now.plus(timeout_ms + 1_000);
     assert!(
@@ -528,16 +530,16 @@ fn recorded_machine_specs_are_compared_with_observed_machines() {
     let mut fixture = PlanFixture::converged(&cluster);
     let fixed = [MachineProperty::Cpus].into();
     let capabilities =
-        [(SITE.parse().expect("a name"), Capabilities { immutable: fixed, ..Capabilities::default() })]
+        [(SITE.parse().expect("a valid name"), Capabilities { immutable: fixed, ..Capabilities::default() })]
             .into();
-    let group: GroupName = "agents".parse().expect("a name");
+    let group: GroupName = "agents".parse().expect("a valid name");
     let (specs, mut other) = (
         machine_configs(&cluster.blueprint, &capabilities),
         machine_configs(&cluster.blueprint, &capabilities),
     );
     other.get_mut(&group).expect("agents").cpus += 2;
     // The operator changed the size, one machine was replaced, and the change was then reverted.
-    fixture.observed.resources.get_mut(&machine("agents-2")).expect("there").spec =
+    fixture.observed.resources.get_mut(&machine("agents-2")).expect("the machine exists").spec =
         Some(Digest::of(b"other"));
     let mut begun = cluster.lock.clone();
     begun.state.apply(StateChange::SetAppliedMachines(other));
@@ -571,7 +573,8 @@ fn recorded_machine_specs_are_compared_with_observed_machines() {
         *named.lifecycles(),
         nodes.into_iter().zip([cancelled, pending(false), pending(true)]).collect()
     );
-    // A group without a recorded spec gets one only once its machines match the blueprint.
+    // The machine spec of a group is first recorded in the lock file only once its machines match the
+    // blueprint.
     let unknown = MachineDiff::new(&cluster.lock, specs.clone(), &capabilities);
     let mut lock = cluster.lock.clone();
     unknown.record(&mut lock.state, &fixture.desired, &fixture.observed);
@@ -583,7 +586,7 @@ fn recorded_machine_specs_are_compared_with_observed_machines() {
     // Nothing is recorded while the site is unobserved.
     let mut lock = begun.clone();
     fixture.observed.unobserved.push(UnobservedSite {
-        site: SITE.parse().expect("a name"),
+        site: SITE.parse().expect("a valid name"),
         kind: None,
         reason: "asleep".to_owned(),
     });
@@ -602,7 +605,7 @@ fn volumes_of_a_moving_machine_are_removed_after_the_machine() {
     fixture.desired = after.desired_with(&lock);
     let is_volume = |path: &ResourcePath| path.kind == ResourceKind::Volume && path.site.as_str() == SITE;
     assert!(fixture.observed.resources.keys().any(is_volume));
-    let rounds = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("rendered").rounds;
+    let rounds = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("manifests render").rounds;
     let at = |id: &str| {
         rounds.iter().position(|round| round.steps.iter().any(|step| step.id.to_string().starts_with(id)))
     };
@@ -615,10 +618,11 @@ fn volumes_of_a_moving_machine_are_removed_after_the_machine() {
 fn last_serving_public_agent_is_not_replaced() {
     let two = small(1).group("edges", Role::PublicAgent, 2).limits(|limits| limits.min_available = Some(0));
     let mut fixture = to_replace(&two, &["edges-2"]);
-    let stays = fixture.observed.nodes.get_mut(&name("edges-1")).expect("known");
+    let stays = fixture.observed.nodes.get_mut(&name("edges-1")).expect("the node is observed");
     stays.healthy_period.as_mut().expect("the node is healthy").since = Timestamp(0);
     assert!(fixture.steps().contains(&"cordon edges-2".to_owned()), "{:?}", fixture.steps());
-    let observed_resource = fixture.observed.resources.get_mut(&machine("edges-1")).expect("there");
+    let observed_resource =
+        fixture.observed.resources.get_mut(&machine("edges-1")).expect("the machine exists");
     observed_resource.machine.as_mut().expect("a machine").power = PowerState::Paused;
     assert!(!fixture.steps().contains(&"cordon edges-2".to_owned()), "{:?}", fixture.steps());
     assert!(fixture.waits_for("replacement of edges-2").contains("1 other public agents to be available"));
@@ -629,10 +633,10 @@ fn single_node_groups_can_be_replaced() {
     for cluster in [small(1), small(2), small(1).cloud(), small(2).cloud()] {
         on_sim(async {
             let harness = Harness::new(cluster.clone(), Settings::default());
-            harness.apply().await.expect("rendered").0.progress.expect("ended");
+            harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
             replace(&harness, harness.desired().nodes.keys().cloned().collect::<Vec<_>>());
             let ended = tokio::time::timeout(std::time::Duration::from_hours(2), harness.apply()).await;
-            let (outcome, _) = ended.expect("it ends").expect("rendered");
+            let (outcome, _) = ended.expect("the run ends").expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
             assert!(harness.project.lock().state.replaced_nodes().is_empty());
         });

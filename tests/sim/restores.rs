@@ -27,14 +27,14 @@ use castrum_tests::state::StateFixture as _;
 const MASTERS: [&str; 3] = ["masters-1", "masters-2", "masters-3"];
 
 fn store() -> ComponentName {
-    "store".parse().expect("a name")
+    "store".parse().expect("a valid name")
 }
 
 fn restore(id: &str) -> PendingRestore {
     PendingRestore { id: id.to_owned(), backup: "store-1".to_owned(), snapshot: blob("snapshot") }
 }
 
-fn begin(lock: &mut Lock) {
+fn begin_store_restore(lock: &mut Lock) {
     lock.state.begin_restore(&store(), restore("one"), false);
 }
 
@@ -44,7 +44,7 @@ fn restore_uploads_the_snapshot_then_goes_to_all_masters_together() {
     fixture.desired.state.begin_restore(&store(), restore("one"), false);
     assert_eq!(fixture.steps(), ["upload to masters-1"], "the snapshot is uploaded first");
     assert_eq!(fixture.waits_for("restore of store"), "its snapshot to be uploaded to a master");
-    let preview = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("rendered");
+    let preview = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("manifests render");
     let rounds = rounds(&preview);
     let publish = |master: &str| format!("publish {master}");
     assert_eq!(rounds[1], MASTERS.map(publish), "{rounds:#?}");
@@ -104,14 +104,14 @@ fn starts(harness: &Harness, from: usize) -> BTreeMap<NodeName, usize> {
     starts
 }
 
-fn once() -> BTreeMap<NodeName, usize> {
-    MASTERS.map(|master| (master.parse().expect("a name"), 1)).into()
+fn one_start_per_master() -> BTreeMap<NodeName, usize> {
+    MASTERS.map(|master| (master.parse().expect("a valid name"), 1)).into()
 }
 
 async fn converged_cluster() -> Harness {
     let harness = Harness::new(small(2), Settings::instant());
     harness.world.record();
-    harness.apply().await.expect("rendered").0.progress.expect("ended");
+    harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
     harness
 }
 
@@ -122,20 +122,21 @@ fn every_master_restores_once_and_nothing_else_restarts() {
         for id in ["one", "two"] {
             let before = harness.world.events().len();
             harness.project.change(|lock| lock.state.begin_restore(&store(), restore(id), false));
-            let (outcome, recorder) = harness.apply().await.expect("rendered");
+            let (outcome, recorder) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
             assert!(
                 harness.project.lock().state.restores().is_empty(),
                 "the restore is cleared from the lock file"
             );
             assert_eq!(recorder.failures(), 0);
-            assert_eq!(starts(&harness, before), once());
+            assert_eq!(starts(&harness, before), one_start_per_master());
             let started =
-                |happened: &SimEventKind| matches!(happened, SimEventKind::Started(name) if *name != store());
-            let others = harness.world.events().into_iter().skip(before).filter(|h| started(&h.kind)).count();
+                |kind: &SimEventKind| matches!(kind, SimEventKind::Started(name) if *name != store());
+            let others =
+                harness.world.events().into_iter().skip(before).filter(|event| started(&event.kind)).count();
             assert_eq!(others, 0, "nothing else is restarted");
             assert_converged(&harness);
-            let (outcome, recorder) = harness.apply().await.expect("rendered");
+            let (outcome, recorder) = harness.apply().await.expect("manifests render");
             assert_eq!(recorder.started(), Vec::<String>::new());
             for master in MASTERS {
                 let status = &outcome.observed.nodes[master].heartbeat.as_ref().expect("a heartbeat").status;
@@ -154,16 +155,16 @@ fn restore_stays_pending_until_a_paused_master_returns() {
     on_sim(async {
         let harness = converged_cluster().await;
         let before = harness.world.events().len();
-        harness.sim.set(&machine("masters-3"), PowerState::Paused).await.expect("paused");
-        harness.project.change(begin);
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        harness.sim.set(&machine("masters-3"), PowerState::Paused).await.expect("the machine is paused");
+        harness.project.change(begin_store_restore);
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
         assert_eq!(harness.project.lock().state.restores().len(), 1, "one master has not restored yet");
         assert_eq!(starts(&harness, before).len(), 2);
-        harness.sim.set(&machine("masters-3"), PowerState::On).await.expect("thawed");
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        harness.sim.set(&machine("masters-3"), PowerState::On).await.expect("the machine is resumed");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-        assert_eq!(starts(&harness, before), once());
+        assert_eq!(starts(&harness, before), one_start_per_master());
         assert!(harness.project.lock().state.restores().is_empty());
         assert_converged(&harness);
     });
@@ -174,14 +175,14 @@ fn a_restore_killed_at_any_call_or_write_is_completed_by_one_more_run() {
     let mut operations = 0;
     on_sim(async {
         let harness = converged_cluster().await;
-        harness.project.change(begin);
+        harness.project.change(begin_store_restore);
         let interceptor = Interceptor::new(&harness, None);
         let (engine, _canceller) = interceptor.engine(&harness);
         interceptor
             .run_until_killed(engine.converge(harness.desired()))
             .await
-            .expect("it ended")
-            .expect("rendered");
+            .expect("the run is not killed")
+            .expect("manifests render");
         operations = interceptor.operations().len();
     });
     assert!(operations > 20, "{operations}");
@@ -190,19 +191,19 @@ fn a_restore_killed_at_any_call_or_write_is_completed_by_one_more_run() {
             on_sim(async {
                 let harness = converged_cluster().await;
                 let before = harness.world.events().len();
-                harness.project.change(begin);
+                harness.project.change(begin_store_restore);
                 let interceptor = Interceptor::new(&harness, Some((operation, point)));
                 let (engine, _canceller) = interceptor.engine(&harness);
                 interceptor.run_until_killed(engine.converge(harness.desired())).await;
                 drop(engine);
-                let (outcome, _) = harness.apply().await.expect("rendered");
+                let (outcome, _) = harness.apply().await.expect("manifests render");
                 assert_eq!(
                     outcome.progress,
                     Some(Progress::Converged),
                     "{operation} {point:?}: {:#?}",
                     outcome.plan
                 );
-                assert_eq!(starts(&harness, before), once(), "{operation} {point:?}");
+                assert_eq!(starts(&harness, before), one_start_per_master(), "{operation} {point:?}");
                 assert!(harness.project.lock().state.restores().is_empty());
             });
         }
@@ -213,10 +214,10 @@ fn backup(cluster: &ClusterId, version: &str) -> Backup {
     Backup {
         name: "store-1".to_owned(),
         cluster: cluster.clone(),
-        cluster_name: "demo".parse().expect("a name"),
+        cluster_name: "demo".parse().expect("a valid name"),
         component: store(),
         version: version.to_owned(),
-        node: "masters-1".parse().expect("a name"),
+        node: "masters-1".parse().expect("a valid name"),
         members: Vec::new(),
         taken_at: Timestamp(1),
         size: 1,
@@ -230,14 +231,14 @@ fn backup(cluster: &ClusterId, version: &str) -> Backup {
 fn restore_is_abandoned_after_losing_most_members() {
     let mut fixture = PlanFixture::converged(&small(1));
     fixture.desired.state.begin_restore(&store(), restore("one"), false);
-    let stuck = |fixture: &PlanFixture| abandoned_restores(&fixture.desired, &fixture.observed);
+    let abandoned = |fixture: &PlanFixture| abandoned_restores(&fixture.desired, &fixture.observed);
     fixture.observed.record_deletion(&machine("masters-1"));
-    assert_eq!(stuck(&fixture), [].into());
+    assert_eq!(abandoned(&fixture), [].into());
     // An undeclared master still counts while its machine exists.
     Arc::make_mut(&mut fixture.desired.nodes).remove("masters-3");
-    assert_eq!(stuck(&fixture), [].into());
+    assert_eq!(abandoned(&fixture), [].into());
     fixture.observed.record_deletion(&machine("masters-2"));
-    assert_eq!(stuck(&fixture), [store()].into());
+    assert_eq!(abandoned(&fixture), [store()].into());
 }
 
 #[test]
@@ -252,7 +253,8 @@ fn a_backup_of_another_cluster_or_a_newer_engine_is_refused() {
         size: 1,
     };
     lock.pins.components.get_mut("store").expect("pinned").packages.push(engine);
-    let (own, other): (_, ClusterId) = (lock.pins.cluster_id.clone(), "ba9876543210".parse().expect("an id"));
+    let (own, other): (_, ClusterId) =
+        (lock.pins.cluster_id.clone(), "ba9876543210".parse().expect("a valid id"));
     let refused =
         |backup: &Backup, lock: &Lock, from| check_restorable(backup, &desired, &lock.pins, from).err();
     assert_eq!(refused(&backup(&own, "3.4.23-1"), &lock, None), None);
@@ -262,7 +264,7 @@ fn a_backup_of_another_cluster_or_a_newer_engine_is_refused() {
     assert_eq!(refused(&foreign, &lock, Some(&other)), None);
     let newer = refused(&backup(&own, "3.5.16-1"), &lock, None);
     assert!(matches!(newer, Some(RestoreRefusal::Newer { .. })), "{newer:?}");
-    let unknown = Backup { component: "runtime".parse().expect("a name"), ..backup(&own, "1") };
+    let unknown = Backup { component: "runtime".parse().expect("a valid name"), ..backup(&own, "1") };
     assert!(matches!(refused(&unknown, &lock, None), Some(RestoreRefusal::Unsupported { .. })));
 }
 
@@ -271,9 +273,9 @@ fn after_losing_all_masters_only_a_restore_recreates_them() {
     on_sim(async {
         let harness = converged_cluster().await;
         for master in MASTERS {
-            harness.sim.remove(&machine(master)).await.expect("lost");
+            harness.sim.remove(&machine(master)).await.expect("the machine is deleted");
         }
-        let (outcome, recorder) = harness.apply().await.expect("rendered");
+        let (outcome, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!((outcome.progress, recorder.started()), (Some(Progress::Partial), Vec::new()));
         let refused = outcome.plan.failures.iter().filter(|failure| failure.area == FailureArea::Safety);
         assert_eq!(refused.count(), MASTERS.len(), "{:#?}", outcome.plan.failures);
@@ -281,26 +283,26 @@ fn after_losing_all_masters_only_a_restore_recreates_them() {
 
         let before = harness.world.events().len();
         harness.project.change(|lock| {
-            begin(lock);
+            begin_store_restore(lock);
             lock.state.apply(StateChange::BeginEpoch);
         });
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert_eq!(harness.world.summary(), converged_summary(&harness));
-        assert_eq!(starts(&harness, before), once());
+        assert_eq!(starts(&harness, before), one_start_per_master());
         for master in MASTERS {
             let status = &outcome.observed.nodes[master].heartbeat.as_ref().expect("a heartbeat").status;
             assert_eq!(status.components["store"].restored.as_deref(), Some("one"), "{master}");
         }
-        let pool: ComponentName = "pool".parse().expect("a name");
+        let pool: ComponentName = "pool".parse().expect("a valid name");
         let joined = |how: JoinMode| {
             let events = harness.world.events().into_iter().skip(before);
-            events.filter(|h| h.kind == SimEventKind::Joined(pool.clone(), how)).count()
+            events.filter(|event| event.kind == SimEventKind::Joined(pool.clone(), how)).count()
         };
         assert_eq!(
             (joined(JoinMode::Bootstrapped), joined(JoinMode::Joined)),
             (1, 5),
-            "all others join the new one"
+            "one node should bootstrap the pool, and all others should join it"
         );
         let lock = harness.project.lock();
         assert!(
@@ -308,7 +310,7 @@ fn after_losing_all_masters_only_a_restore_recreates_them() {
                 && lock.state.bootstrap_nodes().len() == 2
                 && lock.state.epoch(&store()) == 1
         );
-        assert_eq!(harness.apply().await.expect("rendered").1.started(), Vec::<String>::new());
+        assert_eq!(harness.apply().await.expect("manifests render").1.started(), Vec::<String>::new());
     });
 }
 
@@ -319,7 +321,7 @@ fn masters_count_as_all_lost_only_if_none_exists_and_the_site_is_observed() {
     assert_eq!(lost(&fixture), Ok(false));
     fixture.observed.record_deletion(&machine("masters-1"));
     fixture.observed.record_deletion(&machine("masters-2"));
-    assert_eq!(lost(&fixture), Ok(false), "one is there");
+    assert_eq!(lost(&fixture), Ok(false), "masters-3 still exists");
     fixture.observed.record_deletion(&machine("masters-3"));
     assert_eq!(lost(&fixture), Ok(true));
     let reason = "no response".to_owned();
@@ -330,7 +332,7 @@ fn masters_count_as_all_lost_only_if_none_exists_and_the_site_is_observed() {
 #[test]
 fn restore_with_lost_masters_is_refused_if_another_component_would_lack_a_majority() {
     let mut fixture = PlanFixture::converged(&small(1));
-    let (store, pool): (_, ComponentName) = (store(), "pool".parse().expect("a name"));
+    let (store, pool): (_, ComponentName) = (store(), "pool".parse().expect("a valid name"));
     let both = BTreeSet::from([store.clone(), pool.clone()]);
     let lost = |components: &BTreeSet<ComponentName>, fixture: &PlanFixture| {
         lost_members(components, &fixture.desired, &fixture.observed)
@@ -344,11 +346,13 @@ fn restore_with_lost_masters_is_refused_if_another_component_would_lack_a_majori
     assert_eq!(lost(&[store.clone()].into(), &fixture), Err(too_few));
     assert_eq!(lost(&both, &fixture).map(|lost| lost.len()), Ok(2));
     Arc::make_mut(&mut fixture.desired.nodes).remove("masters-3");
-    let leaving =
-        RestoreRefusal::UndeclaredMember { component: pool, node: "masters-3".parse().expect("a name") };
+    let leaving = RestoreRefusal::UndeclaredMember {
+        component: pool,
+        node: "masters-3".parse().expect("a valid name"),
+    };
     assert_eq!(lost(&both, &fixture), Err(leaving), "an undeclared master would keep its old data");
     fixture.desired.state.edit_members(std::collections::BTreeMap::clear);
-    let unwritten = RestoreRefusal::NoMemberList { node: "masters-1".parse().expect("a name") };
+    let unwritten = RestoreRefusal::NoMemberList { node: "masters-1".parse().expect("a valid name") };
     assert_eq!(lost(&both, &fixture), Err(unwritten));
 }
 

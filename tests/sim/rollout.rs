@@ -15,7 +15,7 @@ use castrum_tests::state::{DesiredFixture as _, StateFixture as _};
 use serde_json::json;
 
 fn component(text: &str) -> ComponentName {
-    text.parse().expect("a name")
+    text.parse().expect("a valid name")
 }
 
 /// Three masters, five agents in two groups, three public agents.
@@ -48,7 +48,7 @@ fn rollout_follows_boot_order_with_one_canary_per_group() {
     let cluster =
         test_cluster().set("runtime", "level", json!(2)).limits(|limits| limits.max_unavailable = 2);
     let fixture = changed(&converged, &cluster);
-    let rounds = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("rendered").rounds;
+    let rounds = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("manifests render").rounds;
     let rounds: Vec<String> = rounds.iter().map(|round| published(round).join(" ")).collect();
     assert_eq!(
         rounds,
@@ -76,7 +76,7 @@ fn rollout_follows_boot_order_with_one_canary_per_group() {
         let before = behind.observed.nodes[&name(node)].heartbeat.clone();
         accept_manifest(&mut behind, node, now);
         if node == "masters-3" {
-            behind.observed.nodes.get_mut(&name(node)).expect("known").heartbeat = before;
+            behind.observed.nodes.get_mut(&name(node)).expect("the node is observed").heartbeat = before;
         }
     }
     assert_eq!(behind.waits_for("change of blue-1"), "masters to be updated first: masters-3");
@@ -95,9 +95,9 @@ fn rollout_follows_boot_order_with_one_canary_per_group() {
 #[test]
 fn leader_is_changed_last() {
     let mut converged = PlanFixture::converged(&test_cluster());
-    check(&mut converged, "masters-1", |result| result.is_leader = true);
+    edit_gate_result(&mut converged, "masters-1", |result| result.is_leader = true);
     let fixture = changed(&converged, &test_cluster().set("store", "quota", json!(11)));
-    let rounds = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("rendered").rounds;
+    let rounds = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("manifests render").rounds;
     let rounds: Vec<String> = rounds.iter().map(|round| published(round).join(" ")).collect();
     assert_eq!(rounds[..3], ["masters-2", "masters-3", "masters-1"]);
     // When only the leader is left, it is changed while it still leads.
@@ -108,24 +108,24 @@ fn leader_is_changed_last() {
         accept_manifest(&mut last, node, now);
     }
     refresh_statuses(&mut last);
-    check(&mut last, "masters-1", |result| result.is_leader = true);
+    edit_gate_result(&mut last, "masters-1", |result| result.is_leader = true);
     assert_eq!(published(&last.plan()), ["masters-1"]);
 }
 
 /// Makes `node` accept its planned manifest and report healthy since `at`.
 fn accept_manifest(fixture: &mut PlanFixture, node: &str, at: Timestamp) {
     let plan = fixture.plan();
-    let given = plan.steps.into_iter().find_map(|step| match step.action {
+    let planned = plan.steps.into_iter().find_map(|step| match step.action {
         Action::Publish { manifest, content } if manifest.node.as_str() == node => Some((manifest, content)),
         _ => None,
     });
-    let (manifest, content) = given.expect("the node gets a manifest");
+    let (manifest, content) = planned.expect("the node gets a manifest");
     let heartbeat = fixture.observed.nodes[&name(node)].heartbeat.as_ref().expect("a heartbeat");
     let mut status = (*heartbeat.status).clone();
     (status.sequence, status.at) = (status.sequence + 1, at);
     (status.generation, status.content) = (manifest.generation, Some(content.clone()));
     for component in &manifest.components {
-        let reported = status.components.get_mut(&component.name).expect("installed");
+        let reported = status.components.get_mut(&component.name).expect("the component is installed");
         reported.applied = component.digest.clone();
         reported.checks.values_mut().for_each(|result| result.at = at);
     }
@@ -149,13 +149,17 @@ fn rollout_continues_only_after_the_canary_is_healthy_for_min_ready() {
         (published(&plan), plan.wake_at)
     };
     assert_eq!(at(&fixture, 9_999), (Vec::new(), Some(begun.plus(10_000))), "the plan has a wake-up time");
-    assert_eq!(at(&fixture, 10_000).0, ["edges-2"], "then one at a time, because two must serve");
+    assert_eq!(
+        at(&fixture, 10_000).0,
+        ["edges-2"],
+        "after the canary, only one public agent may change, because two must serve"
+    );
     // The timer restarts if the canary becomes unhealthy.
     let report_phase = |fixture: &mut PlanFixture, phase, at| {
         let heartbeat = fixture.observed.nodes[&name("edges-1")].heartbeat.as_ref().expect("a heartbeat");
         let mut status = (*heartbeat.status).clone();
         status.sequence += 1;
-        status.components.get_mut(&component("edge")).expect("installed").phase = phase;
+        status.components.get_mut(&component("edge")).expect("the component is installed").phase = phase;
         assert!(fixture.observed.record_status(status, 0, begun.plus(at)));
     };
     report_phase(&mut fixture, Phase::Failing, 5_000);
@@ -167,23 +171,23 @@ fn rollout_continues_only_after_the_canary_is_healthy_for_min_ready() {
 
 #[test]
 fn public_agents_are_changed_only_while_enough_others_serve() {
-    let limits = |least: Option<u32>| {
+    let limits = |min_available: Option<u32>| {
         test_cluster().set("edge", "page", json!("open")).limits(|limits| {
-            (limits.min_ready_seconds, limits.min_available) = (0, least);
+            (limits.min_ready_seconds, limits.min_available) = (0, min_available);
         })
     };
     let converged = PlanFixture::converged(&test_cluster());
-    for least in [None, Some(0), Some(1), Some(2)] {
-        let mut fixture = changed(&converged, &limits(least));
+    for min_available in [None, Some(0), Some(1), Some(2)] {
+        let mut fixture = changed(&converged, &limits(min_available));
         let now = fixture.now;
         accept_manifest(&mut fixture, "edges-1", now);
-        // With two nodes down, one more failure would leave none.
-        assert_eq!(published(&fixture.plan()), ["edges-2"], "{least:?}");
+        // Only one node is changed next: with two down, one more failure would leave none.
+        assert_eq!(published(&fixture.plan()), ["edges-2"], "{min_available:?}");
         // Two nodes are down, so the last one is not changed, regardless of the minimum.
         fixture.set_phase("edges-1", "gauge", Phase::Failing);
         fixture.set_phase("edges-2", "gauge", Phase::Failing);
-        let given = published(&fixture.plan());
-        assert!(!given.contains(&"edges-3".to_owned()), "{least:?}: {given:?}");
+        let published_now = published(&fixture.plan());
+        assert!(!published_now.contains(&"edges-3".to_owned()), "{min_available:?}: {published_now:?}");
     }
     let mut fixture = changed(&converged, &limits(None));
     fixture.set_phase("edges-3", "gauge", Phase::Failing);
@@ -198,8 +202,15 @@ fn public_agents_are_changed_only_while_enough_others_serve() {
 fn refresh_statuses(fixture: &mut PlanFixture) {
     let now = fixture.now;
     for node in fixture.nodes() {
-        fixture.observed.nodes.get_mut(&node).expect("known").heartbeat.as_mut().expect("a heartbeat").at =
-            now;
+        fixture
+            .observed
+            .nodes
+            .get_mut(&node)
+            .expect("the node is observed")
+            .heartbeat
+            .as_mut()
+            .expect("a heartbeat")
+            .at = now;
         fixture.edit_status(node.as_str(), |status| {
             status.at = now;
             let checks = status.components.values_mut().flat_map(|component| component.checks.values_mut());
@@ -208,9 +219,10 @@ fn refresh_statuses(fixture: &mut PlanFixture) {
     }
 }
 
-fn check(fixture: &mut PlanFixture, node: &str, change: impl FnOnce(&mut CheckResult)) {
+fn edit_gate_result(fixture: &mut PlanFixture, node: &str, change: impl FnOnce(&mut CheckResult)) {
     fixture.edit_status(node, |status| {
-        let checks = &mut status.components.get_mut(&component("store")).expect("installed").checks;
+        let checks =
+            &mut status.components.get_mut(&component("store")).expect("the component is installed").checks;
         change(checks.get_mut("members").expect("the check exists"));
     });
 }
@@ -224,7 +236,7 @@ fn master_is_changed_only_after_every_upgrade_gate_passed_since_the_last_change(
     // The upgrade gate fails on another master.
     let mut fixture = converged.clone();
     let now = fixture.now;
-    check(&mut fixture, "masters-3", |result| {
+    edit_gate_result(&mut fixture, "masters-3", |result| {
         (result.verdict, result.since, result.output) = (Verdict::Critical, now, "one is missing".to_owned());
     });
     assert_eq!(published(&fixture.plan()), Vec::<String>::new());
@@ -238,7 +250,10 @@ fn master_is_changed_only_after_every_upgrade_gate_passed_since_the_last_change(
         check: "members".to_owned(),
     };
     assert_eq!(fixture.condition("change of masters-1"), Some(condition));
-    assert!(fixture.plan().failures.is_empty(), "it is waited for");
+    assert!(
+        fixture.plan().failures.is_empty(),
+        "the failing upgrade gate should be awaited until the ready timeout"
+    );
     // An upgrade gate does not affect health, and does not block changes to unrelated components.
     let plan = PlanFixture { desired: converged.desired.clone(), ..fixture.clone() }.plan();
     assert!(
@@ -266,28 +281,28 @@ fn master_is_changed_only_after_every_upgrade_gate_passed_since_the_last_change(
             .observed
             .nodes
             .get_mut(&name(node))
-            .expect("known")
+            .expect("the node is observed")
             .heartbeat
             .as_mut()
             .expect("a heartbeat")
             .at = now.plus(1_000);
         assert!(fixture.waits_for("change of masters-2").contains("to pass on masters-"), "{node}");
-        check(&mut fixture, node, |result| result.at = now.plus(1_000));
+        edit_gate_result(&mut fixture, node, |result| result.at = now.plus(1_000));
     }
     assert_eq!(published(&fixture.plan()), ["masters-2"]);
     // Clock skew can make a result look old. A run that has just started waits for the check to run again.
     fixture.now = now.plus(3_600_000);
     refresh_statuses(&mut fixture);
-    check(&mut fixture, "masters-3", |result| result.at = Timestamp(now.0 - 600_000));
+    edit_gate_result(&mut fixture, "masters-3", |result| result.at = Timestamp(now.0 - 600_000));
     fixture.observed.listening_since = Some(fixture.now);
     assert_eq!((fixture.plan().progress(), published(&fixture.plan()).len()), (Progress::Pending, 0));
     fixture.observed.listening_since = Some(now);
     assert_eq!(fixture.plan().progress(), Progress::Partial, "the check has not run for an hour");
 }
 
-fn breaking(what: &str, with: &str) -> Settings {
+fn settings_that_break(component_name: &str, with: &str) -> Settings {
     let bad = ComponentBehavior { breaks_with: [with.to_owned()].into(), ..ComponentBehavior::default() };
-    Settings { components: [(component(what), bad)].into(), ..Settings::default() }
+    Settings { components: [(component(component_name), bad)].into(), ..Settings::default() }
 }
 
 /// The nodes with an unhealthy component.
@@ -307,19 +322,19 @@ fn rollbacks(plan: &Plan) -> BTreeSet<String> {
 
 #[test]
 fn bad_change_reaches_only_the_canary_which_rolls_back() {
-    for (what, setting, bad, canary) in
+    for (component_name, setting, bad, canary) in
         [("edge", "page", "broken", "edges-1"), ("runtime", "level", "77", "masters-1")]
     {
         on_sim(async {
             let mut harness = Harness::new(test_cluster(), Settings::default());
-            harness.apply().await.expect("rendered").0.progress.expect("ended");
-            harness.set_settings(breaking(what, bad));
+            harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
+            harness.set_settings(settings_that_break(component_name, bad));
             let value = bad.parse::<u32>().map_or_else(|_| json!(bad), |number| json!(number));
-            harness.cluster = test_cluster().set(what, setting, value);
+            harness.cluster = test_cluster().set(component_name, setting, value);
             harness.world.record();
-            let (outcome, _) = harness.apply().await.expect("rendered");
+            let (outcome, _) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
-            assert_eq!(published_nodes(&harness.world.events()), [canary], "{what}");
+            assert_eq!(published_nodes(&harness.world.events()), [canary], "{component_name}");
             assert_eq!(unhealthy_nodes(&harness), Vec::<String>::new(), "the node runs its previous release");
             let subject = format!("change of {canary}");
             assert_eq!(rollbacks(&outcome.plan), [subject.clone()].into(), "{:#?}", outcome.plan.failures);
@@ -330,7 +345,7 @@ fn bad_change_reaches_only_the_canary_which_rolls_back() {
                 outcome.plan.failures
             );
             // The change is not retried automatically, and stays deferred on all nodes.
-            let (outcome, recorder) = harness.apply().await.expect("rendered");
+            let (outcome, recorder) = harness.apply().await.expect("manifests render");
             assert_eq!((outcome.progress, recorder.started()), (Some(Progress::Partial), Vec::new()));
             assert_eq!(rollbacks(&outcome.plan), [subject.clone()].into());
             let waits = outcome
@@ -338,13 +353,13 @@ fn bad_change_reaches_only_the_canary_which_rolls_back() {
                 .blocked
                 .iter()
                 .filter(|blocked| blocked.subject.to_string().starts_with("change of"));
-            let kinds = if what == "edge" { 3 } else { 11 };
-            assert_eq!(waits.clone().count(), kinds, "{:#?}", outcome.plan.blocked);
+            let affected_nodes = if component_name == "edge" { 3 } else { 11 };
+            assert_eq!(waits.clone().count(), affected_nodes, "{:#?}", outcome.plan.blocked);
             assert!(waits.clone().all(|blocked| blocked.stalled));
             // The operator retries: the canary tries once more, and the rollout stops again.
             let (engine, recorder, _canceller) = harness.engine();
             let again = harness.desired().with_retries(&outcome.observed);
-            let again = engine.converge(again).await.expect("rendered");
+            let again = engine.converge(again).await.expect("manifests render");
             assert_eq!(
                 (again.progress, recorder.started().len()),
                 (Some(Progress::Partial), 1),
@@ -354,7 +369,7 @@ fn bad_change_reaches_only_the_canary_which_rolls_back() {
             assert_eq!(rollbacks(&again.plan), [subject.clone()].into());
             // After the cause is fixed, a retry succeeds.
             harness.set_settings(Settings::default());
-            let retried = harness.apply_with_retry(&again.observed).await.expect("rendered");
+            let retried = harness.apply_with_retry(&again.observed).await.expect("manifests render");
             assert_eq!(retried.progress, Some(Progress::Converged), "{:#?}", retried.plan);
             assert_converged(&harness);
         });
@@ -366,17 +381,18 @@ fn after_a_rollback_a_new_change_needs_no_retry_and_a_revert_restarts_nothing() 
     for page in ["good", "welcome"] {
         on_sim(async {
             let mut harness = Harness::new(test_cluster(), Settings::default());
-            harness.apply().await.expect("rendered").0.progress.expect("ended");
-            harness.set_settings(breaking("edge", "broken"));
+            harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
+            harness.set_settings(settings_that_break("edge", "broken"));
             harness.cluster = test_cluster().set("edge", "page", json!("broken"));
-            harness.apply().await.expect("rendered").0.progress.expect("ended");
+            harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
             harness.world.record();
             harness.cluster = test_cluster().set("edge", "page", json!(page));
-            let (outcome, _) = harness.apply().await.expect("rendered");
+            let (outcome, _) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
             assert_converged(&harness);
             let events = harness.world.events();
-            let started = events.iter().filter(|h| matches!(&h.kind, SimEventKind::Started(_))).count();
+            let started =
+                events.iter().filter(|event| matches!(&event.kind, SimEventKind::Started(_))).count();
             assert_eq!(started, if page == "good" { 3 } else { 0 }, "{page}");
         });
     }
@@ -386,13 +402,13 @@ fn after_a_rollback_a_new_change_needs_no_retry_and_a_revert_restarts_nothing() 
 fn rolled_back_change_is_retried_only_if_the_failed_component_changes() {
     on_sim(async {
         let mut harness = Harness::new(test_cluster(), Settings::default());
-        harness.apply().await.expect("rendered").0.progress.expect("ended");
-        harness.set_settings(breaking("edge", "broken"));
+        harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
+        harness.set_settings(settings_that_break("edge", "broken"));
         let both = |page: &str, level: u32| {
             test_cluster().set("edge", "page", json!(page)).set("runtime", "level", json!(level))
         };
         harness.cluster = both("broken", 2);
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(
             rollbacks(&outcome.plan),
             ["change of edges-1".to_owned()].into(),
@@ -401,7 +417,7 @@ fn rolled_back_change_is_retried_only_if_the_failed_component_changes() {
         );
         harness.cluster = both("broken", 3);
         harness.world.record();
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(
             rollbacks(&outcome.plan),
             ["change of edges-1".to_owned()].into(),
@@ -410,7 +426,7 @@ fn rolled_back_change_is_retried_only_if_the_failed_component_changes() {
         );
         assert!(!published_nodes(&harness.world.events()).iter().any(|node| node.starts_with("edges-")));
         harness.cluster = both("good", 2);
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert_converged(&harness);
     });
@@ -421,21 +437,25 @@ fn failed_batch_stops_the_rollout_and_healthy_nodes_keep_the_change() {
     on_sim(async {
         let cluster = || test_cluster().limits(|limits| limits.max_unavailable = 1);
         let mut harness = Harness::new(cluster(), Settings::default());
-        harness.apply().await.expect("rendered").0.progress.expect("ended");
-        harness.set_settings(breaking("edge", "page = odd\nnode = edges-2\n"));
+        harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
+        harness.set_settings(settings_that_break("edge", "page = odd\nnode = edges-2\n"));
         harness.cluster = cluster().set("edge", "page", json!("odd"));
         harness.world.record();
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
         assert_eq!(published_nodes(&harness.world.events()), ["edges-1", "edges-2"]);
         assert_eq!(rollbacks(&outcome.plan), ["change of edges-2".to_owned()].into());
         assert_eq!(unhealthy_nodes(&harness), Vec::<String>::new());
         let content = |node: &str| {
-            outcome.observed.nodes[&name(node)].heartbeat.as_ref().and_then(|h| h.status.content.clone())
+            outcome.observed.nodes[&name(node)]
+                .heartbeat
+                .as_ref()
+                .and_then(|heartbeat| heartbeat.status.content.clone())
         };
-        let given = |node: &str| outcome.observed.nodes[&name(node)].published.clone().map(|p| p.content);
-        assert_eq!(content("edges-1"), given("edges-1"), "the healthy node keeps the change");
-        assert_ne!(content("edges-2"), given("edges-2"));
+        let published_now =
+            |node: &str| outcome.observed.nodes[&name(node)].published.clone().map(|p| p.content);
+        assert_eq!(content("edges-1"), published_now("edges-1"), "the healthy node keeps the change");
+        assert_ne!(content("edges-2"), published_now("edges-2"));
     });
 }
 
@@ -443,8 +463,8 @@ fn failed_batch_stops_the_rollout_and_healthy_nodes_keep_the_change() {
 fn node_rolls_back_without_a_running_cli() {
     on_sim(async {
         let mut harness = Harness::new(test_cluster(), Settings::default());
-        harness.apply().await.expect("rendered").0.progress.expect("ended");
-        harness.set_settings(breaking("edge", "broken"));
+        harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
+        harness.set_settings(settings_that_break("edge", "broken"));
         harness.cluster = test_cluster().set("edge", "page", json!("broken"));
         let (engine, recorder, _canceller) = harness.engine();
         let dies = async {
@@ -459,21 +479,21 @@ fn node_rolls_back_without_a_running_cli() {
         }
         drop(engine);
         assert_eq!(unhealthy_nodes(&harness), ["edges-1"]);
-        // The agent is killed too. The bake continues after the agent restarts.
+        // The agent is killed too. After it restarts, it still watches the change and rolls it back.
         harness.world.kill_agent(&name("edges-1"));
         tokio::time::sleep(std::time::Duration::from_mins(4)).await;
         assert_eq!(unhealthy_nodes(&harness), Vec::<String>::new());
-        let (outcome, recorder) = harness.apply().await.expect("rendered");
+        let (outcome, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!((outcome.progress, recorder.started()), (Some(Progress::Partial), Vec::new()));
         assert_eq!(rollbacks(&outcome.plan), ["change of edges-1".to_owned()].into());
     });
 }
 
 #[test]
-fn node_that_hangs_during_its_turn_stops_the_rollout_of_its_group() {
+fn node_that_hangs_during_its_update_stops_the_rollout_of_its_group() {
     on_sim(async {
         let mut harness = Harness::new(test_cluster(), Settings::default());
-        harness.apply().await.expect("rendered").0.progress.expect("ended");
+        harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
         harness.cluster = test_cluster().set("edge", "page", json!("other"));
         harness.world.record();
         let (engine, recorder, _canceller) = harness.engine();
@@ -484,7 +504,7 @@ fn node_that_hangs_during_its_turn_stops_the_rollout_of_its_group() {
             harness.world.hang(&name("edges-1"));
         };
         let (outcome, ()) = tokio::join!(engine.converge(harness.desired()), dies);
-        let outcome = outcome.expect("rendered");
+        let outcome = outcome.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
         assert_eq!(published_nodes(&harness.world.events()), ["edges-1"]);
         let deferred = outcome
@@ -495,7 +515,7 @@ fn node_that_hangs_during_its_turn_stops_the_rollout_of_its_group() {
         let deferred: BTreeSet<String> = deferred.map(|blocked| blocked.subject.to_string()).collect();
         assert_eq!(deferred, ["change of edges-2", "change of edges-3"].map(String::from).into());
         harness.world.thaw(&name("edges-1"));
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert_converged(&harness);
     });
@@ -505,7 +525,7 @@ fn node_that_hangs_during_its_turn_stops_the_rollout_of_its_group() {
 fn failing_upgrade_gate_blocks_only_its_component_and_is_reported() {
     on_sim(async {
         let mut harness = Harness::new(test_cluster(), Settings::default());
-        harness.apply().await.expect("rendered").0.progress.expect("ended");
+        harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
         let alarmed =
             ComponentBehavior { alarmed_on: [name("masters-2")].into(), ..ComponentBehavior::default() };
         harness.set_settings(Settings {
@@ -513,14 +533,14 @@ fn failing_upgrade_gate_blocks_only_its_component_and_is_reported() {
             ..Settings::default()
         });
         tokio::time::sleep(std::time::Duration::from_secs(20)).await;
-        let (outcome, recorder) = harness.apply().await.expect("rendered");
+        let (outcome, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!(
             (outcome.progress, recorder.started()),
             (Some(Progress::Converged), Vec::new()),
-            "it runs"
+            "a failing upgrade gate should not affect a cluster without pending changes"
         );
         harness.cluster = test_cluster().set("store", "quota", json!(11));
-        let (outcome, recorder) = harness.apply().await.expect("rendered");
+        let (outcome, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!((outcome.progress, recorder.started()), (Some(Progress::Partial), Vec::new()));
         assert!(
             outcome.plan.failures.iter().any(|failure| failure.area == FailureArea::Health),
@@ -528,28 +548,28 @@ fn failing_upgrade_gate_blocks_only_its_component_and_is_reported() {
             outcome.plan.failures
         );
         harness.cluster = test_cluster().set("runtime", "level", json!(2));
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         harness.set_settings(Settings::default());
         harness.cluster = test_cluster().set("store", "quota", json!(11)).set("runtime", "level", json!(2));
         harness.world.record();
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert_masters_one_at_a_time(&harness, &harness.world.events());
     });
 }
 
 #[test]
-fn small_clusters_can_be_changed_too() {
+fn rollout_converges_in_clusters_with_few_or_no_private_agents() {
     on_sim(async {
         for (agents, at_once) in [(0, 1), (1, 1), (4, 10)] {
             let mut harness = Harness::new(small(agents), Settings::default());
-            harness.apply().await.expect("rendered").0.progress.expect("ended");
+            harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
             harness.cluster = small(agents)
                 .set("runtime", "level", json!(2))
                 .set("edge", "page", json!("new"))
                 .limits(|limits| limits.max_unavailable = at_once);
-            let (outcome, _) = harness.apply().await.expect("rendered");
+            let (outcome, _) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
             assert_converged(&harness);
         }
@@ -558,16 +578,16 @@ fn small_clusters_can_be_changed_too() {
 
 #[test]
 fn unhealthy_master_waits_for_a_restarting_master_but_not_for_an_unhealthy_one() {
-    let is_changed = |settles: &str, published_ago: &[(&str, u64)]| {
+    let is_changed = |settling_component: &str, published_ago: &[(&str, u64)]| {
         let mut fixture = changed(
             &PlanFixture::converged(&test_cluster()),
             &test_cluster().set("runtime", "level", json!(2)),
         );
         fixture.set_phase("masters-1", "gauge", Phase::Settling);
-        fixture.set_phase("masters-2", settles, Phase::Settling);
+        fixture.set_phase("masters-2", settling_component, Phase::Settling);
         fixture.observed.nodes.values_mut().for_each(|observed_node| observed_node.republished_at = None);
         for (node, ago) in published_ago {
-            fixture.observed.nodes.get_mut(&name(node)).expect("known").republished_at =
+            fixture.observed.nodes.get_mut(&name(node)).expect("the node is observed").republished_at =
                 Some(Timestamp(fixture.now.0 - ago));
         }
         refresh_statuses(&mut fixture);
@@ -575,10 +595,13 @@ fn unhealthy_master_waits_for_a_restarting_master_but_not_for_an_unhealthy_one()
     };
     assert!(!is_changed("panel", &[("masters-2", 1)]));
     assert!(is_changed("panel", &[]), "masters-2 was unhealthy before the run");
-    assert!(is_changed("gauge", &[("masters-2", 1)]), "both may need the change");
+    assert!(
+        is_changed("gauge", &[("masters-2", 1)]),
+        "the same component is unhealthy on both masters, so the change may fix it"
+    );
     assert!(is_changed("gauge", &[("masters-1", 1), ("masters-2", 0)]), "masters-1 was unhealthy before");
     assert!(
         !is_changed("gauge", &[("masters-1", 1), ("masters-2", 1)]),
-        "it has only begun to start on both"
+        "both masters just received a manifest, so masters-2 counts as restarting"
     );
 }

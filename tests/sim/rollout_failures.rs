@@ -21,12 +21,12 @@ use castrum_tests::state::StateFixture as _;
 use serde_json::json;
 
 fn component(text: &str) -> ComponentName {
-    text.parse().expect("a name")
+    text.parse().expect("a valid name")
 }
 
 /// Settings in which one component behaves like `bad`.
-fn with_faulty_component(what: &str, bad: ComponentBehavior) -> Settings {
-    Settings { components: [(component(what), bad)].into(), ..Settings::default() }
+fn with_faulty_component(name: &str, bad: ComponentBehavior) -> Settings {
+    Settings { components: [(component(name), bad)].into(), ..Settings::default() }
 }
 
 /// The nodes of a group that were given a manifest.
@@ -34,13 +34,13 @@ fn published_in(harness: &Harness, group: &str) -> BTreeSet<String> {
     published_nodes(&harness.world.events()).into_iter().filter(|node| node.starts_with(group)).collect()
 }
 
-/// The first nodes of a group.
-fn first(group: &str, count: u32) -> BTreeSet<String> {
+/// The names of the first `count` nodes of a group.
+fn first_nodes(group: &str, count: u32) -> BTreeSet<String> {
     (1..=count).map(|number| format!("{group}-{number}")).collect()
 }
 
 async fn assert_converges(harness: &Harness) {
-    let (outcome, _) = harness.apply().await.expect("rendered");
+    let (outcome, _) = harness.apply().await.expect("manifests render");
     assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
     assert_converged(harness);
 }
@@ -55,7 +55,7 @@ fn rollback_after_the_canary_stops_the_rollout_at_any_batch_size() {
                     .limits(|limits| (limits.max_unavailable, limits.min_available) = (at_once, Some(5)))
             };
             let mut harness = Harness::new(cluster(), Settings::default());
-            harness.apply().await.expect("rendered").0.progress.expect("ended");
+            harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
             let odd = ["page = odd\nnode = edges-2\n".to_owned()].into();
             harness.set_settings(with_faulty_component(
                 "edge",
@@ -63,23 +63,23 @@ fn rollback_after_the_canary_stops_the_rollout_at_any_batch_size() {
             ));
             harness.cluster = cluster().set("edge", "page", json!("odd"));
             harness.world.record();
-            let (outcome, _) = harness.apply().await.expect("rendered");
+            let (outcome, _) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
-            assert_eq!(published_in(&harness, "edges"), first("edges", reached), "{at_once}");
+            assert_eq!(published_in(&harness, "edges"), first_nodes("edges", reached), "{at_once}");
             assert_eq!(outcome.plan.failures.len(), 1, "{:#?}", outcome.plan.failures);
-            let (outcome, recorder) = harness.apply().await.expect("rendered");
+            let (outcome, recorder) = harness.apply().await.expect("manifests render");
             assert_eq!((outcome.progress, recorder.started()), (Some(Progress::Partial), Vec::new()));
             let wait = outcome
                 .plan
                 .blocked
                 .iter()
                 .find(|blocked| blocked.subject.to_string() == "change of edges-9");
-            let wait = wait.expect("it waits");
+            let wait = wait.expect("the change of edges-9 is blocked");
             assert_eq!((&wait.condition, wait.stalled), (&Condition::Canary { node: name("edges-2") }, true));
             assert!(wait.waits_for.to_string().contains("--retry"), "{wait:?}");
             // After the cause is fixed, a retry completes the rollout.
             harness.set_settings(Settings::default());
-            let retried = harness.apply_with_retry(&outcome.observed).await.expect("rendered");
+            let retried = harness.apply_with_retry(&outcome.observed).await.expect("manifests render");
             assert_eq!(retried.progress, Some(Progress::Converged), "{:#?}", retried.plan);
             assert_converged(&harness);
         });
@@ -92,7 +92,7 @@ fn node_that_hangs_after_a_change_stops_the_rollout_until_it_returns_or_is_repla
         on_sim(async {
             let cluster = || small(5).limits(|limits| limits.max_unavailable = at_once);
             let mut harness = Harness::new(cluster(), Settings::default());
-            harness.apply().await.expect("rendered").0.progress.expect("ended");
+            harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
             harness.cluster = cluster().set("runtime", "level", json!(2));
             harness.world.record();
             let (engine, recorder, _canceller) = harness.engine();
@@ -103,9 +103,9 @@ fn node_that_hangs_after_a_change_stops_the_rollout_until_it_returns_or_is_repla
                 harness.world.hang(&name("agents-2"));
             };
             let (outcome, ()) = tokio::join!(engine.converge(harness.desired()), hangs);
-            let outcome = outcome.expect("rendered");
+            let outcome = outcome.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
-            assert_eq!(published_in(&harness, "agents"), first("agents", reached), "{at_once}");
+            assert_eq!(published_in(&harness, "agents"), first_nodes("agents", reached), "{at_once}");
             let health = outcome.plan.failures.iter().filter(|failure| failure.area == FailureArea::Health);
             let health: Vec<String> = health.map(|failure| failure.subject.to_string()).collect();
             assert_eq!(
@@ -114,7 +114,7 @@ fn node_that_hangs_after_a_change_stops_the_rollout_until_it_returns_or_is_repla
                 "the failure is reported once, however many nodes wait for it"
             );
             // A new run reaches the same result.
-            let (outcome, recorder) = harness.apply().await.expect("rendered");
+            let (outcome, recorder) = harness.apply().await.expect("manifests render");
             assert_eq!((outcome.progress, recorder.started()), (Some(Progress::Partial), Vec::new()));
             if is_lost {
                 harness.world.lose(&name("agents-2"));
@@ -135,7 +135,7 @@ fn with_page(page: &str) -> Cluster {
 /// Asserts that the preview passes the disruption check.
 fn assert_no_disruption(harness: &Harness, observed: &Observed) {
     let (desired, now) = (harness.desired(), harness.world.now());
-    let rounds = forecast(&desired, observed, now).expect("rendered");
+    let rounds = forecast(&desired, observed, now).expect("manifests render");
     let report = check_disruption(&desired, observed, &rounds, &[], now);
     assert!(report.is_safe(), "{:#?}", report.violations);
 }
@@ -145,14 +145,14 @@ fn rolled_back_node_counts_as_serving_in_the_next_rollout() {
     on_sim(async {
         let cluster = |page| with_page(page).limits(|limits| limits.min_available = Some(1));
         let mut harness = Harness::new(cluster("first"), Settings::default());
-        harness.apply().await.expect("rendered").0.progress.expect("ended");
+        harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
         let odd = ["page = odd\n".to_owned()].into();
         harness.set_settings(with_faulty_component(
             "edge",
             ComponentBehavior { breaks_with: odd, ..ComponentBehavior::default() },
         ));
         harness.cluster = cluster("odd");
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
         harness.cluster = cluster("fixed");
         assert_no_disruption(&harness, &outcome.observed);
@@ -164,7 +164,7 @@ fn rolled_back_node_counts_as_serving_in_the_next_rollout() {
 fn node_being_replaced_does_not_count_as_serving() {
     on_sim(async {
         let mut harness = Harness::new(with_page("first"), Settings::default());
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         harness.project.change(|lock| lock.state.request_replacement(&name("edges-1")));
         harness.cluster = with_page("next");
         assert_no_disruption(&harness, &outcome.observed);
@@ -173,11 +173,11 @@ fn node_being_replaced_does_not_count_as_serving() {
 }
 
 #[test]
-fn a_lost_agent_and_a_new_one_come_up_together() {
+fn recreating_a_lost_agent_during_a_scale_up_passes_the_disruption_check() {
     on_sim(async {
         let mut harness = Harness::new(small(1), Settings::default());
-        let mut observed = harness.apply().await.expect("rendered").0.observed;
-        harness.sim.remove(&machine("agents-1")).await.expect("lost");
+        let mut observed = harness.apply().await.expect("manifests render").0.observed;
+        harness.sim.remove(&machine("agents-1")).await.expect("the machine is deleted");
         observed.record_deletion(&machine("agents-1"));
         harness.cluster = small(2);
         assert_no_disruption(&harness, &observed);
@@ -189,14 +189,15 @@ fn a_lost_agent_and_a_new_one_come_up_together() {
 fn node_unreachable_before_a_change_does_not_stop_the_rollout() {
     on_sim(async {
         let mut harness = Harness::new(small(5), Settings::default());
-        harness.apply().await.expect("rendered").0.progress.expect("ended");
+        harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
         harness.world.hang(&name("agents-2"));
         tokio::time::sleep(Duration::from_mins(5)).await;
         harness.cluster = small(5).set("runtime", "level", json!(2));
         harness.world.record();
-        let (outcome, _) = harness.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
-        let others: BTreeSet<_> = first("agents", 5).into_iter().filter(|node| node != "agents-2").collect();
+        let others: BTreeSet<_> =
+            first_nodes("agents", 5).into_iter().filter(|node| node != "agents-2").collect();
         assert_eq!(published_in(&harness, "agents"), others);
         harness.world.thaw(&name("agents-2"));
         assert_converges(&harness).await;
@@ -205,10 +206,10 @@ fn node_unreachable_before_a_change_does_not_stop_the_rollout() {
 
 /// A cluster with this store version and a matching panel. The store cannot be downgraded across minor
 /// versions.
-fn store_of(version: &str) -> Cluster {
+fn with_store_version(version: &str) -> Cluster {
     let mut cluster = small(1);
     let rule = json!({"package": "store", "forward": "minor", "back": "patch", "reason": "A test rule."});
-    let store = cluster.stack.components.get_mut(&component("store")).expect("declared");
+    let store = cluster.stack.components.get_mut(&component("store")).expect("the stack has the component");
     store.changes.versions = Some(serde_json::from_value(rule).expect("a rule"));
     let (name, architecture) = ("store".to_owned(), "amd64".to_owned());
     let (version, sha256) = (version.to_owned(), Digest::of(version.as_bytes()));
@@ -225,10 +226,10 @@ fn store_of(version: &str) -> Cluster {
 fn last_master_of_an_irreversible_upgrade_does_not_roll_back() {
     for (broken, rolls_back) in [("masters-1", true), ("masters-3", false)] {
         on_sim(async {
-            let (before, after) = (store_of("3.4.23"), store_of("3.5.16"));
+            let (before, after) = (with_store_version("3.4.23"), with_store_version("3.5.16"));
             let applied = component_configs(&before.stack, &before.blueprint.stack, &before.lock.pins);
             let mut harness = Harness::new(before, Settings::default());
-            harness.apply().await.expect("rendered").0.progress.expect("ended");
+            harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
             harness.project.change(|lock| {
                 lock.pins.components.clone_from(&after.lock.pins.components);
                 lock.state.apply(StateChange::BeginRollout {
@@ -241,14 +242,18 @@ fn last_master_of_an_irreversible_upgrade_does_not_roll_back() {
                 "panel",
                 ComponentBehavior { broken_on, ..ComponentBehavior::default() },
             ));
-            let (outcome, _) = harness.apply().await.expect("rendered");
+            let (outcome, _) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
             let status = |node: &str| {
                 outcome.observed.nodes[&name(node)].heartbeat.as_ref().expect("a heartbeat").status.clone()
             };
             assert_eq!(status(broken).rolled_back.is_some(), rolls_back, "{:#?}", outcome.plan.failures);
             let store = |node: &str| status(node).components[&component("store")].applied.clone();
-            assert_eq!(store(broken), store("masters-2"), "no master runs a store version alone");
+            assert_eq!(
+                store(broken),
+                store("masters-2"),
+                "{broken} should run the same store version as masters-2"
+            );
             let subject = format!("panel on {broken}");
             assert!(
                 outcome.plan.failures.iter().any(|failure| failure.subject.to_string() == subject),
@@ -257,7 +262,7 @@ fn last_master_of_an_irreversible_upgrade_does_not_roll_back() {
             );
             // The node recovers like any other unhealthy node.
             harness.set_settings(Settings::default());
-            let retried = harness.apply_with_retry(&outcome.observed).await.expect("rendered");
+            let retried = harness.apply_with_retry(&outcome.observed).await.expect("manifests render");
             assert_eq!(retried.progress, Some(Progress::Converged), "{:#?}", retried.plan);
             assert_converged(&harness);
         });
@@ -266,7 +271,7 @@ fn last_master_of_an_irreversible_upgrade_does_not_roll_back() {
 
 /// The desired state during an irreversible store upgrade, with the membership of `current`.
 fn during_irreversible_upgrade(mut cluster: Cluster, current: &Desired) -> Desired {
-    let before = store_of("3.4.23");
+    let before = with_store_version("3.4.23");
     let applied = component_configs(&before.stack, &before.blueprint.stack, &before.lock.pins);
     cluster.lock.state.apply(StateChange::BeginRollout {
         components: applied,
@@ -277,36 +282,38 @@ fn during_irreversible_upgrade(mut cluster: Cluster, current: &Desired) -> Desir
 }
 
 #[test]
-fn later_change_still_marks_the_upgrade_as_irreversible() {
-    let after = store_of("3.5.16");
+fn change_during_an_irreversible_upgrade_keeps_the_component_marked_irreversible() {
+    let after = with_store_version("3.5.16");
     let mut fixture = PlanFixture::converged(&after);
     fixture.desired = during_irreversible_upgrade(after.set("runtime", "level", json!(2)), &fixture.desired);
     let plan = fixture.plan();
-    let given = plan.steps.iter().find_map(|step| match &step.action {
+    let manifest = plan.steps.iter().find_map(|step| match &step.action {
         Action::Publish { manifest, .. } if manifest.node.as_str().starts_with("masters") => Some(manifest),
         _ => None,
     });
-    let terms = given.expect("a master gets it").bake.as_ref().expect("the manifest has a bake policy");
-    assert_eq!(terms.irreversible, [component("store")].into());
+    let bake_policy =
+        manifest.expect("a master gets a manifest").bake.as_ref().expect("the manifest has a bake policy");
+    assert_eq!(bake_policy.irreversible, [component("store")].into());
 }
 
 #[test]
-fn last_master_upgrades_irreversibly_only_after_the_others_have_baked() {
-    let before = PlanFixture::converged(&store_of("3.4.23"));
-    let mut fixture = PlanFixture::converged(&store_of("3.5.16"));
-    fixture.desired = during_irreversible_upgrade(store_of("3.5.16"), &fixture.desired);
+fn last_master_gets_an_irreversible_upgrade_only_after_the_others_stayed_healthy() {
+    let before = PlanFixture::converged(&with_store_version("3.4.23"));
+    let mut fixture = PlanFixture::converged(&with_store_version("3.5.16"));
+    fixture.desired = during_irreversible_upgrade(with_store_version("3.5.16"), &fixture.desired);
     let (last, limits) = (name("masters-3"), fixture.desired.limits);
     fixture.observed.nodes.insert(last.clone(), before.observed.nodes[&last].clone());
     let start = fixture.now;
-    // The other masters have been healthy for `healthy` seconds and received the change `given` seconds ago.
-    let mut is_given = |healthy: u32, given: u32| {
+    // The other masters have been healthy for `healthy` seconds and received the change `published` seconds
+    // ago.
+    let mut gets_change = |healthy: u32, published: u32| {
         fixture.now = start.plus(10_000_000);
         let ago = |seconds: u32| Timestamp(fixture.now.0 - u64::from(seconds) * 1000);
         for (node, observed_node) in &mut fixture.observed.nodes {
             observed_node.heartbeat.as_mut().expect("a heartbeat").at = fixture.now;
             if *node != last {
                 observed_node.healthy_period.as_mut().expect("the node is healthy").since = ago(healthy);
-                observed_node.published_at = Some(ago(given));
+                observed_node.published_at = Some(ago(published));
             }
         }
         let waits = fixture.waits_for("change of masters-3");
@@ -316,8 +323,8 @@ fn last_master_upgrades_irreversibly_only_after_the_others_have_baked() {
         );
         waits.is_empty() && fixture.steps().iter().any(|id| id.starts_with("publish masters-3"))
     };
-    assert!(!is_given(1, 60));
-    assert!(is_given(limits.min_ready_seconds, 60 + limits.min_ready_seconds));
+    assert!(!gets_change(1, 60));
+    assert!(gets_change(limits.min_ready_seconds, 60 + limits.min_ready_seconds));
     // A flapping master is not awaited forever.
-    assert!(is_given(1, limits.ready_seconds + 3 * limits.min_ready_seconds));
+    assert!(gets_change(1, limits.ready_seconds + 3 * limits.min_ready_seconds));
 }

@@ -26,7 +26,7 @@ fn any_settings() -> impl Strategy<Value = Settings> {
             let components = names
                 .into_iter()
                 .zip(timings)
-                .map(|(name, timing)| (name.parse().expect("a name"), component(timing)));
+                .map(|(name, timing)| (name.parse().expect("a valid name"), component(timing)));
             let components = components.collect();
             Settings {
                 seed,
@@ -46,7 +46,7 @@ proptest! {
         on_sim(async {
             let harness = Harness::new(small(agents), settings);
             harness.world.record();
-            let outcome = harness.apply_until_observed().await.expect("rendered");
+            let outcome = harness.apply_until_observed().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
             assert_converged(&harness);
             assert_dependency_order(&harness, &harness.world.events());
@@ -57,7 +57,7 @@ proptest! {
     fn masters_are_changed_one_at_a_time_under_random_faults(settings in any_settings(), agents in 0..4_u32, two in any::<bool>()) {
         on_sim(async {
             let mut harness = Harness::new(small(agents), settings);
-            let outcome = harness.apply_until_observed().await.expect("rendered");
+            let outcome = harness.apply_until_observed().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
             harness.world.record();
             // Change the configuration of the store and the runtime on every master.
@@ -70,16 +70,16 @@ proptest! {
                 vec![one.0.converge(harness.desired()).await]
             };
             for outcome in outcomes {
-                let outcome = outcome.expect("rendered");
+                let outcome = outcome.expect("manifests render");
                 let ended = outcome.progress == Some(Progress::Converged) || !outcome.observed.unobserved.is_empty();
                 assert!(ended, "{:#?}", outcome.plan);
             }
-            let outcome = harness.apply_until_observed().await.expect("rendered");
+            let outcome = harness.apply_until_observed().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
             assert_converged(&harness);
             let events = harness.world.events();
             assert_masters_one_at_a_time(&harness, &events);
-            let changed = events.iter().filter(|h| matches!(&h.kind, castrum_provider_sim::SimEventKind::Started(c) if c.as_str() == "runtime"));
+            let changed = events.iter().filter(|event| matches!(&event.kind, castrum_provider_sim::SimEventKind::Started(c) if c.as_str() == "runtime"));
             assert!(changed.count() >= 4 + agents as usize, "every node was changed");
         });
     }

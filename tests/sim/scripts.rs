@@ -32,18 +32,18 @@ impl FakeEngine {
 
 impl Drop for FakeEngine {
     fn drop(&mut self) {
-        self.0.kill().expect("a child of ours");
-        self.0.wait().expect("a child of ours");
+        self.0.kill().expect("the fake engine can be stopped");
+        self.0.wait().expect("the fake engine can be stopped");
     }
 }
 
 #[test]
-fn copy_is_rejected_if_the_engine_resumed_during_it() {
+fn swarm_state_copy_is_rejected_if_the_paused_docker_engine_resumed_during_the_copy() {
     let dir = tempfile::tempdir().expect("a directory");
     let engine = FakeEngine::start(dir.path());
-    let still = script("swarm/consistent-copy.sh.hbs");
+    let consistent_copy = script("swarm/consistent-copy.sh.hbs");
     let script = format!(
-        "{still}
+        "{consistent_copy}
 systemctl() {{ echo {}; }}
 copy() {{
   cp swarm/first first; [ ! -e late ] || {{ rm late; kill -CONT $engine; sleep 0.1; }}; cp swarm/second second
@@ -64,12 +64,13 @@ exit 9",
     assert!(ran.status.success(), "{ran:?}");
 }
 
-/// A running engine creates and deletes files, and other clients write to the swarm.
+/// A copy can fail because the running Docker engine creates and deletes files while other clients write to
+/// the swarm.
 #[test]
 fn failed_copy_is_retried_and_never_used_as_the_snapshot() {
     let dir = tempfile::tempdir().expect("a directory");
-    let take = script("swarm/snapshot.sh.hbs");
-    let (head, rest) = take
+    let snapshot_script = script("swarm/snapshot.sh.hbs");
+    let (head, rest) = snapshot_script
         .split_once("{{> swarm/consistent-copy.sh.hbs}}\n")
         .expect("the script includes `consistent-copy.sh.hbs`");
     let head = head.lines().filter(|line| !line.starts_with("{{>")).collect::<Vec<_>>().join("\n");

@@ -27,7 +27,7 @@ fn set_desired(fixture: &mut PlanFixture, cluster: &Cluster) {
 /// Asserts that the preview converges without avoidable disruption.
 #[track_caller]
 fn assert_converges_safely(fixture: &PlanFixture) {
-    let preview = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("rendered");
+    let preview = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("manifests render");
     let report = check_disruption(&fixture.desired, &fixture.observed, &preview, &[], fixture.now);
     assert!(report.is_safe(), "{:#?}", report.violations);
     assert_eq!(preview.progress, Progress::Converged, "{:#?}", preview.rounds.last());
@@ -44,7 +44,7 @@ fn with_outdated_nodes(cluster: &Cluster, outdated: [&str; 2]) -> PlanFixture {
     let before = Digest::of(b"before");
     for node in outdated {
         fixture.edit_status(node, |status| {
-            status.components.get_mut("runtime").expect("it runs").applied = before.clone();
+            status.components.get_mut("runtime").expect("the runtime is installed").applied = before.clone();
             status.content = Some(before.clone());
         });
         let published = fixture
@@ -52,7 +52,7 @@ fn with_outdated_nodes(cluster: &Cluster, outdated: [&str; 2]) -> PlanFixture {
             .nodes
             .get_mut(&name(node))
             .and_then(|observed_node| observed_node.published.as_mut());
-        published.expect("it was given one").content = before.clone();
+        published.expect("the node has a manifest").content = before.clone();
     }
     fixture
 }
@@ -60,7 +60,7 @@ fn with_outdated_nodes(cluster: &Cluster, outdated: [&str; 2]) -> PlanFixture {
 /// Deletes the machine of a node and clears its heartbeat.
 fn lose(fixture: &mut PlanFixture, node: &str) {
     fixture.observed.record_deletion(&machine(node));
-    fixture.observed.nodes.get_mut(&name(node)).expect("it was known").heartbeat = None;
+    fixture.observed.nodes.get_mut(&name(node)).expect("the node is observed").heartbeat = None;
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn peer_of_a_replaced_node_is_changed_once_the_replacement_serves() {
 }
 
 #[test]
-fn a_group_grows_before_the_only_node_that_it_had_is_changed() {
+fn single_node_group_is_scaled_up_before_its_existing_node_is_changed() {
     let mut public = PlanFixture::converged(&test_cluster(1, 1));
     set_desired(&mut public, &test_cluster(1, 2).set("edge", "page", json!("other")));
     assert_converges_safely(&public);
@@ -94,7 +94,7 @@ fn a_group_grows_before_the_only_node_that_it_had_is_changed() {
 fn unobserved_machines_count_as_serving_while_they_send_heartbeats() {
     let mut fixture = PlanFixture::converged(&test_cluster(1, 3));
     set_desired(&mut fixture, &test_cluster(1, 3).set("edge", "page", json!("other")));
-    let mut preview = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("rendered");
+    let mut preview = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("manifests render");
     let kind = Some(ResourceKind::Machine);
     fixture.observed.unobserved =
         vec![UnobservedSite { site: site(), kind, reason: "no response".to_owned() }];
@@ -125,7 +125,8 @@ fn replacement_waits_while_an_earlier_replacement_is_unhealthy() {
     // Two nodes already have their new machines, and only the first one will serve.
     fixture.desired.state.mark_for_replacement([name("agents-3")]);
     for newer in ["agents-1", "agents-2"] {
-        let observed_resource = fixture.observed.resources.get_mut(&machine(newer)).expect("it is there");
+        let observed_resource =
+            fixture.observed.resources.get_mut(&machine(newer)).expect("the machine exists");
         observed_resource.machine.as_mut().expect("a machine").created_at = fixture.now;
     }
     let converged = fixture.clone();

@@ -1,4 +1,5 @@
-//! Each wait names its condition as data, with the time of the next check and its timeout.
+//! Each blocked item of a plan reports what it waits for: a typed condition, the time of the next check, and
+//! the timeout.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -25,30 +26,30 @@ use castrum_tests::fixture::{PlanFixture, machine, name};
 use castrum_tests::harness::{Harness, on_sim};
 use castrum_tests::state::DesiredFixture as _;
 
-fn outlook(fixture: &PlanFixture, subject: &str) -> (Blocked, WaitExplanation) {
+fn explain_wait(fixture: &PlanFixture, subject: &str) -> (Blocked, WaitExplanation) {
     let blocked = fixture.plan().blocked.into_iter().find(|blocked| blocked.subject.to_string() == subject);
     let blocked = blocked.unwrap_or_else(|| panic!("{subject} does not wait"));
-    let outlook = blocked.explain(&fixture.desired, &fixture.observed);
-    (blocked, outlook)
+    let explanation = blocked.explain(&fixture.desired, &fixture.observed);
+    (blocked, explanation)
 }
 
 fn component(name: &str) -> castrum_model::names::ComponentName {
-    name.parse().expect("a name")
+    name.parse().expect("a valid name")
 }
 
 #[test]
 fn status_from_before_a_change_does_not_satisfy_a_wait() {
     let mut fixture = PlanFixture::converged(&small(1));
-    let open = |fixture: &PlanFixture, condition: &str| {
+    let is_met = |fixture: &PlanFixture, condition: &str| {
         let condition: Awaited = condition.parse().expect("a condition");
         condition.evaluate(&fixture.desired, &fixture.observed, fixture.now).met
     };
     let conditions = ["healthy", "node/agents-1/healthy", "component/runtime"];
-    assert!(conditions.iter().all(|condition| open(&fixture, condition)));
-    let observed_node = fixture.observed.nodes.get_mut(&name("agents-1")).expect("known");
+    assert!(conditions.iter().all(|condition| is_met(&fixture, condition)));
+    let observed_node = fixture.observed.nodes.get_mut(&name("agents-1")).expect("the node is observed");
     observed_node.published = Some(ManifestVersion { generation: 99, content: Digest::of(b"next") });
-    assert!(!conditions.iter().any(|condition| open(&fixture, condition)));
-    assert!(open(&fixture, "quorum") && open(&fixture, "node/masters-1/healthy"));
+    assert!(!conditions.iter().any(|condition| is_met(&fixture, condition)));
+    assert!(is_met(&fixture, "quorum") && is_met(&fixture, "node/masters-1/healthy"));
 }
 
 #[test]
@@ -87,7 +88,7 @@ fn every_command_suggested_by_a_wait_parses() {
 }
 
 #[test]
-fn every_wait_reports_its_condition() {
+fn resource_component_and_site_waits_report_their_conditions() {
     let mut fixture = PlanFixture::empty(&small(1));
     let network = Condition::Resource { path: "here/network/nodes".parse().expect("a path") };
     assert_eq!(fixture.condition("here/machine/masters-1"), Some(network));
@@ -116,13 +117,14 @@ fn every_wait_reports_its_condition() {
         fixture.edit_status(master, |status| {
             status.blobs.remove(&bundle);
         });
-        fixture.observed.nodes.get_mut(&name(master)).expect("known").uploaded.clear();
+        fixture.observed.nodes.get_mut(&name(master)).expect("the node is observed").uploaded.clear();
     }
     assert_eq!(
         fixture.condition("engine on agents-1"),
         Some(Condition::Bundle { component: component("engine") })
     );
-    let observed_resource = fixture.observed.resources.get_mut(&machine("agents-1")).expect("created");
+    let observed_resource =
+        fixture.observed.resources.get_mut(&machine("agents-1")).expect("the machine exists");
     observed_resource.machine.as_mut().expect("a machine").power = PowerState::Paused;
     assert_eq!(fixture.condition("node agents-1"), Some(Condition::Machine));
     let reason = "no response".to_owned();
@@ -144,13 +146,13 @@ fn membership_manifest_and_agent_waits_report_their_conditions() {
     );
 
     let mut fixture = PlanFixture::converged(&small(1));
-    let observed_node = fixture.observed.nodes.get_mut(&name("agents-1")).expect("known");
-    let published = observed_node.published.as_mut().expect("published");
+    let observed_node = fixture.observed.nodes.get_mut(&name("agents-1")).expect("the node is observed");
+    let published = observed_node.published.as_mut().expect("the node has a manifest");
     published.generation += 1;
     published.content = castrum_model::names::Digest::of(b"other");
     let generation = published.generation;
     assert_eq!(fixture.condition("node agents-1"), Some(Condition::Manifest { generation }));
-    let observed_node = fixture.observed.nodes.get_mut(&name("agents-1")).expect("known");
+    let observed_node = fixture.observed.nodes.get_mut(&name("agents-1")).expect("the node is observed");
     (observed_node.heartbeat, observed_node.awaited_since) = (None, Some(fixture.now));
     assert_eq!(fixture.condition("node agents-1"), Some(Condition::Agent { reconnect: false }));
     fixture.observed.record_deletion(&machine("agents-1"));
@@ -171,30 +173,46 @@ fn failing_check_reports_its_next_run_and_its_timeout() {
         let (verdict, output) = (Verdict::Critical, "refused".to_owned());
         let at = Timestamp(status.at.0 - 700);
         let result = CheckResult { verdict, since: at, at, output, is_leader: false };
-        status.components.get_mut(&component("gauge")).expect("installed").checks.insert(check, result);
+        status
+            .components
+            .get_mut(&component("gauge"))
+            .expect("the component is installed")
+            .checks
+            .insert(check, result);
     });
     let heartbeat = fixture.observed.nodes[&name("agents-1")].heartbeat.as_ref().expect("a heartbeat").at;
-    let (_, outlook) = outlook(&fixture, "gauge on agents-1");
-    assert_eq!(outlook.next_check, Some(Timestamp(heartbeat.0 + every - 700)));
-    assert_eq!(outlook.last_seen_at, Some(heartbeat));
+    let (_, explanation) = explain_wait(&fixture, "gauge on agents-1");
+    assert_eq!(explanation.next_check, Some(Timestamp(heartbeat.0 + every - 700)));
+    assert_eq!(explanation.last_seen_at, Some(heartbeat));
     let ready_timeout = fixture.desired.limits.ready_seconds;
-    assert_eq!(outlook.timeout_seconds, Some(ready_timeout));
+    assert_eq!(explanation.timeout_seconds, Some(ready_timeout));
     let own =
         fixture.observed.nodes[&name("agents-1")].heartbeat.as_ref().expect("a heartbeat").status.clone();
     let since = own.components[&component("gauge")].since;
-    assert_eq!(outlook.since, Timestamp(heartbeat.0 - own.at.since(since)), "as the node reports");
-    assert_eq!(outlook.command.as_deref(), Some("node logs agents-1 gauge"));
-    // A component without a process has no log.
+    assert_eq!(
+        explanation.since,
+        Timestamp(heartbeat.0 - own.at.since(since)),
+        "the wait should start when the node says that the phase began"
+    );
+    assert_eq!(explanation.command.as_deref(), Some("node logs agents-1 gauge"));
+    // A component without a process has no log, so the wait suggests `get checks` instead.
     fixture.set_phase("agents-1", "pool", Phase::Settling);
-    assert_eq!(self::outlook(&fixture, "pool on agents-1").1.command.as_deref(), Some("get checks"));
+    assert_eq!(explain_wait(&fixture, "pool on agents-1").1.command.as_deref(), Some("get checks"));
     // A wait that has already failed has no timeout.
     fixture.now = fixture.now.plus(u64::from(ready_timeout) * 1000 * 2);
     for node in fixture.nodes() {
-        fixture.observed.nodes.get_mut(&node).expect("known").heartbeat.as_mut().expect("a heartbeat").at =
-            fixture.now;
+        fixture
+            .observed
+            .nodes
+            .get_mut(&node)
+            .expect("the node is observed")
+            .heartbeat
+            .as_mut()
+            .expect("a heartbeat")
+            .at = fixture.now;
     }
-    let (blocked, outlook) = self::outlook(&fixture, "gauge on agents-1");
-    assert_eq!((blocked.stalled, outlook.timeout_seconds), (true, None));
+    let (blocked, explanation) = explain_wait(&fixture, "gauge on agents-1");
+    assert_eq!((blocked.stalled, explanation.timeout_seconds), (true, None));
 }
 
 #[test]
@@ -213,7 +231,7 @@ fn wait_keeps_its_start_time_across_plans() {
 }
 
 #[test]
-fn stuck_agent_fails_with_its_own_message_after_the_ready_timeout() {
+fn stuck_node_agent_fails_with_its_own_message_after_the_ready_timeout() {
     let mut fixture = PlanFixture::converged(&small(2).limits(|limits| limits.ready_seconds = 5));
     let message = "write `/var/lib/castrum/state.json`: No space left on device: free up space on that disk";
     let report_problem = |fixture: &mut PlanFixture, problem: Option<&str>| {
@@ -237,9 +255,9 @@ fn stuck_agent_fails_with_its_own_message_after_the_ready_timeout() {
     assert_eq!(reasons(&fixture), [format!("agents-1: {message}")]);
 
     fixture.edit_status("agents-1", |status| status.content = Some(Digest::of(b"older")));
-    let observed_node = fixture.observed.nodes.get_mut(&name("agents-1")).expect("known");
+    let observed_node = fixture.observed.nodes.get_mut(&name("agents-1")).expect("the node is observed");
     observed_node.published_at = Some(Timestamp(0));
-    let generation = observed_node.published.as_ref().expect("published").generation;
+    let generation = observed_node.published.as_ref().expect("the node has a manifest").generation;
     assert_eq!(
         reasons(&fixture),
         [format!("agents-1 has not applied manifest generation {generation}: {message}")]
@@ -288,9 +306,9 @@ impl Fleet for RelayedFleet {
     async fn decommission(
         &self,
         node: &NodeName,
-        leave: DecommissionStep,
+        stage: DecommissionStep,
     ) -> Result<DecommissionProgress, Failure> {
-        self.nodes.decommission(node, leave).await
+        self.nodes.decommission(node, stage).await
     }
 
     async fn next_events(&self) -> Vec<FleetEvent> {
@@ -309,8 +327,9 @@ fn wait_notices_masters_created_by_another_run() {
             |observed: &Observed, now: Timestamp| Awaited::Healthy.evaluate(&desired, observed, now).met;
         let within = |minutes: u64| harness.world.now().plus(minutes * 60_000);
         assert!(!engine.watch(&desired, within(1), healthy).await, "no run creates the cluster");
-        let (is_open, applied) = tokio::join!(engine.watch(&desired, within(60), healthy), harness.apply());
-        assert_eq!(applied.expect("rendered").0.progress, Some(Progress::Converged));
-        assert!(is_open, "the cluster is healthy, but the wait did not notice");
+        let (became_healthy, applied) =
+            tokio::join!(engine.watch(&desired, within(60), healthy), harness.apply());
+        assert_eq!(applied.expect("manifests render").0.progress, Some(Progress::Converged));
+        assert!(became_healthy, "the cluster is healthy, but the wait did not notice");
     });
 }

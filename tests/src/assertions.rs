@@ -44,15 +44,15 @@ pub fn assert_dependency_order(harness: &Harness, events: &[SimEvent]) {
     let desired = harness.desired();
     let renderer = &desired.renderer;
     let mut healthy: BTreeMap<&ComponentName, BTreeSet<&NodeName>> = BTreeMap::new();
-    let mut opened: BTreeSet<(&NodeName, &ComponentName)> = BTreeSet::new();
+    let mut enabled: BTreeSet<(&NodeName, &ComponentName)> = BTreeSet::new();
     let masters = desired.nodes.values().filter(|node| node.role == Role::Master).count();
-    for SimEvent { node, kind: what, .. } in events {
-        match what {
+    for SimEvent { node, kind, .. } in events {
+        match kind {
             SimEventKind::Healthy(component) => {
                 healthy.entry(component).or_default().insert(node);
             }
             SimEventKind::Published(_, components) => {
-                for component in components.iter().filter(|c| opened.insert((node, c))) {
+                for component in components.iter().filter(|c| enabled.insert((node, c))) {
                     for required in renderer.requires(component) {
                         let healthy_nodes = healthy.get(required).cloned().unwrap_or_default();
                         if renderer.roles(required).contains(&desired.nodes[node].role) {
@@ -83,11 +83,11 @@ pub fn assert_dependency_order(harness: &Harness, events: &[SimEvent]) {
 pub fn assert_masters_one_at_a_time(harness: &Harness, events: &[SimEvent]) {
     let desired = harness.desired();
     let mut changing: BTreeMap<&NodeName, &ComponentName> = BTreeMap::new();
-    for SimEvent { node, kind: what, .. } in events {
+    for SimEvent { node, kind, .. } in events {
         if desired.nodes[node].role != Role::Master {
             continue;
         }
-        match what {
+        match kind {
             SimEventKind::Started(component) => {
                 let other = changing.iter().find(|(other, _)| *other != &node);
                 assert!(other.is_none(), "{component} on {node} was changed while {other:?} was not healthy");
@@ -105,13 +105,13 @@ pub fn assert_masters_one_at_a_time(harness: &Harness, events: &[SimEvent]) {
 ///
 /// `before` lists the nodes that served at the start, and `after` those that may have joined since. A
 /// cordoned node no longer counts as serving.
-pub fn min_serving_nodes(harness: &Harness, role: Role, (before, after): (&[&str], &[&str])) -> usize {
+pub fn min_serving_nodes(harness: &Harness, role: Role, before: &[&str], after: &[&str]) -> usize {
     let component_count = harness.desired().role_components[&role].len();
     let mut healthy: BTreeMap<NodeName, BTreeSet<ComponentName>> = BTreeMap::new();
     let mut serving: BTreeSet<String> = before.iter().map(|node| (*node).to_owned()).collect();
     let mut fewest = serving.len();
-    for SimEvent { node, kind: what, .. } in harness.world.events() {
-        match what {
+    for SimEvent { node, kind, .. } in harness.world.events() {
+        match kind {
             SimEventKind::PoweredOff | SimEventKind::Decommissioned(DecommissionStep::Cordon) => {
                 healthy.remove(&node);
                 serving.remove(node.as_str());
@@ -133,7 +133,7 @@ pub fn min_serving_nodes(harness: &Harness, role: Role, (before, after): (&[&str
 /// The nodes that received a manifest, in order and without duplicates.
 pub fn published_nodes(events: &[SimEvent]) -> Vec<String> {
     let mut nodes: Vec<String> = Vec::new();
-    for event in events.iter().filter(|h| matches!(h.kind, SimEventKind::Published(..))) {
+    for event in events.iter().filter(|event| matches!(event.kind, SimEventKind::Published(..))) {
         let node = event.node.to_string();
         if !nodes.contains(&node) {
             nodes.push(node);

@@ -11,14 +11,11 @@ use castrum_planner::desired::{Desired, resolve};
 use castrum_planner::lock::{Lock, LockedComponent};
 use serde_json::{Value, json};
 
-/// A declared cluster.
+/// The declaration of a test cluster: all inputs that resolve to its desired state.
 #[derive(Debug, Clone)]
 pub struct Cluster {
-    /// Its blueprint.
     pub blueprint: Blueprint,
-    /// Its stack.
     pub stack: Stack,
-    /// Its lock file.
     pub lock: Lock,
 }
 
@@ -30,14 +27,14 @@ const CLOUD: &str = "cloud";
 
 /// The name of the only site.
 pub fn site() -> SiteName {
-    SITE.parse().expect("a name")
+    SITE.parse().expect("a valid name")
 }
 
 impl Cluster {
     /// Creates a cluster without groups.
     pub fn new(stack: Stack) -> Self {
-        let name = "demo".parse::<castrum_model::names::ClusterName>().expect("a name");
-        let mut lock = Lock::new("0123456789ab".parse().expect("an id"), name.clone());
+        let name = "demo".parse::<castrum_model::names::ClusterName>().expect("a valid name");
+        let mut lock = Lock::new("0123456789ab".parse().expect("a valid id"), name.clone());
         lock.pins.agent = Some(blob("agent"));
         for (component, declared) in &stack.components {
             let bundle = declared.source.as_ref().map(|_| blob(component.as_str()));
@@ -74,7 +71,7 @@ impl Cluster {
             labels: BTreeMap::new(),
             machines: Vec::new(),
         };
-        self.blueprint.groups.insert(name.parse().expect("a name"), group);
+        self.blueprint.groups.insert(name.parse().expect("a valid name"), group);
         self
     }
 
@@ -86,7 +83,7 @@ impl Cluster {
         self
     }
 
-    /// Changes the limits.
+    /// Edits the rollout limits and timeouts of the blueprint.
     #[must_use]
     pub fn limits(mut self, change: impl FnOnce(&mut Limits)) -> Self {
         change(&mut self.blueprint.limits);
@@ -135,7 +132,7 @@ impl Cluster {
     }
 }
 
-/// A fake bundle.
+/// A fake 1 MB artifact whose digest is derived from `name`.
 pub fn blob(name: &str) -> Blob {
     Blob { digest: Digest::of(name.as_bytes()), size: 1_000_000 }
 }

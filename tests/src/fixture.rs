@@ -23,12 +23,12 @@ pub struct PlanFixture {
 }
 
 impl PlanFixture {
-    /// A converged, healthy cluster with its bootstrap nodes pinned.
+    /// A converged, healthy cluster whose bootstrap nodes are recorded in the lock file.
     pub fn converged(cluster: &Cluster) -> Self {
         let mut fixture = None;
         on_sim(async {
             let harness = Harness::new(cluster.clone(), Settings::instant());
-            let (outcome, _) = harness.apply().await.expect("rendered");
+            let (outcome, _) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
             fixture = Some(Self {
                 desired: harness.desired(),
@@ -46,7 +46,7 @@ impl PlanFixture {
 
     /// Runs the planner.
     pub fn plan(&self) -> Plan {
-        plan(&self.desired, &self.observed, self.now).expect("rendered")
+        plan(&self.desired, &self.observed, self.now).expect("manifests render")
     }
 
     /// The ids of the planned steps.
@@ -99,11 +99,11 @@ impl PlanFixture {
 
     /// Moves a component on `node` to `phase` at the current time.
     pub fn set_phase(&mut self, node: &str, component: &str, phase: Phase) {
-        let (now, component) = (self.now, component.parse::<ComponentName>().expect("a name"));
+        let (now, component) = (self.now, component.parse::<ComponentName>().expect("a valid name"));
         self.edit_status(node, |status| {
-            status.components.get_mut(&component).expect("installed").phase = phase;
+            status.components.get_mut(&component).expect("the component is installed").phase = phase;
         });
-        let observed_node = self.observed.nodes.get_mut(&name(node)).expect("known");
+        let observed_node = self.observed.nodes.get_mut(&name(node)).expect("the node is observed");
         observed_node.healthy_period =
             observed_node.healthy_period.take().filter(|_| phase == Phase::Healthy);
         observed_node.since.insert(component.clone(), (phase, now));
@@ -112,9 +112,9 @@ impl PlanFixture {
 
     /// Removes a component from `node`, as if it had never been enabled there.
     pub fn disable(&mut self, node: &str, component: &str) {
-        let component = component.parse::<ComponentName>().expect("a name");
+        let component = component.parse::<ComponentName>().expect("a valid name");
         self.edit_status(node, |status| drop(status.components.remove(&component)));
-        let observed_node = self.observed.nodes.get_mut(&name(node)).expect("known");
+        let observed_node = self.observed.nodes.get_mut(&name(node)).expect("the node is observed");
         observed_node.enabled.remove(&component);
         observed_node.since.remove(&component);
         // Without the component, the node's manifest has a different digest.
@@ -140,14 +140,14 @@ impl PlanFixture {
     }
 }
 
-/// The path of a machine.
+/// The resource path of a node's machine in the default site.
 pub fn machine(node: &str) -> ResourcePath {
     ResourcePath { site: site(), kind: ResourceKind::Machine, name: node.to_owned() }
 }
 
-/// A node's name.
+/// Parses a node name.
 pub fn name(text: &str) -> NodeName {
-    text.parse().expect("a name")
+    text.parse().expect("a valid name")
 }
 
 /// The step ids of each round of a preview, without manifest generations.

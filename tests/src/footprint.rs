@@ -18,15 +18,15 @@ use ring::rand::SystemRandom;
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
-/// How long the agent may take to accept connections.
+/// How long the node agent may take to accept connections.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The resource usage of an idle agent.
+/// The resource usage of an idle node agent.
 #[derive(Debug, Clone, Copy)]
 pub struct IdleUsage {
     /// The size of the binary, in MiB.
     pub file: f64,
-    /// Its resident memory, in MiB.
+    /// The resident memory of the process, in MiB.
     pub resident: f64,
     /// The number of threads.
     pub threads: f64,

@@ -72,7 +72,7 @@ impl Listener for EventRecorder {
 }
 
 impl Harness {
-    /// An empty world with one site.
+    /// Creates a harness on an empty simulated world with one site.
     pub fn new(cluster: Cluster, settings: Settings) -> Self {
         let world = World::new(cluster.lock.pins.cluster_id.clone());
         Self::with_world(world, cluster, settings)
@@ -81,7 +81,8 @@ impl Harness {
     /// Creates a harness on an existing world. `settings` override those of the site.
     pub fn with_world(world: Arc<World>, cluster: Cluster, settings: Settings) -> Self {
         let settings = Settings { cloud: cluster.is_cloud(), ..settings };
-        let sim = Arc::new(Sim::with(&world, site(), settings).expect("a world without a file"));
+        let sim =
+            Arc::new(Sim::with(&world, site(), settings).expect("the simulator has no state file to load"));
         let project = Arc::new(MemoryProject::new(cluster.lock.clone()));
         project.clock.get_or_init(|| world.clock());
         Self { cluster, world, project, sim }
@@ -90,7 +91,9 @@ impl Harness {
     /// Changes the behaviour of the simulated provider from now on.
     pub fn set_settings(&mut self, settings: Settings) {
         let settings = Settings { cloud: self.cluster.is_cloud(), ..settings };
-        self.sim = Arc::new(Sim::with(&self.world, site(), settings).expect("a world without a file"));
+        self.sim = Arc::new(
+            Sim::with(&self.world, site(), settings).expect("the simulator has no state file to load"),
+        );
     }
 
     /// Resolves the desired state from the current blueprint and lock file.
@@ -124,7 +127,7 @@ impl Harness {
         (engine, canceller)
     }
 
-    /// One `apply`: a fresh engine that converges.
+    /// Runs `apply` on a fresh engine. Returns the outcome and the recorded events.
     pub async fn apply(&self) -> Result<(Outcome, EventRecorder), EngineError> {
         let (engine, recorder, _canceller) = self.engine();
         Ok((engine.converge(self.desired()).await?, recorder))
@@ -136,8 +139,8 @@ impl Harness {
         engine.converge(self.desired().with_retries(observed)).await
     }
 
-    /// Runs `apply` up to five times, until the site was observed. A run ends early if several provider calls
-    /// fail in a row.
+    /// Runs `apply` up to five times, until a run ends with all sites observed. A run ends early if several
+    /// provider calls fail in a row.
     pub async fn apply_until_observed(&self) -> Result<Outcome, EngineError> {
         let mut outcome = self.apply().await?.0;
         for _ in 0..4 {
@@ -160,14 +163,14 @@ impl Harness {
         }
     }
 
-    /// One `destroy`.
+    /// Runs `destroy` on a fresh engine. Returns the outcome and the recorded events.
     pub async fn destroy(&self) -> (Outcome, EventRecorder) {
         let (engine, recorder, _canceller) = self.engine();
         (engine.destroy().await, recorder)
     }
 }
 
-/// A project in memory.
+/// An in-memory replacement for the project directory: the lock file and the keyring.
 pub struct MemoryProject {
     lock: Mutex<Lock>,
     keyring: Keyring,
@@ -204,7 +207,7 @@ impl MemoryProject {
         self.change(|lock| lock.state.apply(change));
     }
 
-    /// Changes the keys.
+    /// Edits the public keys in the keyring.
     pub fn change_keys(&self, change: impl FnOnce(&mut PublicKeys)) {
         self.keyring.change(self.now(), change);
     }

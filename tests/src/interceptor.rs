@@ -58,7 +58,8 @@ pub struct InterceptedOperation {
     pub marker: ProgressMarker,
 }
 
-/// The time, the number of calls sent, and the number of calls completed.
+/// Identifies how far a run has progressed: the time, the number of calls sent, and the number of calls
+/// completed.
 pub type ProgressMarker = (Timestamp, usize, usize);
 
 /// Counts operations and injects faults. Clones share their state.
@@ -217,8 +218,8 @@ impl Listener for Interceptor {
     }
 }
 
-fn describe_event(kind_of_event: &EventKind) -> String {
-    let text = serde_json::to_value(kind_of_event).unwrap_or_default();
+fn describe_event(event_kind: &EventKind) -> String {
+    let text = serde_json::to_value(event_kind).unwrap_or_default();
     let kind =
         text.as_object().and_then(|map| map.values().find_map(|value| value.as_str().map(str::to_owned)));
     format!("journal {}", kind.unwrap_or_default())
@@ -262,19 +263,23 @@ impl Provider for Intercepted<dyn Provider> {
 impl PowerControl for Intercepted<dyn Provider> {
     async fn state(&self, machine: &ResourcePath) -> Result<PowerState, Failure> {
         let (inner, machine) = (Arc::clone(&self.inner), machine.clone());
-        let call = async move { inner.power().expect("it has power control").state(&machine).await };
+        let call =
+            async move { inner.power().expect("the provider supports power control").state(&machine).await };
         self.interceptor.send_lossy("power state".to_owned(), call).await
     }
 
     async fn set(&self, machine: &ResourcePath, request: PowerState) -> Result<(), Failure> {
         let (inner, machine) = (Arc::clone(&self.inner), machine.clone());
-        let call = async move { inner.power().expect("it has power control").set(&machine, request).await };
+        let call = async move {
+            inner.power().expect("the provider supports power control").set(&machine, request).await
+        };
         self.interceptor.send_lossy("power set".to_owned(), call).await
     }
 
     async fn kill(&self, machine: &ResourcePath) -> Result<(), Failure> {
         let (inner, machine) = (Arc::clone(&self.inner), machine.clone());
-        let call = async move { inner.power().expect("it has power control").kill(&machine).await };
+        let call =
+            async move { inner.power().expect("the provider supports power control").kill(&machine).await };
         self.interceptor.send_lossy("power kill".to_owned(), call).await
     }
 }
@@ -326,21 +331,21 @@ impl Fleet for Intercepted<dyn Fleet> {
     async fn decommission(
         &self,
         node: &NodeName,
-        leave: DecommissionStep,
+        stage: DecommissionStep,
     ) -> Result<DecommissionProgress, Failure> {
         let (inner, target) = (Arc::clone(&self.inner), node.clone());
         self.interceptor
             .send_lossy(
                 format!("decommission {node}"),
-                async move { inner.decommission(&target, leave).await },
+                async move { inner.decommission(&target, stage).await },
             )
             .await
     }
 
     async fn next_events(&self) -> Vec<FleetEvent> {
-        let news = self.inner.next_events().await;
-        let dead = self.interceptor.log().killed;
-        if dead { pending().await } else { news }
+        let events = self.inner.next_events().await;
+        let killed = self.interceptor.log().killed;
+        if killed { pending().await } else { events }
     }
 }
 

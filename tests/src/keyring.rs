@@ -9,7 +9,7 @@ use castrum_model::names::{NodeName, Timestamp};
 use castrum_provider::{Failure, FailureClass};
 use castrum_provider_sim::World;
 
-/// The keyring. It starts without keys, and nodes receive none until `track` is called.
+/// A fake keyring. It starts without keys, and nodes receive none until `track` is called.
 #[derive(Default)]
 pub(crate) struct Keyring {
     state: Mutex<KeyringState>,
@@ -69,20 +69,20 @@ impl Keyring {
     pub(crate) fn renew(&self, node: &NodeName, now: Timestamp) -> NodeCertificate {
         let mut state = self.state();
         if state.keys.renewal_due(node, now).is_none() {
-            return state.keys.nodes.get(node).expect("it has joined").clone();
+            return state.keys.nodes.get(node).expect("the node has joined").clone();
         }
         let signer = state.keys.authorities.first().cloned().unwrap_or_default();
-        let node_keys = state.keys.nodes.get_mut(node).expect("it has joined");
-        let lifetime = node_keys.expires.since(node_keys.issued);
-        *node_keys = NodeCertificate {
+        let certificate = state.keys.nodes.get_mut(node).expect("the node has joined");
+        let lifetime = certificate.expires.since(certificate.issued);
+        *certificate = NodeCertificate {
             certificate: Some(format!("signed for {node} by {signer} at {}", now.0)),
             issued: now,
             expires: now.plus(lifetime),
             from_current_ca: true,
-            replaces_expired: node_keys.expires <= now,
+            replaces_expired: certificate.expires <= now,
             renewable: true,
         };
-        node_keys.clone()
+        certificate.clone()
     }
 
     /// Advances the rotation by one stage. Fails if a node is not ready for the next stage.
@@ -94,7 +94,7 @@ impl Keyring {
     ) -> Result<PublicKeys, Failure> {
         let mut state = self.state();
         let behind = |node: &&NodeName| {
-            state.keys.nodes.get(*node).is_some_and(|node_keys| !node_keys.from_current_ca)
+            state.keys.nodes.get(*node).is_some_and(|certificate| !certificate.from_current_ca)
         };
         if state.keys.stage == from {
             if let Some(node) = nodes.iter().find(behind).filter(|_| from == RotationStage::Reissue) {
@@ -111,9 +111,9 @@ impl Keyring {
 
     /// Locks the state, after adding the nodes that joined since the last call.
     fn state(&self) -> MutexGuard<'_, KeyringState> {
-        let admitted = self.world.get().map(|world| world.joined_nodes()).unwrap_or_default();
+        let joined = self.world.get().map(|world| world.joined_nodes()).unwrap_or_default();
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        for (node, (machine, at)) in admitted {
+        for (node, (machine, at)) in joined {
             if state.machines.get(&node) != Some(&machine) {
                 state.record_join(&node, at);
                 state.machines.insert(node, machine);
@@ -132,18 +132,18 @@ impl KeyringState {
 
     /// Records that a machine joined with a certificate from the CA that was signing at `at`.
     fn record_join(&mut self, node: &NodeName, at: Timestamp) {
-        let then = self.stages.iter().rfind(|(since, _)| *since <= at);
-        let signer = then.and_then(|(_, keys)| keys.authorities.first());
+        let stage_at_join = self.stages.iter().rfind(|(since, _)| *since <= at);
+        let signer = stage_at_join.and_then(|(_, keys)| keys.authorities.first());
         let current = signer.is_none() || signer == self.keys.authorities.first();
-        let (issued, until) = (at, at.plus(YEAR_MS));
-        let node_keys = NodeCertificate {
+        let (issued, expires) = (at, at.plus(YEAR_MS));
+        let certificate = NodeCertificate {
             certificate: None,
             issued,
-            expires: until,
+            expires,
             from_current_ca: current,
             replaces_expired: false,
             renewable: true,
         };
-        self.keys.nodes.insert(node.clone(), node_keys);
+        self.keys.nodes.insert(node.clone(), certificate);
     }
 }

@@ -17,10 +17,10 @@ use crate::harness::{Harness, on_sim};
 pub struct Makespan {
     /// The time until the last machine was created.
     pub taken: f64,
-    /// The critical path: observe, network, masters, then all other machines.
+    /// The shortest time without a rate limit: observe, then create the network, the masters and the agents.
     pub critical: f64,
-    /// The critical path under the API rate limit.
-    pub bucket: f64,
+    /// The shortest time that the API rate limit allows; 0 if there is no limit.
+    pub rate_limited: f64,
     /// The number of API calls made.
     pub calls: f64,
     /// The minimum number of API calls, at one per machine.
@@ -30,10 +30,10 @@ pub struct Makespan {
 /// The number of masters. All other machines wait for them, because their user data lists the masters'
 /// addresses.
 const MASTERS: u32 = 3;
-const OBSERVE: f64 = 0.2;
-const NETWORK: f64 = 1.0;
+const OBSERVE_SECONDS: f64 = 0.2;
+const NETWORK_SECONDS: f64 = 1.0;
 const MACHINE_MS: u64 = 30_000;
-const MACHINE: f64 = 30.0;
+const MACHINE_SECONDS: f64 = 30.0;
 
 /// A single component, so that machine creation dominates the run.
 const STACK: &str = r#"
@@ -56,12 +56,12 @@ pub fn measure(machines: u32, buckets: BTreeMap<CallClass, RateLimit>) -> Makesp
     let limit = buckets.get(&CallClass::Machine).copied();
     let mut makespan = Makespan::default();
     on_sim(async {
-        let harness = Harness::new(bare(machines), clouds::fixed_latencies(MACHINE_MS, buckets));
+        let harness = Harness::new(minimal_cluster(machines), clouds::fixed_latencies(MACHINE_MS, buckets));
         let begun = harness.world.now();
-        let (outcome, recorder) = harness.apply().await.expect("rendered");
+        let (outcome, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan.failures);
         let is_created =
-            |what: &EventKind| matches!(what, EventKind::StepDone { id: StepId::Ensure { .. }, .. });
+            |kind: &EventKind| matches!(kind, EventKind::StepDone { id: StepId::Ensure { .. }, .. });
         let last =
             recorder.all().into_iter().rfind(|event| is_created(&event.kind)).expect("machines were created");
         #[expect(clippy::cast_precision_loss, reason = "milliseconds of some hours")]
@@ -71,23 +71,23 @@ pub fn measure(machines: u32, buckets: BTreeMap<CallClass, RateLimit>) -> Makesp
     });
     // Two observations, the network, and one call per machine.
     makespan.needed = f64::from(machines) + 3.0;
-    makespan.critical = OBSERVE + NETWORK + 2.0 * MACHINE;
-    makespan.bucket = limit.map_or(0.0, |limit| bound(machines, limit));
+    makespan.critical = OBSERVE_SECONDS + NETWORK_SECONDS + 2.0 * MACHINE_SECONDS;
+    makespan.rate_limited = limit.map_or(0.0, |limit| rate_limited_seconds(machines, limit));
     makespan
 }
 
-/// The lower bound under the rate limit. The token bucket starts full and refills while the masters are
-/// created.
-fn bound(machines: u32, limit: RateLimit) -> f64 {
+/// The minimum time to create `machines` under the rate limit. The token bucket starts full and refills while
+/// the masters are created.
+fn rate_limited_seconds(machines: u32, limit: RateLimit) -> f64 {
     let others = machines.saturating_sub(MASTERS);
     // The tokens left after the masters, plus the refill while they are created.
-    let left = f64::from(limit.capacity.saturating_sub(MASTERS)) + limit.refill_per_second * MACHINE;
+    let left = f64::from(limit.capacity.saturating_sub(MASTERS)) + limit.refill_per_second * MACHINE_SECONDS;
     let tokens = left.min(f64::from(limit.capacity));
     let waits = (f64::from(others) - tokens).max(0.0) / limit.refill_per_second;
-    OBSERVE + NETWORK + MACHINE + waits + MACHINE
+    OBSERVE_SECONDS + NETWORK_SECONDS + MACHINE_SECONDS + waits + MACHINE_SECONDS
 }
 
-fn bare(machines: u32) -> Cluster {
+fn minimal_cluster(machines: u32) -> Cluster {
     let files = [("stack.yaml", STACK), ("unit.hbs", "[Service]\nExecStart={{store}}/run\nType=notify\n")];
     let files = files.into_iter().map(|(path, text)| (path.to_owned(), text.to_owned())).collect();
     Cluster::new(Stack::read(&files).expect("the stack is valid"))

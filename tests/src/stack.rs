@@ -136,7 +136,7 @@ pub fn stack_with_certificates() -> Stack {
     Stack::read(&files).expect("the test stack is valid")
 }
 
-/// The stack.
+/// The parsed test stack.
 pub fn stack() -> Stack {
     Stack::read(&files()).expect("the test stack is valid")
 }

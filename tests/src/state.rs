@@ -1,7 +1,7 @@
 //! Shortcuts that put a [`ClusterState`] into a given condition.
 //!
-//! Some tests need a state that no single transition produces, such as a member that is missing from one component only. These
-//! shortcuts edit the serialized state, as an operator could edit the lock file.
+//! Some tests need a state that no single transition produces, such as a member that is missing from one
+//! component only. These shortcuts edit the serialized state, as an operator could edit the lock file.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,7 @@ pub trait StateFixture {
     /// Overwrites the member lists.
     fn set_members(&mut self, members: &MemberLists);
 
-    /// Edits the member lists without advancing their serials.
+    /// Edits the member lists without incrementing their serial numbers.
     fn edit_members(&mut self, edit: impl FnOnce(&mut MemberLists));
 
     /// Copies the bootstrap nodes and the member lists of `other`.
@@ -31,7 +31,7 @@ pub trait StateFixture {
     /// Requests a replacement, as `castrum node replace` does.
     fn request_replacement(&mut self, node: &NodeName);
 
-    /// Begins a restore for which no member is lost.
+    /// Begins a restore of `component` while all its members still have their machines.
     fn begin_restore(&mut self, component: &ComponentName, restore: PendingRestore, bootstrap: bool);
 }
 

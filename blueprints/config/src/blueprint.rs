@@ -15,23 +15,17 @@ use serde_json::Value;
 /// One cluster, as its blueprint declares it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Blueprint {
-    /// The cluster's name.
     pub name: ClusterName,
-    /// The sites in which nodes are created.
     pub sites: BTreeMap<SiteName, Site>,
     /// The groups of nodes; at least one has the role `master`.
     pub groups: BTreeMap<GroupName, Group>,
-    /// The platform stack and its settings.
     pub stack: StackConfig,
     /// Custom health checks, by name, in addition to the stack's checks.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub checks: BTreeMap<String, CustomCheck>,
-    /// The preflight checks whose failures are ignored.
     #[serde(default)]
     pub preflight: PreflightConfig,
-    /// Rollout limits and timeouts.
     pub limits: Limits,
-    /// Additional SSH access to the nodes.
     pub access: Access,
     /// The remote state backend. `None` means the local `.castrum/` directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -60,28 +54,21 @@ impl Blueprint {
 pub struct Site {
     /// The provider's name: `local`, `ssh`, `sim`, or that of an executable `castrum-provider-NAME`.
     pub provider: String,
-    /// Provider-specific settings.
     pub settings: BTreeMap<String, Value>,
 }
 
 /// A set of nodes with the same role and configuration.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Group {
-    /// The role of the nodes.
     pub role: Role,
-    /// The site that the nodes are in.
     pub site: SiteName,
-    /// The number of nodes.
     pub count: u32,
-    /// The CPUs, memory and root disk of each machine.
     pub size: Size,
-    /// Additional disks of each machine.
     pub disks: Vec<Disk>,
     /// The zones over which the nodes are spread round-robin. If empty, the provider chooses.
     pub zones: Vec<String>,
     /// Ports to open to the outside, in addition to the stack's ports.
     pub open_ports: Vec<Port>,
-    /// Node labels for workload placement.
     pub labels: BTreeMap<String, String>,
     /// Existing hosts, for providers that do not create machines. If set, `count` is their number.
     pub machines: Vec<ExistingMachine>,
@@ -90,11 +77,9 @@ pub struct Group {
 /// A user-defined health check: a script that nodes run periodically.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CustomCheck {
-    /// The condition that the check verifies.
     pub description: String,
     /// The path of the script, relative to the blueprint's directory.
     pub run: String,
-    /// The roles of the nodes that run the check.
     pub roles: BTreeSet<Role>,
     /// Seconds between runs once the check passes.
     pub every_seconds: u32,
@@ -144,10 +129,10 @@ pub struct Limits {
     pub heartbeat_seconds: u32,
     /// `timeouts.drain`: the time for workloads to leave a node, after which the drain has failed.
     pub drain_seconds: u32,
-    /// `rollout.maxUnavailable`: how many agents may be updated at once. Masters are always updated one at a
-    /// time.
+    /// `rollout.maxUnavailable`: how many agent nodes may be updated at once. Masters are always updated one
+    /// at a time.
     pub max_unavailable: u32,
-    /// `rollout.minReady`: how long a group's canary must stay healthy before the other nodes are updated.
+    /// `rollout.minReady`: how long the first updated agent of a group must stay healthy before the others follow.
     pub min_ready_seconds: u32,
     /// `rollout.minAvailable`: how many public agents must keep serving during a rollout. `None` means all
     /// but one.
@@ -178,8 +163,7 @@ impl Limits {
         self.boot_seconds.max(self.heartbeat_seconds).max(canary_wait).max(drain_wait)
     }
 
-    /// Returns how many of `all` public agents must keep serving during a rollout. The default for a single
-    /// agent is 0.
+    /// How many of `all` public agents must keep serving during a rollout. The default is all but one.
     pub fn min_public_agents(&self, all: usize) -> usize {
         self.min_available.map_or_else(|| all.saturating_sub(1), |minimum| minimum as usize)
     }
@@ -195,7 +179,6 @@ pub struct Access {
 /// The object store location that holds the keyring, the journal and the lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateBackendConfig {
-    /// The kind of store.
     pub store: ObjectStoreKind,
     /// The bucket or container.
     pub bucket: String,
@@ -203,7 +186,6 @@ pub struct StateBackendConfig {
     pub prefix: String,
     /// A custom endpoint URL, which overrides the cloud's default.
     pub endpoint: Option<String>,
-    /// The region of the bucket.
     pub region: Option<String>,
     /// Seconds after which the lease expires unless it is renewed.
     pub lease_seconds: u32,
@@ -222,17 +204,13 @@ impl std::fmt::Display for StateBackendConfig {
 pub enum ObjectStoreKind {
     /// Amazon S3 or an S3-compatible store.
     S3,
-    /// Google Cloud Storage.
     Gcs,
-    /// Azure Blob Storage.
     Azure,
 }
 
 impl ObjectStoreKind {
-    /// Every kind.
     pub const ALL: [Self; 3] = [Self::S3, Self::Gcs, Self::Azure];
 
-    /// Returns the URL scheme of this kind of store.
     pub fn scheme(self) -> &'static str {
         match self {
             Self::S3 => "s3",

@@ -3,29 +3,31 @@
 //! All checks run, even after an error. A check that depends on a missing or invalid value is skipped,
 //! because that value has already been reported. Only a document without errors becomes a blueprint.
 
-mod custom_checks;
 mod groups;
 mod machines;
-mod state;
 mod unsupported;
 
 use std::collections::BTreeMap;
 
-use castrum_model::diagnostic::{Severity, did_you_mean, quote};
-use castrum_model::names::Role;
+use castrum_model::diagnostic::quote;
+use castrum_model::names::{ComponentName, Role};
 
-use crate::blueprint::{Blueprint, Site};
+use crate::blueprint::{Blueprint, ObjectStoreKind, Site};
 use crate::document::path::{Step, show, steps};
-use crate::document::raw::{FieldValue, RawBlueprint, RawGroup};
+use crate::document::raw::{FieldValue, RawBlueprint, RawGroup, RawSite};
 use crate::document::{Code, DiagnosticCollector, Document, Findings, SpanDiagnostic};
+use crate::stack::custom_check_name;
 
-/// The maximum number of nodes in a cluster.
 const MAX_NODES: u64 = 100_000;
+/// The minimum lease in seconds. A shorter lease would expire during any pause and need constant renewal.
+const MIN_LEASE_SECONDS: u32 = 3;
+/// The maximum lease in seconds. After a command is killed, the next command must wait for the lease to
+/// expire.
+const MAX_LEASE_SECONDS: u32 = 600;
 
 /// A valid blueprint and its warnings.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ValidatedBlueprint {
-    /// The blueprint.
     pub blueprint: Blueprint,
     /// The diagnostics, none of which is an error.
     pub warnings: Findings,
@@ -33,30 +35,30 @@ pub struct ValidatedBlueprint {
 
 /// Validates `document`. Returns all diagnostics as the error if any of them is an error.
 pub fn check(document: &Document) -> Result<ValidatedBlueprint, Findings> {
-    let raw = document.raw();
-    let sites = raw.sites.iter().map(|site| (site.name.as_str(), site.provider.as_deref())).collect();
+    let raw = &document.raw;
+    let sites = raw.sites.iter().map(|site| (site.name.as_str(), site)).collect();
     let groups = raw.groups.iter().map(|group| (group.name.as_str(), group)).collect();
-    let mut check = Validator { document, raw, sites, groups, diagnostics: document.collected_diagnostics() };
+    let mut validator = Validator { document, raw, sites, groups, diagnostics: document.diagnostics.clone() };
     if document.is_yaml() {
-        check.sites();
-        check.masters();
-        check.nodes();
-        check.custom_checks();
-        check.preflight();
-        check.min_available();
-        check.access();
-        check.unsupported_access();
-        check.state();
+        validator.unused_sites();
+        validator.masters();
+        validator.node_count();
+        validator.custom_checks();
+        validator.preflight();
+        validator.min_available();
+        validator.access();
+        validator.unsupported_access();
+        validator.state();
         for group in &raw.groups {
-            check.group(group);
+            validator.group(group);
         }
-        check.check_unique_machines();
+        validator.check_unique_machines();
     }
-    let findings = check.diagnostics.into_findings(document.file());
+    let findings = std::mem::take(&mut validator.diagnostics).into_findings(document.file());
     if findings.has_errors() {
         return Err(findings);
     }
-    match blueprint(raw) {
+    match validator.blueprint() {
         Some(blueprint) => Ok(ValidatedBlueprint { blueprint, warnings: findings }),
         None => Err(findings),
     }
@@ -65,45 +67,33 @@ pub fn check(document: &Document) -> Result<ValidatedBlueprint, Findings> {
 struct Validator<'a> {
     document: &'a Document,
     raw: &'a RawBlueprint,
-    /// The sites' providers, by site.
-    sites: BTreeMap<&'a str, Option<&'a str>>,
+    sites: BTreeMap<&'a str, &'a RawSite>,
     groups: BTreeMap<&'a str, &'a RawGroup>,
     diagnostics: DiagnosticCollector,
 }
 
 impl<'a> Validator<'a> {
-    /// Reports an error about the value at `path`.
-    fn error(
-        &mut self,
-        code: Code,
-        path: &[Step<'_>],
-        message: impl Into<String>,
-        hint: impl Into<Option<String>>,
-    ) {
-        let (message, hint) = (message.into(), hint.into());
-        self.add(path, |span| SpanDiagnostic::error(code, span, message).maybe_hint(hint));
-    }
-
-    /// Reports an error about the last key of `path`.
-    fn key_error(&mut self, code: Code, path: &[Step<'_>], message: String, hint: &str) {
-        let document = self.document;
-        self.diagnostics.add(document.source(), || {
-            SpanDiagnostic::error(code, document.key_at(path), message).with_path(show(path)).hint(hint)
+    /// Reports the value at `path`. `Code::Advice` is a warning, and all other codes are errors.
+    fn report(&mut self, code: Code, path: &[Step<'_>], message: &str, hint: Option<&str>) {
+        self.diagnostics.add_with_code(&self.document.source, code, || {
+            let diagnostic = SpanDiagnostic::new(code, self.document.value_at(path), message);
+            diagnostic.with_path(show(path)).maybe_hint(hint)
         });
     }
 
-    /// Reports a warning about the value at `path`.
-    fn warn(&mut self, path: &[Step<'_>], message: impl Into<String>, hint: &str) {
-        let (message, hint) = (message.into(), Some(hint.to_owned()));
-        self.add(path, |span| SpanDiagnostic {
-            severity: Severity::Warning,
-            ..SpanDiagnostic::error(Code::Advice, span, message).maybe_hint(hint)
-        });
+    fn error(&mut self, code: Code, path: &[Step<'_>], message: &str, hint: &str) {
+        self.report(code, path, message, Some(hint));
     }
 
-    fn add(&mut self, path: &[Step<'_>], diagnostic: impl FnOnce(crate::document::Span) -> SpanDiagnostic) {
-        let document = self.document;
-        self.diagnostics.add(document.source(), || diagnostic(document.value_at(path)).with_path(show(path)));
+    fn warn(&mut self, path: &[Step<'_>], message: &str, hint: &str) {
+        self.report(Code::Advice, path, message, Some(hint));
+    }
+
+    /// Reports an error that points at the last key of `path` instead of its value.
+    fn key_error(&mut self, code: Code, path: &[Step<'_>], message: &str, hint: &str) {
+        self.diagnostics.add(&self.document.source, || {
+            SpanDiagnostic::new(code, self.document.key_at(path), message).with_path(show(path)).hint(hint)
+        });
     }
 
     /// Reports an error for each duplicate item in the list at `path`.
@@ -113,43 +103,42 @@ impl<'a> Validator<'a> {
         items: impl Iterator<Item = Option<T>>,
         describe: impl Fn(&T) -> String,
     ) {
-        let mut first: BTreeMap<T, usize> = BTreeMap::new();
+        let mut first_indexes: BTreeMap<T, usize> = BTreeMap::new();
         for (index, item) in items.enumerate() {
             let Some(item) = item else { continue };
-            let Some(before) = first.get(&item) else {
-                first.insert(item, index);
+            let Some(first) = first_indexes.get(&item) else {
+                first_indexes.insert(item, index);
                 continue;
             };
-            let message = format!("{} is a duplicate of item {}", quote(&describe(&item)), before + 1);
-            let path: Vec<Step<'_>> = path.iter().copied().chain([Step::Item(index)]).collect();
-            self.error(Code::DuplicateValue, &path, message, None);
+            let message = format!("{} is a duplicate of item {}", quote(&describe(&item)), first + 1);
+            self.report(Code::DuplicateValue, &[path, &[Step::Item(index)]].concat(), &message, None);
         }
     }
 
-    fn sites(&mut self) {
+    fn unused_sites(&mut self) {
         let mut unused = self.sites.clone();
         for group in &self.raw.groups {
-            match &group.site {
-                FieldValue::Valid(site) if self.sites.contains_key(site.as_str()) => {
-                    unused.remove(site.as_str())
-                }
-                // A group without a valid site may be intended for any site.
-                _ => return,
-            };
+            // Warn about nothing if a group has no valid site: it may be intended for any of them.
+            let Some(site) = self.site(group) else { return };
+            unused.remove(site.name.as_str());
         }
         for site in unused.into_keys() {
-            let path = steps!["sites", site];
-            self.warn(path, format!("no group uses site {}", quote(site)), "remove it, or use it");
+            let message = format!("no group uses site {}", quote(site));
+            self.warn(steps!["sites", site], &message, "remove the site, or name it in a group's `site`");
         }
     }
 
-    /// Returns the provider of a group's site, if it can be determined.
-    fn provider(&self, group: &RawGroup) -> Option<&'a str> {
+    /// Returns a group's site, if it can be determined.
+    fn site(&self, group: &RawGroup) -> Option<&'a RawSite> {
         match (&group.site, self.raw.sites.as_slice()) {
-            (FieldValue::Absent, [only]) => only.provider.as_deref(),
-            (FieldValue::Valid(name), _) => self.sites.get(name.as_str()).copied().flatten(),
+            (FieldValue::Absent, [only]) => Some(only),
+            (FieldValue::Valid(name), _) => self.sites.get(name.as_str()).copied(),
             _ => None,
         }
+    }
+
+    fn provider(&self, group: &RawGroup) -> Option<&'a str> {
+        self.site(group)?.provider.as_deref()
     }
 
     /// Returns a group's node count, if it can be determined.
@@ -166,21 +155,17 @@ impl<'a> Validator<'a> {
 
     /// Returns the total node count of the matching roles, if it can be determined.
     fn total(&self, matches_role: impl Fn(Role) -> bool) -> Option<u64> {
-        let counts = self.raw.groups.iter().map(|group| match group.role {
-            Some(role) if !matches_role(role) => Some(0),
-            Some(_) => self.count(group).map(u64::from),
-            None => None,
-        });
-        counts.sum()
+        let count = |group: &RawGroup| if matches_role(group.role?) { self.count(group) } else { Some(0) };
+        self.raw.groups.iter().map(|group| count(group).map(u64::from)).sum()
     }
 
     fn masters(&mut self) {
-        let raw = self.raw;
-        let groups: Vec<&RawGroup> =
-            raw.groups.iter().filter(|group| group.role == Some(Role::Master)).collect();
-        let (Some(masters), false) = (self.total(|role| role == Role::Master), raw.groups.is_empty()) else {
+        if self.raw.groups.is_empty() {
             return;
-        };
+        }
+        let Some(masters) = self.total(|role| role == Role::Master) else { return };
+        let groups: Vec<_> =
+            self.raw.groups.iter().filter(|group| group.role == Some(Role::Master)).collect();
         let path: &[Step<'_>] = match groups.as_slice() {
             [only] if only.count != FieldValue::Absent => steps!["groups", only.name.as_str(), "count"],
             [only] => steps!["groups", only.name.as_str()],
@@ -188,7 +173,7 @@ impl<'a> Validator<'a> {
         };
         match masters {
             0 => {
-                let hint = "add a group with `role: master` and `count: 3`".to_owned();
+                let hint = "add a group with `role: master` and `count: 3`";
                 self.error(Code::Quorum, path, "the cluster has no master", hint);
             }
             1 => {
@@ -199,12 +184,10 @@ impl<'a> Validator<'a> {
             _ => {
                 let message = format!("there are {masters} masters, and a quorum needs 1, 3, 5 or 7");
                 let hint = match masters {
-                    2 | 4 | 6 => {
-                        format!("{} masters tolerate as many failures as {masters}", masters - 1)
-                    }
+                    2 | 4 | 6 => format!("{} masters tolerate as many failures as {masters}", masters - 1),
                     _ => "more than 7 masters slow down every write; add agents instead".to_owned(),
                 };
-                self.error(Code::Quorum, path, message, hint);
+                self.error(Code::Quorum, path, &message, &hint);
             }
         }
         if self.total(|role| role != Role::Master) == Some(0) {
@@ -213,25 +196,41 @@ impl<'a> Validator<'a> {
         }
     }
 
-    fn nodes(&mut self) {
+    fn node_count(&mut self) {
         let known = self.raw.groups.iter().filter_map(|group| self.count(group));
         let nodes: u64 = known.map(u64::from).sum();
         if nodes > MAX_NODES {
             let message = format!("the cluster has {nodes} nodes, but the maximum is {MAX_NODES}");
-            self.error(Code::TooLarge, steps!["groups"], message, None);
+            self.report(Code::TooLarge, steps!["groups"], &message, None);
+        }
+    }
+
+    fn custom_checks(&mut self) {
+        for (name, check) in &self.raw.checks {
+            if custom_check_name(name).parse::<ComponentName>().is_err() {
+                let message = "the name is too long: the check is deployed as the component `check-NAME`";
+                self.key_error(
+                    Code::BadValue,
+                    steps!["checks", name.as_str()],
+                    message,
+                    "use a shorter name",
+                );
+            }
+            if check.as_ref().is_some_and(|check| check.roles.is_empty()) {
+                let message = "no node would run the check";
+                let hint = "list at least one role, or omit `roles` to run the check on all nodes";
+                self.error(Code::BadValue, steps!["checks", name.as_str(), "roles"], message, hint);
+            }
         }
     }
 
     fn preflight(&mut self) {
-        let ignored: Vec<String> =
-            self.raw.preflight.ignored.iter().map(|subject| quote(subject.as_str())).collect();
+        let ignored: Vec<_> =
+            self.raw.preflight.ignored.iter().map(|category| quote(category.as_str())).collect();
         if !ignored.is_empty() {
             let message = format!("failures of these preflight checks are ignored: {}", ignored.join(", "));
-            self.warn(
-                steps!["preflight", "ignore"],
-                message,
-                "use machines that meet the requirements instead",
-            );
+            let hint = "use machines that meet the requirements instead";
+            self.warn(steps!["preflight", "ignore"], &message, hint);
         }
     }
 
@@ -242,8 +241,8 @@ impl<'a> Validator<'a> {
         if all > 0 && minimum >= all {
             let message =
                 format!("`minAvailable` is {minimum}, but with {all} public agents none could be updated");
-            let hint = "remove `minAvailable` to keep all but one serving, or add public agents".to_owned();
-            self.error(Code::Conflict, steps!["rollout", "minAvailable"], message, hint);
+            let hint = "remove `minAvailable` to keep all but one serving, or add public agents";
+            self.error(Code::Conflict, steps!["rollout", "minAvailable"], &message, hint);
         }
     }
 
@@ -253,54 +252,47 @@ impl<'a> Validator<'a> {
         self.check_unique(steps!["access", "authorizedKeys"], keys, body);
     }
 
-    fn check_group_site(&mut self, group: &RawGroup) {
-        match &group.site {
-            FieldValue::Valid(name) if !self.sites.is_empty() && !self.sites.contains_key(name.as_str()) => {
-                let known: Vec<String> = self.sites.keys().take(8).map(|name| quote(name)).collect();
-                let hint = did_you_mean(name, self.sites.keys().copied())
-                    .unwrap_or_else(|| format!("the sites are {}", known.join(", ")));
-                let path = steps!["groups", group.name.as_str(), "site"];
-                self.error(Code::UnknownReference, path, format!("unknown site {}", quote(name)), hint);
-            }
-            FieldValue::Absent if self.sites.len() > 1 => {
-                let message = format!(
-                    "`groups.{}` needs a `site`, because the blueprint has {} sites",
-                    group.name,
-                    self.sites.len()
-                );
-                let hint = self.raw.sites.first().map(|site| format!("add `site: {}`", site.name));
-                self.error(Code::MissingKey, steps!["groups", group.name.as_str()], message, hint);
-            }
-            _ => {}
+    fn state(&mut self) {
+        let Some(state) = &self.raw.state else { return };
+        if state.region.is_some() && state.store != ObjectStoreKind::S3 {
+            let message = format!("`{}://` has no regions", state.store.scheme());
+            self.error(Code::Conflict, steps!["state", "region"], &message, "remove it");
+        }
+        if !(MIN_LEASE_SECONDS..=MAX_LEASE_SECONDS).contains(&state.lease_seconds) {
+            let length = if state.lease_seconds < MIN_LEASE_SECONDS { "short" } else { "long" };
+            let message = format!("a lease of {} seconds is too {length}", state.lease_seconds);
+            let hint = format!("use {MIN_LEASE_SECONDS}s to {}m; 30s is usual", MAX_LEASE_SECONDS / 60);
+            self.error(Code::BadValue, steps!["state", "lease"], &message, &hint);
+        }
+        let plain_http_host = state.endpoint.as_deref().and_then(|endpoint| endpoint.strip_prefix("http://"));
+        if plain_http_host.is_some_and(|host| !host.starts_with("127.") && !host.starts_with("localhost")) {
+            let message = "the journal and the lock file are sent to this endpoint unencrypted";
+            self.warn(steps!["state", "endpoint"], message, "use `https://`");
         }
     }
-}
 
-/// Builds the blueprint from a document without errors.
-fn blueprint(raw: &RawBlueprint) -> Option<Blueprint> {
-    let site = |site: &crate::document::raw::RawSite| {
-        let provider = site.provider.clone()?;
-        Some((site.name.parse().ok()?, Site { provider, settings: site.settings.clone() }))
-    };
-    let group = |group: &RawGroup| Some((group.name.parse().ok()?, groups::group(group, raw)?));
-    Some(Blueprint {
-        name: raw.name.as_ref()?.parse().ok()?,
-        sites: raw.sites.iter().map(site).collect::<Option<_>>()?,
-        groups: raw.groups.iter().map(group).collect::<Option<_>>()?,
-        stack: raw.stack.clone(),
-        checks: raw
-            .checks
-            .iter()
-            .map(|(name, check)| Some((name.clone(), check.clone()?)))
-            .collect::<Option<_>>()?,
-        preflight: raw.preflight.clone(),
-        limits: raw.limits,
-        access: raw.access.clone(),
-        state: match &raw.state {
-            FieldValue::Valid(state) => Some(state.clone()),
-            FieldValue::Absent | FieldValue::Invalid => None,
-        },
-    })
+    /// Builds the blueprint. Returns `None` only if the document has an error.
+    fn blueprint(&self) -> Option<Blueprint> {
+        let raw = self.raw;
+        let sites = raw.sites.iter().map(|site| {
+            let provider = site.provider.clone()?;
+            Some((site.name.parse().ok()?, Site { provider, settings: site.settings.clone() }))
+        });
+        let groups =
+            raw.groups.iter().map(|group| Some((group.name.parse().ok()?, self.build_group(group)?)));
+        let checks = raw.checks.iter().map(|(name, check)| Some((name.clone(), check.clone()?)));
+        Some(Blueprint {
+            name: raw.name.as_ref()?.parse().ok()?,
+            sites: sites.collect::<Option<_>>()?,
+            groups: groups.collect::<Option<_>>()?,
+            stack: raw.stack.clone(),
+            checks: checks.collect::<Option<_>>()?,
+            preflight: raw.preflight.clone(),
+            limits: raw.limits,
+            access: raw.access.clone(),
+            state: raw.state.clone(),
+        })
+    }
 }
 
 #[cfg(test)]

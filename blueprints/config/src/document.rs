@@ -26,12 +26,11 @@ pub use finding::{Code, Finding, Findings};
 pub(crate) use finding::{DiagnosticCollector, SpanDiagnostic};
 pub use formats::seconds;
 
-use castrum_model::diagnostic::Severity;
 use castrum_model::diagnostic::is_unprintable;
 use path::{Step, show};
 use raw::RawBlueprint;
 use source::Source;
-pub(crate) use source::Span;
+use source::Span;
 use tree::Node;
 use types::Shape;
 
@@ -41,10 +40,10 @@ pub const BYTES_LIMIT: usize = 1024 * 1024;
 /// A parsed blueprint file with its syntax, type and key diagnostics.
 #[derive(Debug, Clone)]
 pub struct Document {
-    source: Source,
+    pub(crate) source: Source,
     root: Option<Node>,
-    raw: RawBlueprint,
-    diagnostics: DiagnosticCollector,
+    pub(crate) raw: RawBlueprint,
+    pub(crate) diagnostics: DiagnosticCollector,
     /// Whether the tree represents the whole text, without YAML errors.
     intact: bool,
 }
@@ -56,9 +55,7 @@ pub struct Problem {
     pub keys: Vec<String>,
     /// The kind of problem. `Code::Advice` is a warning, and all other codes are errors.
     pub code: Code,
-    /// The description of the problem.
     pub message: String,
-    /// A suggested fix.
     pub hint: Option<String>,
 }
 
@@ -78,7 +75,6 @@ pub fn read(file: &str, bytes: &[u8]) -> Document {
 }
 
 impl Document {
-    /// The file's name.
     pub fn file(&self) -> &str {
         &self.source.file
     }
@@ -88,7 +84,7 @@ impl Document {
         self.diagnostics.clone().into_findings(&self.source.file)
     }
 
-    /// Whether the text is YAML at all.
+    /// Whether the text could be parsed as YAML, even if it is not a valid blueprint.
     pub fn is_yaml(&self) -> bool {
         self.root.is_some()
     }
@@ -104,38 +100,18 @@ impl Document {
         for problem in problems {
             let steps: Vec<Step<'_>> =
                 problem.keys.iter().map(|key| key.parse().map_or(Step::Key(key), Step::Item)).collect();
-            let severity = if problem.code == Code::Advice { Severity::Warning } else { Severity::Error };
-            diagnostics.add(&self.source, || {
-                let diagnostic =
-                    SpanDiagnostic::error(problem.code, self.value_at(&steps), &*problem.message);
-                SpanDiagnostic { severity, ..diagnostic }
-                    .with_path(show(&steps))
-                    .maybe_hint(problem.hint.clone())
+            diagnostics.add_with_code(&self.source, problem.code, || {
+                let diagnostic = SpanDiagnostic::new(problem.code, self.value_at(&steps), &problem.message);
+                diagnostic.with_path(show(&steps)).maybe_hint(problem.hint.as_deref())
             });
         }
         diagnostics.into_findings(&self.source.file)
     }
 
-    pub(crate) fn raw(&self) -> &RawBlueprint {
-        &self.raw
-    }
-
-    pub(crate) fn collected_diagnostics(&self) -> DiagnosticCollector {
-        self.diagnostics.clone()
-    }
-
-    pub(crate) fn source(&self) -> &Source {
-        &self.source
-    }
-
     /// Whether the text has a value at `steps`.
     pub(crate) fn contains(&self, steps: &[Step<'_>]) -> bool {
         let Some(root) = &self.root else { return false };
-        let found = steps.iter().try_fold(root, |node, step| match step {
-            Step::Key(key) => node.entry(key).map(|entry| &entry.value),
-            Step::Item(item) => node.items().get(*item),
-        });
-        found.is_some()
+        steps.iter().try_fold(root, |node, step| Some(node.child(*step)?.0)).is_some()
     }
 
     /// Returns the span of the value at `steps`, or the closest enclosing span.
@@ -148,20 +124,17 @@ impl Document {
         self.locate(steps).0
     }
 
+    /// Returns the spans of the key and of the value at `steps`, or those of the closest enclosing value.
     fn locate(&self, steps: &[Step<'_>]) -> (Span, Span) {
         let Some(mut node) = self.root.as_ref() else { return <(Span, Span)>::default() };
-        let mut at = (node.span, node.span);
+        let mut spans = (node.span, node.span);
         for step in steps {
-            let next = match step {
-                Step::Key(key) => node.entry(key).map(|entry| (&entry.value, Some(entry.key_span))),
-                Step::Item(item) => node.items().get(*item).map(|node| (node, None)),
-            };
-            let Some((value, key)) = next else { return at };
-            let value_at = validate::diagnostic_span(value, key);
-            at = (key.unwrap_or(value_at), value_at);
+            let Some((value, key_span)) = node.child(*step) else { break };
+            let value_span = validate::diagnostic_span(value, key_span);
+            spans = (key_span.unwrap_or(value_span), value_span);
             node = value;
         }
-        at
+        spans
     }
 }
 
@@ -174,28 +147,23 @@ pub(crate) fn is_zone(text: &str) -> bool {
 fn decode_source(file: &str, bytes: &[u8], diagnostics: &mut DiagnosticCollector) -> Option<Source> {
     if bytes.len() > BYTES_LIMIT {
         let message = format!("the file exceeds the blueprint size limit of {} KiB", BYTES_LIMIT / 1024);
-        diagnostics
-            .add(&Source::new(file, ""), || SpanDiagnostic::error(Code::TooLarge, Span::at(0), message));
+        diagnostics.add(&Source::new(file, ""), || SpanDiagnostic::new(Code::TooLarge, Span::at(0), message));
         return None;
     }
-    let text = match std::str::from_utf8(bytes) {
-        Ok(text) => text,
-        Err(error) => {
-            let valid = std::str::from_utf8(&bytes[..error.valid_up_to()]).unwrap_or_default();
-            let byte = bytes.get(error.valid_up_to()).copied().unwrap_or_default();
-            let source = Source::new(file, valid);
-            let message = format!("invalid UTF-8: unexpected byte 0x{byte:02x}");
-            let diagnostic = SpanDiagnostic::error(Code::BadText, Span::at(source.text.len()), message);
-            diagnostics.add(&source, || diagnostic.hint("save the file as UTF-8"));
-            return None;
-        }
-    };
-    let source = Source::new(file, text);
+    // The first chunk is the longest valid prefix and the invalid bytes that follow it, if there are any.
+    let chunk = bytes.utf8_chunks().next();
+    let source = Source::new(file, chunk.as_ref().map_or("", |chunk| chunk.valid()));
+    if let Some(byte) = chunk.and_then(|chunk| chunk.invalid().first()) {
+        let message = format!("invalid UTF-8: unexpected byte 0x{byte:02x}");
+        let diagnostic = SpanDiagnostic::new(Code::BadText, Span::at(source.text.len()), message);
+        diagnostics.add(&source, || diagnostic.hint("save the file as UTF-8"));
+        return None;
+    }
     let refused = |c: char| is_unprintable(c) && !matches!(c, '\n' | '\r' | '\t');
     if let Some((at, c)) = source.text.char_indices().find(|(_, c)| refused(*c)) {
         let message = format!("the invisible character U+{:04X} is not allowed in a blueprint", u32::from(c));
         let diagnostic =
-            SpanDiagnostic::error(Code::BadText, Span { start: at, end: at + c.len_utf8() }, message);
+            SpanDiagnostic::new(Code::BadText, Span { start: at, end: at + c.len_utf8() }, message);
         diagnostics.add(&source, || diagnostic.hint("remove it, or write it as an escape in double quotes"));
         return None;
     }

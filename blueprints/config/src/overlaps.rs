@@ -27,7 +27,7 @@ pub fn overlaps(
     let mut problems = Vec::new();
     for (index, one) in ranges.iter().enumerate() {
         for other in ranges[..index].iter().filter(|other| overlap(one.range, other.range)) {
-            // Point at the value that is in the file.
+            // Report the error at a setting that the blueprint sets, because a default has no position in the file.
             let (one, other) = if one.is_default { (other, one) } else { (one, other) };
             let hint = "change one of the two settings; container ranges must not overlap".to_owned();
             problems.push(conflict(one.keys(), format!("{one} overlaps {other}"), hint));
@@ -91,7 +91,7 @@ pub fn container_ranges(blueprint: &Blueprint, stack: &Stack) -> Vec<ContainerRa
     ranges
 }
 
-/// An error at the setting of `range`: the address of `node` is in the range.
+/// The error that the address of `node` is in the container range `range`, reported at the range's setting.
 pub fn address_conflict(range: &ContainerRange, node: &str, address: IpAddr) -> Problem {
     conflict(range.keys(), format!("the address {address} of {node} is in {range}"), range.hint())
 }

@@ -3,14 +3,14 @@
 //! Templates can use `cluster.{id,name}`, `node.{name,role,address,group,labels}`, `masters` and `nodes`
 //! (lists of `{name,role,address,labels}`), `settings.*`, and the paths `store`, `config` and `pki`.
 //! Bootstrap config templates also use the component's `members`, the flag `existing` (the node joins a
-//! running cluster), and their directory `first`.
+//! running cluster), and the directory `bootstrapConfig`.
 //!
 //! A component whose templates do not mention `node.` is rendered once per role, which keeps rendering linear
 //! in the number of nodes.
 
-mod members;
-mod script;
+mod scripts;
 
+use std::borrow::Cow;
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,34 +21,25 @@ use castrum_model::manifest::{
     ACTIVE_DIR, Assertion, BOOTSTRAP_CONFIG_DIR, Blob, Check, ComponentManifest, DigestCache,
     DirectoryManifest, HttpAssertion, MembershipManifest, OutputManifest, OwnElement, PKI_DIR, Peer,
 };
-use castrum_model::membership::MemberLists;
+use castrum_model::membership::{MemberLists, MemberOrigin};
 use castrum_model::names::{ClusterId, ClusterName, ComponentName, Digest, NodeName, Role};
-use castrum_model::network::{Port, Protocol};
-use handlebars::{Context, Handlebars};
+use castrum_model::network::Protocol;
+use handlebars::{Context, Handlebars, RenderErrorReason};
 use serde_json::{Value, json};
 
 use crate::blueprint::Blueprint;
-use crate::stack::{Component, Stack};
+use crate::stack::{CheckTemplate, Component, ServicePort, Stack};
 
 /// An error while rendering a component.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RenderError {
-    /// A template does not parse.
     #[error("template `{path}`: {message}")]
-    Template {
-        /// The template's path.
-        path: String,
-        /// The parser's error message.
-        message: String,
-    },
-    /// A template fails to render.
-    #[error("component `{component}`, {location}: {message}")]
+    Template { path: String, message: String },
+    #[error("failed to render {location} for component `{component}`: {message}")]
     Render {
-        /// The component.
         component: ComponentName,
-        /// The template or field of the component that failed.
+        /// The template file and line, or the field of `stack.yaml`, that failed.
         location: String,
-        /// The template engine's error message.
         message: String,
     },
 }
@@ -56,15 +47,11 @@ pub enum RenderError {
 /// The template variables for one node.
 #[derive(Debug, Clone, PartialEq)]
 pub struct NodeContext<'a> {
-    /// Its name.
     pub name: &'a NodeName,
-    /// The node's role.
     pub role: Role,
-    /// Its address inside the cluster.
+    /// The node's address inside the cluster.
     pub address: IpAddr,
-    /// The group that declares it.
     pub group: &'a str,
-    /// Labels for workloads.
     pub labels: &'a BTreeMap<String, String>,
 }
 
@@ -91,11 +78,10 @@ impl<'a> ClusterContext<'a> {
     /// Creates the context from the nodes with known addresses, sorted by name.
     pub fn new(nodes: &'a [NodeContext<'a>]) -> Self {
         let masters = nodes.iter().filter(|node| node.role == Role::Master);
-        let (masters, nodes_read) = (masters.map(NodeContext::value).collect(), OnceCell::new());
-        Self { masters, all: nodes, nodes: nodes_read, member_lists: None }
+        let masters = masters.map(NodeContext::value).collect();
+        Self { masters, all: nodes, nodes: OnceCell::new(), member_lists: None }
     }
 
-    /// Adds the member lists of the components.
     #[must_use]
     pub fn with_member_lists(self, member_lists: &'a MemberLists) -> Self {
         Self { member_lists: Some(member_lists), ..self }
@@ -104,6 +90,20 @@ impl<'a> ClusterContext<'a> {
     fn nodes(&self) -> &[Value] {
         self.nodes.get_or_init(|| self.all.iter().map(NodeContext::value).collect())
     }
+
+    /// Returns the members of `name` (all masters if no list is recorded), and whether `node` joins an
+    /// existing cluster.
+    fn members(&self, name: &ComponentName, node: &NodeContext<'_>) -> (Cow<'_, [Value]>, bool) {
+        let member_list = self.member_lists.and_then(|member_lists| member_lists.get(name));
+        let Some(member_list) = member_list.filter(|member_list| !member_list.members.is_empty()) else {
+            return (Cow::Borrowed(&self.masters), false);
+        };
+        let members = member_list.members.iter();
+        let members = members.map(|(name, member)| json!({ "name": name, "address": member.address }));
+        let existing =
+            member_list.members.get(node.name).is_some_and(|member| member.origin == MemberOrigin::Added);
+        (Cow::Owned(members.collect()), existing)
+    }
 }
 
 /// A node's role in forming a component's cluster.
@@ -111,7 +111,6 @@ impl<'a> ClusterContext<'a> {
 pub enum MembershipRole {
     /// The component has no membership, or no bootstrap node has been chosen.
     None,
-    /// This node bootstraps the cluster.
     Bootstrap,
     /// This node joins through the given bootstrap node.
     Join(Peer),
@@ -120,18 +119,21 @@ pub enum MembershipRole {
 /// A rendered component with its digest.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Rendered {
-    /// The component.
     pub manifest: Arc<ComponentManifest>,
-    /// Its digest.
     pub digest: Digest,
+}
+
+impl Rendered {
+    fn new(manifest: ComponentManifest) -> Self {
+        let manifest = manifest.with_digest();
+        Self { digest: manifest.digest.clone(), manifest: Arc::new(manifest) }
+    }
 }
 
 /// The values from the lock file that rendering needs.
 #[derive(Debug, Clone)]
 pub struct RenderInputs {
-    /// The id of the cluster.
     pub cluster: ClusterId,
-    /// The name of the cluster.
     pub name: ClusterName,
     /// One entry for every component of the stack.
     pub components: BTreeMap<ComponentName, ComponentInputs>,
@@ -142,7 +144,6 @@ pub struct RenderInputs {
 pub struct ComponentInputs {
     /// How often the component's cluster has been bootstrapped.
     pub epoch: u64,
-    /// The pinned bundle, if the component has one.
     pub bundle: Option<Blob>,
     /// Earlier bundles that a node must not roll back to.
     pub retired_bundles: BTreeSet<Digest>,
@@ -158,11 +159,9 @@ pub struct Renderer {
 
 #[derive(Debug, Clone)]
 struct PreparedComponent {
-    epoch: u64,
     component: Component,
+    inputs: ComponentInputs,
     wave: u32,
-    bundle: Option<Blob>,
-    retired_bundles: BTreeSet<Digest>,
     settings: Value,
     is_per_node: bool,
     needs_nodes: bool,
@@ -174,26 +173,18 @@ impl Renderer {
         let mut templates = Handlebars::new();
         templates.set_strict_mode(true);
         templates.register_escape_fn(handlebars::no_escape);
-        for (path, text) in &stack.templates {
-            templates
-                .register_template_string(path, text)
-                .map_err(|error| RenderError::Template { path: path.clone(), message: error.to_string() })?;
-        }
-        for component in stack.components.values() {
-            for text in inline_templates(component) {
-                let named = templates.register_template_string(&text, &text);
-                named.map_err(|error| RenderError::Template { path: text, message: error.to_string() })?;
-            }
+        let inline = stack.components.values().flat_map(inline_templates).map(|text| (text.clone(), text));
+        for (path, text) in stack.templates.clone().into_iter().chain(inline) {
+            let registered = templates.register_template_string(&path, text);
+            registered.map_err(|error| RenderError::Template { path, message: error.to_string() })?;
         }
         let chosen = &blueprint.stack.settings;
         let components = stack.components.iter().map(|(name, component)| {
-            let mentions = |word: &str| mentions(component, &stack.templates, word);
+            let mentions = |variable: &str| mentions(component, &stack.templates, variable);
             let prepared = PreparedComponent {
-                epoch: inputs.components[name].epoch,
                 component: component.clone(),
+                inputs: inputs.components[name].clone(),
                 wave: stack.waves[name],
-                bundle: inputs.components[name].bundle.clone(),
-                retired_bundles: inputs.components[name].retired_bundles.clone(),
                 settings: merged_settings(component, chosen.get(name.as_str())),
                 is_per_node: mentions("node.") || !component.bootstrap_config.is_empty(),
                 needs_nodes: mentions("nodes"),
@@ -214,44 +205,41 @@ impl Renderer {
         self.components[name].component.quorum
     }
 
-    /// Whether `name` forms a cluster that exactly one node bootstraps.
+    /// Whether the component `name` forms a cluster that exactly one node bootstraps.
     pub fn has_membership(&self, name: &ComponentName) -> bool {
         self.components[name].component.membership.is_some()
     }
 
-    /// Returns the current bootstrap epoch of `name`.
     pub fn epoch(&self, name: &ComponentName) -> u64 {
-        self.components[name].epoch
+        self.components[name].inputs.epoch
     }
 
-    /// Sets the epoch of a component that is bootstrapped again.
+    /// Sets the epoch of the component `name`, which grows each time that its cluster is bootstrapped again.
     pub fn set_epoch(&mut self, name: &ComponentName, epoch: u64) {
         if let Some(prepared) = self.components.get_mut(name) {
-            prepared.epoch = epoch;
+            prepared.inputs.epoch = epoch;
         }
     }
 
-    /// Whether `name` supports cordoning and draining nodes.
+    /// Whether the component `name` supports cordoning and draining nodes.
     pub fn has_availability(&self, name: &ComponentName) -> bool {
         self.components[name].component.availability.is_some()
     }
 
-    /// The roles that run `name`.
     pub fn roles(&self, name: &ComponentName) -> &BTreeSet<Role> {
         &self.components[name].component.roles
     }
 
-    /// The pinned bundle of `name`.
     pub fn bundle(&self, name: &ComponentName) -> Option<&Blob> {
-        self.components[name].bundle.as_ref()
+        self.components[name].inputs.bundle.as_ref()
     }
 
     /// Earlier bundles of `name` that no node may roll back to once all nodes have been upgraded.
     pub fn retired_bundles(&self, name: &ComponentName) -> &BTreeSet<Digest> {
-        &self.components[name].retired_bundles
+        &self.components[name].inputs.retired_bundles
     }
 
-    /// The wave of `name` in the boot order, starting at 1.
+    /// The wave of the component `name` in the boot order, starting at 1.
     pub fn wave(&self, name: &ComponentName) -> u32 {
         self.components[name].wave
     }
@@ -261,23 +249,35 @@ impl Renderer {
         self.components[name].needs_nodes
     }
 
-    /// Whether `name` has a systemd unit, and therefore a log.
+    /// Whether the component `name` has a systemd unit, and therefore a log.
     pub fn has_process(&self, name: &ComponentName) -> bool {
-        self.components.get(name).is_some_and(|c| c.component.unit.is_some())
+        self.component(name).is_some_and(|component| component.unit.is_some())
     }
 
     /// Returns the interval in seconds of each check of `name`, which applies while the check passes.
     pub fn check_intervals(&self, name: &ComponentName) -> BTreeMap<&str, u32> {
-        let checks = self.components.get(name).into_iter().flat_map(|c| &c.component.checks);
-        checks.map(|check| (check.name.as_str(), check.every)).collect()
+        self.checks(name).map(|check| (check.name.as_str(), check.every)).collect()
     }
 
-    /// Builds the template variables of `name` for one node.
-    fn context(&self, name: &ComponentName, node: &NodeContext<'_>, cluster: &ClusterContext<'_>) -> Context {
+    fn component(&self, name: &ComponentName) -> Option<&Component> {
+        self.components.get(name).map(|prepared| &prepared.component)
+    }
+
+    fn checks(&self, name: &ComponentName) -> impl Iterator<Item = &CheckTemplate> {
+        self.component(name).into_iter().flat_map(|component| &component.checks)
+    }
+
+    /// Creates an expander with the template variables of the component `name` for one node.
+    fn expander<'a>(
+        &'a self,
+        name: &'a ComponentName,
+        node: &NodeContext<'_>,
+        cluster: &ClusterContext<'_>,
+    ) -> TemplateExpander<'a> {
         let PreparedComponent { settings, needs_nodes, .. } = &self.components[name];
         let active = format!("{ACTIVE_DIR}/{name}");
         let (members, existing) = cluster.members(name, node);
-        Context::from(json!({
+        let context = Context::from(json!({
             "members": members,
             "existing": existing,
             "bootstrapConfig": format!("{BOOTSTRAP_CONFIG_DIR}/{name}"),
@@ -289,26 +289,57 @@ impl Renderer {
             "store": format!("{active}/store"),
             "config": format!("{active}/config"),
             "pki": PKI_DIR,
-        }))
+        }));
+        TemplateExpander { templates: &self.templates, component: name, context }
     }
 
     /// Returns the name and description of each upgrade gate of `name` that runs on masters.
     pub fn upgrade_gates(&self, name: &ComponentName) -> impl Iterator<Item = (&str, &str)> {
-        let checks = self.components.get(name).into_iter().flat_map(|c| &c.component.checks);
-        let gates =
-            checks.filter(|c| c.upgrade_gate && (c.roles.is_empty() || c.roles.contains(&Role::Master)));
+        let gates = self.checks(name).filter(|check| check.upgrade_gate && runs_on(check, Role::Master));
         gates.map(|check| (check.name.as_str(), check.description.as_str()))
     }
 
     /// Whether `check` counts towards the health of `name`. Upgrade gates do not.
     pub fn is_health_check(&self, name: &ComponentName, check: &str) -> bool {
-        let checks = self.components.get(name).into_iter().flat_map(|c| &c.component.checks);
-        !checks.filter(|declared| declared.upgrade_gate).any(|declared| declared.name == check)
+        !self.checks(name).any(|declared| declared.upgrade_gate && declared.name == check)
     }
 
-    /// Every component, in order of name.
     pub fn names(&self) -> impl Iterator<Item = &ComponentName> {
         self.components.keys()
+    }
+
+    /// Renders each component for sample nodes of every group, to find undefined variables without a cluster.
+    /// Backup and member scripts are not rendered.
+    pub fn check_templates(&self, blueprint: &Blueprint) -> Result<(), RenderError> {
+        // Seven nodes per group are enough to list every master.
+        let mut samples = Vec::new();
+        for (name, group) in &blueprint.groups {
+            samples.extend((1..=group.count.min(7)).map(|number| (NodeName::of(name, number), name, group)));
+        }
+        let address = IpAddr::from([192, 0, 2, 1]);
+        let nodes = samples.iter().map(|(name, group_name, group)| NodeContext {
+            name,
+            role: group.role,
+            address,
+            group: group_name.as_str(),
+            labels: &group.labels,
+        });
+        let nodes: Vec<_> = nodes.collect();
+        let cluster = ClusterContext::new(&nodes);
+        let mut session = self.session(&cluster);
+        let bootstrap_node = nodes.iter().find(|node| node.role == Role::Master);
+        for node in &nodes {
+            let membership_role = match bootstrap_node {
+                Some(first) if first != node => {
+                    MembershipRole::Join(Peer { name: first.name.clone(), address })
+                }
+                _ => MembershipRole::Bootstrap,
+            };
+            for name in self.names().filter(|name| self.roles(name).contains(&node.role)) {
+                session.render(name, node, membership_role.clone())?;
+            }
+        }
+        Ok(())
     }
 
     /// Starts a rendering session for one cluster state. The session caches results that nodes share.
@@ -326,15 +357,13 @@ pub struct Session<'a> {
 }
 
 impl Session<'_> {
-    /// Renders the component `name` for `node`.
     pub fn render(
         &mut self,
         name: &ComponentName,
         node: &NodeContext<'_>,
         membership_role: MembershipRole,
     ) -> Result<Rendered, RenderError> {
-        let prepared = &self.renderer.components[name];
-        if prepared.is_per_node {
+        if self.renderer.components[name].is_per_node {
             return self.render_one(name, node, membership_role);
         }
         let key = (name.clone(), node.role, membership_role.clone());
@@ -352,28 +381,21 @@ impl Session<'_> {
         node: &NodeContext<'_>,
         membership_role: MembershipRole,
     ) -> Result<Rendered, RenderError> {
-        let PreparedComponent { component, wave, bundle, epoch, .. } = &self.renderer.components[name];
-        let context = self.renderer.context(name, node, self.cluster);
-        let expander =
-            TemplateExpander { templates: &self.renderer.templates, component: name, context: &context };
-        let local = |required: &&ComponentName| {
-            self.renderer.components[*required].component.roles.contains(&node.role)
-        };
-        let rendered = |(path, template): (&String, &String)| Ok((path.clone(), expander.file(template)?));
-        let (config, bootstrap_config) =
-            (component.config.iter().map(rendered), component.bootstrap_config.iter().map(rendered));
-        let manifest = ComponentManifest {
+        let PreparedComponent { component, inputs, wave, .. } = &self.renderer.components[name];
+        let expander = self.renderer.expander(name, node, self.cluster);
+        let is_on_node = |required: &&ComponentName| self.renderer.roles(required).contains(&node.role);
+        Ok(Rendered::new(ComponentManifest {
             name: name.clone(),
             wave: *wave,
-            requires: component.requires.iter().filter(local).cloned().collect(),
-            bundle: bundle.clone(),
+            requires: component.requires.iter().filter(is_on_node).cloned().collect(),
+            bundle: inputs.bundle.clone(),
             account: component.account.clone(),
             directories: directories(component),
-            config: config.collect::<Result<_, RenderError>>()?,
+            config: expander.files(&component.config)?,
             reload: component.reload.clone(),
-            bootstrap_config: bootstrap_config.collect::<Result<_, RenderError>>()?,
+            bootstrap_config: expander.files(&component.bootstrap_config)?,
             unit: component.unit.as_ref().map(|template| expander.file(template)).transpose()?,
-            membership: expander.membership(component, membership_role, *epoch)?,
+            membership: expander.membership(component, membership_role, inputs.epoch)?,
             outputs: expander.outputs(component)?,
             checks: expander.checks(component, node.role)?,
             restore: None,
@@ -381,10 +403,7 @@ impl Session<'_> {
             credentials: None,
             digest: Digest::of(b""),
             digests: DigestCache::default(),
-        };
-        let manifest = manifest.with_digest();
-        let digest = manifest.digest.clone();
-        Ok(Rendered { manifest: Arc::new(manifest), digest })
+        }))
     }
 }
 
@@ -392,26 +411,40 @@ impl Session<'_> {
 struct TemplateExpander<'a> {
     templates: &'a Handlebars<'static>,
     component: &'a ComponentName,
-    context: &'a Context,
+    context: Context,
 }
 
 impl TemplateExpander<'_> {
-    fn error(&self, location: &str, message: &impl ToString) -> RenderError {
-        let (component, message) = (self.component.clone(), message.to_string());
-        RenderError::Render { component, location: location.to_owned(), message }
+    fn error(&self, location: String, error: &handlebars::RenderError) -> RenderError {
+        let message = match error.reason() {
+            RenderErrorReason::MissingVariable(Some(name)) => format!("the variable `{name}` is not defined"),
+            RenderErrorReason::MissingVariable(None) => "a helper reads an undefined variable".to_owned(),
+            reason => reason.to_string(),
+        };
+        RenderError::Render { component: self.component.clone(), location, message }
     }
 
     fn file(&self, template: &str) -> Result<String, RenderError> {
-        self.templates
-            .render_with_context(template, self.context)
-            .map_err(|error| self.error(template, &error))
+        self.templates.render_with_context(template, &self.context).map_err(|error| {
+            // The error may be in a partial that `template` includes.
+            let path = error.template_name.as_deref().unwrap_or(template);
+            let line = error.line_no.map_or(String::new(), |line| format!("line {line} of "));
+            self.error(format!("{line}the template `{path}`"), &error)
+        })
     }
 
+    /// Renders a map from file path to template path into a map from file path to content.
+    fn files(&self, templates: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>, RenderError> {
+        templates.iter().map(|(path, template)| Ok((path.clone(), self.file(template)?))).collect()
+    }
+
+    /// Expands a string from `stack.yaml`. `location` names its field for error messages.
     fn text(&self, location: &str, text: &str) -> Result<String, RenderError> {
         if !text.contains("{{") {
             return Ok(text.to_owned());
         }
-        self.templates.render_with_context(text, self.context).map_err(|error| self.error(location, &error))
+        let rendered = self.templates.render_with_context(text, &self.context);
+        rendered.map_err(|error| self.error(format!("`{location}` in `stack.yaml`"), &error))
     }
 
     fn value(&self, location: &str, value: &Value) -> Result<Value, RenderError> {
@@ -438,8 +471,8 @@ impl TemplateExpander<'_> {
                 ..http.clone()
             }),
             Assertion::Tcp(address) => Assertion::Tcp(self.text(location, address)?),
-            Assertion::Exec(words) => {
-                Assertion::Exec(words.iter().map(|word| self.text(location, word)).collect::<Result<_, _>>()?)
+            Assertion::Exec(args) => {
+                Assertion::Exec(args.iter().map(|arg| self.text(location, arg)).collect::<Result<_, _>>()?)
             }
         })
     }
@@ -472,36 +505,30 @@ impl TemplateExpander<'_> {
         // no node bootstraps.
         let epoch = if chosen { epoch } else { epoch.saturating_sub(1) };
         let is_rebootstrap = chosen && epoch > 0;
-        // A joining node may have to leave and retry.
+        // Give joining nodes the leave calls too, so that they can undo a partial join and retry.
         let leave: &[Call] = if is_rebootstrap || outputs_from.is_some() { &membership.leave } else { &[] };
         let filled = |calls: &[Call]| -> Result<Vec<Call>, RenderError> {
             calls.iter().map(|call| self.call("membership", call)).collect()
         };
         let (calls, leave) = (filled(calls)?, filled(leave)?);
         let member = self.assertion("membership.member", &membership.member)?;
-        let tcp = component
-            .ports
-            .iter()
-            .filter(|port| port.protocol == Protocol::Tcp && is_rebootstrap && !leave.is_empty());
-        let ports = tcp.map(|port| Port { number: port.number, protocol: port.protocol }).collect();
+        let frees_ports = is_rebootstrap && !leave.is_empty();
+        let ports = component.ports.iter().filter(|port| frees_ports && port.protocol == Protocol::Tcp);
+        let ports = ports.map(ServicePort::port).collect();
         Ok(Some(MembershipManifest { member, calls, outputs_from, epoch, leave, ports }))
     }
 
     fn outputs(&self, component: &Component) -> Result<BTreeMap<String, OutputManifest>, RenderError> {
         let outputs = component.outputs.iter().map(|(name, output)| {
-            let call = self.call(&format!("facts.{name}"), &output.call)?;
-            Ok((
-                name.clone(),
-                OutputManifest { call, pointer: output.pointer.clone(), roles: output.roles.clone() },
-            ))
+            let call = self.call(&format!("outputs.{name}"), &output.call)?;
+            let (pointer, roles) = (output.pointer.clone(), output.roles.clone());
+            Ok((name.clone(), OutputManifest { call, pointer, roles }))
         });
         outputs.collect()
     }
 
     fn checks(&self, component: &Component, role: Role) -> Result<Vec<Check>, RenderError> {
-        let here =
-            component.checks.iter().filter(|check| check.roles.is_empty() || check.roles.contains(&role));
-        let checks = here.map(|check| {
+        let checks = component.checks.iter().filter(|check| runs_on(check, role)).map(|check| {
             Ok(Check {
                 name: check.name.clone(),
                 assert: self.assertion(&format!("checks.{}", check.name), &check.assert)?,
@@ -514,13 +541,14 @@ impl TemplateExpander<'_> {
     }
 }
 
+fn runs_on(check: &CheckTemplate, role: Role) -> bool {
+    check.roles.is_empty() || check.roles.contains(&role)
+}
+
 fn directories(component: &Component) -> Vec<DirectoryManifest> {
-    let owner = |dir: &crate::stack::DataDirectory| {
-        dir.owner.clone().or_else(|| component.account.clone()).unwrap_or_else(|| "root".to_owned())
-    };
     let manifests = component.directories.iter().map(|dir| DirectoryManifest {
         path: dir.path.clone(),
-        owner: owner(dir),
+        owner: dir.owner.as_deref().or(component.account.as_deref()).unwrap_or("root").to_owned(),
         mode: u32::from_str_radix(&dir.mode, 8).unwrap_or(0o755),
     });
     manifests.collect()
@@ -545,30 +573,62 @@ fn inline_templates(component: &Component) -> BTreeSet<String> {
     texts
 }
 
-/// Whether a template, check or call of the component mentions `word` inside a `{{ }}`.
-fn mentions(component: &Component, templates: &BTreeMap<String, String>, word: &str) -> bool {
+/// Whether a template, check or call of the component mentions `variable` inside a `{{ }}`.
+fn mentions(component: &Component, templates: &BTreeMap<String, String>, variable: &str) -> bool {
     let paths = component.config.values().chain(component.bootstrap_config.values()).chain(&component.unit);
     let files = paths.filter_map(|path| templates.get(path));
     let data = serde_json::to_string(&(&component.checks, &component.membership, &component.outputs))
         .expect("a component is plain data");
-    files.map(String::as_str).chain([data.as_str()]).any(|text| mentions_in(text, word))
+    files.map(String::as_str).chain([data.as_str()]).any(|text| mentions_in(text, variable))
 }
 
-/// Whether `text` mentions `word` inside a `{{ }}`. A word that ends with a dot matches as a prefix.
-pub fn mentions_in(text: &str, word: &str) -> bool {
-    text.split("{{").skip(1).any(|rest| {
-        let inside = rest.split("}}").next().unwrap_or_default();
-        inside.split(|c: char| !(c.is_alphanumeric() || c == '.' || c == '_')).any(|token| {
-            if word.ends_with('.') {
-                token.starts_with(word) || token == &word[..word.len() - 1]
-            } else {
-                token == word
-            }
-        })
+/// Whether `text` mentions `variable` inside a `{{ }}`. A name that ends with a dot, such as `node.`, matches the
+/// variable and all its fields.
+pub fn mentions_in(text: &str, variable: &str) -> bool {
+    let expressions = text.split("{{").skip(1).map(|rest| rest.split("}}").next().unwrap_or_default());
+    let is_separator = |c: char| !(c.is_alphanumeric() || c == '.' || c == '_');
+    expressions.flat_map(|expression| expression.split(is_separator)).any(|token| {
+        match variable.strip_suffix('.') {
+            Some(parent) => token == parent || token.starts_with(variable),
+            None => token == variable,
+        }
     })
 }
 
 fn merged_settings(component: &Component, chosen: Option<&BTreeMap<String, Value>>) -> Value {
     let value = |name: &String, default: &Value| chosen.and_then(|c| c.get(name)).unwrap_or(default).clone();
     Value::Object(component.settings.iter().map(|(n, s)| (n.clone(), value(n, &s.default))).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::check::check;
+    use crate::document::read;
+    use crate::stack::StackFiles;
+
+    fn check_templates(files: &StackFiles) -> Result<(), RenderError> {
+        let document = read("sim.yaml", include_bytes!("../../examples/sim.yaml"));
+        let blueprint = check(&document).expect("a valid blueprint").blueprint;
+        let stack = Stack::read(files).expect("a valid stack");
+        let unpinned = ComponentInputs { epoch: 0, bundle: None, retired_bundles: BTreeSet::new() };
+        let inputs = RenderInputs {
+            cluster: ClusterId::from_bytes([1; 6]),
+            name: blueprint.name.clone(),
+            components: stack.components.keys().map(|name| (name.clone(), unpinned.clone())).collect(),
+        };
+        Renderer::new(&blueprint, &stack, &inputs)?.check_templates(&blueprint)
+    }
+
+    #[test]
+    fn undefined_variable_is_reported_with_its_template_and_line() {
+        let mut files = crate::stacks::files("swarm").expect("a built-in stack");
+        assert_eq!(check_templates(&files), Ok(()));
+        files.insert("etcd/etcd.env.hbs".to_owned(), "A=1\nB={{settings.typo}}\n".to_owned());
+        assert_eq!(
+            check_templates(&files).expect_err("an undefined variable").to_string(),
+            "failed to render line 2 of the template `etcd/etcd.env.hbs` for component `etcd`: \
+             the variable `settings.typo` is not defined"
+        );
+    }
 }

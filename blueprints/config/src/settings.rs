@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use castrum_model::names::ComponentName;
 use castrum_model::settings::{SettingProblem, check_range, suggestion};
 use serde_json::Value;
 
@@ -41,13 +42,10 @@ pub fn check_stack(choice: &StackConfig, stack: &Stack) -> Vec<Problem> {
     }
     for (name, values) in &choice.settings {
         let Some(component) = stack.components.get(name.as_str()) else {
-            let known: Vec<&str> =
-                stack.components.keys().map(castrum_model::names::ComponentName::as_str).collect();
+            let known: Vec<&str> = stack.components.keys().map(ComponentName::as_str).collect();
             let message = format!("the stack has no component `{name}`");
-            problems.push(locate(
-                SettingProblem::new(name, message, suggestion(name, &known)),
-                &["stack", "settings"],
-            ));
+            let problem = SettingProblem::new(name, message, suggestion(name, &known));
+            problems.push(locate(problem, &["stack", "settings"]));
             continue;
         };
         let known: Vec<&str> = component.settings.keys().map(String::as_str).collect();
@@ -60,7 +58,7 @@ pub fn check_stack(choice: &StackConfig, stack: &Stack) -> Vec<Problem> {
     problems
 }
 
-/// Positions `problem` in a blueprint. `parent` is the path of the `settings` map.
+/// Converts a setting's `problem` to a problem at its path in the blueprint. `parent` is the path of the `settings` map.
 pub fn locate(problem: SettingProblem, parent: &[&str]) -> Problem {
     let keys = parent.iter().map(|key| (*key).to_owned()).chain(problem.path).collect();
     Problem { keys, code: Code::BadValue, message: problem.message, hint: problem.hint }

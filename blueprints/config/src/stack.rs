@@ -8,7 +8,6 @@ mod backup;
 mod changes;
 mod custom_checks;
 mod members;
-mod reload;
 mod setting;
 mod versions;
 
@@ -66,7 +65,7 @@ struct StackDocument {
 }
 
 /// One service of a stack.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Component {
     /// The platform category.
@@ -170,10 +169,11 @@ pub struct SettingRule {
 }
 
 /// The eight categories of the platform layer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Category {
     /// Cluster membership and shared state.
+    #[default]
     ClusterManagement,
     /// Workload scheduling.
     ContainerOrchestration,
@@ -373,7 +373,6 @@ pub struct StackError {
 }
 
 impl ServicePort {
-    /// The port itself.
     pub fn port(&self) -> Port {
         Port { number: self.number, protocol: self.protocol }
     }
@@ -399,9 +398,10 @@ impl Stack {
         }
         let templates = collect_templates(&document.components, files, &mut findings);
         for (name, component) in &document.components {
-            check_component(name, component, &document.components, &mut findings);
-            let problems = reload::problems(component, &templates);
-            findings.extend(problems.map(|problem| format!("components.{name}: {problem}")));
+            let mut report = |text: &str| findings.push(format!("components.{name}: {text}"));
+            members::check(component, &mut report);
+            check_component(component, &document.components, &mut report);
+            check_reload(component, &templates, &mut report);
         }
         let waves = waves(&document.components, &mut findings);
         if !findings.is_empty() {
@@ -415,7 +415,7 @@ impl Stack {
             components: document.components,
             waves,
             templates,
-            digest: Digest::of(&serde_json::to_vec(files).expect("a map of strings is JSON")),
+            digest: Digest::of_json(files),
         })
     }
 
@@ -441,17 +441,13 @@ fn collect_templates(
             component.config.values().chain(component.bootstrap_config.values()).chain(&component.unit);
         let mut pending: Vec<&str> = read.chain(scripts).chain(members).map(String::as_str).collect();
         while let Some(path) = pending.pop() {
-            match files.get(path) {
-                Some(text) => {
-                    if templates.insert(path.to_owned(), text.clone()).is_none() {
-                        pending.extend(partials(text));
-                    }
-                }
-                None => {
-                    findings.push(format!(
-                        "components.{name}: the template `{path}` is not in the stack directory"
-                    ));
-                }
+            let Some(text) = files.get(path) else {
+                findings
+                    .push(format!("components.{name}: the template `{path}` is not in the stack directory"));
+                continue;
+            };
+            if templates.insert(path.to_owned(), text.clone()).is_none() {
+                pending.extend(partials(text));
             }
         }
     }
@@ -464,82 +460,80 @@ fn partials(text: &str) -> impl Iterator<Item = &str> {
 }
 
 fn check_component(
-    name: &ComponentName,
     component: &Component,
     all: &BTreeMap<ComponentName, Component>,
-    findings: &mut Vec<String>,
+    report: &mut impl FnMut(&str),
 ) {
-    let mut report = |text: String| findings.push(format!("components.{name}: {text}"));
-    for problem in members::problems(component) {
-        report(problem.to_owned());
-    }
     if component.roles.is_empty() {
-        report("`roles` is empty, so no node would run the component".into());
+        report("`roles` is empty, so no node would run the component");
     }
-    for required in &component.requires {
-        if !all.contains_key(required) {
-            report(format!("requires `{required}`, which is not a component of this stack"));
-        }
+    for required in component.requires.iter().filter(|required| !all.contains_key(*required)) {
+        report(&format!("requires `{required}`, which is not a component of this stack"));
     }
     if component.unit.is_none() && component.checks.iter().all(|check| check.upgrade_gate) {
-        report("has neither a unit nor a health check, so its health cannot be determined".into());
+        report("has neither a unit nor a health check, so its health cannot be determined");
     }
     if component.backup.is_some() && !component.roles.contains(&Role::Master) {
-        report("has a `backup`, but does not run on masters".into());
+        report("has a `backup`, but does not run on masters");
     }
-    if !(0.0..=1024.0).contains(&component.requirements.cpus) {
-        report(format!("`requirements.cpus` is {}, but must be from 0 to 1024", component.requirements.cpus));
+    let cpus = component.requirements.cpus;
+    if !(0.0..=1024.0).contains(&cpus) {
+        report(&format!("`requirements.cpus` is {cpus}, but must be from 0 to 1024"));
     }
     let mut seen = BTreeSet::new();
-    for check in &component.checks {
-        if !seen.insert(&check.name) || check.name == UNIT_CHECK {
-            report(format!("two checks are named `{}`", check.name));
+    for CheckTemplate { name, every, timeout, roles, assert, .. } in &component.checks {
+        if !seen.insert(name) || name == UNIT_CHECK {
+            report(&format!("two checks are named `{name}`"));
         }
-        if check.every == 0 || check.timeout == 0 {
-            report(format!("check `{}`: `every` and `timeout` must be at least 1 second", check.name));
+        if *every == 0 || *timeout == 0 {
+            report(&format!("check `{name}`: `every` and `timeout` must be at least 1 second"));
         }
-        if !check.roles.is_subset(&component.roles) {
-            report(format!(
-                "check `{}`: `roles` contains a role that does not run the component",
-                check.name
-            ));
+        if !roles.is_subset(&component.roles) {
+            report(&format!("check `{name}`: `roles` contains a role that does not run the component"));
         }
-        if let Assertion::Http(http) = &check.assert
+        if let Assertion::Http(http) = assert
             && let Some(problem) = contradiction(http)
         {
-            report(format!("check `{}`: {problem}", check.name));
+            report(&format!("check `{name}`: {problem}"));
         }
     }
-    component
-        .settings
-        .iter()
-        .flat_map(|(name, setting)| setting.declaration_errors(name))
-        .for_each(&mut report);
+    for error in component.settings.iter().flat_map(|(name, setting)| setting.declaration_errors(name)) {
+        report(&error);
+    }
     for setting in component.changes.settings.keys().filter(|name| !component.settings.contains_key(*name)) {
-        report(format!("`changes` refers to the undeclared setting `{setting}`"));
+        report(&format!("`changes` refers to the undeclared setting `{setting}`"));
     }
     if let Some(rule) = &component.changes.versions
         && !lists_package(component, &rule.package)
     {
-        report(format!("`changes` refers to the package `{}`, which is not in `packages`", rule.package));
+        report(&format!("`changes` refers to the package `{}`, which is not in `packages`", rule.package));
     }
-    for package in unlisted_native_packages(component) {
-        report(format!("`native` refers to the package `{package}`, which is not in `packages`"));
+    if let Some(Source::Deb(deb)) = &component.source {
+        for package in deb.native.difference(&deb.packages) {
+            report(&format!("`native` refers to the package `{package}`, which is not in `packages`"));
+        }
     }
     for dir in &component.directories {
         if !dir.path.starts_with('/') || dir.path.contains("..") {
-            report(format!("directory `{}` is not an absolute path", dir.path));
+            report(&format!("directory `{}` is not an absolute path", dir.path));
         }
         if u32::from_str_radix(&dir.mode, 8).is_err() {
-            report(format!("directory `{}`: mode `{}` is not octal", dir.path, dir.mode));
+            report(&format!("directory `{}`: mode `{}` is not octal", dir.path, dir.mode));
         }
     }
 }
 
-/// Returns the packages in `native` that are missing from `packages`.
-fn unlisted_native_packages(component: &Component) -> Vec<&String> {
-    let Some(Source::Deb(deb)) = &component.source else { return Vec::new() };
-    deb.native.difference(&deb.packages).collect()
+/// Checks that the files in `reload` are config files, and that systemd can reload the component's unit.
+fn check_reload(component: &Component, templates: &BTreeMap<String, String>, report: &mut impl FnMut(&str)) {
+    for path in component.reload.iter().filter(|path| !component.config.contains_key(*path)) {
+        report(&format!("`reload` names `{path}`, which is not in its `config`"));
+    }
+    let unit = component.unit.as_ref().and_then(|path| templates.get(path));
+    let is_reloadable =
+        |unit: &String| unit.contains("\nExecReload=") || unit.contains("\nType=notify-reload");
+    if !component.reload.is_empty() && !unit.is_some_and(is_reloadable) {
+        report("has `reload`, but no unit with `ExecReload` or `Type=notify-reload`");
+    }
 }
 
 fn lists_package(component: &Component, name: &str) -> bool {
@@ -566,27 +560,26 @@ fn contradiction(http: &HttpAssertion) -> Option<&'static str> {
         .then_some("`absent` cannot be combined with `each` or `equals`")
 }
 
-/// Assigns waves by the longest path through `requires`, and reports the components in a cycle.
+/// Assigns each component its boot wave, which is one more than the highest wave of its dependencies. Reports the
+/// components in a dependency cycle.
 fn waves(
     components: &BTreeMap<ComponentName, Component>,
     findings: &mut Vec<String>,
 ) -> BTreeMap<ComponentName, u32> {
     let mut waves: BTreeMap<ComponentName, u32> = BTreeMap::new();
     loop {
-        let ready: Vec<_> = components
-            .iter()
-            .filter(|(name, _)| !waves.contains_key(*name))
-            .filter_map(|(name, component)| {
-                let known = component.requires.iter().filter(|r| components.contains_key(*r));
-                let wave =
-                    known.map(|r| waves.get(r).copied()).try_fold(0, |high, w| w.map(|w| high.max(w)))?;
-                Some((name.clone(), wave + 1))
-            })
-            .collect();
-        if ready.is_empty() {
+        let assigned = waves.len();
+        for (name, component) in components {
+            let known = component.requires.iter().filter(|required| components.contains_key(*required));
+            let required_waves: Option<Vec<u32>> =
+                known.map(|required| waves.get(required).copied()).collect();
+            if let Some(required_waves) = required_waves {
+                waves.insert(name.clone(), required_waves.into_iter().max().unwrap_or(0) + 1);
+            }
+        }
+        if waves.len() == assigned {
             break;
         }
-        waves.extend(ready);
     }
     let stuck: Vec<_> =
         components.keys().filter(|name| !waves.contains_key(*name)).map(ComponentName::as_str).collect();
@@ -594,4 +587,33 @@ fn waves(
         findings.push(format!("components: `requires` has a cycle involving {}", stuck.join(", ")));
     }
     waves
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Stack, StackFiles};
+
+    fn validation_error(reload: &str, unit: &str) -> String {
+        let stack = format!(
+            "apiVersion: castrum.stack/v1\nname: a\nversion: 1.0.0\ndescription: A.\ncomponents:\n  metrics:\n    \
+             category: storage\n    description: A.\n    roles: [master]\n    unit: unit\n    config: {{a.conf: a}}\n    \
+             reload: [{reload}]\n"
+        );
+        let files: StackFiles = [("stack.yaml", stack.as_str()), ("unit", unit), ("a", "a")]
+            .map(|(path, text)| (path.to_owned(), text.to_owned()))
+            .into();
+        Stack::read(&files).map_or_else(|error| error.to_string(), |_| String::new())
+    }
+
+    #[test]
+    fn reload_needs_a_reloadable_unit_and_declared_config_files() {
+        let unit = "[Service]\nExecStart=/a\nExecReload=/bin/kill -HUP $MAINPID\n";
+        assert_eq!(validation_error("a.conf", unit), "");
+        assert_eq!(validation_error("a.conf", "[Service]\nType=notify-reload\nExecStart=/a\n"), "");
+        assert!(validation_error("b.conf", unit).contains("names `b.conf`"));
+        assert!(
+            validation_error("a.conf", "[Service]\nExecStart=/a\n").contains("no unit with `ExecReload`")
+        );
+        assert_eq!(validation_error("", "[Service]\nExecStart=/a\n"), "");
+    }
 }

@@ -43,7 +43,7 @@ const SWARM: &[(&str, &str)] = embed_dir!("swarm":
     "swarm/verify.sh.hbs",
 );
 
-/// The names of the stacks.
+/// The names of the built-in stacks. The first is the default.
 pub const NAMES: [&str; 1] = ["swarm"];
 
 /// Returns the files of the built-in stack `name`, or `None` if there is no such stack.

@@ -14,7 +14,6 @@ use castrum_model::trust::{HOST_KEY_PROOF_SCRIPT, JoinToken};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-/// The text of the agent's systemd unit.
 pub const AGENT_UNIT: &str = include_str!("user_data/castrum-agent.service");
 
 /// The script that mounts additional disks.
@@ -29,7 +28,6 @@ const DISKS_FILE: &str = "/var/lib/castrum/disks.json";
 /// A volume, and where the machine mounts it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BootDisk {
-    /// The provider's id of the volume.
     pub volume: String,
     /// An absolute path.
     pub mount: String,
@@ -55,20 +53,16 @@ pub fn disks(
 /// The inputs for rendering user data.
 #[derive(Debug)]
 pub struct UserDataInputs<'a> {
-    /// The node.
     pub node: &'a NodeName,
     /// The public key lines that may log in.
     pub authorized_keys: Vec<String>,
-    /// The node's token.
     pub token: &'a JoinToken,
-    /// The volumes that it mounts.
     pub disks: Vec<BootDisk>,
     /// The configuration for a node that fetches the agent itself. `None` if the CLI installs the agent over
     /// SSH.
     pub boot_config: Option<&'a BootConfig>,
 }
 
-/// Renders user-data (cloud-init's `#cloud-config`).
 pub fn user_data(input: &UserDataInputs<'_>) -> String {
     let file =
         |path: &str, mode: &str, text: &str| json!({ "path": path, "permissions": mode, "content": text });

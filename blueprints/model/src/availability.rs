@@ -25,7 +25,6 @@ pub enum Availability {
 }
 
 impl Availability {
-    /// The name used in output and JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Active => "active",
@@ -34,7 +33,6 @@ impl Availability {
         }
     }
 
-    /// Whether this is `Active`, the default.
     pub fn is_active(&self) -> bool {
         *self == Self::Active
     }
@@ -50,11 +48,8 @@ impl std::fmt::Display for Availability {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PinnedAvailability {
-    /// The desired availability.
     pub desired: Availability,
-    /// When the operator made the request.
     pub since: Timestamp,
-    /// The reason that the operator gave.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
     /// The drain timeout in seconds; `None` uses the blueprint's `timeouts.drain`.
@@ -65,11 +60,10 @@ pub struct PinnedAvailability {
     pub force: bool,
 }
 
-/// A node's progress towards its desired availability. Omitted from the status of a node that is simply
-/// active.
+/// A node's progress towards its desired availability. Omitted from the status of a node that is active and has
+/// no availability change in progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AvailabilityStatus {
-    /// The desired availability.
     pub desired: Availability,
     /// Whether a master has set the availability and, for a drain, no task is left.
     pub reached: bool,
@@ -204,7 +198,7 @@ pub enum AvailabilityRequest {
 }
 
 impl AvailabilityRequest {
-    /// Whether the node is known to have this availability.
+    /// Whether the outcome of the request shows that the node has `availability`.
     pub fn confirms(self, availability: Availability) -> bool {
         match self {
             Self::NotRequested => availability.is_active(),

@@ -6,7 +6,6 @@ use crate::manifest::{Peer, SignedManifest};
 use crate::names::{ClusterId, Digest, NodeName, Role};
 use crate::network::AGENT_PORT;
 
-/// The path of a node's [`BootConfig`].
 pub const BOOT_FILE: &str = "/var/lib/castrum/boot.json";
 
 /// The path of a node's join token; the agent removes it once it has its certificate.
@@ -16,10 +15,8 @@ pub const TOKEN_FILE: &str = "/var/lib/castrum/token";
 /// file system.
 pub const REENROLL_DIR: &str = "/var/lib/castrum/recovery";
 
-/// The path of the agent binary.
 pub const AGENT_FILE: &str = "/opt/castrum/bin/castrum-agent";
 
-/// The path of the agent's systemd unit.
 pub const AGENT_UNIT_FILE: &str = "/etc/systemd/system/castrum-agent.service";
 
 /// The user that the CLI logs in as. This user has sudo without a password.
@@ -28,17 +25,13 @@ pub const LOGIN_USER: &str = "castrum";
 /// The size limit of user data in bytes. EC2 allows 16 KiB, the lowest limit among the clouds.
 pub const USER_DATA_LIMIT: usize = 16 * 1024;
 
-/// The configuration that an agent needs before its first manifest. Contains no secrets.
+/// The configuration that the node agent needs before its first manifest. Contains no secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BootConfig {
-    /// The version of this file format; see [`Self::FORMAT`].
     pub format_version: u32,
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The name of this node.
     pub node: NodeName,
-    /// The node's role.
     pub role: Role,
     /// Distinguishes this machine from earlier machines with the same node name.
     pub incarnation: u64,
@@ -52,7 +45,6 @@ pub struct BootConfig {
     pub verify_key: String,
     /// The digest of the agent binary, which a machine may download without a certificate.
     pub agent: Option<Digest>,
-    /// The port of the agents' API.
     pub api_port: u16,
     /// The CA certificates of lost keyrings, in PEM. Components may still present certificates from these
     /// CAs. The agent API does not trust them.
@@ -66,12 +58,11 @@ pub struct BootConfig {
     pub verify_keys: Vec<String>,
 }
 
-/// The manifests that a re-enrolling node receives with its new identity. The node or its master already has
-/// them; only the signatures are new.
+/// The manifests that a re-enrolling node receives with its new identity. Their content is what the node or its
+/// master already stores; only the signatures are new.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ResignedManifests {
-    /// The node's current manifest.
     pub current: Option<SignedManifest>,
     /// On a master: the manifests that it relays to other nodes.
     pub relayed: Vec<SignedManifest>,
@@ -80,14 +71,13 @@ pub struct ResignedManifests {
 impl BootConfig {
     /// The format version that this build writes.
     pub const FORMAT: u32 = 1;
-    /// The port of the agents' API.
     pub const PORT: u16 = AGENT_PORT;
 
-    /// Serializes the configuration as JSON.
     pub fn to_text(&self) -> String {
         serde_json::to_string(self).expect("a boot config serializes to JSON")
     }
 }
 
-/// Ends the lines of `authorized_keys` that come from the blueprint's `access.authorizedKeys`, so that the node agent can replace them.
+/// The suffix that marks the lines of `authorized_keys` that come from the blueprint's `access.authorizedKeys`, so
+/// that the node agent can find and replace those lines.
 pub const ACCESS_KEY_SUFFIX: &str = " castrum-access";

@@ -13,7 +13,6 @@ pub enum Severity {
 }
 
 impl Severity {
-    /// The name used in output and JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Error => "error",
@@ -70,34 +69,32 @@ pub fn is_unprintable(c: char) -> bool {
 /// Limits the search for a spelling suggestion, because a hostile file could declare very many names.
 const MAX_CANDIDATES: usize = 200;
 
-/// The word in `known` that is closest to `input`, if any is close enough to be a typo.
+/// The name in `known` that is closest to `input`, if any is close enough to be a typo.
 pub fn closest<'a>(input: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     if input.len() > 60 {
         return None;
     }
     let input = normalize(input);
     let allowed = (input.chars().count() / 3).max(1);
-    let scored = known.into_iter().take(MAX_CANDIDATES).map(|word| {
-        let normalized_word = normalize(word);
+    let scored = known.into_iter().take(MAX_CANDIDATES).map(|candidate| {
+        let normalized = normalize(candidate);
         let shares_prefix =
-            input.len() >= 3 && (normalized_word.starts_with(&input) || input.starts_with(&normalized_word));
-        let distance = strsim::damerau_levenshtein(&input, &normalized_word);
-        (if shares_prefix { distance.min(allowed) } else { distance }, word)
+            input.len() >= 3 && (normalized.starts_with(&input) || input.starts_with(&normalized));
+        let distance = strsim::damerau_levenshtein(&input, &normalized);
+        (if shares_prefix { distance.min(allowed) } else { distance }, candidate)
     });
-    scored
-        .filter(|(distance, _)| *distance <= allowed)
-        .min_by_key(|(distance, _)| *distance)
-        .map(|(_, word)| word)
+    let (distance, nearest) = scored.min_by_key(|(distance, _)| *distance)?;
+    (distance <= allowed).then_some(nearest)
 }
 
-/// A hint that names the closest of `known`.
+/// A "did you mean" hint with the name in `known` that is closest to `input`; `None` if no name is similar.
 pub fn did_you_mean<'a>(input: &str, known: impl IntoIterator<Item = &'a str>) -> Option<String> {
-    closest(input, known).map(|word| format!("did you mean {}?", quote(word)))
+    closest(input, known).map(|name| format!("did you mean {}?", quote(name)))
 }
 
 /// Drops case and separators, so that `open_ports` and `openports` match `openPorts`.
-fn normalize(word: &str) -> String {
-    word.chars().filter(|c| !matches!(c, '-' | '_')).map(|c| c.to_ascii_lowercase()).collect()
+fn normalize(name: &str) -> String {
+    name.chars().filter(|c| !matches!(c, '-' | '_')).map(|c| c.to_ascii_lowercase()).collect()
 }
 
 #[cfg(test)]
@@ -111,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn suggests_only_similar_words() {
+    fn closest_suggests_a_known_name_only_for_a_likely_typo() {
         let known = ["openPorts", "count", "role", "zones"];
         assert_eq!(closest("open_ports", known), Some("openPorts"));
         assert_eq!(closest("cuont", known), Some("count"));

@@ -32,7 +32,6 @@ pub enum RotationStage {
 }
 
 impl RotationStage {
-    /// The name used in output and JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Steady => "steady",
@@ -42,13 +41,12 @@ impl RotationStage {
     }
 }
 
-/// The public side of the keyring.
+/// The cluster's CA certificates, public keys and node certificates: everything in the keyring that is not secret.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PublicKeys {
-    /// The stage of the current rotation.
     pub stage: RotationStage,
-    /// Whether a rotation has ever completed. If so, manifests always list the trusted keys, because the user
-    /// data is outdated.
+    /// Whether a key rotation has ever completed. If so, manifests always list the trusted keys, because the keys
+    /// in a machine's user data are outdated.
     pub rotated: bool,
     /// The trusted CA certificates, in PEM; the first one signs. Empty if there is no keyring.
     pub authorities: Vec<String>,
@@ -56,7 +54,8 @@ pub struct PublicKeys {
     pub verify_keys: Vec<String>,
     /// The `authorized_keys` lines for the CLI's SSH keys; the first is the current key.
     pub login_keys: Vec<String>,
-    /// The CA certificates of lost keyrings, in PEM. Only components still trust them.
+    /// The CA certificates of earlier keyrings that were lost, in PEM. Components still trust these CAs; node
+    /// agents do not.
     pub former_cas: Vec<String>,
     /// The certificate of each node that has joined.
     pub nodes: BTreeMap<NodeName, NodeCertificate>,
@@ -67,14 +66,12 @@ pub struct PublicKeys {
 pub struct NodeCertificate {
     /// The certificate in PEM; `None` if the node still uses the one that it received when it joined.
     pub certificate: Option<String>,
-    /// When the certificate was issued.
     pub issued: Timestamp,
-    /// When the certificate expires.
     pub expires: Timestamp,
     /// Whether the current signing CA issued the certificate.
     pub from_current_ca: bool,
-    /// Whether the previous certificate had expired. Components that use an expired one serve no peer, so the
-    /// renewal does not wait for its turn in the rollout.
+    /// Whether the previous certificate had expired. Peers already reject components that present an expired
+    /// certificate, so the node gets this one at once instead of in rollout order.
     pub replaces_expired: bool,
     /// Whether the keyring has the node's public key, which a renewal needs.
     pub renewable: bool,
@@ -84,14 +81,12 @@ impl PublicKeys {
     /// The credentials for a node's manifest; `None` if the node keeps those that it joined with.
     pub fn credentials(&self, node: &NodeName) -> Option<Arc<Credentials>> {
         let certificate = self.nodes.get(node).and_then(|record| record.certificate.clone());
-        let unchanged_since_join =
-            certificate.is_none() && self.stage == RotationStage::Steady && !self.rotated;
-        if self.authorities.is_empty() || unchanged_since_join {
+        let keys_changed = self.rotated || self.stage != RotationStage::Steady;
+        if self.authorities.is_empty() || (certificate.is_none() && !keys_changed) {
             return None;
         }
         let (mut authorities, mut verify_keys) = (self.authorities.clone(), self.verify_keys.clone());
         // Until the first rotation, the SSH login key comes from the user data.
-        let keys_changed = self.rotated || self.stage != RotationStage::Steady;
         let mut login_keys = if keys_changed { self.login_keys.clone() } else { Vec::new() };
         // Keep the node's credentials unchanged until it has a certificate from the new CA, so that it
         // restarts only once.
@@ -102,9 +97,9 @@ impl PublicKeys {
             verify_keys.reverse();
             login_keys.reverse();
         }
-        let (former, digest) = (self.former_cas.clone(), Digest::of(b""));
+        let (former_cas, digest) = (self.former_cas.clone(), Digest::of(b""));
         let credentials =
-            Credentials { certificate, authorities, former_cas: former, verify_keys, login_keys, digest };
+            Credentials { certificate, authorities, former_cas, verify_keys, login_keys, digest };
         Some(Arc::new(credentials.with_digest()))
     }
 
@@ -120,8 +115,8 @@ impl PublicKeys {
         (record.due_at(node) <= now && !self.needs_rotation()).then_some(Renewal::Age)
     }
 
-    /// Whether components still use certificates from a lost keyring. They would reject a peer with a
-    /// certificate from the new CA, so renewals wait for a rotation, which first makes every node trust both.
+    /// Whether a key rotation must come before any renewal, because components still use certificates from a lost
+    /// keyring. Such components reject certificates from the new CA until a rotation makes them trust both CAs.
     pub fn needs_rotation(&self) -> bool {
         self.stage == RotationStage::Steady && !self.former_cas.is_empty()
     }
@@ -160,7 +155,6 @@ impl PublicKeys {
         next
     }
 
-    /// Returns a copy in which `node` has the given certificate.
     #[must_use]
     pub fn with_certificate(&self, node: &NodeName, record: NodeCertificate) -> Self {
         let mut next = self.clone();
@@ -186,9 +180,8 @@ impl NodeCertificate {
 pub enum Renewal {
     /// A key rotation needs a certificate from the new CA.
     Rotation,
-    /// The certificate has expired.
     Expired,
-    /// About two thirds of its lifetime have passed.
+    /// About two thirds of the certificate's lifetime have passed.
     Age,
 }
 
@@ -215,19 +208,17 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Returns the credentials with `digest` computed.
     #[must_use]
     pub fn with_digest(mut self) -> Self {
         self.digest = Digest::of(b"");
-        self.digest = Digest::of(&serde_json::to_vec(&self).expect("credentials serialize to JSON"));
+        self.digest = Digest::of_json(&self);
         self
     }
 
     /// The digest of the fields that components read. Components read them at startup, so a change needs a
     /// restart.
     pub fn component_digest(&self) -> Digest {
-        let fields = (&self.certificate, &self.authorities, &self.former_cas);
-        Digest::of(&serde_json::to_vec(&fields).expect("credentials serialize to JSON"))
+        Digest::of_json(&(&self.certificate, &self.authorities, &self.former_cas))
     }
 }
 
@@ -258,8 +249,8 @@ mod tests {
         };
         let nodes = BTreeMap::from([(name("agents-1"), node_certificate(1000, 13_000))]);
         let (authorities, verify_keys, login_keys) = (both("CA"), both("key"), both("login"));
-        let former = vec!["lost CA".to_owned()];
-        PublicKeys { stage, rotated: false, authorities, verify_keys, login_keys, former_cas: former, nodes }
+        let former_cas = vec!["lost CA".to_owned()];
+        PublicKeys { stage, rotated: false, authorities, verify_keys, login_keys, former_cas, nodes }
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The manifest: the complete, signed and numbered desired state of one node.
 //!
-//! The agent renders nothing and chooses nothing. The generation only grows: a node rejects an older
+//! The node agent applies a manifest as it is, without rendering templates. The generation only grows: a node rejects an older
 //! generation, and the same generation with different content. Stale, repeated and concurrent CLI runs are
 //! therefore harmless.
 //!
@@ -9,7 +9,6 @@
 //! [`ManifestHeader`]. The digests that a node compares with its own state file are computed on the node,
 //! from the fields that a process reads.
 
-mod placeholder;
 mod signed;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,19 +43,17 @@ pub const BOOTSTRAP_CONFIG_DIR: &str = "/var/lib/castrum/first";
 /// The node's certificates and key: `ca.crt`, `node.crt`, `node.key`; also `admin-ca.crt` on masters and `local.pem` on agents.
 pub const PKI_DIR: &str = "/var/lib/castrum/pki";
 
+/// The incarnation in a placeholder manifest. No machine has this incarnation.
+const NO_MACHINE: &str = "none";
+
 /// The complete desired state of one node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
-    /// [`MANIFEST_FORMAT`].
     pub format_version: u32,
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The cluster's name, for display.
     pub cluster_name: ClusterName,
-    /// The node that this manifest is for.
     pub node: NodeName,
-    /// The node's role.
     pub role: Role,
     /// The machine that this manifest is for, as reported in the node's status; `None` matches any machine. A
     /// replacement with the same node name rejects the manifest, because it does not have its predecessor's
@@ -67,7 +64,6 @@ pub struct Manifest {
     pub generation: u64,
     /// The digest of all fields except `generation` and `bake`. Only [`Self::with_digest`] computes it.
     pub content: Digest,
-    /// The agent binary that the node should run.
     pub agent: Blob,
     /// The masters, sorted by name. The node fetches manifests and blobs from them and sends them its status.
     pub masters: Vec<Peer>,
@@ -81,7 +77,6 @@ pub struct Manifest {
     /// When a change counts as good and when the node rolls it back. With `None`, the node never rolls back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bake: Option<BakePolicy>,
-    /// Whether the node accepts workload.
     #[serde(default, skip_serializing_if = "Availability::is_active")]
     pub availability: Availability,
     /// The node's certificate and trusted keys; `None` keeps those that it joined with.
@@ -96,7 +91,8 @@ pub struct Manifest {
     /// For a batch rollback: the components to revert, with their digests from before the node's last change.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub batch_rollback: BTreeMap<ComponentName, Digest>,
-    /// The components whose wave has started, in boot order.
+    /// The components that the node should run now, in boot order. A component is listed once its boot wave (its
+    /// stage in the cluster's dependency order) has started.
     pub components: Vec<Arc<ComponentManifest>>,
 }
 
@@ -106,11 +102,9 @@ pub struct Manifest {
 pub struct MemberOperation {
     /// Identifies the operation within the component, so that the node performs it only once.
     pub serial: u64,
-    /// The change to make.
     pub kind: MemberChange,
     /// The node to add, promote or remove.
     pub node: NodeName,
-    /// That node's address.
     pub address: IpAddr,
     /// The script that makes the change. The agent runs it as root with `sh -eu`, passing the node's name and
     /// address, and retries it until it succeeds. It runs only while the component is healthy on this node.
@@ -122,7 +116,7 @@ pub struct MemberOperation {
 pub struct BakePolicy {
     /// The time within which all components that ran before the change must be healthy again.
     pub ready_timeout: u32,
-    /// How long those components must then stay healthy.
+    /// How long the components must stay healthy before the node keeps the change.
     pub min_healthy: u32,
     /// The time allowed to drain the node before a component that runs tasks is restarted; 0 disables
     /// draining.
@@ -137,33 +131,47 @@ pub struct BakePolicy {
     pub batch: Option<Batch>,
 }
 
-/// Agents that receive a change in the same round.
+/// Agent nodes that receive a change in the same round.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Batch {
-    /// The unique name of the batch.
     pub name: String,
-    /// Earlier batches that were still draining a node when this batch started. This batch also rolls back
-    /// with them.
+    /// Earlier batches that were still draining a node when this batch started. If one of those batches is rolled
+    /// back, this batch is rolled back too.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub overlapping: BTreeSet<String>,
 }
 
 impl Manifest {
+    pub fn component(&self, name: &ComponentName) -> Option<&ComponentManifest> {
+        self.components.iter().map(AsRef::as_ref).find(|component| component.name == *name)
+    }
+
     /// Returns the manifest with `content` computed. The components must already have their digests.
     #[must_use]
     pub fn with_digest(mut self) -> Self {
-        let (generation, components) =
-            (std::mem::take(&mut self.generation), std::mem::take(&mut self.components));
-        // The bake policy is not part of the content.
+        let generation = std::mem::take(&mut self.generation);
+        let components = std::mem::take(&mut self.components);
         let bake = self.bake.take();
         self.content = Digest::of(b"");
         let digests: Vec<&Digest> = components.iter().map(|component| &component.digest).collect();
         let restores: Vec<_> = components.iter().filter_map(|component| component.restore.as_ref()).collect();
-        // The requirements contain hints, so their own digest stands in for them.
+        // Hash the requirements' own digest, which omits their hints, so that rewording a hint changes nothing.
         let preflight = self.preflight.take();
-        let content =
-            digest_of(&(&self, digests, restores, preflight.as_ref().map(|preflight| &preflight.digest)));
+        let preflight_digest = preflight.as_ref().map(|preflight| &preflight.digest);
+        let content = Digest::of_json(&(&self, digests, restores, preflight_digest));
         Self { generation, content, preflight, bake, components, ..self }
+    }
+
+    /// Turns the manifest into a placeholder without components. A placeholder supersedes earlier generations but
+    /// matches no machine, so a node that receives one keeps its current manifest.
+    #[must_use]
+    pub fn into_placeholder(self) -> Self {
+        let incarnation = Some(NO_MACHINE.to_owned());
+        Self { incarnation, member_operations: BTreeMap::new(), components: Vec::new(), ..self }.with_digest()
+    }
+
+    pub fn is_placeholder(&self) -> bool {
+        self.incarnation.as_deref() == Some(NO_MACHINE)
     }
 
     /// The digest that `component` should be applied with: its own, or the previous one during a batch
@@ -175,15 +183,12 @@ impl Manifest {
     /// Returns `component` and its transitive dependencies on this node.
     pub fn with_dependencies(&self, component: &ComponentName) -> BTreeSet<&ComponentName> {
         let mut dependencies = BTreeSet::new();
+        let mut required = BTreeSet::from([component]);
         // Dependents come after their dependencies, so one reverse pass is enough.
         for other in self.components.iter().rev() {
-            let required = || {
-                self.components
-                    .iter()
-                    .any(|c| dependencies.contains(&c.name) && c.requires.contains(&other.name))
-            };
-            if other.name == *component || required() {
+            if required.contains(&other.name) {
                 dependencies.insert(&other.name);
+                required.extend(&other.requires);
             }
         }
         dependencies
@@ -194,19 +199,15 @@ impl Manifest {
         let mut dependents: BTreeSet<&ComponentName> = BTreeSet::new();
         // Dependencies come before their dependents, so one pass is enough.
         for component in &self.components {
-            if component
-                .requires
-                .iter()
-                .any(|required| required == dependency || dependents.contains(required))
-            {
+            if component.requires.iter().any(|name| name == dependency || dependents.contains(name)) {
                 dependents.insert(&component.name);
             }
         }
         dependents
     }
 
-    /// The dependents of `dependency` that have a membership of their own. Those memberships are lost with
-    /// that of `dependency`.
+    /// The dependents of `dependency` that join a cluster of their own. When the node loses its membership in
+    /// `dependency`, it also loses its membership in these components.
     pub fn dependents_with_membership(
         &self,
         dependency: &ComponentName,
@@ -220,9 +221,8 @@ impl Manifest {
 /// The name and address of a node.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Peer {
-    /// Its name.
     pub name: NodeName,
-    /// Its address inside the cluster.
+    /// The node's address inside the cluster.
     pub address: IpAddr,
 }
 
@@ -230,7 +230,6 @@ pub struct Peer {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ComponentManifest {
-    /// The component.
     pub name: ComponentName,
     /// The component's position in the boot order.
     pub wave: u32,
@@ -238,9 +237,8 @@ pub struct ComponentManifest {
     pub requires: BTreeSet<ComponentName>,
     /// The archive with the component's files; `None` if it has no files.
     pub bundle: Option<Blob>,
-    /// The system account that it runs as.
+    /// The system account that the component runs as; `None` means root.
     pub account: Option<String>,
-    /// Data directories.
     pub directories: Vec<DirectoryManifest>,
     /// Rendered config files, by path in the config tree.
     pub config: BTreeMap<String, String>,
@@ -254,11 +252,9 @@ pub struct ComponentManifest {
     pub bootstrap_config: BTreeMap<String, String>,
     /// The rendered systemd unit `castrum-<name>.service`.
     pub unit: Option<String>,
-    /// How the component joins its cluster.
     pub membership: Option<MembershipManifest>,
     /// Values that this node provides to peers, such as join tokens.
     pub outputs: BTreeMap<String, OutputManifest>,
-    /// The component's health checks and upgrade gates.
     pub checks: Vec<Check>,
     /// A snapshot to restore the component's data from, once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -314,20 +310,21 @@ impl ComponentManifest {
         self.checks.iter().filter(|check| !check.upgrade_gate)
     }
 
-    /// Returns the component with `digest` computed.
     #[must_use]
     pub fn with_digest(mut self) -> Self {
         let (bootstrap_config, restore) = (std::mem::take(&mut self.bootstrap_config), self.restore.take());
         self.digest = Digest::of(b"");
-        self.digest = digest_of(&self);
+        self.digest = Digest::of_json(&self);
         Self { bootstrap_config, restore, ..self }
     }
 
     /// The digest of all inputs of the process. A change needs a restart or a reload.
     pub fn process_digest(&self) -> Digest {
         let compute = || match &self.credentials {
-            None => digest_of(&(&self.bundle, &self.account, &self.config, &self.unit)),
-            Some(compute) => digest_of(&(&self.bundle, &self.account, &self.config, &self.unit, compute)),
+            None => Digest::of_json(&(&self.bundle, &self.account, &self.config, &self.unit)),
+            Some(credentials) => {
+                Digest::of_json(&(&self.bundle, &self.account, &self.config, &self.unit, credentials))
+            }
         };
         self.digests.process.get_or_init(compute).clone()
     }
@@ -338,29 +335,22 @@ impl ComponentManifest {
         let compute = || {
             let config = self.config.iter().filter(|(path, _)| !self.reload.contains(*path));
             let config: BTreeMap<_, _> = config.collect();
-            digest_of(&(&self.bundle, &self.account, config, &self.unit, &self.credentials))
+            Digest::of_json(&(&self.bundle, &self.account, config, &self.unit, &self.credentials))
         };
         (!self.reload.is_empty()).then(|| self.digests.restart.get_or_init(compute).clone())
     }
 
-    /// The digest of its unit.
     pub fn unit_digest(&self) -> Digest {
-        self.digests.unit.get_or_init(|| digest_of(&self.unit)).clone()
+        self.digests.unit.get_or_init(|| Digest::of_json(&self.unit)).clone()
     }
 
-    /// The digest of its config and its unit.
     pub fn config_digest(&self) -> Digest {
-        self.digests.config.get_or_init(|| digest_of(&(&self.config, &self.unit))).clone()
+        self.digests.config.get_or_init(|| Digest::of_json(&(&self.config, &self.unit))).clone()
     }
 
-    /// The name of its systemd unit.
     pub fn unit_name(&self) -> String {
         format!("castrum-{}.service", self.name)
     }
-}
-
-fn digest_of(data: &impl Serialize) -> Digest {
-    Digest::of(&serde_json::to_vec(data).expect("a manifest serializes to JSON"))
 }
 
 /// A request to replace a component's data with a snapshot.
@@ -369,7 +359,6 @@ fn digest_of(data: &impl Serialize) -> Digest {
 pub struct RestoreManifest {
     /// Identifies the restore, so that the node performs it only once.
     pub id: String,
-    /// The snapshot to restore.
     pub snapshot: Blob,
     /// The restore script. The agent runs it as root with `sh -eu` while the component is stopped, passing
     /// the snapshot path and `id`.
@@ -379,9 +368,8 @@ pub struct RestoreManifest {
 /// A content-addressed file: a zstd-compressed tar archive.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Blob {
-    /// The digest of its bytes.
     pub digest: Digest,
-    /// How many bytes it has.
+    /// The archive's size in bytes.
     pub size: u64,
 }
 
@@ -390,9 +378,7 @@ pub struct Blob {
 pub struct DirectoryManifest {
     /// An absolute path.
     pub path: String,
-    /// The owning account.
     pub owner: String,
-    /// The permission bits.
     pub mode: u32,
 }
 
@@ -412,7 +398,7 @@ pub struct MembershipManifest {
     /// The calls that leave the cluster of an earlier epoch, or undo a partial join, in order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub leave: Vec<Call>,
-    /// The TCP ports that are free again once the node has left.
+    /// The TCP ports that are free again once the node has left the component's cluster.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub ports: BTreeSet<Port>,
 }
@@ -460,7 +446,7 @@ pub struct HttpAssertion {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub having: Option<String>,
     /// Expects the value at `pointer` to be missing, null or empty.
-    #[serde(default, skip_serializing_if = "is_false")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub absent: bool,
     /// Detects the leader. The JSON pointer to the node's own name: the node is the leader if that equals the
     /// value at `pointer`. With `own`: the pointer to a flag in the node's element that is `true` on the
@@ -485,15 +471,9 @@ pub struct OwnElement {
     pub equals: String,
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
-fn is_false(flag: &bool) -> bool {
-    !flag
-}
-
 /// A value that a node provides to peers of the given roles.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct OutputManifest {
-    /// The call that reads the value.
     pub call: Call,
     /// The JSON pointer to the value in the response.
     pub pointer: String,
@@ -507,9 +487,8 @@ pub const FAILING_CHECK_SECONDS: u32 = 30;
 /// A health check or upgrade gate that a node runs periodically.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Check {
-    /// Its name, unique in the component.
+    /// Unique within the component.
     pub name: String,
-    /// The probe to run.
     pub assert: Assertion,
     /// Seconds between runs while the check passes.
     pub every: u32,
@@ -517,6 +496,6 @@ pub struct Check {
     pub timeout: u32,
     /// Whether this check only decides if masters may be changed now. An upgrade gate does not affect the
     /// component's health.
-    #[serde(default, skip_serializing_if = "is_false")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub upgrade_gate: bool,
 }

@@ -1,4 +1,4 @@
-//! Member lists of components that masters form a cluster in, such as the quorum store.
+//! The member lists of clustered components that run on the masters, such as etcd.
 //!
 //! ```text
 //! (pinned at bootstrap) ──▶ members ──change pinned──▶ requested from a member ──completed──▶ new members ──▶ ...
@@ -25,9 +25,7 @@ pub type MemberLists = BTreeMap<ComponentName, MemberList>;
 pub struct MemberList {
     /// Incremented by every update.
     pub serial: u64,
-    /// The members, by node name.
     pub members: BTreeMap<NodeName, Member>,
-    /// The change in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub change: Option<PendingMemberChange>,
 }
@@ -39,7 +37,6 @@ pub struct MemberList {
 pub struct Member {
     /// The address that the other members use for this member.
     pub address: IpAddr,
-    /// How the node became a member.
     pub origin: MemberOrigin,
     /// Whether the member is a non-voting learner.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -62,11 +59,9 @@ pub enum MemberOrigin {
 pub struct PendingMemberChange {
     /// The existing member that performs the change.
     pub executor: NodeName,
-    /// The change to make.
     pub kind: MemberChange,
     /// The node to add, promote or remove.
     pub node: NodeName,
-    /// That node's address.
     pub address: IpAddr,
 }
 
@@ -76,14 +71,11 @@ pub struct PendingMemberChange {
 pub enum MemberChange {
     /// Add a member, as a learner if the component supports learners.
     Add,
-    /// Promote a learner to a voter.
     Promote,
-    /// Remove a member.
     Remove,
 }
 
 impl MemberChange {
-    /// The name used in output and JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Add => "add",
@@ -94,7 +86,6 @@ impl MemberChange {
 }
 
 impl MemberList {
-    /// The voting members.
     pub fn voters(&self) -> impl Iterator<Item = (&NodeName, &Member)> {
         self.members.iter().filter(|(_, member)| !member.is_learner)
     }
@@ -110,10 +101,9 @@ impl MemberList {
     pub fn complete_change(&self) -> Self {
         let mut next = Self { serial: self.serial + 1, members: self.members.clone(), change: None };
         let Some(PendingMemberChange { kind, node, address, .. }) = self.change.clone() else { return next };
-        let origin = MemberOrigin::Added;
         match kind {
             MemberChange::Add => {
-                next.members.insert(node, Member { address, origin, is_learner: true });
+                next.members.insert(node, Member { address, origin: MemberOrigin::Added, is_learner: true });
             }
             MemberChange::Promote => {
                 if let Some(member) = next.members.get_mut(&node) {
@@ -128,18 +118,15 @@ impl MemberList {
     /// Returns the list for a re-bootstrap: every member is an initial voter, and no change is pending.
     #[must_use]
     pub fn rebootstrapped(&self) -> Self {
-        let initial_voter = |member: &Member| Member {
-            address: member.address,
-            origin: MemberOrigin::Bootstrap,
-            is_learner: false,
-        };
-        let members =
-            self.members.iter().map(|(node, member)| (node.clone(), initial_voter(member))).collect();
+        let mut members = self.members.clone();
+        for member in members.values_mut() {
+            member.origin = MemberOrigin::Bootstrap;
+            member.is_learner = false;
+        }
         Self { serial: self.serial + 1, members, change: None }
     }
 
-    /// Returns the list without the `lost` members. For components in which dropping a member does not affect
-    /// quorum.
+    /// Returns the list without the `lost` members. Use this only if dropping a member cannot affect quorum.
     #[must_use]
     pub fn without_members(&self, lost: &BTreeSet<NodeName>) -> Self {
         let mut next = Self { serial: self.serial + 1, ..self.clone() };
@@ -155,7 +142,7 @@ impl MemberList {
         next
     }
 
-    /// The member for `node`, if it has this address.
+    /// The member for `node`, or `None` if the list has no such member or has a different address for it.
     pub fn member_at(&self, node: &NodeName, address: IpAddr) -> Option<&Member> {
         self.members.get(node).filter(|member| member.address == address)
     }

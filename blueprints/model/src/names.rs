@@ -13,11 +13,17 @@ use sha2::{Digest as _, Sha256};
 
 /// A string is not a valid name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{text}` is not a valid {what}: {rule}")]
+#[error("`{text}` is not a valid {kind}: {rule}")]
 pub struct NameError {
-    what: &'static str,
+    kind: &'static str,
     text: String,
     rule: &'static str,
+}
+
+impl NameError {
+    fn new(kind: &'static str, text: &str, rule: &'static str) -> Self {
+        Self { kind, text: text.chars().take(80).collect(), rule }
+    }
 }
 
 /// The rule for names, as error messages state it.
@@ -36,15 +42,43 @@ pub fn is_label(text: &str) -> bool {
         && bytes.iter().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || *b == b'-')
 }
 
+/// Implements `Debug` and the `String` conversions that serde needs, from a type's `Display` and `FromStr`.
+macro_rules! text_type {
+    ($type:ident) => {
+        impl TryFrom<String> for $type {
+            type Error = <Self as FromStr>::Err;
+            fn try_from(text: String) -> Result<Self, Self::Error> {
+                text.parse()
+            }
+        }
+
+        impl From<$type> for String {
+            fn from(value: $type) -> String {
+                value.to_string()
+            }
+        }
+
+        impl fmt::Debug for $type {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                write!(f, "{}({self})", stringify!($type))
+            }
+        }
+    };
+}
+pub(crate) use text_type;
+
+/// Defines a string type whose values pass `$is_valid`, or by default match [`LABEL_PATTERN`].
 macro_rules! name {
-    ($(#[$doc:meta])* $type:ident, $what:literal) => {
+    ($(#[$doc:meta])* $type:ident, $kind:literal) => {
+        name!($(#[$doc])* $type, $kind, is_label, LABEL_RULE);
+    };
+    ($(#[$doc:meta])* $type:ident, $kind:literal, $is_valid:path, $rule:expr) => {
         $(#[$doc])*
         #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         #[serde(try_from = "String", into = "String")]
         pub struct $type(String);
 
         impl $type {
-            /// The name as text.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -53,24 +87,7 @@ macro_rules! name {
         impl FromStr for $type {
             type Err = NameError;
             fn from_str(text: &str) -> Result<Self, NameError> {
-                if is_label(text) {
-                    Ok(Self(text.to_owned()))
-                } else {
-                    Err(NameError { what: $what, text: text.chars().take(80).collect(), rule: LABEL_RULE })
-                }
-            }
-        }
-
-        impl TryFrom<String> for $type {
-            type Error = NameError;
-            fn try_from(text: String) -> Result<Self, NameError> {
-                text.parse()
-            }
-        }
-
-        impl From<$type> for String {
-            fn from(name: $type) -> String {
-                name.0
+                if $is_valid(text) { Ok(Self(text.to_owned())) } else { Err(NameError::new($kind, text, $rule)) }
             }
         }
 
@@ -80,11 +97,7 @@ macro_rules! name {
             }
         }
 
-        impl fmt::Debug for $type {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write!(f, "{}({})", stringify!($type), self.0)
-            }
-        }
+        text_type!($type);
 
         impl Borrow<str> for $type {
             fn borrow(&self) -> &str {
@@ -122,33 +135,19 @@ impl NodeName {
     }
 }
 
-/// The identity of a cluster: 12 random hexadecimal digits, generated once and pinned in `castrum.lock`.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
-pub struct ClusterId(String);
+name!(
+    /// The identity of a cluster: 12 random hexadecimal digits, generated once and pinned in `castrum.lock`.
+    ClusterId, "cluster id", is_cluster_id, "12 hexadecimal digits in lower case"
+);
 
 impl ClusterId {
-    /// Builds an ID from six random bytes.
-    pub fn from_bytes(bytes: [u8; 6]) -> Self {
-        Self(hex(&bytes))
-    }
-
-    /// The id as text.
-    pub fn as_str(&self) -> &str {
-        &self.0
+    pub fn from_bytes(random: [u8; 6]) -> Self {
+        Self(hex(&random))
     }
 }
 
-impl FromStr for ClusterId {
-    type Err = NameError;
-    fn from_str(text: &str) -> Result<Self, NameError> {
-        if text.len() == 12 && is_hex(text) {
-            Ok(Self(text.to_owned()))
-        } else {
-            let rule = "12 hexadecimal digits in lower case";
-            Err(NameError { what: "cluster id", text: text.chars().take(80).collect(), rule })
-        }
-    }
+fn is_cluster_id(text: &str) -> bool {
+    text.len() == 12 && is_hex(text)
 }
 
 /// A SHA-256 digest (FIPS 180-4) as 64 hexadecimal digits. Clones share the allocation, because digests are
@@ -158,12 +157,16 @@ impl FromStr for ClusterId {
 pub struct Digest(Arc<[u8; 64]>);
 
 impl Digest {
-    /// The digest of `bytes`.
     pub fn of(bytes: &[u8]) -> Self {
         Self::from_bytes(Sha256::digest(bytes).into())
     }
 
-    /// The digest whose 32 raw bytes are given.
+    /// The digest of the JSON encoding of `data`. Panics if `data` has no such encoding.
+    pub fn of_json(data: &impl Serialize) -> Self {
+        Self::of(&serde_json::to_vec(data).expect("the digested data serializes to JSON"))
+    }
+
+    /// Wraps the 32 raw bytes of a digest that was computed elsewhere.
     pub fn from_bytes(bytes: [u8; 32]) -> Self {
         let mut digits = [0; 64];
         for (pair, byte) in digits.chunks_exact_mut(2).zip(bytes) {
@@ -172,7 +175,6 @@ impl Digest {
         Self(Arc::new(digits))
     }
 
-    /// The 64 digits.
     pub fn as_str(&self) -> &str {
         std::str::from_utf8(&*self.0).expect("hexadecimal digits are ASCII")
     }
@@ -194,41 +196,17 @@ impl FromStr for Digest {
     fn from_str(text: &str) -> Result<Self, NameError> {
         match <[u8; 64]>::try_from(text.as_bytes()) {
             Ok(digits) if is_hex(text) => Ok(Self(Arc::new(digits))),
-            _ => {
-                let rule = "64 hexadecimal digits in lower case";
-                Err(NameError { what: "sha256 digest", text: text.chars().take(80).collect(), rule })
-            }
+            _ => Err(NameError::new("sha256 digest", text, "64 hexadecimal digits in lower case")),
         }
     }
 }
 
-macro_rules! text_type {
-    ($type:ident) => {
-        impl TryFrom<String> for $type {
-            type Error = NameError;
-            fn try_from(text: String) -> Result<Self, NameError> {
-                text.parse()
-            }
-        }
-        impl From<$type> for String {
-            fn from(value: $type) -> String {
-                value.as_str().to_owned()
-            }
-        }
-        impl fmt::Display for $type {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.pad(self.as_str())
-            }
-        }
-        impl fmt::Debug for $type {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write!(f, "{}({})", stringify!($type), self.as_str())
-            }
-        }
-    };
+impl fmt::Display for Digest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.as_str())
+    }
 }
 
-text_type!(ClusterId);
 text_type!(Digest);
 
 /// Identifies a resource within its cluster by site, kind and name, as in `here/machine/masters-1`.
@@ -238,11 +216,9 @@ text_type!(Digest);
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ResourcePath {
-    /// The site that the resource is in.
     pub site: SiteName,
-    /// The kind of resource.
     pub kind: ResourceKind,
-    /// Its name, unique among its kind in the site.
+    /// Unique among the resources of the same kind in the site.
     pub name: String,
 }
 
@@ -252,7 +228,6 @@ impl ResourcePath {
         Self { site: site.clone(), kind: ResourceKind::Machine, name: node.to_string() }
     }
 
-    /// The node that runs on this resource, if the resource is a machine.
     pub fn node(&self) -> Option<NodeName> {
         (self.kind == ResourceKind::Machine).then(|| self.name.parse().ok()).flatten()
     }
@@ -264,41 +239,19 @@ impl fmt::Display for ResourcePath {
     }
 }
 
-impl fmt::Debug for ResourcePath {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ResourcePath({self})")
-    }
-}
-
-impl TryFrom<String> for ResourcePath {
-    type Error = NameError;
-    fn try_from(text: String) -> Result<Self, NameError> {
-        text.parse()
-    }
-}
-
-impl From<ResourcePath> for String {
-    fn from(path: ResourcePath) -> String {
-        path.to_string()
-    }
-}
+text_type!(ResourcePath);
 
 impl FromStr for ResourcePath {
     type Err = NameError;
     fn from_str(text: &str) -> Result<Self, NameError> {
-        let bad = || NameError {
-            what: "resource path",
-            text: text.chars().take(120).collect(),
-            rule: "write SITE/KIND/NAME",
+        let parse = || {
+            let (site, rest) = text.split_once('/')?;
+            let (kind, name) = rest.split_once('/').filter(|(_, name)| !name.is_empty())?;
+            let kind = ResourceKind::ALL.into_iter().find(|known| known.as_str() == kind)?;
+            Some(Self { site: site.parse().ok()?, kind, name: name.to_owned() })
         };
-        let mut parts = text.splitn(3, '/');
-        let (site, kind, name) = (parts.next(), parts.next(), parts.next());
-        let (Some(site), Some(kind), Some(name)) = (site, kind, name) else { return Err(bad()) };
-        let kind = ResourceKind::ALL.into_iter().find(|k| k.as_str() == kind).ok_or_else(bad)?;
-        if name.is_empty() {
-            return Err(bad());
-        }
-        Ok(Self { site: site.parse().map_err(|_| bad())?, kind, name: name.to_owned() })
+        let (kind, rule) = ("resource path", "write SITE/KIND/NAME");
+        parse().ok_or_else(|| NameError { kind, text: text.chars().take(120).collect(), rule })
     }
 }
 
@@ -306,25 +259,16 @@ impl FromStr for ResourcePath {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ResourceKind {
-    /// A machine image.
     Image,
-    /// A private network.
     Network,
-    /// A public address.
     Address,
-    /// A subnet of a network.
     Subnet,
-    /// A set of packet filter rules.
     Firewall,
     /// An SSH public key registered with the provider.
     Key,
-    /// A placement group.
     Placement,
-    /// A block volume.
     Volume,
-    /// A load balancer.
     LoadBalancer,
-    /// A machine.
     Machine,
 }
 
@@ -343,7 +287,6 @@ impl ResourceKind {
         Self::Machine,
     ];
 
-    /// The name used in resource paths and output.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Image => "image",
@@ -382,7 +325,6 @@ impl Role {
     /// Every role, masters first.
     pub const ALL: [Self; 3] = [Self::Master, Self::Agent, Self::PublicAgent];
 
-    /// The name used in blueprints and output.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Master => "master",
@@ -395,9 +337,8 @@ impl Role {
 impl FromStr for Role {
     type Err = NameError;
     fn from_str(text: &str) -> Result<Self, NameError> {
-        let rule = "use `master`, `agent` or `public-agent`";
-        let bad = || NameError { what: "role", text: text.chars().take(80).collect(), rule };
-        Self::ALL.into_iter().find(|role| role.as_str() == text).ok_or_else(bad)
+        let role = Self::ALL.into_iter().find(|role| role.as_str() == text);
+        role.ok_or_else(|| NameError::new("role", text, "use `master`, `agent` or `public-agent`"))
     }
 }
 
@@ -418,14 +359,12 @@ impl Timestamp {
         self.0.saturating_sub(earlier.0)
     }
 
-    /// The point `millis` milliseconds later.
     #[must_use]
     pub fn plus(self, millis: u64) -> Self {
         Self(self.0.saturating_add(millis))
     }
 }
 
-/// Encodes `bytes` as lower-case hexadecimal digits.
 pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().copied().flat_map(hex_pair).map(char::from).collect()
 }

@@ -7,16 +7,20 @@ use serde::{Deserialize, Serialize};
 
 pub use ipnet::Ipv4Net;
 
-/// The port of the agent's own API (mutual TLS).
+/// The port of the node agent's own API (mutual TLS).
 pub const AGENT_PORT: u16 = 7443;
 
-/// A port with its protocol.
+/// A port number (1 to 65535) with its protocol. Displayed as `8080/tcp`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Port {
-    /// The number, 1 to 65535.
     pub number: u16,
-    /// The transport protocol.
     pub protocol: Protocol,
+}
+
+impl fmt::Display for Port {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.number, self.protocol.as_str())
+    }
 }
 
 /// A transport protocol.
@@ -30,7 +34,6 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// The lower-case protocol name.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Tcp => "tcp",
@@ -39,8 +42,8 @@ impl Protocol {
     }
 }
 
-/// Special-purpose ranges (RFC 6890) that no node or container network may use. Forecasts take their placeholder
-/// addresses from the benchmarking range.
+/// Special-purpose ranges (RFC 6890) that no node or container network may use. `castrum plan` takes the placeholder
+/// addresses of machines that do not exist yet from the benchmarking range.
 const RESERVED: [(Ipv4Net, &str); 5] = [
     (Ipv4Net::new_assert(Ipv4Addr::UNSPECIFIED, 8), "unspecified"),
     (Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8), "loopback"),
@@ -55,13 +58,12 @@ pub fn parse_cidr(text: &str) -> Option<Ipv4Net> {
     text.parse().ok().filter(|range: &Ipv4Net| range.to_string() == text)
 }
 
-/// The error message for a range that overlaps a reserved one.
+/// The error message for a `range` that overlaps a reserved range; `None` if there is no overlap.
 pub fn reserved(range: Ipv4Net) -> Option<String> {
     let (other, purpose) = RESERVED.into_iter().find(|(other, _)| overlap(range, *other))?;
     Some(format!("{range} overlaps the reserved {purpose} range {other}"))
 }
 
-/// Whether two ranges share an address.
 pub fn overlap(one: Ipv4Net, other: Ipv4Net) -> bool {
     one.contains(&other) || other.contains(&one)
 }
@@ -69,23 +71,19 @@ pub fn overlap(one: Ipv4Net, other: Ipv4Net) -> bool {
 /// The value of a stack setting that is declared with `containerRange: true`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ContainerRange {
-    /// The component that declares the setting.
     pub component: String,
-    /// The name of the setting.
     pub setting: String,
-    /// The configured range.
     pub range: Ipv4Net,
     /// Whether the value is the stack's default, and so does not appear in the blueprint.
     pub is_default: bool,
 }
 
 impl ContainerRange {
-    /// Whether `address` is in the range.
     pub fn contains(&self, address: IpAddr) -> bool {
         matches!(address.to_canonical(), IpAddr::V4(address) if self.range.contains(&address))
     }
 
-    /// The fix for an overlap with a node address.
+    /// A hint that tells the user how to fix an overlap between this range and a node address.
     pub fn hint(&self) -> String {
         format!("set `{}` to a range that your networks do not use", self.keys().join("."))
     }

@@ -8,7 +8,6 @@ use crate::names::Digest;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LockedPackage {
-    /// The package name.
     pub name: String,
     /// The full Debian version, with epoch and revision.
     pub version: String,

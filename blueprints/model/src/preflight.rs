@@ -30,13 +30,9 @@ pub use requirements::{ComponentRequirements, KernelRequirement, Lookup, Require
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PreflightCategory {
-    /// The number of CPUs.
     Cpus,
-    /// Memory.
     Memory,
-    /// Free disk space.
     Disk,
-    /// Free inodes.
     Inodes,
     /// Kernel modules, file systems and sysctl values.
     Kernel,
@@ -48,14 +44,12 @@ pub enum PreflightCategory {
     Reach,
     /// Whether full-size packets pass between nodes.
     Mtu,
-    /// Whether the clocks of nodes agree.
     Clock,
     /// Existing software that a component would break or take over.
     Conflicts,
 }
 
 impl PreflightCategory {
-    /// Every category.
     pub const ALL: [Self; 11] = [
         Self::Cpus,
         Self::Memory,
@@ -70,7 +64,6 @@ impl PreflightCategory {
         Self::Conflicts,
     ];
 
-    /// The name used in blueprints and output.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Cpus => "cpus",
@@ -97,9 +90,7 @@ impl std::fmt::Display for PreflightCategory {
 /// A requirement that a node does not meet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PreflightFailure {
-    /// The category of the failed check.
     pub category: PreflightCategory,
-    /// Whether the failure is an error or a warning.
     pub severity: Severity,
     /// One line with the measured and the required value.
     pub message: String,
@@ -115,17 +106,15 @@ pub struct PreflightFailure {
 pub struct Preflight {
     /// The digest of the requirements, which a [`PreflightReport`] refers to.
     pub digest: Digest,
-    /// The requirements.
     pub requirements: Requirements,
 }
 
 impl Preflight {
-    /// Wraps `requirements` and computes their digest.
     pub fn new(requirements: Requirements) -> Self {
         // Rewording the name or the hint of a conflict must not change the digest.
         let signs: Vec<_> = requirements.conflicts.iter().map(|conflict| &conflict.signs).collect();
         let rest = Requirements { conflicts: Vec::new(), ..requirements.clone() };
-        let digest = Digest::of(&serde_json::to_vec(&(rest, signs)).expect("requirements serialize to JSON"));
+        let digest = Digest::of_json(&(rest, signs));
         Self { digest, requirements }
     }
 }
@@ -133,7 +122,6 @@ impl Preflight {
 /// The result of a node's preflight checks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PreflightReport {
-    /// The digest of the requirements that were checked.
     pub requirements_digest: Digest,
     /// When the checks ran, by the node's clock.
     pub at: Timestamp,
@@ -148,7 +136,6 @@ pub struct PreflightReport {
 }
 
 impl PreflightReport {
-    /// The failures that are errors rather than warnings.
     pub fn errors(&self) -> impl Iterator<Item = &PreflightFailure> {
         self.failures.iter().filter(|failure| failure.severity == Severity::Error)
     }
@@ -161,7 +148,6 @@ impl PreflightReport {
         self.errors().filter(|failure| failure.peer.as_ref().is_none_or(|peer| !failed_peers.contains(peer)))
     }
 
-    /// The peers that the errors involve.
     pub fn error_peers(&self) -> impl Iterator<Item = &NodeName> {
         self.errors().filter_map(|failure| failure.peer.as_ref())
     }
@@ -180,12 +166,10 @@ impl PreflightReport {
 /// The agent's measurements of its machine. A missing value could not be measured.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Measurements {
-    /// Whether the node has no components yet. Disks and ports are checked only then, because the components
-    /// use them later.
+    /// Whether the node has no components yet. Conflicts, disks, ports and peers are checked only on such a node,
+    /// because installed components would themselves occupy the disk space and the ports.
     pub is_fresh: bool,
-    /// Usable CPU, in thousandths of a CPU.
     pub millicpus: Option<u64>,
-    /// Usable memory, in MiB.
     pub memory_mib: Option<u64>,
     /// The file system of each directory.
     pub disks: BTreeMap<String, DiskMeasurement>,
@@ -235,7 +219,6 @@ pub enum Reachability {
 pub struct DiskMeasurement {
     /// The device number, which identifies the file system.
     pub device: u64,
-    /// Free space, in MiB.
     pub free_mib: u64,
     /// Free inodes; `None` if the file system has no inode limit.
     pub free_inodes: Option<u64>,

@@ -13,13 +13,10 @@ use crate::network::Port;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(clippy::struct_excessive_bools, reason = "independent capabilities")]
 pub struct Capabilities {
-    /// The provider's name.
     pub provider: String,
-    /// The resource kinds that the provider creates.
     pub kinds: Vec<ResourceKind>,
     /// Whether machines read user data. If not, the CLI installs the agent over SSH.
     pub user_data: bool,
-    /// Whether the provider can power machines on and off.
     pub power: bool,
     /// How long an observation may miss a creation or deletion, in milliseconds; 0 if the provider's API is
     /// strongly consistent.
@@ -31,7 +28,7 @@ pub struct Capabilities {
     /// The properties that cannot be changed on an existing machine.
     #[serde(default)]
     pub immutable: BTreeSet<MachineProperty>,
-    /// Whether `observe` reports the identity of the site.
+    /// Whether the provider's `observe` call reports the site's identity, such as the cloud account and region.
     #[serde(default)]
     pub identity: bool,
     /// The site settings that apply to new machines of each role. Changing one replaces the machines of that role.
@@ -49,25 +46,15 @@ pub const INSTANCE_TYPE: &str = "instanceType";
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum ResourceSpec {
-    /// A machine image.
     Image(ImageSpec),
-    /// A private network.
     Network(NetworkSpec),
-    /// A public address.
     Address,
-    /// A subnet of the network.
     Subnet(SubnetSpec),
-    /// A set of packet filter rules.
     Firewall(FirewallSpec),
-    /// An SSH public key.
     Key(KeySpec),
-    /// A placement group.
     Placement,
-    /// A block volume.
     Volume(VolumeSpec),
-    /// A load balancer.
     LoadBalancer(LoadBalancerSpec),
-    /// A machine.
     Machine(Box<MachineSpec>),
 }
 
@@ -75,7 +62,6 @@ pub enum ResourceSpec {
 pub type ResourceDependency<'a> = (ResourceKind, &'a str);
 
 impl ResourceSpec {
-    /// The kind of this resource.
     pub fn kind(&self) -> ResourceKind {
         match self {
             Self::Image(_) => ResourceKind::Image,
@@ -93,11 +79,37 @@ impl ResourceSpec {
 
     /// The resources of the same site that must be ready first, by their names in this spec.
     pub fn dependencies(&self) -> Vec<ResourceDependency<'_>> {
+        use ResourceKind::{Address, Firewall, Key, LoadBalancer, Network, Placement, Subnet, Volume};
         match self {
-            Self::Subnet(spec) => spec.dependencies(),
-            Self::Firewall(spec) => spec.dependencies(),
-            Self::LoadBalancer(spec) => spec.dependencies(),
-            Self::Machine(spec) => spec.attached.dependencies().collect(),
+            Self::Subnet(spec) => {
+                let nat_subnet = match &spec.egress {
+                    Egress::Nat(subnet) => Some(subnet),
+                    Egress::Direct => None,
+                };
+                [named(Network, [&spec.network]), named(Address, &spec.gateway), named(Subnet, nat_subnet)]
+                    .concat()
+            }
+            Self::Firewall(spec) => {
+                let sources: BTreeSet<_> =
+                    spec.rules.iter().filter_map(|rule| rule.from.firewall()).collect();
+                [named(Firewall, sources), named(Network, [&spec.network])].concat()
+            }
+            Self::LoadBalancer(spec) => [
+                named(Subnet, &spec.subnets),
+                named(Firewall, &spec.firewalls),
+                named(Network, [&spec.network]),
+            ]
+            .concat(),
+            Self::Machine(spec) => [
+                named(Subnet, &spec.attached.subnet),
+                named(Address, &spec.attached.address),
+                named(Key, &spec.attached.key),
+                named(Placement, &spec.attached.placement),
+                named(Firewall, &spec.attached.firewalls),
+                named(Volume, &spec.attached.volumes),
+                named(LoadBalancer, &spec.attached.balancers),
+            ]
+            .concat(),
             Self::Image(_)
             | Self::Network(_)
             | Self::Address
@@ -109,8 +121,12 @@ impl ResourceSpec {
 
     /// The digest that providers and the planner compare to detect a changed spec.
     pub fn digest(&self) -> Digest {
-        Digest::of(&serde_json::to_vec(self).expect("a resource spec serializes to JSON"))
+        Digest::of_json(self)
     }
+}
+
+fn named<'a>(kind: ResourceKind, names: impl IntoIterator<Item = &'a String>) -> Vec<ResourceDependency<'a>> {
+    names.into_iter().map(|name| (kind, name.as_str())).collect()
 }
 
 /// A machine image, identified by its contents.
@@ -125,18 +141,15 @@ pub struct ImageSpec {
 pub struct NetworkSpec {
     /// The minimum number of node addresses.
     pub nodes: u32,
-    /// The range to use, as in `10.20.0.0/24`; `None`: one derived from the cluster id.
+    /// The range to use, as in `10.20.0.0/24`. With `None`, the provider derives a range from the cluster id.
     pub cidr: Option<String>,
 }
 
 /// A subnet of the network, in one zone.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubnetSpec {
-    /// The network that contains the subnet.
     pub network: String,
-    /// The zone.
     pub zone: String,
-    /// How the subnet reaches the internet.
     pub egress: Egress,
     /// The public address of a NAT gateway in this subnet, which private subnets route through.
     pub gateway: Option<String>,
@@ -152,41 +165,19 @@ pub enum Egress {
     Nat(String),
 }
 
-impl SubnetSpec {
-    fn dependencies(&self) -> Vec<ResourceDependency<'_>> {
-        let mut dependencies = vec![(ResourceKind::Network, self.network.as_str())];
-        dependencies.extend(self.gateway.iter().map(|address| (ResourceKind::Address, address.as_str())));
-        if let Egress::Nat(subnet) = &self.egress {
-            dependencies.push((ResourceKind::Subnet, subnet));
-        }
-        dependencies
-    }
-}
-
 /// A set of packet filter rules. Inbound traffic is denied unless a rule allows it. Outbound traffic is
 /// always allowed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FirewallSpec {
-    /// The network that the firewall belongs to.
     pub network: String,
     /// The inbound rules, sorted and without duplicates.
     pub rules: Vec<FirewallRule>,
 }
 
-impl FirewallSpec {
-    fn dependencies(&self) -> Vec<ResourceDependency<'_>> {
-        let others: BTreeSet<&str> = self.rules.iter().filter_map(|rule| rule.from.firewall()).collect();
-        let others = others.into_iter().map(|name| (ResourceKind::Firewall, name));
-        others.chain([(ResourceKind::Network, self.network.as_str())]).collect()
-    }
-}
-
 /// Allows inbound traffic to one port.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct FirewallRule {
-    /// The port.
     pub port: Port,
-    /// The allowed source.
     pub from: TrafficSource,
 }
 
@@ -200,12 +191,11 @@ pub enum TrafficSource {
     Firewall(String),
     /// Operators and the CLI: the address ranges from the site's settings.
     Admin,
-    /// Any address.
     Anywhere,
 }
 
 impl TrafficSource {
-    fn firewall(&self) -> Option<&str> {
+    fn firewall(&self) -> Option<&String> {
         match self {
             Self::Firewall(name) => Some(name),
             Self::SameFirewall | Self::Admin | Self::Anywhere => None,
@@ -216,7 +206,6 @@ impl TrafficSource {
 /// An SSH public key that machines accept in addition to the keys in their user data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeySpec {
-    /// The public key line.
     pub public_key: String,
 }
 
@@ -225,48 +214,32 @@ pub struct KeySpec {
 pub struct VolumeSpec {
     /// The zone, which must be that of the machine.
     pub zone: String,
-    /// Size in GiB.
     pub size_gib: u64,
 }
 
 /// A load balancer for TCP and UDP, which machines register with.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoadBalancerSpec {
-    /// The network of its machines.
     pub network: String,
     /// The load balancer's subnets, one per zone.
     pub subnets: Vec<String>,
-    /// The attached firewalls.
     pub firewalls: Vec<String>,
     /// The ports that are forwarded, each to the same port on the machines.
     pub ports: Vec<Port>,
-}
-
-impl LoadBalancerSpec {
-    fn dependencies(&self) -> Vec<ResourceDependency<'_>> {
-        let subnets = self.subnets.iter().map(|name| (ResourceKind::Subnet, name.as_str()));
-        let firewalls = self.firewalls.iter().map(|name| (ResourceKind::Firewall, name.as_str()));
-        subnets.chain(firewalls).chain([(ResourceKind::Network, self.network.as_str())]).collect()
-    }
 }
 
 /// The names of the resources in the same site that a machine is attached to. Kinds that the provider does
 /// not support stay empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attachments {
-    /// The machine's subnet.
     pub subnet: Option<String>,
-    /// The attached firewalls.
     pub firewalls: Vec<String>,
     /// The machine's static public address.
     pub address: Option<String>,
-    /// The SSH key that the machine accepts.
     pub key: Option<String>,
-    /// The machine's placement group.
     pub placement: Option<String>,
     /// The volumes for the machine's additional disks, in order.
     pub volumes: Vec<String>,
-    /// The load balancers that forward to the machine.
     pub balancers: Vec<String>,
 }
 
@@ -274,38 +247,16 @@ impl Attachments {
     fn is_empty(&self) -> bool {
         *self == Self::default()
     }
-
-    fn dependencies(&self) -> impl Iterator<Item = ResourceDependency<'_>> {
-        let single = [
-            (ResourceKind::Subnet, &self.subnet),
-            (ResourceKind::Address, &self.address),
-            (ResourceKind::Key, &self.key),
-            (ResourceKind::Placement, &self.placement),
-        ];
-        let single = single.into_iter().filter_map(|(kind, name)| Some((kind, name.as_deref()?)));
-        let several = [
-            (ResourceKind::Firewall, &self.firewalls),
-            (ResourceKind::Volume, &self.volumes),
-            (ResourceKind::LoadBalancer, &self.balancers),
-        ];
-        let several =
-            several.into_iter().flat_map(|(kind, names)| names.iter().map(move |name| (kind, name.as_str())));
-        single.chain(several)
-    }
 }
 
 /// A machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineSpec {
-    /// The node that runs on it; also its host name.
+    /// The node that runs on the machine; also the machine's host name.
     pub node: NodeName,
-    /// The node's role.
     pub role: Role,
-    /// The machine's CPUs, memory and root disk.
     pub size: Size,
-    /// Additional disks.
     pub disks: Vec<Disk>,
-    /// The machine's zone.
     pub zone: Option<String>,
     /// The boot image: the name of an image resource in the same site, or the provider's image ID.
     pub image: Option<String>,
@@ -313,7 +264,6 @@ pub struct MachineSpec {
     pub open_ports: Vec<Port>,
     /// How to reach the machine, if it is an existing host.
     pub existing: Option<ExistingMachine>,
-    /// The resources that the machine is attached to.
     #[serde(default, skip_serializing_if = "Attachments::is_empty")]
     pub attached: Attachments,
     /// The provider's [`Capabilities::machine_settings`] for this role, so that the digest covers them.
@@ -326,7 +276,6 @@ pub struct MachineSpec {
 pub struct ObservedResource {
     /// The resource's path, read from its label.
     pub path: ResourcePath,
-    /// The provider's ID of the resource.
     pub id: String,
     /// The digest of the spec that the resource was created from; `None` if the provider does not report it.
     pub spec: Option<Digest>,
@@ -335,7 +284,6 @@ pub struct ObservedResource {
     /// Why the resource is not ready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
-    /// Machine details, if the resource is a machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<ObservedMachine>,
 }
@@ -343,14 +291,12 @@ pub struct ObservedResource {
 /// The observed state of a machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObservedMachine {
-    /// The address by which other nodes reach it.
+    /// The address by which other nodes reach the machine.
     pub address: Option<IpAddr>,
     /// The address at which the CLI reaches the machine, if it differs from `address`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub public_address: Option<IpAddr>,
-    /// Its power state.
     pub power: PowerState,
-    /// When the machine was created.
     pub created_at: Timestamp,
     /// Distinguishes this machine from earlier and later machines with the same name.
     pub incarnation: String,
@@ -360,13 +306,11 @@ pub struct ObservedMachine {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PowerState {
-    /// Running.
     On,
     /// Not running; its disk is kept.
     Off,
     /// Suspended; its memory is kept.
     Paused,
-    /// The provider does not report the power state.
     Unknown,
 }
 
@@ -374,29 +318,23 @@ pub enum PowerState {
 /// resources as absent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnobservedSite {
-    /// The site.
     pub site: SiteName,
-    /// The kind that could not be listed; `None`: the whole site.
+    /// The kind that could not be listed; `None` if nothing in the site could be listed.
     pub kind: Option<ResourceKind>,
-    /// The error that prevented the observation.
     pub reason: String,
 }
 
 /// The CPUs, memory and root disk of a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Size {
-    /// The number of CPUs.
     pub cpus: u32,
-    /// Memory, in MiB.
     pub memory_mib: u64,
-    /// Root disk, in GiB.
     pub disk_gib: u64,
 }
 
 /// An additional disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Disk {
-    /// Size in GiB.
     pub size_gib: u64,
     /// The mount point, as an absolute path.
     pub mount: String,
@@ -407,15 +345,15 @@ pub struct Disk {
 pub struct ExistingMachine {
     /// A host name or an address; an alias of `~/.ssh/config` works too.
     pub address: String,
-    /// The address by which the other nodes reach it, if it is not `address`.
+    /// The address by which the other nodes reach the machine, if that differs from `address`.
     pub private_address: Option<IpAddr>,
-    /// The SSH port; `None`: that of `~/.ssh/config`, else 22.
+    /// The SSH port. `None` uses the port from `~/.ssh/config`, or else 22.
     pub port: Option<u16>,
     /// The user to log in as; it must be root or have sudo without a password.
     pub user: Option<String>,
-    /// The path of a private key; `None`: agent and default keys.
+    /// The path of an SSH private key. `None` uses `ssh-agent` and the default identity files.
     pub key: Option<String>,
-    /// The host's public key line (`ssh-ed25519 AAAA...`); `None`: it must be in `known_hosts`.
+    /// The host's public key line (`ssh-ed25519 AAAA...`). With `None`, the key must be in `known_hosts`.
     pub host_key: Option<String>,
 }
 
@@ -431,23 +369,18 @@ impl ExistingMachine {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MachineProperty {
-    /// The number of CPUs.
     Cpus,
-    /// Memory.
     Memory,
     /// The size of the root disk.
     Disk,
     /// The set of additional disks, by mount point.
     Disks,
-    /// The zone.
     Zone,
 }
 
 impl MachineProperty {
-    /// Every property.
     pub const ALL: [Self; 5] = [Self::Cpus, Self::Memory, Self::Disk, Self::Disks, Self::Zone];
 
-    /// The name used in settings and output.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Cpus => "cpus",

@@ -15,9 +15,7 @@ pub struct SettingProblem {
     /// The keys from the `settings` map to the value. Empty if the problem concerns the whole map.
     #[serde(default)]
     pub path: Vec<String>,
-    /// What is wrong.
     pub message: String,
-    /// How to fix it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
 }
@@ -28,7 +26,7 @@ impl SettingProblem {
         Self { path: vec![name.to_owned()], message: message.into(), hint: Some(hint.into()) }
     }
 
-    /// The setting `name` has `value`, which is not `expected`.
+    /// The problem that the setting `name` has an invalid `value`. `expected` describes the valid values.
     pub fn malformed(name: &str, value: &Value, expected: &str) -> Self {
         let value = quote(&value.as_str().map_or_else(|| value.to_string(), str::to_owned));
         Self::new(name, format!("{value} is not a valid value for `{name}`"), format!("use {expected}"))
@@ -52,7 +50,8 @@ pub fn suggestion(name: &str, known: &[&str]) -> String {
     })
 }
 
-/// Checks an IPv4 range in CIDR notation. With `host`, the address must be a host in the range; otherwise the network.
+/// Checks an IPv4 range in CIDR notation. If `host` is true, the address part must be a host in the range;
+/// otherwise it must be the network address.
 pub fn check_range(name: &str, value: &Value, host: bool) -> Option<SettingProblem> {
     let expected = if host {
         "an IPv4 host address with its prefix length, such as `172.20.0.1/24`"

@@ -15,13 +15,10 @@ use crate::trust::Validity;
 pub struct NodeStatus {
     /// The version of the status format, currently 1.
     pub format_version: u32,
-    /// The cluster that the node is configured for.
     pub cluster: ClusterId,
-    /// The node.
     pub node: NodeName,
     /// Identifies the machine that the agent runs on. Changes when the machine is replaced.
     pub incarnation: String,
-    /// The agent's version.
     pub agent_version: String,
     /// The digest of the running agent binary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -31,7 +28,7 @@ pub struct NodeStatus {
     pub failed_agent_update: Option<FailedAgentUpdate>,
     /// The kernel's boot ID, which changes on every reboot.
     pub boot_id: String,
-    /// Grows with every status of one agent process; with `started_at` it orders them.
+    /// Grows with every status that one agent process sends. Statuses are ordered by `started_at`, then `sequence`.
     pub sequence: u64,
     /// When the agent process started, by the node's clock.
     pub started_at: Timestamp,
@@ -39,17 +36,16 @@ pub struct NodeStatus {
     pub at: Timestamp,
     /// The generation of the accepted manifest; 0 before the first one.
     pub generation: u64,
-    /// The content digest of that manifest.
+    /// The content digest of the accepted manifest.
     pub content: Option<Digest>,
-    /// The state of each component on the node.
     pub components: BTreeMap<ComponentName, ComponentStatus>,
     /// The blobs that the node has verified and serves.
     pub blobs: BTreeSet<Digest>,
     /// The validity period of each certificate that the node presents or trusts.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub certificates: BTreeMap<CertificateUse, Validity>,
-    /// The digest of the credentials that the agent was started with; `None` if they are those that the node
-    /// joined with.
+    /// The digest of the credentials that the agent was started with; `None` if the agent still uses the
+    /// credentials that the node joined with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<Digest>,
     /// The latest preflight report; `None` if no checks have run.
@@ -62,7 +58,7 @@ pub struct NodeStatus {
     /// The state that a batch rollback of the node's last change would restore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollback_target: Option<RollbackTarget>,
-    /// The progress of a cordon, drain or uncordon; `None` if the node is simply active.
+    /// The progress of a cordon, drain or uncordon; `None` if the node is active and none is in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub availability: Option<AvailabilityStatus>,
     /// An error that prevents the whole node from converging.
@@ -71,6 +67,43 @@ pub struct NodeStatus {
     /// When `problem` began, by the node's clock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem_since: Option<Timestamp>,
+}
+
+impl NodeStatus {
+    /// The status of an agent that started at `now` (wall clock) and has observed nothing yet.
+    pub fn initial(
+        cluster: ClusterId,
+        node: NodeName,
+        incarnation: String,
+        boot_id: String,
+        now: Timestamp,
+    ) -> Self {
+        Self {
+            format_version: 1,
+            cluster,
+            node,
+            incarnation,
+            agent_version: env!("CARGO_PKG_VERSION").to_owned(),
+            agent: None,
+            failed_agent_update: None,
+            boot_id,
+            sequence: 0,
+            started_at: now,
+            at: now,
+            generation: 0,
+            content: None,
+            components: BTreeMap::new(),
+            blobs: BTreeSet::new(),
+            certificates: BTreeMap::new(),
+            preflight: None,
+            credentials: None,
+            rolled_back: None,
+            rollback_target: None,
+            availability: None,
+            problem: None,
+            problem_since: None,
+        }
+    }
 }
 
 /// The purpose of a certificate on a node.
@@ -86,7 +119,6 @@ pub enum CertificateUse {
 }
 
 impl CertificateUse {
-    /// The name used in output and JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Agent => "agent",
@@ -99,7 +131,6 @@ impl CertificateUse {
 /// The state that a node can return to if the batch of its last change is rolled back.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RollbackTarget {
-    /// The batch in which the node received the change.
     pub batch: Batch,
     /// The components that the change modified, with their previous digests.
     pub before: BTreeMap<ComponentName, Digest>,
@@ -112,7 +143,6 @@ pub struct RolledBack {
     pub generation: u64,
     /// The components that the change modified, with their new digests.
     pub components: BTreeMap<ComponentName, Digest>,
-    /// Why the node rolled back.
     pub reason: RollbackReason,
     /// The last journal lines of the failed component's unit, if it crashed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -122,30 +152,28 @@ pub struct RolledBack {
 }
 
 impl RolledBack {
-    /// The components that must change before the rollout is retried: the one that failed, or all modified
-    /// components if the failure was elsewhere.
+    /// The components that must change before the rollout is retried: the component that failed, or all modified
+    /// components if none of them is the one that failed.
     pub fn at_fault(&self) -> impl Iterator<Item = (&ComponentName, &Digest)> {
         let failed = self.reason.component().filter(|name| self.components.contains_key(*name));
         self.components.iter().filter(move |(name, _)| failed.is_none_or(|failed| failed == *name))
     }
 }
 
-/// Why a change failed during its bake time.
+/// Why a node rolled back a change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum RollbackReason {
     /// A component kept crashing, or did not become healthy in time.
     Unhealthy {
-        /// The component.
         component: ComponentName,
-        /// Its last phase; `None` if the agent never got to it.
+        /// The component's last phase; `None` if the agent never began to start the component.
         phase: Option<Phase>,
-        /// The note of that phase.
+        /// What the component was waiting for in that phase, or why it failed.
         note: Option<String>,
     },
     /// The node was not drained in time, so nothing was restarted.
     DrainTimeout {
-        /// The timeout.
         seconds: u32,
         /// The number of tasks that still ran, if they were counted.
         tasks: Option<u32>,
@@ -155,7 +183,6 @@ pub enum RollbackReason {
 }
 
 impl RollbackReason {
-    /// The component that failed, if the reason is about one.
     pub fn component(&self) -> Option<&ComponentName> {
         match self {
             Self::Unhealthy { component, .. } => Some(component),
@@ -189,27 +216,24 @@ impl std::fmt::Display for RollbackReason {
 pub struct ComponentStatus {
     /// The [`digest`](crate::manifest::ComponentManifest::digest) of the applied component.
     pub applied: Digest,
-    /// The component's lifecycle phase.
     pub phase: Phase,
-    /// When the component entered this phase.
     pub since: Timestamp,
     /// One line on what the component is waiting for, or why it fails.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
-    /// The last result of each check.
     pub checks: BTreeMap<String, CheckResult>,
-    /// How often its unit was restarted by the service manager.
+    /// How often systemd has restarted the component's unit.
     pub restarts: u32,
-    /// Whether its unit keeps crashing soon after each start.
+    /// Whether the component's unit keeps crashing soon after each start.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub crash_loop: bool,
-    /// The last journal lines of its unit, from a crash until the component is healthy again.
+    /// The last journal lines of the component's unit, kept from a crash until the component is healthy again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub log: Vec<String>,
     /// The ID of the last completed restore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored: Option<String>,
-    /// The serial of the last member operation that this node completed.
+    /// The serial of the last member operation (adding, promoting or removing a member) that this node completed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_member_operation: Option<u64>,
     /// The epoch of the cluster that the node is a member of; 0 for the first epoch, or if the node is not a
@@ -228,9 +252,7 @@ pub enum Phase {
     Preparing,
     /// The component waits for another component on the same node.
     Waiting,
-    /// The component's unit is starting.
     Starting,
-    /// The component is joining its cluster.
     Joining,
     /// The component is running, and some check has not passed yet.
     Settling,
@@ -241,7 +263,6 @@ pub enum Phase {
 }
 
 impl Phase {
-    /// The name used in output and JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Fetching => "fetching",
@@ -265,15 +286,11 @@ impl std::fmt::Display for Phase {
 /// The last result of a check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckResult {
-    /// The verdict. Unknown counts as failure.
     pub verdict: Verdict,
     /// When the verdict last changed.
     pub since: Timestamp,
-    /// When the check last ran.
     pub at: Timestamp,
-    /// One line of output from the check.
     pub output: String,
-    /// Whether the check found this node to be the leader.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_leader: bool,
 }
@@ -282,18 +299,15 @@ pub struct CheckResult {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Verdict {
-    /// The check passed.
     Ok,
     /// The check found a problem that needs attention.
     Warning,
-    /// The check failed.
     Critical,
     /// The check did not run, timed out, or returned a result that could not be parsed.
     Unknown,
 }
 
 impl Verdict {
-    /// The name used in output and JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Ok => "ok",
@@ -310,11 +324,10 @@ impl std::fmt::Display for Verdict {
     }
 }
 
-/// An agent update that failed on a node. The node does not retry it until a manifest has named a different
-/// agent.
+/// An agent update that failed on a node. The node retries the same binary only after a manifest has named a
+/// different one in between.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailedAgentUpdate {
-    /// The digest of the agent binary that failed.
     pub agent: Digest,
     /// One line on why the update failed.
     pub reason: String,

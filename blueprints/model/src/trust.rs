@@ -9,13 +9,14 @@ mod validity;
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::str::FromStr;
 
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use zeroize::{Zeroize as _, Zeroizing};
 
-use crate::names::{ClusterId, NodeName, Role, hex};
+use crate::names::{ClusterId, NodeName, Role, hex, text_type};
 pub use validity::{EXPIRY_WARNING_DAYS, Expiry, Validity};
 
 /// The script that a node runs at boot to publish the proofs of its SSH host keys, for `python3 - TOKEN [PROOF [KEYS]]`.
@@ -27,7 +28,6 @@ pub const HOST_KEY_PROOF_FILE: &str = "/run/castrum/hostkeys.proof";
 /// The DNS name in every client certificate of the CLI.
 pub const CLI_DNS: &str = "installer.castrum.internal";
 
-/// The maximum number of SSH host keys per node.
 const MAX_HOST_KEYS: usize = 16;
 
 /// The size limit of a proof file in bytes. A real file with three key types has about 300.
@@ -52,76 +52,47 @@ pub fn admin_issuer(cluster: &ClusterId) -> String {
 /// Why a token, proof or host key is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TrustError {
-    /// The text is not a hexadecimal string of the expected length.
-    #[error("not a {what}: expected {digits} hexadecimal digits")]
-    NotHex {
-        /// The kind of value that was expected.
-        what: &'static str,
-        /// The expected number of digits.
-        digits: usize,
-    },
-    /// A line that is not `TYPE BASE64 [COMMENT]`.
+    #[error("not a {kind}: expected {digits} hexadecimal digits")]
+    NotHex { kind: &'static str, digits: usize },
     #[error("not an SSH public key: expected `TYPE BASE64`")]
     NotAHostKey,
-    /// The request lists too many host keys.
     #[error("more than {MAX_HOST_KEYS} SSH host keys")]
     TooManyHostKeys,
-    /// The statement was not made with this token.
+    /// The join request was changed, or was not created with this token.
     #[error("the proof does not match the join token and the join request")]
     WrongProof,
-    /// The machine has not published a proof for this key type, or not yet.
+    /// The machine has published no proof for a host key of this type. It may still be booting.
     #[error("no proof for a host key of type `{kind}`")]
-    HostKeyNotProven {
-        /// The type of the key that the server presented.
-        kind: String,
-    },
+    HostKeyNotProven { kind: String },
     /// The SSH server is not the machine that received the token.
     #[error(
         "the SSH host key of type `{kind}` does not match the machine's proof: possible man-in-the-middle attack"
     )]
-    HostKeyMismatch {
-        /// The type of the key that the server presented.
-        kind: String,
-    },
+    HostKeyMismatch { kind: String },
 }
 
 /// Defines a fixed-length byte string that is serialized as hexadecimal.
 macro_rules! hex_bytes {
-    ($(#[$doc:meta])* $type:ident, $length:literal, $what:literal) => {
+    ($(#[$doc:meta])* $type:ident, $length:literal, $kind:literal) => {
         $(#[$doc])*
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
         #[serde(try_from = "String", into = "String")]
         pub struct $type([u8; $length]);
 
         impl $type {
-            /// From the raw bytes.
             pub fn from_bytes(bytes: [u8; $length]) -> Self {
                 Self(bytes)
             }
 
-            /// The raw bytes.
             pub fn as_bytes(&self) -> &[u8; $length] {
                 &self.0
             }
         }
 
-        impl TryFrom<String> for $type {
-            type Error = TrustError;
-            fn try_from(text: String) -> Result<Self, TrustError> {
-                text.parse()
-            }
-        }
-
-        impl std::str::FromStr for $type {
+        impl FromStr for $type {
             type Err = TrustError;
             fn from_str(text: &str) -> Result<Self, TrustError> {
-                unhex(text).map(Self).ok_or(TrustError::NotHex { what: $what, digits: $length * 2 })
-            }
-        }
-
-        impl From<$type> for String {
-            fn from(value: $type) -> String {
-                hex(&value.0)
+                unhex(text).map(Self).ok_or(TrustError::NotHex { kind: $kind, digits: $length * 2 })
             }
         }
 
@@ -131,11 +102,7 @@ macro_rules! hex_bytes {
             }
         }
 
-        impl fmt::Debug for $type {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write!(f, "{}({self})", stringify!($type))
-            }
-        }
+        text_type!($type);
     };
 }
 
@@ -159,7 +126,6 @@ hex_bytes!(
 /// The cluster, node, incarnation and expiry that a join token is bound to.
 #[derive(Debug, Clone, Copy)]
 pub struct JoinClaims<'a> {
-    /// The cluster to join.
     pub cluster: &'a ClusterId,
     /// The only node that may join with the token.
     pub node: &'a NodeName,
@@ -187,7 +153,7 @@ impl JoinToken {
 
     /// Parses the output of [`JoinToken::expose`]. Surrounding whitespace is ignored.
     pub fn parse(text: &str) -> Result<Self, TrustError> {
-        unhex(text.trim()).map(Self).ok_or(TrustError::NotHex { what: "join token", digits: 64 })
+        unhex(text.trim()).map(Self).ok_or(TrustError::NotHex { kind: "join token", digits: 64 })
     }
 
     /// The secret in hexadecimal. Use it only for user data.
@@ -208,14 +174,13 @@ impl fmt::Debug for JoinToken {
     }
 }
 
-/// Serializes the secret in fields that opt in with `#[serde(with = "crate::trust::exposed_token")]`.
+/// Serializes a join token, including its secret, in fields that opt in with `#[serde(with = "exposed_token")]`.
 pub mod exposed_token {
     use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
     use zeroize::Zeroizing;
 
     use super::JoinToken;
 
-    /// Writes the secret.
     pub fn serialize<S: Serializer>(token: &JoinToken, to: S) -> Result<S::Ok, S::Error> {
         to.serialize_str(&token.expose())
     }
@@ -229,16 +194,14 @@ pub mod exposed_token {
 /// The contents of a node's join request. Contains no secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinStatement {
-    /// The node that wants to join.
     pub node: NodeName,
-    /// The node's incarnation, from its user data.
+    /// Distinguishes this machine from earlier machines with the same node name. Comes from the user data.
     pub incarnation: u64,
     /// The certificate signing request (PKCS #10, DER), in hexadecimal.
     #[serde(with = "hex_text")]
     pub csr: Vec<u8>,
     /// The machine's SSH host keys, each as [`host_key`] writes it.
     pub host_keys: BTreeSet<String>,
-    /// A fresh random value for every statement.
     pub nonce: Nonce,
 }
 
@@ -266,9 +229,7 @@ impl JoinStatement {
 /// The request that a node sends to join: a statement and its proof.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
-    /// The node's identity and public keys.
     pub statement: JoinStatement,
-    /// Proves that a holder of the token created the statement.
     pub proof: JoinProof,
 }
 
@@ -298,7 +259,7 @@ pub fn host_key(line: &str) -> Result<String, TrustError> {
     if kind_ok && key_ok { Ok(format!("{kind} {key}")) } else { Err(TrustError::NotAHostKey) }
 }
 
-/// Computes the proof for one host key line, in hexadecimal.
+/// Computes the HMAC, in hexadecimal, that proves that the holder of `token` has the SSH host key in `line`.
 pub fn host_key_proof(token: &JoinToken, line: &str) -> Result<String, TrustError> {
     Ok(hex(&host_key_mac(token, &host_key(line)?).finalize().into_bytes()))
 }
@@ -333,8 +294,7 @@ fn host_key_mac(token: &JoinToken, key: &str) -> Hmac<Sha256> {
 /// Builds the input for the cluster's signing key. It includes `kind`, so a signature for one kind is never
 /// valid for another.
 pub fn signing_input(kind: &str, bytes: &[u8]) -> Vec<u8> {
-    let mut input = Vec::with_capacity(bytes.len() + kind.len() + 32);
-    input.extend_from_slice(b"castrum-sign-v1\0");
+    let mut input = b"castrum-sign-v1\0".to_vec();
     for field in [kind.as_bytes(), bytes] {
         input.extend_from_slice(&(field.len() as u64).to_be_bytes());
         input.extend_from_slice(field);

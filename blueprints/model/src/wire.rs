@@ -30,7 +30,6 @@ use crate::preflight::{Reachability, ServedPort};
 use crate::status::NodeStatus;
 pub use crate::trust::JoinRequest;
 
-/// The longest time that a long-poll request waits, in seconds.
 pub const LONG_POLL_SECONDS: u64 = 25;
 
 /// The response to a [`JoinRequest`].
@@ -39,14 +38,11 @@ pub const LONG_POLL_SECONDS: u64 = 25;
 pub enum JoinResponse {
     /// The CLI has not decided yet. The node should retry.
     Pending,
-    /// The node may join.
     Approved {
         /// The node's certificate in PEM.
         certificate: String,
     },
-    /// The node may not join.
     Refused {
-        /// Why the request was refused.
         reason: String,
     },
 }
@@ -55,18 +51,16 @@ pub enum JoinResponse {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JoinDecision {
-    /// The node.
     pub node: NodeName,
     /// The digest of the CSR's DER bytes, so that the decision is for this request only.
     pub csr: Digest,
-    /// The decision.
     pub response: JoinResponse,
 }
 
 /// The changes on one master since a cursor.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WatchResponse {
-    /// Pass this as `after` the next time.
+    /// The value for the `after` parameter of the next watch request.
     pub cursor: u64,
     /// The newest status of each node that changed.
     pub statuses: Vec<ReceivedStatus>,
@@ -81,16 +75,13 @@ pub struct WatchResponse {
 pub struct ReceivedStatus {
     /// Milliseconds since the master received the node's last heartbeat.
     pub age_ms: u64,
-    /// The status that the node reported.
     pub status: NodeStatus,
 }
 
 /// Identifies one version of a node's manifest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ManifestVersion {
-    /// The manifest's generation.
     pub generation: u64,
-    /// The manifest's content digest.
     pub content: Digest,
 }
 
@@ -128,6 +119,5 @@ pub struct ProbeResponse {
 /// The body of every response that is not 2xx.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WireError {
-    /// The error message, in one line.
     pub error: String,
 }

@@ -9,13 +9,12 @@ use std::collections::BTreeMap;
 
 use castrum_config::render::{ClusterContext, NodeContext, RenderError};
 use castrum_config::stack::ScriptKind;
-use castrum_model::names::{
-    ClusterId, ClusterName, ComponentName, Digest, NodeName, Role, SiteName, Timestamp,
-};
-use castrum_model::status::Phase;
+use castrum_model::names::{ClusterId, ClusterName, ComponentName, Digest, NodeName, SiteName, Timestamp};
+
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::cluster::members::is_healthy;
 use crate::desired::Desired;
 use crate::lock::{LockedComponent, Pins};
 use crate::observed::Observed;
@@ -31,13 +30,10 @@ pub type SnapshotSummary = BTreeMap<String, Value>;
 pub struct Backup {
     /// The backup's name, such as `etcd-20261126T233012Z`.
     pub name: String,
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The cluster's human-readable name.
     pub cluster_name: ClusterName,
-    /// The component that was backed up.
     pub component: ComponentName,
-    /// The version of the component's engine, as the lock file pins it.
+    /// The pinned version of the package that determines the data format, such as `etcd-server`.
     pub version: String,
     /// The master that took the snapshot.
     pub node: NodeName,
@@ -45,9 +41,8 @@ pub struct Backup {
     pub members: Vec<NodeName>,
     /// When the backup was taken, by the CLI's clock.
     pub taken_at: Timestamp,
-    /// The size of the data in bytes.
+    /// The size in bytes of the unencrypted data, whose digest is `sha256`.
     pub size: u64,
-    /// The digest of the data.
     pub sha256: Digest,
     /// The values that the component reported about the snapshot.
     pub content: SnapshotSummary,
@@ -59,14 +54,10 @@ impl Backup {
     /// Describes the first value in `found` that differs from the one recorded at backup time. Returns `None`
     /// if all match.
     pub fn describe_mismatch(&self, found: &SnapshotSummary) -> Option<String> {
-        let shown = |value: Option<&Value>| value.map_or_else(|| "missing".to_owned(), Value::to_string);
-        let other = |(key, recorded): &(&String, &Value)| found.get(*key) != Some(*recorded);
-        let (key, recorded) = self.content.iter().find(other)?;
-        Some(format!(
-            "its {key} is {}, but was {} when the backup was taken",
-            shown(found.get(key)),
-            shown(Some(recorded))
-        ))
+        let (key, recorded) =
+            self.content.iter().find(|(key, recorded)| found.get(*key) != Some(*recorded))?;
+        let found = found.get(key).map_or_else(|| "missing".to_owned(), Value::to_string);
+        Some(format!("its {key} is {found}, but was {recorded} when the backup was taken"))
     }
 }
 
@@ -83,17 +74,12 @@ pub fn healthy_masters<'a>(
     component: &ComponentName,
 ) -> impl Iterator<Item = &'a NodeName> + use<'a> {
     let component = component.clone();
-    let healthy = move |name: &NodeName| {
-        let heartbeat = observed.nodes.get(name).and_then(|observation| observation.heartbeat.as_ref());
-        let current = heartbeat.and_then(|heartbeat| heartbeat.status.components.get(&component));
-        current.is_some_and(|current| current.phase == Phase::Healthy)
-    };
-    masters(desired).filter(move |name| healthy(name))
+    masters(desired).filter(move |name| is_healthy(observed.heartbeat(name), &component))
 }
 
 /// The masters, in order of name.
 pub fn masters(desired: &Desired) -> impl Iterator<Item = &NodeName> {
-    desired.nodes.iter().filter(|(_, node)| node.role == Role::Master).map(|(name, _)| name)
+    desired.masters().map(|(name, _)| name)
 }
 
 /// Renders a script of `component` for `node`. Returns `None` if there is no such script or the node's
@@ -106,7 +92,7 @@ pub fn script(
     kind: ScriptKind,
 ) -> Result<Option<String>, RenderError> {
     let known = desired.nodes.iter().filter_map(|(name, node)| {
-        let address = observed.resources.get(&node.machine)?.machine.as_ref()?.address?;
+        let address = observed.machine(&node.machine)?.address?;
         let (role, group) = (node.role, node.group.as_str());
         Some(NodeContext { name, role, address, group, labels: &node.labels })
     });
@@ -140,11 +126,8 @@ pub fn running_version(
     let mut before = pins.clone();
     before.components.extend(pins.previous_components.clone());
     let former = engine_version(desired, &before, component);
-    let observation = observed.nodes.get(node);
-    let (status, manifest) = (
-        observation.and_then(|observation| observation.heartbeat.as_ref()).map(|heartbeat| &heartbeat.status),
-        observation.and_then(|observation| observation.manifest.as_ref()),
-    );
+    let status = observed.heartbeat(node).map(|heartbeat| &heartbeat.status);
+    let manifest = observed.nodes.get(node).and_then(|observation| observation.manifest.as_ref());
     let Some((status, manifest)) = status.zip(manifest).filter(|_| former != pinned) else { return pinned };
     let engine = desired.renderer.backup(component).and_then(|scripts| scripts.engine.as_deref());
     let installs_engine = |(_, locked): &(&ComponentName, &LockedComponent)| {
@@ -152,7 +135,7 @@ pub fn running_version(
     };
     // The upgrade is complete once the node has applied a manifest with the pinned bundle.
     let is_upgraded = |(name, _): (&ComponentName, &LockedComponent)| {
-        let published = manifest.components.iter().find(|published| published.name == *name);
+        let published = manifest.component(name);
         let current = status.components.get(name).map(|current| &current.applied);
         let bundle = pins.components.get(name).and_then(|locked| locked.bundle.as_ref());
         published
@@ -188,67 +171,27 @@ pub fn is_backup_name(text: &str) -> bool {
 /// Why a backup cannot be restored.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RestoreRefusal {
-    /// The backup belongs to another cluster.
     #[error("the backup belongs to cluster {found}, but this is cluster {expected}")]
-    OtherCluster {
-        /// The cluster that the backup belongs to.
-        found: ClusterId,
-        /// The cluster to restore.
-        expected: ClusterId,
-    },
-    /// The stack defines no restore script for the component.
+    OtherCluster { found: ClusterId, expected: ClusterId },
     #[error("the stack does not define how to restore {component}")]
-    Unsupported {
-        /// The component.
-        component: ComponentName,
-    },
-    /// The backup was written by a newer version than the cluster runs.
+    Unsupported { component: ComponentName },
     #[error(
         "the backup was written by {component} {backup}, but the cluster runs the older version {running}"
     )]
-    Newer {
-        /// The component.
-        component: ComponentName,
-        /// The version that wrote the backup.
-        backup: String,
-        /// The version that the cluster runs.
-        running: String,
-    },
-    /// A component would be left without a quorum.
+    Newer { component: ComponentName, backup: String, running: String },
     #[error(
         "only {remaining} of the {total} masters that run {component} have a machine, which is not a majority"
     )]
-    NoQuorum {
-        /// The component that lacks a quorum.
-        component: ComponentName,
-        /// How many members have a machine.
-        remaining: usize,
-        /// How many members there are.
-        total: usize,
-    },
-    /// A master is missing, and no member list is recorded through which a replacement could be added.
+    NoQuorum { component: ComponentName, remaining: usize, total: usize },
     #[error(
         "master {node} has no machine, and a replacement cannot be added because the cluster state records \
          no member list"
     )]
-    NoMemberList {
-        /// The master.
-        node: NodeName,
-    },
-    /// A member is no longer declared, so it would not take part in the restore.
+    NoMemberList { node: NodeName },
     #[error("{node} is still a member of {component}, but the blueprint no longer declares it as a master")]
-    UndeclaredMember {
-        /// The component to restore.
-        component: ComponentName,
-        /// The member.
-        node: NodeName,
-    },
-    /// A site could not be observed.
+    UndeclaredMember { component: ComponentName, node: NodeName },
     #[error("site `{site}` could not be observed and may contain masters")]
-    UnobservedSite {
-        /// The site.
-        site: SiteName,
-    },
+    UnobservedSite { site: SiteName },
 }
 
 /// Checks whether `backup` may be restored. `from` names another cluster whose backups are also accepted.
@@ -260,28 +203,28 @@ pub fn check_restorable(
 ) -> Result<(), RestoreRefusal> {
     let component = backup.component.clone();
     if backup.cluster != pins.cluster_id && from != Some(&backup.cluster) {
-        let (found, wanted) = (backup.cluster.clone(), pins.cluster_id.clone());
-        return Err(RestoreRefusal::OtherCluster { found, expected: wanted });
+        let (found, expected) = (backup.cluster.clone(), pins.cluster_id.clone());
+        return Err(RestoreRefusal::OtherCluster { found, expected });
     }
     if desired.renderer.backup(&component).is_none() {
         return Err(RestoreRefusal::Unsupported { component });
     }
-    let runs = engine_version(desired, pins, &component);
-    if is_newer(&backup.version, &runs) {
-        return Err(RestoreRefusal::Newer { component, backup: backup.version.clone(), running: runs });
+    let running = engine_version(desired, pins, &component);
+    if is_newer(&backup.version, &running) {
+        return Err(RestoreRefusal::Newer { component, backup: backup.version.clone(), running });
     }
     Ok(())
 }
 
-/// Whether engine version `one` is newer than `other`. Only the upstream version counts, not the Debian epoch
+/// Whether engine version `version` is newer than `other`. Only the upstream version counts, not the Debian epoch
 /// or revision.
-pub fn is_newer(one: &str, other: &str) -> bool {
+pub fn is_newer(version: &str, other: &str) -> bool {
     let numbers = |text: &str| -> Vec<u64> {
-        let own = text.split_once(':').map_or(text, |(_, own)| own);
-        let end = own.find(|c: char| !(c.is_ascii_digit() || c == '.')).unwrap_or(own.len());
-        own[..end].split('.').filter_map(|part| part.parse().ok()).collect()
+        let upstream = text.split_once(':').map_or(text, |(_, upstream)| upstream);
+        let end = upstream.find(|c: char| !(c.is_ascii_digit() || c == '.')).unwrap_or(upstream.len());
+        upstream[..end].split('.').filter_map(|part| part.parse().ok()).collect()
     };
-    numbers(one) > numbers(other)
+    numbers(version) > numbers(other)
 }
 
 #[cfg(test)]

@@ -12,36 +12,33 @@ use castrum_model::preflight::{
 use crate::observed::Observed;
 
 /// Reports skewed clocks, worst first. If most nodes agree on another time, the local clock is reported,
-/// without a peer.
+/// without a peer. With `ignored`, every failure is only a warning.
 pub fn check_clock_skew(observed: &Observed, ignored: bool) -> Vec<PreflightFailure> {
-    let heartbeat =
-        observed.nodes.iter().filter_map(|(name, observation)| Some((name, observation.heartbeat.as_ref()?)));
-    let ahead: BTreeMap<&NodeName, i64> = heartbeat
-        .map(|(name, heartbeat)| (name, difference(heartbeat.status.at.0, heartbeat.at.0)))
-        .collect();
-    let own = local_skew(&ahead);
-    let mut all: Vec<(u64, PreflightFailure)> = Vec::new();
-    if own != 0 {
-        let (seconds, word) = describe_skew(-own);
+    let ahead_ms = |name| {
+        observed.heartbeat(name).map(|heartbeat| (name, difference(heartbeat.status.at.0, heartbeat.at.0)))
+    };
+    let ahead: BTreeMap<&NodeName, i64> = observed.nodes.keys().filter_map(ahead_ms).collect();
+    let local = local_skew(&ahead);
+    let mut skews = Vec::new();
+    if local != 0 {
         let message =
-            format!("the clock of this machine is {seconds} seconds {word} the clocks of most nodes");
-        all.extend(skew_failure(own.unsigned_abs(), message, None));
+            format!("the clock of this machine is {} the clocks of most nodes", describe_skew(-local));
+        skews.push((None, local.unsigned_abs(), message));
     }
-    for (name, ahead) in &ahead {
-        let off = ahead.saturating_sub(own);
-        let (seconds, word) = describe_skew(off);
-        let reference = if own == 0 { "that of this machine" } else { "those of most nodes" };
-        let message = format!("its clock is {seconds} seconds {word} {reference}");
-        all.extend(skew_failure(off.unsigned_abs(), message, Some(*name)));
+    let reference = if local == 0 { "that of this machine" } else { "those of most nodes" };
+    for (name, ahead) in ahead {
+        let skew = ahead.saturating_sub(local);
+        let message = format!("its clock is {} {reference}", describe_skew(skew));
+        skews.push((Some(name.clone()), skew.unsigned_abs(), message));
     }
-    all.sort_by_key(|(off, failure)| (failure.peer.is_some(), std::cmp::Reverse(*off)));
-    all.into_iter()
-        .map(
-            |(_, failure)| {
-                if ignored { PreflightFailure { severity: Severity::Warning, ..failure } } else { failure }
-            },
-        )
-        .collect()
+    skews.sort_by_key(|(peer, skew_ms, _)| (peer.is_some(), std::cmp::Reverse(*skew_ms)));
+    let failures = skews.into_iter().filter_map(|(peer, skew_ms, message)| {
+        let severity =
+            clock_severity(skew_ms).map(|severity| if ignored { Severity::Warning } else { severity })?;
+        let (category, hint) = (PreflightCategory::Clock, CLOCK_HINT.to_owned());
+        Some(PreflightFailure { category, severity, message, hint, peer })
+    });
+    failures.collect()
 }
 
 /// How many milliseconds the local clock is behind the majority of nodes. Returns 0 if no majority agrees on
@@ -49,29 +46,16 @@ pub fn check_clock_skew(observed: &Observed, ignored: bool) -> Vec<PreflightFail
 fn local_skew(ahead: &BTreeMap<&NodeName, i64>) -> i64 {
     let mut all: Vec<i64> = ahead.values().copied().collect();
     all.sort_unstable();
-    let Some(middle) = all.get(all.len() / 2).copied().filter(|_| all.len() > 1) else { return 0 };
-    let agree = all.iter().filter(|one| one.saturating_sub(middle).unsigned_abs() < CLOCK_WARNING_MS).count();
-    if middle.unsigned_abs() < CLOCK_WARNING_MS || agree * 2 <= all.len() { 0 } else { middle }
+    let Some(median) = all.get(all.len() / 2).copied().filter(|_| all.len() > 1) else { return 0 };
+    let agree =
+        all.iter().filter(|offset| offset.saturating_sub(median).unsigned_abs() < CLOCK_WARNING_MS).count();
+    if median.unsigned_abs() < CLOCK_WARNING_MS || agree * 2 <= all.len() { 0 } else { median }
 }
 
-fn difference(there: u64, here: u64) -> i64 {
-    i64::try_from(there).unwrap_or(i64::MAX).saturating_sub(i64::try_from(here).unwrap_or(i64::MAX))
+fn difference(remote: u64, local: u64) -> i64 {
+    i64::try_from(remote).unwrap_or(i64::MAX).saturating_sub(i64::try_from(local).unwrap_or(i64::MAX))
 }
 
-fn describe_skew(ahead_ms: i64) -> (u64, &'static str) {
-    (ahead_ms.unsigned_abs() / 1000, if ahead_ms > 0 { "ahead of" } else { "behind" })
-}
-
-fn skew_failure(off: u64, message: String, node: Option<&NodeName>) -> Option<(u64, PreflightFailure)> {
-    let (severity, peer) = (clock_severity(off)?, node.cloned());
-    Some((
-        off,
-        PreflightFailure {
-            category: PreflightCategory::Clock,
-            severity,
-            message,
-            hint: CLOCK_HINT.to_owned(),
-            peer,
-        },
-    ))
+fn describe_skew(ahead_ms: i64) -> String {
+    format!("{} seconds {}", ahead_ms.unsigned_abs() / 1000, if ahead_ms > 0 { "ahead of" } else { "behind" })
 }

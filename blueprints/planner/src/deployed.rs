@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use castrum_model::manifest::{ComponentManifest, Manifest};
+use castrum_model::manifest::Manifest;
 use castrum_model::names::{ComponentName, GroupName, NodeName};
 use castrum_model::status::NodeStatus;
 
@@ -15,7 +15,7 @@ use crate::rollout::manifests::desired_manifests;
 /// Compares the status of each node with the manifest that `forecast` publishes to it. If the forecast publishes none, the
 /// status is compared with the manifest that the node is waiting for.
 pub fn compare(desired: &Desired, observed: &Observed, forecast: &Forecast) -> DeployedVersions {
-    let status_of = |name: &NodeName| Some(&observed.nodes.get(name)?.heartbeat.as_ref()?.status);
+    let status_of = |name: &NodeName| Some(&observed.heartbeat(name)?.status);
     let steps = forecast.rounds.iter().flat_map(|round| &round.steps);
     let mut published: BTreeMap<&NodeName, &Manifest> = steps
         .filter_map(|step| match &step.action {
@@ -45,33 +45,29 @@ pub fn compare(desired: &Desired, observed: &Observed, forecast: &Forecast) -> D
             (None, _) => {}
         }
     }
-    deployed.add_undeclared_nodes(desired, observed);
+    for status in
+        observed.nodes.keys().filter(|name| !desired.nodes.contains_key(*name)).filter_map(status_of)
+    {
+        status.components.keys().for_each(|name| deployed.entry(name).unknown += 1);
+    }
     deployed
 }
 
 impl DeployedVersions {
     /// Counts the components of one node against its desired manifest.
     fn add_node(&mut self, name: &NodeName, group: &GroupName, status: &NodeStatus, manifest: &Manifest) {
-        let other_keys =
+        let keys_change =
             manifest.credentials.as_ref().map(|keys| &keys.digest) != status.credentials.as_ref();
         for (component, current) in &status.components {
-            let (deployment, target) = (self.entry(component), find_component(manifest, component));
+            let (deployment, target) = (self.entry(component), manifest.component(component));
             if target.is_some_and(|target| target.digest == current.applied) {
                 deployment.up_to_date += 1;
                 continue;
             }
-            let read = target.is_some_and(|target| target.credentials.is_some());
-            deployment.rekeyed += usize::from(other_keys && read);
+            let reads_keys = target.is_some_and(|target| target.credentials.is_some());
+            deployment.rekeyed += usize::from(keys_change && reads_keys);
             deployment.differing.entry(group.clone()).or_default().insert(name.clone());
         }
-    }
-
-    /// Counts the components of undeclared nodes that still send heartbeats as unknown.
-    fn add_undeclared_nodes(&mut self, desired: &Desired, observed: &Observed) {
-        let others = observed.nodes.iter().filter(|(name, _)| !desired.nodes.contains_key(*name));
-        let heartbeat = others.filter_map(|(_, observation)| observation.heartbeat.as_ref());
-        let components = heartbeat.flat_map(|heartbeat| heartbeat.status.components.keys());
-        components.for_each(|component| self.entry(component).unknown += 1);
     }
 
     fn entry(&mut self, name: &ComponentName) -> &mut ComponentDeployment {
@@ -82,11 +78,6 @@ impl DeployedVersions {
 /// Whether the manifest changes or removes a component that the node runs.
 fn changes_running_component(manifest: &Manifest, status: &NodeStatus) -> bool {
     let mut current = status.components.iter();
-    current.any(|(name, current)| {
-        find_component(manifest, name).is_none_or(|target| target.digest != current.applied)
-    })
-}
-
-fn find_component<'a>(manifest: &'a Manifest, name: &ComponentName) -> Option<&'a ComponentManifest> {
-    manifest.components.iter().map(AsRef::as_ref).find(|component| component.name == *name)
+    current
+        .any(|(name, current)| manifest.component(name).is_none_or(|target| target.digest != current.applied))
 }

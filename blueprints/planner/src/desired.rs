@@ -8,37 +8,33 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use castrum_config::blueprint::{Blueprint, Group, Limits};
+use castrum_config::blueprint::{Blueprint, Limits};
 use castrum_config::overlaps::container_ranges;
 use castrum_config::render::{ComponentInputs, RenderError, RenderInputs, Renderer};
-use castrum_config::stack::{PortScope, ServicePort, Stack};
+use castrum_config::stack::{ServicePort, Stack};
 use castrum_model::keys::PublicKeys;
 use castrum_model::manifest::Blob;
 use castrum_model::names::{
     ClusterId, ClusterName, ComponentName, GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName,
 };
-use castrum_model::network::{AGENT_PORT, ContainerRange, Port, Protocol};
-use castrum_model::os::RELEASE;
+use castrum_model::network::{ContainerRange, Port};
 use castrum_model::preflight::{Conflict, Preflight, PreflightCategory};
 use castrum_model::resource::{Capabilities, ExistingMachine, ResourceSpec};
 
 use crate::lock::{
     ClusterState, Lock, NodeLifecycle, Pins, StateChange, irreversibly_upgraded_bundles, node_ordinals,
-    undeclared_hosts,
+    site_machines, undeclared_hosts,
 };
 use crate::observed::Observed;
-use infrastructure::Infrastructure;
+use crate::requirements::for_role;
+use infrastructure::{AGENT, Infrastructure};
 
 /// The desired state of the cluster.
 #[derive(Debug, Clone)]
 pub struct Desired {
-    /// The cluster's id.
     pub cluster: ClusterId,
-    /// The cluster's name.
     pub name: ClusterName,
-    /// Every resource, with its properties.
     pub resources: Arc<BTreeMap<ResourcePath, ResourceSpec>>,
-    /// Every node.
     pub nodes: Arc<BTreeMap<NodeName, DesiredNode>>,
     /// The components that each role runs, in boot order.
     pub role_components: BTreeMap<Role, Vec<ComponentName>>,
@@ -52,9 +48,7 @@ pub struct Desired {
     pub only: Option<NodeName>,
     /// Existing hosts that are no longer declared and may still need to be released.
     pub undeclared_hosts: BTreeMap<ResourcePath, ExistingMachine>,
-    /// The node agent's blob.
     pub agent: Blob,
-    /// The rollout limits and timeouts.
     pub limits: Limits,
     /// SSH public keys that may log in to the machines that Castrum created.
     pub authorized_keys: Vec<String>,
@@ -64,12 +58,11 @@ pub struct Desired {
     pub keys: Arc<PublicKeys>,
     /// The sites whose provider is eventually consistent and may briefly omit existing resources.
     pub eventually_consistent_sites: BTreeSet<SiteName>,
-    /// Renders the components' manifests.
     pub renderer: Arc<Renderer>,
 }
 
 impl Desired {
-    /// Applies `change` to the state. Manifests contain the epoch of their component, so the renderer follows a new one.
+    /// Applies `change` to the state. Manifests contain the epoch of their component, so the renderer is updated too.
     pub fn apply(&mut self, change: StateChange) {
         self.state.apply(change);
         let names = self.renderer.names();
@@ -81,11 +74,10 @@ impl Desired {
 
     /// Adjusts the desired state to the machines that exist. A node that moves to another site keeps its
     /// current machine, marked for replacement, until that machine is deleted. A node whose role changes
-    /// keeps its old role until then. Undeclared masters stay masters while the declared ones need them.
+    /// keeps its old role until then. Undeclared masters are kept until the declared ones hold enough votes.
     #[must_use]
     pub fn adjusted_to(&self, observed: &Observed) -> Cow<'_, Self> {
-        let machines = observed.resources.keys().filter(|path| path.kind == ResourceKind::Machine);
-        let moved = machines.filter_map(|path| {
+        let moved = observed.machine_paths().filter_map(|path| {
             let (name, node) = self.nodes.get_key_value(path.name.as_str())?;
             let moved = node.machine != *path && !observed.resources.contains_key(&node.machine);
             moved.then_some((name, path))
@@ -127,6 +119,10 @@ impl Desired {
         }
     }
 
+    pub fn masters(&self) -> impl Iterator<Item = (&NodeName, &DesiredNode)> {
+        self.nodes.iter().filter(|(_, node)| node.role == Role::Master)
+    }
+
     /// Whether the machine is marked for replacement.
     pub fn is_replaced(&self, path: &ResourcePath) -> bool {
         path.kind == ResourceKind::Machine
@@ -142,7 +138,6 @@ impl Desired {
         Self { retry: rollbacks.collect(), ..self.clone() }
     }
 
-    /// Sets the keys.
     #[must_use]
     pub fn with_keys(self, keys: PublicKeys) -> Self {
         Self { keys: Arc::new(keys), ..self }
@@ -174,14 +169,11 @@ impl Desired {
 /// The desired state of one node.
 #[derive(Debug, Clone, PartialEq)]
 pub struct DesiredNode {
-    /// The node's current role.
     pub role: Role,
     /// The role of the node's next machine. It differs from `role` if the blueprint changed the role after
     /// the machine was created.
     pub next_role: Role,
-    /// The group that declares it.
     pub group: GroupName,
-    /// The machine that it runs on.
     pub machine: ResourcePath,
     /// The site of its next machine. It differs from the site of `machine` while the node moves.
     pub next_site: SiteName,
@@ -202,25 +194,12 @@ impl DesiredNode {
 /// Why a blueprint cannot be resolved.
 #[derive(Debug, thiserror::Error)]
 pub enum ResolveError {
-    /// Something is not pinned yet.
     #[error("{item} is not pinned in the lock file")]
-    NotPinned {
-        /// The item that is not pinned.
-        item: String,
-    },
-    /// A site's capabilities are unknown.
+    NotPinned { item: String },
     #[error("the capabilities of site `{site}` are unknown")]
-    UnknownSite {
-        /// The site.
-        site: SiteName,
-    },
-    /// A site needs subnets but has no zones.
+    UnknownSite { site: SiteName },
     #[error("site `{site}` has no zones to create subnets in: list them in `sites.{site}.settings.zones`")]
-    NoZones {
-        /// The site.
-        site: SiteName,
-    },
-    /// A template or a setting of the stack does not work.
+    NoZones { site: SiteName },
     #[error("failed to render the stack")]
     Render(#[from] RenderError),
 }
@@ -232,67 +211,58 @@ pub fn resolve(
     lock: &Lock,
     capabilities: &BTreeMap<SiteName, Capabilities>,
 ) -> Result<Desired, ResolveError> {
-    let agent = lock
-        .pins
-        .agent
-        .clone()
-        .ok_or_else(|| ResolveError::NotPinned { item: "the node agent".to_owned() })?;
+    let pins = &lock.pins;
+    let agent =
+        pins.agent.clone().ok_or_else(|| ResolveError::NotPinned { item: "the node agent".to_owned() })?;
     let renderer = Arc::new(renderer(blueprint, stack, lock)?);
     let (mut resources, mut nodes) = (BTreeMap::new(), BTreeMap::new());
-    for (site, declared) in &blueprint.sites {
-        let site_capabilities = capabilities.get(site);
-        let site_capabilities =
-            site_capabilities.ok_or_else(|| ResolveError::UnknownSite { site: site.clone() })?;
-        let infrastructure = Infrastructure::new(blueprint, stack, site, declared, site_capabilities)?;
-        let image = site_capabilities.image_names.then(|| pinned_image(&lock.pins, site)).transpose()?;
+    for site in blueprint.sites.keys() {
+        let provider =
+            capabilities.get(site).ok_or_else(|| ResolveError::UnknownSite { site: site.clone() })?;
+        let infrastructure = Infrastructure::new(blueprint, stack, site, provider)?;
+        let image = provider.image_names.then(|| pinned_image(pins, site)).transpose()?;
         resources.append(&mut infrastructure.resources());
         for (name, group) in blueprint.groups.iter().filter(|(_, group)| group.site == *site) {
-            for (ordinal, existing) in node_ordinals(&lock.pins.sites, name, group) {
+            for (ordinal, existing) in node_ordinals(&pins.sites, name, group) {
                 resources.extend(infrastructure.machine(name, group, ordinal, existing, image));
-                let node = NodeName::of(name, ordinal);
-                nodes.insert(node.clone(), desired_node(name, group, &node, site_capabilities));
+                let node_name = NodeName::of(name, ordinal);
+                let node = DesiredNode {
+                    role: group.role,
+                    next_role: group.role,
+                    group: name.clone(),
+                    machine: ResourcePath::machine(site, &node_name),
+                    next_site: site.clone(),
+                    user_data: provider.user_data,
+                    labels: group.labels.clone(),
+                };
+                nodes.insert(node_name, node);
             }
         }
     }
-    let role_components = Role::ALL
-        .into_iter()
-        .map(|role| (role, stack.components_of(role).into_iter().cloned().collect()))
-        .collect();
-    let role_preflight = |role| {
-        (role, Arc::new(Preflight::new(crate::requirements::for_role(role, blueprint, stack, &lock.pins))))
-    };
-    let preflight = Role::ALL.into_iter().map(role_preflight).collect();
-    let hosts_to_release =
-        lock.pins.sites.keys().flat_map(|site| undeclared_hosts(blueprint, &lock.pins.sites, site)).collect();
-    let (name, limits) = (blueprint.name.clone(), blueprint.limits);
-    let (resources, nodes) = (Arc::new(resources), Arc::new(nodes));
-    let eventually_consistent_sites = capabilities
-        .iter()
-        .filter(|(_, site_capabilities)| site_capabilities.stale_ms > 0)
-        .map(|(site, _)| site.clone());
-    let (eventually_consistent_sites, retry) = (eventually_consistent_sites.collect(), BTreeMap::new());
+    let components = |role| (role, stack.components_of(role).into_iter().cloned().collect());
+    let preflight = |role| (role, Arc::new(Preflight::new(for_role(role, blueprint, stack, pins))));
+    let undeclared = pins.sites.keys().flat_map(|site| undeclared_hosts(blueprint, &pins.sites, site));
+    let eventually_consistent = capabilities.iter().filter(|(_, provider)| provider.stale_ms > 0);
     Ok(Desired {
-        cluster: lock.pins.cluster_id.clone(),
-        name,
-        resources,
-        nodes,
-        role_components,
-        preflight,
+        cluster: pins.cluster_id.clone(),
+        name: blueprint.name.clone(),
+        resources: Arc::new(resources),
+        nodes: Arc::new(nodes),
+        role_components: Role::ALL.map(components).into(),
+        preflight: Role::ALL.map(preflight).into(),
         container_ranges: container_ranges(blueprint, stack).into(),
         state: lock.state.clone(),
         only: None,
-        undeclared_hosts: hosts_to_release,
+        undeclared_hosts: undeclared.collect(),
         agent,
-        limits,
+        limits: blueprint.limits,
         authorized_keys: blueprint.access.authorized_keys.clone(),
-        retry,
+        retry: BTreeMap::new(),
         keys: Arc::default(),
-        eventually_consistent_sites,
+        eventually_consistent_sites: eventually_consistent.map(|(site, _)| site.clone()).collect(),
         renderer,
     })
 }
-
-const IMAGE: &str = RELEASE;
 
 /// The ports that will be in use on each machine of a site, by resource path.
 pub fn listening_ports(
@@ -301,15 +271,8 @@ pub fn listening_ports(
     pins: &Pins,
     site: &SiteName,
 ) -> BTreeMap<ResourcePath, BTreeSet<Port>> {
-    let agent = Port { number: AGENT_PORT, protocol: Protocol::Tcp };
-    let mut listening = BTreeMap::new();
-    for (name, group) in blueprint.groups.iter().filter(|(_, group)| group.site == *site) {
-        let ports: BTreeSet<Port> = stack.ports(group.role).map(ServicePort::port).chain([agent]).collect();
-        let numbers = node_ordinals(&pins.sites, name, group).into_iter().map(|(number, _)| number);
-        let paths = numbers.map(|number| ResourcePath::machine(site, &NodeName::of(name, number)));
-        listening.extend(paths.map(|path| (path, ports.clone())));
-    }
-    listening
+    let ports = |role| stack.ports(role).map(ServicePort::port).chain([AGENT]).collect();
+    site_machines(blueprint, &pins.sites, site).map(|(path, group, _)| (path, ports(group.role))).collect()
 }
 
 /// The software that must not be on each machine of a site, by resource path. Empty if the blueprint ignores conflicts.
@@ -319,52 +282,18 @@ pub fn conflicting_software(
     pins: &Pins,
     site: &SiteName,
 ) -> BTreeMap<ResourcePath, Vec<Conflict>> {
-    let mut conflicts = BTreeMap::new();
     if blueprint.preflight.ignored.contains(&PreflightCategory::Conflicts) {
-        return conflicts;
+        return BTreeMap::new();
     }
-    for (name, group) in blueprint.groups.iter().filter(|(_, group)| group.site == *site) {
-        let requirements = crate::requirements::for_role(group.role, blueprint, stack, pins);
-        for (number, _) in node_ordinals(&pins.sites, name, group) {
-            conflicts.insert(
-                ResourcePath::machine(site, &NodeName::of(name, number)),
-                requirements.conflicts.clone(),
-            );
-        }
-    }
-    conflicts
-}
-
-fn desired_node(
-    name: &GroupName,
-    group: &Group,
-    node: &NodeName,
-    site_capabilities: &Capabilities,
-) -> DesiredNode {
-    DesiredNode {
-        role: group.role,
-        next_role: group.role,
-        group: name.clone(),
-        machine: ResourcePath::machine(&group.site, node),
-        next_site: group.site.clone(),
-        user_data: site_capabilities.user_data,
-        labels: group.labels.clone(),
-    }
+    let conflicts = |role| for_role(role, blueprint, stack, pins).conflicts;
+    site_machines(blueprint, &pins.sites, site)
+        .map(|(path, group, _)| (path, conflicts(group.role)))
+        .collect()
 }
 
 fn pinned_image<'a>(pins: &'a Pins, site: &SiteName) -> Result<&'a str, ResolveError> {
     let pinned = pins.images.get(site).map(|image| image.id.as_str());
     pinned.ok_or_else(|| ResolveError::NotPinned { item: format!("the image of the site `{site}`") })
-}
-
-/// The ports of a group's nodes that are reachable from outside: those of the stack and those that the group adds.
-fn open_ports(stack: &Stack, group: &Group) -> Vec<Port> {
-    let of_stack =
-        stack.ports(group.role).filter(|port| port.from == PortScope::Outside).map(ServicePort::port);
-    let mut ports: Vec<Port> = of_stack.chain(group.open_ports.iter().copied()).collect();
-    ports.sort_unstable();
-    ports.dedup();
-    ports
 }
 
 /// Creates the renderer for `stack` with the blueprint's settings and the lock file's pins.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use castrum_model::names::{ResourceKind, ResourcePath, SiteName, Timestamp};
+use castrum_model::names::{ResourcePath, Timestamp};
 
 use crate::draft::Wait;
 use crate::observed::{Observed, StepFailure};
@@ -13,20 +13,23 @@ use crate::plan::{
 /// Plans the deletion of every observed resource. No blueprint is needed, because the cluster's label
 /// identifies its resources.
 pub fn plan_destroy(observed: &Observed, now: Timestamp) -> Plan {
-    let (mut plan, order) = (Plan::default(), DeletionOrder::new(observed, now));
+    // Paths are sorted by site and kind, and later kinds are deleted first. For each site, find a resource of the last
+    // kind, and the last kind with a resource that cannot be deleted in this run.
+    let (mut last, mut stuck) = (BTreeMap::new(), BTreeMap::new());
+    for (path, resource) in &observed.resources {
+        last.insert(&path.site, path);
+        let failure = observed.failures.get(&StepId::Remove { path: path.clone() });
+        if resource.id.is_empty() || failure.is_some_and(|failure| has_exhausted_retries(failure, now)) {
+            stuck.insert(&path.site, path.kind);
+        }
+    }
+    let mut plan = Plan::default();
     for (path, resource) in &observed.resources {
         let id = StepId::Remove { path: path.clone() };
+        let blocker = last[&path.site];
         if resource.id.is_empty() {
-            let (reason, since) = (FailureReason::MissingId, observed.taken_at);
-            plan.failures.push(PlanFailure {
-                subject: id.into(),
-                reason,
-                since,
-                area: FailureArea::Infrastructure,
-            });
-            continue;
-        }
-        if let Some(blocker) = order.blocker(path) {
+            fail(&mut plan, id.into(), FailureReason::MissingId, observed.taken_at);
+        } else if blocker.kind > path.kind {
             let wait = Wait {
                 subject: id.into(),
                 waits_for: WaitReason::ResourceRemoval { path: blocker.clone() },
@@ -34,25 +37,21 @@ pub fn plan_destroy(observed: &Observed, now: Timestamp) -> Plan {
                 since: observed.taken_at,
                 node: None,
             };
-            plan.blocked.push(wait.into_blocked(order.is_stalled(path)));
-            continue;
+            plan.blocked.push(wait.into_blocked(stuck.get(&path.site).is_some_and(|kind| *kind > path.kind)));
+        } else {
+            add_removal(&mut plan, path, observed, now);
         }
-        add(&mut plan, path, observed, now);
     }
     for unobserved in &observed.unobserved {
         let subject = Subject::Site { site: unobserved.site.clone() };
         let reason = FailureReason::SiteUnobserved { message: unobserved.reason.clone() };
-        plan.failures.push(PlanFailure {
-            subject,
-            reason,
-            since: observed.taken_at,
-            area: FailureArea::Infrastructure,
-        });
+        fail(&mut plan, subject, reason, observed.taken_at);
     }
     plan
 }
 
-fn add(plan: &mut Plan, path: &ResourcePath, observed: &Observed, now: Timestamp) {
+/// Adds the step that deletes `path`. If the step has failed before, it waits for its retry or is recorded as a failure.
+fn add_removal(plan: &mut Plan, path: &ResourcePath, observed: &Observed, now: Timestamp) {
     let step = Step::new(Action::Remove { path: path.clone() }, StepReason::Destroy);
     let Some(failure) = observed.failures.get(&step.id) else { return plan.steps.push(step) };
     match failure.retry_at.filter(|_| !has_exhausted_retries(failure, now)) {
@@ -69,19 +68,15 @@ fn add(plan: &mut Plan, path: &ResourcePath, observed: &Observed, now: Timestamp
             plan.blocked.push(wait.into_blocked(false));
         }
         None => {
-            let reason = FailureReason::RemovalFailed {
-                path: path.clone(),
-                message: failure.message.clone(),
-                attempts: failure.attempts,
-            };
-            plan.failures.push(PlanFailure {
-                subject: step.id.into(),
-                reason,
-                since: failure.first,
-                area: FailureArea::Infrastructure,
-            });
+            let (message, attempts) = (failure.message.clone(), failure.attempts);
+            let reason = FailureReason::RemovalFailed { path: path.clone(), message, attempts };
+            fail(plan, step.id.into(), reason, failure.first);
         }
     }
+}
+
+fn fail(plan: &mut Plan, subject: Subject, reason: FailureReason, since: Timestamp) {
+    plan.failures.push(PlanFailure { subject, reason, since, area: FailureArea::Infrastructure });
 }
 
 /// How long a deletion is retried before it is reported as failed, so that `destroy` always ends.
@@ -89,35 +84,4 @@ const RETRY_TIMEOUT_MS: u64 = 300_000;
 
 fn has_exhausted_retries(failure: &StepFailure, now: Timestamp) -> bool {
     failure.retry_at.is_none() || now.since(failure.first) >= RETRY_TIMEOUT_MS
-}
-
-/// The deletion order: within a site, resources of later kinds are deleted first.
-struct DeletionOrder<'a> {
-    /// For each site, a remaining resource of the last kind.
-    last: BTreeMap<&'a SiteName, &'a ResourcePath>,
-    /// For each site, the last kind with a resource that cannot be deleted in this run.
-    stuck: BTreeMap<&'a SiteName, ResourceKind>,
-}
-
-impl<'a> DeletionOrder<'a> {
-    fn new(observed: &'a Observed, now: Timestamp) -> Self {
-        let (mut last, mut stuck) = (BTreeMap::new(), BTreeMap::new());
-        // Paths are sorted by site and kind, so later entries have later kinds.
-        for (path, resource) in &observed.resources {
-            last.insert(&path.site, path);
-            let failure = observed.failures.get(&StepId::Remove { path: path.clone() });
-            if resource.id.is_empty() || failure.is_some_and(|failure| has_exhausted_retries(failure, now)) {
-                stuck.insert(&path.site, path.kind);
-            }
-        }
-        Self { last, stuck }
-    }
-
-    fn blocker(&self, path: &ResourcePath) -> Option<&'a ResourcePath> {
-        self.last.get(&path.site).copied().filter(|last| last.kind > path.kind)
-    }
-
-    fn is_stalled(&self, path: &ResourcePath) -> bool {
-        self.stuck.get(&path.site).is_some_and(|stuck| *stuck > path.kind)
-    }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use castrum_model::names::{NodeName, ResourcePath, Timestamp};
+use castrum_model::names::{NodeName, Timestamp};
 
 use crate::desired::Desired;
 use crate::observed::{Observed, StepFailure};
@@ -19,7 +19,7 @@ pub(crate) struct Draft<'a> {
     failed_nodes: BTreeSet<NodeName>,
 }
 
-/// A wait to add to the plan.
+/// A wait to add to the plan. [`Blocked`] describes the fields.
 pub(crate) struct Wait {
     pub(crate) subject: Subject,
     pub(crate) waits_for: WaitReason,
@@ -29,6 +29,11 @@ pub(crate) struct Wait {
 }
 
 impl Wait {
+    /// A wait that affects the node that `subject` is about, if there is one.
+    pub(crate) fn new(subject: Subject, waits_for: WaitReason, last_seen: String, since: Timestamp) -> Self {
+        Self { node: subject.node(), subject, waits_for, last_seen, since }
+    }
+
     pub(crate) fn into_blocked(self, stalled: bool) -> Blocked {
         let Self { subject, waits_for, last_seen, since, node } = self;
         Blocked { subject, condition: waits_for.condition(), waits_for, since, last_seen, node, stalled }
@@ -45,32 +50,15 @@ impl<'a> Draft<'a> {
     }
 
     /// Marks all waits as stalled if the plan is deadlocked: no step runs, and every remaining wait needs a
-    /// step to end it.
+    /// step to end it. If the plan has no failure yet, reports the root causes as failures.
     pub(crate) fn detect_deadlock(&mut self) {
         let can_end_by_itself = |blocked: &Blocked| !blocked.stalled && !blocked.condition.needs_step();
         let idle = self.plan.steps.is_empty() && self.observed.publishing.is_empty();
         if idle && !self.plan.blocked.iter().any(can_end_by_itself) {
             self.plan.blocked.iter_mut().for_each(|blocked| blocked.stalled = true);
-            self.report_root_causes();
-        }
-    }
-
-    /// If the plan has no failure yet, reports the root causes of the stalled waits as failures.
-    fn report_root_causes(&mut self) {
-        let Plan { blocked, failures, .. } = &mut self.plan;
-        if failures.is_empty() {
-            let root = |blocked: &&Blocked| {
-                !blocked.condition.needs_step() && blocked.condition != Condition::OperatorAction
-            };
-            failures.extend(blocked.iter().filter(root).map(|blocked| PlanFailure {
-                subject: blocked.subject.clone(),
-                reason: FailureReason::Blocked {
-                    waits_for: blocked.waits_for.clone(),
-                    last_seen: blocked.last_seen.clone(),
-                },
-                since: blocked.since,
-                area: FailureArea::Platform,
-            }));
+            if self.plan.failures.is_empty() {
+                self.plan.failures = self.plan.blocked.iter().filter_map(as_root_cause).collect();
+            }
         }
     }
 
@@ -89,41 +77,30 @@ impl<'a> Draft<'a> {
     pub(crate) fn step(&mut self, action: Action, reason: StepReason) {
         let step = Step::new(action, reason);
         let Some(failure) = self.observed.failures.get(&step.id) else { return self.plan.steps.push(step) };
+        let wait = |waits_for| Wait {
+            node: step.action.node(),
+            ..Wait::new(step.id.clone().into(), waits_for, failure.message.clone(), failure.first)
+        };
         match failure.retry_at.filter(|_| self.may_retry(failure)) {
-            None => self.record_step_failure(step.id, &step.action, failure),
             Some(at) if at <= self.now => self.plan.steps.push(step),
-            Some(at) => self.wait_for_retry(step.id, &step.action, failure, at),
+            Some(at) => {
+                self.wake(at);
+                self.wait(wait(WaitReason::Retry { at }));
+            }
+            None => {
+                self.record_step_failure(&step.action, failure);
+                self.stall(wait(WaitReason::Operator));
+            }
         }
     }
 
-    fn wait_for_retry(&mut self, id: StepId, action: &Action, failure: &StepFailure, at: Timestamp) {
-        self.wake(at);
-        self.wait(Wait {
-            subject: id.into(),
-            waits_for: WaitReason::Retry { at },
-            last_seen: failure.message.clone(),
-            since: failure.first,
-            node: action.node(),
-        });
-    }
-
-    fn record_step_failure(&mut self, id: StepId, action: &Action, failure: &StepFailure) {
-        let reason = FailureReason::StepFailed {
-            step: id.clone(),
-            message: failure.message.clone(),
-            attempts: failure.attempts,
-        };
+    fn record_step_failure(&mut self, action: &Action, failure: &StepFailure) {
+        let (message, attempts) = (failure.message.clone(), failure.attempts);
+        let reason = FailureReason::StepFailed { step: action.id(), message, attempts };
         match action.node() {
             Some(node) => self.fail_node(&node, reason, failure.first, action.area()),
-            None => self.add_failure(id.clone().into(), reason, failure.first, action.area()),
+            None => self.add_failure(action.id().into(), reason, failure.first, action.area()),
         }
-        self.stall(Wait {
-            subject: id.into(),
-            waits_for: WaitReason::Operator,
-            last_seen: failure.message.clone(),
-            since: failure.first,
-            node: action.node(),
-        });
     }
 
     /// Records a wait. The wait is stalled if its node is marked as failed.
@@ -144,16 +121,11 @@ impl<'a> Draft<'a> {
         with_steps.chain(waiting.filter_map(|blocked| blocked.node.clone())).collect()
     }
 
-    /// Stalls all waits for a resource that will not be deleted in this run.
-    pub(crate) fn stall_waits_for_resource(&mut self, path: &ResourcePath) {
-        let waits = |blocked: &&mut Blocked| matches!(&blocked.condition, Condition::Resource { path: awaited } if awaited == path);
-        self.plan.blocked.iter_mut().filter(waits).for_each(|blocked| blocked.stalled = true);
-    }
-
-    /// Stalls all waits for a membership change, because none can happen in this run.
-    pub(crate) fn stall_membership_waits(&mut self) {
-        let waits = |blocked: &&mut Blocked| matches!(blocked.condition, Condition::Members { .. });
-        self.plan.blocked.iter_mut().filter(waits).for_each(|blocked| blocked.stalled = true);
+    /// Marks the waits recorded so far as stalled if their condition matches.
+    pub(crate) fn stall_waits(&mut self, matches: impl Fn(&Condition) -> bool) {
+        for blocked in &mut self.plan.blocked {
+            blocked.stalled |= matches(&blocked.condition);
+        }
     }
 
     /// Whether the plan has a step, or a wait that can end in this run.
@@ -172,7 +144,7 @@ impl<'a> Draft<'a> {
         self.stall(wait);
     }
 
-    /// Records a node's change as deferred, because its turn cannot come in this run.
+    /// Records a change to a node that the rollout will not reach in this run.
     pub(crate) fn defer(&mut self, deferred: DeferredChange) {
         self.plan.deferred.push(deferred);
     }
@@ -192,6 +164,7 @@ impl<'a> Draft<'a> {
         false
     }
 
+    /// Marks a node as failed. Only its first failure is reported.
     pub(crate) fn fail_node(
         &mut self,
         node: &NodeName,
@@ -230,4 +203,12 @@ impl<'a> Draft<'a> {
     pub(crate) fn is_node_failed(&self, node: &NodeName) -> bool {
         self.failed_nodes.contains(node)
     }
+}
+
+/// The failure to report for a stalled wait, or `None` if the wait only follows from another problem.
+fn as_root_cause(blocked: &Blocked) -> Option<PlanFailure> {
+    let Blocked { subject, waits_for, condition, since, last_seen, .. } = blocked.clone();
+    let reason = FailureReason::Blocked { waits_for, last_seen };
+    let failure = PlanFailure { subject, reason, since, area: FailureArea::Platform };
+    (!condition.needs_step() && condition != Condition::OperatorAction).then_some(failure)
 }

@@ -3,7 +3,7 @@
 use castrum_model::manifest::FAILING_CHECK_SECONDS;
 use castrum_model::names::{ComponentName, Timestamp};
 use castrum_model::preflight::PREFLIGHT_RETRY_MS;
-use castrum_model::status::Verdict;
+use castrum_model::status::{CheckResult, Verdict};
 use serde::Serialize;
 
 use crate::desired::Desired;
@@ -29,9 +29,8 @@ pub struct WaitExplanation {
 }
 
 impl Blocked {
-    /// Explains this wait.
     pub fn explain(&self, desired: &Desired, observed: &Observed) -> WaitExplanation {
-        let heartbeat = self.node.as_ref().and_then(|node| observed.nodes.get(node)?.heartbeat.as_ref());
+        let heartbeat = self.node.as_ref().and_then(|node| observed.heartbeat(node));
         WaitExplanation {
             since: self.since.min(self.reported_since(heartbeat).unwrap_or(self.since)),
             last_seen_at: self.last_seen_at(observed, heartbeat),
@@ -42,8 +41,8 @@ impl Blocked {
         }
     }
 
-    /// When the node or component entered its current state, by the CLI's clock. A single observation has no
-    /// earlier timestamp.
+    /// When the node reports that it or the component entered its current state, by the CLI's clock. This can
+    /// be long before the CLI first saw the state.
     fn reported_since(&self, heartbeat: Option<&Heartbeat>) -> Option<Timestamp> {
         let heartbeat = heartbeat?;
         let since = match &self.condition {
@@ -65,7 +64,6 @@ impl Blocked {
         }
     }
 
-    /// The timeout of the wait in seconds.
     fn timeout_seconds(&self, desired: &Desired) -> Option<u32> {
         let limits = &desired.limits;
         match self.condition {
@@ -88,99 +86,78 @@ impl Blocked {
             Condition::Retry { at } => Some(*at),
             Condition::Checks { component } => next_run(desired, heartbeat?, component),
             Condition::Preflight => {
-                let (heartbeat, report) = (heartbeat?, heartbeat?.status.preflight.as_ref()?);
-                let age = heartbeat.status.at.since(report.at);
-                Some(Timestamp((heartbeat.at.0 + PREFLIGHT_RETRY_MS).saturating_sub(age)))
+                Some(next_attempt(heartbeat?, heartbeat?.status.preflight.as_ref()?.at, PREFLIGHT_RETRY_MS))
             }
             _ => None,
         }
     }
 
     fn unblocks(&self, desired: &Desired) -> String {
-        use Condition::{
-            Addresses, AgentBinary, Bootstrap, Bundle, Canary, Component, Members, Resource, Turn,
-        };
-        match &self.condition {
-            Addresses
-            | Bundle { .. }
-            | Canary { .. }
-            | AgentBinary
-            | Component { .. }
-            | Bootstrap { .. }
-            | Members { .. }
-            | Resource { .. }
-            | Turn
-                if self.stalled =>
-            {
+        let waits_for_other_work = self.condition.needs_step()
+            || matches!(self.condition, Condition::Canary { .. } | Condition::Members { .. });
+        let text = match &self.condition {
+            _ if self.stalled && waits_for_other_work => {
                 "the failure that blocks this wait to be fixed, followed by another `castrum apply`"
-                    .to_owned()
             }
-            Condition::Retry { .. } => "the automatic retry to succeed".to_owned(),
-            Condition::OperatorAction => {
-                "the failure to be fixed, followed by another `castrum apply`".to_owned()
-            }
+            Condition::Retry { .. } => "the automatic retry to succeed",
+            Condition::OperatorAction => "the failure to be fixed, followed by another `castrum apply`",
             Condition::Site { site } => {
-                format!("site `{site}` to respond: check its network and credentials, then apply again")
+                &format!("site `{site}` to respond: check its network and credentials, then apply again")
             }
             Condition::Resource { path } => {
-                format!("`{path}` to reach its desired state, which is in progress")
+                &format!("`{path}` to reach its desired state, which is in progress")
             }
-            Condition::Addresses => "the provider to assign addresses to the machines".to_owned(),
-            Condition::Machine => {
-                "an operator to bring back or resume the machine at its provider".to_owned()
-            }
+            Condition::Addresses => "the provider to assign addresses to the machines",
+            Condition::Machine => "an operator to bring back or resume the machine at its provider",
             Condition::Preflight => {
-                "the unmet requirements to be fixed; the agent rechecks them automatically".to_owned()
+                "the unmet requirements to be fixed; the agent rechecks them automatically"
             }
-            Condition::NodeProblem => "the problem that the node reports to be fixed on the node".to_owned(),
-            Condition::Agent { .. } => {
-                "the agent to reach a master; see the agent's log for the cause".to_owned()
-            }
+            Condition::NodeProblem => "the problem that the node reports to be fixed on the node",
+            Condition::Agent { .. } => "the agent to reach a master; see the agent's log for the cause",
             Condition::Bundle { component } => {
-                format!("the CLI to upload the bundle of {component} to a master")
+                &format!("the CLI to upload the bundle of {component} to a master")
             }
-            Condition::AgentBinary => "the CLI to upload the agent binary to a master".to_owned(),
+            Condition::AgentBinary => "the CLI to upload the agent binary to a master",
             Condition::Component { component } => {
-                format!("{component} to become healthy; no action is needed here")
+                &format!("{component} to become healthy; no action is needed here")
             }
-            Condition::Bootstrap { component } => format!("the bootstrap node to bootstrap {component}"),
-            Condition::Members { component } => {
-                format!(
-                    "the membership changes of {component} to finish; they run automatically, one at a time"
-                )
-            }
-            Condition::Turn => "the earlier nodes of the rollout to become healthy".to_owned(),
-            Condition::Canary { node } => format!("canary {node} to stay healthy with the change"),
+            Condition::Bootstrap { component } => &format!("the bootstrap node to bootstrap {component}"),
+            Condition::Members { component } => &format!(
+                "the membership changes of {component} to finish; they run automatically, one at a time"
+            ),
+            Condition::Turn => "the earlier nodes of the rollout to become healthy",
+            Condition::Canary { node } => &format!("canary {node} to stay healthy with the change"),
             Condition::UpgradeGate { node, component, check } => {
-                format!("the problem that check {check} of {component} reports on {node} to be fixed")
+                &format!("the problem that check {check} of {component} reports on {node} to be fixed")
             }
             Condition::RolledBack { .. } => {
                 "the cause of the rollback to be fixed in the blueprint or on the node, followed by \
                  another `castrum apply`; use `--retry` to try the same change again"
-                    .to_owned()
             }
             Condition::Manifest { generation } => {
-                format!("the agent to fetch generation {generation}; see the agent's log for the cause")
+                &format!("the agent to fetch generation {generation}; see the agent's log for the cause")
             }
             Condition::Checks { component } if desired.renderer.has_process(component) => {
-                format!("the checks of {component} to pass; see its log for the cause")
+                &format!("the checks of {component} to pass; see its log for the cause")
             }
-            Condition::Checks { component } => format!("the checks of {component} to pass"),
+            Condition::Checks { component } => &format!("the checks of {component} to pass"),
             Condition::Availability { workload: Some(1..) } => {
                 "the node's tasks to stop; service tasks restart on other nodes if there is capacity"
-                    .to_owned()
             }
             Condition::Availability { .. } => {
-                "a master to answer the node's agent; see the agent's log for the cause".to_owned()
+                "a master to answer the node's agent; see the agent's log for the cause"
             }
-            Condition::Blueprint => "the blueprint to be changed to match the existing cluster".to_owned(),
-        }
+            Condition::Blueprint => "the blueprint to be changed to match the existing cluster",
+        };
+        text.to_owned()
     }
 
     fn command(&self, desired: &Desired) -> Option<String> {
         let node = self.node.as_ref();
         match &self.condition {
-            Condition::Checks { component } if !desired.renderer.has_process(component) => {
+            Condition::Checks { component } | Condition::UpgradeGate { component, .. }
+                if !desired.renderer.has_process(component) =>
+            {
                 Some("get checks".to_owned())
             }
             Condition::Checks { component } => node.map(|node| format!("node logs {node} {component}")),
@@ -191,9 +168,6 @@ impl Blocked {
             | Condition::Availability { .. } => node.map(|node| format!("node logs {node} agent")),
             Condition::Component { component } => Some(format!("explain wait {component}")),
             Condition::Canary { node } => Some(format!("explain wait {node}")),
-            Condition::UpgradeGate { component, .. } if !desired.renderer.has_process(component) => {
-                Some("get checks".to_owned())
-            }
             Condition::UpgradeGate { node, component, .. } => Some(format!("node logs {node} {component}")),
             Condition::Preflight => node.map(|node| format!("preflight {node}")),
             Condition::OperatorAction => Some("get resources".to_owned()),
@@ -205,16 +179,19 @@ impl Blocked {
 /// When the first failing check of a component runs again, by the CLI's clock.
 fn next_run(desired: &Desired, heartbeat: &Heartbeat, component: &ComponentName) -> Option<Timestamp> {
     let status = heartbeat.status.components.get(component)?;
-    let every = desired.renderer.check_intervals(component);
-    let is_failing = |(check, result): &(&String, &castrum_model::status::CheckResult)| {
+    let intervals = desired.renderer.check_intervals(component);
+    let failing = status.checks.iter().filter(|(check, result)| {
         result.verdict != Verdict::Ok && desired.renderer.is_health_check(component, check)
-    };
-    let awaited = status.checks.iter().filter(is_failing);
-    let due = |(name, result): (&String, &castrum_model::status::CheckResult)| {
+    });
+    let due = |(check, result): (&String, &CheckResult)| {
         // Failing checks run more often than passing ones. This is an upper bound.
-        let ahead = u64::from(FAILING_CHECK_SECONDS.min(*every.get(name.as_str())?)) * 1000;
-        let age = heartbeat.status.at.since(result.at);
-        Some(Timestamp((heartbeat.at.0 + ahead).saturating_sub(age)))
+        let seconds = FAILING_CHECK_SECONDS.min(*intervals.get(check.as_str())?);
+        Some(next_attempt(heartbeat, result.at, u64::from(seconds) * 1000))
     };
-    awaited.filter_map(due).min()
+    failing.filter_map(due).min()
+}
+
+/// The time `interval_ms` after `last`. `last` is by the node's clock, and the result by the CLI's.
+fn next_attempt(heartbeat: &Heartbeat, last: Timestamp, interval_ms: u64) -> Timestamp {
+    Timestamp((heartbeat.at.0 + interval_ms).saturating_sub(heartbeat.status.at.since(last)))
 }

@@ -10,23 +10,22 @@ use castrum_config::render::RenderError;
 use castrum_model::availability::{Availability, AvailabilityStatus, DecommissionStep};
 use castrum_model::keys::NodeCertificate;
 use castrum_model::manifest::{ComponentManifest, Manifest};
-use castrum_model::names::{Digest, NodeName, ResourceKind, ResourcePath, Timestamp};
+use castrum_model::names::{NodeName, ResourceKind, ResourcePath, Timestamp};
 use castrum_model::resource::{ObservedMachine, ObservedResource, PowerState, ResourceSpec};
 use castrum_model::status::{CheckResult, ComponentStatus, NodeStatus, Phase, Verdict};
 use castrum_model::wire::ManifestVersion;
 
-use crate::desired::Desired;
+use crate::desired::{Desired, DesiredNode};
 use crate::observed::{DecommissionStage, Observed};
-use crate::plan::{Action, Condition, Forecast, Plan};
+use crate::plan::{Action, Blocked, Condition, Forecast};
 use crate::planner::Planner;
 
-/// An upper bound on rounds. A real cluster needs a few rounds per wave.
+/// An upper bound on rounds. A real cluster needs a few rounds per level of component dependencies.
 const MAX_ROUNDS: usize = 400;
 
 /// A forecast and the state that it ends in.
 #[derive(Debug, Clone)]
 pub struct ForecastOutcome {
-    /// The rounds.
     pub forecast: Forecast,
     /// The desired state, including the bootstrap nodes that the forecast chose.
     pub desired: Desired,
@@ -34,7 +33,7 @@ pub struct ForecastOutcome {
     pub observed: Observed,
 }
 
-/// Forecasts all rounds. It ends when a round has no steps.
+/// Forecasts all rounds, up to the first one that has no steps.
 pub fn forecast(desired: &Desired, observed: &Observed, now: Timestamp) -> Result<Forecast, RenderError> {
     forecast_outcome(desired, observed, now).map(|outcome| outcome.forecast)
 }
@@ -55,7 +54,7 @@ pub fn forecast_outcome(
         let progress = next.progress();
         let idle = next.steps.is_empty()
             && !cluster.simulate_first_heartbeats()
-            && !(cluster.before_first_wait && awaits_time(&next));
+            && !(cluster.before_first_wait && next.blocked.iter().any(ends_with_time));
         let last = idle || rounds.len() >= MAX_ROUNDS;
         for step in &next.steps {
             cluster.assume(&step.action);
@@ -71,15 +70,12 @@ pub fn forecast_outcome(
     }
 }
 
-/// Whether the plan has a wait that can end just by time passing.
-fn awaits_time(plan: &Plan) -> bool {
-    let ends_with_time = |condition: &Condition| {
-        matches!(
-            condition,
-            Condition::Canary { .. } | Condition::UpgradeGate { .. } | Condition::Members { .. }
-        )
-    };
-    plan.blocked.iter().any(|blocked| ends_with_time(&blocked.condition))
+/// Whether a wait can end just by time passing.
+fn ends_with_time(wait: &Blocked) -> bool {
+    matches!(
+        wait.condition,
+        Condition::Canary { .. } | Condition::UpgradeGate { .. } | Condition::Members { .. }
+    )
 }
 
 /// A simulated cluster in which every step succeeds.
@@ -122,30 +118,27 @@ impl SimulatedCluster {
             Action::Ensure(step) => {
                 let observation = self.simulated_resource(&step.path, &step.spec);
                 self.observed.record_resource(observation);
-                if step.create
-                    && let Some(node) = action.node()
-                {
+                let Some(node) = action.node() else { return };
+                if step.create {
                     self.observed.record_recreation(&node);
                 }
-                if step.joins
-                    && let Some(node) = action.node()
-                {
-                    self.simulate_heartbeat(&node, None);
+                if step.joins {
+                    self.simulate_heartbeat(&node);
                 }
             }
             Action::Remove { path } => self.observed.record_deletion(path),
-            Action::Enroll { node, .. } | Action::Reenroll { node, .. } => {
-                self.simulate_heartbeat(node, None);
-            }
-            Action::Upload { node, blobs } => {
-                let digests = blobs.iter().map(|blob| blob.digest.clone()).collect::<Vec<_>>();
-                self.change(node, |status| status.blobs.extend(digests));
+            Action::Enroll { node, .. } | Action::Reenroll { node, .. } => self.simulate_heartbeat(node),
+            Action::Upload { node, blobs } if self.observed.heartbeat(node).is_some() => {
+                let mut status = self.next_status(node);
+                status.blobs.extend(blobs.iter().map(|blob| blob.digest.clone()));
+                self.observed.record_status(status, 0, self.now);
             }
             Action::Renew { node, .. } => self.renew(node),
             Action::AdvanceKeyRotation { .. } => {
                 self.desired = self.desired.clone().with_keys(self.desired.keys.next_stage());
             }
-            Action::SetBootstrapNode { .. }
+            Action::Upload { .. }
+            | Action::SetBootstrapNode { .. }
             | Action::SetMembers { .. }
             | Action::EndRestore { .. }
             | Action::RestartRestore { .. }
@@ -157,18 +150,11 @@ impl SimulatedCluster {
             Action::Decommission { node, .. } => {
                 self.observed.record_decommission_stage(node, DecommissionStage::Removed);
             }
-            Action::Publish { manifest, content } if manifest.is_placeholder() => {
-                let published = ManifestVersion { generation: manifest.generation, content: content.clone() };
-                self.observed.record_published(&manifest.node, published, self.now);
-                self.observed.record_master_manifest(manifest);
-            }
-            Action::Publish { manifest, content } => {
-                self.simulate_heartbeat(&manifest.node, Some((manifest, content)));
-            }
+            Action::Publish { manifest, .. } => self.publish(manifest),
         }
     }
 
-    /// Simulates a renewal. A real certificate is random, so a placeholder is enough.
+    /// Simulates a certificate renewal. A real certificate is random, so a placeholder is enough.
     fn renew(&mut self, node: &NodeName) {
         let Some(known) = self.desired.keys.nodes.get(node) else { return };
         let lifetime = known.expires.since(known.issued);
@@ -184,9 +170,9 @@ impl SimulatedCluster {
     }
 
     fn simulated_resource(&self, path: &ResourcePath, spec: &ResourceSpec) -> ObservedResource {
-        let known = self.observed.resources.get(path).and_then(|observation| observation.machine.clone());
+        let known_address = self.observed.machine(path).and_then(|machine| machine.address);
         let machine = (path.kind == ResourceKind::Machine).then(|| ObservedMachine {
-            address: known.as_ref().and_then(|machine| machine.address).or(Some(self.address(path))),
+            address: known_address.or(Some(self.address(path))),
             public_address: None,
             power: PowerState::On,
             created_at: self.now,
@@ -206,58 +192,54 @@ impl SimulatedCluster {
     /// Simulates a heartbeat from every running machine that has sent none. Returns whether there was such a
     /// machine.
     fn simulate_first_heartbeats(&mut self) -> bool {
-        let waiting = |(name, node): &(&NodeName, &crate::desired::DesiredNode)| {
-            let machine = self
-                .observed
-                .resources
-                .get(&node.machine)
-                .and_then(|observation| observation.machine.as_ref());
-            let has_reported =
-                self.observed.nodes.get(*name).is_some_and(|observation| observation.heartbeat.is_some());
-            !has_reported && machine.is_some_and(|machine| machine.power == PowerState::On)
+        let is_silent = |(name, node): &(&NodeName, &DesiredNode)| {
+            let is_on =
+                self.observed.machine(&node.machine).is_some_and(|machine| machine.power == PowerState::On);
+            is_on && self.observed.heartbeat(name).is_none()
         };
-        let nodes: Vec<NodeName> =
-            self.desired.nodes.iter().filter(waiting).map(|(name, _)| name.clone()).collect();
+        let nodes: Vec<_> =
+            self.desired.nodes.iter().filter(is_silent).map(|(name, _)| name.clone()).collect();
         for node in &nodes {
-            self.simulate_heartbeat(node, None);
+            self.simulate_heartbeat(node);
         }
         !nodes.is_empty()
     }
 
-    fn simulate_heartbeat(&mut self, node: &NodeName, manifest: Option<(&Arc<Manifest>, &Digest)>) {
-        let (now, observed) = (self.now, &mut self.observed);
-        let previous = observed.nodes.get(node).and_then(|observation| observation.heartbeat.as_ref());
-        let mut status =
-            previous.map_or_else(|| blank(&self.desired, node, now), |heartbeat| (*heartbeat.status).clone());
-        status.sequence += 1;
-        if let Some((manifest, content)) = manifest {
-            status.generation = manifest.generation;
-            status.content = Some(content.clone());
-            (status.rolled_back, status.rollback_target) = (None, None);
-            status.agent = Some(manifest.agent.digest.clone());
-            status.failed_agent_update = None;
-            status.credentials = manifest.credentials.as_ref().map(|credentials| credentials.digest.clone());
-            status.availability = reached(manifest.availability);
-            status.components =
-                manifest.components.iter().map(|c| (c.name.clone(), healthy(c, manifest, now))).collect();
-            let published = ManifestVersion { generation: manifest.generation, content: content.clone() };
-            observed.record_published(node, published, now);
-            observed.record_master_manifest(manifest);
-            observed.record_enabled(manifest);
-        }
-        observed.record_status(status, 0, now);
+    /// The status that the node reports next if nothing changes.
+    fn next_status(&self, node: &NodeName) -> NodeStatus {
+        let last = self.observed.heartbeat(node).map(|heartbeat| (*heartbeat.status).clone());
+        let last = last.unwrap_or_else(|| initial_status(&self.desired, node, self.now));
+        NodeStatus { sequence: last.sequence + 1, ..last }
     }
 
-    fn change(&mut self, node: &NodeName, change: impl FnOnce(&mut NodeStatus)) {
-        let now = self.now;
-        if let Some(heartbeat) =
-            self.observed.nodes.get(node).and_then(|observation| observation.heartbeat.clone())
-        {
-            let mut status = (*heartbeat.status).clone();
-            status.sequence += 1;
-            change(&mut status);
-            self.observed.record_status(status, 0, now);
+    fn simulate_heartbeat(&mut self, node: &NodeName) {
+        self.observed.record_status(self.next_status(node), 0, self.now);
+    }
+
+    /// Simulates that a manifest is published and, unless it is a placeholder, applied by its node.
+    fn publish(&mut self, manifest: &Arc<Manifest>) {
+        let (now, previous) = (self.now, self.next_status(&manifest.node));
+        let version = ManifestVersion { generation: manifest.generation, content: manifest.content.clone() };
+        self.observed.record_published(&manifest.node, version, now);
+        self.observed.record_master_manifest(manifest);
+        if manifest.is_placeholder() {
+            return;
         }
+        let components = manifest.components.iter().map(|c| (c.name.clone(), healthy(c, manifest, now)));
+        let status = NodeStatus {
+            generation: manifest.generation,
+            content: Some(manifest.content.clone()),
+            rolled_back: None,
+            rollback_target: None,
+            agent: Some(manifest.agent.digest.clone()),
+            failed_agent_update: None,
+            credentials: manifest.credentials.as_ref().map(|credentials| credentials.digest.clone()),
+            availability: reached(manifest.availability),
+            components: components.collect(),
+            ..previous
+        };
+        self.observed.record_enabled(manifest);
+        self.observed.record_status(status, 0, now);
     }
 }
 
@@ -268,6 +250,7 @@ fn reached(want: Availability) -> Option<AvailabilityStatus> {
 }
 
 fn healthy(component: &ComponentManifest, manifest: &Manifest, since: Timestamp) -> ComponentStatus {
+    let operation = manifest.member_operations.get(&component.name);
     let ok =
         || CheckResult { verdict: Verdict::Ok, since, at: since, output: String::new(), is_leader: false };
     ComponentStatus {
@@ -280,38 +263,16 @@ fn healthy(component: &ComponentManifest, manifest: &Manifest, since: Timestamp)
         crash_loop: false,
         log: Vec::new(),
         restored: component.restore.as_ref().map(|restore| restore.id.clone()),
-        last_member_operation: manifest
-            .member_operations
-            .get(&component.name)
-            .map(|operation| operation.serial),
+        last_member_operation: operation.map(|operation| operation.serial),
         epoch: component.membership.as_ref().map_or(0, |membership| membership.epoch),
     }
 }
 
-fn blank(desired: &Desired, node: &NodeName, now: Timestamp) -> NodeStatus {
+fn initial_status(desired: &Desired, node: &NodeName, now: Timestamp) -> NodeStatus {
+    let (cluster, incarnation) = (desired.cluster.clone(), "assumed".to_owned());
     NodeStatus {
-        format_version: 1,
-        cluster: desired.cluster.clone(),
-        node: node.clone(),
-        incarnation: "assumed".to_owned(),
         agent_version: String::new(),
         agent: Some(desired.agent.digest.clone()),
-        failed_agent_update: None,
-        boot_id: String::new(),
-        sequence: 0,
-        started_at: now,
-        at: now,
-        generation: 0,
-        content: None,
-        components: BTreeMap::new(),
-        blobs: std::collections::BTreeSet::new(),
-        certificates: BTreeMap::new(),
-        preflight: None,
-        credentials: None,
-        rolled_back: None,
-        rollback_target: None,
-        availability: None,
-        problem: None,
-        problem_since: None,
+        ..NodeStatus::initial(cluster, node.clone(), incarnation, String::new(), now)
     }
 }

@@ -11,9 +11,9 @@ use crate::plan::{Blocked, Plan, Progress, StepId, Subject, WaitReason};
 /// The steps that failed in the journal's last run and did not succeed later, by id. They have a retry time
 /// only if the run is still `in_progress`.
 pub fn failures_from_journal(events: &[Event], in_progress: bool) -> BTreeMap<StepId, StepFailure> {
-    let begun = events.iter().rposition(|event| matches!(event.kind, EventKind::RunStarted { .. }));
+    let run_start = events.iter().rposition(|event| matches!(event.kind, EventKind::RunStarted { .. }));
     let mut recovered = Observed::default();
-    for event in &events[begun.unwrap_or_default()..] {
+    for event in &events[run_start.unwrap_or_default()..] {
         match &event.kind {
             EventKind::StepFailed { id, message, hint, retry_at } => {
                 let message =
@@ -40,17 +40,13 @@ impl WaitTracker {
         let last =
             events.iter().rev().take_while(|event| !matches!(event.kind, EventKind::RunStarted { .. }));
         let recovered = last.into_iter().find_map(|event| match &event.kind {
-            EventKind::Waiting { blocked } => Some(Self::from_waits(blocked)),
+            EventKind::Waiting { blocked } => {
+                Some(Self { since: blocked.iter().map(|wait| (key(wait), wait.since)).collect() })
+            }
             EventKind::RunFinished { progress: Some(Progress::Converged), .. } => Some(Self::default()),
             _ => None,
         });
         recovered.unwrap_or_default()
-    }
-
-    /// Starts from previously reported waits.
-    fn from_waits(blocked: &[Blocked]) -> Self {
-        let key = |blocked: &Blocked| (blocked.subject.clone(), blocked.waits_for.clone());
-        Self { since: blocked.iter().map(|blocked| (key(blocked), blocked.since)).collect() }
     }
 
     /// Sets the start of each wait in `plan` to when it was first seen, and forgets the waits that have
@@ -58,12 +54,16 @@ impl WaitTracker {
     pub fn track(&mut self, plan: &mut Plan) {
         let mut since = BTreeMap::new();
         for blocked in &mut plan.blocked {
-            let key = (blocked.subject.clone(), blocked.waits_for.clone());
-            blocked.since = self.since.get(&key).map_or(blocked.since, |first| blocked.since.min(*first));
-            since.insert(key, blocked.since);
+            blocked.since =
+                self.since.get(&key(blocked)).map_or(blocked.since, |first| blocked.since.min(*first));
+            since.insert(key(blocked), blocked.since);
         }
         self.since = since;
     }
+}
+
+fn key(wait: &Blocked) -> (Subject, WaitReason) {
+    (wait.subject.clone(), wait.waits_for.clone())
 }
 
 #[cfg(test)]
@@ -120,7 +120,7 @@ mod tests {
         Plan { blocked: waits.iter().map(blocked).collect(), ..Plan::default() }
     }
 
-    fn noted(waiting: &mut WaitTracker, waits: &[(&str, u64)]) -> Vec<u64> {
+    fn tracked_starts(waiting: &mut WaitTracker, waits: &[(&str, u64)]) -> Vec<u64> {
         let mut plan = plan(waits);
         waiting.track(&mut plan);
         plan.blocked.iter().map(|blocked| blocked.since.0).collect()
@@ -129,11 +129,11 @@ mod tests {
     #[test]
     fn a_wait_begins_when_it_was_first_seen() {
         let mut waiting = WaitTracker::default();
-        assert_eq!(noted(&mut waiting, &[("a", 5), ("b", 6)]), [5, 6]);
-        assert_eq!(noted(&mut waiting, &[("a", 9), ("b", 3)]), [5, 3]);
-        assert_eq!(noted(&mut waiting, &[("b", 12)]), [3]);
+        assert_eq!(tracked_starts(&mut waiting, &[("a", 5), ("b", 6)]), [5, 6]);
+        assert_eq!(tracked_starts(&mut waiting, &[("a", 9), ("b", 3)]), [5, 3]);
+        assert_eq!(tracked_starts(&mut waiting, &[("b", 12)]), [3]);
         assert_eq!(
-            noted(&mut waiting, &[("a", 20), ("b", 21)]),
+            tracked_starts(&mut waiting, &[("a", 20), ("b", 21)]),
             [20, 3],
             "the wait for `a` ended in between"
         );
@@ -146,13 +146,13 @@ mod tests {
             || event(1, EventKind::RunStarted { command: "apply".to_owned(), cluster: cluster.clone() });
         let waiting = || event(5, EventKind::Waiting { blocked: plan(&[("a", 5)]).blocked });
         let ended = |progress| event(8, EventKind::RunFinished { progress, failures: Vec::new(), code: 0 });
-        let since = |events: &[Event]| noted(&mut WaitTracker::from_journal(events), &[("a", 9)]);
+        let since = |events: &[Event]| tracked_starts(&mut WaitTracker::from_journal(events), &[("a", 9)]);
         assert_eq!(since(&[started(), waiting()]), [5], "the run is still in progress or was killed");
         assert_eq!(since(&[started(), waiting(), ended(Some(Progress::Partial))]), [5]);
         assert_eq!(
             since(&[started(), waiting(), ended(Some(Progress::Converged))]),
             [9],
-            "that wait was over"
+            "the run converged, so its wait had ended"
         );
         assert_eq!(since(&[started(), waiting(), started()]), [9], "the wait belongs to an earlier run");
     }

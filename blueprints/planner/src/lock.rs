@@ -21,7 +21,7 @@ pub use applied_config::{
 };
 pub use applied_machines::{MachineConfig, MachineConfigs, machine_configs};
 pub use hosts::{declared_nodes, existing_machines, undeclared_hosts};
-pub(crate) use hosts::{last_number, node_ordinals};
+pub(crate) use hosts::{highest_ordinal, node_ordinals, site_machines};
 pub use lifecycle::NodeLifecycle;
 pub use pins::{LockedComponent, LockedImage, LockedStack, Pins};
 pub use sites::LockedSite;
@@ -44,7 +44,6 @@ pub struct Lock {
 }
 
 impl Lock {
-    /// Creates the lock file of a new cluster.
     pub fn new(cluster_id: ClusterId, cluster_name: ClusterName) -> Self {
         let pins = Pins::new(cluster_id, cluster_name);
         Self { format_version: LOCK_FORMAT, pins, state: ClusterState::default() }
@@ -66,7 +65,6 @@ impl Lock {
         text
     }
 
-    /// Parses a lock file.
     pub fn from_text(text: &str) -> Result<Self, LockError> {
         let unreadable = |error: serde_json::Error| LockError::Unreadable(error.to_string());
         match serde_json::from_str::<Header>(text).map_err(unreadable)?.format_version {
@@ -86,25 +84,16 @@ struct Header {
 /// Why a lock file cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LockError {
-    /// The text is not a valid lock file.
     #[error("failed to parse the lock file: {0}")]
     Unreadable(String),
-    /// An older version of Castrum wrote the file.
     #[error(
         "an older version of Castrum wrote this lock file in format {found}; this version reads only format {LOCK_FORMAT}"
     )]
-    OlderFormat {
-        /// The format of the file.
-        found: u32,
-    },
-    /// A newer version of Castrum wrote the file.
+    OlderFormat { found: u32 },
     #[error(
         "a newer version of Castrum wrote this lock file in format {found}; this version reads only format {LOCK_FORMAT}"
     )]
-    NewerFormat {
-        /// The format of the file.
-        found: u32,
-    },
+    NewerFormat { found: u32 },
 }
 
 impl LockError {

@@ -9,15 +9,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use castrum_model::manifest::Manifest;
-use castrum_model::names::{ComponentName, Digest, NodeName, ResourceKind, ResourcePath, Role, Timestamp};
-use castrum_model::resource::{ObservedResource, PowerState, UnobservedSite};
-use castrum_model::status::{ComponentStatus, NodeStatus, Phase};
+use castrum_model::names::{
+    ComponentName, Digest, NodeName, ResourceKind, ResourcePath, Role, SiteName, Timestamp,
+};
+use castrum_model::resource::{ObservedMachine, ObservedResource, PowerState, UnobservedSite};
+use castrum_model::status::{NodeStatus, Phase};
 use castrum_model::wire::ManifestVersion;
 use serde::{Deserialize, Serialize};
 
 use crate::plan::StepId;
 
-/// A status that was reported more than this many milliseconds after another one is not merely a delayed, older one.
+/// The longest time by which two statuses of one node can arrive out of order, in milliseconds.
 const MAX_REORDERING_MS: u64 = 10_000;
 
 /// The observed state of the cluster. Times are by the CLI's clock.
@@ -25,7 +27,6 @@ const MAX_REORDERING_MS: u64 = 10_000;
 pub struct Observed {
     /// When the sites were last observed.
     pub taken_at: Timestamp,
-    /// The resources that exist.
     pub resources: BTreeMap<ResourcePath, ObservedResource>,
     /// The sites and resource kinds that could not be observed.
     pub unobserved: Vec<UnobservedSite>,
@@ -36,13 +37,12 @@ pub struct Observed {
     /// The nodes to which a manifest is being published, so their status may be about to change.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub publishing: BTreeSet<NodeName>,
-    /// The nodes that received a certificate since the keyring was last read.
+    /// The nodes that were issued a certificate since the CLI last read the keyring.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub admitted: BTreeSet<NodeName>,
     /// The progress of each node that this run decommissions.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub decommissioning: BTreeMap<NodeName, DecommissionStage>,
-    /// The observed state of each node.
     pub nodes: BTreeMap<NodeName, ObservedNode>,
     /// Steps that failed and have not succeeded since. Not serialized, because JSON keys must be strings.
     #[serde(skip)]
@@ -62,13 +62,12 @@ pub struct ObservedNode {
     pub awaited_since: Option<Timestamp>,
     /// When the CLI last installed the agent over SSH.
     pub enrolled_at: Option<Timestamp>,
-    /// The node's last heartbeat.
     pub heartbeat: Option<Heartbeat>,
     /// The node's newest manifest that is stored on a master.
     pub published: Option<ManifestVersion>,
     /// When that manifest was first known to be stored.
     pub published_at: Option<Timestamp>,
-    /// When a newer manifest replaced a known one.
+    /// When `published` replaced an earlier manifest. `None` if it is the first one that the CLI has seen.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub republished_at: Option<Timestamp>,
     /// The newest manifest itself, for masters only. Member operations are published together with its
@@ -106,12 +105,10 @@ pub enum DecommissionStage {
     Removed,
 }
 
-/// A period in which a node has been fully healthy with one manifest.
+/// A period in which a node has been fully healthy with the manifest whose content digest is `content`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthyPeriod {
-    /// The content digest of the manifest.
     pub content: Digest,
-    /// When the period began.
     pub since: Timestamp,
 }
 
@@ -120,7 +117,6 @@ pub struct HealthyPeriod {
 pub struct Heartbeat {
     /// When the node sent the report, by the CLI's clock.
     pub at: Timestamp,
-    /// The reported status.
     pub status: Arc<NodeStatus>,
 }
 
@@ -131,12 +127,10 @@ impl Heartbeat {
     }
 }
 
-/// A step that failed.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// A step that has been failing since `first`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StepFailure {
-    /// When the step first failed.
     pub first: Timestamp,
-    /// The number of attempts.
     pub attempts: u32,
     /// The number of failures per provider API call. The name is empty if the call is unknown.
     pub failures_by_call: BTreeMap<String, u32>,
@@ -149,28 +143,45 @@ pub struct StepFailure {
 /// An upper bound on the provider API calls of one step.
 const MAX_CALLS_PER_STEP: u32 = 32;
 
-/// One failed attempt of a step.
+/// One failed attempt of a step. `call` is the provider API call that failed, if known.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FailedAttempt {
     /// The error, on one line.
     pub message: String,
-    /// The provider API call that failed.
     pub call: Option<String>,
     /// When the step may be retried, or `None` if the error is permanent.
     pub retry_at: Option<Timestamp>,
 }
 
 impl Observed {
+    /// The node's last heartbeat, however old.
+    pub fn heartbeat(&self, node: &NodeName) -> Option<&Heartbeat> {
+        self.nodes.get(node)?.heartbeat.as_ref()
+    }
+
+    pub fn machine(&self, path: &ResourcePath) -> Option<&ObservedMachine> {
+        self.resources.get(path)?.machine.as_ref()
+    }
+
+    pub fn machine_paths(&self) -> impl Iterator<Item = &ResourcePath> {
+        self.resources.keys().filter(|path| path.kind == ResourceKind::Machine)
+    }
+
+    /// Whether the provider failed to list some or all resources of `site`.
+    pub fn is_unobserved(&self, site: &SiteName) -> bool {
+        self.unobserved.iter().any(|unobserved| unobserved.site == *site)
+    }
+
     /// Records a node's status that is `age_ms` old. Returns `false` if it is not newer than the stored one.
     pub fn record_status(&mut self, status: NodeStatus, age_ms: u64, now: Timestamp) -> bool {
         let at = Timestamp(now.0.saturating_sub(age_ms));
-        let node_entry = self.nodes.entry(status.node.clone()).or_default();
-        if node_entry.powered_on_at.is_some_and(|on| at < on) {
+        let entry = self.nodes.entry(status.node.clone()).or_default();
+        if entry.powered_on_at.is_some_and(|on| at < on) {
             return false;
         }
         let order = |s: &NodeStatus| (s.started_at, s.sequence);
-        if let Some(stored) = &mut node_entry.heartbeat {
-            // An agent that restarts after its clock was set back reports an earlier `started_at` than its predecessor.
+        if let Some(stored) = &mut entry.heartbeat {
+            // Accept an earlier `started_at` after a long gap: the agent restarted with its clock set back.
             let has_restarted = stored.status.incarnation == status.incarnation
                 && stored.status.started_at != status.started_at
                 && at.since(stored.at) > MAX_REORDERING_MS;
@@ -185,49 +196,43 @@ impl Observed {
                 return false;
             }
         }
-        // The machine was re-created outside this run, so the stored state describes the previous machine.
-        if node_entry.heartbeat.as_ref().is_some_and(|stored| stored.status.incarnation != status.incarnation)
-        {
-            node_entry.reset_for_new_machine();
+        // Discard the stored state if the machine was re-created outside this run: it describes the old one.
+        if entry.heartbeat.as_ref().is_some_and(|stored| stored.status.incarnation != status.incarnation) {
+            entry.reset_for_new_machine();
         }
         // Restart the manifest timeout, since the manifest was published for the previous machine.
-        if node_entry.is_recreated && node_entry.heartbeat.is_none() {
-            node_entry.published_at = node_entry.published_at.map(|_| now);
+        if entry.is_recreated && entry.heartbeat.is_none() {
+            entry.published_at = entry.published_at.map(|_| now);
         }
         for (name, component) in &status.components {
-            let since = node_entry.since.entry(name.clone()).or_insert((component.phase, now));
+            let since = entry.since.entry(name.clone()).or_insert((component.phase, now));
             if since.0 != component.phase {
                 *since = (component.phase, now);
             }
             if component.phase == Phase::Healthy {
-                node_entry.furthest_phase.remove(name);
+                entry.furthest_phase.remove(name);
                 continue;
             }
-            let furthest = node_entry.furthest_phase.entry(name.clone()).or_insert((component.phase, now));
+            let furthest = entry.furthest_phase.entry(name.clone()).or_insert((component.phase, now));
             if component.phase > furthest.0 {
                 *furthest = (component.phase, now);
             }
         }
-        node_entry.since.retain(|name, _| status.components.contains_key(name));
-        node_entry.furthest_phase.retain(|name, _| status.components.contains_key(name));
-        let known = node_entry.heartbeat.is_some();
-        node_entry.healthy_period = node_entry
-            .healthy_period
-            .take()
-            .filter(|healthy_period| Some(&healthy_period.content) == status.content.as_ref());
-        match &status.content {
-            Some(content)
-                if status.failed_agent_update.is_none() && status.components.values().all(is_healthy) =>
-            {
-                let since = if known { now } else { Timestamp(at.0.saturating_sub(steady_for(&status))) };
-                node_entry.healthy_period.get_or_insert(HealthyPeriod { content: content.clone(), since });
-            }
-            _ => node_entry.healthy_period = None,
-        }
-        node_entry.uploaded.retain(|blob| !status.blobs.contains(blob));
-        node_entry.problem_since = status.problem.as_ref().map(|_| node_entry.problem_since.unwrap_or(now));
-        node_entry.awaited_since = None;
-        node_entry.heartbeat = Some(Heartbeat { at, status: Arc::new(status) });
+        entry.since.retain(|name, _| status.components.contains_key(name));
+        entry.furthest_phase.retain(|name, _| status.components.contains_key(name));
+        let is_healthy = status.failed_agent_update.is_none()
+            && status.components.values().all(|component| component.phase == Phase::Healthy);
+        entry.healthy_period = status.content.clone().filter(|_| is_healthy).map(|content| {
+            let ongoing = entry.healthy_period.take().filter(|period| period.content == content);
+            // On a first report, backdate the period by the node's own timestamps: the CLI was not watching.
+            let is_first = entry.heartbeat.is_none();
+            let since = if is_first { Timestamp(at.0.saturating_sub(steady_for(&status))) } else { now };
+            ongoing.unwrap_or(HealthyPeriod { content, since })
+        });
+        entry.uploaded.retain(|blob| !status.blobs.contains(blob));
+        entry.problem_since = status.problem.as_ref().map(|_| entry.problem_since.unwrap_or(now));
+        entry.awaited_since = None;
+        entry.heartbeat = Some(Heartbeat { at, status: Arc::new(status) });
         true
     }
 
@@ -236,7 +241,6 @@ impl Observed {
         self.resources.insert(resource.path.clone(), resource);
     }
 
-    /// Records that a resource was deleted.
     pub fn record_deletion(&mut self, path: &ResourcePath) {
         self.resources.remove(path);
         if path.kind == ResourceKind::Machine {
@@ -250,7 +254,6 @@ impl Observed {
         self.unobserved.iter().find(|it| it.site == path.site && it.kind.is_none_or(|kind| kind == path.kind))
     }
 
-    /// Records the progress of decommissioning a node.
     pub fn record_decommission_stage(&mut self, node: &NodeName, stage: DecommissionStage) {
         self.decommissioning.insert(node.clone(), stage);
     }
@@ -262,11 +265,11 @@ impl Observed {
 
     /// Records the newest manifest that a master stores for a node.
     pub fn record_published(&mut self, node: &NodeName, published: ManifestVersion, now: Timestamp) {
-        let node_entry = self.nodes.entry(node.clone()).or_default();
-        if node_entry.published.as_ref().is_none_or(|stored| stored.generation < published.generation) {
-            node_entry.republished_at = node_entry.published.replace(published).map(|_| now);
-            node_entry.published_at = Some(now);
-            node_entry.manifest = None;
+        let entry = self.nodes.entry(node.clone()).or_default();
+        if entry.published.as_ref().is_none_or(|stored| stored.generation < published.generation) {
+            entry.republished_at = entry.published.replace(published).map(|_| now);
+            entry.published_at = Some(now);
+            entry.manifest = None;
         }
     }
 
@@ -275,20 +278,20 @@ impl Observed {
         let newest = |published: &ManifestVersion| {
             (published.generation, &published.content) == (manifest.generation, &manifest.content)
         };
-        if let Some(node_entry) = self.nodes.get_mut(&manifest.node).filter(|_| manifest.role == Role::Master)
-            && node_entry.published.as_ref().is_some_and(newest)
+        if let Some(entry) = self.nodes.get_mut(&manifest.node).filter(|_| manifest.role == Role::Master)
+            && entry.published.as_ref().is_some_and(newest)
         {
-            node_entry.manifest = Some(Arc::clone(manifest));
+            entry.manifest = Some(Arc::clone(manifest));
         }
     }
 
     /// Records the components that a manifest enables on its node, unless the manifest was for a previous
     /// machine.
     pub fn record_enabled(&mut self, manifest: &Manifest) {
-        let node_entry = self.nodes.entry(manifest.node.clone()).or_default();
-        let incarnation = node_entry.heartbeat.as_ref().map(|heartbeat| &heartbeat.status.incarnation);
-        if manifest.incarnation.as_ref().zip(incarnation).is_none_or(|(meant, current)| meant == current) {
-            node_entry.enabled.extend(manifest.components.iter().map(|component| component.name.clone()));
+        let entry = self.nodes.entry(manifest.node.clone()).or_default();
+        let current = entry.heartbeat.as_ref().map(|heartbeat| &heartbeat.status.incarnation);
+        if manifest.incarnation.is_none() || current.is_none() || manifest.incarnation.as_ref() == current {
+            entry.enabled.extend(manifest.components.iter().map(|component| component.name.clone()));
         }
     }
 
@@ -303,17 +306,11 @@ impl Observed {
         nodes: impl Iterator<Item = (&'a NodeName, &'a ResourcePath)>,
         now: Timestamp,
     ) {
-        for (name, machine) in nodes {
-            let machine = self.resources.get(machine).and_then(|resource| resource.machine.as_ref());
-            let Some(machine) = machine.filter(|machine| machine.power == PowerState::On) else { continue };
-            if !self.nodes.contains_key(name) {
-                self.nodes.insert(name.clone(), ObservedNode::default());
-            }
-            let Some(resource) = self.nodes.get_mut(name) else { continue };
-            let has_reported =
-                resource.heartbeat.as_ref().is_some_and(|has_reported| has_reported.at >= machine.created_at);
-            if !has_reported && resource.awaited_since.is_none() {
-                resource.awaited_since = Some(now);
+        for (name, path) in nodes {
+            let machine = self.machine(path).filter(|machine| machine.power == PowerState::On);
+            let Some(created_at) = machine.map(|machine| machine.created_at) else { continue };
+            if self.heartbeat(name).is_none_or(|heartbeat| heartbeat.at < created_at) {
+                self.nodes.entry(name.clone()).or_default().awaited_since.get_or_insert(now);
             }
         }
     }
@@ -321,23 +318,19 @@ impl Observed {
     /// Records that a node's machine was created or powered on. Discards its earlier status and starts the
     /// boot timeout.
     pub fn record_power_on(&mut self, node: &NodeName, now: Timestamp) {
-        let node_entry = self.nodes.entry(node.clone()).or_default();
-        (
-            node_entry.heartbeat,
-            node_entry.healthy_period,
-            node_entry.powered_on_at,
-            node_entry.awaited_since,
-        ) = (None, None, Some(now), Some(now));
-        node_entry.since.clear();
-        node_entry.furthest_phase.clear();
-        node_entry.uploaded.clear();
+        let entry = self.nodes.entry(node.clone()).or_default();
+        (entry.heartbeat, entry.healthy_period) = (None, None);
+        (entry.powered_on_at, entry.awaited_since) = (Some(now), Some(now));
+        entry.since.clear();
+        entry.furthest_phase.clear();
+        entry.uploaded.clear();
     }
 
     /// Records that a node's machine was re-created. Only the published manifest is kept. The node's failed
     /// steps are cleared only the first time, because a provider may terminate every machine that it creates.
     pub fn record_recreation(&mut self, node: &NodeName) {
-        let Some(node_entry) = self.nodes.get_mut(node) else { return };
-        if !node_entry.is_recreated {
+        let Some(entry) = self.nodes.get_mut(node) else { return };
+        if !entry.is_recreated {
             self.failures.retain(|step, _| {
                 let is_about_machine = matches!(
                     step,
@@ -346,50 +339,39 @@ impl Observed {
                 is_about_machine || step.node().as_ref() != Some(node)
             });
         }
-        node_entry.reset_for_new_machine();
+        entry.reset_for_new_machine();
     }
 
     /// How often a step has failed at one provider API call. A failure at a different call counts as
     /// progress. Each call has its own count, so the backoff still grows eventually.
-    pub fn failure_count(&self, step: &StepId, at: Option<&str>) -> u32 {
-        let Some(known) = self.failures.get(step) else { return 0 };
+    pub fn failure_count(&self, step: &StepId, call: Option<&str>) -> u32 {
+        let Some(failure) = self.failures.get(step) else { return 0 };
         // A provider may give every call a unique name, so the total number of attempts counts too.
-        known
-            .failures_by_call
-            .get(at.unwrap_or_default())
-            .copied()
-            .unwrap_or(0)
-            .max(known.attempts / MAX_CALLS_PER_STEP)
+        let count = failure.failures_by_call.get(call.unwrap_or_default()).copied().unwrap_or(0);
+        count.max(failure.attempts / MAX_CALLS_PER_STEP)
     }
 
-    /// Records a failed attempt of a step.
     pub fn record_failure(&mut self, step: &StepId, failed: FailedAttempt, now: Timestamp) {
-        let failure = self.failures.entry(step.clone()).or_insert(StepFailure {
-            first: now,
-            attempts: 0,
-            failures_by_call: BTreeMap::new(),
-            retry_at: None,
-            message: String::new(),
-        });
+        let first = StepFailure { first: now, ..StepFailure::default() };
+        let failure = self.failures.entry(step.clone()).or_insert(first);
         failure.attempts += 1;
-        let at = failed.call.filter(|at| {
-            failure.failures_by_call.len() < MAX_CALLS_PER_STEP as usize
-                || failure.failures_by_call.contains_key(at)
-        });
-        *failure.failures_by_call.entry(at.unwrap_or_default()).or_insert(0) += 1;
+        let counts = &mut failure.failures_by_call;
+        let call = failed
+            .call
+            .filter(|call| counts.len() < MAX_CALLS_PER_STEP as usize || counts.contains_key(call));
+        *counts.entry(call.unwrap_or_default()).or_default() += 1;
         failure.retry_at = failed.retry_at;
         failure.message = failed.message;
     }
 
-    /// Records that a step succeeded.
     pub fn record_success(&mut self, step: &StepId) {
         self.failures.remove(step);
     }
 }
 
 impl ObservedNode {
-    /// The newest published manifest, if the node has not reported applying it. A manifest that only revokes
-    /// earlier ones is never pending.
+    /// The newest published manifest, if the node has not reported applying it. A placeholder manifest, which only
+    /// supersedes earlier ones, is never pending.
     pub fn pending_manifest(&self) -> Option<&ManifestVersion> {
         let revoked = self.manifest.as_ref().is_some_and(|manifest| manifest.is_placeholder());
         let published = self.published.as_ref().filter(|_| !revoked)?;
@@ -405,10 +387,6 @@ impl ObservedNode {
         let (published, published_at) = (self.published.take(), self.published_at);
         *self = Self { published, published_at, is_recreated: true, ..Self::default() };
     }
-}
-
-fn is_healthy(component: &ComponentStatus) -> bool {
-    component.phase == Phase::Healthy
 }
 
 /// For how many milliseconds no component has changed its phase, by the node's own clock.

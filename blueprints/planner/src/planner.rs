@@ -1,7 +1,7 @@
 //! Computes the next round of a plan. The same input always gives the same plan.
 //!
 //! ```text
-//! resources ──▶ machines ──▶ enrolled agents ──▶ artifacts on the masters ──▶ components, wave by wave
+//! resources ──▶ machines ──▶ enrolled agents ──▶ artifacts on the masters ──▶ components in dependency order
 //! ```
 //!
 //! Work that depends on a value that is not known yet is reported as blocked and is planned in a later round. A failed node
@@ -15,29 +15,21 @@ use crate::draft::Draft;
 use crate::infra::{enrollment, removal, resources};
 use crate::observed::Observed;
 use crate::plan::Plan;
-use crate::rollout;
 use crate::rollout::manifests::RenderCache;
-use crate::rollout::{artifacts, availability, keys};
+use crate::rollout::{self, artifacts, availability, keys};
 
 /// Plans the next round. The cost is linear in the number of nodes.
 pub fn plan(desired: &Desired, observed: &Observed, now: Timestamp) -> Result<Plan, RenderError> {
-    Planner { rendered: RenderCache::default() }.plan(desired, observed, now)
+    Planner { rendered: RenderCache::disabled() }.plan(desired, observed, now)
 }
 
 /// Plans successive rounds and caches rendered manifests between them. The plans equal those of [`plan`].
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Planner {
     rendered: RenderCache,
 }
 
-impl Default for Planner {
-    fn default() -> Self {
-        Self { rendered: RenderCache::persistent() }
-    }
-}
-
 impl Planner {
-    /// Plans the next round.
     pub fn plan(
         &mut self,
         desired: &Desired,

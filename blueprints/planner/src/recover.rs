@@ -41,7 +41,6 @@ pub enum Confidence {
 }
 
 impl Confidence {
-    /// The lower-case name.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Certain => "certain",
@@ -57,9 +56,7 @@ impl Confidence {
 /// The result of identifying one resource.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
-    /// The resource.
     pub resource: ResourcePath,
-    /// How certain the identification is.
     pub confidence: Confidence,
     /// The evidence for or against the identification.
     pub evidence: String,
@@ -88,7 +85,6 @@ pub struct ReportedIdentity {
 /// The result of querying a machine over SSH.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProbeResult {
-    /// The machine reported its identity.
     Identified(ReportedIdentity),
     /// The machine has no agent, or its agent is not configured yet.
     NoAgent,
@@ -119,45 +115,47 @@ pub struct OldCaNodes {
 }
 
 impl ProbeResults {
-    /// The identity that a machine reported.
-    pub fn identity_of(&self, machine: &ResourcePath) -> Option<&ReportedIdentity> {
-        match self.answers.get(machine)? {
-            ProbeResult::Identified(identity) => Some(identity),
-            _ => None,
-        }
-    }
-
     /// The CAs that a majority of the answering machines know, plus the local keyring's CA.
     pub fn accepted_cas(&self, cluster: &ClusterId) -> BTreeSet<Digest> {
-        let identities = || {
-            self.answers.values().filter_map(|answer| match answer {
-                ProbeResult::Identified(identity) if identity.cluster == *cluster => Some(identity),
-                _ => None,
-            })
-        };
+        let identities = self.answers.values().filter_map(|answer| match answer {
+            ProbeResult::Identified(identity) if identity.cluster == *cluster => Some(identity),
+            _ => None,
+        });
         let mut counts: BTreeMap<&Digest, usize> = BTreeMap::new();
-        for identity in identities() {
+        for identity in identities.clone() {
             for known in identity.former.iter().chain(&identity.authority).collect::<BTreeSet<_>>() {
                 *counts.entry(known).or_default() += 1;
             }
         }
-        let most = identities().count() / 2 + 1;
-        let agreed = counts.into_iter().filter(|(_, count)| *count >= most).map(|(known, _)| known.clone());
-        agreed.chain(self.authority.clone()).collect()
+        let majority = identities.count() / 2 + 1;
+        counts.retain(|_, count| *count >= majority);
+        counts.into_keys().chain(&self.authority).cloned().collect()
     }
 }
 
 /// Returns a finding for every resource that is declared or was found.
 pub fn assess(desired: &Desired, observed: &Observed, probes: &ProbeResults) -> Vec<Finding> {
-    let agreed = probes.accepted_cas(&desired.cluster);
+    let accepted_cas = probes.accepted_cas(&desired.cluster);
     let paths: BTreeSet<&ResourcePath> = desired.resources.keys().chain(observed.resources.keys()).collect();
-    let one =
-        |path: &&ResourcePath| match (observed.resources.get(*path), desired.resources.contains_key(*path)) {
-            (Some(existing), true) => assess_existing(desired, existing, probes, &agreed),
-            (Some(existing), false) => surplus(existing),
-            (None, _) => absent(observed, path),
-        };
-    paths.iter().map(one).collect()
+    let finding = |path: &ResourcePath| {
+        let (confidence, evidence, hint) =
+            match (observed.resources.get(path), observed.observation_failure(path)) {
+                (Some(existing), _) if desired.resources.contains_key(path) => {
+                    assess_existing(desired, existing, probes, &accepted_cas)
+                }
+                (Some(_), _) => {
+                    let evidence = "its label; the blueprint does not declare it".to_owned();
+                    (Confidence::Surplus, evidence, Some("`castrum apply` deletes undeclared resources"))
+                }
+                (None, Some(unobserved)) => (Confidence::Unobserved, unobserved.reason.clone(), None),
+                (None, None) => {
+                    let evidence = "no resource has this label".to_owned();
+                    (Confidence::Missing, evidence, Some("`castrum apply` creates missing resources"))
+                }
+            };
+        Finding { resource: path.clone(), confidence, evidence, hint: hint.map(str::to_owned) }
+    };
+    paths.into_iter().map(finding).collect()
 }
 
 /// Whether a declared resource is ambiguous, in which case recovery changes nothing.
@@ -171,55 +169,55 @@ pub fn old_ca_nodes(desired: &Desired, observed: &Observed, probes: &ProbeResult
     let mut nodes = OldCaNodes::default();
     for (name, node) in desired.nodes.iter() {
         let Some(existing) = observed.resources.get(&node.machine) else { continue };
-        match probes.answers.get(&node.machine) {
-            Some(ProbeResult::Identified(identity))
-                if identity.authority.is_some() && identity.authority != probes.authority =>
-            {
-                nodes.reachable.insert(name.clone(), identity.unhealthy.clone());
+        let reason = match probes.answers.get(&node.machine) {
+            Some(ProbeResult::Identified(identity)) => {
+                if identity.authority.is_some() && identity.authority != probes.authority {
+                    nodes.reachable.insert(name.clone(), identity.unhealthy.clone());
+                }
+                continue;
             }
-            Some(ProbeResult::Identified(_) | ProbeResult::NoAgent) => {}
-            Some(ProbeResult::Unreachable(reason)) => {
-                nodes.unreachable.insert(name.clone(), reason.clone());
-            }
+            Some(ProbeResult::NoAgent) => continue,
+            Some(ProbeResult::Unreachable(reason)) => reason.clone(),
             Some(ProbeResult::HostKeyMismatch(key) | ProbeResult::UnknownHostKey(key)) => {
-                nodes.unreachable.insert(name.clone(), format!("its host key {key} was not accepted"));
+                format!("its host key {key} was not accepted")
             }
-            None => {
-                nodes.unreachable.insert(name.clone(), unqueried_reason(existing));
-            }
-        }
+            None => unqueried_reason(existing),
+        };
+        nodes.unreachable.insert(name.clone(), reason);
     }
     nodes
 }
+
+/// The confidence, the evidence and the hint of a [`Finding`].
+type Assessment = (Confidence, String, Option<&'static str>);
 
 fn assess_existing(
     desired: &Desired,
     existing: &ObservedResource,
     probes: &ProbeResults,
-    agreed: &BTreeSet<Digest>,
-) -> Finding {
+    accepted_cas: &BTreeSet<Digest>,
+) -> Assessment {
     let path = &existing.path;
     if let (true, Some(note)) = (existing.ready, &existing.note) {
         let hint = "remove the label from the wrong resource, or delete that resource";
-        return ambiguous(path, format!("two resources have this label: {note}"), hint);
+        return (Confidence::Ambiguous, format!("two resources have this label: {note}"), Some(hint));
     }
-    if path.kind != ResourceKind::Machine {
-        return likely(path, "its label; it has no agent to confirm it".to_owned(), None);
-    }
+    let label_only = |reason: &str, hint| (Confidence::Likely, format!("its label; {reason}"), hint);
     match probes.answers.get(path) {
-        Some(ProbeResult::Identified(identity)) => assess_identity(desired, path, identity, agreed),
-        Some(ProbeResult::NoAgent) => likely(path, "its label; there is no agent on it yet".to_owned(), None),
-        Some(ProbeResult::HostKeyMismatch(why)) => {
+        _ if path.kind != ResourceKind::Machine => label_only("it has no agent to confirm it", None),
+        Some(ProbeResult::Identified(identity)) => assess_identity(desired, path, identity, accepted_cas),
+        Some(ProbeResult::NoAgent) => label_only("there is no agent on it yet", None),
+        Some(ProbeResult::HostKeyMismatch(reason)) => {
             let hint = "if the machine was reinstalled, remove its line from `known_hosts`; otherwise this may be \
                  a man-in-the-middle attack";
-            ambiguous(path, why.clone(), hint)
+            (Confidence::Ambiguous, reason.clone(), Some(hint))
         }
         Some(ProbeResult::UnknownHostKey(key)) => {
             let hint = "compare the fingerprint with the machine's own, then pass `--accept-host-keys`";
-            likely(path, format!("its label; its host key {key} is not known"), Some(hint))
+            label_only(&format!("its host key {key} is not known"), Some(hint))
         }
-        Some(ProbeResult::Unreachable(reason)) => likely(path, format!("its label; {reason}"), None),
-        None => likely(path, format!("its label; {}", unqueried_reason(existing)), None),
+        Some(ProbeResult::Unreachable(reason)) => label_only(reason, None),
+        None => label_only(&unqueried_reason(existing), None),
     }
 }
 
@@ -227,28 +225,26 @@ fn assess_identity(
     desired: &Desired,
     path: &ResourcePath,
     identity: &ReportedIdentity,
-    agreed: &BTreeSet<Digest>,
-) -> Finding {
+    accepted_cas: &BTreeSet<Digest>,
+) -> Assessment {
     let hint = "check `/var/lib/castrum/boot.json` on the machine; either that file or the label belongs to another machine";
     if identity.cluster != desired.cluster {
         let message =
             format!("it has this cluster's label, but its agent belongs to cluster {}", identity.cluster);
-        return ambiguous(path, message, hint);
+        return (Confidence::Ambiguous, message, Some(hint));
     }
     if identity.node.as_str() != path.name {
-        return ambiguous(
-            path,
-            format!("its label says {}, but its agent says {}", path.name, identity.node),
-            hint,
-        );
+        let message = format!("its label says {}, but its agent says {}", path.name, identity.node);
+        return (Confidence::Ambiguous, message, Some(hint));
     }
-    if let Some(authority) = identity.authority.as_ref().filter(|authority| !agreed.contains(authority)) {
+    if let Some(authority) = identity.authority.as_ref().filter(|authority| !accepted_cas.contains(authority))
+    {
         let message =
             format!("its agent trusts the CA {}, which most other nodes do not know", authority.short());
-        return ambiguous(path, message, "compare `/var/lib/castrum/boot.json` with that of other nodes");
+        let hint = "compare `/var/lib/castrum/boot.json` with that of other nodes";
+        return (Confidence::Ambiguous, message, Some(hint));
     }
-    let evidence = format!("its label and its agent, at generation {}", identity.generation);
-    Finding { resource: path.clone(), confidence: Confidence::Certain, evidence, hint: None }
+    (Confidence::Certain, format!("its label and its agent, at generation {}", identity.generation), None)
 }
 
 fn unqueried_reason(existing: &ObservedResource) -> String {
@@ -258,35 +254,4 @@ fn unqueried_reason(existing: &ObservedResource) -> String {
         Some(PowerState::Paused) => "its machine is paused".to_owned(),
         _ => existing.note.clone().unwrap_or_else(|| "it could not be queried".to_owned()),
     }
-}
-
-fn surplus(existing: &ObservedResource) -> Finding {
-    let (resource, confidence) = (existing.path.clone(), Confidence::Surplus);
-    let hint = Some("`castrum apply` deletes undeclared resources".to_owned());
-    Finding {
-        resource,
-        confidence,
-        evidence: "its label; the blueprint does not declare it".to_owned(),
-        hint,
-    }
-}
-
-fn absent(observed: &Observed, path: &ResourcePath) -> Finding {
-    let (confidence, evidence, hint) = if let Some(unobserved) = observed.observation_failure(path) {
-        (Confidence::Unobserved, unobserved.reason.clone(), None)
-    } else {
-        let hint = "`castrum apply` creates missing resources";
-        (Confidence::Missing, "no resource has this label".to_owned(), Some(hint.to_owned()))
-    };
-    Finding { resource: path.clone(), confidence, evidence, hint }
-}
-
-fn likely(path: &ResourcePath, evidence: String, hint: Option<&str>) -> Finding {
-    let (resource, confidence) = (path.clone(), Confidence::Likely);
-    Finding { resource, confidence, evidence, hint: hint.map(str::to_owned) }
-}
-
-fn ambiguous(path: &ResourcePath, evidence: String, hint: &str) -> Finding {
-    let (resource, confidence) = (path.clone(), Confidence::Ambiguous);
-    Finding { resource, confidence, evidence, hint: Some(hint.to_owned()) }
 }

@@ -31,29 +31,26 @@ pub fn for_role(role: Role, blueprint: &Blueprint, stack: &Stack, pins: &Pins) -
         }
         if runs {
             add_disk_space(&mut requirements, STORE_DIR, size * UNPACK_RATIO);
-            add(&mut requirements, name, component);
+            add_component(&mut requirements, name, component);
         }
     }
     requirements
 }
 
-fn add(requirements: &mut Requirements, name: &ComponentName, component: &Component) {
+fn add_component(requirements: &mut Requirements, name: &ComponentName, component: &Component) {
     let ComponentRequirements { cpus, memory_mib, disk_mib, kernel, names, mtu, conflicts } =
         &component.requirements;
     requirements.millicpus += thousandths(*cpus);
     requirements.memory_mib += memory_mib;
-    add_disk_space(
-        requirements,
-        component.directories.first().map_or(STATE_DIR, |directory| &directory.path),
-        *disk_mib,
-    );
+    let data_directory = component.directories.first().map_or(STATE_DIR, |directory| &directory.path);
+    add_disk_space(requirements, data_directory, *disk_mib);
     requirements.kernel.extend(kernel.iter().cloned());
     requirements.names.extend(names);
     requirements.mtu = requirements.mtu.max(*mtu);
     requirements.conflicts.extend(conflicts.iter().cloned());
     requirements.conflicts.extend(component.account.as_deref().map(Conflict::with_account));
     let served = |port: &ServicePort| {
-        let (port, from) = (port.port(), roles_of(port.from));
+        let (port, from) = (port.port(), client_roles(port.from));
         ServedPort { port, component: name.clone(), from }
     };
     requirements.ports.extend(component.ports.iter().map(served));
@@ -66,8 +63,8 @@ fn add_disk_space(requirements: &mut Requirements, directory: &str, mib: u64) {
 }
 
 /// The roles whose nodes must be able to reach a port. External clients are not checked.
-fn roles_of(reach: PortScope) -> BTreeSet<Role> {
-    match reach {
+fn client_roles(scope: PortScope) -> BTreeSet<Role> {
+    match scope {
         PortScope::Node | PortScope::Outside => BTreeSet::new(),
         PortScope::Masters => [Role::Master].into(),
         PortScope::Cluster => Role::ALL.into(),

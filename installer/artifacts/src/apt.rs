@@ -10,7 +10,7 @@ use std::process::{Output, Stdio};
 
 use tokio::process::Command;
 
-use super::{ArtifactError, Cache};
+use super::{ArtifactError, Cache, Result};
 
 /// Runs apt commands with extra configuration options.
 #[derive(Debug, Clone, Default)]
@@ -27,66 +27,42 @@ impl Apt {
     }
 
     /// Returns the output of `apt-get --print-uris install` for `packages`.
-    pub(crate) async fn solve(&self, cache: &Cache, packages: &[String]) -> Result<String, ArtifactError> {
-        let mut args = vec!["-qq", "-y", "--no-install-recommends", "--print-uris", "install", "--"];
-        args.extend(packages.iter().map(String::as_str));
-        self.run(cache, "apt-get", &args, None).await
+    pub(crate) async fn solve(&self, cache: &Cache, packages: &[String]) -> Result<String> {
+        let args = ["-qq", "-y", "--no-install-recommends", "--print-uris", "install"];
+        self.run(cache, "apt-get", &with_packages(&args, packages), None).await
     }
 
     /// Returns the control paragraphs that `apt-cache show` prints for these exact package versions.
-    pub(crate) async fn show(&self, cache: &Cache, specs: &[String]) -> Result<String, ArtifactError> {
-        let mut args = vec!["show", "--"];
-        args.extend(specs.iter().map(String::as_str));
-        self.run(cache, "apt-cache", &args, None).await
+    pub(crate) async fn show(&self, cache: &Cache, specs: &[String]) -> Result<String> {
+        self.run(cache, "apt-cache", &with_packages(&["show"], specs), None).await
     }
 
     /// Downloads these exact package versions into `dir`. Apt verifies them against its signed lists.
-    pub(crate) async fn download(
-        &self,
-        cache: &Cache,
-        specs: &[String],
-        dir: &Path,
-    ) -> Result<(), ArtifactError> {
-        let mut args = vec!["-qq", "download", "--"];
-        args.extend(specs.iter().map(String::as_str));
-        self.run(cache, "apt-get", &args, Some(dir)).await.map(drop)
+    pub(crate) async fn download(&self, cache: &Cache, specs: &[String], dir: &Path) -> Result<()> {
+        self.run(cache, "apt-get", &with_packages(&["-qq", "download"], specs), Some(dir)).await.map(drop)
     }
 
     /// Downloads `url` with apt's transports, so that apt's proxy and certificate settings apply.
-    pub(crate) async fn download_url(
-        &self,
-        cache: &Cache,
-        url: &str,
-        to: &Path,
-    ) -> Result<(), ArtifactError> {
+    pub(crate) async fn download_url(&self, cache: &Cache, url: &str, to: &Path) -> Result<()> {
         let to = to.to_string_lossy();
         let args = ["-qq", "download-file", url, &to];
         self.run(cache, "/usr/lib/apt/apt-helper", &args, None).await.map(drop)
     }
 
     /// Runs `apt-get update`. Fails if the package list of any source is missing.
-    pub(crate) async fn update(&self, cache: &Cache) -> Result<(), ArtifactError> {
+    pub(crate) async fn update(&self, cache: &Cache) -> Result<()> {
         let args = ["-qq", "-o", "APT::Update::Error-Mode=any", "update"];
         self.run(cache, "apt-get", &args, None).await.map(drop)
     }
 
-    /// Runs an apt tool such as `apt-config` and returns its stdout.
-    pub(crate) async fn query(
-        &self,
-        cache: &Cache,
-        program: &str,
-        args: &[&str],
-    ) -> Result<String, ArtifactError> {
-        self.run(cache, program, args, None).await
-    }
-
-    async fn run(
+    /// Runs an apt tool such as `apt-config`, in `dir` if given, and returns its stdout.
+    pub(crate) async fn run(
         &self,
         cache: &Cache,
         program: &str,
         args: &[&str],
         dir: Option<&Path>,
-    ) -> Result<String, ArtifactError> {
+    ) -> Result<String> {
         let output = self.spawn(cache, program, args, dir).await?;
         if output.status.success() {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
@@ -102,19 +78,13 @@ impl Apt {
         Err(error)
     }
 
-    async fn has_lists(&self, cache: &Cache) -> Result<bool, ArtifactError> {
+    async fn has_lists(&self, cache: &Cache) -> Result<bool> {
         let args = ["indextargets", "--format", "$(FILENAME)", "Created-By: Packages"];
         let output = self.spawn(cache, "apt-get", &args, None).await?;
         Ok(!output.stdout.is_empty())
     }
 
-    async fn spawn(
-        &self,
-        cache: &Cache,
-        program: &str,
-        args: &[&str],
-        dir: Option<&Path>,
-    ) -> Result<Output, ArtifactError> {
+    async fn spawn(&self, cache: &Cache, program: &str, args: &[&str], dir: Option<&Path>) -> Result<Output> {
         let scratch = cache.apt_dir()?;
         let mut command = Command::new(program);
         for (item, file) in [
@@ -140,6 +110,11 @@ impl Apt {
         let failed = |source| ArtifactError::Spawn { program: program.to_owned(), source };
         command.output().await.map_err(failed)
     }
+}
+
+/// Appends `packages` to `args`, after `--` so that no package name is read as an option.
+fn with_packages<'a>(args: &[&'a str], packages: &'a [String]) -> Vec<&'a str> {
+    args.iter().copied().chain(["--"]).chain(packages.iter().map(String::as_str)).collect()
 }
 
 /// Phrases that apt's transports print when a connection fails.
@@ -170,11 +145,10 @@ fn classify(command: &str, packages: &str, apt_output: &str) -> ArtifactError {
         return ArtifactError::UnknownPackage { name: quoted("E: Package ", 1).unwrap_or_default() };
     }
     if apt_output.contains("was not found") && apt_output.contains("E: Version ") {
-        let (version, name) = (quoted("E: Version ", 1), quoted("E: Version ", 3));
-        return pinned_version_missing(name, version);
+        return pinned_version_missing(quoted("E: Version ", 3), quoted("E: Version ", 1));
     }
-    if apt_output.contains("Can't find a source to download version ") {
-        let after = "Can't find a source to download version ";
+    let after = "Can't find a source to download version ";
+    if apt_output.contains(after) {
         return pinned_version_missing(quoted(after, 3), quoted(after, 1));
     }
     if STALE.iter().any(|phrase| apt_output.contains(phrase)) {

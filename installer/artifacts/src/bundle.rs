@@ -2,22 +2,22 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{io, thread};
 
 use castrum_config::stack::{DebSource, Source};
 use castrum_model::manifest::Blob;
 use castrum_model::names::{ComponentName, Digest};
-use castrum_model::os::LIBC;
 use castrum_model::package::LockedPackage;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use serde::Serialize;
 use tokio::sync::watch;
 
 use super::cache::HashingWriter;
-use super::elf::needed_libc;
 use super::tree::{EntryError, Filter, Tree};
-use super::{ArtifactError, ArtifactSpec, Cache, Listener, Progress, Stage, fetch, pack, paths, unpack};
+use super::{
+    ArtifactError, ArtifactSpec, Cache, Listener, Progress, Result, Stage, fetch, pack, paths, unpack,
+};
 
 /// Increment this whenever the same inputs start to produce different bundle bytes.
 const FORMAT: u32 = 1;
@@ -32,7 +32,7 @@ pub async fn bundle(
     spec: &ArtifactSpec,
     packages: &[LockedPackage],
     listener: Listener<'_>,
-) -> Result<Blob, ArtifactError> {
+) -> Result<Blob> {
     let key = cache_key(spec, packages);
     if let Some(blob) = cache.cached_bundle(&key) {
         return Ok(blob);
@@ -59,26 +59,20 @@ pub async fn bundle_all(
     specs: &BTreeMap<ComponentName, ArtifactSpec>,
     locked: &BTreeMap<ComponentName, Vec<LockedPackage>>,
     listener: Listener<'_>,
-) -> Result<BTreeMap<ComponentName, Blob>, ArtifactError> {
+) -> Result<BTreeMap<ComponentName, Blob>> {
     let parallelism = thread::available_parallelism().map_or(1, usize::from);
+    let packages_of = |component: &ComponentName| locked.get(component).map_or(&[][..], Vec::as_slice);
     let mut sharing: BTreeMap<Digest, Vec<&ComponentName>> = BTreeMap::new();
     for (component, spec) in specs {
-        sharing.entry(cache_key(spec, packages_of(locked, component))).or_default().push(component);
+        sharing.entry(cache_key(spec, packages_of(component))).or_default().push(component);
     }
     let each = sharing.into_values().map(|components| async move {
         let first = components[0];
-        let blob = bundle(cache, first, &specs[first], packages_of(locked, first), listener).await?;
+        let blob = bundle(cache, first, &specs[first], packages_of(first), listener).await?;
         Ok(components.into_iter().map(|component| (component.clone(), blob.clone())).collect::<Vec<_>>())
     });
     let bundles: Vec<_> = stream::iter(each).buffer_unordered(parallelism).try_collect().await?;
     Ok(bundles.into_iter().flatten().collect())
-}
-
-fn packages_of<'a>(
-    locked: &'a BTreeMap<ComponentName, Vec<LockedPackage>>,
-    component: &ComponentName,
-) -> &'a [LockedPackage] {
-    locked.get(component).map_or(&[], Vec::as_slice)
 }
 
 /// The digest of all inputs that determine a bundle's bytes.
@@ -92,7 +86,7 @@ fn cache_key(spec: &ArtifactSpec, packages: &[LockedPackage]) -> Digest {
         content: &'a str,
         packages: Vec<&'a Digest>,
     }
-    let cache_key = BundleInputs {
+    let inputs = BundleInputs {
         format: FORMAT,
         zstd: zstd::zstd_safe::version_number(),
         level: pack::LEVEL,
@@ -100,9 +94,10 @@ fn cache_key(spec: &ArtifactSpec, packages: &[LockedPackage]) -> Digest {
         content: &spec.content,
         packages: packages.iter().map(|package| &package.sha256).collect(),
     };
-    Digest::of(&serde_json::to_vec(&cache_key).expect("bundle inputs serialize to JSON"))
+    Digest::of_json(&inputs)
 }
 
+/// The blocking part of [`bundle`], which runs on its own thread.
 struct BundleJob {
     cache: Cache,
     spec: ArtifactSpec,
@@ -111,35 +106,36 @@ struct BundleJob {
 }
 
 impl BundleJob {
-    fn build(&self, cache_key: &Digest) -> Result<Blob, ArtifactError> {
+    fn build(&self, cache_key: &Digest) -> Result<Blob> {
         let staging = self.cache.staging()?;
         let spool = tempfile::tempfile_in(staging.path());
         let spool = spool.map_err(|source| ArtifactError::Spool { source })?;
         let tree = self.build_tree(spool)?;
-        check_glibc_version(&tree)?;
+        tree.check_glibc_version()?;
         let (nodes, spool) = tree.finish();
         if nodes.is_empty() {
             return Err(ArtifactError::Empty { component: self.name() });
         }
         let (total, staged) = (pack::total_bytes(&nodes), staging.file()?);
-        let mut progress_tx = |done| self.report_progress(Stage::Pack, done, total).map_err(io::Error::other);
-        let written = pack::write(&nodes, &spool, HashingWriter::new(staged.as_file()), &mut progress_tx);
+        let mut on_progress = |done| self.report_progress(Stage::Pack, done, total).map_err(io::Error::other);
+        let written = pack::write(&nodes, &spool, HashingWriter::new(staged.as_file()), &mut on_progress);
         let written = written.map_err(|source| self.write_error(source, staged.path()))?;
-        let (_, digest, size) = written.finish();
+        let (digest, size) = written.finish();
         let blob = self.cache.store(staged, digest, size)?;
         self.cache.record_bundle(cache_key, &blob)?;
         Ok(blob)
     }
 
-    fn build_tree(&self, spool: File) -> Result<Tree, ArtifactError> {
+    fn build_tree(&self, spool: File) -> Result<Tree> {
         match &self.spec.source {
             Source::Deb(deb) => self.build_package_tree(deb, spool),
             Source::Tarball(archive) => {
                 let name = fetch::file_name(&archive.url);
-                let blob = self.cached_blob(name, &archive.sha256)?;
+                let path = self.cached_path(name, &archive.sha256)?;
                 let mut tree = Tree::new(Filter::default(), spool);
-                unpack::add_archive(&mut tree, name, &self.cache.blob_path(&blob.digest), archive.strip)?;
-                check_parents_are_dirs(tree)
+                unpack::add_archive(&mut tree, name, &path, archive.strip)?;
+                tree.check_parents_are_dirs()?;
+                Ok(tree)
             }
             Source::File(file) => {
                 let mut tree = Tree::new(Filter::default(), spool);
@@ -164,19 +160,18 @@ impl BundleJob {
         }
     }
 
-    fn build_package_tree(&self, deb: &DebSource, spool: File) -> Result<Tree, ArtifactError> {
+    fn build_package_tree(&self, deb: &DebSource, spool: File) -> Result<Tree> {
         let drop = DOCUMENTATION.into_iter().map(str::to_owned).chain(deb.drop.iter().cloned()).collect();
         let mut tree = Tree::new(Filter { keep: deb.keep.iter().cloned().collect(), drop }, spool);
         let total = self.packages.iter().map(|package| package.size).sum();
         let mut done = 0;
         for package in &self.packages {
             self.report_progress(Stage::Unpack, done, total)?;
-            let blob = self.cached_blob(&package.name, &package.sha256)?;
-            unpack::add_deb(&mut tree, &package.name, &self.cache.blob_path(&blob.digest))?;
+            unpack::add_deb(&mut tree, &package.name, &self.cached_path(&package.name, &package.sha256)?)?;
             done += package.size;
         }
         self.report_progress(Stage::Unpack, done, total)?;
-        let mut tree = check_parents_are_dirs(tree)?;
+        tree.check_parents_are_dirs()?;
         for (path, target) in &deb.links {
             let bad = |why| ArtifactError::Link { path: path.clone(), target: target.clone(), why };
             tree.add_declared_link(path, target).map_err(bad)?;
@@ -184,8 +179,9 @@ impl BundleJob {
         Ok(tree)
     }
 
-    fn cached_blob(&self, name: &str, digest: &Digest) -> Result<Blob, ArtifactError> {
-        self.cache.blob(digest).ok_or_else(|| ArtifactError::NotFetched { name: name.to_owned() })
+    fn cached_path(&self, name: &str, digest: &Digest) -> Result<PathBuf> {
+        self.cache.blob(digest).ok_or_else(|| ArtifactError::NotFetched { name: name.to_owned() })?;
+        Ok(self.cache.blob_path(digest))
     }
 
     fn name(&self) -> String {
@@ -193,7 +189,7 @@ impl BundleJob {
     }
 
     /// Reports progress. Fails if the caller dropped the receiver, which cancels the job.
-    fn report_progress(&self, stage: Stage, done: u64, total: u64) -> Result<(), ArtifactError> {
+    fn report_progress(&self, stage: Stage, done: u64, total: u64) -> Result<()> {
         if self.progress_tx.is_closed() {
             return Err(ArtifactError::Cancelled { artifact: self.name() });
         }
@@ -213,28 +209,5 @@ impl BundleJob {
             return ArtifactError::Cancelled { artifact: self.name() };
         }
         ArtifactError::File { action: "write", path: path.to_owned(), source }
-    }
-}
-
-/// Checks that no file in the tree needs a newer glibc than the nodes have.
-fn check_glibc_version(tree: &Tree) -> Result<(), ArtifactError> {
-    for (path, reader, package) in tree.files() {
-        if let Some(needs) = needed_libc(reader).filter(|needs| *needs > LIBC) {
-            let (package, path) = (package.to_owned(), path.to_owned());
-            return Err(ArtifactError::NewerLibc { package, path, needs });
-        }
-    }
-    Ok(())
-}
-
-/// Returns the tree, or an error if a path lies below a symlink or a file.
-fn check_parents_are_dirs(tree: Tree) -> Result<Tree, ArtifactError> {
-    match tree.find_path_below_non_dir() {
-        Some((path, first, second)) => Err(ArtifactError::Conflict {
-            path: path.to_owned(),
-            first: first.to_owned(),
-            second: second.to_owned(),
-        }),
-        None => Ok(tree),
     }
 }

@@ -9,7 +9,7 @@
 
 use std::env;
 use std::fs::{self, File};
-use std::io::{self, Read as _, Write};
+use std::io::{self, BufReader, Write};
 use std::path::{Path, PathBuf};
 
 use castrum_model::manifest::Blob;
@@ -17,7 +17,7 @@ use castrum_model::names::Digest;
 use ring::digest::{Context, SHA256};
 use tempfile::{NamedTempFile, TempDir, TempPath};
 
-use super::{ArtifactError, atomic};
+use super::{ArtifactError, Result, atomic};
 
 /// A content-addressed cache directory on the local machine.
 #[derive(Debug, Clone)]
@@ -27,11 +27,10 @@ pub struct Cache {
 
 impl Cache {
     /// Opens or creates the cache in `root`, and removes staging directories left by killed runs.
-    pub fn open(root: impl Into<PathBuf>) -> Result<Self, ArtifactError> {
+    pub fn open(root: impl Into<PathBuf>) -> Result<Self> {
         let cache = Self { root: root.into() };
         for dir in ["blobs", "recipes", "staging", "apt"] {
-            let path = cache.root.join(dir);
-            fs::create_dir_all(&path).map_err(ArtifactError::file("create", &path))?;
+            create_dir(&cache.root.join(dir))?;
         }
         cache.remove_stale_staging().map_err(ArtifactError::file("clean up", cache.root.join("staging")))?;
         Ok(cache)
@@ -58,7 +57,7 @@ impl Cache {
     }
 
     /// Copies the file at `path` into the cache, unless its content is already cached.
-    pub fn import_file(&self, path: &Path) -> Result<Blob, ArtifactError> {
+    pub fn import_file(&self, path: &Path) -> Result<Blob> {
         let mut source = File::open(path).map_err(ArtifactError::file("read", path))?;
         let (digest, size) = digest_of(&mut source).map_err(ArtifactError::file("read", path))?;
         if self.blob(&digest).is_none() {
@@ -72,10 +71,9 @@ impl Cache {
     }
 
     /// Returns apt's scratch directory. Its `status` file is empty, so apt considers no package installed.
-    pub(crate) fn apt_dir(&self) -> Result<PathBuf, ArtifactError> {
+    pub(crate) fn apt_dir(&self) -> Result<PathBuf> {
         let dir = self.root.join("apt");
-        let archives = dir.join("archives").join("partial");
-        fs::create_dir_all(&archives).map_err(ArtifactError::file("create", &archives))?;
+        create_dir(&dir.join("archives/partial"))?;
         let status = dir.join("status");
         if fs::metadata(&status).map_or(true, |found| found.len() > 0) {
             File::create(&status).map_err(ArtifactError::file("create", &status))?;
@@ -84,18 +82,16 @@ impl Cache {
     }
 
     /// Returns the directory for the apt sources and package lists of a Debian release.
-    pub(crate) fn release_dir(&self, release: &str) -> Result<PathBuf, ArtifactError> {
+    pub(crate) fn release_dir(&self, release: &str) -> Result<PathBuf> {
         let dir = self.root.join("apt/releases").join(release);
-        for below in ["lists/partial", "sources"] {
-            let path = dir.join(below);
-            fs::create_dir_all(&path).map_err(ArtifactError::file("create", &path))?;
-        }
+        create_dir(&dir.join("lists/partial"))?;
+        create_dir(&dir.join("sources"))?;
         Ok(dir)
     }
 
     /// Creates a private staging directory. It is removed on drop, or by the next run if this process is
     /// killed.
-    pub(crate) fn staging(&self) -> Result<Staging, ArtifactError> {
+    pub(crate) fn staging(&self) -> Result<Staging> {
         let parent = self.root.join("staging");
         let create = || {
             let _parent_lock = lock_dir(&parent)?;
@@ -107,32 +103,19 @@ impl Cache {
     }
 
     /// Verifies that the staged file at `path` has the digest `expected`, then stores the file as a blob.
-    pub(crate) fn verify_and_store(
-        &self,
-        name: &str,
-        path: &Path,
-        expected: &Digest,
-    ) -> Result<Blob, ArtifactError> {
+    pub(crate) fn verify_and_store(&self, name: &str, path: &Path, expected: &Digest) -> Result<Blob> {
         let mut file = File::open(path).map_err(ArtifactError::file("read", path))?;
         let (found, size) = digest_of(&mut file).map_err(ArtifactError::file("read", path))?;
         if found != *expected {
-            return Err(ArtifactError::WrongDigest {
-                name: name.to_owned(),
-                expected: expected.clone(),
-                found,
-            });
+            let (name, expected) = (name.to_owned(), expected.clone());
+            return Err(ArtifactError::WrongDigest { name, expected, found });
         }
         let staged = TempPath::try_from_path(path).map_err(ArtifactError::file("read", path))?;
         self.store(NamedTempFile::from_parts(file, staged), found, size)
     }
 
     /// Stores a staged file as a blob. The caller has computed its digest and size.
-    pub(crate) fn store(
-        &self,
-        staged: NamedTempFile,
-        digest: Digest,
-        size: u64,
-    ) -> Result<Blob, ArtifactError> {
+    pub(crate) fn store(&self, staged: NamedTempFile, digest: Digest, size: u64) -> Result<Blob> {
         let path = self.blob_path(&digest);
         atomic::persist(staged, &path).map_err(ArtifactError::file("write", &path))?;
         Ok(Blob { digest, size })
@@ -146,8 +129,7 @@ impl Cache {
         (size.parse() == Ok(blob.size)).then_some(blob)
     }
 
-    /// Records `blob` as the bundle for `cache_key`.
-    pub(crate) fn record_bundle(&self, cache_key: &Digest, blob: &Blob) -> Result<(), ArtifactError> {
+    pub(crate) fn record_bundle(&self, cache_key: &Digest, blob: &Blob) -> Result<()> {
         let path = self.root.join("recipes").join(cache_key.as_str());
         let staging = self.staging()?;
         let mut file = staging.file()?;
@@ -162,11 +144,11 @@ impl Cache {
         for entry in fs::read_dir(&parent)? {
             let path = entry?.path();
             let Ok(dir) = File::open(&path) else { continue };
-            if dir.try_lock().is_ok() {
-                fs::remove_dir_all(&path).or_else(|error| match error.kind() {
-                    io::ErrorKind::NotFound => Ok(()),
-                    _ => Err(error),
-                })?;
+            if dir.try_lock().is_ok()
+                && let Err(error) = fs::remove_dir_all(&path)
+                && error.kind() != io::ErrorKind::NotFound
+            {
+                return Err(error);
             }
         }
         Ok(())
@@ -185,12 +167,17 @@ impl Staging {
         self.dir.path()
     }
 
-    pub(crate) fn file(&self) -> Result<NamedTempFile, ArtifactError> {
+    pub(crate) fn file(&self) -> Result<NamedTempFile> {
         NamedTempFile::new_in(self.path())
             .map_err(ArtifactError::file("create a staging file in", self.path()))
     }
 }
 
+fn create_dir(path: &Path) -> Result<()> {
+    fs::create_dir_all(path).map_err(ArtifactError::file("create", path))
+}
+
+/// Blocks until `dir` is exclusively locked. Dropping the returned file releases the lock.
 pub(crate) fn lock_dir(dir: &Path) -> io::Result<File> {
     let file = File::open(dir)?;
     file.lock()?;
@@ -199,16 +186,9 @@ pub(crate) fn lock_dir(dir: &Path) -> io::Result<File> {
 
 /// Reads `file` from its current position and returns the sha256 and the number of bytes read.
 pub fn digest_of(file: &mut File) -> io::Result<(Digest, u64)> {
-    let (mut context, mut size) = (Context::new(&SHA256), 0);
-    let mut buffer = vec![0; 1 << 18];
-    loop {
-        let count = file.read(&mut buffer)?;
-        if count == 0 {
-            return Ok((finish_digest(context), size));
-        }
-        context.update(&buffer[..count]);
-        size += count as u64;
-    }
+    let mut hasher = HashingWriter::new(io::sink());
+    io::copy(&mut BufReader::with_capacity(1 << 18, file), &mut hasher)?;
+    Ok(hasher.finish())
 }
 
 /// A writer that hashes and counts the bytes written through it.
@@ -223,8 +203,11 @@ impl<W: Write> HashingWriter<W> {
         Self { inner, context: Context::new(&SHA256), size: 0 }
     }
 
-    pub(crate) fn finish(self) -> (W, Digest, u64) {
-        (self.inner, finish_digest(self.context), self.size)
+    /// Returns the sha256 and the number of bytes written.
+    pub(crate) fn finish(self) -> (Digest, u64) {
+        let mut bytes = [0; 32];
+        bytes.copy_from_slice(self.context.finish().as_ref());
+        (Digest::from_bytes(bytes), self.size)
     }
 }
 
@@ -239,10 +222,4 @@ impl<W: Write> Write for HashingWriter<W> {
     fn flush(&mut self) -> io::Result<()> {
         self.inner.flush()
     }
-}
-
-fn finish_digest(context: Context) -> Digest {
-    let mut bytes = [0; 32];
-    bytes.copy_from_slice(context.finish().as_ref());
-    Digest::from_bytes(bytes)
 }

@@ -74,18 +74,19 @@ pub(crate) mod tests {
         assert_eq!(needed(&minimal_elf("GLIBC_2.2.5")), Some((2, 2)));
         assert_eq!(needed(&minimal_elf("OPENSSL_3.0")), None);
         assert_eq!(needed(b"#!/bin/sh\n"), None);
-        let me = std::fs::read(std::env::current_exe().expect("this test")).expect("it can be read");
-        assert!(needed(&me).is_some_and(|version| version >= (2, 14)), "{:?}", needed(&me));
+        let test_binary = std::fs::read(std::env::current_exe().expect("the path of the test binary"))
+            .expect("a readable test binary");
+        assert!(needed(&test_binary).is_some_and(|version| version >= (2, 14)), "{:?}", needed(&test_binary));
     }
 
     #[test]
     fn truncated_or_corrupt_elf_files_do_not_panic() {
-        let whole = minimal_elf("GLIBC_2.38");
-        for end in 0..whole.len() {
-            let _ = needed(&whole[..end]);
+        let intact = minimal_elf("GLIBC_2.38");
+        for end in 0..intact.len() {
+            let _ = needed(&intact[..end]);
         }
-        for at in 0..whole.len() {
-            let mut other = whole.clone();
+        for at in 0..intact.len() {
+            let mut other = intact.clone();
             other[at] = 0xff;
             let _ = needed(&other);
         }

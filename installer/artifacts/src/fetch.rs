@@ -8,12 +8,12 @@ use std::time::Duration;
 use castrum_config::stack::{Source, TarballSource};
 use castrum_model::names::{ComponentName, Digest};
 use castrum_model::package::LockedPackage;
-use futures_util::future;
+use futures_util::future::{self, FutureExt as _};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use tokio::time::{self, MissedTickBehavior};
 
 use super::packages::parse_file_name;
-use super::{Apt, ArtifactError, ArtifactSpec, Cache, Listener, Progress, Stage};
+use super::{Apt, ArtifactError, ArtifactSpec, Cache, Listener, Progress, Result, Stage};
 
 /// Maximum number of concurrent downloads.
 const DOWNLOADS: usize = 3;
@@ -32,17 +32,15 @@ pub async fn fetch(
     specs: &BTreeMap<ComponentName, ArtifactSpec>,
     locked: &BTreeMap<ComponentName, Vec<LockedPackage>>,
     listener: Listener<'_>,
-) -> Result<(), ArtifactError> {
-    let packages = batches(missing_packages(cache, locked)).into_iter().map(Download::Packages);
-    let archives = missing_archives(cache, specs).into_iter().map(Download::Archive);
-    let each = packages.chain(archives).map(|work| async move { work.run(apt, cache, listener).await });
-    stream::iter(each).buffer_unordered(DOWNLOADS).try_for_each(future::ok).await
-}
-
-/// One download job.
-enum Download {
-    Packages(Vec<LockedPackage>),
-    Archive(TarballSource),
+) -> Result<()> {
+    let mut downloads = Vec::new();
+    for batch in batches(missing_packages(cache, locked)) {
+        downloads.push(fetch_packages(apt, cache, batch, listener).left_future());
+    }
+    for archive in missing_archives(cache, specs) {
+        downloads.push(fetch_archive(apt, cache, archive, listener).right_future());
+    }
+    stream::iter(downloads).buffer_unordered(DOWNLOADS).try_for_each(future::ok).await
 }
 
 fn missing_packages(
@@ -81,31 +79,22 @@ fn batches(mut packages: Vec<LockedPackage>) -> Vec<Vec<LockedPackage>> {
     batches.into_iter().map(|(_, batch)| batch).filter(|batch| !batch.is_empty()).collect()
 }
 
-impl Download {
-    async fn run(self, apt: &Apt, cache: &Cache, listener: Listener<'_>) -> Result<(), ArtifactError> {
-        match self {
-            Self::Packages(packages) => fetch_packages(apt, cache, &packages, listener).await,
-            Self::Archive(archive) => fetch_archive(apt, cache, &archive, listener).await,
-        }
-    }
-}
-
 async fn fetch_packages(
     apt: &Apt,
     cache: &Cache,
-    packages: &[LockedPackage],
+    packages: Vec<LockedPackage>,
     listener: Listener<'_>,
-) -> Result<(), ArtifactError> {
+) -> Result<()> {
     let staging = cache.staging()?;
     let dir = staging.path();
     let specs = packages.iter().map(spec).collect::<Vec<_>>();
     let watch = || {
-        let observed = files_in(dir, packages).into_iter();
+        let observed = files_in(dir, &packages).into_iter();
         observed.map(|(package, (_, size))| progress(&package.name, size, package.size)).collect()
     };
     with_progress(apt.download(cache, &specs, dir), watch, listener).await?;
-    let mut files = files_in(dir, packages);
-    for package in packages {
+    let mut files = files_in(dir, &packages);
+    for package in &packages {
         let (path, _) = files.remove(package).ok_or_else(|| ArtifactError::Apt {
             command: "apt-get download".to_owned(),
             detail: format!("no file was downloaded for {}", spec(package)),
@@ -119,9 +108,9 @@ async fn fetch_packages(
 async fn fetch_archive(
     apt: &Apt,
     cache: &Cache,
-    archive: &TarballSource,
+    archive: TarballSource,
     listener: Listener<'_>,
-) -> Result<(), ArtifactError> {
+) -> Result<()> {
     let staging = cache.staging()?;
     let to = staging.path().join("archive");
     let name = file_name(&archive.url);
@@ -192,12 +181,8 @@ fn files_in<'p>(dir: &Path, packages: &'p [LockedPackage]) -> BTreeMap<&'p Locke
     entries.filter_map(Result::ok).filter_map(|entry| found(entry.path())).collect()
 }
 
-async fn verify_and_store(
-    cache: &Cache,
-    path: PathBuf,
-    name: &str,
-    expected: &Digest,
-) -> Result<u64, ArtifactError> {
+/// Runs [`Cache::verify_and_store`] on a blocking thread, and returns the size of the file.
+async fn verify_and_store(cache: &Cache, path: PathBuf, name: &str, expected: &Digest) -> Result<u64> {
     let (cache, artifact, expected) = (cache.clone(), name.to_owned(), expected.clone());
     let hashed =
         tokio::task::spawn_blocking(move || cache.verify_and_store(&artifact, &path, &expected)).await;

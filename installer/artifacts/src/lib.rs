@@ -35,8 +35,7 @@ mod tests;
 
 pub use apt::Apt;
 pub use bundle::{bundle, bundle_all};
-pub use cache::Cache;
-pub use cache::digest_of;
+pub use cache::{Cache, digest_of};
 pub use error::ArtifactError;
 pub use fetch::fetch;
 pub use release::ListFreshness;
@@ -48,7 +47,6 @@ pub use spec::{ArtifactSpec, artifact_specs};
 pub struct Progress {
     /// The component or package name.
     pub artifact: String,
-    /// The current stage.
     pub stage: Stage,
     /// Bytes processed so far.
     pub done: u64,
@@ -59,13 +57,12 @@ pub struct Progress {
 /// The stages that report progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
-    /// The file is being downloaded.
     Fetch,
-    /// Packages are unpacked and merged.
     Unpack,
-    /// The bundle is written.
     Pack,
 }
+
+type Result<T, E = ArtifactError> = std::result::Result<T, E>;
 
 /// A callback that receives progress updates.
 pub type Listener<'a> = &'a (dyn Fn(Progress) + Sync);

@@ -52,14 +52,11 @@ pub(crate) fn write<W: Write>(
 
 /// The total number of file bytes that [`write`] will report. Hard links count once.
 pub(crate) fn total_bytes(nodes: &BTreeMap<String, Node>) -> u64 {
-    let each: HashMap<u64, u64> = nodes
-        .values()
-        .filter_map(|node| match node {
-            Node::File { content, .. } => Some((content.id, content.size)),
-            Node::Dir { .. } | Node::Link { .. } => None,
-        })
-        .collect();
-    each.values().sum()
+    let sizes = nodes.values().filter_map(|node| match node {
+        Node::File { content, .. } => Some((content.id, content.size)),
+        Node::Dir { .. } | Node::Link { .. } => None,
+    });
+    sizes.collect::<HashMap<_, _>>().values().sum()
 }
 
 fn header(kind: EntryType, mode: u32, size: u64) -> io::Result<Header> {

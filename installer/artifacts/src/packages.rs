@@ -78,9 +78,8 @@ fn parse_paragraph(text: &str) -> Paragraph {
     let mut paragraph = Paragraph::default();
     // A line that starts with a space continues the previous field. Apt never folds the fields that are read
     // here.
-    for (field, value) in
-        text.lines().filter(|line| !line.starts_with(' ')).filter_map(|line| line.split_once(':'))
-    {
+    let lines = text.lines().filter(|line| !line.starts_with(' '));
+    for (field, value) in lines.filter_map(|line| line.split_once(':')) {
         let value = value.trim();
         match field {
             "Package" => value.clone_into(&mut paragraph.name),
@@ -113,13 +112,8 @@ pub(crate) fn closure<'a>(
     roots: &[String],
     provided: &BTreeSet<String>,
 ) -> Result<BTreeMap<&'a str, &'a Paragraph>, String> {
-    let given: BTreeSet<&str> = provided
-        .iter()
-        .flat_map(|name| {
-            let also = chosen.get(name).into_iter().flat_map(|found| found.provides.iter());
-            also.chain([name]).map(String::as_str)
-        })
-        .collect();
+    let virtual_names = provided.iter().filter_map(|name| chosen.get(name)).flat_map(|found| &found.provides);
+    let satisfied: BTreeSet<&String> = provided.iter().chain(virtual_names).collect();
     let mut found = BTreeMap::new();
     let mut waiting: Vec<&str> = Vec::new();
     for root in roots {
@@ -131,7 +125,7 @@ pub(crate) fn closure<'a>(
             continue;
         }
         for group in &paragraph.depends {
-            if group.iter().any(|name| given.contains(name.as_str())) {
+            if group.iter().any(|name| satisfied.contains(name)) {
                 continue;
             }
             let one = group.iter().find_map(|name| provider(chosen, name));

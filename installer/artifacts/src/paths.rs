@@ -71,8 +71,8 @@ pub(crate) fn ancestors(path: &str) -> impl Iterator<Item = &str> {
 /// component.
 pub(crate) fn matches_prefix(pattern: &str, path: &str) -> bool {
     let mut parts = path.split('/');
-    let mut pattern_part = pattern.split('/').filter(|part| !part.is_empty());
-    pattern_part.all(|pattern_part| parts.next().is_some_and(|part| glob_matches(pattern_part, part)))
+    let mut pattern_parts = pattern.split('/').filter(|part| !part.is_empty());
+    pattern_parts.all(|pattern_part| parts.next().is_some_and(|part| glob_matches(pattern_part, part)))
 }
 
 fn glob_matches(pattern: &str, text: &str) -> bool {

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use castrum_model::os::SUITE;
 
 use super::cache::lock_dir;
-use super::{Apt, ArtifactError, Cache};
+use super::{Apt, ArtifactError, Cache, Result};
 
 /// Whether to refresh apt's package lists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,7 +30,7 @@ impl Apt {
         cache: &Cache,
         release: Option<&str>,
         lists: ListFreshness,
-    ) -> Result<Self, ArtifactError> {
+    ) -> Result<Self> {
         let Some(release) = release.filter(|release| *release != SUITE) else { return Ok(self.clone()) };
         let dir = cache.release_dir(release)?;
         let lock = dir.clone();
@@ -64,27 +64,25 @@ impl Apt {
     }
 
     /// Copies the machine's apt sources into `dir` and adds the suites of `release`.
-    async fn write_sources(&self, cache: &Cache, release: &str, dir: &Path) -> Result<(), ArtifactError> {
-        let mut any = false;
+    async fn write_sources(&self, cache: &Cache, release: &str, dir: &Path) -> Result<()> {
+        let mut added_release = false;
         for (at, path) in self.source_files(cache).await?.into_iter().enumerate() {
             let Ok(text) = fs::read_to_string(&path) else { continue };
-            let kind =
-                if path.extension().is_some_and(|kind| kind == "sources") { "sources" } else { "list" };
-            let written = if kind == "sources" {
-                add_release_to_deb822(&text, release)
+            let (kind, written) = if path.extension().is_some_and(|kind| kind == "sources") {
+                ("sources", add_release_to_deb822(&text, release))
             } else {
-                add_release_to_one_line_sources(&text, release)
+                ("list", add_release_to_one_line_sources(&text, release))
             };
-            any |= written != text;
+            added_release |= written != text;
             let to = dir.join("sources").join(format!("{at}.{kind}"));
             fs::write(&to, written).map_err(ArtifactError::file("write", &to))?;
         }
-        if any { Ok(()) } else { Err(ArtifactError::NoRelease { release: release.to_owned() }) }
+        if added_release { Ok(()) } else { Err(ArtifactError::NoRelease { release: release.to_owned() }) }
     }
 
-    async fn source_files(&self, cache: &Cache) -> Result<Vec<PathBuf>, ArtifactError> {
+    async fn source_files(&self, cache: &Cache) -> Result<Vec<PathBuf>> {
         let args = ["shell", "LIST", "Dir::Etc::sourcelist/f", "PARTS", "Dir::Etc::sourceparts/d"];
-        let output = self.query(cache, "apt-config", &args).await?;
+        let output = self.run(cache, "apt-config", &args, None).await?;
         let value = |name: &str| {
             let line = output.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix("='"));
             line.and_then(|line| line.strip_suffix('\'')).map(PathBuf::from)
@@ -130,7 +128,7 @@ fn add_release_to_deb822(text: &str, release: &str) -> String {
         };
         out.push_str(line);
         if in_suites {
-            for matching in line.split_whitespace().filter_map(|word| matching_suite(word, release)) {
+            for matching in line.split_whitespace().filter_map(|suite| matching_suite(suite, release)) {
                 out.push(' ');
                 out.push_str(&matching);
             }
@@ -149,17 +147,12 @@ fn add_release_to_one_line_sources(text: &str, release: &str) -> String {
         if !line.trim_start().starts_with("deb ") {
             continue;
         }
-        let mut found = false;
-        let args = line.split(' ').map(|word| match matching_suite(word, release) {
-            Some(matching) if !found => {
-                found = true;
-                matching
-            }
-            _ => word.to_owned(),
-        });
-        let matching = args.collect::<Vec<_>>().join(" ");
-        if found {
-            out.push_str(&matching);
+        let suite = |(at, field)| Some((at, matching_suite(field, release)?));
+        let mut fields: Vec<&str> = line.split(' ').collect();
+        let found = fields.iter().copied().enumerate().find_map(suite);
+        if let Some((at, matching)) = &found {
+            fields[*at] = matching;
+            out.push_str(&fields.join(" "));
             out.push('\n');
         }
     }

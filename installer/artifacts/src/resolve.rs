@@ -8,11 +8,12 @@ use castrum_model::package::LockedPackage;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 
 use super::packages::{self, Paragraph, SelectedPackage};
-use super::{Apt, ArtifactError, ArtifactSpec, Cache, ListFreshness};
+use super::{Apt, ArtifactError, ArtifactSpec, Cache, ListFreshness, Result};
 
 /// Maximum number of concurrent apt solver runs. Each is CPU-bound, and more bring no gain.
 const SOLVERS: usize = 2;
 
+/// The packages that apt selected, by name.
 type Solution = BTreeMap<String, SelectedPackage>;
 
 /// Pins the packages of every spec, sorted by name. Tarball and file sources get an empty list, because the
@@ -25,7 +26,7 @@ pub async fn resolve(
     cache: &Cache,
     specs: &BTreeMap<ComponentName, ArtifactSpec>,
     lists: ListFreshness,
-) -> Result<BTreeMap<ComponentName, Vec<LockedPackage>>, ArtifactError> {
+) -> Result<BTreeMap<ComponentName, Vec<LockedPackage>>> {
     let mut releases: BTreeMap<Option<String>, BTreeMap<ComponentName, ArtifactSpec>> = BTreeMap::new();
     for (component, spec) in specs {
         for part in spec.split_by_release() {
@@ -50,70 +51,46 @@ async fn resolve_parts(
     apt: &Apt,
     cache: &Cache,
     specs: &BTreeMap<ComponentName, ArtifactSpec>,
-) -> Result<BTreeMap<ComponentName, Vec<LockedPackage>>, ArtifactError> {
-    let chosen = Solutions::solve(apt, cache, specs).await?;
+) -> Result<BTreeMap<ComponentName, Vec<LockedPackage>>> {
+    let solved = solve_all(apt, cache, specs).await?;
+    let described = describe(apt, cache, &solved).await?;
+    let mut solutions: BTreeMap<Option<ComponentName>, BTreeMap<String, Paragraph>> = BTreeMap::new();
+    for (component, solution) in solved {
+        let paragraphs = solutions.entry(component).or_default();
+        for choice in solution.into_values() {
+            let found = described.get(&choice).ok_or_else(|| no_digest(&choice.name, &choice.version))?;
+            paragraphs.insert(choice.name, found.clone());
+        }
+    }
     let mut pinned = BTreeMap::new();
     for (component, spec) in specs {
         let mut packages = Vec::new();
-        if let Source::Deb(deb) = &spec.source {
-            // Apt also takes `name/suite` and `name=version`.
+        let solution = solutions.get(&Some(component.clone())).or_else(|| solutions.get(&None));
+        if let (Source::Deb(deb), Some(solution)) = (&spec.source, solution) {
+            // A stack may also write a package as `name/suite` or `name=version`.
             let name = |package: &String| package.split(['/', '=']).next().unwrap_or("").to_owned();
             let roots: Vec<String> = deb.packages.iter().map(name).collect();
-            let found = packages::closure(chosen.for_component(component), &roots, &spec.provided);
             let missing = |detail| ArtifactError::Unsatisfiable { packages: roots.join(" "), detail };
-            packages =
-                found.map_err(missing)?.into_values().map(to_locked_package).collect::<Result<_, _>>()?;
+            let found = packages::closure(solution, &roots, &spec.provided).map_err(missing)?;
+            packages = found.into_values().map(to_locked_package).collect::<Result<_>>()?;
         }
         pinned.insert(component.clone(), packages);
     }
     Ok(pinned)
 }
 
-/// The packages that apt selected, with their control paragraphs.
-struct Solutions {
-    /// One solution under `None` if all components were solved together, otherwise one per component.
-    solutions: BTreeMap<Option<ComponentName>, BTreeMap<String, Paragraph>>,
-    empty: BTreeMap<String, Paragraph>,
-}
-
-impl Solutions {
-    async fn solve(
-        apt: &Apt,
-        cache: &Cache,
-        specs: &BTreeMap<ComponentName, ArtifactSpec>,
-    ) -> Result<Self, ArtifactError> {
-        let requested: Vec<(ComponentName, Vec<String>)> = specs
-            .iter()
-            .filter_map(|(component, spec)| match &spec.source {
-                Source::Deb(deb) => Some((component.clone(), deb.packages.iter().cloned().collect())),
-                Source::Tarball(_) | Source::File(_) => None,
-            })
-            .collect();
-        let solved = solve_all(apt, cache, requested).await?;
-        let described = describe(apt, cache, &solved).await?;
-        let mut solutions = BTreeMap::new();
-        for (component, solution) in solved {
-            let mut paragraphs = BTreeMap::new();
-            for choice in solution.into_values() {
-                let found = described.get(&choice).cloned().ok_or_else(|| no_digest(&choice))?;
-                paragraphs.insert(choice.name, found);
-            }
-            solutions.insert(component, paragraphs);
-        }
-        Ok(Self { solutions, empty: BTreeMap::new() })
-    }
-
-    fn for_component(&self, component: &ComponentName) -> &BTreeMap<String, Paragraph> {
-        let own = self.solutions.get(&Some(component.clone()));
-        own.or_else(|| self.solutions.get(&None)).unwrap_or(&self.empty)
-    }
-}
-
+/// Returns one solution under `None` if all components can be solved together, otherwise one per component.
 async fn solve_all(
     apt: &Apt,
     cache: &Cache,
-    requested: Vec<(ComponentName, Vec<String>)>,
-) -> Result<BTreeMap<Option<ComponentName>, Solution>, ArtifactError> {
+    specs: &BTreeMap<ComponentName, ArtifactSpec>,
+) -> Result<BTreeMap<Option<ComponentName>, Solution>> {
+    let mut requested: Vec<(ComponentName, Vec<String>)> = Vec::new();
+    for (component, spec) in specs {
+        if let Source::Deb(deb) = &spec.source {
+            requested.push((component.clone(), deb.packages.iter().cloned().collect()));
+        }
+    }
     if requested.is_empty() {
         return Ok(BTreeMap::new());
     }
@@ -131,7 +108,7 @@ async fn solve_all(
     }
 }
 
-async fn solve(apt: &Apt, cache: &Cache, packages: &[String]) -> Result<Solution, ArtifactError> {
+async fn solve(apt: &Apt, cache: &Cache, packages: &[String]) -> Result<Solution> {
     let printed = apt.solve(cache, packages).await?;
     let choices = printed.lines().filter_map(packages::parse_uri_line);
     Ok(choices.map(|choice| (choice.name.clone(), choice)).collect())
@@ -142,7 +119,7 @@ async fn describe(
     apt: &Apt,
     cache: &Cache,
     solved: &BTreeMap<Option<ComponentName>, Solution>,
-) -> Result<BTreeMap<SelectedPackage, Paragraph>, ArtifactError> {
+) -> Result<BTreeMap<SelectedPackage, Paragraph>> {
     let mut specs: Vec<String> =
         solved.values().flat_map(BTreeMap::values).map(SelectedPackage::spec).collect();
     specs.sort_unstable();
@@ -155,26 +132,18 @@ async fn describe(
     for paragraph in packages::parse_paragraphs(&shown) {
         // Two archives may have different builds of the same version. The size identifies the build that apt
         // selected.
-        let choice = SelectedPackage {
-            name: paragraph.name.clone(),
-            version: paragraph.version.clone(),
-            arch: paragraph.arch.clone(),
-            size: paragraph.size,
-        };
-        described.entry(choice).or_insert(paragraph);
+        let Paragraph { name, version, arch, size, .. } = paragraph.clone();
+        described.entry(SelectedPackage { name, version, arch, size }).or_insert(paragraph);
     }
     Ok(described)
 }
 
-fn to_locked_package(paragraph: &Paragraph) -> Result<LockedPackage, ArtifactError> {
-    let Paragraph { name, version, arch, size, sha256, .. } = paragraph;
-    let sha256 = sha256
-        .parse()
-        .map_err(|_| ArtifactError::NoDigest { name: name.clone(), version: version.clone() })?;
-    let (name, version, architecture) = (name.clone(), version.clone(), arch.clone());
-    Ok(LockedPackage { name, version, architecture, sha256, size: *size })
+fn to_locked_package(paragraph: &Paragraph) -> Result<LockedPackage> {
+    let Paragraph { name, version, arch: architecture, size, sha256, .. } = paragraph.clone();
+    let sha256 = sha256.parse().map_err(|_| no_digest(&name, &version))?;
+    Ok(LockedPackage { name, version, architecture, sha256, size })
 }
 
-fn no_digest(choice: &SelectedPackage) -> ArtifactError {
-    ArtifactError::NoDigest { name: choice.name.clone(), version: choice.version.clone() }
+fn no_digest(name: &str, version: &str) -> ArtifactError {
+    ArtifactError::NoDigest { name: name.to_owned(), version: version.to_owned() }
 }

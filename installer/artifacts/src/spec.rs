@@ -28,12 +28,11 @@ impl ArtifactSpec {
     pub fn digest(&self) -> Digest {
         // The provided packages affect only Debian package sources.
         let provided = matches!(self.source, Source::Deb(_)).then_some(&self.provided);
-        let all = (&self.source, provided, &self.content);
-        Digest::of(&serde_json::to_vec(&all).expect("an artifact spec serializes to JSON"))
+        Digest::of_json(&(&self.source, provided, &self.content))
     }
 
     /// Splits the spec by Debian release. Returns two specs if `native` packages must come from the nodes'
-    /// release, otherwise one. If both resolve the same package, the first spec wins.
+    /// release, otherwise one. If both specs resolve a package, the first spec's version is used.
     pub(crate) fn split_by_release(&self) -> Vec<Self> {
         let (Source::Deb(deb), Some(release)) = (&self.source, &self.release) else {
             return vec![self.clone()];

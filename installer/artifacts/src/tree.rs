@@ -9,12 +9,15 @@ use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write as _};
 use std::os::unix::fs::FileExt as _;
 
-use super::paths;
+use castrum_model::os::LIBC;
+
+use super::elf::needed_libc;
+use super::{ArtifactError, Result, paths};
 
 /// Size limit of a bundle. A larger one indicates an attack or a mistake.
 const MAX_BYTES: u64 = 8 << 30;
 const MAX_NODES: usize = 1_000_000;
-const SET_ID: u32 = 0o6000;
+const SETUID_OR_SETGID: u32 = 0o6000;
 
 /// The directory, file or symlink at one path.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,7 +56,6 @@ pub(crate) enum EntryError {
     Rule(&'static str),
     /// The named package already added different content at this path.
     Conflict(String),
-    /// The entry's content cannot be read.
     Read(io::Error),
     /// The spool cannot be written or read.
     Spool(io::Error),
@@ -63,6 +65,7 @@ pub(crate) enum EntryError {
 pub(crate) struct Tree {
     filter: Filter,
     packages: Vec<String>,
+    /// The entry at each path, with the index in `packages` of the package that added it.
     nodes: BTreeMap<String, (Node, usize)>,
     /// All files of the current package, including filtered ones, because a hard link may refer to any of
     /// them.
@@ -75,14 +78,8 @@ pub(crate) struct Tree {
 impl Tree {
     pub(crate) fn new(filter: Filter, spool: File) -> Self {
         let spool = Spool { file: spool, end: 0, next: 0, buffer: vec![0; 1 << 18] };
-        Self {
-            filter,
-            packages: Vec::new(),
-            nodes: BTreeMap::new(),
-            current: HashMap::new(),
-            parents: HashSet::new(),
-            spool,
-        }
+        let (nodes, current, parents) = Default::default();
+        Self { filter, packages: Vec::new(), nodes, current, parents, spool }
     }
 
     /// Starts a new package. Entries added from now on are attributed to `package`.
@@ -116,15 +113,12 @@ impl Tree {
     }
 
     fn insert(&mut self, path: String, node: Node) -> Result<(), EntryError> {
-        let parent = paths::parent(&path);
-        if !self.parents.contains(parent) {
-            self.parents.insert(parent.to_owned());
-        }
+        self.parents.insert(paths::parent(&path).to_owned());
         if !self.filter.includes(&path) {
             return Ok(());
         }
         if let Node::File { mode, .. } = node
-            && mode & SET_ID != 0
+            && mode & SETUID_OR_SETGID != 0
         {
             return Err(EntryError::Rule("has a setuid or setgid bit"));
         }
@@ -149,25 +143,33 @@ impl Tree {
         }
     }
 
-    /// Every file's path, content reader and package name.
-    pub(crate) fn files(&self) -> impl Iterator<Item = (&str, SpoolReader<'_>, &str)> {
-        self.nodes.iter().filter_map(|(path, (node, origin))| match node {
-            Node::File { content, .. } => {
-                Some((path.as_str(), self.spool.reader(*content), self.packages[*origin].as_str()))
+    /// Checks that no file needs a newer glibc than the nodes have.
+    pub(crate) fn check_glibc_version(&self) -> Result<()> {
+        for (path, (node, origin)) in &self.nodes {
+            if let Node::File { content, .. } = node
+                && let Some(needs) = needed_libc(self.spool.reader(*content)).filter(|needs| *needs > LIBC)
+            {
+                let (package, path) = (self.packages[*origin].clone(), path.clone());
+                return Err(ArtifactError::NewerLibc { package, path, needs });
             }
-            Node::Dir { .. } | Node::Link { .. } => None,
-        })
+        }
+        Ok(())
     }
 
-    /// Finds the first path with an ancestor that is not a directory. Returns the path, the ancestor's
-    /// package and the path's package.
-    pub(crate) fn find_path_below_non_dir(&self) -> Option<(&str, &str, &str)> {
-        self.nodes.iter().find_map(|(path, (_, below))| {
-            let (_, above) = paths::ancestors(path)
-                .filter_map(|above| self.nodes.get(above))
-                .find(|(node, _)| !matches!(node, Node::Dir { .. }))?;
-            Some((path.as_str(), self.packages[*above].as_str(), self.packages[*below].as_str()))
-        })
+    /// Checks that no path lies below a symlink or a file.
+    pub(crate) fn check_parents_are_dirs(&self) -> Result<()> {
+        for (path, (_, origin)) in &self.nodes {
+            if let Some((_, ancestor_origin)) = self.non_dir_ancestor(path) {
+                let (first, second) =
+                    (self.packages[*ancestor_origin].clone(), self.packages[*origin].clone());
+                return Err(ArtifactError::Conflict { path: path.clone(), first, second });
+            }
+        }
+        Ok(())
+    }
+
+    fn non_dir_ancestor(&self, path: &str) -> Option<&(Node, usize)> {
+        paths::ancestors(path).filter_map(|ancestor| self.nodes.get(ancestor)).find(|(node, _)| !is_dir(node))
     }
 
     /// Adds a symlink that the stack declares. `target` is relative to the symlink's directory.
@@ -177,11 +179,11 @@ impl Tree {
         if self.nodes.contains_key(&path) {
             return Err("conflicts with a path from a package");
         }
-        if paths::ancestors(&path).any(|above| self.nodes.get(above).is_some_and(|(node, _)| !is_dir(node))) {
+        if self.non_dir_ancestor(&path).is_some() {
             return Err("has a parent that is not a directory");
         }
         self.nodes.insert(path, (Node::Link { destination: destination.clone() }, 0));
-        if self.exists(&destination, 0) { Ok(()) } else { Err("has no target in the bundle") }
+        if self.exists(&destination) { Ok(()) } else { Err("has no target in the bundle") }
     }
 
     /// Returns the entries to write in path order, without dangling symlinks and with all required parent
@@ -208,12 +210,8 @@ impl Tree {
     /// Removes dangling symlinks. Repeats until none is left, because one removal can break another symlink.
     fn remove_dangling_links(&mut self) {
         loop {
-            let dangling: Vec<String> = self
-                .nodes
-                .iter()
-                .filter(|(_, (node, _))| self.is_dangling(node))
-                .map(|(path, _)| path.clone())
-                .collect();
+            let dangling = self.nodes.iter().filter(|(_, (node, _))| self.is_dangling(node));
+            let dangling: Vec<String> = dangling.map(|(path, _)| path.clone()).collect();
             if dangling.is_empty() {
                 return;
             }
@@ -225,7 +223,7 @@ impl Tree {
     }
 
     fn is_dangling(&self, node: &Node) -> bool {
-        matches!(node, Node::Link { destination } if !self.exists(destination, 0))
+        matches!(node, Node::Link { destination } if !self.exists(destination))
     }
 
     fn has_children(&self, path: &str) -> bool {
@@ -234,13 +232,13 @@ impl Tree {
     }
 
     /// Whether `path` exists, following symlinks as the kernel would with the bundle as the root directory.
-    fn exists(&self, path: &str, depth: u32) -> bool {
-        self.canonicalize(path, depth)
+    fn exists(&self, path: &str) -> bool {
+        self.canonicalize(path, 0)
             .is_some_and(|real| real.is_empty() || self.nodes.contains_key(&real) || self.has_children(&real))
     }
 
     fn canonicalize(&self, path: &str, depth: u32) -> Option<String> {
-        // The kernel's own limit (path_resolution(7)).
+        // The kernel follows at most 40 symlinks (path_resolution(7)).
         if depth > 40 {
             return None;
         }

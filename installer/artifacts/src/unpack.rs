@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use tar::{Archive, Entry, EntryType};
 
 use super::tree::{EntryError, Tree};
-use super::{ArtifactError, paths};
+use super::{ArtifactError, Result, paths};
 
 /// How an archive's entry paths map to bundle paths.
 #[derive(Clone, Copy)]
@@ -22,20 +22,14 @@ pub(crate) enum PathMapping {
 }
 
 /// Adds the files of the Debian package at `path`.
-pub(crate) fn add_deb(tree: &mut Tree, package: &str, path: &Path) -> Result<(), ArtifactError> {
+pub(crate) fn add_deb(tree: &mut Tree, package: &str, path: &Path) -> Result<()> {
     let mut command = Command::new("dpkg-deb");
     command.arg("--fsys-tarfile").arg(path).stdin(Stdio::null());
-    let stream = Stream::from_program(command)?;
-    add_stream(tree, package, stream, PathMapping::Debian)
+    add_stream(tree, package, Stream::from_program(command)?, PathMapping::Debian)
 }
 
 /// Adds the files of the archive at `path`: a tar, plain or compressed with gzip, xz, bzip2 or zstd.
-pub(crate) fn add_archive(
-    tree: &mut Tree,
-    package: &str,
-    path: &Path,
-    strip: u32,
-) -> Result<(), ArtifactError> {
+pub(crate) fn add_archive(tree: &mut Tree, package: &str, path: &Path, strip: u32) -> Result<()> {
     let unreadable = |source| ArtifactError::File { action: "read", path: path.to_owned(), source };
     let mut file = File::open(path).map_err(unreadable)?;
     let mut magic = Vec::new();
@@ -66,15 +60,13 @@ struct Stream {
 }
 
 impl Stream {
-    fn from_program(mut command: Command) -> Result<Self, ArtifactError> {
+    fn from_program(mut command: Command) -> Result<Self> {
         let program = command.get_program().to_string_lossy().into_owned();
-        let failed = |source| ArtifactError::Spawn { program: program.clone(), source };
+        let failed = |source| ArtifactError::Spawn { program, source };
         let spawned = command.env("LC_ALL", "C").stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         let mut child = spawned.map_err(failed)?;
-        let output = child.stdout.take();
-        let child = ChildGuard(child);
-        let output = output.ok_or_else(|| failed(io::ErrorKind::BrokenPipe.into()))?;
-        Ok(Self { reader: Box::new(output), child: Some(child) })
+        let reader = Box::new(child.stdout.take().expect("stdout is piped"));
+        Ok(Self { reader, child: Some(ChildGuard(child)) })
     }
 
     /// Drains the stream so that the child process can exit. Returns an error message if reading or the
@@ -107,42 +99,27 @@ impl ChildGuard {
 
 impl Drop for ChildGuard {
     fn drop(&mut self) {
-        // Both calls fail only if the process has already been reaped.
+        // Ignore both errors, which occur only if the process has already been reaped.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-fn add_stream(
-    tree: &mut Tree,
-    package: &str,
-    mut stream: Stream,
-    naming: PathMapping,
-) -> Result<(), ArtifactError> {
+fn add_stream(tree: &mut Tree, package: &str, mut stream: Stream, mapping: PathMapping) -> Result<()> {
     tree.begin(package);
-    match add_entries(tree, package, &mut stream.reader, naming) {
-        Err(ArtifactError::Corrupt { package, detail }) => {
+    let detail = match add_entries(tree, package, &mut stream.reader, mapping) {
+        Ok(()) => stream.finish(),
+        Err(ArtifactError::Corrupt { detail, .. }) => {
             // For a truncated stream, the child's stderr is more informative than the tar reader's error.
-            let child_error = stream.child.take().and_then(|mut child| {
-                drop(stream.reader);
-                child.wait_for_error()
-            });
-            Err(ArtifactError::Corrupt { package, detail: child_error.unwrap_or(detail) })
+            drop(stream.reader);
+            stream.child.and_then(|mut child| child.wait_for_error()).or(Some(detail))
         }
-        Err(error) => Err(error),
-        Ok(()) => match stream.finish() {
-            Some(detail) => Err(ArtifactError::Corrupt { package: package.to_owned(), detail }),
-            None => Ok(()),
-        },
-    }
+        Err(error) => return Err(error),
+    };
+    detail.map_or(Ok(()), |detail| Err(ArtifactError::Corrupt { package: package.to_owned(), detail }))
 }
 
-fn add_entries(
-    tree: &mut Tree,
-    package: &str,
-    reader: &mut dyn Read,
-    naming: PathMapping,
-) -> Result<(), ArtifactError> {
+fn add_entries(tree: &mut Tree, package: &str, reader: &mut dyn Read, mapping: PathMapping) -> Result<()> {
     let corrupt =
         |error: io::Error| ArtifactError::Corrupt { package: package.to_owned(), detail: error.to_string() };
     let mut archive = Archive::new(reader);
@@ -154,7 +131,7 @@ fn add_entries(
             continue;
         }
         let shown = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
-        add_entry(tree, &mut entry, naming).map_err(|entry_error| match entry_error {
+        add_entry(tree, &mut entry, mapping).map_err(|entry_error| match entry_error {
             EntryError::Read(error) => corrupt(error),
             EntryError::Spool(source) => ArtifactError::Spool { source },
             EntryError::Rule(why) => {
@@ -166,8 +143,7 @@ fn add_entries(
         })?;
     }
     if members == 0 {
-        let detail = "the file contains no tar entries".to_owned();
-        return Err(ArtifactError::Corrupt { package: package.to_owned(), detail });
+        return Err(corrupt(io::Error::other("the file contains no tar entries")));
     }
     Ok(())
 }
@@ -175,10 +151,10 @@ fn add_entries(
 fn add_entry(
     tree: &mut Tree,
     entry: &mut Entry<'_, impl Read>,
-    naming: PathMapping,
+    mapping: PathMapping,
 ) -> Result<(), EntryError> {
-    let Some(original) = naming.path(&entry.path_bytes())? else { return Ok(()) };
-    let path = naming.bundle_path(&original);
+    let Some(original) = mapping.path(&entry.path_bytes())? else { return Ok(()) };
+    let path = mapping.bundle_path(&original);
     let mode = entry.header().mode().map_err(EntryError::Read)?;
     match entry.header().entry_type() {
         // Skips top-level symlinks such as `bin`, which a merged `/usr` makes redundant.
@@ -188,12 +164,12 @@ fn add_entry(
             let target = link_target(entry)?;
             let target = std::str::from_utf8(&target).map_err(|_| EntryError::Rule("is not UTF-8"))?;
             let destination = paths::destination(&original, target).map_err(EntryError::Rule)?;
-            tree.add_link(path, naming.bundle_path(&destination))
+            tree.add_link(path, mapping.bundle_path(&destination))
         }
         EntryType::Link => {
-            let target = naming.path(&link_target(entry)?)?;
+            let target = mapping.path(&link_target(entry)?)?;
             let target = target.ok_or(EntryError::Rule("is a hard link without a target"))?;
-            tree.add_hard_link(path, &naming.bundle_path(&target))
+            tree.add_hard_link(path, &mapping.bundle_path(&target))
         }
         EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
             let size = entry.size();

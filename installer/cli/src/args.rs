@@ -9,6 +9,8 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 
+use crate::view::graph::GraphFormat;
+
 pub use backup::{Backup, BackupCommand, BackupCreate, BackupVerify, Restore};
 pub use conflicts::reject_ignored;
 pub use keys::{AdminCert, Keys, KeysCommand};
@@ -17,10 +19,8 @@ pub use keys::{AdminCert, Keys, KeysCommand};
 #[derive(Debug, Parser)]
 #[command(name = "castrum", version, max_term_width = 100, disable_help_subcommand = true)]
 pub struct Cli {
-    /// The subcommand to run.
     #[command(subcommand)]
     pub command: Command,
-    /// Options that apply to every command.
     #[command(flatten)]
     pub global: Global,
 }
@@ -124,7 +124,7 @@ pub enum Command {
     /// List providers, or run the conformance checks against one
     #[command(subcommand)]
     Provider(Provider),
-    /// Release a stale lease on the remote state, left by a command that crashed
+    /// Break the lease on the remote state that a hung command keeps renewing
     Unlock(Unlock),
     /// Stop tracking a removed site or an existing host that is permanently unreachable
     Forget(Forget),
@@ -158,7 +158,6 @@ pub struct Explain {
     pub path: Option<String>,
     /// With `wait`: show only this node or component
     pub subject: Option<String>,
-    /// With `wait`: the blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
 }
@@ -166,7 +165,6 @@ pub struct Explain {
 /// Arguments of `castrum fmt`.
 #[derive(Debug, Args)]
 pub struct Fmt {
-    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: Blueprint,
     /// Do not write the file; exit with code 2 if it needs formatting
@@ -177,7 +175,6 @@ pub struct Fmt {
 /// Arguments of `castrum plan`.
 #[derive(Debug, Args)]
 pub struct Plan {
-    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: Blueprint,
     /// Save the plan to a file that `apply` can run
@@ -213,10 +210,8 @@ pub struct Upgrade {
     /// Upgrade machine images instead of packages; machines with an older image are replaced in batches
     #[arg(long, conflicts_with = "components")]
     pub images: bool,
-    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
-    /// Options for previewing the upgrade.
     #[command(flatten)]
     pub preview: UpgradeCheck,
     /// Skip the confirmation prompt
@@ -241,7 +236,6 @@ pub struct Scale {
     /// Group and its new node count, such as `agents=5`
     #[arg(required = true, value_name = "GROUP=NODES", value_parser = parse_group_size)]
     pub groups: Vec<(String, u32)>,
-    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
     /// Skip the confirmation prompt
@@ -263,7 +257,6 @@ pub struct Rollback {
     /// Roll back machine images instead of packages; machines with the newer image are replaced
     #[arg(long, conflicts_with = "components")]
     pub images: bool,
-    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
     /// Skip the confirmation prompt
@@ -274,7 +267,6 @@ pub struct Rollback {
 /// Arguments of `castrum recover`.
 #[derive(Debug, Args)]
 pub struct Recover {
-    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: Blueprint,
     /// Trust unverified SSH host keys; compare the printed fingerprints with the machines first
@@ -288,7 +280,6 @@ pub struct Recover {
 /// Arguments of `castrum status`.
 #[derive(Debug, Args)]
 pub struct Status {
-    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: Blueprint,
     /// Show details of one node
@@ -301,7 +292,6 @@ pub struct Status {
 pub struct Preflight {
     /// Node to check (default: all)
     pub node: Option<String>,
-    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
 }
@@ -311,7 +301,6 @@ pub struct Preflight {
 pub struct WaitFor {
     /// Condition to wait for: `healthy`, `quorum`, `node/NAME[/healthy]`, `component/NAME` or `role/ROLE`
     pub condition: String,
-    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
     /// Exit with code 40 if the condition is not met within this many seconds
@@ -325,7 +314,6 @@ pub struct Get {
     /// Kind of object to list: `nodes`, `components`, `resources`, `checks`, `firewall`, `waves`, `ports`,
     /// `packages` or `bootstrap-nodes`
     pub kind: String,
-    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
     /// Show only nodes with this role
@@ -342,7 +330,6 @@ pub struct Get {
 /// Arguments of `castrum events`.
 #[derive(Debug, Args)]
 pub struct Events {
-    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: Blueprint,
     /// Show events of all runs instead of only the last run
@@ -359,7 +346,6 @@ pub struct Events {
 /// Arguments of `castrum timeline`.
 #[derive(Debug, Args)]
 pub struct Timeline {
-    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: Blueprint,
     /// Also write the timeline to an SVG file
@@ -373,25 +359,11 @@ pub struct Timeline {
 /// Arguments of `castrum graph`.
 #[derive(Debug, Args)]
 pub struct Graph {
-    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: Blueprint,
     /// Graph format (default: `dot`, or `json` with `-o json`)
     #[arg(long, value_enum)]
     pub format: Option<GraphFormat>,
-}
-
-/// The output format of `castrum graph`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum GraphFormat {
-    /// Graphviz DOT.
-    Dot,
-    /// Mermaid.
-    Mermaid,
-    /// An SVG image.
-    Svg,
-    /// JSON.
-    Json,
 }
 
 /// Subcommands of `castrum node`.
@@ -401,7 +373,6 @@ pub enum Node {
     Ssh {
         /// Name of the node
         node: String,
-        /// The blueprint file.
         #[command(flatten)]
         blueprint: BlueprintOption,
         /// Command to run (default: an interactive shell)
@@ -414,7 +385,6 @@ pub enum Node {
         node: String,
         /// Show only the logs of this component, or `agent` for the node agent
         component: Option<String>,
-        /// The blueprint file.
         #[command(flatten)]
         blueprint: BlueprintOption,
         /// Keep printing new lines as they are logged
@@ -434,7 +404,6 @@ pub enum Node {
     Uncordon {
         /// Name of the node
         node: String,
-        /// The blueprint file.
         #[command(flatten)]
         blueprint: BlueprintOption,
     },
@@ -445,7 +414,6 @@ pub enum Node {
 pub struct Cordon {
     /// Name of the node
     pub node: String,
-    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
     /// Reason to record with the cordon
@@ -461,7 +429,6 @@ pub struct Replace {
     /// Cancel a pending replacement that has not started
     #[arg(long)]
     pub cancel: bool,
-    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
     /// Skip the confirmation prompt
@@ -472,7 +439,6 @@ pub struct Replace {
 /// Arguments of `castrum node drain`.
 #[derive(Debug, Args)]
 pub struct Drain {
-    /// The node and the reason, as for `node cordon`.
     #[command(flatten)]
     pub cordon: Cordon,
     /// Seconds to wait for workloads to stop (default: the blueprint's `timeouts.drain`)
@@ -523,7 +489,6 @@ pub struct ProviderCheck {
 pub struct Unlock {
     /// ID of the lease, as printed by the command that it blocked
     pub id: String,
-    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
 }
@@ -533,7 +498,6 @@ pub struct Unlock {
 pub struct Forget {
     /// Name of the site, or of the node that ran on the host
     pub name: String,
-    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
     /// Skip the confirmation prompt
@@ -544,7 +508,6 @@ pub struct Forget {
 /// Arguments of `castrum destroy`.
 #[derive(Debug, Args)]
 pub struct Destroy {
-    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: Blueprint,
     /// Skip the prompt for the cluster's name
@@ -553,7 +516,6 @@ pub struct Destroy {
 }
 
 impl Node {
-    /// Returns the path of the blueprint file.
     pub fn file(&self) -> &std::path::Path {
         match self {
             Self::Ssh { blueprint, .. } | Self::Logs { blueprint, .. } | Self::Uncordon { blueprint, .. } => {

@@ -16,7 +16,7 @@ pub const DIFFERENCES: u8 = 2;
 
 /// Prints `error` and returns its exit code.
 pub fn fail(error: &Error, global: &Global) -> u8 {
-    // The signal handler has already acknowledged an interruption.
+    // Print no error for an interruption, because the signal handler has already printed a message.
     if error.class != ErrorClass::Interrupted {
         note(&error_text(error));
         if global.output == Format::Json {
@@ -39,7 +39,7 @@ pub fn finish(code: u8, global: &Global) -> u8 {
 fn error_text(error: &Error) -> String {
     let mut lines = vec![format!("error: {}\n", error.message)];
     lines.extend(error.causes.iter().map(|cause| format!("  caused by: {cause}\n")));
-    // Several causes may have the same hint.
+    // Print each hint once, even if several causes have the same one.
     let mut shown = BTreeSet::new();
     lines.extend(error.hints.iter().filter(|hint| shown.insert(*hint)).map(|hint| format!("hint: {hint}\n")));
     error.findings.as_ref().map(|findings| findings.render()).unwrap_or_default() + &lines.concat()

@@ -1,6 +1,7 @@
 //! Output helpers. Data goes to standard output, and everything else to standard error.
 
 use std::io::{self, IsTerminal as _, Write as _};
+use std::os::fd::AsFd;
 use std::sync::{Arc, OnceLock};
 
 use castrum_engine::events::Listener;
@@ -22,23 +23,19 @@ static WRITE_ERROR: OnceLock<io::Error> = OnceLock::new();
 
 /// Writes data to standard output.
 pub(super) fn print(text: &str) {
-    let mut out = std::io::stdout().lock();
+    let mut out = io::stdout().lock();
     if let Err(error) = out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         let _ = WRITE_ERROR.set(error);
     }
 }
 
-/// The first error that occurred while writing to standard output.
 pub(super) fn write_error() -> Option<&'static io::Error> {
     WRITE_ERROR.get()
 }
 
 /// Writes data as JSON or YAML.
 pub(super) fn print_json(value: &Value, format: Format) {
-    match format {
-        Format::Yaml => print(&style::yaml(value)),
-        Format::Table | Format::Json => print(&style::json_text(value)),
-    }
+    print(&if format == Format::Yaml { style::yaml(value) } else { style::json_text(value) });
 }
 
 /// Writes JSON lines. For YAML, each line becomes one document of a stream.
@@ -50,7 +47,7 @@ pub(super) fn print_lines(lines: &str, format: Format) {
     }
 }
 
-/// Writes the events of a run as a YAML stream.
+/// Writes the events of a run to standard output as a YAML stream.
 struct YamlEvents;
 
 impl Listener for YamlEvents {
@@ -62,21 +59,24 @@ impl Listener for YamlEvents {
 /// Writes a human-readable message to standard error.
 pub(super) fn note(text: &str) {
     if !text.is_empty() {
-        let mut err = std::io::stderr().lock();
+        let mut err = io::stderr().lock();
         let _ = err.write_all(text.as_bytes()).and_then(|()| err.flush());
     }
 }
 
 /// Returns the layout options for text on standard output.
 pub(super) fn opts(global: &Global, now: Timestamp) -> Opts {
-    let terminal = std::io::stdout().is_terminal();
-    Opts { width: if terminal { width(std::io::stdout()) } else { 0 }, color: color(global, terminal), now }
+    stream_opts(io::stdout(), global, now)
 }
 
 /// Returns the layout options for text on standard error.
 pub(super) fn note_opts(global: &Global, now: Timestamp) -> Opts {
-    let terminal = std::io::stderr().is_terminal();
-    Opts { width: if terminal { width(std::io::stderr()) } else { 0 }, color: color(global, terminal), now }
+    stream_opts(io::stderr(), global, now)
+}
+
+fn stream_opts(stream: impl AsFd, global: &Global, now: Timestamp) -> Opts {
+    let terminal = stream.as_fd().is_terminal();
+    Opts { width: if terminal { width(stream) } else { 0 }, color: color(global, terminal), now }
 }
 
 fn color(global: &Global, terminal: bool) -> bool {
@@ -84,7 +84,7 @@ fn color(global: &Global, terminal: bool) -> bool {
     terminal && !global.no_color && !no_color
 }
 
-fn width(fd: impl std::os::fd::AsFd) -> usize {
+fn width(fd: impl AsFd) -> usize {
     tcgetwinsize(fd).map_or(WIDTH, |size| usize::from(size.ws_col).max(40))
 }
 
@@ -102,10 +102,13 @@ impl Listener for WaitPrinter {
 
 /// Returns a listener that prints progress as plain lines, for work that precedes a run.
 pub(super) fn plain_screen(global: &Global) -> Box<dyn Listener> {
-    let width = Arc::new(|| width(std::io::stderr()));
-    let color = color(global, std::io::stderr().is_terminal());
-    let opts = ScreenOpts { target: ProgressDrawTarget::hidden(), color, width, nodes: 0 };
-    Box::new(HumanScreen::new(Box::new(std::io::stderr()), opts))
+    let color = color(global, io::stderr().is_terminal());
+    Box::new(stderr_screen(ProgressDrawTarget::hidden(), color, 0))
+}
+
+fn stderr_screen(target: ProgressDrawTarget, color: bool, nodes: usize) -> HumanScreen {
+    let width = Arc::new(|| width(io::stderr()));
+    HumanScreen::new(Box::new(io::stderr()), ScreenOpts { target, color, width, nodes })
 }
 
 /// Returns the listener that displays a run, and a handle for redrawing if the output is human-readable.
@@ -114,12 +117,10 @@ pub(super) fn screen(global: &Global, nodes: usize) -> (Box<dyn Listener>, Optio
         return (Box::new(YamlEvents), None);
     }
     if global.output == Format::Json {
-        return (Box::new(JsonScreen::new(Box::new(std::io::stdout()))), None);
+        return (Box::new(JsonScreen(io::stdout())), None);
     }
-    let terminal = std::io::stderr().is_terminal() && !global.no_color;
-    let width = Arc::new(|| width(std::io::stderr()));
+    let terminal = io::stderr().is_terminal() && !global.no_color;
     let target = if terminal { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };
-    let opts = ScreenOpts { target, color: color(global, terminal), width, nodes };
-    let screen = HumanScreen::new(Box::new(std::io::stderr()), opts);
+    let screen = stderr_screen(target, color(global, terminal), nodes);
     (Box::new(screen.clone()), Some(screen))
 }

@@ -21,7 +21,7 @@ struct Preferences {
 
 /// Applies the preferences to options that neither the command line nor the environment sets.
 pub(super) fn apply(global: &mut Global, matches: &ArgMatches) -> Result<(), Error> {
-    let Some(preferences) = read()? else { return Ok(()) };
+    let preferences = read()?;
     if let Some(output) = preferences.output
         && matches.value_source("output") == Some(ValueSource::DefaultValue)
     {
@@ -31,18 +31,20 @@ pub(super) fn apply(global: &mut Global, matches: &ArgMatches) -> Result<(), Err
     Ok(())
 }
 
-fn read() -> Result<Option<Preferences>, Error> {
-    let Some(path) = config_path() else { return Ok(None) };
+fn read() -> Result<Preferences, Error> {
+    let Some(path) = config_path() else { return Ok(Preferences::default()) };
     let text = match std::fs::read_to_string(&path) {
         Ok(text) => text,
-        Err(error) if matches!(error.kind(), std::io::ErrorKind::NotFound) => return Ok(None),
+        Err(error) if matches!(error.kind(), std::io::ErrorKind::NotFound) => {
+            return Ok(Preferences::default());
+        }
         Err(error) => {
             let line = format!("failed to read `{}`: {error}", path.display());
             return Err(Error::new(ErrorClass::Other, line).hint("make it readable, or remove it"));
         }
     };
     let read = serde_saphyr::from_str::<Option<Preferences>>(&text);
-    read.map(Option::unwrap_or_default).map(Some).map_err(|error| {
+    read.map(Option::unwrap_or_default).map_err(|error| {
         let line = format!("failed to parse `{}`", path.display());
         let mut invalid = Error::new(ErrorClass::Other, line)
             .hint("the supported settings are `output: table|json|yaml` and `noColor: true`");

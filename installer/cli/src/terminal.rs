@@ -26,7 +26,6 @@ use crate::view::style;
 /// The user's terminal, with the flags of the current command.
 #[derive(Clone, Copy)]
 pub struct Terminal<'a> {
-    /// The output flags.
     pub global: &'a Global,
     /// Approve changes without prompting.
     pub yes: bool,
@@ -85,14 +84,8 @@ impl Frontend for Terminal<'_> {
         match report {
             // A user who is prompted must see the change, whatever the output format.
             Report::Plan { plan, for_approval } if self.is_table() || (for_approval && !self.yes) => {
-                let changes = Changes { components: &plan.changes, machines: &plan.machines };
-                note(&plan_text(
-                    &plan.forecast,
-                    changes,
-                    &plan.disruption,
-                    &plan.observed,
-                    &note_opts(global, plan.now),
-                ));
+                let opts = note_opts(global, plan.now);
+                note(&plan_text(&plan.forecast, Changes::of(plan), &plan.observed, &opts));
                 note(&blocked_removals_text(&plan.blocked_removals));
             }
             Report::Inventory { observed, lock } if self.is_table() || !self.yes => {
@@ -101,7 +94,7 @@ impl Frontend for Terminal<'_> {
             Report::Recovery { findings, has_keyring, is_final, now } => match global.output {
                 Format::Table => print(&findings_text(findings, &opts(global, now))),
                 format if is_final => print_json(&findings_json(findings, has_keyring), format),
-                // The events of a run follow, one per line.
+                // Print a single line, because the run's events follow in the same stream, one per line.
                 _ => print(&style::json_line(&findings_json(findings, has_keyring))),
             },
             Report::ProviderCheck(outcome) if self.is_table() => {
@@ -139,10 +132,8 @@ impl Frontend for Terminal<'_> {
             Confirmation::Restore { cluster, preview, changes } => {
                 note(&restore_text(preview, opts.now));
                 note(&accompanying_changes_text(changes, &opts));
-                self.prompt_for(
-                    &format!("Type the name of the cluster, `{cluster}`, to continue: "),
-                    cluster.as_str(),
-                )
+                let prompt = format!("Type the name of the cluster, `{cluster}`, to continue: ");
+                self.prompt_for(&prompt, cluster.as_str())
             }
             Confirmation::CheckProvider(name) => self.prompt_for(
                 &format!(
@@ -162,7 +153,7 @@ impl Frontend for Terminal<'_> {
         if self.accept_host_keys || !std::io::stdin().is_terminal() {
             return Ok(self.accept_host_keys);
         }
-        // `--yes` does not answer this question.
+        // Prompt even with `--yes`: only `--accept-host-keys` trusts unverified host keys.
         Self::new(self.global).prompt_yes(
             "Do these match the output of `ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub` on the machines?",
         )?;

@@ -48,6 +48,7 @@ fn admin_cert_writes_a_short_lived_certificate_and_a_private_key() {
 
     let ran = issue(&["--user", "alice@example.org", "--ttl", "2h", "-o", "json"]);
     let result: Value = serde_json::from_slice(&ran.stdout).expect("JSON");
+    assert_eq!(result["format_version"], 1);
     assert_eq!(result["user"], "alice@example.org");
     assert_eq!(result["routers"].as_array().map(Vec::len), Some(1));
     assert!(valid_after(3600) && !valid_after(2 * 3600 + 60));

@@ -158,17 +158,17 @@ fn upgrade_without_newer_images_applies_no_other_changes() {
 #[test]
 fn key_rotation_is_refused_while_machine_changes_are_pending() {
     let cluster = TestDir::applied();
-    for (count, what) in [(1, "deleted"), (3, "created")] {
+    for (count, outcome) in [(1, "deleted"), (3, "created")] {
         cluster.write_blueprint(&SMALL.replace("agent, count: 2", &format!("agent, count: {count}")));
         let output = cluster.run(&["keys", "rotate", "--yes"], 24).1;
-        assert!(output.contains(&format!("to be {what} first")), "{output}");
+        assert!(output.contains(&format!("to be {outcome} first")), "{output}");
     }
     cluster.write_blueprint(SMALL);
     cluster.run(&["keys", "rotate", "--yes"], 0);
 }
 
 #[test]
-fn apply_after_destroy_starts_clean_even_without_the_old_key() {
+fn apply_after_destroy_succeeds_without_the_old_keyring_key() {
     let cluster = TestDir::applied();
     cluster.run(&["node", "drain", "agents-1", "--yes"], 0);
     cluster.run(&["destroy", "--yes"], 0);

@@ -273,8 +273,13 @@ fn listing_and_rotating_keys_prints_no_secrets() {
     };
     let before = listed();
     assert_eq!((&before["stage"], &before["authorities"][0]["use"]), (&"steady".into(), &"active".into()));
-    let asked = run(&["keys", "rotate"]);
-    assert_eq!(code(&asked), 64, "confirmation should require a terminal\n{}", text(&asked.stderr));
+    let unconfirmed = run(&["keys", "rotate"]);
+    assert_eq!(
+        code(&unconfirmed),
+        64,
+        "confirmation should require a terminal\n{}",
+        text(&unconfirmed.stderr)
+    );
     assert_eq!(listed(), before, "an unconfirmed rotation should not start");
     let rotated = run(&["keys", "rotate", "--yes"]);
     assert_eq!(code(&rotated), 0, "{}", text(&rotated.stderr));
@@ -451,10 +456,10 @@ fn plan_that_would_lose_quorum_is_refused_and_changes_nothing() {
 fn explain_wait_rejects_unknown_targets() {
     let dir = new_project(SMALL);
     assert_eq!(code(&castrum(dir.path(), &["apply", "--yes"])), 0);
-    let asked = |about: &str| castrum(dir.path(), &["explain", "wait", about]);
-    assert_eq!(text(&asked("masters-1").stdout), "No waits for `masters-1`.\n");
+    let explain_wait = |about: &str| castrum(dir.path(), &["explain", "wait", about]);
+    assert_eq!(text(&explain_wait("masters-1").stdout), "No waits for `masters-1`.\n");
     for about in ["cluster.yaml", "mastres-1"] {
-        let refused = asked(about);
+        let refused = explain_wait(about);
         assert!(code(&refused) == 64 && text(&refused.stderr).contains("is not a node"), "{about}");
     }
 }
@@ -487,10 +492,10 @@ fn recover_finds_a_simulated_cluster_and_creates_a_keyring() {
     let run = |args: &[&str]| castrum(dir.path(), args);
     assert_eq!(code(&run(&["recover"])), 1, "there is no cluster yet");
     assert_eq!(code(&run(&["apply", "--yes"])), 0);
-    let whole = run(&["recover"]);
-    assert_eq!(code(&whole), 0, "{}", text(&whole.stderr));
-    assert!(text(&whole.stderr).contains("nothing to recover"), "{}", text(&whole.stderr));
-    insta::assert_snapshot!("recover", text(&whole.stdout));
+    let intact = run(&["recover"]);
+    assert_eq!(code(&intact), 0, "{}", text(&intact.stderr));
+    assert!(text(&intact.stderr).contains("nothing to recover"), "{}", text(&intact.stderr));
+    insta::assert_snapshot!("recover", text(&intact.stdout));
 
     std::fs::remove_dir_all(dir.path().join(".castrum")).expect("it was there");
     let json: serde_json::Value =
@@ -509,8 +514,8 @@ fn recover_finds_a_simulated_cluster_and_creates_a_keyring() {
         !dir.path().join(".castrum/keyring").exists(),
         "an unconfirmed `recover` should not create a keyring"
     );
-    let made = run(&["recover", "--yes"]);
-    assert_eq!(code(&made), 0, "{}", text(&made.stderr));
+    let recovered = run(&["recover", "--yes"]);
+    assert_eq!(code(&recovered), 0, "{}", text(&recovered.stderr));
     assert_eq!(code(&run(&["apply", "--yes"])), 0);
     assert!(text(&run(&["recover"]).stderr).contains("nothing to recover"));
 }

@@ -15,9 +15,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use castrum_agent::api::Limits;
 use castrum_agent::identity::{Identity, join};
-use castrum_engine::client::{
-    ClientTls, Dial, DirectDialer, MasterApiError, MasterApiErrorKind, MasterClient, Stream,
-};
+use castrum_engine::client::{ClientTls, Dial, DirectDialer, MasterApiError, MasterClient, Stream};
 use castrum_model::names::{Digest, Role};
 use castrum_model::trust::{CLI_DNS, node_dns, role_dns};
 use castrum_model::wire::{JoinDecision, JoinResponse};
@@ -99,40 +97,36 @@ async fn client_approves_a_join_request() {
 }
 
 #[tokio::test]
-async fn link_errors_are_classified() {
+async fn master_connection_errors_are_classified() {
     let world = TestCluster::new(3);
     let refused = client(&world, 1).self_status().await.unwrap_err();
     assert!(matches!(refused, MasterApiError::Unreachable { .. }), "{refused:?}");
-    assert_eq!(refused.class(), MasterApiErrorKind::Unreachable);
 
     let _master = world.master(1).await;
     let node = client_as(&world, 1, &[&node_dns(&"agents-7".parse().unwrap()), &role_dns(Role::Agent)]);
     let error = node.watch(0).await.unwrap_err();
     assert!(matches!(error, MasterApiError::Refused { status: 403, .. }), "{error:?}");
-    assert_eq!(error.class(), MasterApiErrorKind::Http);
 
     let theirs = TestCluster::new(1);
     let at = SocketAddr::new(world.address(1), world.port);
     let foreign_ca =
         MasterClient::new("masters-1".parse().unwrap(), Arc::new(DirectDialer(at)), tls(&theirs, &[CLI_DNS]));
-    assert_eq!(
-        foreign_ca.watch(0).await.unwrap_err().class(),
-        MasterApiErrorKind::TlsRefused,
+    assert!(
+        matches!(foreign_ca.watch(0).await.unwrap_err(), MasterApiError::Tls { .. }),
         "we do not trust them"
     );
     let (certificate, key) = theirs.pem(&[CLI_DNS.to_owned()]);
     let mixed = ClientTls::from_pem(&certificate, &key, world.ca_pem()).unwrap();
     let foreign_key = MasterClient::new("masters-1".parse().unwrap(), Arc::new(DirectDialer(at)), mixed);
     let error = foreign_key.watch(0).await.unwrap_err();
-    assert_eq!(error.class(), MasterApiErrorKind::TlsRefused, "they do not trust us: {error:?}");
+    assert!(matches!(error, MasterApiError::Tls { .. }), "they do not trust us: {error:?}");
     let misnamed =
         MasterClient::new("masters-2".parse().unwrap(), Arc::new(DirectDialer(at)), tls(&world, &[CLI_DNS]));
-    assert_eq!(
-        misnamed.watch(0).await.unwrap_err().class(),
-        MasterApiErrorKind::TlsRefused,
+    assert!(
+        matches!(misnamed.watch(0).await.unwrap_err(), MasterApiError::Tls { .. }),
         "another master answers"
     );
-    assert_eq!(ClientTls::from_pem("x", "y", "z").unwrap_err().class(), MasterApiErrorKind::Local);
+    assert!(matches!(ClientTls::from_pem("x", "y", "z").unwrap_err(), MasterApiError::Pem { .. }));
 }
 
 #[tokio::test]
@@ -154,7 +148,6 @@ async fn frozen_master_times_out_as_unreachable() {
         .with_connect_timeout(Duration::from_millis(200));
     let error = with_deadline("an end", client.watch(0)).await.unwrap_err();
     assert!(matches!(error, MasterApiError::TimedOut { .. }), "{error:?}");
-    assert_eq!(error.class(), MasterApiErrorKind::Unreachable);
 }
 
 /// A connection through a relay that copies bytes, like an SSH channel.

@@ -141,9 +141,9 @@ fn provider_check_creates_nothing_if_unconfirmed_or_given_bad_arguments() {
     let dir = new_project(EXTERNAL_PROVIDER_BLUEPRINT);
     let state = ["--setting", "state=state.json"];
     let check = |args: &[&str]| castrum(&dir, &[&["provider", "check"], args].concat());
-    let asked = check(&[&["example"], &state[..]].concat());
-    assert_eq!(code(&asked), Some(64), "{}", err(&asked));
-    assert!(err(&asked).contains("--yes"));
+    let unconfirmed = check(&[&["example"], &state[..]].concat());
+    assert_eq!(code(&unconfirmed), Some(64), "{}", err(&unconfirmed));
+    assert!(err(&unconfirmed).contains("--yes"));
     for (args, expected_code) in [
         (&["nowhere", "--yes"][..], 1),
         (&["../bin/castrum", "--yes"], 64),

@@ -295,7 +295,7 @@ fn destroy_lists_the_resources_before_it_asks() {
 }
 
 #[test]
-fn a_site_with_another_identity_is_refused() {
+fn site_whose_credentials_reach_another_account_is_refused() {
     let cluster = TestDir::applied(&with_settings("account: prod"));
     assert_eq!(cluster.lock()["pins"]["sites"]["here"]["identity"], "prod");
     cluster.run(&["forget", "here", "--yes"], 64);
@@ -303,12 +303,12 @@ fn a_site_with_another_identity_is_refused() {
     cluster.refuses(&OBSERVING, 24, "pins `prod`, but the provider reports `staging`");
     cluster.write_blueprint(THREE_MASTERS);
     cluster.refuses(&["destroy --yes"], 24, "pins `prod`");
-    // The same blueprint as applied, as when only the credentials have changed.
+    // Simulate changed credentials: restore the applied blueprint, but pin another account.
     cluster.write_blueprint(&with_settings("account: prod"));
     let lock = cluster.lock().to_string().replace("\"identity\":\"prod\"", "\"identity\":\"closed\"");
     std::fs::write(cluster.0.path().join("castrum.lock"), lock).expect("written");
     cluster.refuses(&["destroy --yes"], 24, "pins `closed`");
-    // Otherwise wrong credentials could make Castrum lose track of a running cluster.
+    // Refuse `forget` too, or wrong credentials could make Castrum lose track of a running cluster.
     cluster.refuses(&["forget here --yes"], 64, "cannot forget `here`");
 }
 

@@ -117,7 +117,7 @@ fn every_invalid_stack_setting_is_reported_at_once() {
 }
 
 #[test]
-fn overlaps_name_the_setting_to_change() {
+fn overlapping_address_ranges_are_reported_with_the_setting_to_change() {
     let listed = ", machines: [{ address: 172.26.0.5 }]";
     assert_rejected(&blueprint("ssh", listed, ""), 6, "set `stack.settings.docker.bridge`");
     let private = ", machines: [{ address: two, privateAddress: 172.29.3.4 }]";
@@ -137,7 +137,7 @@ fn overlaps_name_the_setting_to_change() {
 }
 
 #[test]
-fn observed_addresses_in_a_container_range_stop_the_run() {
+fn apply_stops_if_a_machine_address_is_in_a_container_network_range() {
     // Without `cidr`, simulated machines get addresses from 10.0.0.16 on.
     let overlapping = blueprint("sim", "", "docker: { bridge: 10.0.0.1/24 }");
     let project_dir = project(&overlapping);
@@ -155,7 +155,7 @@ fn observed_addresses_in_a_container_range_stop_the_run() {
 }
 
 #[test]
-fn an_executable_validates_its_settings_or_the_user_is_warned() {
+fn external_provider_validates_its_settings_or_the_user_is_warned() {
     let project_dir = project(&blueprint("example, settings: { state: a.json, seconds: soon }", "", ""));
     let executable = project_dir.path().join("castrum-provider-example");
     let install = |script: &str| {

@@ -1,5 +1,5 @@
 //! Cancellation. The first Ctrl-C stops new steps from starting, and the second exits immediately. Losing the
-//! lease acts like the first Ctrl-C. The lease counts as lost at its deadline, even if no renewal has failed
+//! lease on the remote state acts like the first Ctrl-C. The lease counts as lost at its deadline, even if no renewal has failed
 //! yet.
 
 use std::sync::Arc;
@@ -26,7 +26,6 @@ impl Canceller {
 }
 
 impl Cancel {
-    /// Creates a connected canceller and token.
     pub fn new() -> (Canceller, Self) {
         let (sender, requests) = watch::channel(0);
         (Canceller(sender), Self { requests, lease_guard: None })
@@ -63,7 +62,7 @@ impl Cancel {
     async fn wait_for_requests(&self, count: u32) {
         let mut requests = self.requests.clone();
         if requests.wait_for(|requests| *requests >= count).await.is_err() {
-            // The canceller was dropped, so no request can arrive.
+            // Wait forever: the canceller was dropped, so no request can arrive.
             std::future::pending::<()>().await;
         }
     }

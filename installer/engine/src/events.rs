@@ -7,7 +7,6 @@ use castrum_provider::Clock;
 
 /// A consumer of engine events, such as the terminal or the journal.
 pub trait Listener: Send {
-    /// Handles one event.
     fn on_event(&mut self, event: &Event);
 }
 

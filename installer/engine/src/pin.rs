@@ -2,16 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use castrum_artifacts::{
     Apt, ArtifactError, ArtifactSpec, Cache, ListFreshness, Progress, bundle_all, digest_of, fetch, resolve,
 };
 use castrum_config::stack::{Source, Stack};
 use castrum_model::manifest::Blob;
-use castrum_model::names::{ComponentName, SiteName};
+use castrum_model::names::{ComponentName, Digest, SiteName};
 use castrum_model::os::RELEASE;
-use castrum_model::package::LockedPackage;
 use castrum_planner::event::EventKind;
 use castrum_planner::lock::{LockedComponent, LockedImage, LockedStack, Pins, upgrade_pins};
 use castrum_planner::plan::{StepId, StepReason};
@@ -26,27 +25,12 @@ pub enum PinError {
     /// An artifact could not be resolved, downloaded or bundled.
     #[error("failed to fetch the stack's packages")]
     Artifact(#[from] ArtifactError),
-    /// The agent binary is missing.
     #[error("the node agent `castrum-agent` was not found next to `castrum` or at `CASTRUM_AGENT`")]
     NoAgent,
-    /// The provider failed to find the machine image.
     #[error("site `{site}`: failed to find an image for {RELEASE}")]
-    Image {
-        /// The site.
-        site: SiteName,
-        /// The cause.
-        source: Failure,
-    },
-    /// The rebuilt bundle differs from the pinned one.
+    Image { site: SiteName, source: Failure },
     #[error("the bundle of {component} has the digest {built}, but the lock file pins {pinned}")]
-    BundleMismatch {
-        /// The component.
-        component: ComponentName,
-        /// The digest of the rebuilt bundle.
-        built: String,
-        /// The pinned digest.
-        pinned: String,
-    },
+    BundleMismatch { component: ComponentName, built: Digest, pinned: Digest },
 }
 
 /// Pins everything that is not pinned yet, and fills the cache with all pinned artifacts.
@@ -59,7 +43,11 @@ pub async fn pin(
 ) -> Result<(), PinError> {
     pin_agent(pins, cache)?;
     pins.components.retain(|name, _| sources.contains_key(name));
-    resolve_new(sources, pins, cache, events).await?;
+    let new = unpinned(sources, pins);
+    if !new.is_empty() {
+        let (id, reason) = (StepId::ResolvePackages, StepReason::UnpinnedComponents { count: new.len() });
+        pins.components.extend(resolve_step(id, reason, new, ListFreshness::Cached, cache, events).await?);
+    }
     bundle_missing(sources, pins, cache, events).await?;
     let (name, version, digest) = (stack.name.clone(), stack.version.clone(), stack.digest.clone());
     pins.stack = Some(LockedStack { name, version, digest });
@@ -74,25 +62,33 @@ pub async fn resolve_newest(
     chosen: &BTreeSet<ComponentName>,
     cache: &Cache,
     events: &Events,
-) -> Result<BTreeSet<ComponentName>, PinError> {
-    let is_selected = |name: &ComponentName, request: &ArtifactSpec| {
-        matches!(request.source, Source::Deb(_)) && (chosen.is_empty() || chosen.contains(name))
-    };
-    sources.retain(|name, request| is_selected(name, request));
-    let id = StepId::CheckPackages;
-    events.emit(EventKind::StepStarted {
-        id: id.clone(),
-        reason: StepReason::PackagedComponents { count: sources.len() },
+) -> Result<(), PinError> {
+    sources.retain(|name, spec| {
+        matches!(spec.source, Source::Deb(_)) && (chosen.is_empty() || chosen.contains(name))
     });
-    let resolved = resolve(&Apt::default(), cache, &sources, ListFreshness::Fresh).await?;
+    let (id, reason) = (StepId::CheckPackages, StepReason::PackagedComponents { count: sources.len() });
+    upgrade_pins(pins, resolve_step(id, reason, sources, ListFreshness::Fresh, cache, events).await?);
+    Ok(())
+}
+
+/// Resolves the packages of `sources`, and reports that work as the step `id`.
+async fn resolve_step(
+    id: StepId,
+    reason: StepReason,
+    sources: BTreeMap<ComponentName, ArtifactSpec>,
+    freshness: ListFreshness,
+    cache: &Cache,
+    events: &Events,
+) -> Result<BTreeMap<ComponentName, LockedComponent>, PinError> {
+    events.emit(EventKind::StepStarted { id: id.clone(), reason });
+    let mut resolved = resolve(&Apt::default(), cache, &sources, freshness).await?;
     let count: usize = resolved.values().map(Vec::len).sum();
     events.emit(EventKind::StepDone { id, outcome: format!("{count} packages") });
-    let pinned = sources.into_iter().map(|(name, request)| {
-        let packages = resolved.get(&name).cloned().unwrap_or_default();
-        let (source, release) = (Some(request.digest()), request.release);
-        (name, LockedComponent { source, release, packages, bundle: None })
+    let components = sources.into_iter().map(|(name, spec)| {
+        let packages = resolved.remove(&name).unwrap_or_default();
+        (name, LockedComponent { source: Some(spec.digest()), release: spec.release, packages, bundle: None })
     });
-    Ok(upgrade_pins(pins, pinned.collect()))
+    Ok(components.collect())
 }
 
 /// Pins the image of every site whose provider offers images. An existing pin is not updated.
@@ -114,16 +110,15 @@ pub async fn pin_newest_images(sites: &Sites, pins: &mut Pins) -> Result<BTreeSe
     let mut newer = pins.clone();
     newer.images.clear();
     pin_images(sites, &mut newer).await?;
-    let mut moved = BTreeSet::new();
+    let mut changed = BTreeSet::new();
     for (site, image) in newer.images {
-        if let Some(before) =
-            pins.images.insert(site.clone(), image.clone()).filter(|before| *before != image)
-        {
-            pins.previous_images.insert(site.clone(), before);
-            moved.insert(site);
+        let previous = pins.images.insert(site.clone(), image.clone());
+        if let Some(previous) = previous.filter(|previous| *previous != image) {
+            pins.previous_images.insert(site.clone(), previous);
+            changed.insert(site);
         }
     }
-    Ok(moved)
+    Ok(changed)
 }
 
 /// The locally installed agent binary, which `apply` would pin.
@@ -145,45 +140,20 @@ fn unpinned(
     sources: &BTreeMap<ComponentName, ArtifactSpec>,
     pins: &Pins,
 ) -> BTreeMap<ComponentName, ArtifactSpec> {
-    let new = sources.iter().filter_map(|(name, request)| {
+    let new = sources.iter().filter_map(|(name, spec)| {
         let pinned = pins.components.get(name);
-        if pinned.is_some_and(|pinned| pinned.source.as_ref() == Some(&request.digest())) {
+        if pinned.is_some_and(|pinned| pinned.source.as_ref() == Some(&spec.digest())) {
             return None;
         }
         let packages = pinned.filter(|pinned| !pinned.packages.is_empty());
-        let packages = packages.filter(|_| matches!(request.source, Source::Deb(_)));
-        let release = packages.map_or_else(|| request.release.clone(), |pinned| pinned.release.clone());
-        Some((name.clone(), ArtifactSpec { release, ..request.clone() }))
+        let packages = packages.filter(|_| matches!(spec.source, Source::Deb(_)));
+        let release = packages.map_or_else(|| spec.release.clone(), |pinned| pinned.release.clone());
+        Some((name.clone(), ArtifactSpec { release, ..spec.clone() }))
     });
     new.collect()
 }
 
-async fn resolve_new(
-    sources: &BTreeMap<ComponentName, ArtifactSpec>,
-    pins: &mut Pins,
-    cache: &Cache,
-    events: &Events,
-) -> Result<(), PinError> {
-    let new = unpinned(sources, pins);
-    if new.is_empty() {
-        return Ok(());
-    }
-    let id = StepId::ResolvePackages;
-    events.emit(EventKind::StepStarted {
-        id: id.clone(),
-        reason: StepReason::UnpinnedComponents { count: new.len() },
-    });
-    let resolved = resolve(&Apt::default(), cache, &new, ListFreshness::Cached).await?;
-    let count: usize = resolved.values().map(Vec::len).sum();
-    events.emit(EventKind::StepDone { id, outcome: format!("{count} packages") });
-    for (name, request) in new {
-        let packages = resolved.get(&name).cloned().unwrap_or_default();
-        let (source, release) = (Some(request.digest()), request.release);
-        pins.components.insert(name, LockedComponent { source, release, packages, bundle: None });
-    }
-    Ok(())
-}
-
+/// Downloads the packages of every bundle that is not in the cache, then builds and pins those bundles.
 async fn bundle_missing(
     sources: &BTreeMap<ComponentName, ArtifactSpec>,
     pins: &mut Pins,
@@ -194,83 +164,50 @@ async fn bundle_missing(
         let bundle = pins.components.get(name).and_then(|locked| locked.bundle.as_ref());
         bundle.is_some_and(|bundle| cache.blob(&bundle.digest).is_some())
     };
-    let missing: BTreeMap<ComponentName, ArtifactSpec> = sources
-        .iter()
-        .filter(|(name, _)| !is_cached(name))
-        .map(|(name, request)| (name.clone(), request.clone()))
-        .collect();
+    let mut missing = sources.clone();
+    missing.retain(|name, _| !is_cached(name));
     if missing.is_empty() {
         return Ok(());
     }
-    let packages =
-        |name: &ComponentName| pins.components.get(name).map(|l| l.packages.clone()).unwrap_or_default();
-    let locked: BTreeMap<ComponentName, Vec<LockedPackage>> =
-        missing.keys().map(|name| (name.clone(), packages(name))).collect();
-    let id = StepId::BuildBundles;
-    events.emit(EventKind::StepStarted {
-        id: id.clone(),
-        reason: StepReason::MissingBundles { count: missing.len() },
-    });
+    // `pin` has resolved every source, so each component has an entry in `pins`.
+    let packages_of = |specs: &BTreeMap<ComponentName, ArtifactSpec>| {
+        specs.keys().map(|name| (name.clone(), pins.components[name].packages.clone())).collect()
+    };
+    let (id, reason) = (StepId::BuildBundles, StepReason::MissingBundles { count: missing.len() });
+    events.emit(EventKind::StepStarted { id: id.clone(), reason });
     let listener = |progress: Progress| {
         let label = format!("{:?} {}", progress.stage, progress.artifact).to_lowercase();
-        events.emit(EventKind::StepProgress {
-            id: StepId::Transfer { label },
-            done: progress.done,
-            total: progress.total,
-        });
+        let id = StepId::Transfer { label };
+        events.emit(EventKind::StepProgress { id, done: progress.done, total: progress.total });
     };
-    for (release, names) in by_release(&locked, pins) {
-        let apt = Apt::default().for_release(cache, release, ListFreshness::Cached).await?;
-        let of_release = |name: &&ComponentName| names.contains(name);
-        let some = |name: &ComponentName| (name.clone(), locked[name].clone());
-        let packages = locked.keys().filter(of_release).map(some).collect();
-        let sources = missing.iter().filter(|(name, _)| of_release(name));
-        let sources = sources.map(|(name, request)| (name.clone(), request.clone())).collect();
-        fetch(&apt, cache, &sources, &packages, &listener).await?;
+    let mut by_release: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
+    for (name, spec) in &missing {
+        let release = pins.components[name].release.as_deref();
+        by_release.entry(release).or_default().insert(name.clone(), spec.clone());
     }
-    let bundles = bundle_all(cache, &missing, &locked, &listener).await?;
+    for (release, specs) in by_release {
+        let apt = Apt::default().for_release(cache, release, ListFreshness::Cached).await?;
+        fetch(&apt, cache, &specs, &packages_of(&specs), &listener).await?;
+    }
+    let bundles = bundle_all(cache, &missing, &packages_of(&missing), &listener).await?;
     let bytes: u64 = bundles.values().map(|bundle| bundle.size).sum();
     events.emit(EventKind::StepDone { id, outcome: format!("{} MiB", bytes >> 20) });
-    for (name, bundle) in bundles {
-        if let Some(locked) = pins.components.get_mut(&name) {
-            pin_bundle(&name, locked, bundle)?;
+    for (component, bundle) in bundles {
+        let Some(locked) = pins.components.get_mut(&component) else { continue };
+        if let Some(pinned) = locked.bundle.as_ref().filter(|pinned| pinned.digest != bundle.digest) {
+            let (built, pinned) = (bundle.digest, pinned.digest.clone());
+            return Err(PinError::BundleMismatch { component, built, pinned });
         }
+        locked.bundle = Some(bundle);
     }
     Ok(())
-}
-
-/// Groups components by the release that their packages come from.
-fn by_release<'a>(
-    locked: &'a BTreeMap<ComponentName, Vec<LockedPackage>>,
-    pins: &'a Pins,
-) -> BTreeMap<Option<&'a str>, BTreeSet<&'a ComponentName>> {
-    let mut releases: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
-    for name in locked.keys() {
-        let release = pins.components.get(name).and_then(|locked| locked.release.as_deref());
-        releases.entry(release).or_default().insert(name);
-    }
-    releases
-}
-
-fn pin_bundle(name: &ComponentName, locked: &mut LockedComponent, built: Blob) -> Result<(), PinError> {
-    match &locked.bundle {
-        Some(pinned) if pinned.digest != built.digest => Err(PinError::BundleMismatch {
-            component: name.clone(),
-            built: built.digest.to_string(),
-            pinned: pinned.digest.to_string(),
-        }),
-        _ => {
-            locked.bundle = Some(built);
-            Ok(())
-        }
-    }
 }
 
 /// The path in `CASTRUM_AGENT`, or else `castrum-agent` next to this executable.
 fn agent_binary() -> Result<PathBuf, PinError> {
     let named = std::env::var_os("CASTRUM_AGENT").map(PathBuf::from);
     let beside = || std::env::current_exe().ok().and_then(|exe| Some(exe.parent()?.join("castrum-agent")));
-    named.or_else(beside).filter(|path: &PathBuf| Path::is_file(path)).ok_or(PinError::NoAgent)
+    named.or_else(beside).filter(|path| path.is_file()).ok_or(PinError::NoAgent)
 }
 
 #[cfg(test)]
@@ -278,8 +215,7 @@ mod tests {
     use castrum_artifacts::artifact_specs;
     use castrum_config::blueprint::StackConfig;
     use castrum_config::stacks;
-    use castrum_model::names::Digest;
-
+    use castrum_model::package::LockedPackage;
     use castrum_planner::lock::Lock;
 
     use super::*;
@@ -296,7 +232,7 @@ mod tests {
             release: release.map(str::to_owned),
             ..StackConfig::default()
         };
-        let orders_of = |paths: &str, release| {
+        let specs_of = |paths: &str, release| {
             let files = files(paths);
             let stack = Stack::read(&files).expect("valid");
             artifact_specs(&stack, &files, &choice(release)).expect("artifact specs")
@@ -305,9 +241,9 @@ mod tests {
         let mut pins =
             Lock::new("0123456789ab".parse().expect("an id"), "demo".parse().expect("a name")).pins;
         let released = |sources: &BTreeMap<ComponentName, ArtifactSpec>, pins: &Pins| {
-            unpinned(sources, pins).remove(&etcd).map(|request| request.release)
+            unpinned(sources, pins).remove(&etcd).map(|spec| spec.release)
         };
-        let named = orders_of("usr/bin/etcd, usr/bin/etcdctl", Some("trixie"));
+        let named = specs_of("usr/bin/etcd, usr/bin/etcdctl", Some("trixie"));
         assert_eq!(released(&named, &pins), Some(Some("trixie".to_owned())), "nothing is pinned yet");
         let (name, version) = ("etcd-server".to_owned(), "3.4".to_owned());
         let (architecture, sha256) = ("amd64".to_owned(), Digest::of(b"etcd"));
@@ -316,7 +252,7 @@ mod tests {
         let pinned = LockedComponent { source, packages, ..LockedComponent::default() };
         pins.components.insert(etcd.clone(), pinned);
         assert_eq!(released(&named, &pins), None);
-        let edited = orders_of("usr/bin", Some("trixie"));
+        let edited = specs_of("usr/bin", Some("trixie"));
         assert_eq!(released(&edited, &pins), Some(None), "an edited component stays on its pinned release");
     }
 }

@@ -45,17 +45,11 @@ pub fn utc(at: Timestamp) -> String {
 
 /// An error with its causes, in one line.
 pub fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        text.push_str(": ");
-        text.push_str(&cause.to_string());
-        source = cause.source();
-    }
-    text
+    let causes = std::iter::successors(Some(error), |&cause| cause.source());
+    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
-/// Wraps an error in a local file as a step failure that is not retried.
+/// Converts a local error, such as an unreadable keyring, into a step failure that is not retried.
 pub(crate) fn denied(error: &dyn std::error::Error) -> Failure {
     Failure::new(FailureClass::Denied, chain(error))
 }
@@ -70,15 +64,15 @@ pub fn change_class(class: ChangeClass, undo: Reversibility) -> String {
 
 /// Describes a difference in one line, for example `setting quotaBytes, 1 -> 2 (restart): REASON`.
 pub fn difference_sentence(difference: &Difference) -> String {
-    let ends = match (&difference.from, &difference.to) {
+    let values = match (&difference.from, &difference.to) {
         (Some(from), Some(to)) => format!(", {} -> {}", clean(from), clean(to)),
         _ => String::new(),
     };
     let class = change_class(difference.class, difference.reversibility);
-    format!("{}{ends} ({class}): {}", clean(&difference.attribute.to_string()), clean(&difference.reason))
+    format!("{}{values} ({class}): {}", clean(&difference.attribute.to_string()), clean(&difference.reason))
 }
 
-/// Describes a violation in one line, prefixed with its round if it has one.
+/// Describes a violated availability rule in one line, prefixed with the planning round that violates it, if known.
 pub fn violation_sentence(violation: &Violation) -> String {
     let round = violation.round.map_or_else(String::new, |round| format!("round {round}: "));
     format!("{round}{}", clean(&violation.to_string()))

@@ -1,5 +1,5 @@
-//! Bake time: a healthy node watches a change for a while, and rolls it back if it does not become healthy
-//! with it.
+//! Bake time: after a change, a node that was healthy watches its components for a while, and rolls the change
+//! back if they do not become healthy.
 //!
 //! ```text
 //! healthy with A ──B changes a component of A──▶ B bakes ──all components healthy for `min_healthy`──▶ B
@@ -23,8 +23,8 @@ use castrum_model::manifest::{BakePolicy, ComponentManifest, Manifest};
 use castrum_model::names::{ComponentName, Digest, Timestamp};
 use castrum_model::status::{Phase, RollbackReason};
 
-use super::decide::{Decision, awaits_drain, is_running_current};
-use super::facts::NodeFacts;
+use super::decide::{Decision, awaits_drain};
+use super::facts::{Action, NodeFacts};
 
 /// The change fails early after this many failed attempts to start a process.
 const MAX_START_ATTEMPTS: u32 = 3;
@@ -41,9 +41,8 @@ const MAX_COUNTED_GAP_MS: u64 = 10_000;
 const RECHECK_MS: u64 = 30_000;
 
 /// The timers of a change that is baking. Times are monotonic.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Bake {
-    /// When the bake began.
     since: Timestamp,
     /// When the bake last waited for the node to drain.
     drained: Option<Timestamp>,
@@ -64,7 +63,7 @@ pub struct Bake {
 pub enum BakeOutcome {
     /// The change is still baking. Evaluate it again at this time at the latest.
     Pending(Timestamp),
-    /// The change is good.
+    /// All components stayed healthy for long enough, so the node keeps the change.
     Passed,
     /// The change failed, and the node rolls back.
     Failed(RollbackReason),
@@ -75,8 +74,7 @@ pub enum BakeOutcome {
 /// The components of `before` that `next` changes, with their digests in `next`.
 pub fn changed_components(before: &Manifest, next: &Manifest) -> BTreeMap<ComponentName, Digest> {
     let changed = next.components.iter().filter(|component| {
-        let previous = before.components.iter().find(|previous| previous.name == component.name);
-        previous.is_some_and(|previous| previous.digest != component.digest)
+        before.component(&component.name).is_some_and(|previous| previous.digest != component.digest)
     });
     changed.map(|component| (component.name.clone(), component.digest.clone())).collect()
 }
@@ -86,25 +84,15 @@ pub fn changed_components(before: &Manifest, next: &Manifest) -> BTreeMap<Compon
 pub fn should_bake(before: &Manifest, next: &Manifest) -> bool {
     let epoch = |component: &ComponentManifest| component.membership.as_ref().map(|m| m.epoch);
     let irreversible = next.components.iter().any(|component| {
-        let previous = before.components.iter().find(|previous| previous.name == component.name);
+        let previous = before.component(&component.name);
         component.restore.is_some() || previous.is_some_and(|previous| epoch(previous) != epoch(component))
     });
     next.bake.is_some() && !irreversible && !changed_components(before, next).is_empty()
 }
 
 impl Bake {
-    /// Starts a bake at `now`.
     pub fn new(now: Timestamp) -> Self {
-        let (drained, healthy_since, relapsed, evaluated_at) = (None, None, None, None);
-        Self {
-            since: now,
-            drained,
-            healthy_since,
-            relapsed,
-            evaluated_at,
-            rechecked: false,
-            restarts: BTreeMap::new(),
-        }
+        Self { since: now, ..Self::default() }
     }
 
     /// Evaluates `next` on a node that was healthy with `before`. Components that are new in `next` are
@@ -155,10 +143,10 @@ impl Bake {
     /// Records the baseline restart counts. systemd resets its counter on every explicit start.
     fn count_restarts(&mut self, facts: &NodeFacts) {
         for (name, state) in &facts.components {
-            let now = state.unit.restarts;
-            let before = self.restarts.entry(name.clone()).or_insert(now);
-            if now < *before {
-                *before = 0;
+            let restarts = state.unit.restarts;
+            let baseline = self.restarts.entry(name.clone()).or_insert(restarts);
+            if restarts < *baseline {
+                *baseline = 0;
             }
         }
     }
@@ -175,12 +163,9 @@ impl Bake {
         if awaits_drain(next, facts) {
             return self.await_drain(policy.drain_timeout, decision, now);
         }
-        let existed =
-            |component: &&ComponentManifest| before.components.iter().any(|c| c.name == component.name);
+        let existed = |component: &&ComponentManifest| before.component(&component.name).is_some();
         let watched = || next.components.iter().map(AsRef::as_ref).filter(existed);
-        let unhealthy = |component: &&ComponentManifest| {
-            decision.phases.get(&component.name).is_none_or(|progress| progress.phase != Phase::Healthy)
-        };
+        let unhealthy = |component: &&ComponentManifest| !decision.is_healthy(&component.name);
         let Some(first) = watched().find(unhealthy) else {
             let since = *self.healthy_since.get_or_insert(now);
             let end = since.plus(u64::from(policy.min_healthy) * 1000);
@@ -194,9 +179,7 @@ impl Bake {
         }
         let end = self.deadline(policy);
         // Blame a component that is not merely waiting for another, because its note has the cause.
-        let waits = |component: &&ComponentManifest| {
-            decision.phases.get(&component.name).is_some_and(|progress| progress.phase == Phase::Waiting)
-        };
+        let waits = |component: &&ComponentManifest| decision.phase(&component.name) == Some(Phase::Waiting);
         let cause = watched().filter(unhealthy).find(|component| !waits(component)).unwrap_or(first);
         if end <= now { failed(cause, decision) } else { BakeOutcome::Pending(end) }
     }
@@ -211,13 +194,7 @@ impl Bake {
 
     fn is_broken(&self, component: &ComponentManifest, facts: &NodeFacts) -> bool {
         let name = &component.name;
-        let start_failed = facts.attempts.iter().any(|attempt| {
-            let action = &attempt.action;
-            action.starts()
-                && action.component() == Some(name)
-                && attempt.error.is_some()
-                && attempt.count >= MAX_START_ATTEMPTS
-        });
+        let start_failed = facts.has_failed_repeatedly(name, Action::starts, MAX_START_ATTEMPTS);
         let before = self.restarts.get(name).copied().unwrap_or_default();
         let keeps_crashing = |restarts: u32| restarts.saturating_sub(before) >= MAX_RESTARTS;
         start_failed || facts.components.get(name).is_some_and(|state| keeps_crashing(state.unit.restarts))
@@ -240,13 +217,11 @@ impl Bake {
 /// Whether an irreversible upgrade has begun: the old process has stopped, and the cluster no longer accepts
 /// its version.
 fn is_irreversible(before: &Manifest, next: &Manifest, facts: &NodeFacts) -> bool {
-    let irreversible = next.bake.iter().flat_map(|policy| &policy.irreversible);
-    irreversible.into_iter().any(|name| {
-        let find_in = |manifest: &Manifest| manifest.components.iter().find(|c| c.name == *name).cloned();
-        let Some((before, next)) = find_in(before).zip(find_in(next)) else { return false };
-        let still_running =
-            facts.components.get(name).is_some_and(|state| is_running_current(&before, state));
-        before.bundle != next.bundle && !still_running
+    next.bake.iter().flat_map(|policy| &policy.irreversible).any(|name| {
+        let Some((before, next)) = before.component(name).zip(next.component(name)) else {
+            return false;
+        };
+        before.bundle != next.bundle && !facts.is_running_current(before)
     })
 }
 

@@ -1,4 +1,4 @@
-//! Batch rollback: a healthy node reverts a change because another node of its batch failed with it.
+//! Batch rollback: a healthy node reverts a change because the change failed on another node of the same batch.
 //!
 //! ```text
 //! healthy with A ──B arrives in a batch──▶ B, and A is kept ──a manifest reverts B──▶ A, baked like any change
@@ -20,8 +20,8 @@ use super::bake::changed_components;
 pub fn rollback_target(pre_batch: &Manifest, next: &Manifest) -> Option<RollbackTarget> {
     let batch = next.bake.as_ref()?.batch.clone()?;
     let names = |manifest: &Manifest| manifest.components.iter().map(|c| c.name.clone()).collect::<Vec<_>>();
-    let fits = names(pre_batch) == names(next) && pre_batch.credentials == next.credentials;
-    fits.then(|| RollbackTarget { batch, before: changed_components(next, pre_batch) })
+    let is_compatible = names(pre_batch) == names(next) && pre_batch.credentials == next.credentials;
+    is_compatible.then(|| RollbackTarget { batch, before: changed_components(next, pre_batch) })
 }
 
 /// Whether the node still needs `pre_batch` after accepting `next`: `next` rolls back to it, or has the same
@@ -39,11 +39,11 @@ pub fn needs_pre_batch_manifest(
 /// there, `manifest` is returned unchanged.
 pub fn apply_batch_rollback(manifest: Arc<Manifest>, pre_batch: Option<&Manifest>) -> Arc<Manifest> {
     let Some(pre_batch) = pre_batch.filter(|_| !manifest.batch_rollback.is_empty()) else { return manifest };
-    let as_before = |component: &Arc<ComponentManifest>| {
+    let pre_batch_version = |component: &Arc<ComponentManifest>| {
         let desired = manifest.desired_digest(component);
         pre_batch.components.iter().find(|previous| previous.digest == *desired).cloned()
     };
-    match manifest.components.iter().map(as_before).collect() {
+    match manifest.components.iter().map(pre_batch_version).collect() {
         Some(components) => Arc::new(Manifest { components, ..(*manifest).clone() }),
         None => manifest,
     }

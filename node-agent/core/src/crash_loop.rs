@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 
 use castrum_model::manifest::Manifest;
 use castrum_model::names::{ComponentName, Timestamp};
-use castrum_model::status::Phase;
 
 use crate::decide::Decision;
 use crate::facts::{NodeFacts, UnitSnapshot, UnitState};
@@ -49,9 +48,8 @@ impl Crashes {
         for component in &manifest.components {
             let name = &component.name;
             let started_with = facts.components.get(name).and_then(|state| state.unit.started_with.as_ref());
-            let healthy = decision.phases.get(name).is_some_and(|progress| progress.phase == Phase::Healthy);
-            // Crashes of another configuration say nothing about this one.
-            if healthy || started_with != Some(&component.process_digest()) {
+            // Forget the crashes once the component is healthy, or if they were of another configuration.
+            if decision.is_healthy(name) || started_with != Some(&component.process_digest()) {
                 continue;
             }
             let mut history = previous.remove(name).unwrap_or_default();
@@ -77,7 +75,6 @@ impl Crashes {
         }
     }
 
-    /// Whether the component's unit is in a crash loop.
     pub(crate) fn is_looping(&self, name: &ComponentName) -> bool {
         self.units.get(name).is_some_and(History::is_looping)
     }
@@ -137,10 +134,13 @@ mod tests {
     }
 
     #[test]
-    fn only_many_quick_crashes_over_some_time_are_a_crash_loop() {
+    fn a_crash_loop_needs_at_least_five_quick_crashes_over_twenty_seconds() {
         assert!(history(22, 1).is_looping());
         assert!(history(6, 10).is_looping());
-        assert!(!history(15, 1).is_looping(), "it may be waiting for a peer");
+        assert!(
+            !history(15, 1).is_looping(),
+            "a process that crashes only briefly may be waiting for a peer"
+        );
         assert!(!history(5, 10).is_looping(), "a few restarts on a busy machine");
         assert!(!history(50, 30).is_looping(), "each start times out");
     }

@@ -2,12 +2,12 @@
 
 mod availability;
 mod drain;
-mod member_change;
 mod membership;
 mod reload;
 mod restore;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use castrum_model::availability::AvailabilityStatus;
 use castrum_model::manifest::{ComponentManifest, Manifest};
@@ -17,7 +17,7 @@ use castrum_model::status::{Phase, Verdict};
 use serde::{Deserialize, Serialize};
 
 use super::facts::{
-    Action, ComponentFacts, NodeFacts, UnitState, backoff, config_name, desired_release, release_digest,
+    Action, ComponentFacts, NodeFacts, UnitState, backoff, config_name, desired_release, is_release_of,
     release_name, store_name, units_digest,
 };
 
@@ -42,10 +42,19 @@ pub struct Decision {
     pub wake_at: Option<Timestamp>,
 }
 
+impl Decision {
+    pub(crate) fn phase(&self, component: &ComponentName) -> Option<Phase> {
+        self.phases.get(component).map(|progress| progress.phase)
+    }
+
+    pub(crate) fn is_healthy(&self, component: &ComponentName) -> bool {
+        self.phase(component) == Some(Phase::Healthy)
+    }
+}
+
 /// The phase of one component, with an explanation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ComponentProgress {
-    /// The phase.
     pub phase: Phase,
     /// One line on what the component is waiting for, or why it fails.
     pub note: Option<String>,
@@ -64,6 +73,7 @@ pub fn decide(manifest: &Manifest, facts: &NodeFacts, now: Timestamp) -> Decisio
     let unprepared: BTreeSet<&ComponentName> =
         manifest.components.iter().filter(|c| !decider.prepare(c)).map(|c| &c.name).collect();
     let obsolete_removed = decider.remove_obsolete(unprepared.is_empty());
+    // Whether the node has switched to the manifest's credentials, files and units. No process starts before that.
     let switched = decider.install_credentials()
         && unprepared.is_empty()
         && obsolete_removed
@@ -76,7 +86,9 @@ pub fn decide(manifest: &Manifest, facts: &NodeFacts, now: Timestamp) -> Decisio
     }
     decider.reconcile_availability(decider.effective_availability(unprepared.is_empty()));
     decider.run_member_operations();
-    if switched && decider.decision.actions.is_empty() && decider.all_up_to_date() {
+    let is_up_to_date =
+        |component: &Arc<ComponentManifest>| component.unit.is_none() || facts.is_running_current(component);
+    if switched && decider.decision.actions.is_empty() && manifest.components.iter().all(is_up_to_date) {
         decider.collect_garbage();
     }
     decider.decision
@@ -145,7 +157,18 @@ impl Decider<'_> {
                 due.push(Action::CreateAccount { component: name.clone(), account: account.clone() });
             }
             // Directories are created after the account, which may own them.
-            _ => due.extend(self.missing_directories(component)),
+            _ => {
+                for directory in component
+                    .directories
+                    .iter()
+                    .filter(|directory| !self.facts.directories.contains(&directory.path))
+                {
+                    due.push(Action::CreateDirectory {
+                        component: name.clone(),
+                        path: directory.path.clone(),
+                    });
+                }
+            }
         }
         if due.is_empty() {
             return true;
@@ -158,64 +181,53 @@ impl Decider<'_> {
         false
     }
 
-    fn missing_directories(&self, component: &ComponentManifest) -> Vec<Action> {
-        let missing = component.directories.iter().filter(|f| !self.facts.directories.contains(&f.path));
-        missing
-            .map(|f| Action::CreateDirectory { component: component.name.clone(), path: f.path.clone() })
-            .collect()
-    }
-
-    /// Stops the components that are no longer in the manifest, last wave first. Returns whether all of them
-    /// are gone.
+    /// Stops the components that are no longer in the manifest, in reverse boot order. Returns whether all of
+    /// them are gone.
     fn remove_obsolete(&mut self, prepared: bool) -> bool {
         let desired: BTreeSet<&ComponentName> = self.manifest.components.iter().map(|c| &c.name).collect();
         let facts = self.facts;
         let obsolete: Vec<_> = facts.components.iter().filter(|(name, _)| !desired.contains(name)).collect();
         let Some(last_wave) = obsolete.iter().map(|(_, installed)| installed.wave).max() else { return true };
         for (name, installed) in obsolete {
-            let turn = prepared && installed.wave == last_wave;
-            let note = if turn { "stopping" } else { "waits to be stopped" };
+            let is_due = prepared && installed.wave == last_wave;
+            let note = if is_due { "stopping" } else { "waits to be stopped" };
             self.set_phase(name, Phase::Waiting, Some(note.to_owned()));
-            if turn {
-                self.remove_component(name, installed.unit.state);
+            let component = name.clone();
+            match installed.unit.state {
+                UnitState::Inactive | UnitState::Failed if is_due => {
+                    self.schedule(Action::Forget { component });
+                }
+                UnitState::Active | UnitState::Activating if is_due => {
+                    self.schedule(Action::Stop { component });
+                }
+                _ => {}
             }
         }
         false
-    }
-
-    fn remove_component(&mut self, name: &ComponentName, state: UnitState) {
-        let component = name.clone();
-        match state {
-            UnitState::Inactive | UnitState::Failed => self.schedule(Action::Forget { component }),
-            UnitState::Active | UnitState::Activating => self.schedule(Action::Stop { component }),
-            UnitState::Deactivating | UnitState::Unknown => {}
-        }
     }
 
     /// Installs the node's credentials before any process that reads them starts. Returns whether they are
     /// current.
     fn install_credentials(&mut self) -> bool {
         let Some(credentials) = &self.manifest.credentials else { return true };
-        if self.facts.credentials.as_ref() == Some(&credentials.digest) {
-            return true;
+        let is_current = self.facts.credentials.as_ref() == Some(&credentials.digest);
+        if !is_current {
+            self.schedule(Action::InstallCredentials { credentials: credentials.digest.clone() });
         }
-        self.schedule(Action::InstallCredentials { credentials: credentials.digest.clone() });
-        false
+        is_current
     }
 
     /// Activates the manifest's release and makes systemd reload its unit files. Returns whether both are
     /// done.
     fn activate(&mut self) -> bool {
-        let digest = release_digest(self.manifest);
-        let is_desired = |release: &String| release.rsplit('-').next() == Some(digest.short());
-        let units = self.manifest.components.iter().filter(|c| c.unit.is_some());
-        let linked = units.clone().all(|c| self.facts.linked.contains(&c.name));
+        let is_desired = |release: &String| is_release_of(self.manifest, release);
+        let mut with_unit = self.manifest.components.iter().filter(|c| c.unit.is_some());
+        let linked = with_unit.all(|c| self.facts.linked.contains(&c.name));
         let installed = self.manifest.components.iter().all(|c| self.facts.components.contains_key(&c.name));
         if !(self.facts.active.as_ref().is_some_and(is_desired) && linked && installed) {
             let existing = self.facts.releases.keys().find(|release| is_desired(release)).cloned();
-            self.schedule(Action::Activate {
-                release: existing.unwrap_or_else(|| release_name(self.manifest)),
-            });
+            let release = existing.unwrap_or_else(|| release_name(self.manifest));
+            self.schedule(Action::Activate { release });
             return false;
         }
         let units = units_digest(self.manifest);
@@ -243,14 +255,16 @@ impl Decider<'_> {
                 None if self.draining => "waits for the node to drain".to_owned(),
                 None => "waits for its release to be activated".to_owned(),
             };
-            let note = self.switch_error().unwrap_or(note);
+            let mut switch_attempts =
+                self.facts.attempts.iter().filter(|attempt| attempt.action.switches_node());
+            let note = switch_attempts.find_map(|attempt| attempt.error.clone()).unwrap_or(note);
             return self.set_phase(name, Phase::Waiting, Some(note));
         }
         if component.unit.is_none() {
             return self.run_without_unit(component, state);
         }
         let process = component.process_digest();
-        let ours = state.unit.started_with.as_ref() == Some(&process);
+        let has_current_inputs = state.unit.started_with.as_ref() == Some(&process);
         match state.unit.state {
             UnitState::Unknown => {
                 self.set_phase(name, Phase::Starting, Some("systemd does not respond".to_owned()));
@@ -258,19 +272,19 @@ impl Decider<'_> {
             UnitState::Deactivating => {
                 self.set_phase(name, Phase::Starting, Some("the old process is exiting".to_owned()));
             }
-            UnitState::Activating if ours => self.report_starting(component, state, &process),
+            UnitState::Activating if has_current_inputs => {
+                let is_failing = state.unit.restarts > 0 && state.healthy_with == Some(process);
+                let phase = if is_failing { Phase::Failing } else { Phase::Starting };
+                self.set_phase(name, phase, Some(restart_note(state, "the unit is not ready yet")));
+            }
+            UnitState::Activating | UnitState::Active if self.should_reload(component, state) => {
+                self.start(component, state, Action::ReloadUnit { component: name.clone(), process });
+            }
             UnitState::Activating | UnitState::Active => {
-                let (can_reload, name) = (self.should_reload(component, state), name.clone());
-                let action = if can_reload {
-                    Action::ReloadUnit { component: name, process }
-                } else {
-                    Action::Restart { component: name, process }
-                };
-                self.start(component, state, action);
+                self.start(component, state, Action::Restart { component: name.clone(), process });
             }
             UnitState::Inactive | UnitState::Failed => {
-                let action = Action::Start { component: name.clone(), process };
-                self.start(component, state, action);
+                self.start(component, state, Action::Start { component: name.clone(), process });
             }
         }
     }
@@ -286,24 +300,12 @@ impl Decider<'_> {
         }
         let was_healthy = state.healthy_with.as_ref() == Some(&component.process_digest());
         let awaited = self.unmet_dependency(component, |other| {
-            if was_healthy { self.is_up(other) } else { self.is_healthy(other) }
+            if was_healthy { self.facts.is_up(other) } else { self.is_healthy(other) }
         });
         match awaited {
             Some(note) => self.set_phase(&component.name, Phase::Waiting, Some(note)),
             None => self.evaluate_running(component, state, true),
         }
-    }
-
-    fn report_starting(&mut self, component: &ComponentManifest, state: &ComponentFacts, process: &Digest) {
-        let was_restarted = state.unit.restarts > 0;
-        let was_healthy = state.healthy_with.as_ref() == Some(process);
-        let phase = if was_restarted && was_healthy { Phase::Failing } else { Phase::Starting };
-        let note = if was_restarted {
-            restart_note(state.unit.restarts)
-        } else {
-            "the unit is not ready yet".to_owned()
-        };
-        self.set_phase(&component.name, phase, Some(note));
     }
 
     fn start(&mut self, component: &ComponentManifest, state: &ComponentFacts, action: Action) {
@@ -312,7 +314,7 @@ impl Decider<'_> {
             return self.set_phase(&component.name, Phase::Waiting, Some(note));
         }
         let failed = state.unit.state == UnitState::Failed;
-        let tried = self.facts.attempts.iter().any(|attempt| attempt.action == action);
+        let tried = self.facts.attempt(&action).is_some();
         let was_healthy = state.healthy_with.is_some() && state.healthy_with == state.unit.started_with;
         let broken = failed || (state.unit.state == UnitState::Inactive && was_healthy && tried);
         let phase = if broken { Phase::Failing } else { Phase::Starting };
@@ -328,7 +330,7 @@ impl Decider<'_> {
         is_satisfied: impl Fn(&ComponentManifest) -> bool,
     ) -> Option<String> {
         component.requires.iter().find_map(|required| {
-            let Some(other) = self.manifest.components.iter().find(|c| c.name == *required) else {
+            let Some(other) = self.manifest.component(required) else {
                 return Some(format!("waits for `{required}`, which is not installed on this node"));
             };
             if is_satisfied(other) {
@@ -346,13 +348,7 @@ impl Decider<'_> {
 
     /// Whether this round found the component healthy. Dependencies are evaluated before their dependents.
     fn is_healthy(&self, component: &ComponentManifest) -> bool {
-        self.decision.phases.get(&component.name).is_some_and(|progress| progress.phase == Phase::Healthy)
-    }
-
-    /// Whether the component is installed and running, regardless of its checks.
-    fn is_up(&self, component: &ComponentManifest) -> bool {
-        let state = self.facts.components.get(&component.name);
-        state.is_some_and(|state| component.unit.is_none() || is_running_current(component, state))
+        self.decision.is_healthy(&component.name)
     }
 
     fn evaluate_running(&mut self, component: &ComponentManifest, state: &ComponentFacts, switched: bool) {
@@ -380,25 +376,8 @@ impl Decider<'_> {
             return self.set_phase(&component.name, Phase::Healthy, None);
         }
         self.wake(stable_time);
-        let restarts = state.unit.restarts;
-        let phase = if was_healthy && restarts > 0 { Phase::Failing } else { Phase::Settling };
-        let note = match restarts {
-            0 => "the process has just started".to_owned(),
-            times => restart_note(times),
-        };
-        self.set_phase(&component.name, phase, Some(note));
-    }
-
-    /// Whether every process runs the active release.
-    fn all_up_to_date(&self) -> bool {
-        self.manifest.components.iter().all(|component| {
-            component.unit.is_none()
-                || self
-                    .facts
-                    .components
-                    .get(&component.name)
-                    .is_some_and(|state| is_running_current(component, state))
-        })
+        let phase = if was_healthy && state.unit.restarts > 0 { Phase::Failing } else { Phase::Settling };
+        self.set_phase(&component.name, phase, Some(restart_note(state, "the process has just started")));
     }
 
     /// Deletes files that neither the active release nor the previous one uses.
@@ -407,8 +386,8 @@ impl Decider<'_> {
         let generation =
             |release: &String| release.split('-').next().and_then(|text| text.parse::<u64>().ok());
         let others = facts.releases.keys().filter(|release| Some(*release) != facts.active.as_ref());
-        let before = others.max_by_key(|release| generation(release));
-        let retained: BTreeSet<&String> = facts.active.iter().chain(before).collect();
+        let previous = others.max_by_key(|release| generation(release));
+        let retained: BTreeSet<&String> = facts.active.iter().chain(previous).collect();
         let mut desired = desired_release(self.manifest);
         for release in retained.iter().filter_map(|release| facts.releases.get(*release)) {
             desired.stores.extend(release.stores.iter().cloned());
@@ -416,16 +395,16 @@ impl Decider<'_> {
         }
         let stores: BTreeSet<_> = facts.stores.difference(&desired.stores).cloned().collect();
         let configs: BTreeSet<_> = facts.configs.difference(&desired.configs).cloned().collect();
-        let sets: BTreeSet<_> =
+        let releases: BTreeSet<_> =
             facts.releases.keys().filter(|release| !retained.contains(release)).cloned().collect();
         let blobs = self.unused_blobs();
-        if !(stores.is_empty() && configs.is_empty() && sets.is_empty() && blobs.is_empty()) {
-            self.schedule(Action::CollectGarbage { stores, configs, releases: sets, blobs });
+        if !(stores.is_empty() && configs.is_empty() && releases.is_empty() && blobs.is_empty()) {
+            self.schedule(Action::CollectGarbage { stores, configs, releases, blobs });
         }
     }
 
     /// The blobs that this node no longer needs. A master keeps all, because other nodes may fetch them; its
-    /// relay deletes those that no manifest names.
+    /// artifact store deletes those that no node's manifest names.
     fn unused_blobs(&self) -> BTreeSet<Digest> {
         if self.manifest.role == Role::Master {
             return BTreeSet::new();
@@ -437,8 +416,8 @@ impl Decider<'_> {
 
     /// Schedules `action` now, or sets a wake-up for the end of its backoff.
     fn schedule(&mut self, action: Action) {
-        let attempt = self.facts.attempts.iter().find(|attempt| attempt.action == action);
-        let due = attempt.map(|attempt| attempt.last.plus(backoff(&action, attempt.count)));
+        let due =
+            self.facts.attempt(&action).map(|attempt| attempt.last.plus(backoff(&action, attempt.count)));
         match due.filter(|due| *due > self.now) {
             Some(due) => self.wake(due),
             None => self.decision.actions.push(action),
@@ -450,11 +429,7 @@ impl Decider<'_> {
     }
 
     fn error_of(&self, action: &Action) -> Option<String> {
-        self.facts.attempts.iter().find(|attempt| attempt.action == *action)?.error.clone()
-    }
-
-    fn switch_error(&self) -> Option<String> {
-        self.facts.attempts.iter().filter(|a| a.action.switches_node()).find_map(|a| a.error.clone())
+        self.facts.attempt(action)?.error.clone()
     }
 
     fn set_phase(&mut self, component: &ComponentName, phase: Phase, note: Option<String>) {
@@ -478,9 +453,13 @@ pub fn is_running_current(component: &ComponentManifest, state: &ComponentFacts)
         && state.unit.started_with.as_ref() == Some(&component.process_digest())
 }
 
-fn restart_note(times: u32) -> String {
-    let times = if times == 1 { "once".to_owned() } else { format!("{times} times") };
-    format!("the process exited and was restarted {times}")
+/// Describes how often systemd has restarted the process, or returns `never_restarted`.
+fn restart_note(state: &ComponentFacts, never_restarted: &str) -> String {
+    match state.unit.restarts {
+        0 => never_restarted.to_owned(),
+        1 => "the process exited and was restarted once".to_owned(),
+        times => format!("the process exited and was restarted {times} times"),
+    }
 }
 
 /// Describes the first health check that has not passed.
@@ -494,10 +473,8 @@ fn unmet_check(component: &ComponentManifest, state: &ComponentFacts) -> Option<
 
 /// The time from which the component's process counts as stable.
 fn stable_at(component: &ComponentManifest, state: &ComponentFacts) -> Timestamp {
-    if component.unit.is_none() {
-        return Timestamp(0);
-    }
     let min_uptime = match state.unit.restarts {
+        _ if component.unit.is_none() => return Timestamp(0),
         0 if component.health_checks().next().is_some() => return Timestamp(0),
         0 => MIN_UPTIME_WITHOUT_CHECKS_MS,
         _ => MIN_UPTIME_AFTER_CRASH_MS,

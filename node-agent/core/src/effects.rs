@@ -1,8 +1,5 @@
 //! The effect of a successful action on a node's files. The simulator and the tests use it in place of a file system.
 
-#[cfg(test)]
-pub(crate) mod model;
-
 use castrum_model::manifest::Manifest;
 
 use crate::facts::{Action, NodeFacts, desired_release, store_name};

@@ -10,6 +10,8 @@ use castrum_model::preflight::{PREFLIGHT_RETRY_MS, PreflightReport};
 use castrum_model::status::CheckResult;
 use serde::{Deserialize, Serialize};
 
+use crate::decide::is_running_current;
+
 /// The observed state of a node, as input for a decision.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeFacts {
@@ -28,7 +30,6 @@ pub struct NodeFacts {
     pub active: Option<String>,
     /// The components whose unit the service manager can find.
     pub linked: BTreeSet<ComponentName>,
-    /// The system accounts that exist.
     pub accounts: BTreeSet<String>,
     /// The manifest's data directories that exist and have the right owner.
     pub directories: BTreeSet<String>,
@@ -36,7 +37,6 @@ pub struct NodeFacts {
     pub units_loaded: Option<Digest>,
     /// The installed components: those that were activated and have not been removed.
     pub components: BTreeMap<ComponentName, ComponentFacts>,
-    /// The latest preflight report.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preflight: Option<PreflightReport>,
     /// The digest of the installed credentials; `None` if the node has those that it joined with.
@@ -44,33 +44,58 @@ pub struct NodeFacts {
     pub credentials: Option<Digest>,
     /// The installed keys from `access.authorizedKeys`; `None` on an existing host, whose logins Castrum does not manage.
     pub authorized_keys: Option<Vec<String>>,
-    /// Whether the manifest's change is baking.
+    /// Whether the manifest's change is baking: the node rolls it back unless it becomes healthy.
     #[serde(default)]
     pub baking: bool,
     /// Recent actions that failed or have not had their effect yet. They determine the backoff.
     pub attempts: Vec<Attempt>,
 }
 
-/// The directories that a release links to.
+impl NodeFacts {
+    pub(crate) fn attempt(&self, action: &Action) -> Option<&Attempt> {
+        self.attempts.iter().find(|attempt| attempt.action == *action)
+    }
+
+    /// Whether a matching action of `component` was attempted at least `times` times, and the last attempt failed.
+    pub(crate) fn has_failed_repeatedly(
+        &self,
+        component: &ComponentName,
+        matches: impl Fn(&Action) -> bool,
+        times: u32,
+    ) -> bool {
+        let mut failed =
+            self.attempts.iter().filter(|attempt| attempt.error.is_some() && attempt.count >= times);
+        failed.any(|attempt| matches(&attempt.action) && attempt.action.component() == Some(component))
+    }
+
+    /// Whether the component's process is running with the inputs from the manifest.
+    pub(crate) fn is_running_current(&self, component: &ComponentManifest) -> bool {
+        self.components.get(&component.name).is_some_and(|state| is_running_current(component, state))
+    }
+
+    /// Whether the component is installed and its process, if any, is running, regardless of its checks.
+    pub(crate) fn is_up(&self, component: &ComponentManifest) -> bool {
+        self.components.contains_key(&component.name)
+            && (component.unit.is_none() || self.is_running_current(component))
+    }
+}
+
+/// The directories that a release links to: unpacked bundles (`stores`) and config trees.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReleaseFacts {
-    /// Unpacked bundles.
     pub stores: BTreeSet<String>,
-    /// Config trees.
     pub configs: BTreeSet<String>,
 }
 
 /// The observed state of one installed component.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ComponentFacts {
-    /// The component's wave. It is stored so that a component that left the manifest can be stopped in
-    /// reverse boot order.
+    /// The position in the boot order. Components that left the manifest are stopped in reverse order.
     pub wave: u32,
-    /// Its unit.
     pub unit: UnitFacts,
     /// Whether the node is a member of the component's cluster.
     pub member: bool,
-    /// The epoch of that membership.
+    /// How often that cluster had been bootstrapped again when the node joined it.
     #[serde(default)]
     pub epoch: u64,
     /// The epoch of a join or restore that began and is not known to have succeeded. The node may be a member
@@ -81,15 +106,11 @@ pub struct ComponentFacts {
     #[serde(default)]
     pub availability_request: AvailabilityRequest,
     /// The number of the component's tasks on the node; `None` if they are not counted.
-    #[serde(default)]
     pub workload: Option<u32>,
     /// The process digest with which the component was last healthy.
     pub healthy_with: Option<Digest>,
-    /// The last completed restore.
-    #[serde(default)]
     pub restored: Option<CompletedRestore>,
     /// The serial of the last member operation that this node completed.
-    #[serde(default)]
     pub last_member_operation: Option<u64>,
     /// The last result of each check since its process was started.
     pub checks: BTreeMap<String, CheckResult>,
@@ -99,7 +120,6 @@ pub struct ComponentFacts {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CompletedRestore {
-    /// The ID of the restore.
     pub id: String,
     /// The restored snapshot. Recorded only for debugging.
     pub snapshot: Digest,
@@ -108,9 +128,7 @@ pub struct CompletedRestore {
 /// The state of a systemd unit, and the inputs of its process.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnitFacts {
-    /// Its state.
     pub state: UnitState,
-    /// How often the service manager restarted it.
     pub restarts: u32,
     /// When the unit entered this state, by the monotonic clock.
     #[serde(default)]
@@ -125,19 +143,17 @@ pub struct UnitFacts {
 /// What systemd reports about a unit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UnitSnapshot {
-    /// Its state.
     pub state: UnitState,
     /// The state and sub-state as systemd spells them, for display only.
     pub description: String,
-    /// Whether its process has exited and systemd is about to restart it.
+    /// Whether the process has exited and systemd is about to restart it.
     pub awaits_restart: bool,
-    /// How often systemd restarted it.
     pub restarts: u32,
-    /// The ID of its latest start; `None` if it was not started since boot.
+    /// systemd's ID of the latest start; `None` if the unit was not started since boot.
     pub invocation: Option<String>,
-    /// When it entered this state, by the wall clock.
+    /// When the unit entered this state, by the wall clock.
     pub since: Timestamp,
-    /// When it entered this state, by the monotonic clock.
+    /// When the unit entered this state, by the monotonic clock.
     pub since_boot: Timestamp,
 }
 
@@ -159,14 +175,11 @@ impl Default for UnitSnapshot {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum UnitState {
-    /// Not running.
     #[default]
     Inactive,
     /// Starting, or waiting between two restarts.
     Activating,
-    /// Running.
     Active,
-    /// Stopping.
     Deactivating,
     /// The process failed, and systemd has stopped restarting it.
     Failed,
@@ -175,139 +188,56 @@ pub enum UnitState {
 }
 
 /// An operation that the agent performs on its node. Every action is idempotent.
+///
+/// `process` is the [`ComponentManifest::process_digest`] that the process runs with afterwards.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(tag = "action", rename_all = "kebab-case")]
 pub enum Action {
-    /// Run the preflight checks.
-    Preflight {
-        /// The digest of the requirements to check.
-        requirements_digest: Digest,
-        /// Whether the node has no components yet.
-        is_fresh: bool,
-    },
+    /// Run the preflight checks. `is_fresh` is set if the node has no components yet.
+    Preflight { requirements_digest: Digest, is_fresh: bool },
     /// Get a blob from a master or a peer and verify it.
-    Fetch {
-        /// The component that needs the blob.
-        component: ComponentName,
-        /// The blob.
-        blob: Blob,
-    },
+    Fetch { component: ComponentName, blob: Blob },
     /// Unpack a verified blob into the store.
-    Unpack {
-        /// The component.
-        component: ComponentName,
-        /// Its blob.
-        blob: Blob,
-    },
+    Unpack { component: ComponentName, blob: Blob },
     /// Create a system account.
-    CreateAccount {
-        /// The component that runs as the account.
-        component: ComponentName,
-        /// Its name.
-        account: String,
-    },
+    CreateAccount { component: ComponentName, account: String },
     /// Create a data directory with its owner and mode.
-    CreateDirectory {
-        /// The component that uses the directory.
-        component: ComponentName,
-        /// Its path.
-        path: String,
-    },
-    /// Write a config tree.
-    Configure {
-        /// The component.
-        component: ComponentName,
-        /// The tree's [`config_name`].
-        tree: String,
-    },
-    /// Installs the manifest's SSH keys in place of the previous ones.
+    CreateDirectory { component: ComponentName, path: String },
+    /// Write the config files of a component into the directory `tree`, which is named by [`config_name`].
+    Configure { component: ComponentName, tree: String },
+    /// Install the manifest's SSH keys in place of the previous ones.
     AuthorizeKeys,
     /// Install the node's certificate and trusted keys. The agent then restarts to use them.
-    InstallCredentials {
-        /// The digest of the credentials.
-        credentials: Digest,
-    },
-    /// Switch to a release atomically, and link its units for systemd.
-    Activate {
-        /// The release's [`release_name`].
-        release: String,
-    },
-    /// Make systemd reload its unit files.
-    Reload {
-        /// The [`units_digest`] of those files.
-        units: Digest,
-    },
+    InstallCredentials { credentials: Digest },
+    /// Switch atomically to the release with this [`release_name`], and link its units for systemd.
+    Activate { release: String },
+    /// Make systemd reload the unit files, which have this [`units_digest`].
+    Reload { units: Digest },
     /// Start a unit that does not run.
-    Start {
-        /// The component.
-        component: ComponentName,
-        /// Its process digest.
-        process: Digest,
-    },
+    Start { component: ComponentName, process: Digest },
     /// Restart a unit whose process has outdated inputs.
-    Restart {
-        /// The component.
-        component: ComponentName,
-        /// Its process digest.
-        process: Digest,
-    },
+    Restart { component: ComponentName, process: Digest },
     /// Make a process reload its config files.
-    ReloadUnit {
-        /// The component.
-        component: ComponentName,
-        /// Its process digest.
-        process: Digest,
-    },
+    ReloadUnit { component: ComponentName, process: Digest },
     /// Stop a component's unit.
-    Stop {
-        /// The component.
-        component: ComponentName,
-    },
+    Stop { component: ComponentName },
     /// Unlink a stopped component's unit and drop its state.
-    Forget {
-        /// The component.
-        component: ComponentName,
-    },
+    Forget { component: ComponentName },
     /// Restore the data of a stopped component from a snapshot.
-    Restore {
-        /// The component.
-        component: ComponentName,
-        /// The ID of the restore.
-        id: String,
-    },
-    /// Leave the cluster of an earlier epoch, after a re-bootstrap.
-    Leave {
-        /// The component.
-        component: ComponentName,
-    },
+    Restore { component: ComponentName, id: String },
+    /// Leave the component's old cluster, after the component was bootstrapped again.
+    Leave { component: ComponentName },
     /// Join the component's cluster, unless the node is already a member.
-    Join {
-        /// The component.
-        component: ComponentName,
-    },
+    Join { component: ComponentName },
     /// Ask a master to cordon, drain or uncordon the node in a component.
-    SetAvailability {
-        /// The component.
-        component: ComponentName,
-        /// The requested availability.
-        desired: Availability,
-    },
+    SetAvailability { component: ComponentName, desired: Availability },
     /// Add, promote or remove a member of a component.
-    ChangeMembers {
-        /// The component.
-        component: ComponentName,
-        /// The serial of the member operation.
-        serial: u64,
-    },
+    ChangeMembers { component: ComponentName, serial: u64 },
     /// Delete files that are no longer used.
     CollectGarbage {
-        /// Unpacked bundles.
         stores: BTreeSet<String>,
-        /// Config trees.
         configs: BTreeSet<String>,
-        /// Releases.
         releases: BTreeSet<String>,
-        /// Blobs.
         blobs: BTreeSet<Digest>,
     },
 }
@@ -349,8 +279,7 @@ impl Action {
     /// The component whose cluster this action joins, and the epoch of that cluster.
     pub fn joins(&self, manifest: &Manifest) -> Option<(&ComponentName, u64)> {
         let (Self::Join { component } | Self::Restore { component, .. }) = self else { return None };
-        let named = manifest.components.iter().find(|other| other.name == *component)?;
-        Some((component, named.membership.as_ref()?.epoch))
+        Some((component, manifest.component(component)?.membership.as_ref()?.epoch))
     }
 
     /// Whether this action and `other` must not run at the same time.
@@ -365,12 +294,12 @@ impl Action {
             || self.locked_component().is_some_and(|component| other.locked_component() == Some(component))
     }
 
-    /// Whether it is a step of switching the whole node to new files.
+    /// Whether the action is a step of switching the whole node to new files.
     pub(crate) fn switches_node(&self) -> bool {
         matches!(self, Self::InstallCredentials { .. } | Self::Activate { .. } | Self::Reload { .. })
     }
 
-    /// The component whose process or membership it changes.
+    /// The component whose process or membership the action changes.
     fn locked_component(&self) -> Option<&ComponentName> {
         let only_files = matches!(
             self,
@@ -414,9 +343,7 @@ impl Action {
 /// An action that failed, or that has not made its component healthy yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attempt {
-    /// The attempted action.
     pub action: Action,
-    /// The number of attempts.
     pub count: u32,
     /// When the last attempt ended.
     pub last: Timestamp,
@@ -426,17 +353,16 @@ pub struct Attempt {
 
 /// Milliseconds to wait after the `count`-th try of `action`.
 pub fn backoff(action: &Action, count: u32) -> u64 {
-    let max_ms = match action {
-        Action::Start { .. } | Action::Restart { .. } | Action::ReloadUnit { .. } => 30_000,
+    let (initial_ms, max_ms): (u64, u64) = match action {
+        Action::Start { .. } | Action::Restart { .. } | Action::ReloadUnit { .. } => (200, 30_000),
         Action::Join { .. } | Action::Leave { .. } | Action::Fetch { .. } | Action::ChangeMembers { .. } => {
-            3_000
+            (200, 3_000)
         }
-        Action::Preflight { .. } => PREFLIGHT_RETRY_MS,
+        Action::Preflight { .. } => (1_000, PREFLIGHT_RETRY_MS),
         // A draining node repeats this request until its tasks have ended.
-        Action::SetAvailability { .. } => return (2_000_u64 << count.saturating_sub(1).min(16)).min(16_000),
-        _ => 10_000,
+        Action::SetAvailability { .. } => (2_000, 16_000),
+        _ => (200, 10_000),
     };
-    let initial_ms = if matches!(action, Action::Preflight { .. }) { 1000_u64 } else { 200 };
     (initial_ms << count.saturating_sub(1).min(16)).min(max_ms)
 }
 
@@ -469,7 +395,7 @@ pub fn release_digest(manifest: &Manifest) -> Digest {
         .iter()
         .map(|c| (&c.name, c.bundle.as_ref().map(|b| store_name(&c.name, b)), config_name(c)))
         .collect();
-    Digest::of(&serde_json::to_vec(&links).expect("links serialize to JSON"))
+    Digest::of_json(&links)
 }
 
 /// The name of the manifest's release: its generation and the digest of its links.
@@ -477,10 +403,15 @@ pub fn release_name(manifest: &Manifest) -> String {
     format!("{}-{}", manifest.generation, release_digest(manifest).short())
 }
 
+/// Whether `release` has the links that `manifest` needs, whichever generation created it.
+pub(crate) fn is_release_of(manifest: &Manifest, release: &str) -> bool {
+    release.rsplit('-').next() == Some(release_digest(manifest).short())
+}
+
 /// The digest of all unit files of a manifest.
 pub fn units_digest(manifest: &Manifest) -> Digest {
     let units: Vec<_> = manifest.components.iter().map(|c| (&c.name, c.unit_digest())).collect();
-    Digest::of(&serde_json::to_vec(&units).expect("unit digests serialize to JSON"))
+    Digest::of_json(&units)
 }
 
 #[cfg(test)]
@@ -489,7 +420,7 @@ mod tests {
 
     #[test]
     fn only_independent_actions_run_concurrently() {
-        let exclude = Action::conflicts_with;
+        let conflict = Action::conflicts_with;
         let etcd = || "etcd".parse().expect("a name");
         let docker = || "docker".parse().expect("a name");
         let digest = Digest::of(b"x");
@@ -506,10 +437,10 @@ mod tests {
             releases: none(),
             blobs: BTreeSet::new(),
         };
-        assert!(exclude(&start, &start) && exclude(&start, &join) && exclude(&activate, &reload));
-        assert!(!exclude(&start, &other) && !exclude(&start, &activate) && !exclude(&account, &start));
+        assert!(conflict(&start, &start) && conflict(&start, &join) && conflict(&activate, &reload));
+        assert!(!conflict(&start, &other) && !conflict(&start, &activate) && !conflict(&account, &start));
         for action in [&start, &account, &activate, &join] {
-            assert!(exclude(&collect, action) && exclude(action, &collect), "{action:?}");
+            assert!(conflict(&collect, action) && conflict(action, &collect), "{action:?}");
         }
     }
 }

@@ -39,13 +39,10 @@ impl Envelope for Arc<Manifest> {
 /// How an offered manifest compares to the stored one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Offer {
-    /// It has a higher generation.
     Newer,
-    /// It is the same manifest.
     Same,
-    /// It has a lower generation.
     Older,
-    /// It has the same generation and different content.
+    /// The generation is the same, but the content differs.
     OtherContent,
 }
 

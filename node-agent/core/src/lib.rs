@@ -4,7 +4,7 @@
 //! [`NodeMachine`] accepts manifests, bakes changes, rolls them back, tracks actions and builds the node's
 //! status. Its [`NodeState`] survives a restart of the agent.
 //!
-//! In each round the machine calls [`decide`], a pure function from the manifest and the [`NodeFacts`] to the
+//! Each round calls [`decide`], a pure function from the manifest and the [`NodeFacts`] to the
 //! [`Action`]s that are due and the phase of each component:
 //!
 //! ```text
@@ -43,4 +43,4 @@ pub use generation::{Envelope, Offer, compare_offer};
 pub use machine::{Backend, ComponentObservation, NodeMachine, Now, Observation, Rejection, Round};
 pub use self_update::{AgentUpdate, check_agent_update};
 pub use state::{ComponentState, NodeState, STATE_FORMAT, StartIntent};
-pub use status::{initial_status, resume_status, update_status};
+pub use status::{resume_status, update_status};

@@ -1,6 +1,6 @@
 //! [`NodeMachine`]: the rules of the node agent, shared by the daemon and the simulator.
 //!
-//! A driver owns the machine, performs all I/O, and runs one round after every event:
+//! A driver owns the state machine, performs all I/O, and runs one round after every event:
 //!
 //! ```text
 //! events:  accept(manifest) · finish_action(..) · set_log(..) · a unit or a check changed · wake-up time
@@ -8,7 +8,7 @@
 //! round:   resolve_starts ──▶ observe the host ──▶ reconcile ──▶ begin_action, for each ──▶ run checks ──▶ write_status
 //! ```
 //!
-//! The machine saves each change of its [`NodeState`] through the [`Backend`] before the change takes effect. If the save fails,
+//! Each change of the [`NodeState`] is saved through the [`Backend`] before it takes effect. If the save fails,
 //! the state stays as it was. The driver therefore never acts on state that a crash could lose.
 
 mod actions;
@@ -27,7 +27,7 @@ use castrum_model::status::{CheckResult, NodeStatus, Phase};
 use crate::bake::{Bake, BakeOutcome};
 use crate::batch_rollback::apply_batch_rollback;
 use crate::crash_loop::Crashes;
-use crate::decide::{Decision, decide, is_running_current};
+use crate::decide::{Decision, decide};
 use crate::facts::{Action, Attempt, ComponentFacts, NodeFacts, UnitFacts, UnitSnapshot};
 use crate::generation::Envelope;
 use crate::state::{ComponentState, NodeState};
@@ -39,19 +39,17 @@ const REMEMBER_SUCCESS_MS: u64 = 60_000;
 /// How long a restarted agent may keep the previous status while it observes the node again, in milliseconds.
 const WARM_UP_MS: u64 = 5_000;
 
-/// What the machine needs from its driver: the node's identity, signature checks and durable storage.
+/// What [`NodeMachine`] needs from its driver: the node's identity, signature checks and durable storage.
 pub trait Backend: Debug {
     /// The form in which manifests arrive and are stored.
     type Envelope: Envelope;
     /// Why a manifest is not authentic, or cannot be parsed.
     type VerifyError: Error + 'static;
-    /// Why the state cannot be saved.
     type SaveError: Error + 'static;
 
-    /// The name of this node.
     fn node(&self) -> &NodeName;
 
-    /// Distinguishes this machine from earlier and later machines with the same node name.
+    /// Distinguishes this host from earlier and later hosts with the same node name.
     fn incarnation(&self) -> String;
 
     /// Whether a key that the node trusts signed the manifest. This agent need not be able to parse it.
@@ -83,22 +81,21 @@ pub struct Now {
 pub struct Observation {
     /// The [`NodeMachine::manifest`] for which the host was observed.
     pub manifest: Arc<Manifest>,
-    /// The facts about files, blobs, accounts and credentials. The machine fills in all other facts.
+    /// The facts about files, blobs, accounts and credentials. [`NodeMachine`] fills in all other facts.
     pub files: NodeFacts,
     /// An entry for each of the [`NodeMachine::watched_components`].
     pub components: BTreeMap<ComponentName, ComponentObservation>,
-    /// Whether a log that an earlier round requested is still being read. A rollback waits for it, in order to record it.
+    /// Whether a log that an earlier round requested is still being read. A rollback waits to include that log.
     pub reading_logs: bool,
 }
 
 /// What the driver sees of one component.
 #[derive(Debug, Default)]
 pub struct ComponentObservation {
-    /// Its systemd unit.
     pub unit: UnitSnapshot,
-    /// The last results of its current checks against its current process.
+    /// The last results of the current checks against the current process.
     pub checks: BTreeMap<String, CheckResult>,
-    /// The number of its tasks on this node; `None` if they are not counted.
+    /// The number of the component's tasks on this node; `None` if they are not counted.
     pub workload: Option<u32>,
 }
 
@@ -107,7 +104,7 @@ pub struct ComponentObservation {
 pub struct Round {
     /// The manifest that the node converges to.
     pub manifest: Arc<Manifest>,
-    /// The observation, combined with the machine's state.
+    /// The observation, combined with the state of the [`NodeMachine`].
     pub facts: NodeFacts,
     /// The actions that are due, and the phase of each component.
     pub decision: Decision,
@@ -143,7 +140,7 @@ pub struct NodeMachine<B: Backend> {
 impl<B: Backend> NodeMachine<B> {
     /// Loads a saved state. Call [`Self::start`] before the first round.
     pub fn new(backend: B, state: NodeState<B::Envelope>) -> Self {
-        // These two were verified when they were accepted, possibly with a key that has been rotated since.
+        // Skip verification: both were verified on acceptance, and the key may have been rotated since.
         let [last_good, pre_batch] =
             [&state.last_good, &state.pre_batch].map(|stored| stored.as_ref()?.contents());
         let accepted = state.manifest.as_ref().and_then(|stored| backend.verify(stored).ok());
@@ -168,7 +165,6 @@ impl<B: Backend> NodeMachine<B> {
         self.warm_up_until = (!status.components.is_empty()).then(|| now.plus(WARM_UP_MS));
     }
 
-    /// The backend.
     pub fn backend(&self) -> &B {
         &self.backend
     }
@@ -223,11 +219,9 @@ impl<B: Backend> NodeMachine<B> {
     /// Call it after beginning the round's actions.
     pub fn runs_checks(&self, round: &Round, component: &ComponentManifest) -> bool {
         let name = &component.name;
-        let phase = round.decision.phases.get(name).map(|progress| progress.phase);
-        let is_up = |state: &ComponentFacts| component.unit.is_none() || is_running_current(component, state);
-        matches!(phase, Some(Phase::Settling | Phase::Healthy | Phase::Failing))
+        matches!(round.decision.phase(name), Some(Phase::Settling | Phase::Healthy | Phase::Failing))
             && !self.is_starting(name)
-            && round.facts.components.get(name).is_some_and(is_up)
+            && round.facts.is_up(component)
     }
 
     /// Stores the last log lines of a component from [`Round::read_logs`].
@@ -235,7 +229,7 @@ impl<B: Backend> NodeMachine<B> {
         self.crashes.set_log(component, log);
     }
 
-    /// Combines the observation with the machine's state. Moves the check results out of `observed`.
+    /// Combines the observation with the state in `self`. Moves the check results out of `observed`.
     fn facts(
         &self,
         files: NodeFacts,
@@ -277,11 +271,13 @@ impl<B: Backend> NodeMachine<B> {
 
     /// Records the configuration of each healthy component as good, and resets the backoff of its actions.
     fn record_healthy(&mut self, manifest: &Manifest, decision: &Decision) -> Result<(), B::SaveError> {
-        for component in &manifest.components {
-            if decision.phases.get(&component.name).is_none_or(|progress| progress.phase != Phase::Healthy) {
-                continue;
-            }
-            self.attempts.retain(|action, _| action.component() != Some(&component.name));
+        for component in manifest.components.iter().filter(|component| decision.is_healthy(&component.name)) {
+            self.attempts.retain(|action, attempt| {
+                // These requests can keep failing while the component is healthy, so they keep their backoff.
+                let is_request =
+                    matches!(action, Action::ChangeMembers { .. } | Action::SetAvailability { .. });
+                action.component() != Some(&component.name) || (is_request && attempt.error.is_some())
+            });
             self.update_component(&component.name, |state| {
                 (state.healthy_with, state.restart_digest) =
                     (Some(component.process_digest()), component.restart_digest());

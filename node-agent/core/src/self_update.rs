@@ -9,7 +9,6 @@ use castrum_model::status::FailedAgentUpdate;
 /// Whether the agent needs to update itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AgentUpdate<'a> {
-    /// The desired agent is already running.
     UpToDate,
     /// The running agent should replace itself with this binary.
     Required(&'a Blob),

@@ -34,10 +34,8 @@ pub struct NodeState<E> {
     pub pre_batch: Option<E>,
     /// The digest of the unit files that systemd last loaded.
     pub units_loaded: Option<Digest>,
-    /// The last preflight report.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub preflight: Option<PreflightReport>,
-    /// The installed components.
     pub components: BTreeMap<ComponentName, ComponentState>,
 }
 
@@ -59,11 +57,11 @@ impl<E> Default for NodeState<E> {
 /// The persistent state of one installed component.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ComponentState {
-    /// Its wave in the boot order.
+    /// The position in the boot order.
     pub wave: u32,
     /// The digest of the component as it was last activated.
     pub applied: Option<Digest>,
-    /// The process digest that its unit was started or last reloaded with.
+    /// The process digest that the unit was started or last reloaded with.
     pub started: Option<Digest>,
     /// The digest of the inputs that only a restart changes. It is set once the process is healthy.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -72,7 +70,7 @@ pub struct ComponentState {
     pub intent: Option<StartIntent>,
     /// Whether the node is a member of the component's cluster.
     pub member: bool,
-    /// The epoch of that membership.
+    /// How often that cluster had been bootstrapped again when the node joined it.
     #[serde(default)]
     pub epoch: u64,
     /// The epoch of a join or restore that began and is not known to have succeeded. The node may be a member already.
@@ -81,9 +79,8 @@ pub struct ComponentState {
     /// The last request to cordon, drain or uncordon the node.
     #[serde(default)]
     pub availability_request: AvailabilityRequest,
-    /// The process digest with which it was last healthy.
+    /// The process digest with which the component was last healthy.
     pub healthy_with: Option<Digest>,
-    /// The last restore of its data.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restored: Option<CompletedRestore>,
     /// The serial number of the last member change that this node made.
@@ -104,7 +101,7 @@ pub struct StartIntent {
 impl ComponentState {
     /// Determines from the unit's current state whether the intended start happened.
     pub(crate) fn resolve_intent(&mut self, unit: &UnitSnapshot) {
-        // While the old process is exiting, the start may still follow.
+        // Leave the intent unresolved while the old process is exiting: the start may still follow.
         if unit.state == UnitState::Deactivating {
             return;
         }
@@ -118,8 +115,8 @@ impl ComponentState {
         (self.started, self.restart_digest, self.intent) = (Some(process), None, None);
     }
 
-    /// The node joined the epoch that the action began with, even if the manifest has changed since. Availability requests were
-    /// about the previous member, and no longer apply.
+    /// Records membership in the epoch that the join began with, even if the manifest has changed since. Earlier cordon and
+    /// drain requests applied to the previous membership, so they are forgotten.
     pub(crate) fn record_join(&mut self) {
         let epoch = self.joining.take().unwrap_or(self.epoch);
         (self.member, self.epoch, self.availability_request) =

@@ -1,46 +1,9 @@
-//! Creates a node's status, carries it over a restart of the agent, and decides which changes are worth reporting.
+//! Carries a node's status over a restart of the agent, and decides which changes are worth reporting.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use castrum_model::names::{ClusterId, NodeName, Timestamp};
+use castrum_model::names::Timestamp;
 use castrum_model::status::NodeStatus;
 
-/// The status of an agent that started at `now` (wall clock) and has observed nothing yet.
-pub fn initial_status(
-    cluster: ClusterId,
-    node: NodeName,
-    incarnation: String,
-    boot_id: String,
-    now: Timestamp,
-) -> NodeStatus {
-    NodeStatus {
-        format_version: 1,
-        cluster,
-        node,
-        incarnation,
-        agent_version: env!("CARGO_PKG_VERSION").to_owned(),
-        agent: None,
-        failed_agent_update: None,
-        boot_id,
-        sequence: 0,
-        started_at: now,
-        at: now,
-        generation: 0,
-        content: None,
-        components: BTreeMap::new(),
-        blobs: BTreeSet::new(),
-        certificates: BTreeMap::new(),
-        preflight: None,
-        credentials: None,
-        rolled_back: None,
-        rollback_target: None,
-        availability: None,
-        problem: None,
-        problem_since: None,
-    }
-}
-
-/// The first status of a new agent process. It repeats what the previous process `last` reported, unless the machine has
+/// The first status of a new agent process. It repeats `last`, the previous process's status, unless the machine has
 /// rebooted since.
 pub fn resume_status(initial: NodeStatus, last: Option<NodeStatus>) -> NodeStatus {
     let same_boot = |last: &NodeStatus| {

@@ -12,7 +12,7 @@ use castrum_model::status::{CheckResult, Phase, Verdict};
 
 use super::*;
 use crate::bake::{Bake, changed_components, should_bake};
-use crate::effects::model::{apply, begin};
+use crate::tests::model::{apply, begin};
 
 const NOW: Timestamp = Timestamp(1_000_000);
 
@@ -168,7 +168,7 @@ fn components_are_installed_in_boot_order() {
 }
 
 #[test]
-fn a_converged_node_is_left_alone() {
+fn a_converged_node_needs_no_action() {
     let mut facts = NodeFacts::default();
     let _ = converge(&pair(1), &mut facts);
     let decision = decide(&pair(1), &facts, NOW);
@@ -204,7 +204,7 @@ fn an_unchanged_component_stays_healthy_while_another_is_prepared() {
 }
 
 #[test]
-fn a_removed_component_is_stopped_in_reverse_order_and_forgotten() {
+fn removed_components_are_uninstalled_in_reverse_boot_order() {
     let mut facts = NodeFacts::default();
     let _ = converge(&pair(1), &mut facts);
     let rounds = converge(&manifest(Role::Agent, 2, Vec::new()), &mut facts);
@@ -220,7 +220,7 @@ fn a_removed_component_is_stopped_in_reverse_order_and_forgotten() {
 }
 
 #[test]
-fn a_master_keeps_blobs_for_others() {
+fn a_master_keeps_blobs_that_only_other_nodes_need() {
     let mut facts = NodeFacts::default();
     let stray = Digest::of(b"for a public agent");
     facts.blobs.insert(stray.clone());
@@ -285,7 +285,7 @@ fn failed_unit_is_restarted_with_backoff() {
 }
 
 #[test]
-fn component_is_failing_only_after_a_check_has_run() {
+fn component_without_check_results_is_settling_not_failing() {
     let mut facts = NodeFacts::default();
     let pair = pair(1);
     let _ = converge(&pair, &mut facts);
@@ -330,7 +330,7 @@ fn new_manifest_restarts_a_crash_looping_unit() {
 }
 
 #[test]
-fn component_joins_once_after_it_starts() {
+fn node_joins_a_components_cluster_once_after_the_process_starts() {
     let mut joiner = component("base", 1, &[], 1);
     joiner.membership = Some(membership(0));
     let manifest = manifest(Role::Agent, 1, vec![joiner]);
@@ -465,7 +465,7 @@ fn restoring(generation: u64, role: Role, id: Option<&str>) -> Manifest {
 }
 
 #[test]
-fn restore_runs_once_while_stopped_and_agents_then_delete_the_snapshot() {
+fn restore_runs_once_while_the_process_is_stopped_and_only_masters_keep_the_snapshot() {
     let has = |facts: &NodeFacts| facts.blobs.contains(&Digest::of(b"snapshot"));
     for role in [Role::Master, Role::Agent] {
         let mut facts = NodeFacts::default();
@@ -514,4 +514,5 @@ mod digests;
 mod drains;
 mod machine;
 mod membership;
+pub(crate) mod model;
 mod reloads;

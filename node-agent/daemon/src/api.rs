@@ -14,12 +14,10 @@ mod error;
 mod heartbeat;
 mod manifest_watch;
 mod rate_limit;
-mod requests;
 mod routes;
 mod server;
 
 use std::collections::BTreeSet;
-use std::future::Future;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -34,8 +32,9 @@ use serde_json::Value;
 use tokio::sync::{Semaphore, watch};
 
 use crate::artifact_store::{ArtifactStore, ArtifactStoreError};
-use crate::client::{Client, MasterSelector};
+use crate::client::{Call, Client, MasterSelector};
 use crate::cluster::Cluster;
+use crate::http::HttpError;
 use crate::identity::{Identity, Tls};
 use crate::preflight::ProbeListeners;
 use crate::relay::Relay;
@@ -45,20 +44,17 @@ use rate_limit::TokenBucket;
 
 pub use heartbeat::{report, wait_until_serving};
 pub use manifest_watch::follow;
-pub use requests::{MasterRequestError, fetch_output};
-pub(crate) use requests::{request_availability as ask_availability, request_stale_member_removal};
 pub use server::serve;
 
 /// The minimum age for garbage collection. A new blob often belongs to a manifest that has not arrived yet.
 const GC_MIN_AGE: Duration = Duration::from_hours(1);
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why the API cannot be served.
 #[derive(Debug, thiserror::Error)]
 pub enum ApiError {
-    /// The artifact store could not be opened.
     #[error("failed to open the artifact store")]
     ArtifactStore(#[source] ArtifactStoreError),
-    /// The stored manifests of the relay could not be read.
     #[error("failed to open the relayed manifests")]
     Relay(#[source] std::io::Error),
 }
@@ -74,7 +70,6 @@ pub trait PeerService: Send + Sync {
     /// Reads an output. The error message never contains the value.
     fn read(&self, component: ComponentName, name: String) -> PeerFuture<'_, Value>;
 
-    /// Sets a node's availability in the component's cluster.
     fn set_availability(
         &self,
         component: ComponentName,
@@ -82,28 +77,26 @@ pub trait PeerService: Send + Sync {
         availability: Availability,
     ) -> PeerFuture<'_, ()>;
 
-    /// Removes all members with the name `node` except the one with the ID `own`.
+    /// Removes all members with the name `node` except the one with the member ID `keep`.
     fn remove_stale_members(
         &self,
         component: ComponentName,
         node: NodeName,
-        own: String,
+        keep: String,
     ) -> PeerFuture<'_, ()>;
 
     /// Decommissions a node in all components, and returns its remaining members and workloads.
-    fn decommission(&self, node: NodeName, leave: DecommissionStep) -> PeerFuture<'_, DecommissionProgress>;
+    fn decommission(&self, node: NodeName, step: DecommissionStep) -> PeerFuture<'_, DecommissionProgress>;
 }
 
 /// Timeouts and resource limits of the API. The defaults suit a cluster of thousands of nodes.
 #[derive(Debug, Clone)]
 pub struct Limits {
-    /// The longest wait of a long poll.
+    /// The longest time that the server holds a long poll open.
     pub long_poll: Duration,
-    /// How long a TLS handshake may take.
     pub handshake: Duration,
     /// The timeout for request headers, which also limits idle connections.
     pub header_timeout: Duration,
-    /// The timeout for reading a request body.
     pub body: Duration,
     /// How long a client may stall without reading the response.
     pub stall_timeout: Duration,
@@ -121,11 +114,8 @@ pub struct Limits {
     pub anonymous_blobs: usize,
     /// The rate limit for join requests. Bursts of eight times this number are allowed.
     pub joins_per_second: u32,
-    /// The maximum number of concurrent port probes.
     pub probes: usize,
-    /// The maximum number of pending join requests.
     pub joins_pending: usize,
-    /// The maximum number of pending join requests for one node.
     pub joins_per_node: usize,
     /// The size limit for a join request, in bytes.
     pub join_body: usize,
@@ -161,9 +151,7 @@ impl Default for Limits {
 
 /// State shared by the API handlers and background tasks.
 pub struct Context {
-    /// This node's identity.
     pub identity: Arc<Identity>,
-    /// This node's artifact store.
     pub artifact_store: Arc<ArtifactStore>,
     tls: Tls,
     peers: Arc<dyn PeerService>,
@@ -179,7 +167,6 @@ pub struct Context {
     joins: Mutex<TokenBucket>,
     /// The preflight requirements, and whether nothing is installed on the machine yet.
     preflight: Mutex<Option<(Arc<Preflight>, bool)>>,
-    /// Temporary listeners for port probes.
     pub(crate) listeners: ProbeListeners,
 }
 
@@ -190,18 +177,8 @@ impl std::fmt::Debug for Context {
 }
 
 impl Context {
-    /// Creates the context with default limits. `status` provides the node's current status.
+    /// Creates the context. `status` provides the node's current status.
     pub fn new(
-        identity: Arc<Identity>,
-        tls: Tls,
-        peers: Arc<dyn PeerService>,
-        status: watch::Receiver<NodeStatus>,
-    ) -> Result<Arc<Self>, ApiError> {
-        Self::with_limits(identity, tls, peers, status, Limits::default())
-    }
-
-    /// Creates the context with the given limits.
-    pub fn with_limits(
         identity: Arc<Identity>,
         tls: Tls,
         peers: Arc<dyn PeerService>,
@@ -216,35 +193,37 @@ impl Context {
             relay: (identity.role == Role::Master).then(open_relay).transpose().map_err(ApiError::Relay)?,
         });
         let artifact_store = ArtifactStore::with_cluster(&identity.root, Arc::clone(&cluster));
-        let artifact_store = Arc::new(artifact_store.map_err(ApiError::ArtifactStore)?);
-        let semaphore = |count| Arc::new(Semaphore::new(count));
-        let (blobs, anonymous_blobs) = (semaphore(limits.blobs), semaphore(limits.anonymous_blobs));
-        let joins = Mutex::new(TokenBucket::new(
-            limits.joins_per_second * 8,
-            limits.joins_per_second,
-            Instant::now(),
-        ));
-        let agents = AgentBinaries::open(identity.paths().state().join("agents"));
-        let acknowledged = watch::Sender::new(0);
-        let (probes, preflight, listeners) =
-            (Semaphore::new(limits.probes), Mutex::new(None), ProbeListeners::default());
         Ok(Arc::new(Self {
+            artifact_store: Arc::new(artifact_store.map_err(ApiError::ArtifactStore)?),
+            agents: AgentBinaries::open(identity.paths().state().join("agents")),
+            acknowledged: watch::Sender::new(0),
+            blobs: Arc::new(Semaphore::new(limits.blobs)),
+            anonymous_blobs: Arc::new(Semaphore::new(limits.anonymous_blobs)),
+            probes: Semaphore::new(limits.probes),
+            joins: Mutex::new(TokenBucket::new(
+                limits.joins_per_second * 8,
+                limits.joins_per_second,
+                Instant::now(),
+            )),
+            preflight: Mutex::default(),
+            listeners: ProbeListeners::default(),
             identity,
-            artifact_store,
             tls,
             peers,
             status,
             cluster,
-            agents,
-            acknowledged,
             limits,
-            blobs,
-            anonymous_blobs,
-            probes,
-            joins,
-            preflight,
-            listeners,
         }))
+    }
+
+    pub async fn fetch_output(
+        &self,
+        peer: &Peer,
+        component: &ComponentName,
+        name: &str,
+    ) -> Result<Value, HttpError> {
+        let path = format!("/v1/output/{component}/{name}");
+        self.cluster.client.json(peer, Call::get(&path, OUTPUT_TIMEOUT)).await
     }
 
     /// Updates the masters and the agent binary from the newest manifest. The masters from the last
@@ -268,20 +247,16 @@ impl Context {
         drop(self.acknowledged.subscribe().wait_for(|number| *number > 0).await);
     }
 
-    /// Sets the preflight requirements that are used to answer port probes. `bare` means that nothing is
+    /// Sets the preflight requirements that are used to answer port probes. `is_fresh` means that nothing is
     /// installed yet.
-    pub fn set_preflight(&self, requirements: Option<Arc<Preflight>>, bare: bool) {
-        *lock(&self.preflight) = requirements.map(|preflight| (preflight, bare));
+    pub fn set_preflight(&self, requirements: Option<Arc<Preflight>>, is_fresh: bool) {
+        *lock(&self.preflight) = requirements.map(|preflight| (preflight, is_fresh));
     }
 
-    pub(crate) fn preflight(&self) -> Option<(Arc<Preflight>, bool)> {
-        lock(&self.preflight).clone()
-    }
-
-    /// Removes unused blobs older than an hour. Keeps `own`, the agent binaries and, on a master, the blobs
-    /// of relayed manifests.
-    pub fn collect_garbage(&self, own: &BTreeSet<Digest>) -> Result<(), ArtifactStoreError> {
-        let mut keep = own.clone();
+    /// Removes unused blobs older than an hour. Keeps the blobs in `keep`, the agent binaries and, on a master, the
+    /// blobs of relayed manifests.
+    pub fn collect_garbage(&self, keep: &BTreeSet<Digest>) -> Result<(), ArtifactStoreError> {
+        let mut keep = keep.clone();
         keep.extend(self.agent_binaries());
         if let Some(relay) = &self.cluster.relay {
             keep.extend(relay.blobs());
@@ -289,15 +264,10 @@ impl Context {
         self.artifact_store.collect_garbage(&keep, GC_MIN_AGE)
     }
 
-    /// On a master, removes snapshots that no manifest has referenced for `unreferenced_for`. Snapshots are
-    /// unencrypted, and are also uploaded to masters that do not restore them.
+    /// On a master, removes backup snapshots that no manifest has referenced for `unreferenced_for`. This does not
+    /// wait for garbage collection, because snapshots are unencrypted and every master receives a copy.
     pub fn remove_unused_snapshots(&self, unreferenced_for: Duration) -> Result<(), ArtifactStoreError> {
-        let unused = self
-            .cluster
-            .relay
-            .as_ref()
-            .map(|relay| relay.take_unused_snapshots(unreferenced_for))
-            .unwrap_or_default();
-        self.artifact_store.remove(&unused)
+        let Some(relay) = &self.cluster.relay else { return Ok(()) };
+        self.artifact_store.remove(&relay.take_unused_snapshots(unreferenced_for))
     }
 }

@@ -27,57 +27,31 @@ use crate::sync::lock;
 pub use fetch::FetchError;
 pub(crate) use writer::BlobWriter;
 
-/// The maximum number of concurrent downloads.
 const MAX_CONCURRENT_FETCHES: usize = 4;
-/// The size limit in bytes for a blob of unknown size.
-const MAX_BLOB_BYTES: u64 = 64 << 30;
 
 /// Why an operation on the artifact store failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ArtifactStoreError {
-    /// A file system operation failed.
     #[error(transparent)]
     File(#[from] FileError),
-    /// The received data does not match the digest.
     #[error("the received data has SHA-256 {found}, expected {expected}")]
-    Digest {
-        /// The expected digest.
-        expected: Digest,
-        /// The digest of the received data.
-        found: Digest,
-    },
-    /// A stored blob no longer matches its digest.
+    Digest { expected: Digest, found: Digest },
     #[error("blob {digest} is corrupt on disk and will be downloaded again")]
-    Damaged {
-        /// The blob.
-        digest: Digest,
-    },
-    /// The received data has the wrong size.
+    Damaged { digest: Digest },
     #[error("received {received} bytes for {digest}, expected {size}")]
-    Size {
-        /// The blob.
-        digest: Digest,
-        /// The expected size in bytes.
-        size: u64,
-        /// The number of bytes received.
-        received: u64,
-    },
-    /// The text is not a valid digest.
+    Size { digest: Digest, size: u64, received: u64 },
     #[error("invalid digest")]
     Name(#[source] NameError),
-    /// Reading the input or writing the output failed.
     #[error("failed to {operation}")]
     Stream {
         /// The operation that failed, as a verb phrase.
         operation: &'static str,
-        /// The underlying error.
         source: io::Error,
     },
 }
 
 type FetchResult = Option<Result<PathBuf, Arc<FetchError>>>;
 
-/// The artifact store of this node.
 #[derive(Debug)]
 pub struct ArtifactStore {
     dir: PathBuf,
@@ -89,30 +63,24 @@ pub struct ArtifactStore {
 impl ArtifactStore {
     /// Opens the store under `root`, without the ability to fetch from other nodes.
     pub fn open(root: &Path) -> Result<Self, ArtifactStoreError> {
-        Self::create(root, None)
+        let dir = Paths::new(root).artifact_store();
+        // The directory is private because backup snapshots, which hold all data of etcd, pass through it.
+        fs::create_dir_all(&dir)
+            .and_then(|()| fs::set_permissions(&dir, Permissions::from_mode(0o700)))
+            .map_err(FileError::context("use", &dir))?;
+        Ok(Self {
+            dir,
+            cluster: None,
+            in_flight: Mutex::default(),
+            fetch_permits: Semaphore::new(MAX_CONCURRENT_FETCHES),
+        })
     }
 
     /// Opens the store under `root` with fetching enabled, and removes partial files left by a crashed agent.
     pub(crate) fn with_cluster(root: &Path, cluster: Arc<Cluster>) -> Result<Self, ArtifactStoreError> {
-        let store = Self::create(root, Some(cluster))?;
+        let store = Self { cluster: Some(cluster), ..Self::open(root)? };
         store.sweep()?;
         Ok(store)
-    }
-
-    fn create(root: &Path, cluster: Option<Arc<Cluster>>) -> Result<Self, ArtifactStoreError> {
-        let dir = Paths::new(root).artifact_store();
-        // The directory is private because restored snapshots, with all data of a quorum store, pass through
-        // it.
-        let create_private = || {
-            fs::create_dir_all(&dir).and_then(|()| fs::set_permissions(&dir, Permissions::from_mode(0o700)))
-        };
-        create_private().map_err(FileError::context("use", &dir))?;
-        Ok(Self {
-            dir,
-            cluster,
-            in_flight: Mutex::default(),
-            fetch_permits: Semaphore::new(MAX_CONCURRENT_FETCHES),
-        })
     }
 
     /// Returns the path of a blob. If the file exists, it is complete and was verified.
@@ -120,12 +88,10 @@ impl ArtifactStore {
         self.dir.join(digest.to_string())
     }
 
-    /// Whether the store contains the blob.
     pub fn has(&self, digest: &Digest) -> bool {
         self.path(digest).is_file()
     }
 
-    /// Lists the digests of all stored blobs.
     pub fn digests(&self) -> BTreeSet<Digest> {
         let Ok(entries) = fs::read_dir(&self.dir) else { return BTreeSet::new() };
         entries.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
@@ -133,7 +99,7 @@ impl ArtifactStore {
 
     /// Reads a blob from `from`, verifies it, and stores it atomically.
     pub fn put(&self, digest: &Digest, from: &mut impl Read) -> Result<PathBuf, ArtifactStoreError> {
-        let mut writer = self.writer(digest, None)?;
+        let mut writer = BlobWriter::begin(&self.dir, digest, None)?;
         let mut buffer = vec![0; 256 * 1024];
         loop {
             match from.read(&mut buffer) {
@@ -153,15 +119,6 @@ impl ArtifactStore {
         }
         remove(&path)?;
         Err(ArtifactStoreError::Damaged { digest: digest.clone() })
-    }
-
-    /// Starts writing a blob of `size` bytes.
-    pub(crate) fn writer(
-        &self,
-        digest: &Digest,
-        size: Option<u64>,
-    ) -> Result<BlobWriter, ArtifactStoreError> {
-        BlobWriter::begin(&self.dir, digest, size.unwrap_or(MAX_BLOB_BYTES), size.is_some())
     }
 
     /// Downloads a missing blob from a master or from another node that has it. Concurrent callers share one
@@ -218,8 +175,7 @@ impl ArtifactStore {
 
     /// Removes partial files of crashed writers. A live writer holds a lock on its file.
     fn sweep(&self) -> Result<(), ArtifactStoreError> {
-        let entries = fs::read_dir(&self.dir);
-        let entries = entries.map_err(FileError::context("use", &self.dir))?;
+        let entries = fs::read_dir(&self.dir).map_err(FileError::context("use", &self.dir))?;
         let is_part = |path: &PathBuf| path.extension().is_some_and(|ending| ending == "part");
         for path in entries.flatten().map(|entry| entry.path()).filter(is_part) {
             let Ok(file) = fs::File::open(&path) else { continue };
@@ -240,14 +196,11 @@ pub fn put_command(root: &Path, digest: &str, input: &mut impl Read) -> Result<(
 /// Implements `artifact has DIGEST...`: prints the missing digests, one per line.
 pub fn has_command(root: &Path, digests: &[String], out: &mut impl Write) -> Result<(), ArtifactStoreError> {
     let store = ArtifactStore::open(root)?;
+    let failed = |source| ArtifactStoreError::Stream { operation: "print the missing digests", source };
     for digest in digests {
         let digest: Digest = digest.parse().map_err(ArtifactStoreError::Name)?;
         if !store.has(&digest) {
-            let written = writeln!(out, "{digest}");
-            written.map_err(|source| ArtifactStoreError::Stream {
-                operation: "print the missing digests",
-                source,
-            })?;
+            writeln!(out, "{digest}").map_err(failed)?;
         }
     }
     Ok(())

@@ -14,23 +14,16 @@ pub(crate) struct Backoff {
 }
 
 impl Backoff {
-    /// Returns the delay before the next attempt.
     pub(crate) fn next(&mut self) -> Duration {
         let full = FIRST.saturating_mul(1 << self.tries.min(4)).min(LONGEST);
         self.tries += 1;
-        // Between 70 and 100 percent.
-        full.mul_f64(0.7 + 0.3 * random_fraction())
+        // The jitter shortens the delay to between 70 and 100 percent.
+        full.mul_f64(0.7 + 0.3 * f64::from(random()) / f64::from(u32::MAX))
     }
 
-    /// Resets to the shortest delay after a success.
     pub(crate) fn reset(&mut self) {
         self.tries = 0;
     }
-}
-
-/// Returns a random number from 0 to 1, or 0 if the system RNG fails, which is acceptable for jitter.
-fn random_fraction() -> f64 {
-    f64::from(random()) / f64::from(u32::MAX)
 }
 
 /// Returns a random number below `bound`, or 0 if `bound` is 0.
@@ -38,6 +31,7 @@ pub(crate) fn random_below(bound: usize) -> usize {
     usize::try_from(random()).unwrap_or_default() % bound.max(1)
 }
 
+/// Returns a random number, or 0 if the system RNG fails, which is acceptable for spreading load.
 fn random() -> u32 {
     let mut bytes = [0; 4];
     SystemRandom::new().fill(&mut bytes).map_or(0, |()| u32::from_be_bytes(bytes))

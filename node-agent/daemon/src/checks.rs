@@ -16,10 +16,10 @@ use castrum_model::names::ComponentName;
 use castrum_model::status::{CheckResult, Verdict};
 use rustls::ClientConfig;
 use tokio::sync::mpsc;
-use tokio::task::AbortHandle;
 
 use crate::backoff::random_below;
 use crate::clock::wall_clock;
+use crate::sync::Task;
 use assertion::AssertionResult;
 use history::Change;
 pub use history::CheckHistory;
@@ -32,7 +32,6 @@ const MAX_STARTUP_DELAY: Duration = Duration::from_secs(2);
 /// A check to run against specific invocations of a component and its dependencies.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ScheduledCheck {
-    /// The check.
     pub check: Check,
     /// The invocation IDs of the component and of its transitive dependencies on this node. The ID is `None`
     /// for a component without a process.
@@ -47,9 +46,7 @@ pub type Invocations = BTreeMap<ComponentName, Option<String>>;
 pub struct CheckReport {
     key: Key,
     task_id: u64,
-    verdict: Verdict,
-    output: String,
-    is_leader: bool,
+    result: AssertionResult,
 }
 
 type Key = (ComponentName, String);
@@ -69,14 +66,8 @@ pub struct CheckRunner {
 struct RunningCheck {
     scheduled: ScheduledCheck,
     task_id: u64,
-    task: AbortHandle,
+    _task: Task,
     result: Option<CheckResult>,
-}
-
-impl Drop for RunningCheck {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
 }
 
 impl CheckRunner {
@@ -98,47 +89,29 @@ impl CheckRunner {
         }
     }
 
-    /// Waits for the next check result.
     pub async fn next_report(&mut self) -> CheckReport {
-        match self.receiver.recv().await {
-            Some(report) => report,
-            // Unreachable, because `self` holds a sender.
-            None => std::future::pending().await,
-        }
+        self.receiver.recv().await.expect("the runner holds a sender")
     }
 
     /// Records a check result, unless its task has been replaced.
-    pub fn record(&mut self, report: CheckReport) {
-        let now = wall_clock();
-        let Some(running) = self.running.get_mut(&report.key).filter(|r| r.task_id == report.task_id) else {
+    pub fn record(&mut self, CheckReport { key, task_id, result }: CheckReport) {
+        let Some(running) = self.running.get_mut(&key).filter(|running| running.task_id == task_id) else {
             return;
         };
-        let before = running.result.as_ref();
-        let changed = before.is_none_or(|result| result.verdict != report.verdict);
-        let since = before.filter(|_| !changed).map_or(now, |result| result.since);
-        if changed {
-            let (component, check) = &report.key;
-            tracing::info!(%component, check, verdict = %report.verdict, output = report.output, "check result changed");
-            let change = Change { at: now, verdict: report.verdict, output: report.output.clone() };
-            self.history.record(format!("{component}/{check}"), change);
+        let AssertionResult { verdict, summary: output, is_leader } = result;
+        let now = wall_clock();
+        let unchanged = running.result.as_ref().filter(|previous| previous.verdict == verdict);
+        if unchanged.is_none() {
+            let (component, check) = &key;
+            tracing::info!(%component, check, %verdict, output, "check result changed");
+            self.history
+                .record(format!("{component}/{check}"), Change { at: now, verdict, output: output.clone() });
         }
-        running.result = Some(CheckResult {
-            verdict: report.verdict,
-            since,
-            at: now,
-            output: report.output,
-            is_leader: report.is_leader,
-        });
+        let since = unchanged.map_or(now, |previous| previous.since);
+        running.result = Some(CheckResult { verdict, since, at: now, output, is_leader });
     }
 
-    /// The last results of a component's checks.
-    #[cfg(test)]
-    fn results(&self, component: &ComponentName) -> BTreeMap<String, CheckResult> {
-        let own = self.running.iter().filter(|((name, _), _)| name == component);
-        own.filter_map(|((_, check), running)| Some((check.clone(), running.result.clone()?))).collect()
-    }
-
-    /// The last results of `checks`, unless a check or one of the processes has changed since.
+    /// The latest results of `checks`, except those from another definition of the check or from other `invocations`.
     pub fn fresh_results(
         &self,
         component: &ComponentName,
@@ -153,12 +126,10 @@ impl CheckRunner {
         fresh.collect()
     }
 
-    /// Whether any running check has no result yet.
     pub fn is_pending(&self) -> bool {
         self.running.values().any(|running| running.result.is_none())
     }
 
-    /// Saves the check history to disk.
     pub fn save_history(&mut self) {
         self.history.save();
     }
@@ -166,29 +137,20 @@ impl CheckRunner {
     fn start(&mut self, key: Key, scheduled: ScheduledCheck) -> RunningCheck {
         self.started += 1;
         let task_id = self.started;
-        let run =
-            keep_checking(key, task_id, scheduled.check.clone(), Arc::clone(&self.tls), self.sender.clone());
-        RunningCheck { scheduled, task_id, task: tokio::spawn(run).abort_handle(), result: None }
-    }
-}
-
-async fn keep_checking(
-    key: Key,
-    task_id: u64,
-    check: Check,
-    tls: Arc<ClientConfig>,
-    sender: mpsc::UnboundedSender<CheckReport>,
-) {
-    let timeout = Duration::from_secs(check.timeout.into());
-    let mut interval = CheckInterval::new(Duration::from_secs(check.every.into()));
-    loop {
-        let AssertionResult { verdict, text, is_leader } =
-            assertion::evaluate(Some(&tls), &check.assert, timeout).await;
-        let pause = interval.after(verdict == Verdict::Ok);
-        if sender.send(CheckReport { key: key.clone(), task_id, verdict, output: text, is_leader }).is_err() {
-            return;
-        }
-        tokio::time::sleep(jittered(pause)).await;
+        let (check, tls, sender) = (scheduled.check.clone(), Arc::clone(&self.tls), self.sender.clone());
+        let task = Task::spawn(async move {
+            let timeout = Duration::from_secs(check.timeout.into());
+            let mut interval = CheckInterval::new(Duration::from_secs(check.every.into()));
+            loop {
+                let result = assertion::evaluate(Some(&tls), &check.assert, timeout).await;
+                let pause = interval.after(result.verdict == Verdict::Ok);
+                if sender.send(CheckReport { key: key.clone(), task_id, result }).is_err() {
+                    return;
+                }
+                tokio::time::sleep(jittered(pause)).await;
+            }
+        });
+        RunningCheck { scheduled, task_id, _task: task, result: None }
     }
 }
 
@@ -211,11 +173,8 @@ impl CheckInterval {
             self.next = FIRST_RETRY_DELAY;
             return self.every;
         }
-        let limit = if self.passed_once {
-            Duration::from_secs(FAILING_CHECK_SECONDS.into())
-        } else {
-            MAX_STARTUP_DELAY
-        };
+        let failing_delay = Duration::from_secs(FAILING_CHECK_SECONDS.into());
+        let limit = if self.passed_once { failing_delay } else { MAX_STARTUP_DELAY };
         let limit = limit.min(self.every);
         let pause = self.next.min(limit);
         self.next = self.next.saturating_mul(2).min(limit);
@@ -257,6 +216,13 @@ mod tests {
     }
 
     /// Creates a runner that loads its history from `history`.
+    impl CheckRunner {
+        fn results(&self, component: &ComponentName) -> BTreeMap<String, CheckResult> {
+            let own = self.running.iter().filter(|((name, _), _)| name == component);
+            own.filter_map(|((_, check), running)| Some((check.clone(), running.result.clone()?))).collect()
+        }
+    }
+
     fn checks(history: &Path) -> CheckRunner {
         let roots = rustls::RootCertStore::empty();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -317,9 +283,7 @@ mod tests {
         let stale = CheckReport {
             key: (etcd.clone(), "file".to_owned()),
             task_id: 1,
-            verdict: Verdict::Critical,
-            output: String::new(),
-            is_leader: false,
+            result: AssertionResult { verdict: Verdict::Critical, summary: String::new(), is_leader: false },
         };
         checks.sync(scheduled(&path, "two"));
         assert!(checks.results(&etcd).is_empty(), "a new invocation has no results yet");

@@ -31,30 +31,27 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// The address and TLS server name of the agent on `peer`.
     pub(crate) fn endpoint(&self, peer: &Peer) -> Result<Endpoint, HttpError> {
         let name = node_dns(&peer.name);
-        let server = ServerName::try_from(name.clone());
-        let server =
-            server.map_err(|_| HttpError::Url { url: name, reason: "not a valid TLS server name" })?;
+        let server = ServerName::try_from(name.clone())
+            .map_err(|_| HttpError::Url { url: name, reason: "not a valid TLS server name" })?;
         Ok(Endpoint::for_agent(&self.tls, SocketAddr::new(peer.address, self.port), server))
     }
 
     /// Makes one call on a new connection. A status other than 2xx is an error.
     pub(crate) async fn call(&self, peer: &Peer, call: Call<'_>) -> Result<HttpResponse, HttpError> {
         let response = Connection::default().call(self, peer, call).await?;
-        check_status(self.endpoint(peer)?.name(), &response)?;
+        check_status(&self.endpoint(peer)?.name, &response)?;
         Ok(response)
     }
 
-    /// Like [`Self::call`], and parses the response as JSON.
     pub(crate) async fn json<T: DeserializeOwned>(
         &self,
         peer: &Peer,
         call: Call<'_>,
     ) -> Result<T, HttpError> {
         let response = Connection::default().call(self, peer, call).await?;
-        parse_json(self.endpoint(peer)?.name(), &response)
+        parse_json(&self.endpoint(peer)?.name, &response)
     }
 }
 
@@ -95,7 +92,6 @@ impl<'a> Call<'a> {
         Self { method, body: Some(body.into()), ..Self::get(path, timeout) }
     }
 
-    /// Accepts a response body of up to `limit` bytes.
     pub(crate) fn limit(self, limit: usize) -> Self {
         Self { limit, ..self }
     }
@@ -117,14 +113,14 @@ impl Connection {
     ) -> Result<HttpResponse, HttpError> {
         let endpoint = client.endpoint(peer)?;
         // Taken out, so that a failed or cancelled call leaves no half-used connection behind.
-        let open = self.open.take().filter(|(to, link)| to == peer && link.is_open());
-        with_timeout(call.timeout, endpoint.name(), async {
-            let mut link = match open {
-                Some((_, link)) => link,
+        let open = self.open.take().filter(|(to, connection)| to == peer && connection.is_open());
+        with_timeout(call.timeout, &endpoint.name, async {
+            let mut connection = match open {
+                Some((_, connection)) => connection,
                 None => HttpConnection::open(&endpoint).await?,
             };
-            let response = link.round_trip(call.method, call.path, call.body, call.limit).await?;
-            self.open = Some((peer.clone(), link));
+            let response = connection.round_trip(call.method, call.path, call.body, call.limit).await?;
+            self.open = Some((peer.clone(), connection));
             Ok(response)
         })
         .await

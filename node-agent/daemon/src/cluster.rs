@@ -1,16 +1,20 @@
-//! Finds other nodes of the cluster, by asking the masters or the local relay.
+//! Requests to the masters: finding other nodes, and changing this node's availability or membership.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use castrum_model::availability::Availability;
 use castrum_model::manifest::Peer;
-use castrum_model::names::{Digest, NodeName};
+use castrum_model::names::{ComponentName, Digest, NodeName};
 use futures_util::future::join_all;
+use hyper::Method;
+use serde::Serialize;
 use tracing::debug;
 
 use crate::client::{Call, Client, MasterSelector};
 use crate::error::chain;
+use crate::http::HttpError;
 use crate::relay::Relay;
 
 const HOLDERS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -18,18 +22,59 @@ const NODES_TIMEOUT: Duration = Duration::from_secs(2);
 /// The limit for a master's list of nodes, in bytes.
 const NODES_LIMIT: usize = 256 * 1024;
 
+/// The timeout for a change request, during which the master may have to retry its calls to the component.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Why a request to the masters failed.
+#[derive(Debug, thiserror::Error)]
+pub enum MasterRequestError {
+    #[error("no master is known")]
+    NoMaster,
+    /// Holds the error of the last master that was tried.
+    #[error("the request failed on every master")]
+    Refused(#[source] HttpError),
+}
+
 /// This node's view of the cluster.
 #[derive(Debug)]
 pub(crate) struct Cluster {
-    /// The name of this node.
     pub(crate) node: NodeName,
     pub(crate) client: Client,
     pub(crate) masters: MasterSelector,
-    /// Present on masters only.
+    /// The manifests and statuses that a master holds for all nodes; `None` on other nodes.
     pub(crate) relay: Option<Relay>,
 }
 
 impl Cluster {
+    /// Requests that a master set this node's availability in the cluster of `component`.
+    pub(crate) async fn request_availability(
+        &self,
+        component: &ComponentName,
+        availability: Availability,
+    ) -> Result<(), MasterRequestError> {
+        self.put(&format!("/v1/availability/{component}/{}", self.node), &availability).await
+    }
+
+    /// Requests that a master remove all members with this node's name except the one with the ID `keep`.
+    pub(crate) async fn request_stale_member_removal(
+        &self,
+        component: &ComponentName,
+        keep: &str,
+    ) -> Result<(), MasterRequestError> {
+        self.put(&format!("/v1/member/{component}/{}", self.node), &keep).await
+    }
+
+    async fn put(&self, path: &str, body: &impl Serialize) -> Result<(), MasterRequestError> {
+        let mut last_error = MasterRequestError::NoMaster;
+        for master in self.masters.all() {
+            match self.client.call(&master, Call::with_body(Method::PUT, path, body, CHANGE_TIMEOUT)).await {
+                Ok(_) => return Ok(()),
+                Err(error) => last_error = MasterRequestError::Refused(error),
+            }
+        }
+        Err(last_error)
+    }
+
     /// The other nodes that have recently reported to any master. Masters that do not respond are skipped.
     pub(crate) async fn nodes(&self) -> BTreeMap<NodeName, IpAddr> {
         let requests = self.masters.all().into_iter().map(|master| async move {

@@ -1,4 +1,4 @@
-//! The main loop. It drives the [`NodeMachine`], and performs the I/O that the machine asks for.
+//! The main loop. It drives the [`NodeMachine`], and performs the I/O that this state machine asks for.
 //!
 //! ```text
 //! new manifest · unit changed · check result · action ended · wake-up time
@@ -15,7 +15,6 @@ mod status;
 mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -31,6 +30,7 @@ use castrum_model::preflight::Measurements;
 use castrum_model::status::NodeStatus;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
+use tracing::{error, field, info, warn};
 
 use crate::actions::ActionExecutor;
 use crate::actions::facts::probe;
@@ -64,11 +64,10 @@ enum RoundError {
     Save(#[from] StateFileError),
 }
 
-/// An action that has finished.
 #[derive(Debug)]
 struct FinishedAction {
     action: Action,
-    /// A preflight returns its measurements.
+    /// The measurements, which only a preflight action returns, or the action's error.
     result: Result<Option<Measurements>, String>,
 }
 
@@ -86,14 +85,14 @@ pub struct Converger {
     pending_update: Option<PendingUpdate>,
     finished: mpsc::UnboundedReceiver<FinishedAction>,
     finished_sender: mpsc::UnboundedSender<FinishedAction>,
-    /// The generation that blobs were collected for, and when.
+    /// The manifest generation and the monotonic time of the last garbage collection of blobs.
     collected: (u64, Timestamp),
     /// Whether new credentials were installed. The agent must restart to use them.
     credentials_changed: bool,
 }
 
 impl Converger {
-    /// A loop that continues from the machine's saved state. It sends each manifest that it converges to through `accepted`.
+    /// Continues from the state machine's saved state. Announces each accepted manifest through `accepted`.
     pub fn new(
         executor: Arc<ActionExecutor>,
         mut machine: NodeMachine<StateFile>,
@@ -161,7 +160,7 @@ impl Converger {
                 self.finish(finished);
             }
             if self.credentials_changed {
-                tracing::info!("restarting to use new credentials");
+                info!("restarting to use new credentials");
                 return;
             }
         }
@@ -171,21 +170,17 @@ impl Converger {
         let generation = signed.generation;
         match self.machine.accept(signed, monotonic()) {
             Ok(true) => {
-                tracing::info!(generation, "accepted a manifest");
+                info!(generation, "accepted a manifest");
                 self.status.manifest_accepted();
                 self.announce_manifest();
             }
             Ok(false) => {}
-            // The CLI publishes a manifest for this machine after its first heartbeat.
+            // Not an error: the CLI publishes a manifest for this machine after its first heartbeat.
             Err(rejection @ Rejection::OtherMachine(_)) => {
-                tracing::info!(
-                    generation,
-                    reason = chain(&rejection),
-                    "ignored a manifest for another machine"
-                );
+                info!(generation, reason = chain(&rejection), "ignored a manifest for another machine");
             }
             Err(rejection) => {
-                tracing::error!(generation, reason = chain(&rejection), "rejected a manifest");
+                error!(generation, reason = chain(&rejection), "rejected a manifest");
                 self.status.manifest_failed(chain(&rejection));
             }
         }
@@ -195,8 +190,8 @@ impl Converger {
     fn announce_manifest(&self) {
         let Some(manifest) = self.machine.manifest() else { return };
         self.executor.context.update_from_manifest(&manifest.masters, &manifest.agent.digest);
-        let bare = self.machine.state().components.is_empty();
-        self.executor.context.set_preflight(manifest.preflight.clone(), bare);
+        let is_fresh = self.machine.state().components.is_empty();
+        self.executor.context.set_preflight(manifest.preflight.clone(), is_fresh);
         self.accepted.send_replace(Some(Arc::clone(manifest)));
         self.executor.systemd.watch(self.machine.watched_components());
     }
@@ -213,7 +208,7 @@ impl Converger {
         };
         let result = self.converge(manifest, now).map_err(|error| chain(&error));
         let wake_at = result.clone().unwrap_or_else(|error| {
-            tracing::error!(error, "failed to converge");
+            error!(error, "failed to converge");
             Some(now.monotonic.plus(RETRY_ROUND_MS))
         });
         self.status.round_ended(result.err());
@@ -224,20 +219,20 @@ impl Converger {
         let systemd = &self.executor.systemd;
         self.machine.resolve_starts(|name| systemd.is_fresh(name).then(|| systemd.snapshot(name)))?;
         if let Err(error) = self.executor.context.remove_unused_snapshots(SNAPSHOT_GRACE) {
-            tracing::warn!(error = chain(&error), "failed to remove the snapshots of finished restores");
+            warn!(error = chain(&error), "failed to remove the snapshots of finished restores");
         }
         let (generation, observation) = (manifest.generation, self.observe(manifest)?);
         let Some(round) = self.machine.reconcile(observation, now)? else {
             let reason =
                 self.machine.state().rolled_back.as_ref().map(|rollback| rollback.reason.to_string());
-            tracing::error!(generation, reason, "rolled back to the previous release");
+            error!(generation, reason, "rolled back to the previous release");
             self.announce_manifest();
             return Ok(Some(now.monotonic));
         };
         match &round.bake {
-            Some(BakeOutcome::Passed) => tracing::info!(generation, "the change passed its bake time"),
+            Some(BakeOutcome::Passed) => info!(generation, "the change passed its bake time"),
             Some(BakeOutcome::FailedIrreversibly(reason)) => {
-                tracing::error!(
+                error!(
                     generation,
                     reason = reason.to_string(),
                     "the change failed and cannot be rolled back"
@@ -269,7 +264,7 @@ impl Converger {
 
     fn observe(&self, manifest: Arc<Manifest>) -> Result<Observation, FileError> {
         let observe = |name: ComponentName| {
-            let component = manifest.components.iter().find(|component| component.name == name);
+            let component = manifest.component(&name);
             let checks = component.map_or_else(BTreeMap::new, |component| {
                 self.checks.fresh_results(&name, &component.checks, &self.invocations(&manifest, component))
             });
@@ -284,9 +279,9 @@ impl Converger {
         Ok(Observation { manifest, files, components, reading_logs: !self.journal_reads.is_empty() })
     }
 
-    /// Performs an action that the machine has recorded as begun.
+    /// Starts a task that performs `action`. The state machine must already have recorded the action as begun.
     fn spawn(&self, manifest: &Arc<Manifest>, action: &Action) {
-        // The preflight's listeners must release the component's ports first.
+        // Close the preflight listeners first, so that the component can bind its ports.
         let binds_ports = matches!(action, Action::Start { .. } | Action::Restart { .. })
             || action.joins(manifest).is_some();
         if let Some(component) = action.component().filter(|_| binds_ports) {
@@ -295,14 +290,12 @@ impl Converger {
         if matches!(action, Action::Activate { .. }) {
             self.announce_manifest();
         }
-        tracing::info!(component = action.component().map(tracing::field::display), "{}", action.as_str());
+        info!(component = action.component().map(field::display), "{}", action.as_str());
         let (executor, manifest, action, finished_sender) =
             (Arc::clone(&self.executor), Arc::clone(manifest), action.clone(), self.finished_sender.clone());
         tokio::spawn(async move {
             let result = match &action {
-                Action::Preflight { is_fresh: bare, .. } => {
-                    executor.measure(&manifest, *bare).await.map(Some)
-                }
+                Action::Preflight { is_fresh, .. } => executor.measure(&manifest, *is_fresh).await.map(Some),
                 _ => executor.perform(&manifest, &action).await.map(|()| None),
             };
             let result = result.map_err(|error| chain(&error));
@@ -317,12 +310,7 @@ impl Converger {
             (None, Action::Forget { .. }) => self.announce_manifest(),
             (None, _) => {}
             (Some(error), _) => {
-                tracing::warn!(
-                    component = action.component().map(tracing::field::display),
-                    error,
-                    "{}",
-                    action.as_str()
-                );
+                warn!(component = action.component().map(field::display), error, "{}", action.as_str());
                 if matches!(action, Action::InstallCredentials { .. }) {
                     self.status.manifest_failed(error);
                 }
@@ -334,12 +322,10 @@ impl Converger {
         let mut scheduled = Vec::new();
         for component in round.manifest.components.iter().filter(|c| self.machine.runs_checks(round, c)) {
             let invocations = self.invocations(&round.manifest, component);
-            scheduled.extend(component.checks.iter().map(|check| {
-                (
-                    component.name.clone(),
-                    ScheduledCheck { check: check.clone(), invocations: invocations.clone() },
-                )
-            }));
+            for check in &component.checks {
+                let check = ScheduledCheck { check: check.clone(), invocations: invocations.clone() };
+                scheduled.push((component.name.clone(), check));
+            }
         }
         scheduled
     }
@@ -350,11 +336,13 @@ impl Converger {
         let invocation = |name: &ComponentName| self.executor.systemd.snapshot(name).invocation;
         let mut all: Invocations =
             dependencies.into_iter().map(|name| (name.clone(), invocation(name))).collect();
-        // A reload invalidates the results too.
-        if let (false, Some(own)) = (component.reload.is_empty(), all.get_mut(&component.name)) {
+        // A reload keeps the process but also invalidates the results, so the loaded config's digest is appended.
+        if !component.reload.is_empty()
+            && let Some(Some(invocation)) = all.get_mut(&component.name)
+        {
             let entry = self.machine.state().components.get(&component.name);
-            let read = entry.and_then(|entry| entry.started.as_ref()).map(Digest::short);
-            *own = own.take().map(|own| format!("{own} {}", read.unwrap_or_default()));
+            let loaded = entry.and_then(|entry| entry.started.as_ref()).map(Digest::short);
+            *invocation = format!("{invocation} {}", loaded.unwrap_or_default());
         }
         all
     }
@@ -375,12 +363,12 @@ impl Converger {
         let snapshots = restores.map(|restore| &restore.snapshot);
         let own: BTreeSet<Digest> = bundles.chain(snapshots).map(|blob| blob.digest.clone()).collect();
         if let Err(error) = self.executor.context.collect_garbage(&own) {
-            tracing::warn!(error = chain(&error), "cannot collect blobs");
+            warn!(error = chain(&error), "failed to remove unused blobs");
         }
     }
 }
 
-/// The components whose tasks are counted: those in which a master has drained this node.
+/// The components whose remaining workloads must be counted, because a master has drained this node in them.
 fn workloads_to_count(round: &Round) -> BTreeMap<&ComponentName, &Call> {
     let wants_drained =
         round.decision.availability.as_ref().is_some_and(|status| status.desired == Availability::Drained);
@@ -389,11 +377,8 @@ fn workloads_to_count(round: &Round) -> BTreeMap<&ComponentName, &Call> {
     }
     let is_drained =
         |facts: &ComponentFacts| facts.member && facts.availability_request.confirms(Availability::Drained);
-    let drained = round
-        .manifest
-        .components
-        .iter()
-        .filter(|c| round.facts.components.get(&c.name).is_some_and(is_drained));
+    let components = round.manifest.components.iter();
+    let drained = components.filter(|c| round.facts.components.get(&c.name).is_some_and(is_drained));
     drained.filter_map(|c| Some((&c.name, &c.availability.as_ref()?.workload))).collect()
 }
 

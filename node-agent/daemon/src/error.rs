@@ -14,7 +14,6 @@ pub fn chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// Whether a write failed because the disk or the quota is full.
 fn is_full(error: &std::io::Error) -> bool {
     matches!(error.kind(), std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded)
 }

@@ -3,7 +3,6 @@
 //! Host names other than `localhost` (127.0.0.1) are not resolved. A static binary cannot rely on the
 //! machine's resolver, and every target has an IP address.
 
-use std::future::Future;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,103 +21,46 @@ use rustls_pki_types::ServerName;
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
-use tokio::task::JoinHandle;
 use tokio_rustls::TlsConnector;
 
 use crate::host::net::parse_host;
+use crate::sync::Task;
 
 /// How long connecting and the TLS handshake may take together.
-const CONNECT: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The buffer size of one connection, which bounds its memory use.
 const BUFFER: usize = 64 * 1024;
 
-/// Why an HTTP call failed.
+/// Why an HTTP call failed. `to` names the server.
 #[derive(Debug, thiserror::Error)]
 pub enum HttpError {
-    /// The URL cannot be called.
     #[error("cannot call `{url}`: {reason}")]
-    Url {
-        /// The URL.
-        url: String,
-        /// Why the URL is unusable.
-        reason: &'static str,
-    },
-    /// The method or the path cannot be sent.
+    Url { url: String, reason: &'static str },
     #[error("the request for {to} is not valid HTTP")]
-    Request {
-        /// The server.
-        to: String,
-        /// The underlying error.
-        source: hyper::http::Error,
-    },
-    /// Connecting failed.
+    Request { to: String, source: hyper::http::Error },
     #[error("failed to connect to {to}")]
-    Connect {
-        /// The server.
-        to: String,
-        /// The underlying error.
-        source: std::io::Error,
-    },
+    Connect { to: String, source: std::io::Error },
     /// The TLS handshake failed, usually because one side rejected a certificate.
     #[error("TLS handshake with {to} failed")]
-    Tls {
-        /// The server.
-        to: String,
-        /// The underlying error.
-        source: std::io::Error,
-    },
+    Tls { to: String, source: std::io::Error },
     /// The connection broke, or the server does not speak HTTP.
     #[error("the request to {to} failed")]
-    Exchange {
-        /// The server.
-        to: String,
-        /// The underlying error.
-        source: hyper::Error,
-    },
-    /// The call timed out.
+    Exchange { to: String, source: hyper::Error },
     #[error("{to} did not respond within {} ms", .after.as_millis())]
-    TimedOut {
-        /// The server.
-        to: String,
-        /// The timeout.
-        after: Duration,
-    },
-    /// The response exceeds the size limit.
+    TimedOut { to: String, after: Duration },
     #[error("the response from {to} exceeds {max_bytes} bytes")]
-    TooLarge {
-        /// The server.
-        to: String,
-        /// The size limit in bytes.
-        max_bytes: usize,
-    },
-    /// The server returned an error status.
+    TooLarge { to: String, max_bytes: usize },
     #[error("{to} returned {status}: {error}")]
-    Status {
-        /// The server.
-        to: String,
-        /// The status code.
-        status: u16,
-        /// The server's error message.
-        error: String,
-    },
-    /// The response body is not the expected JSON.
+    Status { to: String, status: u16, error: String },
     #[error("failed to parse the response from {to}")]
-    InvalidResponse {
-        /// The server.
-        to: String,
-        /// The underlying error.
-        source: serde_json::Error,
-    },
+    InvalidResponse { to: String, source: serde_json::Error },
 }
 
 /// The method, body and limits of a request.
 #[derive(Debug, Clone, Copy)]
 pub struct HttpRequestOptions<'a> {
-    /// The method.
     pub method: &'a str,
-    /// The JSON body.
     pub body: Option<&'a Value>,
-    /// The timeout for the whole call.
     pub timeout: Duration,
     /// The size limit for the response body.
     pub max_bytes: usize,
@@ -127,9 +69,7 @@ pub struct HttpRequestOptions<'a> {
 /// A response with any status code.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HttpResponse {
-    /// The status code.
     pub status: u16,
-    /// The body.
     pub body: Bytes,
 }
 
@@ -141,12 +81,11 @@ pub async fn request(
 ) -> Result<HttpResponse, HttpError> {
     let (endpoint, path) = Endpoint::for_target(tls, target)?;
     let body = options.body.map(|body| Bytes::from(body.to_string()));
-    with_timeout(options.timeout, endpoint.name(), async {
-        let mut link = HttpConnection::open(&endpoint).await?;
-        let method = Method::from_bytes(options.method.as_bytes());
-        let method = method
-            .map_err(|source| HttpError::Request { to: endpoint.name().to_owned(), source: source.into() })?;
-        link.round_trip(method, &path, body, options.max_bytes).await
+    with_timeout(options.timeout, &endpoint.name, async {
+        let mut connection = HttpConnection::open(&endpoint).await?;
+        let method = Method::from_bytes(options.method.as_bytes())
+            .map_err(|source| HttpError::Request { to: endpoint.name.clone(), source: source.into() })?;
+        connection.round_trip(method, &path, body, options.max_bytes).await
     })
     .await
 }
@@ -157,10 +96,7 @@ pub(crate) async fn with_timeout<T>(
     to: &str,
     future: impl Future<Output = Result<T, HttpError>>,
 ) -> Result<T, HttpError> {
-    match tokio::time::timeout(after, future).await {
-        Ok(result) => result,
-        Err(_) => Err(HttpError::TimedOut { to: to.to_owned(), after }),
-    }
+    tokio::time::timeout(after, future).await.map_err(|_| HttpError::TimedOut { to: to.to_owned(), after })?
 }
 
 /// The address and TLS settings of a server.
@@ -169,7 +105,7 @@ pub(crate) struct Endpoint {
     connect: Connect,
     tls: Option<(Arc<ClientConfig>, ServerName<'static>)>,
     host: String,
-    name: String,
+    pub(crate) name: String,
 }
 
 #[derive(Debug, Clone)]
@@ -218,11 +154,6 @@ impl Endpoint {
         Ok((Self { connect, tls, host, name }, path))
     }
 
-    /// The server's name in error messages.
-    pub(crate) fn name(&self) -> &str {
-        &self.name
-    }
-
     async fn dial(&self) -> Result<Box<dyn Stream>, HttpError> {
         let failed = |source| HttpError::Connect { to: self.name.clone(), source };
         let stream: Box<dyn Stream> = match &self.connect {
@@ -251,22 +182,20 @@ pub(crate) struct HttpConnection {
     name: String,
     host: String,
     sender: SendRequest<Full<Bytes>>,
-    driver: JoinHandle<()>,
+    _driver: Task,
 }
 
 impl HttpConnection {
-    /// Connects, and performs the TLS handshake if the endpoint uses TLS.
     pub(crate) async fn open(endpoint: &Endpoint) -> Result<Self, HttpError> {
-        let stream = with_timeout(CONNECT, endpoint.name(), endpoint.dial()).await?;
+        let stream = with_timeout(CONNECT_TIMEOUT, &endpoint.name, endpoint.dial()).await?;
         let built = http1::Builder::new().max_buf_size(BUFFER).handshake(TokioIo::new(stream)).await;
         let (sender, connection) =
             built.map_err(|source| HttpError::Exchange { to: endpoint.name.clone(), source })?;
         // A connection error also reaches any pending request, so it can be dropped here.
-        let driver = tokio::spawn(async { drop(connection.await) });
-        Ok(Self { name: endpoint.name.clone(), host: endpoint.host.clone(), sender, driver })
+        let driver = Task::spawn(async { drop(connection.await) });
+        Ok(Self { name: endpoint.name.clone(), host: endpoint.host.clone(), sender, _driver: driver })
     }
 
-    /// Whether the connection is ready for another request.
     pub(crate) fn is_open(&self) -> bool {
         self.sender.is_ready()
     }
@@ -312,14 +241,7 @@ impl HttpConnection {
         Ok(HttpResponse { status: head.status.as_u16(), body: received.freeze() })
     }
 
-    /// Wraps a connection error with the server's name.
     pub(crate) fn connection_error(&self, source: hyper::Error) -> HttpError {
         HttpError::Exchange { to: self.name.clone(), source }
-    }
-}
-
-impl Drop for HttpConnection {
-    fn drop(&mut self) {
-        self.driver.abort();
     }
 }

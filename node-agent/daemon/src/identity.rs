@@ -43,62 +43,30 @@ pub(crate) const REENROLLED_FILE: &str = "agent.pem";
 /// Why loading or using the node's identity failed.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// A file could not be read or written.
     #[error(transparent)]
     File(#[from] FileError),
-    /// The boot config is not valid.
     #[error("failed to parse `{}`", path.display())]
-    Boot {
-        /// The file.
-        path: PathBuf,
-        /// The parse error.
-        source: serde_json::Error,
-    },
-    /// A field of the boot file cannot be used.
+    Boot { path: PathBuf, source: serde_json::Error },
     #[error("invalid `{field}` in the boot config: {reason}")]
-    BootField {
-        /// The field.
-        field: &'static str,
-        /// Why the field is invalid.
-        reason: String,
-    },
-    /// A certificate or key is not valid PEM.
+    BootField { field: &'static str, reason: String },
     #[error("failed to parse the {kind} as PEM")]
-    Pem {
-        /// The kind of certificate or key.
-        kind: &'static str,
-        /// The parse error.
-        source: rustls_pki_types::pem::Error,
-    },
-    /// The certificate and key cannot be used for TLS.
+    Pem { kind: &'static str, source: rustls_pki_types::pem::Error },
     #[error("failed to use the certificate and key for TLS")]
     Tls(#[source] rustls::Error),
-    /// The CA cannot be used to verify peers.
     #[error("failed to build a verifier from the cluster's CA")]
     Verifier(#[source] rustls::server::VerifierBuilderError),
-    /// The certificate is not valid for this node.
     #[error("the certificate is not valid for {name} in this cluster")]
-    Certificate {
-        /// The name that it should be valid for.
-        name: String,
-        /// The verification error.
-        source: webpki::Error,
-    },
-    /// Generating a key or a signing request failed.
+    Certificate { name: String, source: webpki::Error },
     #[error("failed to generate a key and a certificate signing request")]
     Key(#[source] rcgen::Error),
-    /// The join token cannot be used.
     #[error("invalid join token")]
     Token(#[source] castrum_model::trust::TrustError),
-    /// The system's random number generator failed.
     #[error("failed to generate random bytes")]
     Random,
-    /// Reading the input or writing the output failed.
     #[error("failed to {operation}")]
     Stream {
         /// The operation that failed, as a verb phrase.
         operation: &'static str,
-        /// The underlying error.
         source: io::Error,
     },
 }
@@ -106,22 +74,15 @@ pub enum IdentityError {
 /// Why a signed manifest was rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum ManifestError {
-    /// The signature does not match any of the cluster's keys.
     #[error("the manifest is not signed with this cluster's key")]
     Signature,
     /// The signed bytes are not a manifest, or do not match the unsigned envelope.
     #[error(transparent)]
     Head(#[from] HeaderError),
-    /// The manifest has content that this agent cannot parse.
     #[error("failed to parse the manifest")]
     Parse(#[source] serde_json::Error),
-    /// The manifest has an unsupported format version.
     #[error("the manifest has format version {found}, but this agent supports {MANIFEST_FORMAT}")]
-    Format {
-        /// The manifest's format version.
-        found: u32,
-    },
-    /// The manifest is for another cluster.
+    Format { found: u32 },
     #[error("the manifest is for cluster {0}")]
     OtherCluster(ClusterId),
 }
@@ -131,22 +92,19 @@ pub enum ManifestError {
 pub struct Identity {
     /// The root of all paths, which is `/` except in tests.
     pub root: PathBuf,
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The node.
     pub node: NodeName,
-    /// The node's role.
     pub role: Role,
     /// Distinguishes successive machines with the same node name.
     pub incarnation: u64,
     /// The masters at the time the machine was enrolled.
     pub masters: Vec<Peer>,
-    /// The digest of the agent's own blob.
+    /// The digest of the agent binary that the machine was installed with.
     pub agent: Option<Digest>,
-    /// The port of every agent's API.
     pub api_port: u16,
     /// The signing CA and, during key rotation, the other CA.
     authorities: Vec<CertificateDer<'static>>,
+    /// The CAs of earlier keyrings, which running components may still have a certificate from.
     former: Vec<CertificateDer<'static>>,
     /// The CAs that components trust, in PEM: the current ones and those of earlier keyrings.
     trusted: Vec<String>,
@@ -165,17 +123,10 @@ pub struct Tls {
 }
 
 impl Identity {
-    /// Reads `boot.json` under `root`.
     pub fn load(root: &Path) -> Result<Arc<Self>, IdentityError> {
         Self::from_boot_config(root, read_boot(root)?).map(Arc::new)
     }
 
-    /// Reads the current `boot.json`.
-    fn boot(&self) -> Result<BootConfig, IdentityError> {
-        read_boot(&self.root)
-    }
-
-    /// Builds the identity of a node under `root` from its boot config.
     fn from_boot_config(root: &Path, boot: BootConfig) -> Result<Self, IdentityError> {
         let bad = |field, reason: &str| IdentityError::BootField { field, reason: reason.to_owned() };
         if boot.format_version != BootConfig::FORMAT {
@@ -204,7 +155,6 @@ impl Identity {
         })
     }
 
-    /// The layout of this node's files.
     pub fn paths(&self) -> Paths {
         Paths::new(&self.root)
     }
@@ -225,7 +175,7 @@ impl Identity {
     /// Loads the node's TLS configurations, or returns `None` if it has no certificate yet.
     pub fn tls(&self) -> Result<Option<Tls>, IdentityError> {
         let Some(mut tls) = self.node_tls()? else { return Ok(None) };
-        // Components reject an agent's node certificate as a client certificate.
+        // Call components with the local certificate, because a non-master's node certificate is server-only.
         if let Some(local) = self.read_pki(trust_store::LOCAL_FILE)? {
             tls.components = self.tls_from(&local, &local)?.components;
         }
@@ -241,7 +191,7 @@ impl Identity {
             // Components keep the certificate from the first join. The agent presents the one from its
             // re-enrollment.
             Ok(joined) => Tls { components: joined.components, ..own },
-            // A credential update was interrupted between the key and the certificate, and will be repeated.
+            // Use only the re-enrolled pair: an interrupted update left `node.key` and `node.crt` mismatched.
             Err(_) => own,
         }))
     }
@@ -282,11 +232,11 @@ impl Identity {
             client.resumption = Resumption::in_memory_sessions(SESSION_CACHE_SIZE);
             Ok::<_, IdentityError>(Arc::new(client))
         };
-        let mut wider = self.roots()?;
+        let mut component_roots = self.roots()?;
         for former in &self.former {
-            wider.add(former.clone()).map_err(IdentityError::Tls)?;
+            component_roots.add(former.clone()).map_err(IdentityError::Tls)?;
         }
-        let (components, client) = (client(wider)?, client(self.roots()?)?);
+        let (components, client) = (client(component_roots)?, client(self.roots()?)?);
         let verifier = Arc::new(verifier::CallerVerifier::new(self.roots()?)?);
         let mut server = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])

@@ -25,6 +25,3 @@ pub mod self_update;
 pub mod service;
 pub mod state_file;
 mod sync;
-
-/// The version of this agent.
-pub const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -41,43 +41,30 @@ fn main() -> ExitCode {
         root = PathBuf::from(&arguments[1]);
         arguments.drain(..2);
     }
-    let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    let paths = Paths::new(root);
-    let result: Result<(), Failure> = match words.as_slice() {
-        ["run"] => service::run(&paths).map_err(Into::into),
-        ["status"] => print_file(&paths.status()),
-        ["history"] => print_file(&paths.history()),
-        ["join", "prepare"] => {
-            identity::join::prepare_command(paths.root(), &mut io::stdout().lock()).map_err(Into::into)
-        }
-        ["join", "accept"] => {
-            identity::join::accept_command(paths.root(), &mut io::stdin().lock()).map_err(Into::into)
-        }
-        ["join", "renew"] => {
-            identity::rotation::renew_command(paths.root(), &mut io::stdin().lock()).map_err(Into::into)
-        }
-        ["join", "recover"] => {
-            recovery::reenroll_command(paths.root(), &mut io::stdin().lock()).map_err(Into::into)
-        }
-        ["check", offered] => self_update::check_command(paths.root(), offered).map_err(Into::into),
-        ["artifact", "put", digest] => {
-            artifact_store::put_command(paths.root(), digest, &mut io::stdin().lock()).map_err(Into::into)
-        }
-        ["artifact", "has", _, ..] => {
-            artifact_store::has_command(paths.root(), &arguments[2..], &mut io::stdout().lock())
-                .map_err(Into::into)
-        }
-        ["--version"] => print(format!("castrum-agent {}\n", castrum_agent::VERSION).as_bytes()),
-        ["--help" | "help"] => print(USAGE.as_bytes()),
-        _ => return usage_error("unknown command"),
-    };
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("castrum-agent: {}", castrum_agent::error::chain(&*error));
-            ExitCode::FAILURE
-        }
+    run(&Paths::new(root), &arguments).unwrap_or_else(|error| {
+        eprintln!("castrum-agent: {}", castrum_agent::error::chain(&*error));
+        ExitCode::FAILURE
+    })
+}
+
+fn run(paths: &Paths, arguments: &[String]) -> Result<ExitCode, Failure> {
+    let (root, stdin, stdout) = (paths.root(), &mut io::stdin(), &mut io::stdout());
+    match arguments.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
+        ["run"] => service::run(paths)?,
+        ["status"] => print_file(&paths.status())?,
+        ["history"] => print_file(&paths.history())?,
+        ["join", "prepare"] => identity::join::prepare_command(root, stdout)?,
+        ["join", "accept"] => identity::join::accept_command(root, stdin)?,
+        ["join", "renew"] => identity::rotation::renew_command(root, stdin)?,
+        ["join", "recover"] => recovery::reenroll_command(root, stdin)?,
+        ["check", offered] => self_update::check_command(root, offered)?,
+        ["artifact", "put", digest] => artifact_store::put_command(root, digest, stdin)?,
+        ["artifact", "has", _, ..] => artifact_store::has_command(root, &arguments[2..], stdout)?,
+        ["--version"] => writeln!(stdout, "castrum-agent {}", env!("CARGO_PKG_VERSION"))?,
+        ["--help" | "help"] => write!(stdout, "{USAGE}")?,
+        _ => return Ok(usage_error("unknown command")),
     }
+    Ok(ExitCode::SUCCESS)
 }
 
 fn usage_error(message: &str) -> ExitCode {
@@ -85,13 +72,9 @@ fn usage_error(message: &str) -> ExitCode {
     ExitCode::from(2)
 }
 
-fn print(text: &[u8]) -> Result<(), Failure> {
-    Ok(io::stdout().lock().write_all(text)?)
-}
-
 fn print_file(path: &Path) -> Result<(), Failure> {
     let text =
         std::fs::read(path).map_err(|error| format!("failed to read `{}`: {error}", path.display()))?;
-    print(&text)?;
-    print(b"\n")
+    io::stdout().write_all(&text)?;
+    Ok(writeln!(io::stdout())?)
 }

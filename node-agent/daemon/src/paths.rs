@@ -17,17 +17,16 @@ impl Paths {
         Self { root: root.into() }
     }
 
-    /// An absolute path of the node, under the root.
+    /// Returns the location of the absolute path `absolute` under the root.
     pub fn at(&self, absolute: &str) -> PathBuf {
         self.root.join(absolute.trim_start_matches('/'))
     }
 
-    /// The root itself.
     pub fn root(&self) -> &Path {
         &self.root
     }
 
-    /// The agent's own state.
+    /// The directory for the agent's own state.
     pub fn state(&self) -> PathBuf {
         self.at("/var/lib/castrum")
     }
@@ -42,17 +41,14 @@ impl Paths {
         self.state().join("token")
     }
 
-    /// The node state file.
     pub fn state_file(&self) -> PathBuf {
         self.state().join("state.json")
     }
 
-    /// The agent binary.
     pub fn binary(&self) -> PathBuf {
         self.at(AGENT_FILE)
     }
 
-    /// The new agent binary, staged for a self-update.
     pub fn next_binary(&self) -> PathBuf {
         self.at(&format!("{AGENT_FILE}.next"))
     }
@@ -67,7 +63,6 @@ impl Paths {
         self.state().join("agent.trial")
     }
 
-    /// Records the last failed agent update.
     pub fn failed_update(&self) -> PathBuf {
         self.state().join("agent.failed")
     }
@@ -82,7 +77,7 @@ impl Paths {
         self.at("/run/castrum/status.json")
     }
 
-    /// The last changes of each check.
+    /// The recent verdict changes of each health check.
     pub fn history(&self) -> PathBuf {
         self.state().join("history.json")
     }
@@ -92,12 +87,11 @@ impl Paths {
         self.at(&format!("/run/castrum/{component}.script"))
     }
 
-    /// Key and certificates.
+    /// The directory for the node's keys and certificates.
     pub fn pki(&self) -> PathBuf {
         self.state().join("pki")
     }
 
-    /// The content-addressed store of blobs.
     pub fn artifact_store(&self) -> PathBuf {
         self.state().join("artifacts")
     }
@@ -107,12 +101,12 @@ impl Paths {
         self.state().join("manifests")
     }
 
-    /// Extracted components, side by side.
+    /// The unpacked bundles, with one directory per component version.
     pub fn store(&self) -> PathBuf {
         self.at("/opt/castrum/store")
     }
 
-    /// Rendered config trees, side by side.
+    /// The rendered config trees, with one directory per component and config digest.
     pub fn config(&self) -> PathBuf {
         self.at("/opt/castrum/config")
     }
@@ -122,7 +116,6 @@ impl Paths {
         self.at("/opt/castrum/releases")
     }
 
-    /// The symlink to the active release.
     pub fn active(&self) -> PathBuf {
         self.at("/opt/castrum/active")
     }
@@ -132,7 +125,6 @@ impl Paths {
         self.at("/etc/systemd/system")
     }
 
-    /// The accounts of the machine.
     pub fn passwd(&self) -> PathBuf {
         self.at("/etc/passwd")
     }

@@ -1,6 +1,7 @@
 //! Measures whether the machine meets the stack's requirements.
 //!
-//! [`judge`](castrum_model::preflight::judge) evaluates the result. A value that cannot be measured is omitted, and fails.
+//! [`judge`](castrum_model::preflight::judge) evaluates the result. A value that cannot be measured is omitted, which fails its
+//! requirement.
 
 mod kernel;
 mod listeners;
@@ -25,7 +26,6 @@ use crate::paths::Paths;
 pub use listeners::ProbeListeners;
 
 const MIB: u64 = 1 << 20;
-/// The timeout for a name lookup, in seconds.
 const LOOKUP_TIMEOUT_SECONDS: &str = "3";
 
 /// Measures everything that `requirements` refers to. `address` is the node's cluster address, and
@@ -35,11 +35,11 @@ pub fn measure(
     paths: &Paths,
     requirements: &Requirements,
     address: Option<IpAddr>,
-    bare: bool,
+    is_fresh: bool,
     probe_ports: &BTreeSet<Port>,
 ) -> Measurements {
     let mut measurements = Measurements {
-        is_fresh: bare,
+        is_fresh,
         millicpus: std::thread::available_parallelism().ok().map(|cpus| cpus.get() as u64 * 1000),
         memory_mib: memory(paths),
         disks: BTreeMap::new(),
@@ -49,7 +49,7 @@ pub fn measure(
         conflicts: None,
         peers: BTreeMap::new(),
     };
-    if bare {
+    if is_fresh {
         measurements.conflicts = find_conflicts(&requirements.conflicts);
         let disk = |dir: &String| Some((dir.clone(), disk(&paths.at(dir))?));
         measurements.disks = requirements.disk_mib.keys().filter_map(disk).collect();
@@ -69,7 +69,6 @@ fn find_conflicts(conflicts: &[Conflict]) -> Option<String> {
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Returns the machine's memory in MiB, capped by the cgroup limit.
 fn memory(paths: &Paths) -> Option<u64> {
     let text = fs::read_to_string(paths.at("/proc/meminfo")).ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
@@ -98,9 +97,9 @@ fn resolve(lookup: Lookup, address: Option<IpAddr>) -> Result<String, String> {
         Lookup::HostName => rustix::system::uname().nodename().to_string_lossy().into_owned(),
         Lookup::Address => address.ok_or("the node has no address yet")?.to_string(),
     };
-    let command = ["getent", if lookup == Lookup::HostName { "ahosts" } else { "hosts" }];
+    let database = if lookup == Lookup::HostName { "ahosts" } else { "hosts" };
     let output = Command::new("timeout")
-        .args([LOOKUP_TIMEOUT_SECONDS, command[0], command[1], &query])
+        .args([LOOKUP_TIMEOUT_SECONDS, "getent", database, &query])
         .stdin(Stdio::null())
         .output()
         .map_err(|error| format!("failed to run `getent`: {error}"))?;

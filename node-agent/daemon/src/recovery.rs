@@ -11,7 +11,6 @@ use std::path::Path;
 
 use castrum_agent_core::Rejection;
 use castrum_model::boot::{REENROLL_DIR, ResignedManifests};
-use castrum_model::manifest::SignedManifest;
 use zeroize::Zeroizing;
 
 use crate::host::files::{FileError, remove, write_atomic};
@@ -26,30 +25,18 @@ const MAX_INPUT_BYTES: u64 = 64 << 20;
 /// Why re-enrolling the node failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ReenrollError {
-    /// The current or the prepared identity cannot be used.
     #[error("failed to load the current or the prepared identity")]
     Identity(#[from] IdentityError),
-    /// The prepared identity belongs to another node.
     #[error("the prepared identity is for {prepared}, but this node is {own}")]
-    OtherNode {
-        /// The node and cluster of the prepared identity.
-        prepared: String,
-        /// The node and cluster of the current identity.
-        own: String,
-    },
-    /// There is no new certificate.
+    OtherNode { prepared: String, own: String },
     #[error("the new identity has no certificate yet")]
     NoCertificate,
-    /// The node has a manifest, but the input has no re-signed copy of it.
     #[error("the input has no re-signed copy of this node's manifest")]
     MissingManifest,
-    /// The input is not valid.
     #[error("failed to parse the re-signed manifests")]
     Handover(#[source] serde_json::Error),
-    /// A file could not be read.
     #[error("failed to read the input or the prepared identity")]
     Read(#[source] io::Error),
-    /// The node state file cannot be used.
     #[error("failed to load the node state")]
     NodeState(#[from] StateFileError),
     /// The re-signed manifest does not match the node's current one.
@@ -57,27 +44,17 @@ pub enum ReenrollError {
     OwnManifest(#[source] Rejection<StateFile>),
     /// A relayed manifest is not signed by the new key.
     #[error("rejected the re-signed manifest of `{node}`")]
-    Relayed {
-        /// The node that the manifest is for.
-        node: String,
-        /// Why the manifest was rejected.
-        source: ManifestError,
-    },
-    /// A file could not be written.
+    Relayed { node: String, source: ManifestError },
     #[error("failed to switch to the new identity")]
     File(#[from] FileError),
 }
 
 /// Implements `join recover`: reads the re-signed manifests as JSON, and switches to the prepared identity.
+/// Everything is validated before any file is changed.
 pub fn reenroll_command(root: &Path, input: &mut impl Read) -> Result<(), ReenrollError> {
     let mut text = Vec::new();
     input.take(MAX_INPUT_BYTES).read_to_end(&mut text).map_err(ReenrollError::Read)?;
-    let handover = serde_json::from_slice(&text).map_err(ReenrollError::Handover)?;
-    switch_identity(root, handover)
-}
-
-/// Switches to the prepared identity. Everything is validated before any file is changed.
-fn switch_identity(root: &Path, handover: ResignedManifests) -> Result<(), ReenrollError> {
+    let handover: ResignedManifests = serde_json::from_slice(&text).map_err(ReenrollError::Handover)?;
     let paths = Paths::new(root);
     let stage = paths.at(REENROLL_DIR);
     let (own, new) = (Identity::load(root)?, Identity::load(&stage)?);
@@ -97,7 +74,8 @@ fn switch_identity(root: &Path, handover: ResignedManifests) -> Result<(), Reenr
         None => {}
     }
     for signed in &handover.relayed {
-        store_relayed(&paths, signed)?;
+        let text = serde_json::to_vec(signed).map_err(ReenrollError::Handover)?;
+        write_atomic(&paths.manifests().join(format!("{}.json", signed.node)), &text, 0o644)?;
     }
     trust_store::write_keeping_order(&paths.pki(), &new)?;
     write_atomic(&paths.pki().join(REENROLLED_FILE), &pair, 0o600)?;
@@ -113,9 +91,4 @@ fn validated_key_pair(new: &Identity) -> Result<Zeroizing<Vec<u8>>, ReenrollErro
     verify_certificate(new, &String::from_utf8_lossy(&certificate))?;
     new.tls_from(&certificate, &key)?;
     Ok(Zeroizing::new([certificate.as_slice(), key.as_slice()].concat()))
-}
-
-fn store_relayed(paths: &Paths, signed: &SignedManifest) -> Result<(), ReenrollError> {
-    let text = serde_json::to_vec(signed).map_err(ReenrollError::Handover)?;
-    Ok(write_atomic(&paths.manifests().join(format!("{}.json", signed.node)), &text, 0o644)?)
 }

@@ -32,7 +32,6 @@ pub(crate) use joins::JoinQueueError;
 pub(crate) use manifests::PublishError;
 pub(crate) use statuses::StaleIncarnation;
 
-/// A key in the change log.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum ChangeKey {
     Status(NodeName),
@@ -40,7 +39,7 @@ enum ChangeKey {
     Join(NodeName, Digest),
 }
 
-/// The relay of a master.
+/// Holds manifests for the nodes to fetch, and statuses and join requests for the CLI to watch.
 #[derive(Debug)]
 pub(crate) struct Relay {
     identity: Arc<Identity>,
@@ -126,7 +125,6 @@ impl Relay {
         Ok(())
     }
 
-    /// Returns the nodes that reported recently.
     pub(crate) fn nodes(&self) -> Vec<Peer> {
         lock(&self.state).statuses.nodes(Instant::now())
     }
@@ -136,7 +134,6 @@ impl Relay {
         lock(&self.state).statuses.holders(digest)
     }
 
-    /// Returns all blobs that the stored manifests reference.
     pub(crate) fn blobs(&self) -> BTreeSet<Digest> {
         lock(&self.state).manifests.blobs()
     }
@@ -177,7 +174,6 @@ impl Relay {
         Ok(decided.ok().and_then(|decision| decision.ok()?.clone()).unwrap_or(JoinResponse::Pending))
     }
 
-    /// Records the CLI's decisions on join requests.
     pub(crate) fn decide(&self, decisions: Vec<JoinDecision>) {
         let mut state = lock(&self.state);
         for decision in decisions {
@@ -196,8 +192,6 @@ impl Relay {
         }
         let mut state = lock(&self.state);
         state.expire();
-        // A cursor from the future was issued by a previous process whose clock was ahead.
-        let after = if after > state.changes.newest() { 0 } else { after };
         state.watch_response(after)
     }
 
@@ -214,8 +208,8 @@ impl State {
         }
     }
 
-    /// Builds the watch response by hand, because statuses are stored as JSON, which needs a tenth of the
-    /// memory.
+    /// Builds the watch response by hand, because statuses are stored as raw JSON. A parsed status would need ten
+    /// times the memory.
     fn watch_response(&self, after: u64) -> Result<Bytes, serde_json::Error> {
         let now = Instant::now();
         let mut statuses = Vec::new();
@@ -224,8 +218,7 @@ impl State {
         for subject in self.changes.since(after) {
             match subject {
                 ChangeKey::Status(node) => {
-                    let latest = self.statuses.latest(node, now).into_iter();
-                    for (age_ms, json) in latest {
+                    if let Some((age_ms, json)) = self.statuses.latest(node, now) {
                         statuses.extend_from_slice(if statuses.is_empty() { b"" } else { b"," });
                         statuses.extend_from_slice(format!("{{\"age_ms\":{age_ms},\"status\":").as_bytes());
                         statuses.extend_from_slice(json);

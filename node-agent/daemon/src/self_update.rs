@@ -30,37 +30,28 @@ use crate::state_file::{StateFile, StateFileError};
 use crate::sync::run_blocking;
 use trial::running_binary_digest;
 
-/// The timeout for the new binary's `check` command.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Signals that come from outside, for example from the OOM killer. Any other signal is the binary's own
 /// fault.
 const EXTERNAL_SIGNALS: [i32; 4] =
     [Signal::KILL.as_raw(), Signal::TERM.as_raw(), Signal::INT.as_raw(), Signal::HUP.as_raw()];
-/// How many bytes of the `check` command's stderr are read.
 const MAX_STDERR_BYTES: u64 = 2000;
 
 /// Why a self-update failed.
 #[derive(Debug, thiserror::Error)]
 pub enum SelfUpdateError {
-    /// Downloading the new binary failed.
     #[error("failed to download the new agent")]
     Fetch(#[source] Arc<FetchError>),
-    /// Writing the new binary or its input failed.
     #[error("failed to stage the new agent")]
     File(#[from] FileError),
-    /// A blocking disk task could not run.
     #[error("failed to run a blocking disk task")]
     NoThread,
-    /// The new binary could not be executed.
     #[error("failed to run the new agent")]
     Run(#[source] io::Error),
-    /// The compatibility check timed out.
     #[error("the new agent's compatibility check did not finish within {} s", CHECK_TIMEOUT.as_secs())]
     TimedOut,
-    /// The compatibility check was killed by an external signal.
     #[error("the new agent was killed during its compatibility check: {0}")]
     Killed(ExitStatus),
-    /// The compatibility check failed.
     #[error("the new agent cannot run on this node: {0}")]
     Incompatible(String),
 }
@@ -69,12 +60,12 @@ impl SelfUpdateError {
     /// Whether the binary itself is at fault, so that the update is not retried.
     pub fn is_final(&self) -> bool {
         match self {
-            // Other errors are problems of the machine, and may be temporary.
-            Self::Run(error) => [Errno::NOEXEC, Errno::ACCESS, Errno::NOENT]
-                .iter()
-                .any(|errno| error.raw_os_error() == Some(errno.raw_os_error())),
+            // Only these errors mean a bad binary. Others come from the host, and may be temporary.
+            Self::Run(error) => {
+                matches!(Errno::from_io_error(error), Some(Errno::NOEXEC | Errno::ACCESS | Errno::NOENT))
+            }
             Self::Incompatible(_) => true,
-            // An overloaded machine may recover.
+            // Retry these, because the cause may be temporary, such as an overloaded host.
             Self::TimedOut | Self::Killed(_) | Self::Fetch(_) | Self::File(_) | Self::NoThread => false,
         }
     }
@@ -112,7 +103,6 @@ fn stage_binary(from: &Path, to: &Path) -> Result<(), FileError> {
     copy().map_err(FileError::context("install", to))
 }
 
-/// Runs the `check` command of the staged binary.
 async fn run_check(paths: &Paths) -> Result<(), SelfUpdateError> {
     let mut child = Command::new(paths.next_binary())
         .arg("--root")
@@ -134,10 +124,8 @@ async fn run_check(paths: &Paths) -> Result<(), SelfUpdateError> {
         }
         child.wait().await.map(|status| (status, stderr))
     };
-    let (status, stderr) = tokio::time::timeout(CHECK_TIMEOUT, finished)
-        .await
-        .map_err(|_| SelfUpdateError::TimedOut)?
-        .map_err(SelfUpdateError::Run)?;
+    let finished = tokio::time::timeout(CHECK_TIMEOUT, finished).await;
+    let (status, stderr) = finished.map_err(|_| SelfUpdateError::TimedOut)?.map_err(SelfUpdateError::Run)?;
     match status.signal() {
         Some(signal) if EXTERNAL_SIGNALS.contains(&signal) => Err(SelfUpdateError::Killed(status)),
         _ if status.success() => Ok(()),
@@ -154,35 +142,21 @@ fn one_line_summary(status: ExitStatus, stderr: &[u8]) -> String {
 /// Why this binary failed its compatibility check.
 #[derive(Debug, thiserror::Error)]
 pub enum CompatibilityError {
-    /// The node's identity cannot be loaded.
     #[error("failed to load the node's identity")]
     Identity(#[from] IdentityError),
-    /// The node has no certificate.
     #[error("this node has not joined")]
     NotJoined,
-    /// The state file of the previous agent cannot be used.
     #[error("failed to load the node state")]
     NodeState(#[from] StateFileError),
-    /// The manifest that was offered cannot be read.
-    #[error("failed to read `{path}`")]
-    Offered {
-        /// The file.
-        path: String,
-        /// The underlying error.
-        source: io::Error,
-    },
-    /// The offered manifest is not valid JSON.
+    #[error(transparent)]
+    File(#[from] FileError),
     #[error("failed to parse the offered manifest")]
     Parse(#[from] serde_json::Error),
-    /// The offered manifest failed verification.
     #[error("rejected the offered manifest")]
     Manifest(#[from] ManifestError),
     /// The offered manifest is for another node or another agent binary.
     #[error("the offered manifest is for {0}")]
     Other(String),
-    /// This binary cannot be read to compute its digest.
-    #[error(transparent)]
-    Binary(#[from] FileError),
 }
 
 /// Implements `check FILE`: verifies that this binary can use the node's state and the signed manifest in the
@@ -191,8 +165,7 @@ pub fn check_command(root: &Path, offered: &str) -> Result<(), CompatibilityErro
     let identity = Identity::load(root)?;
     identity.tls()?.ok_or(CompatibilityError::NotJoined)?;
     StateFile::open(&Paths::new(root).state_file(), &identity)?;
-    let text = fs::read(offered)
-        .map_err(|source| CompatibilityError::Offered { path: offered.to_owned(), source })?;
+    let text = fs::read(offered).map_err(FileError::context("read", Path::new(offered)))?;
     let manifest = identity.verify(&serde_json::from_slice(&text)?)?;
     let own = running_binary_digest()?;
     if manifest.node != identity.node {

@@ -1,7 +1,6 @@
 //! The agent service: loads the node's identity, then runs the API and the main loop concurrently on one
 //! thread.
 
-use std::future::Future;
 use std::io;
 use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
@@ -13,14 +12,14 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
 use crate::actions::{ActionExecutor, facts};
-use crate::api::{self, ApiError, Context};
+use crate::api::{self, ApiError, Context, Limits};
 use crate::converge::{Converger, PeerHandler, first_status};
 use crate::error::chain;
 use crate::host::files::FileError;
 use crate::host::net::bind_any;
 use crate::host::systemd::Systemd;
 use crate::identity::join::wait_for_certificate;
-use crate::identity::{Identity, IdentityError, Tls};
+use crate::identity::{Identity, IdentityError};
 use crate::paths::Paths;
 use crate::self_update::trial::{self, SelfUpdateState};
 use crate::state_file::{StateFile, StateFileError};
@@ -28,30 +27,18 @@ use crate::state_file::{StateFile, StateFileError};
 /// Why the agent cannot run.
 #[derive(Debug, thiserror::Error)]
 pub enum ServiceError {
-    /// The node's identity cannot be loaded.
     #[error("failed to load the node's identity")]
     Identity(#[from] IdentityError),
-    /// Temporary files could not be removed.
     #[error("failed to clean up temporary files")]
     Cleanup(#[from] FileError),
-    /// The node state file cannot be used.
     #[error("failed to load the node state")]
     NodeState(#[from] StateFileError),
-    /// The self-update state cannot be loaded.
     #[error("failed to load the self-update state")]
     SelfUpdate(#[source] FileError),
-    /// The API could not be set up.
     #[error("failed to set up the API")]
     Api(#[from] ApiError),
-    /// The API port could not be bound.
     #[error("failed to listen on port {port}")]
-    Listen {
-        /// The port.
-        port: u16,
-        /// The underlying error.
-        source: io::Error,
-    },
-    /// The async runtime or the signal handlers could not be set up.
+    Listen { port: u16, source: io::Error },
     #[error("failed to start the runtime")]
     Runtime(#[source] io::Error),
 }
@@ -89,24 +76,14 @@ async fn serve(paths: &Paths) -> Result<(), ServiceError> {
         tls = wait_for_certificate(&identity) => tls?,
         () = &mut stop => return Ok(()),
     };
-    converge(paths, identity, tls, self_update, stop).await
-}
-
-async fn converge(
-    paths: &Paths,
-    identity: Arc<Identity>,
-    tls: Tls,
-    self_update: SelfUpdateState,
-    stop: impl Future<Output = ()>,
-) -> Result<(), ServiceError> {
     let machine = StateFile::open(&paths.state_file(), &identity)?;
     let (status_sender, status) = watch::channel(first_status(&identity, paths, &self_update));
     // Request the newest manifest at every start, even if it is stored, because it determines which agent
     // binary should run.
     let (offer, offered) = watch::channel(None);
     let (accept, accepted) = watch::channel(None);
-    let peers = Arc::new(PeerHandler::new(tls.clone(), accepted));
-    let context = Context::new(Arc::clone(&identity), tls.clone(), peers, status)?;
+    let peers = Arc::new(PeerHandler { tls: tls.clone(), accepted });
+    let context = Context::new(Arc::clone(&identity), tls.clone(), peers, status, Limits::default())?;
     let port = identity.api_port;
     let listener =
         bind_any(port, TcpListener::bind).await.map_err(|source| ServiceError::Listen { port, source })?;
@@ -123,8 +100,8 @@ async fn converge(
     Ok(())
 }
 
-/// Follows the masters' manifests. An agent in its trial boot first proves that it can communicate, so that
-/// it applies nothing that the previous agent could not handle after a rollback.
+/// Follows the masters' manifests. A newly updated agent first proves that it can communicate. Until then it
+/// applies no manifest, because after a rollback the previous agent might not understand that manifest.
 async fn pass_trial_and_follow(
     context: Arc<Context>,
     trial: Option<Paths>,

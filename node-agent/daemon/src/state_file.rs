@@ -14,24 +14,12 @@ use crate::identity::{Identity, ManifestError};
 /// Why the state file cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum StateFileError {
-    /// The file could not be read or written.
     #[error("failed to access the state file")]
     File(#[from] FileError),
-    /// The file cannot be parsed.
     #[error("failed to parse the state file `{}`", path.display())]
-    Parse {
-        /// The file.
-        path: PathBuf,
-        /// The parse error.
-        source: serde_json::Error,
-    },
-    /// The file has an unsupported format version.
+    Parse { path: PathBuf, source: serde_json::Error },
     #[error("the state file has format version {found}, but this agent supports only {STATE_FORMAT}")]
-    Format {
-        /// The version in the file.
-        found: u32,
-    },
-    /// The state could not be serialized.
+    Format { found: u32 },
     #[error("failed to serialize the node state")]
     Json(#[source] serde_json::Error),
 }

@@ -1,6 +1,29 @@
-//! Helpers for locks and for blocking work.
+//! Helpers for locks, tasks, child processes and blocking work.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use rustix::process::Pid;
+
+/// A background task that is aborted when this handle is dropped.
+#[derive(Debug)]
+pub(crate) struct Task(tokio::task::JoinHandle<()>);
+
+impl Task {
+    pub(crate) fn spawn(future: impl Future<Output = ()> + Send + 'static) -> Self {
+        Self(tokio::spawn(future))
+    }
+}
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// The process group of a child that was spawned with `process_group(0)`, or `None` once the child is reaped.
+pub(crate) fn process_group(child: &tokio::process::Child) -> Option<Pid> {
+    Pid::from_raw(i32::try_from(child.id()?).ok()?)
+}
 
 /// Runs blocking work on a short-lived thread. Returns `None` if the thread cannot be started or panics.
 pub(crate) async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {

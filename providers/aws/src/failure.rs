@@ -6,6 +6,7 @@ use std::error::Error;
 use FailureClass::{Denied, Exhausted, Invalid, NotReady, Throttled, Transient, Unsupported};
 use aws_credential_types::provider::error::CredentialsError;
 use aws_sdk_ec2::error::{ProvideErrorMetadata, SdkError};
+use castrum_model::names::ResourcePath;
 use castrum_provider::{Failure, FailureClass};
 
 /// A failure with its AWS error code, so that callers can handle specific codes.
@@ -28,6 +29,8 @@ impl From<ApiError> for Failure {
     }
 }
 
+/// The error code for a client token that an earlier call used with other parameters.
+pub(crate) const TOKEN_MISMATCH: &[&str] = &["IdempotentParameterMismatch"];
 /// Error code patterns for a resource that does not exist.
 pub(crate) const NOT_FOUND: &[&str] = &["*.NotFound*", "*NotFound", "*.Unknown", "*NotFoundException"];
 
@@ -212,44 +215,44 @@ fn transport_failure(operation: &str, error: &(dyn Error + 'static)) -> Failure 
     Failure::new(Transient, format!("{operation} received no response: {last}"))
 }
 
-/// Returns a function that converts and classifies the SDK error of `operation`.
-pub(crate) fn api_error<E, R>(operation: &'static str) -> impl FnOnce(SdkError<E, R>) -> ApiError
-where
-    E: ProvideErrorMetadata + Error + 'static,
-    R: AsStatus + std::fmt::Debug + 'static,
-{
-    move |error| {
-        let status = error.raw_response().map_or(0, AsStatus::status);
-        let (code, mut failure) = match &error {
-            SdkError::ServiceError(service) => {
-                let meta = service.err();
-                (
-                    meta.code().map(str::to_owned),
-                    service_failure(operation, meta.code(), meta.message(), status),
-                )
-            }
-            // A proxy or an overloaded service returned a response that cannot be parsed.
-            SdkError::ResponseError(_) => {
-                let text = format!("{operation} returned a malformed response (HTTP status {status})");
-                (None, Failure::new(Transient, text))
-            }
-            _ => (None, transport_failure(operation, &error)),
-        };
-        failure.operation = Some(operation.to_owned());
-        ApiError { code, failure }
+/// Converts the result of an SDK call. `operation` is the API action's name, such as `CreateVpc`.
+pub(crate) trait SdkResult<T>: Sized {
+    fn classify(self, operation: &str) -> Result<T, ApiError>;
+
+    /// Returns `None` if the error code matches one of the `expected` patterns, and classifies any other error.
+    fn tolerate(self, operation: &str, expected: &[&str]) -> Result<Option<T>, Failure> {
+        match self.classify(operation) {
+            Err(error) if error.has_code(expected) => Ok(None),
+            result => Ok(Some(result?)),
+        }
     }
 }
 
-/// Access to the HTTP status of a response.
-pub(crate) trait AsStatus {
-    /// The HTTP status code.
-    fn status(&self) -> u16;
+impl<T, E: ProvideErrorMetadata + Error + 'static> SdkResult<T> for Result<T, SdkError<E>> {
+    fn classify(self, operation: &str) -> Result<T, ApiError> {
+        self.map_err(|error| {
+            let status = error.raw_response().map_or(0, |response| response.status().as_u16());
+            let code = error.as_service_error().and_then(ProvideErrorMetadata::code);
+            let failure = match &error {
+                SdkError::ServiceError(service) => {
+                    service_failure(operation, code, service.err().message(), status)
+                }
+                // A proxy or an overloaded service returned a response that cannot be parsed.
+                SdkError::ResponseError(_) => {
+                    let text = format!("{operation} returned a malformed response (HTTP status {status})");
+                    Failure::new(Transient, text)
+                }
+                _ => transport_failure(operation, &error),
+            };
+            let failure = Failure { operation: Some(operation.to_owned()), ..failure };
+            ApiError { code: code.map(str::to_owned), failure }
+        })
+    }
 }
 
-impl AsStatus for aws_sdk_ec2::config::http::HttpResponse {
-    fn status(&self) -> u16 {
-        self.status().as_u16()
-    }
+/// The failure for an object that was created but is missing from listings.
+pub(crate) fn not_listed(object: &str, path: &ResourcePath) -> Failure {
+    not_ready(format!("the {object} of `{path}` is not yet listed by AWS"))
 }
 
 pub(crate) fn not_ready(message: String) -> Failure {
@@ -268,14 +271,6 @@ pub(crate) fn not_owned(message: String) -> Failure {
 pub(crate) fn name_conflict(kind: &str, name: &str) -> Failure {
     not_owned(format!("the {kind} `{name}` already exists and does not belong to this cluster"))
         .with_hint("delete it if it is no longer needed")
-}
-
-/// Treats "not found" from a delete call as success.
-pub(crate) fn ignore_not_found(deleted: Result<(), ApiError>) -> Result<(), Failure> {
-    match deleted {
-        Err(error) if error.has_code(NOT_FOUND) => Ok(()),
-        deleted => Ok(deleted?),
-    }
 }
 
 #[cfg(test)]

@@ -4,13 +4,21 @@ use async_trait::async_trait;
 use aws_sdk_ec2::types::{Image, ImageState};
 use castrum_provider::{Failure, ImageLookup};
 
-use crate::failure::{api_error, invalid};
+use crate::failure::{SdkResult, invalid};
 use crate::list::filter;
 use crate::settings::ImageName;
-use crate::site::{AwsProvider, RootVolume, lock};
+use crate::site::AwsProvider;
 
 /// The release to use when a machine specifies no image.
 const DEFAULT_RELEASE: &str = "debian-12";
+
+/// The root disk of an image.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct RootVolume {
+    pub(crate) device: String,
+    /// The minimum size in GiB.
+    pub(crate) gib: i32,
+}
 
 #[async_trait]
 impl ImageLookup for AwsProvider {
@@ -18,8 +26,7 @@ impl ImageLookup for AwsProvider {
         let name = self.settings.image.clone().unwrap_or_else(|| ImageName::of_release(release));
         let call = self.ec2.describe_images().owners(&name.owner).filters(filter("name", &name.name));
         let call = call.filters(filter("state", "available")).filters(filter("architecture", "x86_64"));
-        let found: Result<Vec<Image>, _> = call.into_paginator().items().send().collect().await;
-        let found = found.map_err(api_error("DescribeImages"))?;
+        let found = call.into_paginator().items().send().try_collect().await.classify("DescribeImages")?;
         newest(&found).ok_or_else(|| {
             let text = format!("found no {release} image named `{}` and owned by {}", name.name, name.owner);
             invalid(text).with_hint("set `image: {owner: ACCOUNT, name: PATTERN}` for the site")
@@ -37,34 +44,29 @@ pub(crate) async fn resolve_image(aws: &AwsProvider, named: Option<&str>) -> Res
     if let Some(id) = named {
         return Ok(id.to_owned());
     }
-    if let Some(id) = lock(&aws.default_image).clone() {
+    if let Some(id) = aws.cache().default_image.clone() {
         return Ok(id);
     }
     let id = aws.find(DEFAULT_RELEASE).await?;
-    *lock(&aws.default_image) = Some(id.clone());
+    aws.cache().default_image = Some(id.clone());
     Ok(id)
 }
 
 /// The root volume of an image. The result is cached.
 pub(crate) async fn root_volume_of(aws: &AwsProvider, id: &str) -> Result<RootVolume, Failure> {
-    if let Some(root) = lock(&aws.root_volumes).get(id) {
+    if let Some(root) = aws.cache().root_volumes.get(id) {
         return Ok(root.clone());
     }
-    let found = aws.ec2.describe_images().image_ids(id).send().await.map_err(api_error("DescribeImages"));
-    let found = match found {
-        Err(fault) if fault.has_code(&["InvalidAMIID*"]) => None,
-        found => found?
-            .images
-            .unwrap_or_default()
-            .into_iter()
-            .find(|image| image.state() == Some(&ImageState::Available)),
-    };
-    let image = found.ok_or_else(|| {
+    let call = aws.ec2.describe_images().image_ids(id);
+    let found = call.send().await.tolerate("DescribeImages", &["InvalidAMIID*"])?;
+    let images = found.and_then(|found| found.images).unwrap_or_default();
+    let available = images.into_iter().find(|image| image.state() == Some(&ImageState::Available));
+    let image = available.ok_or_else(|| {
         invalid(format!("image `{id}` does not exist in the region"))
             .with_hint("run `castrum upgrade --images` to pin the newest image")
     })?;
     let root = root(&image);
-    lock(&aws.root_volumes).insert(id.to_owned(), root.clone());
+    aws.cache().root_volumes.insert(id.to_owned(), root.clone());
     Ok(root)
 }
 

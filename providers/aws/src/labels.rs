@@ -12,14 +12,13 @@ const SPEC: &str = "castrum-spec";
 const PART: &str = "castrum-part";
 /// The tag that records the applied configuration, for drift detection.
 const STATE: &str = "castrum-state";
-/// The ID of the resource itself. A copy has another ID than its copied tag says, which proves that Castrum did not create it.
+/// The tag for the object's own AWS ID. A copy inherits the tag but gets a new ID, which shows that Castrum did not create it.
 const ID: &str = "castrum-id";
 /// The value of [`ID`] from the call that creates a resource until the end of its `ensure`.
 const PENDING: &str = "pending";
 /// The display name in the AWS console.
 const NAME: &str = "Name";
 
-/// The tags of one AWS object.
 pub(crate) type Tags = BTreeMap<&'static str, String>;
 
 /// The parsed tags of an AWS object that belongs to this cluster.
@@ -27,7 +26,6 @@ pub(crate) type Tags = BTreeMap<&'static str, String>;
 pub(crate) struct OwnerTags {
     /// The resource that the object is part of.
     pub(crate) path: ResourcePath,
-    /// The digest of the spec.
     pub(crate) spec: Option<Digest>,
     /// The applied configuration, for drift detection.
     pub(crate) state: Option<String>,
@@ -58,7 +56,6 @@ pub(crate) fn with_state(mut tags: Tags, state: &str) -> Tags {
     tags
 }
 
-/// Adds the ID tag.
 pub(crate) fn with_id(mut tags: Tags, id: &str) -> Tags {
     tags.insert(ID, id.to_owned());
     tags
@@ -117,7 +114,6 @@ impl OwnerTags {
     }
 }
 
-/// Converts tags to the EC2 API type.
 pub(crate) fn ec2_tags(tags: &Tags) -> Vec<Tag> {
     tags.iter().map(|(key, value)| Tag::builder().key(*key).value(value).build()).collect()
 }
@@ -127,8 +123,7 @@ pub(crate) fn tagged(kind: ResourceType, tags: &Tags) -> TagSpecification {
     TagSpecification::builder().resource_type(kind).set_tags(Some(ec2_tags(tags))).build()
 }
 
-/// The tags for creating a resource that proves its ownership by the ID tag; `AwsProvider::retag` completes
-/// them.
+/// The creation tags, with the ID tag set to [`PENDING`]. `AwsProvider::retag` later writes the real ID.
 pub(crate) fn pending(kind: ResourceType, tags: &Tags) -> TagSpecification {
     tagged(kind, &with_id(tags.clone(), PENDING))
 }

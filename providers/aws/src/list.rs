@@ -2,24 +2,25 @@
 
 use aws_sdk_ec2::types::{
     Address, Filter, Instance, InstanceState, InstanceStateName, InternetGateway, KeyPairInfo, NatGateway,
-    PlacementGroup, Reservation, RouteTable, SecurityGroup, Subnet, Tag, Volume, Vpc,
+    PlacementGroup, RouteTable, SecurityGroup, Subnet, Tag, Volume, Vpc,
 };
 use castrum_model::names::ResourcePath;
 use castrum_provider::{CLUSTER_LABEL, Failure, RESOURCE_LABEL};
 
-use crate::failure::api_error;
+use crate::failure::{SdkResult, not_ready};
 use crate::labels::OwnerTags;
-use crate::site::{AwsProvider, lock};
+use crate::site::AwsProvider;
 
 /// The part name of a machine's instance, used in its tags and its client token.
 pub(crate) const INSTANCE: &str = "instance";
 
+/// The result of listing one type of AWS object.
+pub(crate) type Listing<T> = Result<Vec<OwnedObject<T>>, Failure>;
+
 /// An AWS object that belongs to this cluster. One resource may consist of several.
 #[derive(Debug, Clone)]
 pub(crate) struct OwnedObject<T> {
-    /// The parsed tags.
     pub(crate) label: OwnerTags,
-    /// The AWS id.
     pub(crate) id: String,
     /// The object as the API returned it.
     pub(crate) inner: T,
@@ -30,12 +31,11 @@ pub(crate) struct OwnedObject<T> {
 pub(crate) enum Scope<'a> {
     /// All of the cluster's resources at this site.
     All,
-    /// One resource.
     One(&'a ResourcePath),
 }
 
 impl Scope<'_> {
-    fn includes(self, aws: &AwsProvider, path: &ResourcePath) -> bool {
+    pub(crate) fn includes(self, aws: &AwsProvider, path: &ResourcePath) -> bool {
         match self {
             Self::All => path.site == aws.site,
             Self::One(one) => path == one,
@@ -46,12 +46,6 @@ impl Scope<'_> {
 /// A filter on one value of one property.
 pub(crate) fn filter(name: &str, value: &str) -> Filter {
     Filter::builder().name(name).values(value).build()
-}
-
-/// A filter for instances that are neither terminated nor shutting down.
-pub(crate) fn not_terminated() -> Filter {
-    let living = ["pending", "running", "stopping", "stopped"].map(str::to_owned).to_vec();
-    Filter::builder().name("instance-state-name").set_values(Some(living)).build()
 }
 
 /// The objects that Castrum created, without copies that merely have the same tags.
@@ -73,18 +67,15 @@ fn labelled<T>(
     objects: Vec<T>,
     tags_and_id: impl Fn(&T) -> (&[Tag], Option<&str>),
 ) -> Vec<OwnedObject<T>> {
-    let mut parts: Vec<OwnedObject<T>> = objects
-        .into_iter()
-        .filter_map(|it| {
-            let (tags, id) = tags_and_id(&it);
-            let pairs = tags.iter().filter_map(|tag| Some((tag.key()?, tag.value()?)));
-            let label = OwnerTags::read(&aws.cluster, pairs)?;
-            // Verify the tags instead of trusting the server-side filter.
-            scope.includes(aws, &label.path).then_some(())?;
-            let id = id.filter(|id| !id.is_empty() && !aws.is_deleted(id))?.to_owned();
-            Some(OwnedObject { label, id, inner: it })
-        })
-        .collect();
+    let parse = |inner: T| {
+        let (tags, id) = tags_and_id(&inner);
+        let pairs = tags.iter().filter_map(|tag| Some((tag.key()?, tag.value()?)));
+        // Verify the tags instead of trusting the server-side filter.
+        let label = OwnerTags::read(&aws.cluster, pairs).filter(|label| scope.includes(aws, &label.path))?;
+        let id = id.filter(|id| !id.is_empty() && !aws.cache().deleted_ids.contains(*id))?.to_owned();
+        Some(OwnedObject { label, id, inner })
+    };
+    let mut parts: Vec<_> = objects.into_iter().filter_map(parse).collect();
     parts.sort_by(|one, other| one.id.cmp(&other.id));
     parts
 }
@@ -94,10 +85,9 @@ macro_rules! paged {
         impl AwsProvider {
             $(
                 #[doc = concat!("The cluster's objects that ", $operation, " returns.")]
-                pub(crate) async fn $list(&self, scope: Scope<'_>) -> Result<Vec<OwnedObject<$type>>, Failure> {
+                pub(crate) async fn $list(&self, scope: Scope<'_>) -> Listing<$type> {
                     let call = self.ec2.$call().set_filters(Some(self.filters(scope)));
-                    let found: Result<Vec<$type>, _> = call.into_paginator().items().send().collect().await;
-                    let found = found.map_err(api_error($operation))?;
+                    let found = call.into_paginator().items().send().try_collect().await.classify($operation)?;
                     Ok(owned(self, scope, found, |object| (object.tags(), object.$id())))
                 }
             )*
@@ -124,86 +114,86 @@ impl AwsProvider {
     }
 
     /// Data volumes. Castrum creates them empty, so one with a source is a copy even if its ID tag is still pending.
-    pub(crate) async fn volumes(&self, scope: Scope<'_>) -> Result<Vec<OwnedObject<Volume>>, Failure> {
-        let has_source =
-            |it: &Volume| [it.snapshot_id(), it.source_volume_id()].iter().flatten().any(|id| !id.is_empty());
+    pub(crate) async fn volumes(&self, scope: Scope<'_>) -> Listing<Volume> {
+        let has_source = |item: &Volume| {
+            [item.snapshot_id(), item.source_volume_id()].iter().flatten().any(|id| !id.is_empty())
+        };
         let mut volumes = self.tagged_volumes(scope).await?;
         volumes.retain(|volume| !(volume.label.is_pending() && has_source(&volume.inner)));
         Ok(volumes)
     }
 
     /// NAT gateways, including deleted ones, which AWS lists for about an hour.
-    pub(crate) async fn nat_gateways(
-        &self,
-        scope: Scope<'_>,
-    ) -> Result<Vec<OwnedObject<NatGateway>>, Failure> {
+    pub(crate) async fn nat_gateways(&self, scope: Scope<'_>) -> Listing<NatGateway> {
         let call = self.ec2.describe_nat_gateways().set_filter(Some(self.filters(scope)));
-        let found: Result<Vec<NatGateway>, _> = call.into_paginator().items().send().collect().await;
-        let found = found.map_err(api_error("DescribeNatGateways"))?;
-        Ok(owned(self, scope, found, |it| (it.tags(), it.nat_gateway_id())))
+        let found =
+            call.into_paginator().items().send().try_collect().await.classify("DescribeNatGateways")?;
+        Ok(owned(self, scope, found, |item| (item.tags(), item.nat_gateway_id())))
     }
 
     /// Instances, including terminated ones, which AWS lists for about an hour.
-    pub(crate) async fn instances(&self, scope: Scope<'_>) -> Result<Vec<OwnedObject<Instance>>, Failure> {
+    pub(crate) async fn instances(&self, scope: Scope<'_>) -> Listing<Instance> {
         let mut found = self.describe_instances(self.filters(scope)).await?;
         for instance in &mut found {
-            // Keep it in the list, because its client token must not be reused.
-            if instance.instance_id().is_some_and(|id| lock(&self.terminated).contains(id)) {
+            // Correct a stale state, but keep the instance listed so that its client token is not reused.
+            if instance.instance_id().is_some_and(|id| self.cache().terminated.contains(id)) {
                 instance.state = Some(InstanceState::builder().name(InstanceStateName::Terminated).build());
             }
         }
-        let mut instances = owned(self, scope, found, |it| (it.tags(), it.instance_id()));
+        let mut instances = owned(self, scope, found, |item| (item.tags(), item.instance_id()));
         // While the ID tag is pending, the client token distinguishes the instance from a clone.
-        let has_our_token =
-            |it: &Instance| it.client_token().is_some_and(|token| token.contains(&format!("-{INSTANCE}-")));
+        let has_our_token = |item: &Instance| {
+            item.client_token().is_some_and(|token| token.contains(&format!("-{INSTANCE}-")))
+        };
         instances.retain(|instance| !instance.label.is_pending() || has_our_token(&instance.inner));
         Ok(instances)
     }
 
-    /// The id of any non-terminated instance that matches the filter, regardless of its owner.
-    pub(crate) async fn find_any_instance(&self, condition: Filter) -> Result<Option<String>, Failure> {
-        let found = self.describe_instances(vec![condition, not_terminated()]).await?;
-        Ok(found.into_iter().find_map(|instance| instance.instance_id))
+    /// Fails with `NotReady` if any live instance, whoever owns it, matches `condition` and so uses `path`.
+    pub(crate) async fn require_no_instance(
+        &self,
+        path: &ResourcePath,
+        condition: Filter,
+    ) -> Result<(), Failure> {
+        let states = ["pending", "running", "stopping", "stopped"].map(str::to_owned).to_vec();
+        let is_live = Filter::builder().name("instance-state-name").set_values(Some(states)).build();
+        let found = self.describe_instances(vec![condition, is_live]).await?;
+        let user = found.into_iter().find_map(|instance| instance.instance_id);
+        user.map_or(Ok(()), |id| Err(not_ready(format!("`{path}` is in use by instance {id}"))))
     }
 
     async fn describe_instances(&self, filters: Vec<Filter>) -> Result<Vec<Instance>, Failure> {
         let call = self.ec2.describe_instances().set_filters(Some(filters));
-        let found: Result<Vec<Reservation>, _> = call.into_paginator().items().send().collect().await;
-        let found = found.map_err(api_error("DescribeInstances"))?;
+        let found = call.into_paginator().items().send().try_collect().await.classify("DescribeInstances")?;
         Ok(found.into_iter().flat_map(|reservation| reservation.instances.unwrap_or_default()).collect())
     }
 
-    /// Elastic IP addresses.
-    pub(crate) async fn addresses(&self, scope: Scope<'_>) -> Result<Vec<OwnedObject<Address>>, Failure> {
+    pub(crate) async fn addresses(&self, scope: Scope<'_>) -> Listing<Address> {
         let call = self.ec2.describe_addresses().set_filters(Some(self.filters(scope)));
-        let found = call.send().await.map_err(api_error("DescribeAddresses"))?;
+        let found = call.send().await.classify("DescribeAddresses")?;
         let found = found.addresses.unwrap_or_default();
-        Ok(owned(self, scope, found, |it| (it.tags(), it.allocation_id())))
+        Ok(owned(self, scope, found, |item| (item.tags(), item.allocation_id())))
     }
 
-    /// Key pairs.
-    pub(crate) async fn keys(&self, scope: Scope<'_>) -> Result<Vec<OwnedObject<KeyPairInfo>>, Failure> {
+    pub(crate) async fn keys(&self, scope: Scope<'_>) -> Listing<KeyPairInfo> {
         let call = self.ec2.describe_key_pairs().set_filters(Some(self.filters(scope)));
-        let found = call.include_public_key(true).send().await.map_err(api_error("DescribeKeyPairs"))?;
+        let found = call.include_public_key(true).send().await.classify("DescribeKeyPairs")?;
         let found = found.key_pairs.unwrap_or_default();
-        let mut keys = labelled(self, scope, found, |it| (it.tags(), it.key_pair_id()));
-        // Names are unique in a region, so a copy has a different name.
+        let mut keys = labelled(self, scope, found, |item| (item.tags(), item.key_pair_id()));
+        // Drop copies: names are unique in a region, so a copy has a different name.
         keys.retain(|key| key.inner.key_name() == Some(&self.name(&key.label.path)));
         Ok(keys)
     }
 
     /// Placement groups that are not being deleted.
-    pub(crate) async fn placements(
-        &self,
-        scope: Scope<'_>,
-    ) -> Result<Vec<OwnedObject<PlacementGroup>>, Failure> {
+    pub(crate) async fn placements(&self, scope: Scope<'_>) -> Listing<PlacementGroup> {
         let call = self.ec2.describe_placement_groups().set_filters(Some(self.filters(scope)));
-        let found = call.send().await.map_err(api_error("DescribePlacementGroups"))?;
+        let found = call.send().await.classify("DescribePlacementGroups")?;
         let mut found = found.placement_groups.unwrap_or_default();
         found.retain(|group| group.state().is_none_or(|state| !state.as_str().starts_with("delet")));
         // Instances refer to a placement group by name, so the name serves as its id.
-        let mut groups = labelled(self, scope, found, |it| (it.tags(), it.group_name()));
-        // Names are unique in a region, so a copy has a different name.
+        let mut groups = labelled(self, scope, found, |item| (item.tags(), item.group_name()));
+        // Drop copies: names are unique in a region, so a copy has a different name.
         groups.retain(|group| group.id == self.name(&group.label.path));
         Ok(groups)
     }

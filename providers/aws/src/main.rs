@@ -1,7 +1,6 @@
 //! The `aws` provider executable. Manages EC2 instances and their supporting resources for one site of one
 //! cluster.
 
-mod client;
 mod failure;
 mod images;
 mod labels;
@@ -23,5 +22,5 @@ use castrum_provider::ProviderMetadata;
 fn main() -> ExitCode {
     let info =
         ProviderMetadata { name: "aws", version: env!("CARGO_PKG_VERSION"), validate: validate::validate };
-    castrum_provider::run(info, provider::open)
+    castrum_provider::run(info, site::AwsProvider::open)
 }

@@ -1,24 +1,20 @@
 //! Lists all resources of the site, with one concurrent listing per AWS type. A failed listing hides only its own kinds.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use aws_sdk_ec2::types::{InternetGateway, NatGateway, RouteTable, Subnet, Vpc};
-use castrum_model::names::{ResourceKind, ResourcePath, Timestamp};
+use castrum_model::names::{ResourceKind, ResourcePath};
 use castrum_provider::{Failure, Observation, ObservedResource, UnobservedSite, now};
 
-use crate::list::{OwnedObject, Scope};
+use crate::list::{Listing, OwnedObject, Scope};
 use crate::resources::load_balancer::list::Balancers;
 use crate::resources::machine::attachments::RelatedListings;
 use crate::resources::subnet::nat;
 use crate::resources::{address, firewall, key, load_balancer, machine, network, placement, subnet, volume};
 use crate::site::AwsProvider;
 
-/// Collects the results of the listings.
-struct ObservationBuilder<'a> {
-    aws: &'a AwsProvider,
-    resources: BTreeMap<ResourcePath, ObservedResource>,
-    unobserved: Vec<(ResourceKind, Failure)>,
-}
+/// The resources of one kind, or the failure of a listing that the kind needs.
+type Statuses = Result<Vec<ObservedResource>, Failure>;
 
 /// The distinct resource paths of one kind in `parts`.
 fn paths<T>(kind: ResourceKind, parts: &[OwnedObject<T>]) -> BTreeSet<ResourcePath> {
@@ -28,51 +24,6 @@ fn paths<T>(kind: ResourceKind, parts: &[OwnedObject<T>]) -> BTreeSet<ResourcePa
 /// The parts of one resource.
 fn parts_of<T: Clone>(path: &ResourcePath, parts: &[OwnedObject<T>]) -> Vec<OwnedObject<T>> {
     parts.iter().filter(|part| part.label.path == *path).cloned().collect()
-}
-
-impl ObservationBuilder<'_> {
-    fn add(&mut self, observed: Option<ObservedResource>) {
-        if let Some(observed) = observed {
-            self.resources.insert(observed.path.clone(), observed);
-        }
-    }
-
-    fn add_kind<T: Clone>(
-        &mut self,
-        kind: ResourceKind,
-        listed: Result<&[OwnedObject<T>], &Failure>,
-        status_of: impl Fn(&AwsProvider, &ResourcePath, &[OwnedObject<T>]) -> Option<ObservedResource>,
-    ) {
-        match listed {
-            Err(failure) => self.unobserved.push((kind, failure.clone())),
-            Ok(parts) => {
-                for path in paths(kind, parts) {
-                    self.add(status_of(self.aws, &path, &parts_of(&path, parts)));
-                }
-            }
-        }
-    }
-
-    /// Builds the observation. If every listing failed, reports the whole site as unobserved.
-    fn observation(self, identity: String, taken_at: Timestamp) -> Observation {
-        let site = &self.aws.site;
-        let all_failed = self.unobserved.len() == KINDS.len();
-        let unobserved = match self.unobserved.first() {
-            Some((_, failure)) if all_failed => {
-                vec![UnobservedSite { site: site.clone(), kind: None, reason: failure.message.clone() }]
-            }
-            _ => {
-                let all = self.unobserved.iter();
-                all.map(|(kind, failure)| UnobservedSite {
-                    site: site.clone(),
-                    kind: Some(*kind),
-                    reason: failure.message.clone(),
-                })
-                .collect()
-            }
-        };
-        Observation { resources: self.resources, unobserved, identity: Some(identity), taken_at }
-    }
 }
 
 /// The resource kinds that this provider supports.
@@ -88,35 +39,14 @@ pub(crate) const KINDS: [ResourceKind; 9] = [
     ResourceKind::Machine,
 ];
 
-fn all<T>(listed: &Result<Vec<OwnedObject<T>>, Failure>) -> Result<&[OwnedObject<T>], &Failure> {
-    listed.as_ref().map(Vec::as_slice)
-}
-
 /// Lists all of the cluster's resources at the site.
 pub(crate) async fn observe(aws: &AwsProvider) -> Observation {
     let (taken_at, scope) = (now(), Scope::All);
     let identity = match aws.identity().await {
         Ok(identity) => identity,
-        Err(failure) => {
-            let unobserved =
-                vec![UnobservedSite { site: aws.site.clone(), kind: None, reason: failure.message }];
-            return Observation { unobserved, taken_at, ..Observation::default() };
-        }
+        Err(failure) => return Observation::failed(&aws.site, failure.message, taken_at),
     };
-    let (
-        vpcs,
-        internet,
-        tables,
-        subnets,
-        nats,
-        groups,
-        addresses,
-        keys,
-        placements,
-        volumes,
-        instances,
-        balancers,
-    ) = tokio::join!(
+    let (vpcs, gateways, tables, subnets, nats, groups, addresses, keys, placements, volumes, instances, elb) = tokio::join!(
         aws.vpcs(scope),
         aws.internet_gateways(scope),
         aws.route_tables(scope),
@@ -130,87 +60,91 @@ pub(crate) async fn observe(aws: &AwsProvider) -> Observation {
         aws.instances(scope),
         load_balancer::list::list(aws, scope),
     );
-    let mut builder = ObservationBuilder { aws, resources: BTreeMap::new(), unobserved: Vec::new() };
-    builder.networks(all(&vpcs), all(&internet), all(&tables));
-    builder.subnets(all(&subnets), all(&nats), all(&tables));
-    builder.add_kind(ResourceKind::Address, all(&addresses), address::status_of);
-    builder.add_kind(ResourceKind::Firewall, all(&groups), firewall::status_of);
-    builder.add_kind(ResourceKind::Key, all(&keys), key::status_of);
-    builder.add_kind(ResourceKind::Placement, all(&placements), placement::status_of);
-    builder.add_kind(ResourceKind::Volume, all(&volumes), volume::status_of);
-    builder.balancers(balancers.as_ref());
-    let related =
-        RelatedListings { addresses: addresses.as_deref().ok(), balancers: balancers.as_ref().ok() };
-    builder.add_kind(ResourceKind::Machine, all(&instances), |aws, path, parts| {
-        machine::status_of(aws, path, parts, related)
-    });
-    builder.observation(identity, taken_at)
+    let related = RelatedListings { addresses: addresses.as_deref().ok(), balancers: elb.as_ref().ok() };
+    let results = [
+        (ResourceKind::Network, network_statuses(aws, vpcs, gateways, tables.clone())),
+        (ResourceKind::Subnet, subnet_statuses(aws, subnets, nats, tables)),
+        statuses(aws, ResourceKind::Address, addresses.clone(), address::status_of),
+        statuses(aws, ResourceKind::Firewall, groups, firewall::status_of),
+        statuses(aws, ResourceKind::Key, keys, key::status_of),
+        statuses(aws, ResourceKind::Placement, placements, placement::status_of),
+        statuses(aws, ResourceKind::Volume, volumes, volume::status_of),
+        (ResourceKind::LoadBalancer, elb.clone().map(|listed| balancer_statuses(aws, &listed))),
+        statuses(aws, ResourceKind::Machine, instances, |aws, path, parts| {
+            machine::status_of(aws, path, parts, related)
+        }),
+    ];
+    let mut observation = Observation { identity: Some(identity), taken_at, ..Observation::default() };
+    let Observation { resources, unobserved, .. } = &mut observation;
+    for (kind, result) in results {
+        match result {
+            Ok(found) => resources.extend(found.into_iter().map(|status| (status.path.clone(), status))),
+            Err(Failure { message: reason, .. }) => {
+                unobserved.push(UnobservedSite { site: aws.site.clone(), kind: Some(kind), reason });
+            }
+        }
+    }
+    if unobserved.len() == KINDS.len() {
+        // Every listing failed, so report the whole site once.
+        unobserved.truncate(1);
+        unobserved[0].kind = None;
+    }
+    observation
 }
 
-type Listed<'a, T> = Result<&'a [OwnedObject<T>], &'a Failure>;
+/// The resources of a kind that consists of one type of AWS object.
+fn statuses<T: Clone>(
+    aws: &AwsProvider,
+    kind: ResourceKind,
+    listing: Listing<T>,
+    status_of: impl Fn(&AwsProvider, &ResourcePath, &[OwnedObject<T>]) -> Option<ObservedResource>,
+) -> (ResourceKind, Statuses) {
+    let statuses = listing.map(|all| {
+        paths(kind, &all).iter().filter_map(|path| status_of(aws, path, &parts_of(path, &all))).collect()
+    });
+    (kind, statuses)
+}
 
-impl ObservationBuilder<'_> {
-    fn networks(
-        &mut self,
-        vpcs: Listed<'_, Vpc>,
-        internet: Listed<'_, InternetGateway>,
-        tables: Listed<'_, RouteTable>,
-    ) {
-        let kind = ResourceKind::Network;
-        let (vpcs, gateways, tables) = match (vpcs, internet, tables) {
-            (Ok(vpcs), Ok(gateways), Ok(tables)) => (vpcs, gateways, tables),
-            (Err(failure), ..) | (_, Err(failure), _) | (.., Err(failure)) => {
-                return self.unobserved.push((kind, failure.clone()));
-            }
-        };
-        let mut all = paths(kind, vpcs);
-        all.extend(paths(kind, gateways).into_iter().chain(paths(kind, tables)));
-        for path in all {
-            let (vpcs, gateways, tables) =
-                (parts_of(&path, vpcs), parts_of(&path, gateways), parts_of(&path, tables));
-            self.add(network::status_of(self.aws, &path, &network::Parts { vpcs, gateways, tables }));
-        }
-    }
+fn network_statuses(
+    aws: &AwsProvider,
+    vpcs: Listing<Vpc>,
+    gateways: Listing<InternetGateway>,
+    tables: Listing<RouteTable>,
+) -> Statuses {
+    let (kind, vpcs, gateways, tables) = (ResourceKind::Network, vpcs?, gateways?, tables?);
+    let mut all = paths(kind, &vpcs);
+    all.extend(paths(kind, &gateways).into_iter().chain(paths(kind, &tables)));
+    let parts = |path: &ResourcePath| network::Parts {
+        vpcs: parts_of(path, &vpcs),
+        gateways: parts_of(path, &gateways),
+        tables: parts_of(path, &tables),
+    };
+    Ok(all.iter().filter_map(|path| network::status_of(aws, path, &parts(path))).collect())
+}
 
-    fn subnets(
-        &mut self,
-        subnets: Listed<'_, Subnet>,
-        nats: Listed<'_, NatGateway>,
-        tables: Listed<'_, RouteTable>,
-    ) {
-        let kind = ResourceKind::Subnet;
-        let (subnets, nats, tables) = match (subnets, nats, tables) {
-            (Ok(subnets), Ok(nats), Ok(tables)) => (subnets, nat::live(nats.to_vec()), tables),
-            (Err(failure), ..) | (_, Err(failure), _) | (.., Err(failure)) => {
-                return self.unobserved.push((kind, failure.clone()));
-            }
-        };
-        let mut all = paths(kind, subnets);
-        all.extend(paths(kind, &nats).into_iter().chain(paths(kind, tables)));
-        for path in all {
-            let parts = subnet::Parts {
-                subnets: parts_of(&path, subnets),
-                tables: parts_of(&path, tables),
-                gateways: parts_of(&path, &nats),
-            };
-            self.add(subnet::status_of(self.aws, &path, &parts, tables));
-        }
-    }
+fn subnet_statuses(
+    aws: &AwsProvider,
+    subnets: Listing<Subnet>,
+    nats: Listing<NatGateway>,
+    tables: Listing<RouteTable>,
+) -> Statuses {
+    let (kind, subnets, nats, tables) = (ResourceKind::Subnet, subnets?, nat::live(nats?), tables?);
+    let mut all = paths(kind, &subnets);
+    all.extend(paths(kind, &nats).into_iter().chain(paths(kind, &tables)));
+    let parts = |path: &ResourcePath| subnet::Parts {
+        subnets: parts_of(path, &subnets),
+        tables: parts_of(path, &tables),
+        gateways: parts_of(path, &nats),
+    };
+    Ok(all.iter().filter_map(|path| subnet::status_of(aws, path, &parts(path), &tables)).collect())
+}
 
-    fn balancers(&mut self, listed: Result<&Balancers, &Failure>) {
-        let kind = ResourceKind::LoadBalancer;
-        let listed = match listed {
-            Ok(listed) => listed,
-            Err(failure) => return self.unobserved.push((kind, failure.clone())),
-        };
-        let mut all = paths(kind, &listed.balancers);
-        all.extend(paths(kind, &listed.targets));
-        for path in all {
-            let parts = Balancers {
-                balancers: parts_of(&path, &listed.balancers),
-                targets: parts_of(&path, &listed.targets),
-            };
-            self.add(load_balancer::status_of(self.aws, &path, &parts));
-        }
-    }
+fn balancer_statuses(aws: &AwsProvider, listed: &Balancers) -> Vec<ObservedResource> {
+    let mut all = paths(ResourceKind::LoadBalancer, &listed.balancers);
+    all.extend(paths(ResourceKind::LoadBalancer, &listed.targets));
+    let parts = |path: &ResourcePath| Balancers {
+        balancers: parts_of(path, &listed.balancers),
+        targets: parts_of(path, &listed.targets),
+    };
+    all.iter().filter_map(|path| load_balancer::status_of(aws, path, &parts(path))).collect()
 }

@@ -4,20 +4,18 @@
 use std::collections::BTreeSet;
 
 use aws_sdk_ec2::types::{
-    AccountAttribute, AccountAttributeName, ArchitectureType, IamInstanceProfileSpecification, InstanceType,
-    InstanceTypeInfo, LocationType, VolumeType,
+    AccountAttribute, ArchitectureType, IamInstanceProfileSpecification, InstanceType, InstanceTypeInfo,
+    LocationType, VolumeType,
 };
 use castrum_provider::{Failure, FailureClass, MachineSpec};
 
-use crate::failure::{ApiError, api_error, invalid};
+use crate::failure::{SdkResult, invalid};
 use crate::images::{resolve_image, root_volume_of};
 use crate::list::{Scope, filter};
 use crate::resources::machine::attachments::device;
 use crate::resources::machine::launch::instance_type_for;
 use crate::site::AwsProvider;
 
-/// The error code of a dry run that would have succeeded.
-const ALLOWED: &[&str] = &["DryRunOperation"];
 /// Error codes for missing IAM permissions.
 const DENIED: &[&str] = &["UnauthorizedOperation", "AccessDenied*"];
 
@@ -32,12 +30,8 @@ pub(crate) async fn check(aws: &AwsProvider, machines: &[MachineSpec]) -> Vec<Fa
     findings.extend(check_elastic_ip_quota(aws).await);
     let mut checked = BTreeSet::new();
     for machine in machines {
-        if checked.insert((
-            instance_type_for(aws, machine).ok(),
-            &machine.zone,
-            &machine.image,
-            machine.disks.len(),
-        )) {
+        let instance_type = instance_type_for(aws, machine).ok();
+        if checked.insert((instance_type, &machine.zone, &machine.image, machine.disks.len())) {
             let finding = Box::pin(launchable(aws, machine)).await.err().map(with_default_hint);
             findings.extend(finding.filter(|finding| !findings.contains(finding)));
         }
@@ -58,10 +52,10 @@ async fn launchable(aws: &AwsProvider, machine: &MachineSpec) -> Result<(), Fail
     let Some(name) = &aws.settings.instance_profile else { return Ok(()) };
     let call = aws.ec2.run_instances().image_id(image).instance_type(instance_type).min_count(1).max_count(1);
     let call = call.iam_instance_profile(IamInstanceProfileSpecification::builder().name(name).build());
-    match call.dry_run(true).send().await.map_err(api_error("RunInstances")) {
-        // Other errors are expected, because the dry run names no subnet.
-        Err(fault) if fault.has_code(&["InvalidParameterValue"]) || fault.has_code(DENIED) => {
-            Err(Failure::from(fault)
+    match call.dry_run(true).send().await.classify("RunInstances") {
+        // Report only these errors. Others are expected, because the dry run names no subnet.
+        Err(error) if error.has_code(&["InvalidParameterValue"]) || error.has_code(DENIED) => {
+            Err(Failure::from(error)
                 .with_hint("check that `instanceProfile` exists and that you may pass its role"))
         }
         _ => Ok(()),
@@ -78,10 +72,8 @@ async fn check_instance_type(
             .with_hint("change `instanceType` or `zones` in the blueprint")
     };
     let call = aws.ec2.describe_instance_types().instance_types(name.clone());
-    let types = match call.send().await.map_err(api_error("DescribeInstanceTypes")) {
-        Err(fault) if fault.has_code(&["InvalidInstanceType*"]) => Vec::new(),
-        found => found?.instance_types.unwrap_or_default(),
-    };
+    let found = call.send().await.tolerate("DescribeInstanceTypes", &["InvalidInstanceType*"])?;
+    let types = found.and_then(|found| found.instance_types).unwrap_or_default();
     let Some(processor) = types.first().and_then(InstanceTypeInfo::processor_info) else {
         return Err(unusable("does not exist in the region"));
     };
@@ -91,81 +83,56 @@ async fn check_instance_type(
     let Some(zone) = zone else { return Ok(()) };
     let call = aws.ec2.describe_instance_type_offerings().location_type(LocationType::AvailabilityZone);
     let call = call.filters(filter("instance-type", name.as_str())).filters(filter("location", zone));
-    let offerings: Result<Vec<_>, _> = call.into_paginator().items().send().collect().await;
-    if offerings.map_err(api_error("DescribeInstanceTypeOfferings"))?.is_empty() {
+    let offerings = call.into_paginator().items().send().try_collect().await;
+    if offerings.classify("DescribeInstanceTypeOfferings")?.is_empty() {
         return Err(unusable(&format!("is not offered in the zone `{zone}`")));
     }
     Ok(())
 }
 
 fn with_default_hint(mut failure: Failure) -> Failure {
-    failure
-        .hint
-        .get_or_insert_with(|| "check that the region is correct and reachable from this host".to_owned());
+    let default = "check that the region is correct and reachable from this host";
+    failure.hint.get_or_insert_with(|| default.to_owned());
     failure
 }
 
 async fn zones(aws: &AwsProvider) -> Result<Vec<Failure>, Failure> {
-    let found =
-        aws.ec2.describe_availability_zones().send().await.map_err(api_error("DescribeAvailabilityZones"))?;
+    let found = aws.ec2.describe_availability_zones().send().await.classify("DescribeAvailabilityZones")?;
     let existing: BTreeSet<&str> =
         found.availability_zones().iter().filter_map(|zone| zone.zone_name()).collect();
     let missing = aws.settings.zones.iter().filter(|zone| !existing.contains(zone.as_str()));
-    Ok(missing
-        .map(|zone| {
-            let all: Vec<&str> = existing.iter().copied().collect();
-            let text = format!("zone `{zone}` does not exist in the region");
-            invalid(text).with_hint(format!("choose the site's `zones` from {}", all.join(", ")))
-        })
-        .collect())
+    let hint = format!("choose the site's `zones` from {}", Vec::from_iter(existing.clone()).join(", "));
+    let failure = |zone| invalid(format!("zone `{zone}` does not exist in the region")).with_hint(&hint);
+    Ok(missing.map(failure).collect())
 }
 
 /// Checks IAM permissions with dry runs of the main create calls.
 async fn check_permissions(aws: &AwsProvider) -> Vec<Failure> {
-    let ec2 = &aws.ec2;
-    let image = "ami-00000000000000000";
-    let (vpc, group, address, volume, run) = tokio::join!(
-        async {
-            ec2.create_vpc()
-                .cidr_block("10.0.0.0/16")
-                .dry_run(true)
-                .send()
-                .await
-                .map_err(api_error("CreateVpc"))
-                .err()
-        },
-        async {
-            let call = ec2.create_security_group().group_name("castrum-check").description("castrum-check");
-            call.dry_run(true).send().await.map_err(api_error("CreateSecurityGroup")).err()
-        },
-        async {
-            ec2.allocate_address().dry_run(true).send().await.map_err(api_error("AllocateAddress")).err()
-        },
-        async {
-            let zone = aws.settings.zones.first().cloned().unwrap_or_default();
-            let call = ec2.create_volume().availability_zone(zone).size(1).volume_type(VolumeType::Gp3);
-            call.dry_run(true).send().await.map_err(api_error("CreateVolume")).err()
-        },
-        async {
-            let call = ec2.run_instances().image_id(image).instance_type(InstanceType::T3Micro);
-            let call = call.min_count(1).max_count(1).dry_run(true);
-            call.send().await.map_err(api_error("RunInstances")).err()
-        },
+    let (ec2, zone) = (&aws.ec2, aws.settings.zones.first().cloned().unwrap_or_default());
+    let instance = ec2.run_instances().image_id("ami-00000000000000000").instance_type(InstanceType::T3Micro);
+    let group = ec2.create_security_group().group_name("castrum-check").description("castrum-check");
+    let (vpc, group, address, volume, instance) = tokio::join!(
+        ec2.create_vpc().cidr_block("10.0.0.0/16").dry_run(true).send(),
+        group.dry_run(true).send(),
+        ec2.allocate_address().dry_run(true).send(),
+        ec2.create_volume().availability_zone(zone).size(1).volume_type(VolumeType::Gp3).dry_run(true).send(),
+        instance.min_count(1).max_count(1).dry_run(true).send(),
     );
-    [vpc, group, address, volume, run].into_iter().flatten().filter_map(permission_failure).collect()
-}
-
-/// Returns a failure if the dry run was denied. Any other error means that authorization succeeded.
-fn permission_failure(fault: ApiError) -> Option<Failure> {
-    (!fault.has_code(ALLOWED) && fault.has_code(DENIED)).then(|| with_default_hint(fault.into()))
+    let errors = [
+        vpc.classify("CreateVpc").err(),
+        group.classify("CreateSecurityGroup").err(),
+        address.classify("AllocateAddress").err(),
+        volume.classify("CreateVolume").err(),
+        instance.classify("RunInstances").err(),
+    ];
+    // A dry run always fails. Any error other than a denial means that the call was authorized.
+    let denied = errors.into_iter().flatten().filter(|error| error.has_code(DENIED));
+    denied.map(|error| with_default_hint(error.into())).collect()
 }
 
 /// Checks that the Elastic IP quota allows another address, if the cluster has none yet.
 async fn check_elastic_ip_quota(aws: &AwsProvider) -> Option<Failure> {
-    let call = aws
-        .ec2
-        .describe_account_attributes()
-        .attribute_names(AccountAttributeName::from("vpc-max-elastic-ips"));
+    let call = aws.ec2.describe_account_attributes().attribute_names("vpc-max-elastic-ips".into());
     // Skip the check if the quota cannot be read. Allocating the address reports the error later.
     let limit = call.send().await.ok()?;
     let mut values = limit.account_attributes().iter().flat_map(AccountAttribute::attribute_values);

@@ -2,29 +2,23 @@
 
 use async_trait::async_trait;
 use castrum_model::names::{ResourceKind, ResourcePath, Role};
-use castrum_model::resource::MachineProperty;
+use castrum_model::resource::MachineProperty::{Cpus, Disks, Memory, Zone};
 use castrum_provider::{
-    Capabilities, Change, EnsureRequest, EnsureResponse, Failure, FailureClass, Hello, ImageLookup,
-    MachineSpec, Observation, ObservedResource, PowerControl, Provider, RemoveOutcome, ResourceSpec,
+    Capabilities, Change, EnsureRequest, EnsureResponse, Failure, FailureClass, ImageLookup, MachineSpec,
+    Observation, ObservedResource, PowerControl, Provider, RemoveOutcome, ResourceSpec,
 };
 
 use crate::failure::invalid;
 use crate::resources::machine::launch;
 use crate::resources::{address, firewall, key, load_balancer, machine, network, placement, subnet, volume};
-use crate::settings::Settings;
 use crate::site::AwsProvider;
-use crate::{client, observe, preflight};
-
-/// Builds the provider for the site in `hello`. Loads credentials but changes nothing.
-pub(crate) async fn open(hello: Hello) -> Result<AwsProvider, Failure> {
-    let settings = Settings::read(&hello.settings)?;
-    let clients = client::connect(&settings).await?;
-    Ok(AwsProvider::new(hello.cluster, hello.site, settings, clients))
-}
+use crate::wait::Backoff;
+use crate::{observe, preflight};
 
 impl AwsProvider {
+    /// Creates or updates the resource, then waits until it is ready.
     async fn ensure_resource(&self, request: &EnsureRequest) -> Result<(Change, ObservedResource), Failure> {
-        match &request.spec {
+        let change = match &request.spec {
             ResourceSpec::Network(spec) => network::ensure(self, request, spec).await,
             ResourceSpec::Address => address::ensure(self, request).await,
             ResourceSpec::Subnet(spec) => subnet::ensure(self, request, spec).await,
@@ -39,6 +33,15 @@ impl AwsProvider {
                     format!("cannot create `{}`: provider `aws` only looks up existing images", request.path);
                 Err(Failure::new(FailureClass::Unsupported, text))
             }
+        }?;
+        let (path, mut backoff) = (&request.path, Backoff::new());
+        loop {
+            let note = match Box::pin(self.observe_one(path)).await? {
+                Some(observed) if observed.ready => return Ok((change, observed)),
+                observed => observed.and_then(|observed| observed.note),
+            };
+            let note = note.as_deref().unwrap_or("it is not yet listed by AWS");
+            backoff.wait(|| format!("`{path}` is not ready: {note}")).await?;
         }
     }
 }
@@ -54,13 +57,7 @@ impl Provider for AwsProvider {
             stale_ms: self.settings.stale_ms,
             image_names: true,
             // Changing the instance type requires a stop, and data disks are mounted by user data.
-            immutable: [
-                MachineProperty::Cpus,
-                MachineProperty::Memory,
-                MachineProperty::Disks,
-                MachineProperty::Zone,
-            ]
-            .into(),
+            immutable: [Cpus, Memory, Disks, Zone].into(),
             identity: true,
             machine_settings: Role::ALL
                 .map(|role| (role, launch::machine_settings(&self.settings, role)))
@@ -73,17 +70,13 @@ impl Provider for AwsProvider {
     }
 
     async fn ensure(&self, request: &EnsureRequest) -> Result<EnsureResponse, Failure> {
-        if request.path.kind != request.spec.kind() {
-            return Err(invalid(format!(
-                "`{}` does not match its spec, which is of kind {}",
-                request.path,
-                request.spec.kind()
-            )));
+        let (path, kind) = (&request.path, request.spec.kind());
+        if path.kind != kind {
+            return Err(invalid(format!("`{path}` does not match its spec, which is of kind {kind}")));
         }
-        let lock = self.lock_of(&request.path);
-        let _guard = lock.lock().await;
+        let _guard = self.lock(&request.path).await;
         match self.ensure_resource(request).await {
-            // The tags were written, but a stale listing may still show the old digest.
+            // Report the requested spec digest, because a stale listing may still show the old tag.
             Ok((change, observed)) => Ok(EnsureResponse {
                 change,
                 resource: ObservedResource { spec: Some(request.spec.digest()), ..observed },
@@ -101,9 +94,8 @@ impl Provider for AwsProvider {
     }
 
     async fn remove(&self, path: &ResourcePath) -> Result<RemoveOutcome, Failure> {
-        let lock = self.lock_of(path);
-        let _guard = lock.lock().await;
-        match path.kind {
+        let _guard = self.lock(path).await;
+        let existed = match path.kind {
             ResourceKind::Network => network::remove(self, path).await,
             ResourceKind::Address => address::remove(self, path).await,
             ResourceKind::Subnet => subnet::remove(self, path).await,
@@ -113,8 +105,10 @@ impl Provider for AwsProvider {
             ResourceKind::Volume => volume::remove(self, path).await,
             ResourceKind::LoadBalancer => load_balancer::remove(self, path).await,
             ResourceKind::Machine => machine::remove(self, path).await,
-            ResourceKind::Image => Ok(RemoveOutcome::Absent),
-        }
+            ResourceKind::Image => Ok(false),
+        }?;
+        self.record_removed(path);
+        Ok(if existed { RemoveOutcome::Removed } else { RemoveOutcome::Absent })
     }
 
     fn power(&self) -> Option<&dyn PowerControl> {

@@ -212,7 +212,7 @@ mod tests {
             (json!({ "admin": ["0.0.0.0/0"], "spot": "yes" }), "`spot`", "spot instances"),
             (json!({ "admin": ["0.0.0.0/0"], "image": { "owner": "x" } }), "`image`", "the owner"),
         ] {
-            let failure = read(&wrong).expect_err("it is wrong");
+            let failure = read(&wrong).expect_err("the settings are invalid");
             assert_eq!(failure.class, FailureClass::Invalid);
             assert!(failure.message.contains(expected), "{failure}");
             assert!(failure.hint.as_deref().unwrap_or_default().contains(hint), "{:?}", failure.hint);

@@ -4,16 +4,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use aws_config::retry::RetryConfig;
+use aws_config::timeout::TimeoutConfig;
+use aws_config::{BehaviorVersion, Region};
+use aws_smithy_http_client::tls;
 use castrum_model::names::{ClusterId, ResourceKind, ResourcePath, SiteName};
-use castrum_provider::{EnsureRequest, Failure, idempotency_key};
-use tokio::sync::OnceCell;
+use castrum_provider::{EnsureRequest, Failure, Hello, idempotency_key};
+use tokio::sync::{OnceCell, OwnedMutexGuard};
 
-use crate::client::Clients;
-use crate::failure::{api_error, invalid, not_ready};
+use crate::failure::{SdkResult, invalid, not_ready};
+use crate::images::RootVolume;
 use crate::labels::{self, OwnerTags, Tags, ec2_tags};
 use crate::settings::Settings;
 
-/// How many client tokens a create tries. The token of a deleted object cannot be reused.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// How many idempotency tokens to try when creating an object. The token of a deleted object cannot be reused.
 pub(crate) const MAX_TOKEN_ATTEMPTS: u32 = 16;
 
 /// The provider for one AWS site.
@@ -25,36 +31,54 @@ pub(crate) struct AwsProvider {
     pub(crate) elb: aws_sdk_elasticloadbalancingv2::Client,
     sts: aws_sdk_sts::Client,
     identity: OnceCell<String>,
-    /// Cached AWS ids, by resource path and part.
-    id_cache: Mutex<BTreeMap<(ResourcePath, &'static str), String>>,
-    /// When this process created each object. Listings may not show a new object yet.
-    recently_created: Mutex<BTreeMap<(ResourcePath, &'static str), Instant>>,
-    /// The ids that this process deleted. Listings may still show them.
-    deleted_ids: Mutex<BTreeSet<String>>,
-    /// The instances that this process has observed as terminated.
-    pub(crate) terminated: Mutex<BTreeSet<String>>,
-    /// When each client token was first found to belong to an object that is not listed.
-    unlisted_tokens: Mutex<BTreeMap<String, Instant>>,
-    /// The cached image for machines that specify none.
-    pub(crate) default_image: Mutex<Option<String>>,
-    /// The cached root volume of each image.
-    pub(crate) root_volumes: Mutex<BTreeMap<String, RootVolume>>,
-    locks: Mutex<BTreeMap<ResourcePath, Arc<tokio::sync::Mutex<()>>>>,
+    cache: Mutex<Cache>,
 }
 
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+/// What this process remembers between calls.
+#[derive(Default)]
+pub(crate) struct Cache {
+    /// AWS ids, by resource path and part.
+    ids: BTreeMap<(ResourcePath, &'static str), String>,
+    /// When this process created each object. Listings may not show a new object yet.
+    recently_created: BTreeMap<(ResourcePath, &'static str), Instant>,
+    /// The ids that this process deleted. Listings may still show them, and AWS never reuses ids.
+    pub(crate) deleted_ids: BTreeSet<String>,
+    /// The instances that this process has observed as terminated.
+    pub(crate) terminated: BTreeSet<String>,
+    /// When each client token was first found to belong to an object that is not listed.
+    unlisted_tokens: BTreeMap<String, Instant>,
+    /// The cached image for machines that specify none.
+    pub(crate) default_image: Option<String>,
+    /// The cached root volume of each image.
+    pub(crate) root_volumes: BTreeMap<String, RootVolume>,
+    locks: BTreeMap<ResourcePath, Arc<tokio::sync::Mutex<()>>>,
 }
 
 impl AwsProvider {
-    /// Creates the provider with empty caches.
-    pub(crate) fn new(
-        cluster: ClusterId,
-        site: SiteName,
-        settings: Settings,
-        Clients { ec2, elb, sts }: Clients,
-    ) -> Self {
-        Self {
+    /// Builds the provider for the site in `hello`, from its settings, the environment and the user's AWS profile.
+    pub(crate) async fn open(Hello { cluster, site, settings, .. }: Hello) -> Result<Self, Failure> {
+        let settings = Settings::read(&settings)?;
+        let ring = tls::Provider::Rustls(tls::rustls_provider::CryptoMode::Ring);
+        let timeouts = TimeoutConfig::builder().connect_timeout(CONNECT_TIMEOUT);
+        let mut loader = aws_config::defaults(BehaviorVersion::v2026_01_12())
+            .http_client(aws_smithy_http_client::Builder::new().tls_provider(ring).build_https())
+            // The engine retries, so the SDK must not.
+            .retry_config(RetryConfig::disabled())
+            .timeout_config(timeouts.operation_attempt_timeout(CALL_TIMEOUT).build());
+        if let Some(region) = &settings.region {
+            loader = loader.region(Region::new(region.clone()));
+        }
+        if let Some(endpoint) = &settings.endpoint {
+            loader = loader.endpoint_url(endpoint);
+        }
+        let config = loader.load().await;
+        if config.region().is_none() {
+            return Err(invalid("no region is configured for provider `aws`".to_owned())
+                .with_hint("set `region` for the site, as in `region: eu-central-1`, or set `AWS_REGION`"));
+        }
+        let (ec2, sts) = (aws_sdk_ec2::Client::new(&config), aws_sdk_sts::Client::new(&config));
+        let elb = aws_sdk_elasticloadbalancingv2::Client::new(&config);
+        Ok(Self {
             cluster,
             site,
             settings,
@@ -62,22 +86,18 @@ impl AwsProvider {
             elb,
             sts,
             identity: OnceCell::new(),
-            id_cache: Mutex::default(),
-            recently_created: Mutex::default(),
-            deleted_ids: Mutex::default(),
-            terminated: Mutex::default(),
-            unlisted_tokens: Mutex::default(),
-            default_image: Mutex::default(),
-            root_volumes: Mutex::default(),
-            locks: Mutex::default(),
-        }
+            cache: Mutex::default(),
+        })
+    }
+
+    pub(crate) fn cache(&self) -> MutexGuard<'_, Cache> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The account and the region that the clients use. `GetCallerIdentity` needs no IAM permission.
     pub(crate) async fn identity(&self) -> Result<String, Failure> {
         let read = async || {
-            let caller =
-                self.sts.get_caller_identity().send().await.map_err(api_error("GetCallerIdentity"))?;
+            let caller = self.sts.get_caller_identity().send().await.classify("GetCallerIdentity")?;
             match (caller.account(), self.ec2.config().region()) {
                 (Some(account), Some(region)) => Ok(format!("account {account}, region {region}")),
                 _ => Err(invalid("GetCallerIdentity returned no account".to_owned())),
@@ -86,12 +106,12 @@ impl AwsProvider {
         self.identity.get_or_try_init(read).await.cloned()
     }
 
-    /// The mutex that serializes changes to one resource.
-    pub(crate) fn lock_of(&self, path: &ResourcePath) -> Arc<tokio::sync::Mutex<()>> {
-        Arc::clone(lock(&self.locks).entry(path.clone()).or_default())
+    /// Waits until no other call of this process is changing the resource.
+    pub(crate) async fn lock(&self, path: &ResourcePath) -> OwnedMutexGuard<()> {
+        let mutex = Arc::clone(self.cache().locks.entry(path.clone()).or_default());
+        mutex.lock_owned().await
     }
 
-    /// The path of a resource of this site.
     pub(crate) fn path(&self, kind: ResourceKind, name: &str) -> ResourcePath {
         ResourcePath { site: self.site.clone(), kind, name: name.to_owned() }
     }
@@ -112,38 +132,31 @@ impl AwsProvider {
     }
 
     pub(crate) fn cache_id(&self, path: &ResourcePath, part: &'static str, id: &str) {
-        lock(&self.id_cache).insert((path.clone(), part), id.to_owned());
+        self.cache().ids.insert((path.clone(), part), id.to_owned());
     }
 
     pub(crate) fn cached_id(&self, path: &ResourcePath, part: &'static str) -> Option<String> {
-        lock(&self.id_cache).get(&(path.clone(), part)).cloned()
+        self.cache().ids.get(&(path.clone(), part)).cloned()
     }
 
     /// Drops a resource's cached ids.
     pub(crate) fn forget(&self, path: &ResourcePath) {
-        lock(&self.id_cache).retain(|(known, _), _| known != path);
+        self.cache().ids.retain(|(known, _), _| known != path);
     }
 
-    /// Records that a part was just created.
     pub(crate) fn record_created(&self, path: &ResourcePath, part: &'static str, id: &str) {
-        lock(&self.recently_created).insert((path.clone(), part), Instant::now());
+        self.cache().recently_created.insert((path.clone(), part), Instant::now());
         self.cache_id(path, part, id);
     }
 
-    /// Records that a resource was deleted.
     pub(crate) fn record_removed(&self, path: &ResourcePath) {
-        lock(&self.recently_created).retain(|(fresh, _), _| fresh != path);
+        self.cache().recently_created.retain(|(fresh, _), _| fresh != path);
         self.forget(path);
     }
 
-    /// Records that an object was deleted, so that stale listings of it are ignored. AWS never reuses ids.
+    /// Records that an object was deleted, so that stale listings of it are ignored.
     pub(crate) fn mark_deleted(&self, id: &str) {
-        lock(&self.deleted_ids).insert(id.to_owned());
-    }
-
-    /// Whether this process deleted the object.
-    pub(crate) fn is_deleted(&self, id: &str) -> bool {
-        lock(&self.deleted_ids).contains(id)
+        self.cache().deleted_ids.insert(id.to_owned());
     }
 
     /// How long listings may be out of date.
@@ -151,25 +164,22 @@ impl AwsProvider {
         Duration::from_millis(self.settings.stale_ms)
     }
 
-    /// Fails with `NotReady` if the part was just created, so that a stale listing does not cause a
-    /// duplicate.
+    /// Fails with `NotReady` if the part was just created, so that a stale listing does not cause a duplicate.
     pub(crate) fn require_not_recently_created(
         &self,
         path: &ResourcePath,
         part: &'static str,
     ) -> Result<(), Failure> {
-        let created_at = lock(&self.recently_created).get(&(path.clone(), part)).copied();
-        match created_at {
-            Some(created_at) if created_at.elapsed() < self.consistency_window() => Err(not_ready(format!(
-                "the {part} of `{path}` was just created and is not yet listed by AWS"
-            ))),
-            _ => Ok(()),
+        let created_at = self.cache().recently_created.get(&(path.clone(), part)).copied();
+        if created_at.is_none_or(|at| at.elapsed() >= self.consistency_window()) {
+            return Ok(());
         }
+        Err(not_ready(format!("the {part} of `{path}` was just created and is not yet listed by AWS")))
     }
 
     /// Whether the token's object has been unlisted for so long that it must have been deleted.
     pub(crate) fn is_token_spent(&self, token: &str) -> bool {
-        let since = *lock(&self.unlisted_tokens).entry(token.to_owned()).or_insert_with(Instant::now);
+        let since = *self.cache().unlisted_tokens.entry(token.to_owned()).or_insert_with(Instant::now);
         since.elapsed() >= self.consistency_window() * 6
     }
 
@@ -180,16 +190,7 @@ impl AwsProvider {
         }
         let tags = if label.is_pending() { labels::with_id(tags.clone(), id) } else { tags.clone() };
         let call = self.ec2.create_tags().resources(id).set_tags(Some(ec2_tags(&tags)));
-        call.send().await.map_err(api_error("CreateTags"))?;
+        call.send().await.classify("CreateTags")?;
         Ok(true)
     }
-}
-
-/// The root disk of an image.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct RootVolume {
-    /// The device name.
-    pub(crate) device: String,
-    /// The minimum size in GiB.
-    pub(crate) gib: i32,
 }

@@ -45,12 +45,8 @@ impl StatusBuilder {
 
     /// The status of a resource whose main object is gone, leaving only the object `id`.
     pub(crate) fn remnant(path: &ResourcePath, id: &str, kind: &str) -> Self {
-        Self {
-            path: path.clone(),
-            id: id.to_owned(),
-            spec: None,
-            problems: vec![format!("only its {kind} is left")],
-        }
+        let problems = vec![format!("only its {kind} is left")];
+        Self { path: path.clone(), id: id.to_owned(), spec: None, problems }
     }
 
     /// Records a reason why the resource is not ready.
@@ -90,15 +86,9 @@ impl StatusBuilder {
 
     /// Builds the status. The resource is ready if no problem was recorded.
     pub(crate) fn build(self) -> ObservedResource {
-        let note = (!self.problems.is_empty()).then(|| self.problems.join("; "));
-        ObservedResource {
-            path: self.path,
-            id: self.id,
-            spec: self.spec,
-            ready: self.problems.is_empty(),
-            note,
-            machine: None,
-        }
+        let Self { path, id, spec, problems } = self;
+        let note = (!problems.is_empty()).then(|| problems.join("; "));
+        ObservedResource { path, id, spec, ready: problems.is_empty(), note, machine: None }
     }
 }
 
@@ -118,12 +108,12 @@ mod tests {
     use super::*;
     use crate::labels::{self, OwnerTags};
 
-    fn part(id: &str, it: bool) -> OwnedObject<bool> {
+    fn part(id: &str, used: bool) -> OwnedObject<bool> {
         let path: ResourcePath = "here/network/nodes".parse().expect("a path");
         let cluster = ClusterId::from_bytes([7; 6]);
         let tags = labels::tags(&cluster, &path, &Digest::of(b"spec"), "vpc");
         let label = OwnerTags::read(&cluster, tags.iter().map(|(key, value)| (*key, value.as_str())));
-        OwnedObject { label: label.expect("ours"), id: id.to_owned(), inner: it }
+        OwnedObject { label: label.expect("ours"), id: id.to_owned(), inner: used }
     }
 
     fn keep_order(parts: &[(&str, bool)]) -> Vec<String> {

@@ -27,9 +27,9 @@ fn check_format(name: &str, value: &Value) -> Option<SettingProblem> {
         "region" => is_region(text),
         "endpoint" => {
             let host = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
-            host.is_some_and(|host| is_word(host, ".-_:/[]"))
+            host.is_some_and(|host| has_only(host, ".-_:/[]"))
         }
-        "instanceProfile" => is_word(text, "+=,.@_-"),
+        "instanceProfile" => has_only(text, "+=,.@_-"),
         "instanceType" => match value {
             Value::Object(by_role) => by_role.values().all(is_instance_type),
             other => is_instance_type(other),
@@ -63,7 +63,7 @@ fn check_zones(request: &ValidationRequest) -> Vec<SettingProblem> {
 }
 
 /// Whether `text` is non-empty and has only ASCII letters, digits and characters from `extra`.
-fn is_word(text: &str, extra: &str) -> bool {
+fn has_only(text: &str, extra: &str) -> bool {
     !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || extra.contains(c))
 }
 
@@ -76,7 +76,7 @@ fn is_region(text: &str) -> bool {
 
 fn is_instance_type(value: &Value) -> bool {
     let parts = value.as_str().and_then(|text| text.split_once('.'));
-    parts.is_some_and(|(family, size)| is_word(family, "-") && is_word(size, "-"))
+    parts.is_some_and(|(family, size)| has_only(family, "-") && has_only(size, "-"))
 }
 
 #[cfg(test)]

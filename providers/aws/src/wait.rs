@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use castrum_model::names::ResourcePath;
-use castrum_provider::{Failure, ObservedResource};
+use castrum_provider::Failure;
 use tokio::time::sleep;
 
 use crate::failure::not_ready;
@@ -20,7 +19,6 @@ pub(crate) struct Backoff {
 const MAX_WAIT: Duration = Duration::from_mins(10);
 
 impl Backoff {
-    /// Starts with a short delay.
     pub(crate) fn new() -> Self {
         Self { next: Duration::from_millis(100), spent: Duration::ZERO }
     }
@@ -30,40 +28,30 @@ impl Backoff {
         if self.spent >= MAX_WAIT {
             return Err(not_ready(awaited()));
         }
-        sleep(self.next).await;
-        self.spent += self.next;
-        self.next = (self.next * 3 / 2).min(Duration::from_secs(5));
+        self.sleep(Duration::from_secs(5)).await;
         Ok(())
     }
 
-    /// Sleeps before the caller lists again for a new object. Returns `false` without sleeping once the
-    /// consistency window has passed.
-    pub(crate) async fn wait_for_listing(&mut self, aws: &AwsProvider) -> bool {
-        let within_window = self.spent < aws.consistency_window();
-        if within_window {
-            sleep(self.next).await;
-            self.spent += self.next;
-            self.next = (self.next * 3 / 2).min(Duration::from_secs(2));
-        }
-        within_window
+    async fn sleep(&mut self, max_delay: Duration) {
+        sleep(self.next).await;
+        self.spent += self.next;
+        self.next = (self.next * 3 / 2).min(max_delay);
     }
 }
 
-/// Polls `observe` until the resource at `path` is ready.
-pub(crate) async fn until_ready<F>(
-    path: &ResourcePath,
-    observe: impl Fn() -> F,
-) -> Result<ObservedResource, Failure>
-where
-    F: Future<Output = Result<Option<ObservedResource>, Failure>>,
-{
+/// Calls `list` again while a new object `is_missing` from its result, for at most the site's consistency
+/// window. Returns the last result, in which the object may still be missing.
+pub(crate) async fn relist_while<T, F: Future<Output = Result<T, Failure>>>(
+    aws: &AwsProvider,
+    is_missing: impl Fn(&T) -> bool,
+    list: impl Fn() -> F,
+) -> Result<T, Failure> {
     let mut backoff = Backoff::new();
     loop {
-        let note = match observe().await? {
-            Some(observed) if observed.ready => return Ok(observed),
-            observed => observed.and_then(|observed| observed.note),
-        };
-        let note = note.as_deref().unwrap_or("it is not yet listed by AWS");
-        backoff.wait(|| format!("`{path}` is not ready: {note}")).await?;
+        let listed = list().await?;
+        if !is_missing(&listed) || backoff.spent >= aws.consistency_window() {
+            return Ok(listed);
+        }
+        backoff.sleep(Duration::from_secs(2)).await;
     }
 }

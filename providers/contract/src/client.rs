@@ -5,9 +5,8 @@
 
 pub(crate) mod connection;
 pub(crate) mod executable;
-pub(crate) mod validation;
-
 pub(crate) mod redact;
+pub(crate) mod validation;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,18 +17,16 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use crate::client::connection::{Connection, LogContext, ProcessPipes, handshake};
-use crate::client::redact::Redactor;
-use crate::protocol::{Hello, Method, WireEnsureRequest, WireObservation, describe_json_error};
+use crate::client::connection::{Connection, LogContext, ProcessPipes};
+use crate::protocol::{Hello, Method, WireEnsureRequest, describe_json_error};
 use crate::{
-    Capabilities, EnsureRequest, EnsureResponse, Failure, FailureClass, ImageLookup, MachineSpec,
-    Observation, PowerControl, PowerState, Provider, RemoveOutcome, UnobservedSite, now,
+    Capabilities, EnsureRequest, EnsureResponse, Failure, ImageLookup, MachineSpec, Observation,
+    PowerControl, PowerState, Provider, RemoveOutcome, now,
 };
 
 /// Starts a process that serves a provider.
 #[async_trait]
 pub trait Launcher: Send + Sync {
-    /// The provider's name.
     fn name(&self) -> &str;
     /// Starts a new provider process and returns its pipes.
     async fn launch(&self, context: &LogContext) -> Result<ProcessPipes, Failure>;
@@ -38,7 +35,6 @@ pub trait Launcher: Send + Sync {
 /// Timeouts for calls to a provider process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CallTimeouts {
-    /// Timeout for the handshake.
     pub handshake: Duration,
     /// Timeout for observing, power control, image lookup and preflight.
     pub query: Duration,
@@ -84,27 +80,15 @@ impl ProcessProvider {
         hello: Hello,
         timeouts: CallTimeouts,
     ) -> Result<Self, Failure> {
-        let context = LogContext { name: launcher.name().into(), redactor: Arc::new(Redactor::default()) };
-        let pipes = launcher.launch(&context).await?;
-        let handshaken = handshake(pipes, &hello, context.clone(), timeouts.handshake).await?;
-        let capabilities = handshaken.hello_response.capabilities.to_capabilities(&context.name);
-        let process = Mutex::new(ProcessState {
-            connection: Some(Arc::new(handshaken.connection)),
-            last_start_failure: None,
-        });
-        let launcher: Box<dyn Launcher> = Box::new(launcher);
-        Ok(Self {
-            launcher,
-            hello,
-            timeouts,
-            context,
-            capabilities,
-            version: handshaken.hello_response.version,
-            process,
-        })
+        let context = LogContext::new(&launcher);
+        let (connection, response) =
+            Connection::open(&launcher, &hello, &context, timeouts.handshake).await?;
+        let capabilities = response.capabilities.to_capabilities(&context.name);
+        let process = Mutex::new(ProcessState { connection: Some(connection), last_start_failure: None });
+        let (launcher, version) = (Box::new(launcher), response.version);
+        Ok(Self { launcher, hello, timeouts, context, capabilities, version, process })
     }
 
-    /// The provider's own version.
     pub fn version(&self) -> &str {
         &self.version
     }
@@ -136,68 +120,47 @@ impl ProcessProvider {
     async fn connection(&self) -> Result<Arc<Connection>, Failure> {
         let requested_at = Instant::now();
         let mut process = self.process.lock().await;
-        if let Some(connection) =
-            process.connection.as_ref().filter(|connection| connection.close_reason().is_none())
-        {
+        if let Some(connection) = process.connection.as_ref().filter(|connection| connection.is_open()) {
             return Ok(Arc::clone(connection));
         }
-        if let Some((at, failure)) = process.last_start_failure.as_ref().filter(|(at, _)| *at >= requested_at)
+        if let Some((_, failure)) = process.last_start_failure.as_ref().filter(|(at, _)| *at >= requested_at)
         {
-            tracing::debug!(
-                provider = &*self.context.name,
-                ?at,
-                "reusing the error of a concurrent failed start"
-            );
+            tracing::debug!(provider = &*self.context.name, "reusing the error of a concurrent failed start");
             return Err(failure.clone());
         }
-        match self.restart().await {
-            Ok(connection) => {
-                let connection = Arc::new(connection);
-                process.connection = Some(Arc::clone(&connection));
-                Ok(connection)
-            }
-            Err(failure) => {
-                process.last_start_failure = Some((Instant::now(), failure.clone()));
-                Err(failure)
-            }
+        let restarted = self.restart().await;
+        match &restarted {
+            Ok(connection) => process.connection = Some(Arc::clone(connection)),
+            Err(failure) => process.last_start_failure = Some((Instant::now(), failure.clone())),
         }
+        restarted
     }
 
-    async fn restart(&self) -> Result<Connection, Failure> {
-        let pipes = self.launcher.launch(&self.context).await?;
-        let handshaken = handshake(pipes, &self.hello, self.context.clone(), self.timeouts.handshake).await?;
-        if handshaken.hello_response.capabilities.to_capabilities(&self.context.name) == self.capabilities {
-            return Ok(handshaken.connection);
+    async fn restart(&self) -> Result<Arc<Connection>, Failure> {
+        let (connection, response) =
+            Connection::open(&*self.launcher, &self.hello, &self.context, self.timeouts.handshake).await?;
+        if response.capabilities.to_capabilities(&self.context.name) == self.capabilities {
+            return Ok(connection);
         }
-        // The current plan was computed for the previous capabilities.
-        Err(self.context.failure(FailureClass::Invalid, "reported different capabilities after a restart"))
+        // Refuse the new process, because the current plan was computed for the old capabilities.
+        Err(self.context.invalid("reported different capabilities after a restart"))
     }
 
     async fn call<T: DeserializeOwned>(&self, method: Method, deadline: Duration) -> Result<T, Failure> {
         let connection = self.connection().await?;
         let response = connection.call(&method, deadline).await?;
         serde_json::from_value(response).map_err(|error| {
-            let text = format!(
-                "returned an invalid response to `{}` ({})",
-                method.name(),
-                describe_json_error(&error)
-            );
-            self.context.failure(FailureClass::Invalid, &text)
+            let (name, error) = (method.name(), describe_json_error(&error));
+            self.context.invalid(&format!("returned an invalid response to `{name}` ({error})"))
         })
     }
 
-    fn invalid_response(&self, message: &str) -> Failure {
-        self.context.failure(FailureClass::Invalid, message)
-    }
-
-    async fn try_observe(&self) -> Result<WireObservation, Failure> {
-        let mut observation: WireObservation = self.call(Method::Observe, self.timeouts.query).await?;
+    async fn try_observe(&self) -> Result<Observation, Failure> {
+        let mut observation: Observation = self.call(Method::Observe, self.timeouts.query).await?;
         for (path, resource) in &mut observation.resources {
             if *path != resource.path || path.site != self.hello.site {
-                return Err(self.invalid_response(&format!(
-                    "listed resource `{}` under the key `{path}`",
-                    resource.path
-                )));
+                let text = format!("listed resource `{}` under the key `{path}`", resource.path);
+                return Err(self.context.invalid(&text));
             }
             resource.note = resource.note.take().map(|note| self.context.redactor.redact(&note));
         }
@@ -218,20 +181,8 @@ impl Provider for ProcessProvider {
     async fn observe(&self) -> Observation {
         let taken_at = now();
         match self.try_observe().await {
-            Ok(observation) => Observation {
-                resources: observation.resources,
-                unobserved: observation.unobserved,
-                identity: observation.identity,
-                taken_at,
-            },
-            Err(failure) => {
-                let unobserved = UnobservedSite {
-                    site: self.hello.site.clone(),
-                    kind: None,
-                    reason: failure.message.clone(),
-                };
-                Observation { unobserved: vec![unobserved], taken_at, ..Observation::default() }
-            }
+            Ok(observation) => Observation { taken_at, ..observation },
+            Err(failure) => Observation::failed(&self.hello.site, failure.message, taken_at),
         }
     }
 
@@ -243,10 +194,9 @@ impl Provider for ProcessProvider {
         let mut ensured: EnsureResponse =
             self.call(Method::Ensure { request: wire }, self.timeouts.mutation).await?;
         if ensured.resource.path != request.path {
-            return Err(self.invalid_response(&format!(
-                "returned resource `{}` when asked to ensure `{}`",
-                ensured.resource.path, request.path
-            )));
+            let (returned, requested) = (&ensured.resource.path, &request.path);
+            let text = format!("returned resource `{returned}` when asked to ensure `{requested}`");
+            return Err(self.context.invalid(&text));
         }
         ensured.resource.note = ensured.resource.note.take().map(|note| self.context.redactor.redact(&note));
         Ok(ensured)
@@ -265,9 +215,8 @@ impl Provider for ProcessProvider {
     }
 
     async fn preflight(&self, machines: &[MachineSpec]) -> Vec<Failure> {
-        let found: Result<Vec<Failure>, Failure> =
-            self.call(Method::Preflight { machines: machines.to_vec() }, self.timeouts.query).await;
-        match found {
+        let method = Method::Preflight { machines: machines.to_vec() };
+        match self.call::<Vec<Failure>>(method, self.timeouts.query).await {
             Ok(found) => found.into_iter().map(|failure| self.context.redact_failure(failure)).collect(),
             Err(failure) => vec![failure],
         }
@@ -277,21 +226,18 @@ impl Provider for ProcessProvider {
 #[async_trait]
 impl ImageLookup for ProcessProvider {
     async fn find(&self, release: &str) -> Result<String, Failure> {
-        let method = Method::FindImage { release: release.to_owned() };
-        self.call(method, self.timeouts.query).await
+        self.call(Method::FindImage { release: release.to_owned() }, self.timeouts.query).await
     }
 }
 
 #[async_trait]
 impl PowerControl for ProcessProvider {
     async fn state(&self, machine: &ResourcePath) -> Result<PowerState, Failure> {
-        let method = Method::PowerState { machine: machine.clone() };
-        self.call(method, self.timeouts.query).await
+        self.call(Method::PowerState { machine: machine.clone() }, self.timeouts.query).await
     }
 
     async fn set(&self, machine: &ResourcePath, desired: PowerState) -> Result<(), Failure> {
-        let method = Method::PowerSet { machine: machine.clone(), power: desired };
-        self.call(method, self.timeouts.query).await
+        self.call(Method::PowerSet { machine: machine.clone(), power: desired }, self.timeouts.query).await
     }
 
     async fn kill(&self, machine: &ResourcePath) -> Result<(), Failure> {

@@ -11,6 +11,7 @@ mod lifecycle;
 mod ownership;
 mod power;
 mod suite;
+mod tested;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,8 +23,9 @@ use serde::Serialize;
 
 pub use check::Check;
 pub use suite::Suite;
+use tested::TestedProvider;
 
-use crate::{Failure, ProcessProvider, Provider};
+use crate::{Failure, FailureClass, ProcessProvider, Provider};
 
 /// Opens instances of the provider under test, all for the same site.
 #[async_trait]
@@ -40,9 +42,8 @@ pub trait ProviderFactory: Send + Sync {
 /// An instance of the provider under test.
 #[derive(Clone)]
 pub struct ProviderInstance {
-    /// The provider.
     pub provider: Arc<dyn Provider>,
-    /// The same provider, if it runs in a child process.
+    /// The same provider as `provider`, if it runs in a child process.
     pub process: Option<Arc<ProcessProvider>>,
 }
 
@@ -62,7 +63,6 @@ impl ProviderInstance {
 /// The site, clusters and nodes that the checks may use.
 #[derive(Debug, Clone)]
 pub struct SuiteConfig {
-    /// The site.
     pub site: SiteName,
     /// Two throwaway clusters.
     pub clusters: [ClusterId; 2],
@@ -79,12 +79,9 @@ pub struct SuiteConfig {
 /// The result of one check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct CheckReport {
-    /// The check.
     pub check: Check,
-    /// Whether the check passed.
     #[serde(flatten)]
     pub verdict: Verdict,
-    /// The duration of the check, in milliseconds.
     pub duration_ms: u64,
 }
 
@@ -92,7 +89,6 @@ pub struct CheckReport {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "verdict", content = "reason", rename_all = "kebab-case")]
 pub enum Verdict {
-    /// The provider meets the requirement.
     Ok,
     /// The provider violates the requirement, for the given reason.
     Failed(String),
@@ -100,33 +96,22 @@ pub enum Verdict {
     Skipped(String),
 }
 
-/// Why a check did not pass.
-enum CheckError {
-    Failed(String),
-    Skipped(String),
+/// The result of a check or of one of its steps. An error ends the check early, as failed or skipped.
+type CheckResult<T = ()> = Result<T, Verdict>;
+
+fn failed(reason: impl Into<String>) -> Verdict {
+    Verdict::Failed(reason.into())
 }
 
-type CheckOutcome = Result<(), CheckError>;
-
-impl From<CheckOutcome> for Verdict {
-    fn from(outcome: CheckOutcome) -> Self {
-        match outcome {
-            Ok(()) => Self::Ok,
-            Err(CheckError::Failed(reason)) => Self::Failed(reason),
-            Err(CheckError::Skipped(reason)) => Self::Skipped(reason),
-        }
-    }
-}
-
-fn failed(reason: impl Into<String>) -> CheckError {
-    CheckError::Failed(reason.into())
-}
-
-fn skipped(reason: impl Into<String>) -> CheckError {
-    CheckError::Skipped(reason.into())
+fn skipped(reason: impl Into<String>) -> Verdict {
+    Verdict::Skipped(reason.into())
 }
 
 /// Fails the check with `reason` unless `condition` holds.
-fn require(condition: bool, reason: impl FnOnce() -> String) -> CheckOutcome {
-    if condition { Ok(()) } else { Err(failed(reason())) }
+fn require(condition: bool, reason: impl Into<String>) -> CheckResult {
+    if condition { Ok(()) } else { Err(failed(reason)) }
+}
+
+fn failed_with<T>(result: &Result<T, Failure>, class: FailureClass) -> bool {
+    result.as_ref().is_err_and(|failure| failure.class == class)
 }

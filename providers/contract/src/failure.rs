@@ -1,7 +1,5 @@
 //! Provider errors, classified by what the caller should do about them.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 /// The category of a failure, which decides whether the caller retries.
@@ -22,7 +20,6 @@ pub enum FailureClass {
     Invalid,
     /// The resource belongs to another owner, or its owner cannot be determined.
     NotOwned,
-    /// The provider does not support the operation.
     Unsupported,
 }
 
@@ -35,8 +32,8 @@ impl FailureClass {
 
 /// The error of one provider call. Must not contain secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error("{message}")]
 pub struct Failure {
-    /// The category, which decides whether the call is retried.
     pub class: FailureClass,
     /// One line that names the operation and the cause.
     pub message: String,
@@ -52,21 +49,13 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// A failure of `class`.
     pub fn new(class: FailureClass, message: impl Into<String>) -> Self {
         Self { class, message: message.into(), hint: None, retry_after_ms: None, operation: None }
     }
 
-    /// Adds a hint for the operator.
     #[must_use]
     pub fn with_hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
         self
-    }
-}
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
     }
 }

@@ -20,13 +20,11 @@ use crate::{Failure, FailureClass};
 
 /// The fleet and the clock of a simulated site. See [`Provider::simulation`](crate::Provider::simulation).
 pub struct SimulatedSite {
-    /// The simulated nodes.
     pub fleet: Arc<dyn Fleet>,
-    /// The virtual clock.
     pub clock: Arc<dyn Clock>,
 }
 
-/// The nodes of a cluster.
+/// The engine's connection to the node agents of a cluster.
 #[async_trait]
 pub trait Fleet: Send + Sync {
     /// Sets the nodes' endpoints. Connections to the masters among them are opened and maintained in the
@@ -37,7 +35,7 @@ pub trait Fleet: Send + Sync {
     /// masters.
     async fn wait_for_first_contact(&self);
 
-    /// Installs the agent on a machine, issues its certificate and starts it. Idempotent.
+    /// Installs the node agent on a machine, issues its certificate and starts it. Idempotent.
     async fn enroll(&self, enrollment: &Enrollment) -> Result<(), Failure>;
 
     /// Issues new credentials to a node that joined under a keyring that was lost. The node keeps its
@@ -60,12 +58,12 @@ pub trait Fleet: Send + Sync {
     /// the reason.
     async fn publish(&self, manifests: &[Publication]) -> Result<BTreeMap<NodeName, String>, Failure>;
 
-    /// Asks a master to decommission a node, and returns what remains to be done. May block for a while if
-    /// anything remains.
+    /// Asks a master to perform one step of decommissioning a node. Returns the memberships and tasks that the
+    /// node still has. May block for a while if any remain.
     async fn decommission(
         &self,
         node: &NodeName,
-        leave: DecommissionStep,
+        step: DecommissionStep,
     ) -> Result<DecommissionProgress, Failure>;
 
     /// Waits for at least one event and returns all queued events.
@@ -77,7 +75,6 @@ pub trait Fleet: Send + Sync {
 pub struct NodeEndpoint {
     /// The node, with its address inside the cluster.
     pub peer: Peer,
-    /// The node's role.
     pub role: Role,
     /// The address that is reachable from the CLI's host.
     pub address: IpAddr,
@@ -85,23 +82,19 @@ pub struct NodeEndpoint {
     pub existing: Option<ExistingMachine>,
 }
 
-/// The inputs for installing the agent on a machine.
+/// The inputs for installing the node agent on a machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Enrollment {
-    /// The node and its address.
     pub endpoint: NodeEndpoint,
     /// The masters known so far.
     pub masters: Vec<Peer>,
-    /// The agent binary.
     pub agent: Blob,
 }
 
 /// A manifest to sign and publish for its node.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Publication {
-    /// The manifest.
     pub manifest: Arc<Manifest>,
-    /// The digest of the manifest's content.
     pub content: Digest,
 }
 
@@ -110,9 +103,9 @@ pub struct Publication {
 pub enum FleetEvent {
     /// A node's status report and its age in milliseconds.
     Status(Box<NodeStatus>, u64),
-    /// A master stores a manifest for the node.
+    /// A master reports that it stores this version of the node's manifest.
     Published(NodeName, ManifestVersion),
-    /// The manifest that a master stores for itself.
+    /// The full content of a master's own manifest, as that master stores it.
     MasterManifest(Arc<Manifest>),
     /// A node presented a valid join token and received its certificate.
     Admitted(NodeName),
@@ -123,8 +116,6 @@ pub enum FleetEvent {
 /// The engine's source of time.
 #[async_trait]
 pub trait Clock: Send + Sync {
-    /// The current time.
     fn now(&self) -> Timestamp;
-    /// Waits until `at`.
     async fn sleep_until(&self, at: Timestamp);
 }

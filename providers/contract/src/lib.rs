@@ -84,7 +84,6 @@ pub trait Provider: Send + Sync {
 /// Out-of-band power control for machines.
 #[async_trait]
 pub trait PowerControl: Send + Sync {
-    /// The machine's power state.
     async fn state(&self, machine: &ResourcePath) -> Result<PowerState, Failure>;
     /// Moves the machine to the `desired` state, and succeeds if it is there already. Powering off attempts a
     /// graceful shutdown first.

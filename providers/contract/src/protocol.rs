@@ -10,11 +10,11 @@ use castrum_model::names::{ClusterId, Digest, ResourceKind, ResourcePath, Role, 
 use castrum_model::resource::MachineSettings;
 use castrum_model::settings::SettingProblem;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::{
-    CLUSTER_LABEL, Capabilities, EnsureRequest, Failure, MachineSpec, Observation, ObservedResource,
-    PowerState, RESOURCE_LABEL, ResourceSpec, UnobservedSite, UserData, idempotency_key,
+    CLUSTER_LABEL, Capabilities, EnsureRequest, Failure, MachineSpec, PowerState, RESOURCE_LABEL,
+    ResourceSpec, UserData, idempotency_key,
 };
 
 /// The contract version that this crate implements.
@@ -25,9 +25,7 @@ pub const CONTRACT_VERSION: u32 = 1;
 pub struct Hello {
     /// The contract version that the client implements.
     pub contract: u32,
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The site.
     pub site: SiteName,
     /// The site's `settings` from the blueprint.
     #[serde(default)]
@@ -51,7 +49,7 @@ pub(crate) struct HelloResponse {
 }
 
 /// A provider's response to a rejected `hello`.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Deserialize)]
 pub(crate) struct HelloRejection {
     pub(crate) failure: Failure,
 }
@@ -65,19 +63,14 @@ pub(crate) struct WireCapabilities {
     power: bool,
     #[serde(default, skip_serializing_if = "is_zero")]
     stale_ms: u64,
-    #[serde(default, skip_serializing_if = "is_false")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     image_names: bool,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     immutable: Vec<String>,
-    #[serde(default, skip_serializing_if = "is_false")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     identity: bool,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     machine_settings: BTreeMap<Role, MachineSettings>,
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
-fn is_false(flag: &bool) -> bool {
-    !flag
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
@@ -145,18 +138,9 @@ pub(crate) enum Method {
 
 impl Method {
     /// The method's name in the protocol.
-    pub(crate) fn name(&self) -> &'static str {
-        match self {
-            Self::Observe => "observe",
-            Self::Ensure { .. } => "ensure",
-            Self::Remove { .. } => "remove",
-            Self::PowerState { .. } => "power-state",
-            Self::PowerSet { .. } => "power-set",
-            Self::PowerKill { .. } => "power-kill",
-            Self::Preflight { .. } => "preflight",
-            Self::FindImage { .. } => "find-image",
-            Self::Unknown => "unknown",
-        }
+    pub(crate) fn name(&self) -> String {
+        let call = serde_json::to_value(self).unwrap_or_default();
+        call["method"].as_str().unwrap_or_default().to_owned()
     }
 }
 
@@ -165,9 +149,7 @@ impl Method {
 pub(crate) struct WireEnsureRequest {
     path: ResourcePath,
     spec: ResourceSpec,
-    /// The digest of the spec.
     digest: Digest,
-    /// The idempotency key for creating the resource.
     idempotency_key: String,
     /// The labels that the provider must set on the resource.
     labels: BTreeMap<String, String>,
@@ -177,14 +159,13 @@ pub(crate) struct WireEnsureRequest {
 
 impl WireEnsureRequest {
     pub(crate) fn new(request: &EnsureRequest, cluster: &ClusterId) -> Self {
-        let labels =
-            [(CLUSTER_LABEL, cluster.to_string()), (RESOURCE_LABEL, request.path.to_string())].into_iter();
+        let labels = [(CLUSTER_LABEL, cluster.to_string()), (RESOURCE_LABEL, request.path.to_string())];
         Self {
             path: request.path.clone(),
             spec: request.spec.clone(),
             digest: request.spec.digest(),
             idempotency_key: idempotency_key(cluster, &request.path),
-            labels: labels.map(|(name, value)| (name.to_owned(), value)).collect(),
+            labels: labels.map(|(name, value)| (name.to_owned(), value)).into(),
             user_data: request.user_data.as_ref().map(|user_data| user_data.expose().to_owned()),
         }
     }
@@ -192,92 +173,54 @@ impl WireEnsureRequest {
     /// Returns `None` if the digest does not match, which means that the spec has fields that this version
     /// would silently ignore.
     pub(crate) fn into_request(self) -> Option<EnsureRequest> {
-        let same = self.spec.digest() == self.digest;
-        same.then(|| EnsureRequest {
+        let user_data = self.user_data.map(UserData::new);
+        (self.spec.digest() == self.digest).then_some(EnsureRequest {
             path: self.path,
             spec: self.spec,
-            user_data: self.user_data.map(UserData::new),
+            user_data,
         })
     }
 }
 
-/// The result of `observe`. The client adds the timestamp.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct WireObservation {
-    pub(crate) resources: BTreeMap<ResourcePath, ObservedResource>,
-    #[serde(default)]
-    pub(crate) unobserved: Vec<UnobservedSite>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) identity: Option<String>,
+/// A message from Castrum to a provider.
+#[derive(Serialize)]
+#[serde(tag = "type", rename_all = "kebab-case")]
+pub(crate) enum ClientMessage<'a> {
+    Hello(&'a Hello),
+    /// A `hello` that asks for validation only.
+    #[serde(rename = "hello")]
+    Validate {
+        #[serde(flatten)]
+        hello: &'a Hello,
+        validate: Value,
+    },
+    Call {
+        id: u64,
+        deadline_ms: u64,
+        #[serde(flatten)]
+        method: &'a Method,
+    },
+    Cancel {
+        id: u64,
+    },
+    Shutdown,
 }
 
-impl From<Observation> for WireObservation {
-    fn from(observation: Observation) -> Self {
-        Self {
-            resources: observation.resources,
-            unobserved: observation.unobserved,
-            identity: observation.identity,
-        }
-    }
+/// A message from a provider to Castrum.
+#[derive(Serialize)]
+#[serde(tag = "type", rename_all = "kebab-case")]
+pub(crate) enum ServerMessage<'a> {
+    Hello(HelloResponse),
+    Validated(Validation),
+    Reject { failure: &'a Failure },
+    Response { id: u64, result: &'a Value },
+    Failure { id: u64, failure: &'a Failure },
 }
 
-/// Encodes a message and its type as one line of JSON.
-fn encode(message_type: &str, body: impl Serialize) -> String {
+/// Encodes a message as one line of JSON.
+pub(crate) fn encode(message: &impl Serialize) -> String {
     // Serialization cannot fail: all messages are plain data with string keys.
-    let mut body = serde_json::to_value(body).unwrap_or_default();
-    body["type"] = message_type.into();
-    format!("{body}\n")
-}
-
-pub(crate) fn hello(hello: &Hello) -> String {
-    encode("hello", hello)
-}
-
-/// A `hello` that asks for validation only.
-pub(crate) fn validate(hello: &Hello, zones: &[String]) -> String {
-    let mut body = serde_json::to_value(hello).unwrap_or_default();
-    body["validate"] = json!({ "zones": zones });
-    encode("hello", body)
-}
-
-pub(crate) fn validated(validation: &Validation) -> String {
-    encode("validated", validation)
-}
-
-/// The zones in a `hello` line that asks for validation only; `None` for any other line.
-pub(crate) fn zones_to_validate(line: &[u8]) -> Option<Vec<String>> {
-    let hello: Value = serde_json::from_slice(line).ok()?;
-    Some(Vec::deserialize(&hello.get("validate")?["zones"]).unwrap_or_default())
-}
-
-pub(crate) fn hello_response(welcome: &HelloResponse) -> String {
-    encode("hello", welcome)
-}
-
-pub(crate) fn refuse(failure: &Failure) -> String {
-    encode("reject", json!({ "failure": failure }))
-}
-
-pub(crate) fn call(id: u64, deadline_ms: u64, method: &Method) -> String {
-    let mut body = serde_json::to_value(method).unwrap_or_default();
-    body["id"] = id.into();
-    body["deadline_ms"] = deadline_ms.into();
-    encode("call", body)
-}
-
-pub(crate) fn cancel(id: u64) -> String {
-    encode("cancel", json!({ "id": id }))
-}
-
-pub(crate) fn shutdown() -> String {
-    encode("shutdown", json!({}))
-}
-
-pub(crate) fn response(id: u64, result: &Result<Value, Failure>) -> String {
-    match result {
-        Ok(result) => encode("response", json!({ "id": id, "result": result })),
-        Err(failure) => encode("failure", json!({ "id": id, "failure": failure })),
-    }
+    format!("{}\n", serde_json::to_value(message).unwrap_or_default())
 }
 
 /// Describes a JSON error without quoting the input, which may contain secrets.
@@ -288,7 +231,6 @@ pub(crate) fn describe_json_error(error: &serde_json::Error) -> String {
 /// The part of a blueprint that a provider validates.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ValidationRequest {
-    /// The site's settings.
     pub settings: BTreeMap<String, Value>,
     /// Every zone that the site's settings or its groups name.
     pub zones: Vec<String>,
@@ -303,6 +245,9 @@ pub struct Validation {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default_pool: Option<String>,
 }
+
+/// The hint for a provider and a client with different contract versions.
+pub(crate) const VERSION_HINT: &str = "use provider and Castrum releases with the same contract version";
 
 #[cfg(test)]
 mod tests {

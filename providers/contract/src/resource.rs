@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use castrum_model::names::{ResourcePath, Timestamp};
+use castrum_model::names::{ResourcePath, SiteName, Timestamp};
 pub use castrum_model::resource::{
     Attachments, Capabilities, Egress, FirewallRule, FirewallSpec, ImageSpec, KeySpec, LoadBalancerSpec,
     MachineSpec, NetworkSpec, ObservedMachine, ObservedResource, PowerState, ResourceSpec, SubnetSpec,
@@ -16,23 +16,31 @@ use serde::{Deserialize, Serialize};
 /// The cluster's resources at one site, as returned by one `observe` call.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Observation {
-    /// The resources that exist.
     pub resources: BTreeMap<ResourcePath, ObservedResource>,
     /// The sites or resource kinds that could not be listed, with the reasons.
+    #[serde(default)]
     pub unobserved: Vec<UnobservedSite>,
     /// Identifies the site that was observed, such as an account and a region. Required if
     /// [`Capabilities::identity`] is set, unless the whole site is unobserved.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub identity: Option<String>,
-    /// When the observation started.
+    /// When the observation started. The protocol does not carry this time; the client sets it.
+    #[serde(skip)]
     pub taken_at: Timestamp,
+}
+
+impl Observation {
+    /// The observation of a site whose resources could not be listed at all.
+    pub fn failed(site: &SiteName, reason: String, taken_at: Timestamp) -> Self {
+        let unobserved = vec![UnobservedSite { site: site.clone(), kind: None, reason }];
+        Self { unobserved, taken_at, ..Self::default() }
+    }
 }
 
 /// The desired state of one resource. Not serializable: the protocol has its own type for it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct EnsureRequest {
-    /// The resource's path.
     pub path: ResourcePath,
-    /// The desired properties.
     pub spec: ResourceSpec,
     /// User data for the first boot. Only set for machines, and only read when a machine is created.
     pub user_data: Option<UserData>,
@@ -44,7 +52,6 @@ pub struct EnsureRequest {
 pub struct UserData(String);
 
 impl UserData {
-    /// Wraps rendered user data.
     pub fn new(text: String) -> Self {
         Self(text)
     }
@@ -64,7 +71,6 @@ impl std::fmt::Debug for UserData {
 /// The result of `ensure`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct EnsureResponse {
-    /// Whether anything was changed.
     pub change: Change,
     /// The resource's state after the call.
     pub resource: ObservedResource,
@@ -74,20 +80,15 @@ pub struct EnsureResponse {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Change {
-    /// The resource did not exist and was created.
     Created,
-    /// The resource existed and was updated.
     Changed,
-    /// The resource already matched the request.
     Unchanged,
 }
 
-/// The result of `remove`.
+/// Whether `remove` deleted the resource or found that it did not exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RemoveOutcome {
-    /// The resource existed and was deleted.
     Removed,
-    /// The resource did not exist.
     Absent,
 }

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::Serialize;
+use serde::{Deserialize as _, Serialize};
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite, BufReader};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
@@ -18,17 +18,16 @@ use tokio::time::timeout;
 
 use crate::protocol::framing::{LINE_LIMIT, LineError, next_line, write_lines};
 use crate::protocol::{
-    self, CONTRACT_VERSION, Hello, HelloResponse, Method, WireCapabilities, WireEnsureRequest,
-    WireObservation, describe_json_error,
+    CONTRACT_VERSION, Hello, HelloResponse, Method, ServerMessage, VERSION_HINT, WireCapabilities,
+    describe_json_error, encode,
 };
-use crate::{Failure, FailureClass, ImageLookup, PowerControl, Provider, Validation, ValidationRequest};
+use crate::{Failure, FailureClass, Provider, Validation, ValidationRequest};
 
 /// The name, version and settings validator of a provider executable.
 #[derive(Debug, Clone, Copy)]
 pub struct ProviderMetadata {
     /// The provider's name, as in `castrum-provider-NAME`.
     pub name: &'static str,
-    /// The provider's version.
     pub version: &'static str,
     /// Checks a site's settings without credentials or network access.
     pub validate: fn(&ValidationRequest) -> Validation,
@@ -40,10 +39,8 @@ pub enum ServeError {
     /// Reading the input failed, or a line exceeded the length limit.
     #[error("failed to read the input")]
     Read(#[source] Box<dyn std::error::Error + Send + Sync>),
-    /// The first line was not a valid `hello` message.
     #[error("the input does not start with a valid `hello` message: {0}")]
     InvalidHello(String),
-    /// The provider could not be built from the `hello` message.
     #[error("the provider rejected the `hello` message")]
     Refused(#[source] Failure),
 }
@@ -114,59 +111,57 @@ where
     F: Future<Output = Result<P, Failure>>,
 {
     let Some(first) = next_line(&mut reader, &mut Vec::new(), LINE_LIMIT).await? else { return Ok(()) };
-    let built = match read_hello(&first)? {
-        hello if hello.contract == CONTRACT_VERSION => {
-            if let Some(zones) = protocol::zones_to_validate(&first) {
-                let request = ValidationRequest { settings: hello.settings, zones };
-                let _ = outbox.send(protocol::validated(&(info.validate)(&request)));
-                return Ok(());
-            }
-            build(hello).await
-        }
-        hello => Err(version_mismatch(info, hello.contract)),
+    let (hello, zones_to_validate) = read_hello(&first)?;
+    let built = if hello.contract != CONTRACT_VERSION {
+        Err(version_mismatch(info, hello.contract))
+    } else if let Some(zones) = zones_to_validate {
+        let validation = (info.validate)(&ValidationRequest { settings: hello.settings, zones });
+        let _ = outbox.send(encode(&ServerMessage::Validated(validation)));
+        return Ok(());
+    } else {
+        build(hello).await
     };
     let provider = match built {
         Ok(provider) => provider,
         Err(failure) => {
-            let _ = outbox.send(protocol::refuse(&failure));
+            let _ = outbox.send(encode(&ServerMessage::Reject { failure: &failure }));
             return Err(ServeError::Refused(failure));
         }
     };
-    let _ = outbox.send(protocol::hello_response(&HelloResponse {
+    let _ = outbox.send(encode(&ServerMessage::Hello(HelloResponse {
         contract: CONTRACT_VERSION,
         provider: info.name.to_owned(),
         version: info.version.to_owned(),
         capabilities: WireCapabilities::from_capabilities(&provider.capabilities()),
-    }));
+    })));
     let mut dispatcher =
         Dispatcher { provider: Arc::new(provider), outbox, running: JoinSet::new(), calls: BTreeMap::new() };
     let mut line = Vec::new();
     loop {
         tokio::select! {
             read = next_line(&mut reader, &mut line, LINE_LIMIT) => match read? {
-                Some(line) if !dispatcher.handle_line(&line) => return Ok(()),
-                Some(_) => {}
-                None => return Ok(()),
+                Some(line) if dispatcher.handle_line(&line) => {}
+                _ => return Ok(()),
             },
-            Some(done) = dispatcher.running.join_next_with_id() => dispatcher.finish_call(done),
+            Some(done) = dispatcher.running.join_next() => dispatcher.finish_call(done),
         }
     }
 }
 
-fn read_hello(line: &[u8]) -> Result<Hello, ServeError> {
+/// Parses the `hello` message. Also returns the zones to validate, if the message asks for validation only.
+fn read_hello(line: &[u8]) -> Result<(Hello, Option<Vec<String>>), ServeError> {
     let value: Value = serde_json::from_slice(line)
         .map_err(|error| ServeError::InvalidHello(describe_json_error(&error)))?;
     if value["type"] != "hello" {
         return Err(ServeError::InvalidHello("the first message has another type".to_owned()));
     }
+    let zones = value.get("validate").map(|request| Vec::deserialize(&request["zones"]).unwrap_or_default());
     // Another contract version may have a different `hello` format, so report the version.
-    let version = value["contract"].as_u64();
-    serde_json::from_value(value).map_err(|error| match version {
-        Some(version) => {
-            ServeError::InvalidHello(format!("contract version {version}, {}", describe_json_error(&error)))
-        }
-        None => ServeError::InvalidHello(describe_json_error(&error)),
-    })
+    let version = value["contract"].as_u64().map(|version| format!("contract version {version}, "));
+    let hello = serde_json::from_value(value).map_err(|error| {
+        ServeError::InvalidHello(version.unwrap_or_default() + &describe_json_error(&error))
+    })?;
+    Ok((hello, zones))
 }
 
 fn version_mismatch(info: ProviderMetadata, version: u32) -> Failure {
@@ -174,8 +169,7 @@ fn version_mismatch(info: ProviderMetadata, version: u32) -> Failure {
         "provider `{}` {} implements contract version {CONTRACT_VERSION}, but the client requested version {version}",
         info.name, info.version
     );
-    Failure::new(FailureClass::Unsupported, text)
-        .with_hint("use provider and Castrum releases with the same contract version")
+    Failure::new(FailureClass::Unsupported, text).with_hint(VERSION_HINT)
 }
 
 type CallResult = (u64, Result<Value, Failure>);
@@ -231,31 +225,29 @@ impl<P: Provider + 'static> Dispatcher<P> {
         self.calls.insert(id, self.running.spawn(work));
     }
 
-    fn finish_call(&mut self, done: Result<(tokio::task::Id, CallResult), tokio::task::JoinError>) {
-        match done {
-            Ok((_, (id, result))) => {
-                self.calls.remove(&id);
-                self.respond(id, &result);
-            }
-            Err(error) if error.is_cancelled() => {}
-            Err(error) => {
-                let Some(id) = self.calls.iter().find(|(_, call)| call.id() == error.id()).map(|(id, _)| *id)
-                else {
-                    return;
-                };
-                self.calls.remove(&id);
-                self.respond(id, &Err(invalid("the provider panicked, which is a bug".to_owned())));
-            }
-        }
+    fn finish_call(&mut self, done: Result<CallResult, tokio::task::JoinError>) {
+        let (id, result) = match done {
+            Ok(finished) => finished,
+            Err(error) if error.is_cancelled() => return,
+            Err(error) => match self.calls.iter().find(|(_, call)| call.id() == error.id()) {
+                Some((id, _)) => (*id, Err(invalid("the provider panicked, which is a bug".to_owned()))),
+                None => return,
+            },
+        };
+        self.calls.remove(&id);
+        self.respond(id, &result);
     }
 
     fn respond(&self, id: u64, result: &Result<Value, Failure>) {
-        let mut line = protocol::response(id, result);
+        let mut line = encode(&match result {
+            Ok(result) => ServerMessage::Response { id, result },
+            Err(failure) => ServerMessage::Failure { id, failure },
+        });
         if line.len() > LINE_LIMIT {
             let failure = invalid(format!("the response is longer than {LINE_LIMIT} bytes"));
-            line = protocol::response(id, &Err(failure));
+            line = encode(&ServerMessage::Failure { id, failure: &failure });
         }
-        // Sending fails only if the client has exited, and then the input ends too.
+        // Ignore a failed send: the client has exited, so the input ends too and the server stops.
         let _ = self.outbox.send(line);
     }
 }
@@ -264,39 +256,30 @@ fn invalid(text: String) -> Failure {
     Failure::new(FailureClass::Invalid, text)
 }
 
+fn unsupported(text: &str) -> Failure {
+    Failure::new(FailureClass::Unsupported, text)
+}
+
 async fn perform(provider: &impl Provider, method: Method) -> Result<Value, Failure> {
+    let power =
+        || provider.power().ok_or_else(|| unsupported("this provider does not support power control"));
+    let images =
+        || provider.images().ok_or_else(|| unsupported("this provider does not support image lookup"));
     match method {
-        Method::Observe => value(WireObservation::from(provider.observe().await)),
-        Method::Ensure { request } => value(ensure(provider, *request).await?),
+        Method::Observe => value(provider.observe().await),
+        Method::Ensure { request } => {
+            let text = "the resource has properties that this version of the provider does not support";
+            let outdated = || unsupported(text).with_hint("upgrade the provider");
+            value(provider.ensure(&request.into_request().ok_or_else(outdated)?).await?)
+        }
         Method::Remove { path } => value(provider.remove(&path).await?),
-        Method::PowerState { machine } => value(power(provider)?.state(&machine).await?),
-        Method::PowerSet { machine, power: request } => value(power(provider)?.set(&machine, request).await?),
-        Method::PowerKill { machine } => value(power(provider)?.kill(&machine).await?),
+        Method::PowerState { machine } => value(power()?.state(&machine).await?),
+        Method::PowerSet { machine, power: desired } => value(power()?.set(&machine, desired).await?),
+        Method::PowerKill { machine } => value(power()?.kill(&machine).await?),
         Method::Preflight { machines } => value(provider.preflight(&machines).await),
-        Method::FindImage { release } => value(images(provider)?.find(&release).await?),
-        Method::Unknown => Err(Failure::new(FailureClass::Unsupported, "unknown method")),
+        Method::FindImage { release } => value(images()?.find(&release).await?),
+        Method::Unknown => Err(unsupported("unknown method")),
     }
-}
-
-async fn ensure(
-    provider: &impl Provider,
-    request: WireEnsureRequest,
-) -> Result<crate::EnsureResponse, Failure> {
-    let Some(request) = request.into_request() else {
-        let text = "the resource has properties that this version of the provider does not support";
-        return Err(Failure::new(FailureClass::Unsupported, text).with_hint("upgrade the provider"));
-    };
-    provider.ensure(&request).await
-}
-
-fn power(provider: &impl Provider) -> Result<&dyn PowerControl, Failure> {
-    let none = || Failure::new(FailureClass::Unsupported, "this provider does not support power control");
-    provider.power().ok_or_else(none)
-}
-
-fn images(provider: &impl Provider) -> Result<&dyn ImageLookup, Failure> {
-    let none = || Failure::new(FailureClass::Unsupported, "this provider does not support image lookup");
-    provider.images().ok_or_else(none)
 }
 
 fn value(response: impl Serialize) -> Result<Value, Failure> {

@@ -67,9 +67,10 @@ fn main() -> ExitCode {
             provider_does_not_inherit_the_keyring_passphrase,
         ),
     ];
-    let filters: Vec<String> = std::env::args().skip(1).filter(|word| !word.starts_with('-')).collect();
+    let filters: Vec<String> =
+        std::env::args().skip(1).filter(|argument| !argument.starts_with('-')).collect();
     for (name, test) in tests {
-        if filters.is_empty() || filters.iter().any(|word| name.contains(word.as_str())) {
+        if filters.is_empty() || filters.iter().any(|argument| name.contains(argument.as_str())) {
             test();
             println!("test {name} ... ok");
         }
@@ -93,7 +94,7 @@ fn provider(dir: &tempfile::TempDir) -> Executable {
     std::fs::write(&path, format!("#!/bin/sh\n{PROVIDER_MODE_VAR}=1 exec '{}'\n", binary.display()))
         .expect("written");
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).expect("executable");
-    Executable::all(&[dir.path().to_owned()]).remove("empty").expect("it is found")
+    Executable::all(&[dir.path().to_owned()]).remove("empty").expect("the executable is found")
 }
 
 fn reject_every_setting(request: &ValidationRequest) -> Validation {

@@ -2,18 +2,10 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::{Command, Stdio};
 
-use crate::error::LocalError;
+use crate::process::capture_stdout;
 
-/// The host's apt configuration that `mmdebstrap` needs.
-#[derive(Debug)]
-pub(crate) struct Sources {
-    /// One-line sources (`deb [...] URI SUITE COMPONENT`). They may hold credentials, so they go through a pipe.
-    pub lines: String,
-    /// Options such as proxies.
-    pub options: String,
-}
+use crate::error::{self, Result};
 
 /// One package index, as `apt-get indextargets` lists it.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -26,9 +18,10 @@ struct Index {
     entry: String,
 }
 
-/// The sources of `suite` (with its updates and security suites).
-pub(crate) fn host_sources(suite: &str) -> Result<Sources, LocalError> {
-    let targets = output("apt-get", &["indextargets", "Created-By: Packages"])?;
+/// The one-line sources (`deb [...] URI SUITE COMPONENT`) of `suite` and of its updates and security suites.
+/// The result may hold credentials.
+pub(crate) fn host_sources(suite: &str) -> Result<String> {
+    let targets = capture_stdout("apt-get", &["indextargets", "Created-By: Packages"])?;
     let mut lines: Vec<String> = parse_targets(&targets)
         .into_iter()
         .filter(|index| belongs_to(&index.suite, suite))
@@ -37,29 +30,28 @@ pub(crate) fn host_sources(suite: &str) -> Result<Sources, LocalError> {
     lines.sort();
     lines.dedup();
     if lines.is_empty() {
-        return Err(LocalError::Invalid {
-            message: format!("apt on this host has no source for Debian `{suite}`"),
-            hint: format!(
-                "add a `deb` source for `{suite}` in /etc/apt/sources.list.d, or use this host's own release"
-            ),
-        });
+        let message = format!("apt on this host has no source for Debian `{suite}`");
+        let hint = format!(
+            "add a `deb` source for `{suite}` in /etc/apt/sources.list.d, or use this host's own release"
+        );
+        return Err(error::invalid(message, hint));
     }
-    let dump = output("apt-config", &["dump"])?;
-    Ok(Sources { lines: lines.join("\n") + "\n", options: network_options(&dump) })
+    Ok(lines.join("\n") + "\n")
 }
 
-/// The code name of the host's Debian release.
-pub(crate) fn host_suite() -> Result<String, LocalError> {
+/// The host's apt options that affect downloads, such as proxies.
+pub(crate) fn host_options() -> Result<String> {
+    Ok(network_options(&capture_stdout("apt-config", &["dump"])?))
+}
+
+pub(crate) fn host_suite() -> Result<String> {
     let path = Path::new("/etc/os-release");
-    let text = fs::read_to_string(path).map_err(LocalError::file("read", path))?;
-    let name = text
-        .lines()
-        .find_map(|line| line.strip_prefix("VERSION_CODENAME="))
-        .map(|name| name.trim_matches('"'));
-    name.map(str::to_owned).ok_or_else(|| LocalError::Host {
-        message: "failed to determine this host's Debian release".to_owned(),
-        hint: "name a release in the blueprint, as in `debian-12`".to_owned(),
-    })
+    let text = fs::read_to_string(path).map_err(error::file("read", path))?;
+    let Some(name) = text.lines().find_map(|line| line.strip_prefix("VERSION_CODENAME=")) else {
+        let hint = "name a release in the blueprint, as in `debian-12`";
+        return Err(error::unsuitable_host("failed to determine this host's Debian release", hint));
+    };
+    Ok(name.trim_matches('"').to_owned())
 }
 
 fn belongs_to(actual: &str, suite: &str) -> bool {
@@ -120,20 +112,6 @@ fn network_options(dump: &str) -> String {
     dump.lines().filter(is_relevant).fold(String::new(), |text, line| text + line + "\n")
 }
 
-fn output(program: &str, args: &[&str]) -> Result<String, LocalError> {
-    let output = Command::new(program)
-        .args(args)
-        .env("LC_ALL", "C")
-        .stdin(Stdio::null())
-        .output()
-        .map_err(|source| LocalError::Spawn { program: program.to_owned(), source })?;
-    if !output.status.success() {
-        let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        return Err(LocalError::Command { program: format!("{program} {}", args.join(" ")), output: stderr });
-    }
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -173,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn proxies_are_kept_and_hooks_are_not() {
+    fn apt_options_include_proxies_but_not_hooks() {
         let dump =
             "Acquire::http::Proxy \"http://p:1\";\nDPkg::Post-Invoke:: \"rm x\";\nAcquire::Retries \"3\";\n";
         assert_eq!(network_options(dump), "Acquire::http::Proxy \"http://p:1\";\nAcquire::Retries \"3\";\n");

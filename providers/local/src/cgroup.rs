@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 use castrum_model::names::{ClusterId, ResourcePath, SiteName};
 use rustix::event::{PollFd, PollFlags, poll};
 
-use crate::error::LocalError;
-use crate::process::{Process, timespec, wait_for_exit};
+use crate::error::{self, Result};
+use crate::process::{Process, wait_for_exit};
+use crate::store::{if_exists, remove_empty_dirs};
 
 /// How long the kernel may take to freeze or kill a node's processes, or to release the cgroup.
 const CGROUP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -22,8 +23,7 @@ pub(crate) struct Cgroup {
 }
 
 impl Cgroup {
-    /// The cgroup of the machine `path`.
-    pub(crate) fn of(cluster: &ClusterId, path: &ResourcePath) -> Result<Self, LocalError> {
+    pub(crate) fn of(cluster: &ClusterId, path: &ResourcePath) -> Result<Self> {
         let mount = mount_point()?;
         let dir = site_dir(&mount, cluster, &path.site).join(&path.name);
         Ok(Self { mount, dir })
@@ -34,13 +34,13 @@ impl Cgroup {
     }
 
     /// Creates the cgroup and enables the host's v2 controllers in its ancestors.
-    pub(crate) fn create(&self) -> Result<(), LocalError> {
+    pub(crate) fn create(&self) -> Result<()> {
         for attempt in 0.. {
             match fs::create_dir_all(&self.dir) {
                 Ok(()) => break,
-                // A concurrent removal of another cluster may delete an empty parent.
+                // Retry, because a concurrent removal of another cluster may delete an empty parent.
                 Err(error) if error.kind() == io::ErrorKind::NotFound && attempt < 100 => {}
-                Err(error) => return Err(LocalError::file("create", &self.dir)(error)),
+                Err(error) => return Err(error::file("create", &self.dir)(error)),
             }
         }
         let mut parent = self.mount.clone();
@@ -51,7 +51,6 @@ impl Cgroup {
         Ok(())
     }
 
-    /// All live processes in this cgroup and its descendants.
     pub(crate) fn processes(&self) -> Vec<Process> {
         processes_below(&self.dir)
     }
@@ -61,7 +60,6 @@ impl Cgroup {
         self.processes().into_iter().find(|process| process.is_namespace_init())
     }
 
-    /// Whether `process` is in this cgroup or a descendant.
     pub(crate) fn contains(&self, process: Process) -> bool {
         let ours = self.dir.strip_prefix(&self.mount).unwrap_or(&self.dir);
         let text = read(Path::new(&format!("/proc/{}/cgroup", process.pid)));
@@ -74,60 +72,55 @@ impl Cgroup {
     }
 
     /// Freezes or thaws every process and waits for completion.
-    pub(crate) fn freeze(&self, frozen: bool) -> Result<(), LocalError> {
-        let (word, event) = if frozen { ("1", "frozen 1") } else { ("0", "frozen 0") };
-        self.write("cgroup.freeze", word)?;
-        self.wait_event(event)
+    pub(crate) fn freeze(&self, frozen: bool) -> Result<()> {
+        let value = if frozen { "1" } else { "0" };
+        self.write("cgroup.freeze", value)?;
+        self.wait_event(&format!("frozen {value}"))
     }
 
     /// Kills every process, frozen or not, and waits until they are gone.
-    pub(crate) fn kill(&self) -> Result<(), LocalError> {
+    pub(crate) fn kill(&self) -> Result<()> {
         if !self.dir.exists() {
             return Ok(());
         }
         let init = self.init().and_then(Process::open);
         self.write("cgroup.kill", "1")?;
-        self.wait_event("populated 0")?;
-        // An exiting PID 1 leaves its cgroup before it has reaped all other processes.
+        self.wait_empty()?;
+        // Also wait for PID 1, which leaves its cgroup before it has reaped all other processes.
         if let Some(init) = init {
             wait_for_exit(&init, CGROUP_TIMEOUT);
         }
         Ok(())
     }
 
-    /// Waits until the cgroup has no processes.
-    pub(crate) fn wait_empty(&self) -> Result<(), LocalError> {
+    pub(crate) fn wait_empty(&self) -> Result<()> {
         self.wait_event("populated 0")
     }
 
     /// Removes the empty cgroup, its descendants, and any parents that become empty.
-    pub(crate) fn remove(&self) -> Result<(), LocalError> {
+    pub(crate) fn remove(&self) -> Result<()> {
         let deadline = Instant::now() + CGROUP_TIMEOUT;
         loop {
             match remove_tree(&self.dir) {
                 Ok(()) => break,
-                // The cgroup stays busy (`EBUSY`) briefly after its last process exits.
+                // Retry: the cgroup stays busy (`EBUSY`) briefly after its last process exits.
                 Err(error) if error.raw_os_error() == Some(16) && Instant::now() < deadline => {
                     std::thread::sleep(Duration::from_millis(5));
                 }
-                Err(error) => return Err(LocalError::file("remove", &self.dir)(error)),
+                Err(error) => return Err(error::file("remove", &self.dir)(error)),
             }
         }
-        for parent in self.dir.ancestors().skip(1).take_while(|parent| *parent != self.mount) {
-            if fs::remove_dir(parent).is_err() {
-                break;
-            }
-        }
+        remove_empty_dirs(self.dir.ancestors().skip(1).take_while(|parent| *parent != self.mount));
         Ok(())
     }
 
-    fn write(&self, file: &str, word: &str) -> Result<(), LocalError> {
+    fn write(&self, file: &str, value: &str) -> Result<()> {
         let file = self.dir.join(file);
-        fs::write(&file, word).map_err(LocalError::file("write", &file))
+        fs::write(&file, value).map_err(error::file("write", &file))
     }
 
     /// Waits until `cgroup.events` contains `line`. The kernel signals changes to the file through `poll`.
-    fn wait_event(&self, line: &str) -> Result<(), LocalError> {
+    fn wait_event(&self, line: &str) -> Result<()> {
         let path = self.dir.join("cgroup.events");
         let deadline = Instant::now() + CGROUP_TIMEOUT;
         loop {
@@ -139,23 +132,22 @@ impl Cgroup {
             if left.is_zero() {
                 let message =
                     format!("cgroup `{}` did not reach `{line}` in {CGROUP_TIMEOUT:?}", self.dir.display());
-                return Err(LocalError::NotReady { message });
+                return Err(error::not_ready(message));
             }
             // The short timeout covers a change between the read and the `poll`.
-            let limit = left.min(Duration::from_millis(50));
-            let _ = poll(&mut [PollFd::new(&events, PollFlags::PRI)], Some(&timespec(limit)));
+            let limit = left.min(Duration::from_millis(50)).try_into().unwrap_or_default();
+            let _ = poll(&mut [PollFd::new(&events, PollFlags::PRI)], Some(&limit));
         }
     }
 }
 
-/// The names of the nodes of `site` that have a cgroup.
-pub(crate) fn nodes_with_cgroup(cluster: &ClusterId, site: &SiteName) -> Result<Vec<String>, LocalError> {
+pub(crate) fn nodes_with_cgroup(cluster: &ClusterId, site: &SiteName) -> Result<Vec<String>> {
     let dir = site_dir(&mount_point()?, cluster, site);
     Ok(subdirs(&dir).into_iter().filter_map(|dir| Some(dir.file_name()?.to_str()?.to_owned())).collect())
 }
 
 /// The parent cgroup of all of the nodes of `cluster`.
-pub(crate) fn cluster_dir(cluster: &ClusterId) -> Result<PathBuf, LocalError> {
+pub(crate) fn cluster_dir(cluster: &ClusterId) -> Result<PathBuf> {
     Ok(mount_point()?.join("castrum").join(cluster.as_str()))
 }
 
@@ -170,14 +162,11 @@ pub(crate) fn processes_below(dir: &Path) -> Vec<Process> {
 }
 
 /// The cgroup v2 mount point, on unified and on hybrid hosts.
-pub(crate) fn mount_point() -> Result<PathBuf, LocalError> {
+pub(crate) fn mount_point() -> Result<PathBuf> {
     let path = Path::new("/proc/self/mountinfo");
-    let mounts = fs::read_to_string(path).map_err(LocalError::file("read", path))?;
-    find_mount(&mounts).ok_or_else(|| LocalError::Host {
-        message: "cgroup v2 is not mounted".to_owned(),
-        hint: "run `mkdir -p /sys/fs/cgroup/unified && mount -t cgroup2 cgroup2 /sys/fs/cgroup/unified`"
-            .to_owned(),
-    })
+    let mounts = fs::read_to_string(path).map_err(error::file("read", path))?;
+    let hint = "run `mkdir -p /sys/fs/cgroup/unified && mount -t cgroup2 cgroup2 /sys/fs/cgroup/unified`";
+    find_mount(&mounts).ok_or_else(|| error::unsuitable_host("cgroup v2 is not mounted", hint))
 }
 
 fn find_mount(mountinfo: &str) -> Option<PathBuf> {
@@ -197,7 +186,7 @@ fn enable_controllers(dir: &Path) {
         if ["cpu", "cpuset", "io", "memory", "pids"].contains(&controller)
             && let Err(error) = fs::write(dir.join("cgroup.subtree_control"), format!("+{controller}"))
         {
-            // Nodes still run, but resource limits inside them are not enforced.
+            // Carry on: nodes still run, but resource limits inside them are not enforced.
             tracing::debug!(dir = %dir.display(), controller, %error, "failed to enable a cgroup controller");
         }
     }
@@ -207,19 +196,13 @@ fn remove_tree(dir: &Path) -> io::Result<()> {
     for child in subdirs(dir) {
         remove_tree(&child)?;
     }
-    match fs::remove_dir(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        done => done,
-    }
+    if_exists(fs::remove_dir(dir)).map(drop)
 }
 
 fn subdirs(dir: &Path) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(dir) else { return Vec::new() };
-    entries
-        .flatten()
-        .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
-        .map(|entry| entry.path())
-        .collect()
+    let dirs = entries.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+    dirs.map(|entry| entry.path()).collect()
 }
 
 fn read(path: &Path) -> String {
@@ -231,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_v2_mount_is_found_on_pure_and_hybrid_machines() {
+    fn cgroup_v2_mount_is_found_on_unified_and_hybrid_hosts() {
         let pure = "25 30 0:22 / /sys/fs/cgroup rw,nosuid shared:9 - cgroup2 cgroup2 rw,nsdelegate\n";
         let hybrid = "32 31 0:29 / /sys/fs/cgroup/cpu rw - cgroup cgroup rw,cpu\n\
                       41 31 0:38 / /sys/fs/cgroup/unified rw,relatime - cgroup2 cgroup2 rw\n";

@@ -23,12 +23,11 @@ fn capacity(prefix: u8) -> u32 {
     (u32::MAX >> prefix) - FIRST_NODE
 }
 
-/// Whether `range` has an address for each of `nodes`.
 pub(crate) fn has_capacity(range: Ipv4Net, nodes: u32) -> bool {
     range.prefix_len() <= 24 && capacity(range.prefix_len()) >= nodes
 }
 
-/// The host's own address on the bridge.
+/// The host's address on the bridge: the first address of `range`.
 pub(crate) fn bridge_address(range: Ipv4Net) -> Ipv4Addr {
     Ipv4Addr::from(range.network().to_bits() + 1)
 }
@@ -66,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_grows_with_the_cluster() {
+    fn more_nodes_get_a_larger_address_range() {
         for (nodes, prefix) in [(1, 24), (245, 24), (246, 23), (250, 23), (500, 23), (1000, 22), (10_000, 18)]
         {
             let derived = candidate("seed", nodes, 0);
@@ -93,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_leave_out_the_host_and_the_broadcast() {
+    fn node_addresses_exclude_the_bridge_and_broadcast_addresses() {
         let addresses: Vec<_> = node_addresses(range("10.1.2.0/24")).collect();
         assert_eq!(addresses[0], Ipv4Addr::new(10, 1, 2, 10));
         assert_eq!(addresses.last(), Some(&Ipv4Addr::new(10, 1, 2, 254)));

@@ -1,86 +1,59 @@
-//! Errors of the `local` provider and their failure classes.
+//! Builds the failures of the `local` provider, each with the class that tells the engine whether to retry.
 
-use std::fmt::Write as _;
-use std::io;
-use std::path::{Path, PathBuf};
+use std::io::{self, ErrorKind};
+use std::path::Path;
 
 use castrum_provider::{Failure, FailureClass};
 
-/// A failed operation on the host.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum LocalError {
-    #[error("failed to {action} `{}`", path.display())]
-    File { action: &'static str, path: PathBuf, source: io::Error },
-    #[error("failed to run `{program}`")]
-    Spawn { program: String, source: io::Error },
-    #[error("`{program}` failed: {output}")]
-    Command { program: String, output: String },
-    #[error("failed to parse `{}`", path.display())]
-    Parse { path: PathBuf, source: serde_json::Error },
-    #[error("the node did not start: {reason}")]
-    Launch { reason: String },
-    #[error("{subject} does not belong to this cluster")]
-    NotOwned { subject: String },
-    #[error("{message}")]
-    Invalid { message: String, hint: String },
-    #[error("{message}")]
-    NotReady { message: String },
-    #[error("provider `local` does not support resources of kind {kind}")]
-    Unsupported { kind: castrum_model::names::ResourceKind },
-    #[error("{message}")]
-    Exhausted { message: String, hint: String },
-    #[error("{message}")]
-    Host { message: String, hint: String },
+pub(crate) type Result<T, E = Failure> = std::result::Result<T, E>;
+
+/// Returns a `map_err` adapter for a failed file operation.
+pub(crate) fn file(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Failure {
+    move |error| Failure::new(io_class(&error), format!("failed to {action} `{}`: {error}", path.display()))
 }
 
-impl LocalError {
-    /// Returns a `map_err` adapter for a failed file operation.
-    pub(crate) fn file(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
-        move |source| Self::File { action, path: path.to_owned(), source }
-    }
-
-    fn class(&self) -> FailureClass {
-        match self {
-            Self::File { source, .. } | Self::Spawn { source, .. } => match source.kind() {
-                io::ErrorKind::PermissionDenied => FailureClass::Denied,
-                io::ErrorKind::StorageFull => FailureClass::Exhausted,
-                io::ErrorKind::NotFound if matches!(self, Self::Spawn { .. }) => FailureClass::Unsupported,
-                _ => FailureClass::Transient,
-            },
-            Self::Command { .. } | Self::Launch { .. } => FailureClass::Transient,
-            Self::NotOwned { .. } => FailureClass::NotOwned,
-            Self::Parse { .. } | Self::Invalid { .. } => FailureClass::Invalid,
-            Self::NotReady { .. } => FailureClass::NotReady,
-            Self::Exhausted { .. } => FailureClass::Exhausted,
-            Self::Host { .. } | Self::Unsupported { .. } => FailureClass::Unsupported,
-        }
-    }
-
-    fn hint(&self) -> Option<String> {
-        match self {
-            Self::Invalid { hint, .. } | Self::Exhausted { hint, .. } => Some(hint.clone()),
-            Self::Host { hint: fix, .. } => Some(fix.clone()),
-            Self::Parse { path, .. } => {
-                Some(format!("if the file is damaged, move `{}` away and apply again", path.display()))
-            }
-            _ => None,
-        }
+/// Returns a `map_err` adapter for a program that could not be run.
+pub(crate) fn spawn(program: &str) -> impl Fn(io::Error) -> Failure {
+    move |error| {
+        let class =
+            if error.kind() == ErrorKind::NotFound { FailureClass::Unsupported } else { io_class(&error) };
+        Failure::new(class, format!("failed to run `{program}`: {error}"))
     }
 }
 
-impl From<LocalError> for Failure {
-    fn from(error: LocalError) -> Self {
-        let mut message = error.to_string();
-        let mut source = std::error::Error::source(&error);
-        while let Some(cause) = source {
-            // Writing to a String cannot fail.
-            let _ = write!(message, ": {cause}");
-            source = cause.source();
-        }
-        let failure = Failure::new(error.class(), message);
-        match error.hint() {
-            Some(hint) => failure.with_hint(hint),
-            None => failure,
-        }
+fn io_class(error: &io::Error) -> FailureClass {
+    match error.kind() {
+        ErrorKind::PermissionDenied => FailureClass::Denied,
+        ErrorKind::StorageFull => FailureClass::Exhausted,
+        _ => FailureClass::Transient,
     }
+}
+
+pub(crate) fn command(program: &str, output: &str) -> Failure {
+    Failure::new(FailureClass::Transient, format!("`{program}` failed: {output}"))
+}
+
+pub(crate) fn parse(source: &str, error: &serde_json::Error) -> Failure {
+    let hint = format!("if the file is damaged, move `{source}` away and apply again");
+    invalid(format!("failed to parse `{source}`: {error}"), hint)
+}
+
+pub(crate) fn not_owned(subject: &str) -> Failure {
+    Failure::new(FailureClass::NotOwned, format!("{subject} does not belong to this cluster"))
+}
+
+pub(crate) fn not_ready(message: String) -> Failure {
+    Failure::new(FailureClass::NotReady, message)
+}
+
+pub(crate) fn invalid(message: String, hint: impl Into<String>) -> Failure {
+    Failure::new(FailureClass::Invalid, message).with_hint(hint)
+}
+
+pub(crate) fn exhausted(message: String, hint: impl Into<String>) -> Failure {
+    Failure::new(FailureClass::Exhausted, message).with_hint(hint)
+}
+
+pub(crate) fn unsuitable_host(message: impl Into<String>, hint: impl Into<String>) -> Failure {
+    Failure::new(FailureClass::Unsupported, message).with_hint(hint)
 }

@@ -4,7 +4,6 @@
 //! builders therefore build once, and a killed builder leaves only a directory that the next build clears.
 
 use std::fs::{self, File};
-use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -12,9 +11,9 @@ use castrum_model::names::{Digest, ResourcePath};
 use castrum_provider::{Change, EnsureRequest, ImageSpec, RemoveOutcome};
 use serde::Serialize;
 
-use crate::LocalOptions;
-use crate::apt::{self, Sources};
-use crate::error::LocalError;
+use crate::apt;
+use crate::error::{self, Result};
+use crate::process::run_with_input;
 use crate::store::{DirLock, PRIVATE, Record, ResourceDetails, Store, write_file};
 
 /// Runs inside the new root. It is part of the recipe, so changing it produces a new image.
@@ -37,7 +36,6 @@ const PACKAGES: [&str; 11] = [
 /// Files that a root file system needs to boot as a node.
 const NEEDED: [&str; 4] = ["sbin/init", "usr/bin/cloud-init", "usr/sbin/sshd", "usr/sbin/ip"];
 
-/// Documentation and translations, which are excluded from the image.
 const EXCLUDED_PATHS: [&str; 4] =
     ["/usr/share/man/*", "/usr/share/doc/*", "/usr/share/locale/*", "/usr/share/info/*"];
 
@@ -52,25 +50,21 @@ pub(crate) struct Recipe {
 }
 
 impl Recipe {
-    /// The recipe of an image resource.
-    pub(crate) fn of(spec: &ImageSpec) -> Result<Self, LocalError> {
+    pub(crate) fn of(spec: &ImageSpec) -> Result<Self> {
         let suite = match spec.release.as_str() {
             "debian-12" => "bookworm".to_owned(),
             "debian-13" => "trixie".to_owned(),
             "host" => apt::host_suite()?,
             other => {
                 let message = format!("provider `local` does not support release `{other}`");
-                return Err(LocalError::Invalid {
-                    message,
-                    hint: "use `debian-12`, `debian-13` or `host`".to_owned(),
-                });
+                return Err(error::invalid(message, "use `debian-12`, `debian-13` or `host`"));
             }
         };
         let architecture = std::env::consts::ARCH;
         Ok(Self { suite, architecture, packages: &PACKAGES, excluded_paths: &EXCLUDED_PATHS, setup: SETUP })
     }
 
-    /// The name of the image.
+    /// Identifies the image, and names its directory in the cache.
     pub(crate) fn digest(&self) -> Digest {
         Digest::of(&serde_json::to_vec(self).expect("a recipe is plain data"))
     }
@@ -82,7 +76,7 @@ pub(crate) fn rootfs(cache: &Path, digest: &Digest) -> PathBuf {
 }
 
 /// Builds the image unless it is cached. Returns whether it was built.
-pub(crate) fn ensure(cache: &Path, recipe: &Recipe) -> Result<bool, LocalError> {
+pub(crate) fn ensure(cache: &Path, recipe: &Recipe) -> Result<bool> {
     let digest = recipe.digest();
     let done = cache.join(digest.as_str());
     if done.is_dir() {
@@ -96,15 +90,15 @@ pub(crate) fn ensure(cache: &Path, recipe: &Recipe) -> Result<bool, LocalError> 
     }
     let tree = work.join("image");
     if tree.exists() {
-        fs::remove_dir_all(&tree).map_err(LocalError::file("clear", &tree))?;
+        fs::remove_dir_all(&tree).map_err(error::file("clear", &tree))?;
     }
-    fs::create_dir_all(&tree).map_err(LocalError::file("create", &tree))?;
+    fs::create_dir_all(&tree).map_err(error::file("create", &tree))?;
     tracing::info!(suite = recipe.suite, %digest, "building the node image");
     build(&work, &tree.join("rootfs"), recipe)?;
     write_contents(&tree)?;
-    let dir = File::open(&tree).map_err(LocalError::file("open", &tree))?;
-    rustix::fs::syncfs(&dir).map_err(|errno| LocalError::file("sync", &tree)(errno.into()))?;
-    fs::rename(&tree, &done).map_err(LocalError::file("rename", &tree))?;
+    let dir = File::open(&tree).map_err(error::file("open", &tree))?;
+    rustix::fs::syncfs(&dir).map_err(|errno| error::file("sync", &tree)(errno.into()))?;
+    fs::rename(&tree, &done).map_err(error::file("rename", &tree))?;
     for file in ["setup.sh", "options"] {
         let _ = fs::remove_file(work.join(file));
     }
@@ -115,56 +109,50 @@ pub(crate) fn ensure(cache: &Path, recipe: &Recipe) -> Result<bool, LocalError> 
 /// Ensures an image resource: the shared image, and the record that this cluster uses it.
 pub(crate) fn ensure_resource(
     store: &Store,
-    options: &LocalOptions,
     request: &EnsureRequest,
     spec: &ImageSpec,
-) -> Result<(Change, Record), LocalError> {
+) -> Result<(Change, Record)> {
     let recipe = Recipe::of(spec)?;
     let _lock = DirLock::acquire(&store.dir(&request.path)?)?;
     let old = store.read(&request.path)?;
-    let mut record = Record {
-        cluster: store.cluster.clone(),
-        path: request.path.clone(),
-        spec: request.spec.clone(),
-        created_at: old.as_ref().map_or_else(castrum_provider::now, |old| old.created_at),
-        complete: true,
-        details: ResourceDetails::Image { digest: recipe.digest() },
-    };
-    if old.as_ref() == Some(&record) && !ensure(&options.image_cache, &recipe)? {
+    let mut record =
+        store.new_record(request, old.as_ref(), ResourceDetails::Image { digest: recipe.digest() });
+    if old.as_ref() == Some(&record) && !ensure(&store.options.image_cache, &recipe)? {
         return Ok((Change::Unchanged, record));
     }
     // A build takes minutes, so write the record first. If the process is killed, the resource can still be
     // found and removed.
     record.complete = false;
     store.write(&record)?;
-    ensure(&options.image_cache, &recipe)?;
+    ensure(&store.options.image_cache, &recipe)?;
     record.complete = true;
     store.write(&record)?;
     Ok((if old.is_some() { Change::Changed } else { Change::Created }, record))
 }
 
 /// Removes this cluster's record of the image. The cached image stays for other clusters.
-pub(crate) fn remove_resource(store: &Store, path: &ResourcePath) -> Result<RemoveOutcome, LocalError> {
+pub(crate) fn remove_resource(store: &Store, path: &ResourcePath) -> Result<RemoveOutcome> {
     let Some(lock) = DirLock::existing(&store.dir(path)?)? else { return Ok(RemoveOutcome::Absent) };
     store.read(path)?;
     store.erase(path, lock)?;
     Ok(RemoveOutcome::Removed)
 }
 
-fn build(work: &Path, root: &Path, recipe: &Recipe) -> Result<(), LocalError> {
-    let sources = apt::host_sources(&recipe.suite)?;
-    let setup = work.join("setup.sh");
-    let options = work.join("options");
+fn build(work: &Path, root: &Path, recipe: &Recipe) -> Result<()> {
+    let (sources, apt_options) = (apt::host_sources(&recipe.suite)?, apt::host_options()?);
+    let (setup, options) = (work.join("setup.sh"), work.join("options"));
     write_file(&setup, recipe.setup, 0o755)?;
     // The options may hold a proxy password.
-    write_file(&options, &sources.options, PRIVATE)?;
-    run(command(recipe, &setup, &options, root), &sources)?;
+    write_file(&options, apt_options, PRIVATE)?;
+    // The sources may hold credentials, so they go through a pipe.
+    let mut command = command(recipe, &setup, &options, root);
+    if let Err(stderr) = run_with_input(&mut command, &sources).map_err(error::spawn("mmdebstrap"))? {
+        let lines: Vec<&str> = stderr.lines().filter(|line| !line.trim().is_empty()).collect();
+        return Err(error::command("mmdebstrap", &lines[lines.len().saturating_sub(6)..].join("; ")));
+    }
     match NEEDED.iter().find(|file| fs::symlink_metadata(root.join(file)).is_err()) {
         None => Ok(()),
-        Some(file) => Err(LocalError::Command {
-            program: "mmdebstrap".to_owned(),
-            output: format!("the image has no `/{file}`"),
-        }),
+        Some(file) => Err(error::command("mmdebstrap", &format!("the image has no `/{file}`"))),
     }
 }
 
@@ -172,16 +160,8 @@ fn build(work: &Path, root: &Path, recipe: &Recipe) -> Result<(), LocalError> {
 /// processes or mounts.
 fn command(recipe: &Recipe, setup: &Path, options: &Path, root: &Path) -> Command {
     let mut command = Command::new("setpriv");
-    command.args([
-        "--pdeathsig",
-        "KILL",
-        "unshare",
-        "--mount",
-        "--pid",
-        "--fork",
-        "--kill-child=KILL",
-        "--mount-proc",
-    ]);
+    command.args(["--pdeathsig", "KILL"]);
+    command.args(["unshare", "--mount", "--pid", "--fork", "--kill-child=KILL", "--mount-proc"]);
     command.args(["mmdebstrap", "--quiet", "--variant=minbase", "--mode=root", "--format=directory"]);
     command.arg(format!("--include={}", recipe.packages.join(",")));
     command.args(["--aptopt=APT::Install-Recommends \"false\"", "--aptopt=Acquire::Languages \"none\""]);
@@ -194,40 +174,17 @@ fn command(recipe: &Recipe, setup: &Path, options: &Path, root: &Path) -> Comman
     command
 }
 
-fn run(mut command: Command, sources: &Sources) -> Result<(), LocalError> {
-    let spawn_failed = |source| LocalError::Spawn { program: "mmdebstrap".to_owned(), source };
-    let mut child = command
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped())
-        .spawn()
-        .map_err(spawn_failed)?;
-    let written = child.stdin.take().map(|mut stdin| stdin.write_all(sources.lines.as_bytes()));
-    let mut stderr_text = Vec::new();
-    if let Some(mut stderr) = child.stderr.take() {
-        stderr.read_to_end(&mut stderr_text).map_err(spawn_failed)?;
-    }
-    let status = child.wait().map_err(spawn_failed)?;
-    if status.success() && matches!(written, Some(Ok(()))) {
-        return Ok(());
-    }
-    let stderr_text = String::from_utf8_lossy(&stderr_text);
-    let lines: Vec<&str> = stderr_text.lines().filter(|line| !line.trim().is_empty()).collect();
-    let output = lines[lines.len().saturating_sub(6)..].join("; ");
-    Err(LocalError::Command { program: "mmdebstrap".to_owned(), output })
-}
-
 /// Writes the image's package versions to a file next to its root file system.
-fn write_contents(tree: &Path) -> Result<(), LocalError> {
+fn write_contents(tree: &Path) -> Result<()> {
     let root = tree.join("rootfs");
     let output = Command::new("dpkg-query")
         .arg(format!("--admindir={}", root.join("var/lib/dpkg").display()))
         .args(["--show", "--showformat=${Package} ${Version}\n"])
         .stdin(Stdio::null())
         .output()
-        .map_err(|source| LocalError::Spawn { program: "dpkg-query".to_owned(), source })?;
+        .map_err(error::spawn("dpkg-query"))?;
     let list = tree.join("packages");
-    fs::write(&list, output.stdout).map_err(LocalError::file("write", &list))
+    fs::write(&list, output.stdout).map_err(error::file("write", &list))
 }
 
 #[cfg(test)]

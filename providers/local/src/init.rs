@@ -1,7 +1,7 @@
 //! Sets up a node before systemd runs. The outer stage creates the namespaces, and the inner stage (PID 1)
 //! mounts the root file system.
 
-use std::ffi::CString;
+use std::ffi::{CStr, CString};
 use std::fs::{self, File};
 use std::io::{self, BufRead, Write};
 use std::os::fd::OwnedFd;
@@ -10,7 +10,6 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
-use castrum_provider::Failure;
 use rustix::fs::CWD;
 use rustix::mount::{
     MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags, mount, mount_bind,
@@ -26,6 +25,10 @@ use crate::sys;
 
 /// Devices that a node shares with the host. The last two are optional.
 const DEVICES: [&str; 8] = ["null", "zero", "full", "random", "urandom", "tty", "fuse", "net/tun"];
+
+/// The flags for file systems of the kernel, which hold no programs or devices.
+const RESTRICTED: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV).union(MountFlags::NOEXEC);
+const READ_ONLY: MountFlags = RESTRICTED.union(MountFlags::BIND).union(MountFlags::RDONLY);
 
 /// Capabilities that are dropped because the node shares the host's kernel.
 const DROPPED_CAPABILITIES: [CapabilitySet; 7] = [
@@ -53,7 +56,7 @@ pub fn maybe_run_node_init() -> Option<ExitCode> {
         stage => Err(format!("unknown init stage `{stage}`")),
     };
     let Err(reason) = done else { return Some(ExitCode::SUCCESS) };
-    // If this write fails, the parent has exited.
+    // Ignore a failed write: it means that the parent has exited.
     let _ = send_report(&mut io::stdout(), &InitReport::Failed { reason });
     Some(ExitCode::FAILURE)
 }
@@ -79,7 +82,7 @@ fn outer() -> Result<(), String> {
     disable_ipv6();
     let pid = i32::try_from(std::process::id()).map_err(|error| error.to_string())?;
     step("report", send_report(&mut io::stdout(), &InitReport::Ready { pid }))?;
-    if !matches!(lines.next(), Some(Ok(word)) if word == "go") {
+    if !matches!(lines.next(), Some(Ok(line)) if line == "go") {
         return Err("the launch was cancelled".to_owned());
     }
     let mut child = Command::new("/proc/self/exe")
@@ -88,19 +91,16 @@ fn outer() -> Result<(), String> {
         .stderr(Stdio::null())
         .spawn()
         .map_err(|error| format!("failed to start PID 1: {error}"))?;
-    let init = i32::try_from(child.id()).ok().and_then(Process::of).ok_or("PID 1 ended at once")?;
+    let init = i32::try_from(child.id()).ok().and_then(Process::of).ok_or("PID 1 exited immediately")?;
     if let Some(mut stdin) = child.stdin.take() {
         step("hand over the spec", stdin.write_all(text.as_bytes()))?;
     }
-    let note = serde_json::to_vec(&init).map_err(|error| error.to_string())?;
-    step(
-        "record the pid",
-        write_atomically(&spec.pid_file, &note).map_err(|error| Failure::from(error).message),
-    )?;
+    let json = serde_json::to_vec(&init).map_err(|error| error.to_string())?;
+    step("record the pid", write_atomically(&spec.pid_file, &json).map_err(|failure| failure.message))?;
     step("report", send_report(&mut io::stdout(), &InitReport::Started { init }))
 }
 
-/// The network has no IPv6 and no routers; without this, systemd-networkd waits for both.
+/// Disables IPv6. The network has no IPv6 routers, and systemd-networkd would wait for one.
 fn disable_ipv6() {
     for file in ["all/accept_ra", "default/accept_ra"] {
         let _ = fs::write(Path::new("/proc/sys/net/ipv6/conf").join(file), "0");
@@ -113,27 +113,23 @@ fn disable_ipv6() {
 fn inner() -> Result<(), String> {
     let spec: NodeSpec = step("read the spec", serde_json::from_reader(io::stdin().lock()))?;
     // `exec` closes this descriptor, so end of file tells the parent that systemd has started.
-    let mut report =
-        step("keep the report pipe", rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stdout(), 3))
-            .map(File::from)?;
-    let reason = match become_node(&spec) {
-        Ok(never) => match never {},
-        Err(reason) => reason,
-    };
+    let pipe = rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stdout(), 3);
+    let mut report = File::from(step("keep the report pipe", pipe)?);
+    let Err(reason) = become_node(&spec);
     let _ = send_report(&mut report, &InitReport::Failed { reason: reason.clone() });
     Err(reason)
 }
 
 fn become_node(spec: &NodeSpec) -> Result<std::convert::Infallible, String> {
     step("set the host name", rustix::system::sethostname(spec.hostname.as_bytes()))?;
-    // Only the inner stage does this, because `pivot_root` affects every process in the mount namespace.
+    // Use a mount namespace separate from the outer stage's: `pivot_root` affects every process in it.
     step("create a mount namespace", sys::unshare(UnshareFlags::NEWNS))?;
     let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
     step("make mounts private", mount_change("/", private))?;
     mount_root(spec)?;
     mount_kernel(&spec.root)?;
     make_devices(&spec.root)?;
-    mount_tmpfs(&spec.root.join("run"), "mode=755")?;
+    mount_tmpfs(&spec.root.join("run"), c"mode=755")?;
     protect_host(&spec.root)?;
     let mounts = open_bind_sources(spec)?;
     enter(&spec.root)?;
@@ -157,33 +153,27 @@ fn become_node(spec: &NodeSpec) -> Result<std::convert::Infallible, String> {
 
 fn mount_root(spec: &NodeSpec) -> Result<(), String> {
     let (lower, upper, work) = (spec.lower.display(), spec.upper.display(), spec.work.display());
-    let options = step(
-        "build the overlay options",
-        CString::new(format!("lowerdir={lower},upperdir={upper},workdir={work}")),
-    )?;
+    let options = format!("lowerdir={lower},upperdir={upper},workdir={work}");
+    let options = step("build the overlay options", CString::new(options))?;
     step("mount the root", mount("overlay", &spec.root, "overlay", MountFlags::empty(), options.as_c_str()))
 }
 
 fn mount_kernel(root: &Path) -> Result<(), String> {
-    let strict = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
-    step("mount /proc", mount("proc", root.join("proc"), "proc", strict, None))?;
+    step("mount /proc", mount("proc", root.join("proc"), "proc", RESTRICTED, None))?;
     // Read-only, so that udev in the node stays off.
-    step("mount /sys", mount("sysfs", root.join("sys"), "sysfs", strict | MountFlags::RDONLY, None))?;
+    step("mount /sys", mount("sysfs", root.join("sys"), "sysfs", RESTRICTED | MountFlags::RDONLY, None))?;
     let cgroup = root.join("sys/fs/cgroup");
-    let delegated = mount("cgroup2", &cgroup, "cgroup2", strict, c"nsdelegate");
-    step("mount the cgroup", delegated.or_else(|_| mount("cgroup2", &cgroup, "cgroup2", strict, None)))
+    let delegated = mount("cgroup2", &cgroup, "cgroup2", RESTRICTED, c"nsdelegate");
+    step("mount the cgroup", delegated.or_else(|_| mount("cgroup2", &cgroup, "cgroup2", RESTRICTED, None)))
 }
 
-fn mount_tmpfs(target: &Path, options: &str) -> Result<(), String> {
-    let options = step("build the tmpfs options", CString::new(options))?;
-    let flags = MountFlags::NOSUID | MountFlags::NODEV;
-    step("mount a tmpfs", mount("tmpfs", target, "tmpfs", flags, options.as_c_str()))
+fn mount_tmpfs(target: &Path, options: &CStr) -> Result<(), String> {
+    step("mount a tmpfs", mount("tmpfs", target, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, options))
 }
 
 fn make_devices(root: &Path) -> Result<(), String> {
     let dev = root.join("dev");
-    let options = c"mode=755";
-    step("mount /dev", mount("tmpfs", &dev, "tmpfs", MountFlags::NOSUID, options))?;
+    step("mount /dev", mount("tmpfs", &dev, "tmpfs", MountFlags::NOSUID, c"mode=755"))?;
     for name in DEVICES {
         let (source, mount_point) = (Path::new("/dev").join(name), dev.join(name));
         if !source.exists() {
@@ -199,7 +189,7 @@ fn make_devices(root: &Path) -> Result<(), String> {
     let options = c"newinstance,ptmxmode=0666,mode=620,gid=5";
     let flags = MountFlags::NOSUID | MountFlags::NOEXEC;
     step("mount /dev/pts", mount("devpts", dev.join("pts"), "devpts", flags, options))?;
-    mount_tmpfs(&dev.join("shm"), "mode=1777")?;
+    mount_tmpfs(&dev.join("shm"), c"mode=1777")?;
     for (name, link_target) in [
         ("ptmx", "pts/ptmx"),
         ("fd", "/proc/self/fd"),
@@ -214,18 +204,16 @@ fn make_devices(root: &Path) -> Result<(), String> {
 
 /// Makes the host's kernel settings read-only in the node, except for the node's own network settings.
 fn protect_host(root: &Path) -> Result<(), String> {
-    let strict = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
     let settings = root.join("proc/sys");
     let network = settings.join("net");
     step("protect /proc/sys", mount_bind(&settings, &settings))?;
     step("protect /proc/sys/net", mount_bind(&network, &network))?;
-    let read_only = MountFlags::BIND | MountFlags::RDONLY | strict;
-    step("protect /proc/sys", mount_remount(&settings, read_only, c""))?;
+    step("protect /proc/sys", mount_remount(&settings, READ_ONLY, c""))?;
     new_boot_id(root)?;
     let trigger = root.join("proc/sysrq-trigger");
     if trigger.exists() {
         step("protect sysrq", mount_bind(&trigger, &trigger))?;
-        step("protect sysrq", mount_remount(&trigger, read_only, c""))?;
+        step("protect sysrq", mount_remount(&trigger, READ_ONLY, c""))?;
     }
     Ok(())
 }
@@ -233,13 +221,11 @@ fn protect_host(root: &Path) -> Result<(), String> {
 /// Gives the node a new boot id on every start, so that journald and reboot detection see a new boot.
 fn new_boot_id(root: &Path) -> Result<(), String> {
     let file = root.join("run/castrum-boot-id");
-    let known = root.join("proc/sys/kernel/random/boot_id");
+    let target = root.join("proc/sys/kernel/random/boot_id");
     let id = step("generate a boot id", fs::read("/proc/sys/kernel/random/uuid"))?;
     step("write the boot id", fs::write(&file, id))?;
-    step("give the node a boot id", mount_bind(&file, &known))?;
-    let flags =
-        MountFlags::BIND | MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
-    step("protect the boot id", mount_remount(&known, flags, c""))
+    step("give the node a boot id", mount_bind(&file, &target))?;
+    step("protect the boot id", mount_remount(&target, READ_ONLY, c""))
 }
 
 /// Opens the bind mount sources while host paths are still visible.

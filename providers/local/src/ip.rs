@@ -1,8 +1,7 @@
 //! Manages the host's links, addresses and routes through `ip` (iproute2), using batch mode and JSON output.
 
-use std::io::Write;
 use std::net::Ipv4Addr;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use castrum_model::names::{ClusterId, ResourcePath};
 use castrum_provider::{CLUSTER_LABEL, RESOURCE_LABEL};
@@ -11,25 +10,22 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::cidr;
-use crate::error::LocalError;
+use crate::error::{self, Result};
+use crate::process::{capture_stdout, run_with_input};
 
 /// A network link on the host. The alias comes from `ip -j link`, and the addresses from `ip -j address`.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
 pub(crate) struct Link {
-    #[serde(default)]
     pub ifname: String,
     /// Holds the ownership labels.
-    #[serde(default)]
     pub ifalias: Option<String>,
-    #[serde(default)]
     pub flags: Vec<String>,
-    #[serde(default)]
     addr_info: Vec<AddressInfo>,
 }
 
 #[derive(Debug, Deserialize)]
 struct AddressInfo {
-    #[serde(default)]
     local: Option<String>,
     #[serde(default)]
     prefixlen: u8,
@@ -38,17 +34,21 @@ struct AddressInfo {
 #[derive(Debug, Deserialize)]
 struct Route {
     dst: String,
-    #[serde(default)]
     dev: Option<String>,
 }
 
 impl Link {
-    /// Its first IPv4 range.
+    /// The subnet of the link's first IPv4 address.
     pub(crate) fn range(&self) -> Option<Ipv4Net> {
         self.addr_info.iter().find_map(|info| {
             let address: Ipv4Addr = info.local.as_ref()?.parse().ok()?;
             Some(Ipv4Net::new(address, info.prefixlen).ok()?.trunc())
         })
+    }
+
+    /// Whether the link's labels name the resource `path` of `cluster`.
+    pub(crate) fn belongs_to(&self, cluster: &ClusterId, path: &ResourcePath) -> bool {
+        self.resource_of(cluster).as_ref() == Some(path)
     }
 
     /// The resource named by the link's labels, if the link belongs to `cluster`.
@@ -67,8 +67,7 @@ pub(crate) fn alias(cluster: &ClusterId, path: &ResourcePath) -> String {
     format!("{CLUSTER_LABEL}={cluster} {RESOURCE_LABEL}={path}")
 }
 
-/// All links of this machine.
-pub(crate) fn links() -> Result<Vec<Link>, LocalError> {
+pub(crate) fn links() -> Result<Vec<Link>> {
     let mut links: Vec<Link> = json(&["-j", "link", "show"])?;
     let addressed: Vec<Link> = json(&["-j", "-4", "address", "show"])?;
     for other in addressed {
@@ -79,40 +78,31 @@ pub(crate) fn links() -> Result<Vec<Link>, LocalError> {
     Ok(links)
 }
 
-/// The link `name`, if there is one.
-pub(crate) fn link(name: &str) -> Result<Option<Link>, LocalError> {
+pub(crate) fn link(name: &str) -> Result<Option<Link>> {
     Ok(links()?.into_iter().find(|link| link.ifname == name))
 }
 
 /// The IPv4 ranges that the host routes, excluding the default route and routes of the link `except`.
-pub(crate) fn routed_ranges(except: &str) -> Result<Vec<Ipv4Net>, LocalError> {
+pub(crate) fn routed_ranges(except: &str) -> Result<Vec<Ipv4Net>> {
     let routes: Vec<Route> = json(&["-j", "-4", "route", "show", "table", "all"])?;
-    let ours = |route: &Route| route.dev.as_deref() == Some(except);
-    Ok(routes.iter().filter(|route| !ours(route)).filter_map(|route| cidr::parse(&route.dst)).collect())
+    let is_excluded = |route: &Route| route.dev.as_deref() == Some(except);
+    Ok(routes
+        .iter()
+        .filter(|route| !is_excluded(route))
+        .filter_map(|route| cidr::parse(&route.dst))
+        .collect())
 }
 
 /// Runs several commands in one `ip` process, stopping at the first error.
-pub(crate) fn batch(commands: &[String]) -> Result<(), LocalError> {
-    let mut child = Command::new("ip")
-        .args(["-batch", "-"])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped())
-        .spawn()
-        .map_err(spawn_failed)?;
-    let mut text = commands.join("\n");
-    text.push('\n');
-    let written = child.stdin.take().map(|mut stdin| stdin.write_all(text.as_bytes()));
-    let output = child.wait_with_output().map_err(spawn_failed)?;
-    if output.status.success() && matches!(written, Some(Ok(()))) {
-        return Ok(());
-    }
-    let stderr_text = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
-    Err(LocalError::Command { program: "ip -batch".to_owned(), output: stderr_text })
+pub(crate) fn batch(commands: &[String]) -> Result<()> {
+    let result = run_with_input(Command::new("ip").args(["-batch", "-"]), &(commands.join("\n") + "\n"));
+    result
+        .map_err(error::spawn("ip"))?
+        .map_err(|stderr| error::command("ip -batch", &stderr.trim().replace('\n', "; ")))
 }
 
 /// Deletes the link `name`. Returns whether it existed.
-pub(crate) fn delete(name: &str) -> Result<bool, LocalError> {
+pub(crate) fn delete(name: &str) -> Result<bool> {
     match batch(&[format!("link delete dev {name}")]) {
         Ok(()) => Ok(true),
         // The link may have vanished already, because a veth pair is deleted with its node.
@@ -120,18 +110,9 @@ pub(crate) fn delete(name: &str) -> Result<bool, LocalError> {
     }
 }
 
-fn json<T: DeserializeOwned>(args: &[&str]) -> Result<T, LocalError> {
-    let output = Command::new("ip").args(args).stdin(Stdio::null()).output().map_err(spawn_failed)?;
-    if !output.status.success() {
-        let stderr_text = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        return Err(LocalError::Command { program: format!("ip {}", args.join(" ")), output: stderr_text });
-    }
-    serde_json::from_slice(&output.stdout)
-        .map_err(|source| LocalError::Parse { path: format!("ip {}", args.join(" ")).into(), source })
-}
-
-fn spawn_failed(source: std::io::Error) -> LocalError {
-    LocalError::Spawn { program: "ip".to_owned(), source }
+fn json<T: DeserializeOwned>(args: &[&str]) -> Result<T> {
+    serde_json::from_str(&capture_stdout("ip", args)?)
+        .map_err(|error| error::parse(&format!("ip {}", args.join(" ")), &error))
 }
 
 #[cfg(test)]
@@ -139,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_our_own_labels_are_read() {
+    fn link_alias_names_a_resource_only_for_its_own_cluster() {
         let cluster: ClusterId = "0123456789ab".parse().unwrap();
         let other: ClusterId = "ffffffffffff".parse().unwrap();
         let path: ResourcePath = "here/network/main".parse().unwrap();

@@ -14,9 +14,10 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 
+use castrum_provider::{Failure, FailureClass};
 use serde::{Deserialize, Serialize};
 
-use crate::error::LocalError;
+use crate::error::{self, Result};
 use crate::process::Process;
 
 /// The first argument that makes the launcher binary act as a node's init.
@@ -51,9 +52,9 @@ pub(crate) enum InitReport {
 pub(crate) fn launch(
     launcher: &Path,
     spec: &NodeSpec,
-    connect: impl FnOnce(i32) -> Result<(), LocalError>,
-) -> Result<Process, LocalError> {
-    let spawn_failed = |source| LocalError::Spawn { program: launcher.display().to_string(), source };
+    connect: impl FnOnce(i32) -> Result<()>,
+) -> Result<Process> {
+    let program = launcher.display().to_string();
     let mut child = Command::new(launcher)
         .args([INIT_ARGUMENT, "outer"])
         .env_clear()
@@ -62,21 +63,21 @@ pub(crate) fn launch(
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()
-        .map_err(spawn_failed)?;
+        .map_err(error::spawn(&program))?;
     let report = run_handshake(&mut child, spec, connect);
     // Close the pipe so that a stage that is waiting for `go` exits.
     drop(child.stdin.take());
-    child.wait().map_err(spawn_failed)?;
+    child.wait().map_err(error::spawn(&program))?;
     report
 }
 
 fn run_handshake(
     child: &mut Child,
     spec: &NodeSpec,
-    connect: impl FnOnce(i32) -> Result<(), LocalError>,
-) -> Result<Process, LocalError> {
+    connect: impl FnOnce(i32) -> Result<()>,
+) -> Result<Process> {
     let (Some(mut stdin), Some(stdout)) = (child.stdin.take(), child.stdout.take()) else {
-        return Err(LocalError::Launch { reason: "the launcher has no pipes".to_owned() });
+        return Err(launch_failure("the launcher has no pipes"));
     };
     let mut stdout = BufReader::new(stdout);
     let text = serde_json::to_string(spec).expect("a node spec is plain data");
@@ -96,33 +97,32 @@ fn run_handshake(
     init.ok_or_else(|| unexpected(None))
 }
 
-fn send_line(stdin: &mut impl Write, line: &str) -> Result<(), LocalError> {
-    let sent =
-        stdin.write_all(line.as_bytes()).and_then(|()| stdin.write_all(b"\n")).and_then(|()| stdin.flush());
-    sent.map_err(|error| LocalError::Launch { reason: format!("failed to write to the launcher ({error})") })
+fn send_line(stdin: &mut impl Write, line: &str) -> Result<()> {
+    let sent = writeln!(stdin, "{line}").and_then(|()| stdin.flush());
+    sent.map_err(|error| launch_failure(&format!("failed to write to the launcher ({error})")))
 }
 
-fn read_report(stdout: &mut BufReader<ChildStdout>) -> Result<Option<InitReport>, LocalError> {
+fn read_report(stdout: &mut BufReader<ChildStdout>) -> Result<Option<InitReport>> {
     let mut line = String::new();
-    let read =
-        stdout.read_line(&mut line).map_err(|error| LocalError::Launch { reason: error.to_string() })?;
-    if read == 0 {
+    if stdout.read_line(&mut line).map_err(|error| launch_failure(&error.to_string()))? == 0 {
         return Ok(None);
     }
-    let report = serde_json::from_str(&line);
-    report.map(Some).map_err(|_| LocalError::Launch {
-        reason: format!(
-            "the launcher printed `{}`; its `main` must call `maybe_run_node_init` first",
-            line.trim()
-        ),
+    serde_json::from_str(&line).map(Some).map_err(|_| {
+        let line = line.trim();
+        launch_failure(&format!(
+            "the launcher printed `{line}`; its `main` must call `maybe_run_node_init` first"
+        ))
     })
 }
 
-fn unexpected(report: Option<InitReport>) -> LocalError {
-    let reason = match report {
-        Some(InitReport::Failed { reason }) => reason,
-        Some(other) => format!("the launcher sent the unexpected message {other:?}"),
-        None => "the process that starts the machine exited without a result".to_owned(),
-    };
-    LocalError::Launch { reason }
+fn unexpected(report: Option<InitReport>) -> Failure {
+    match report {
+        Some(InitReport::Failed { reason }) => launch_failure(&reason),
+        Some(other) => launch_failure(&format!("the launcher sent the unexpected message {other:?}")),
+        None => launch_failure("the process that starts the machine exited without a result"),
+    }
+}
+
+fn launch_failure(reason: &str) -> Failure {
+    Failure::new(FailureClass::Transient, format!("the node did not start: {reason}"))
 }

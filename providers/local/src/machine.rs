@@ -6,70 +6,62 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use castrum_model::names::{Digest, ResourceKind, ResourcePath};
-use castrum_provider::{Change, EnsureRequest, MachineSpec, RemoveOutcome, ResourceSpec, now};
+use castrum_provider::{Change, EnsureRequest, Failure, MachineSpec, RemoveOutcome, ResourceSpec, now};
 use ipnet::Ipv4Net;
 
 use crate::cgroup::Cgroup;
-use crate::error::LocalError;
+use crate::error::{self, Result};
 use crate::image::{self, Recipe};
 use crate::launch::{NodeSpec, launch};
 use crate::network::link_name;
 use crate::store::{DirLock, MachineDetails, Record, ResourceDetails, Store};
-use crate::{LocalOptions, cidr, ip, power, preflight, seed};
+use crate::{cidr, ip, power, preflight, seed};
 
 /// Container engines store data here. Their overlays cannot be nested in the node's overlay, so this is a
 /// bind mount.
 const DATA: &str = "/var/lib/castrum";
 
 /// Creates the machine if needed and starts it.
-pub(crate) fn ensure(
-    store: &Store,
-    options: &LocalOptions,
-    request: &EnsureRequest,
-    spec: &MachineSpec,
-) -> Result<(Change, Record), LocalError> {
+pub(crate) fn ensure(store: &Store, request: &EnsureRequest, spec: &MachineSpec) -> Result<(Change, Record)> {
     let lock = DirLock::acquire(&store.dir(&request.path)?)?;
     let old = store.read(&request.path)?;
     if let Some(old) = &old {
         reject_image_change(old, request)?;
         if old.complete {
-            return update_and_start(store, options, request, old.clone());
+            return update_and_start(store, request, old.clone());
         }
     }
-    let record = match old {
-        Some(old) => old,
-        None => match write_initial_record(store, request, spec) {
-            Ok(record) => record,
-            Err(error) => {
-                // Only the locked directory was created so far.
-                store.erase(&request.path, lock)?;
-                return Err(error);
-            }
-        },
+    let record = match old.map_or_else(|| write_initial_record(store, request, spec), Ok) {
+        Ok(record) => record,
+        Err(error) => {
+            // Clean up the locked directory, which is all that was created so far.
+            store.erase(&request.path, lock)?;
+            return Err(error);
+        }
     };
     let record = create_disk(store, request, record, spec)?;
-    start(store, options, &record)?;
+    start(store, &record)?;
     Ok((Change::Created, record))
 }
 
 /// Removes the machine with everything that belongs to it.
-pub(crate) fn remove(store: &Store, path: &ResourcePath) -> Result<RemoveOutcome, LocalError> {
+pub(crate) fn remove(store: &Store, path: &ResourcePath) -> Result<RemoveOutcome> {
     let lock = DirLock::existing(&store.dir(path)?)?;
-    let known = store.read(path)?.is_some();
-    if !known && lock.is_some() {
+    let has_record = store.read(path)?.is_some();
+    if !has_record && lock.is_some() {
         reject_unrecorded_content(&store.dir(path)?)?;
     }
-    let stray = Cgroup::of(&store.cluster, path)?.dir().exists();
+    let had_cgroup = Cgroup::of(&store.cluster, path)?.dir().exists();
     tear_down(store, path)?;
     let Some(lock) = lock else {
-        return Ok(if stray { RemoveOutcome::Removed } else { RemoveOutcome::Absent });
+        return Ok(if had_cgroup { RemoveOutcome::Removed } else { RemoveOutcome::Absent });
     };
     store.erase(path, lock)?;
     Ok(RemoveOutcome::Removed)
 }
 
 /// Starts a stopped machine. Does nothing if it is running.
-pub(crate) fn start(store: &Store, options: &LocalOptions, record: &Record) -> Result<(), LocalError> {
+pub(crate) fn start(store: &Store, record: &Record) -> Result<()> {
     let ResourceDetails::Machine(details) = &record.details else { return Err(not_a_machine(&record.path)) };
     let cgroup = Cgroup::of(&store.cluster, &record.path)?;
     let dir = store.dir(&record.path)?;
@@ -83,8 +75,8 @@ pub(crate) fn start(store: &Store, options: &LocalOptions, record: &Record) -> R
         cgroup.freeze(false)?;
     }
     ip::delete(&details.veth)?;
-    let spec = node_spec(store, options, record, details, &cgroup)?;
-    let started = launch(&options.launcher, &spec, |pid| create_veth(store, record, details, pid));
+    let spec = node_spec(store, record, details, &cgroup)?;
+    let started = launch(&store.options.launcher, &spec, |pid| create_veth(store, record, details, pid));
     if started.is_err() {
         cgroup.kill()?;
         ip::delete(&details.veth)?;
@@ -92,17 +84,11 @@ pub(crate) fn start(store: &Store, options: &LocalOptions, record: &Record) -> R
     started.map(|_| ())
 }
 
-/// The error for a `path` that is not a machine.
-pub(crate) fn not_a_machine(path: &ResourcePath) -> LocalError {
-    LocalError::Invalid { message: format!("`{path}` is not a machine"), hint: "name a machine".to_owned() }
+pub(crate) fn not_a_machine(path: &ResourcePath) -> Failure {
+    error::invalid(format!("`{path}` is not a machine"), "name a machine")
 }
 
-fn update_and_start(
-    store: &Store,
-    options: &LocalOptions,
-    request: &EnsureRequest,
-    mut record: Record,
-) -> Result<(Change, Record), LocalError> {
+fn update_and_start(store: &Store, request: &EnsureRequest, mut record: Record) -> Result<(Change, Record)> {
     let mut change = Change::Unchanged;
     if record.spec != request.spec {
         record.spec = request.spec.clone();
@@ -111,45 +97,42 @@ fn update_and_start(
     }
     let cgroup = Cgroup::of(&store.cluster, &record.path)?;
     if power::init(&cgroup, &store.dir(&record.path)?).is_none() {
-        start(store, options, &record)?;
+        start(store, &record)?;
         change = Change::Changed;
     }
     Ok((change, record))
 }
 
-fn reject_image_change(old: &Record, request: &EnsureRequest) -> Result<(), LocalError> {
+fn reject_image_change(old: &Record, request: &EnsureRequest) -> Result<()> {
     let image = |spec: &ResourceSpec| match spec {
         ResourceSpec::Machine(machine) => machine.image.clone(),
         _ => None,
     };
     if image(&old.spec) != image(&request.spec) {
         let message = format!("the image of machine `{}` cannot be changed", old.path);
-        return Err(LocalError::Invalid { message, hint: "replace the machine".to_owned() });
+        return Err(error::invalid(message, "replace the machine"));
     }
     Ok(())
 }
 
-/// Fails if a directory without a record has content, which this provider then did not create.
-fn reject_unrecorded_content(dir: &Path) -> Result<(), LocalError> {
-    let entries = fs::read_dir(dir).map_err(LocalError::file("list", dir))?;
+/// Fails if a directory without a record has content. The record is written first, so such content is foreign.
+fn reject_unrecorded_content(dir: &Path) -> Result<()> {
+    let entries = fs::read_dir(dir).map_err(error::file("list", dir))?;
     if entries.flatten().any(|entry| entry.file_name() != "record.new") {
-        return Err(LocalError::NotOwned {
-            subject: format!("directory `{}`, which has no record,", dir.display()),
-        });
+        return Err(error::not_owned(&format!("directory `{}`, which has no record,", dir.display())));
     }
     Ok(())
 }
 
 /// Allocates the machine's names and address and writes its record, before anything is created.
-fn write_initial_record(
-    store: &Store,
-    request: &EnsureRequest,
-    spec: &MachineSpec,
-) -> Result<Record, LocalError> {
-    // Two machines must not take the same address.
-    let _choosing = DirLock::acquire(&store.site_dir())?;
+fn write_initial_record(store: &Store, request: &EnsureRequest, spec: &MachineSpec) -> Result<Record> {
+    // Lock the site, so that two machines cannot take the same address.
+    let _address_lock = DirLock::acquire(&store.site_dir())?;
     let image = image_of(store, spec)?;
-    let (bridge, range) = network_of(store)?;
+    let network = store.records(ResourceKind::Network)?.into_iter().next().map(|record| record.details);
+    let Some(ResourceDetails::Network { bridge, range }) = network else {
+        return Err(error::not_ready(format!("site `{}` has no network yet", store.site)));
+    };
     let address = free_address(store, &request.path, range)?;
     let created_at = now();
     let seed = format!("{}\0{}\0{}", store.cluster, request.path, created_at.0);
@@ -173,45 +156,29 @@ fn write_initial_record(
     Ok(record)
 }
 
-fn image_of(store: &Store, spec: &MachineSpec) -> Result<Digest, LocalError> {
+fn image_of(store: &Store, spec: &MachineSpec) -> Result<Digest> {
     let images = store.records(ResourceKind::Image)?;
     let is_match = |record: &&Record| spec.image.as_ref().is_none_or(|name| record.path.name == *name);
     let found = images.iter().find(is_match).map(|record| &record.details);
     match found {
         Some(ResourceDetails::Image { digest }) => Ok(digest.clone()),
-        _ => Err(LocalError::NotReady {
-            message: format!("the image of node `{}` is not built yet", spec.node),
-        }),
+        _ => Err(error::not_ready(format!("the image of node `{}` is not built yet", spec.node))),
     }
 }
 
-fn network_of(store: &Store) -> Result<(String, Ipv4Net), LocalError> {
-    let networks = store.records(ResourceKind::Network)?;
-    match networks.into_iter().next().map(|record| record.details) {
-        Some(ResourceDetails::Network { bridge, range }) => Ok((bridge, range)),
-        _ => Err(LocalError::NotReady { message: format!("site `{}` has no network yet", store.site) }),
-    }
-}
-
-fn free_address(store: &Store, path: &ResourcePath, range: Ipv4Net) -> Result<Ipv4Addr, LocalError> {
+fn free_address(store: &Store, path: &ResourcePath, range: Ipv4Net) -> Result<Ipv4Addr> {
     let machines = store.records(ResourceKind::Machine)?;
-    let taken: Vec<Ipv4Addr> = machines
-        .iter()
-        .filter(|record| record.path != *path)
-        .filter_map(|record| match &record.details {
-            ResourceDetails::Machine(details) => Some(details.address),
-            _ => None,
-        })
-        .collect();
-    cidr::node_addresses(range).find(|address| !taken.contains(address)).ok_or_else(|| {
-        LocalError::Exhausted {
-            message: format!("range {range} has no free address left"),
-            hint: "give the site a larger `cidr`".to_owned(),
-        }
+    let is_taken = |address: &Ipv4Addr| {
+        machines.iter().filter(|record| record.path != *path).any(
+            |record| matches!(&record.details, ResourceDetails::Machine(details) if details.address == *address),
+        )
+    };
+    cidr::node_addresses(range).find(|address| !is_taken(address)).ok_or_else(|| {
+        error::exhausted(format!("range {range} has no free address left"), "give the site a larger `cidr`")
     })
 }
 
-/// A locally administered address, the same for the same machine of the same cluster.
+/// A locally administered MAC address, derived from the cluster and the machine's path so that it is stable.
 fn mac_of(store: &Store, path: &ResourcePath) -> String {
     let digest = Digest::of(format!("mac\0{}\0{path}", store.cluster).as_bytes());
     let pairs: Vec<&str> = (0..5).map(|pair| &digest.as_str()[pair * 2..pair * 2 + 2]).collect();
@@ -224,11 +191,11 @@ fn create_disk(
     request: &EnsureRequest,
     mut record: Record,
     spec: &MachineSpec,
-) -> Result<Record, LocalError> {
+) -> Result<Record> {
     let ResourceDetails::Machine(details) = &record.details else { return Err(not_a_machine(&record.path)) };
     let Some(user_data) = &request.user_data else {
         let message = format!("cannot create machine `{}` without user data", record.path);
-        return Err(LocalError::Invalid { message, hint: "plan again".to_owned() });
+        return Err(error::invalid(message, "plan again"));
     };
     tear_down(store, &record.path)?;
     store.clear(&record.path)?;
@@ -249,49 +216,38 @@ fn create_disk(
 }
 
 /// Creates directories with mode 755, regardless of the umask.
-fn create_dirs(dir: &Path, below: &Path) -> Result<(), LocalError> {
+fn create_dirs(dir: &Path, below: &Path) -> Result<()> {
     let mut path = dir.to_owned();
     for part in below.components() {
         path.push(part);
         match fs::create_dir(&path) {
-            Err(error) if error.kind() != std::io::ErrorKind::AlreadyExists => {
-                return Err(LocalError::file("create", &path)(error));
-            }
-            _ => {}
+            Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
+            created => created.map_err(error::file("create", &path))?,
         }
         let mode = fs::Permissions::from_mode(0o755);
-        fs::set_permissions(&path, mode).map_err(LocalError::file("change", &path))?;
+        fs::set_permissions(&path, mode).map_err(error::file("change", &path))?;
     }
     Ok(())
 }
 
 /// The host directories that back the machine's data disks, with their mount points in the node.
-fn disk_dirs(dir: &Path, spec: &MachineSpec) -> Result<Vec<(PathBuf, PathBuf)>, LocalError> {
-    let subdir = |(number, disk): (usize, &castrum_model::resource::Disk)| {
+fn disk_dirs(dir: &Path, spec: &MachineSpec) -> Result<Vec<(PathBuf, PathBuf)>> {
+    let bind_mount = |(number, disk): (usize, &castrum_model::resource::Disk)| {
         let mount_point = PathBuf::from(&disk.mount);
         let plain =
             mount_point.is_absolute() && mount_point.components().all(|part| part.as_os_str() != "..");
         if !plain {
             let message = format!("a disk of node `{}` cannot be mounted at `{}`", spec.node, disk.mount);
-            return Err(LocalError::Invalid {
-                message,
-                hint: "use an absolute path without `..`".to_owned(),
-            });
+            return Err(error::invalid(message, "use an absolute path without `..`"));
         }
         Ok((dir.join("disks").join(number.to_string()), mount_point))
     };
-    spec.disks.iter().enumerate().map(subdir).collect()
+    spec.disks.iter().enumerate().map(bind_mount).collect()
 }
 
-fn node_spec(
-    store: &Store,
-    options: &LocalOptions,
-    record: &Record,
-    details: &MachineDetails,
-    cgroup: &Cgroup,
-) -> Result<NodeSpec, LocalError> {
+fn node_spec(store: &Store, record: &Record, details: &MachineDetails, cgroup: &Cgroup) -> Result<NodeSpec> {
     let ResourceSpec::Machine(spec) = &record.spec else { return Err(not_a_machine(&record.path)) };
-    let lower = image_dir(store, options, details)?;
+    let lower = image_dir(store, details)?;
     let dir = store.dir(&record.path)?;
     let mut binds = vec![(dir.join("data"), PathBuf::from(DATA))];
     binds.extend(disk_dirs(&dir, spec)?);
@@ -311,32 +267,26 @@ fn node_spec(
 }
 
 /// The image's root file system, rebuilt if the cache was cleared.
-fn image_dir(store: &Store, options: &LocalOptions, details: &MachineDetails) -> Result<PathBuf, LocalError> {
-    let subdir = image::rootfs(&options.image_cache, &details.image);
-    if subdir.is_dir() {
-        return Ok(subdir);
+fn image_dir(store: &Store, details: &MachineDetails) -> Result<PathBuf> {
+    let (cache, digest) = (&store.options.image_cache, &details.image);
+    let rootfs = image::rootfs(cache, digest);
+    if rootfs.is_dir() {
+        return Ok(rootfs);
     }
     for record in store.records(ResourceKind::Image)? {
-        if let (ResourceSpec::Image(spec), ResourceDetails::Image { digest }) =
-            (&record.spec, &record.details)
-            && *digest == details.image
+        if let ResourceSpec::Image(spec) = &record.spec
+            && record.details == (ResourceDetails::Image { digest: digest.clone() })
             && Recipe::of(spec)?.digest() == *digest
         {
-            image::ensure(&options.image_cache, &Recipe::of(spec)?)?;
-            return Ok(subdir);
+            image::ensure(cache, &Recipe::of(spec)?)?;
+            return Ok(rootfs);
         }
     }
-    Err(LocalError::Invalid {
-        message: format!(
-            "image {} is no longer in `{}`",
-            details.image.short(),
-            options.image_cache.display()
-        ),
-        hint: "replace the machine".to_owned(),
-    })
+    let message = format!("image {} is no longer in `{}`", digest.short(), cache.display());
+    Err(error::invalid(message, "replace the machine"))
 }
 
-fn create_veth(store: &Store, record: &Record, details: &MachineDetails, pid: i32) -> Result<(), LocalError> {
+fn create_veth(store: &Store, record: &Record, details: &MachineDetails, pid: i32) -> Result<()> {
     let (veth, bridge) = (&details.veth, &details.bridge);
     let alias = ip::alias(&store.cluster, &record.path);
     ip::batch(&[
@@ -347,7 +297,7 @@ fn create_veth(store: &Store, record: &Record, details: &MachineDetails, pid: i3
 }
 
 /// Kills the machine and removes its cgroup and veth pair. The names are derived, so no record is needed.
-fn tear_down(store: &Store, path: &ResourcePath) -> Result<(), LocalError> {
+fn tear_down(store: &Store, path: &ResourcePath) -> Result<()> {
     let cgroup = Cgroup::of(&store.cluster, path)?;
     if cgroup.dir().exists() {
         cgroup.kill()?;
@@ -355,8 +305,8 @@ fn tear_down(store: &Store, path: &ResourcePath) -> Result<(), LocalError> {
     }
     let veth = link_name("cv-", &store.cluster, path);
     match ip::link(&veth)? {
-        Some(link) if link.ifalias.is_some() && link.resource_of(&store.cluster).as_ref() != Some(path) => {
-            Err(LocalError::NotOwned { subject: format!("link `{veth}`") })
+        Some(link) if link.ifalias.is_some() && !link.belongs_to(&store.cluster, path) => {
+            Err(error::not_owned(&format!("link `{veth}`")))
         }
         Some(_) => ip::delete(&veth).map(|_| ()),
         None => Ok(()),

@@ -9,40 +9,28 @@ use castrum_provider::{Change, EnsureRequest, NetworkSpec, RemoveOutcome};
 use ipnet::Ipv4Net;
 
 use crate::cidr;
-use crate::error::LocalError;
+use crate::error::{self, Result};
 use crate::ip::{self, Link};
 use crate::store::{DirLock, Record, ResourceDetails, Store};
 
-/// How many ranges are tried before giving up.
 const ATTEMPTS: u32 = 64;
 
-/// A derived link name of 15 characters, which is the kernel's limit.
+/// Derives a link name from the cluster and the resource. It has 15 characters, the limit of the kernel.
 pub(crate) fn link_name(prefix: &str, cluster: &ClusterId, path: &ResourcePath) -> String {
     format!("{prefix}{}", Digest::of(format!("{cluster}\0{path}").as_bytes()).short())
 }
 
 /// Creates or repairs the bridge.
-pub(crate) fn ensure(
-    store: &Store,
-    request: &EnsureRequest,
-    spec: &NetworkSpec,
-) -> Result<(Change, Record), LocalError> {
+pub(crate) fn ensure(store: &Store, request: &EnsureRequest, spec: &NetworkSpec) -> Result<(Change, Record)> {
     // Lock host-wide, so that two clusters cannot choose the same range.
-    let _choosing = DirLock::acquire(store.root())?;
+    let _range_lock = DirLock::acquire(&store.options.state_root)?;
     let _lock = DirLock::acquire(&store.dir(&request.path)?)?;
     let bridge = link_name("cb-", &store.cluster, &request.path);
     let found = ip::link(&bridge)?;
     let old = store.read(&request.path)?;
     verify_ownership(store, &request.path, found.as_ref(), old.is_some())?;
     let range = choose_range(store, request, spec, old.as_ref(), found.as_ref())?;
-    let record = Record {
-        cluster: store.cluster.clone(),
-        path: request.path.clone(),
-        spec: request.spec.clone(),
-        created_at: old.as_ref().map_or_else(castrum_provider::now, |old| old.created_at),
-        complete: true,
-        details: ResourceDetails::Network { bridge: bridge.clone(), range },
-    };
+    let record = store.new_record(request, old.as_ref(), ResourceDetails::Network { bridge, range });
     if old.as_ref() != Some(&record) {
         store.write(&record)?;
     }
@@ -59,17 +47,15 @@ pub(crate) fn ensure(
 }
 
 /// Removes the bridge and its record. Fails with `NotReady` while the site has machines.
-pub(crate) fn remove(store: &Store, path: &ResourcePath) -> Result<RemoveOutcome, LocalError> {
+pub(crate) fn remove(store: &Store, path: &ResourcePath) -> Result<RemoveOutcome> {
     let bridge = link_name("cb-", &store.cluster, path);
     let lock = DirLock::existing(&store.dir(path)?)?;
     let found = ip::link(&bridge)?;
-    let known = store.read(path)?.is_some();
-    verify_ownership(store, path, found.as_ref(), known)?;
+    let has_record = store.read(path)?.is_some();
+    verify_ownership(store, path, found.as_ref(), has_record)?;
     let users = store.names(ResourceKind::Machine)?;
-    if (known || found.is_some()) && !users.is_empty() {
-        return Err(LocalError::NotReady {
-            message: format!("network `{path}` is still used by `{}`", users.join("`, `")),
-        });
+    if (has_record || found.is_some()) && !users.is_empty() {
+        return Err(error::not_ready(format!("network `{path}` is still used by `{}`", users.join("`, `"))));
     }
     let mut removed = RemoveOutcome::Absent;
     if found.is_some() && ip::delete(&bridge)? {
@@ -90,26 +76,16 @@ pub(crate) fn bridge_matches_record(store: &Store, record: &Record, links: &[Lin
 }
 
 fn is_intact(link: &Link, store: &Store, path: &ResourcePath, range: Ipv4Net) -> bool {
-    let ours = link.resource_of(&store.cluster).as_ref() == Some(path);
-    ours && link.range() == Some(range) && link.flags.iter().any(|flag| flag == "UP")
+    link.belongs_to(&store.cluster, path)
+        && link.range() == Some(range)
+        && link.flags.iter().any(|flag| flag == "UP")
 }
 
 /// Fails if the bridge has another owner's labels, or has no labels and no record.
-fn verify_ownership(
-    store: &Store,
-    path: &ResourcePath,
-    link: Option<&Link>,
-    known: bool,
-) -> Result<(), LocalError> {
-    match link {
-        Some(link) if link.ifalias.is_some() && link.resource_of(&store.cluster).as_ref() != Some(path) => {
-            Err(LocalError::NotOwned { subject: format!("link `{}`", link.ifname) })
-        }
-        Some(link) if link.ifalias.is_none() && !known => {
-            Err(LocalError::NotOwned { subject: format!("link `{}`", link.ifname) })
-        }
-        _ => Ok(()),
-    }
+fn verify_ownership(store: &Store, path: &ResourcePath, link: Option<&Link>, has_record: bool) -> Result<()> {
+    let Some(link) = link else { return Ok(()) };
+    let is_ours = if link.ifalias.is_some() { link.belongs_to(&store.cluster, path) } else { has_record };
+    if is_ours { Ok(()) } else { Err(error::not_owned(&format!("link `{}`", link.ifname))) }
 }
 
 fn choose_range(
@@ -118,7 +94,7 @@ fn choose_range(
     spec: &NetworkSpec,
     old: Option<&Record>,
     found: Option<&Link>,
-) -> Result<Ipv4Net, LocalError> {
+) -> Result<Ipv4Net> {
     let recorded = old.and_then(|old| match &old.details {
         ResourceDetails::Network { range, .. } => Some(*range),
         _ => None,
@@ -129,18 +105,20 @@ fn choose_range(
         return validate_range(range, spec, &request.path, &routed);
     }
     if let Some(text) = &spec.cidr {
-        let hint = "write a private range of /9 to /24, as in `10.20.0.0/24`".to_owned();
+        let hint = "write a private range of /9 to /24, as in `10.20.0.0/24`";
         let message = format!("`{text}` is not an IPv4 range such as `10.20.0.0/24`");
-        let range = cidr::parse(text).ok_or(LocalError::Invalid { message, hint })?;
+        let range = cidr::parse(text).ok_or_else(|| error::invalid(message, hint))?;
         return validate_range(range, spec, &request.path, &routed);
     }
     let seed = format!("{}\0{}", store.cluster, request.path);
     (0..ATTEMPTS)
         .map(|attempt| cidr::candidate(&seed, spec.nodes, attempt))
         .find(|range| !routed.iter().any(|other| overlap(*range, *other)))
-        .ok_or_else(|| LocalError::Exhausted {
-            message: format!("no free range for {} nodes in 10.0.0.0/8", spec.nodes),
-            hint: "give the site a `cidr` that this machine does not route elsewhere".to_owned(),
+        .ok_or_else(|| {
+            error::exhausted(
+                format!("no free range for {} nodes in 10.0.0.0/8", spec.nodes),
+                "give the site a `cidr` that this host does not route elsewhere",
+            )
         })
 }
 
@@ -149,44 +127,36 @@ fn validate_range(
     spec: &NetworkSpec,
     path: &ResourcePath,
     routed: &[Ipv4Net],
-) -> Result<Ipv4Net, LocalError> {
+) -> Result<Ipv4Net> {
     if let Some(other) = routed.iter().find(|other| overlap(range, **other)) {
-        return Err(LocalError::Exhausted {
-            message: format!(
-                "range {range} of network `{path}` overlaps {other}, which this machine routes elsewhere"
-            ),
-            hint: format!("free {other} on this machine, or choose another `cidr`"),
-        });
+        let message =
+            format!("range {range} of network `{path}` overlaps {other}, which this host routes elsewhere");
+        return Err(error::exhausted(
+            message,
+            format!("free {other} on this machine, or choose another `cidr`"),
+        ));
     }
     if !cidr::has_capacity(range, spec.nodes) {
-        return Err(LocalError::Exhausted {
-            message: format!("range {range} of network `{path}` is too small for {} nodes", spec.nodes),
-            hint: "destroy the cluster and apply again, or give the site a larger `cidr`".to_owned(),
-        });
+        return Err(error::exhausted(
+            format!("range {range} of network `{path}` is too small for {} nodes", spec.nodes),
+            "destroy the cluster and apply again, or give the site a larger `cidr`",
+        ));
     }
     Ok(range)
 }
 
-fn configure_bridge(
-    store: &Store,
-    path: &ResourcePath,
-    range: Ipv4Net,
-    exists: bool,
-) -> Result<(), LocalError> {
+fn configure_bridge(store: &Store, path: &ResourcePath, range: Ipv4Net, exists: bool) -> Result<()> {
     let bridge = link_name("cb-", &store.cluster, path);
     let alias = ip::alias(&store.cluster, path);
     let mut commands = Vec::new();
     if !exists {
-        // No forward delay: ports would drop everything in the first 15 seconds.
+        // With the default forward delay, a new bridge port would drop all frames for 15 seconds.
         commands.push(format!("link add {bridge} type bridge forward_delay 0 mcast_snooping 0"));
     }
     commands.push(format!("link set dev {bridge} alias \"{alias}\""));
     commands.push(format!("link set dev {bridge} addrgenmode none"));
-    commands.push(format!(
-        "address replace {}/{} dev {bridge}",
-        cidr::bridge_address(range),
-        range.prefix_len()
-    ));
+    let address = cidr::bridge_address(range);
+    commands.push(format!("address replace {address}/{} dev {bridge}", range.prefix_len()));
     commands.push(format!("link set dev {bridge} up"));
     ip::batch(&commands)?;
     debug_assert!(Path::new("/sys/class/net").join(&bridge).exists(), "the bridge is in our own namespace");

@@ -6,10 +6,10 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use castrum_model::names::{ClusterId, ResourceKind, ResourcePath};
-use castrum_provider::{Observation, ObservedMachine, ObservedResource, PowerState, UnobservedSite};
+use castrum_provider::{Failure, Observation, ObservedMachine, ObservedResource, PowerState, UnobservedSite};
 
 use crate::cgroup::{self, Cgroup};
-use crate::error::LocalError;
+use crate::error::Result;
 use crate::ip::{self, Link};
 use crate::store::{Record, ResourceDetails, Store, cluster_dir};
 use crate::{LocalOptions, image, network, power};
@@ -28,8 +28,7 @@ fn host_identity() -> String {
     format!("host {}", castrum_model::names::Digest::of(format!("castrum\0{id}").as_bytes()).short())
 }
 
-/// Lists all resources of the site.
-pub(crate) fn observe(store: &Store, options: &LocalOptions) -> Observation {
+pub(crate) fn observe(store: &Store) -> Observation {
     let mut observation = Observation {
         identity: Some(host_identity()),
         taken_at: castrum_provider::now(),
@@ -51,7 +50,7 @@ pub(crate) fn observe(store: &Store, options: &LocalOptions) -> Observation {
             }
         };
         for path in paths {
-            match observe_resource(store, options, &path, &links) {
+            match observe_resource(store, &path, &links) {
                 Ok(Some(resource)) => drop(observation.resources.insert(path, resource)),
                 Ok(None) => {}
                 Err(error) => observation.unobserved.push(unobserved(store, Some(kind), error)),
@@ -61,16 +60,10 @@ pub(crate) fn observe(store: &Store, options: &LocalOptions) -> Observation {
     observation
 }
 
-/// The current status of the resource in `record`.
-pub(crate) fn status_of(
-    store: &Store,
-    options: &LocalOptions,
-    record: &Record,
-    links: &[Link],
-) -> Result<ObservedResource, LocalError> {
+pub(crate) fn status_of(store: &Store, record: &Record, links: &[Link]) -> Result<ObservedResource> {
     let (id, intact, machine) = match &record.details {
         ResourceDetails::Image { digest } => {
-            (digest.to_string(), image::rootfs(&options.image_cache, digest).is_dir(), None)
+            (digest.to_string(), image::rootfs(&store.options.image_cache, digest).is_dir(), None)
         }
         ResourceDetails::Network { bridge, .. } => {
             (bridge.clone(), network::bridge_matches_record(store, record, links), None)
@@ -93,7 +86,7 @@ pub(crate) fn status_of(
         id,
         spec: Some(record.spec.digest()),
         ready,
-        note: (!ready).then(|| "its creation is incomplete; apply again to complete it".to_owned()),
+        note: (!ready).then(|| "the resource was only partly created; apply again to complete it".to_owned()),
         machine,
     })
 }
@@ -106,23 +99,20 @@ pub fn leftovers(cluster: &ClusterId, options: &LocalOptions) -> Vec<String> {
         left.push(format!("directory `{}`", state.display()));
     }
     match ip::links() {
-        Ok(links) => left.extend(
-            links
-                .iter()
-                .filter(|link| link.resource_of(cluster).is_some())
-                .map(|link| format!("link `{}`", link.ifname)),
-        ),
-        Err(error) => left.push(format!("links could not be listed ({error})")),
+        Ok(links) => {
+            let labelled = links.iter().filter(|link| link.resource_of(cluster).is_some());
+            left.extend(labelled.map(|link| format!("link `{}`", link.ifname)));
+        }
+        Err(failure) => left.push(format!("links could not be listed ({})", failure.message)),
     }
     match cgroup::cluster_dir(cluster) {
         Ok(dir) if dir.exists() => {
             left.push(format!("cgroup `{}`", dir.display()));
-            left.extend(
-                cgroup::processes_below(&dir).iter().map(|process| format!("process {}", process.pid)),
-            );
+            let processes = cgroup::processes_below(&dir);
+            left.extend(processes.iter().map(|process| format!("process {}", process.pid)));
         }
         Ok(_) => {}
-        Err(error) => left.push(format!("cgroups could not be listed ({error})")),
+        Err(failure) => left.push(format!("cgroups could not be listed ({})", failure.message)),
     }
     left.extend(mounts_below(&state).into_iter().map(|mount_point| format!("mount `{mount_point}`")));
     left
@@ -136,7 +126,7 @@ fn mounts_below(dir: &Path) -> Vec<String> {
 
 /// Resources that have a directory, a labelled link or a cgroup. Any one of these is enough to find a
 /// resource.
-fn paths_of(store: &Store, kind: ResourceKind, links: &[Link]) -> Result<BTreeSet<ResourcePath>, LocalError> {
+fn paths_of(store: &Store, kind: ResourceKind, links: &[Link]) -> Result<BTreeSet<ResourcePath>> {
     let path = |name: String| ResourcePath { site: store.site.clone(), kind, name };
     let mut paths: BTreeSet<ResourcePath> = store.names(kind)?.into_iter().map(path).collect();
     let labelled = links.iter().filter_map(|link| link.resource_of(&store.cluster));
@@ -147,17 +137,14 @@ fn paths_of(store: &Store, kind: ResourceKind, links: &[Link]) -> Result<BTreeSe
     Ok(paths)
 }
 
-fn observe_resource(
-    store: &Store,
-    options: &LocalOptions,
-    path: &ResourcePath,
-    links: &[Link],
-) -> Result<Option<ObservedResource>, LocalError> {
+fn observe_resource(store: &Store, path: &ResourcePath, links: &[Link]) -> Result<Option<ObservedResource>> {
     if let Some(record) = store.read(path)? {
-        return status_of(store, options, &record, links).map(Some);
+        return status_of(store, &record, links).map(Some);
     }
-    // The resource was just removed, or its creation was interrupted before anything existed.
-    if !has_traces(store, path, links)? {
+    let has_link = links.iter().any(|link| link.belongs_to(&store.cluster, path));
+    let has_cgroup = path.kind == ResourceKind::Machine && Cgroup::of(&store.cluster, path)?.dir().exists();
+    if !has_link && !has_cgroup {
+        // The resource was just removed, or its creation was interrupted before anything existed.
         return Ok(None);
     }
     let machine = (path.kind == ResourceKind::Machine).then(|| ObservedMachine {
@@ -172,17 +159,14 @@ fn observe_resource(
         id: path.to_string(),
         spec: None,
         ready: false,
-        note: Some("its record is missing; remove the resource and create it again".to_owned()),
+        note: Some(
+            "the provider's record of the resource is missing; remove the resource and create it again"
+                .to_owned(),
+        ),
         machine,
     }))
 }
 
-fn has_traces(store: &Store, path: &ResourcePath, links: &[Link]) -> Result<bool, LocalError> {
-    let linked = links.iter().any(|link| link.resource_of(&store.cluster).as_ref() == Some(path));
-    let grouped = path.kind == ResourceKind::Machine && Cgroup::of(&store.cluster, path)?.dir().exists();
-    Ok(linked || grouped)
-}
-
-fn unobserved(store: &Store, kind: Option<ResourceKind>, error: LocalError) -> UnobservedSite {
-    UnobservedSite { site: store.site.clone(), kind, reason: castrum_provider::Failure::from(error).message }
+pub(crate) fn unobserved(store: &Store, kind: Option<ResourceKind>, failure: Failure) -> UnobservedSite {
+    UnobservedSite { site: store.site.clone(), kind, reason: failure.message }
 }

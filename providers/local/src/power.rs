@@ -7,14 +7,13 @@ use std::time::Duration;
 use castrum_provider::PowerState;
 
 use crate::cgroup::Cgroup;
-use crate::error::LocalError;
+use crate::error::Result;
 use crate::process::{Process, wait_for_exit};
 use crate::sys::poweroff_signal;
 
 /// How long a node may take to shut down by itself.
 const SHUTDOWN: Duration = Duration::from_secs(20);
 
-/// The power state of the node with the given cgroup and directory.
 pub(crate) fn state(cgroup: &Cgroup, dir: &Path) -> PowerState {
     if init(cgroup, dir).is_none() {
         PowerState::Off
@@ -26,7 +25,7 @@ pub(crate) fn state(cgroup: &Cgroup, dir: &Path) -> PowerState {
 }
 
 /// Asks systemd to shut down, and kills the node after a timeout.
-pub(crate) fn stop(cgroup: &Cgroup, dir: &Path) -> Result<(), LocalError> {
+pub(crate) fn stop(cgroup: &Cgroup, dir: &Path) -> Result<()> {
     if cgroup.is_frozen() {
         cgroup.freeze(false)?;
     }
@@ -42,7 +41,7 @@ pub(crate) fn stop(cgroup: &Cgroup, dir: &Path) -> Result<(), LocalError> {
 
 /// The node's PID 1, from its pid file, or from its cgroup if the file is missing or stale.
 pub(crate) fn init(cgroup: &Cgroup, dir: &Path) -> Option<Process> {
-    let noted: Option<Process> =
+    let recorded: Option<Process> =
         fs::read(dir.join("init.json")).ok().and_then(|text| serde_json::from_slice(&text).ok());
-    noted.filter(|process| process.is_alive() && cgroup.contains(*process)).or_else(|| cgroup.init())
+    recorded.filter(|process| process.is_alive() && cgroup.contains(*process)).or_else(|| cgroup.init())
 }

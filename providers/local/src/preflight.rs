@@ -1,12 +1,12 @@
 //! Checks that this host can run local nodes. Each failure carries a hint.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 use castrum_provider::Failure;
 
-use crate::error::LocalError;
+use crate::error::{self, Result};
 use crate::{LocalOptions, cgroup};
 
 /// Each node's systemd uses several inotify instances. With the kernel default of 128, the 22nd node exits
@@ -14,7 +14,7 @@ use crate::{LocalOptions, cgroup};
 const INOTIFY_INSTANCES: u64 = 8192;
 const INOTIFY_FILE: &str = "/proc/sys/fs/inotify/max_user_instances";
 
-/// An image is about 0.3 GiB, a node's disk starts at 0.01.
+/// The free space that is required. An image takes about 0.3 GiB, and a node's disk starts at 0.01 GiB.
 const FREE_GIB: u64 = 3;
 
 /// Required executables, each with its Debian package.
@@ -32,14 +32,13 @@ const NAMESPACES: [&str; 6] = ["cgroup", "ipc", "mnt", "net", "pid", "uts"];
 
 const OVERLAYFS_MAGIC: u64 = 0x794c_7630;
 
-/// Runs all checks and returns the failures.
 pub(crate) fn check(options: &LocalOptions) -> Vec<Failure> {
-    let root = check_root();
-    if let Err(error) = root {
-        // Everything else would fail for this reason alone.
-        return vec![error.into()];
+    if !rustix::process::geteuid().is_root() {
+        // Skip the other checks, which would only fail for the same reason.
+        let message = "provider `local` needs root to create namespaces, bridges and mounts";
+        return vec![error::unsuitable_host(message, "run the same command with `sudo`")];
     }
-    let mut found: Vec<LocalError> =
+    let mut found: Vec<Failure> =
         PROGRAMS.iter().filter_map(|(name, package)| check_program(name, package)).collect();
     found.extend(NAMESPACES.iter().filter_map(|kind| check_namespace(kind)));
     let checks = [
@@ -51,54 +50,39 @@ pub(crate) fn check(options: &LocalOptions) -> Vec<Failure> {
         check_bridge_filter(),
     ];
     found.extend(checks.into_iter().filter_map(Result::err));
-    found.into_iter().map(Failure::from).collect()
+    found
 }
 
 /// Raises the limit on inotify instances where it is too low for many nodes.
-pub(crate) fn raise_inotify_limit() -> Result<(), LocalError> {
+pub(crate) fn raise_inotify_limit() -> Result<()> {
     let read = || fs::read_to_string(INOTIFY_FILE).ok()?.trim().parse::<u64>().ok();
     let Some(limit) = read().filter(|limit| *limit < INOTIFY_INSTANCES) else { return Ok(()) };
-    let written = fs::write(INOTIFY_FILE, INOTIFY_INSTANCES.to_string());
-    if written.is_ok() {
+    if fs::write(INOTIFY_FILE, INOTIFY_INSTANCES.to_string()).is_ok() {
         tracing::warn!(
             "raised `fs.inotify.max_user_instances` of this machine from {limit} to {INOTIFY_INSTANCES}: every node needs several"
         );
         return Ok(());
     }
-    Err(LocalError::Host {
-        message: format!("`fs.inotify.max_user_instances` is {limit}, which allows only a few nodes"),
-        hint: format!("run `sysctl -w fs.inotify.max_user_instances={INOTIFY_INSTANCES}`"),
-    })
+    Err(error::unsuitable_host(
+        format!("`fs.inotify.max_user_instances` is {limit}, which allows only a few nodes"),
+        format!("run `sysctl -w fs.inotify.max_user_instances={INOTIFY_INSTANCES}`"),
+    ))
 }
 
-fn check_root() -> Result<(), LocalError> {
-    if rustix::process::geteuid().is_root() {
-        return Ok(());
-    }
-    Err(LocalError::Host {
-        message: "provider `local` needs root to create namespaces, bridges and mounts".to_owned(),
-        hint: "run the same command with `sudo`".to_owned(),
-    })
-}
-
-fn check_program(name: &str, package: &str) -> Option<LocalError> {
+fn check_program(name: &str, package: &str) -> Option<Failure> {
     let path = std::env::var_os("PATH").unwrap_or_default();
+    let hint = format!("run `apt-get install {package}` (and have /usr/sbin in PATH)");
     let found = std::env::split_paths(&path).any(|dir| dir.join(name).is_file());
-    (!found).then(|| LocalError::Host {
-        message: format!("executable `{name}` is missing"),
-        hint: format!("run `apt-get install {package}` (and have /usr/sbin in PATH)"),
-    })
+    (!found).then(|| error::unsuitable_host(format!("executable `{name}` is missing"), hint))
 }
 
-fn check_namespace(kind: &str) -> Option<LocalError> {
+fn check_namespace(kind: &str) -> Option<Failure> {
     let missing = !Path::new("/proc/self/ns").join(kind).exists();
-    missing.then(|| LocalError::Host {
-        message: format!("this kernel has no `{kind}` namespaces"),
-        hint: "boot a Debian kernel, or use another provider".to_owned(),
-    })
+    let hint = "boot a Debian kernel, or use another provider";
+    missing.then(|| error::unsuitable_host(format!("this kernel has no `{kind}` namespaces"), hint))
 }
 
-fn check_overlay() -> Result<(), LocalError> {
+fn check_overlay() -> Result<()> {
     let path = Path::new("/proc/filesystems");
     let has =
         || fs::read_to_string(path).unwrap_or_default().lines().any(|line| line.trim().ends_with("overlay"));
@@ -106,53 +90,44 @@ fn check_overlay() -> Result<(), LocalError> {
         return Ok(());
     }
     // The kernel module may not be loaded yet.
-    let _ = Command::new("modprobe")
-        .arg("overlay")
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .status();
+    let _ = Command::new("modprobe").arg("overlay").output();
     if has() {
         return Ok(());
     }
-    Err(LocalError::Host {
-        message: "this kernel has no overlayfs".to_owned(),
-        hint: "run `modprobe overlay`, or boot a Debian kernel".to_owned(),
-    })
+    Err(error::unsuitable_host(
+        "this kernel has no overlayfs",
+        "run `modprobe overlay`, or boot a Debian kernel",
+    ))
 }
 
-fn check_dir(dir: &Path) -> Result<(), LocalError> {
+fn check_dir(dir: &Path) -> Result<()> {
     let text = dir.to_string_lossy();
     if text.contains([',', ':', '\\']) {
         let message = format!("`{text}` cannot store node disks, because its path contains `,`, `:` or `\\`");
-        return Err(LocalError::Host { message, hint: "choose another directory".to_owned() });
+        return Err(error::unsuitable_host(message, "choose another directory"));
     }
-    let existing = existing_ancestor(dir);
-    let stat_error = |errno: rustix::io::Errno| LocalError::file("stat", &existing)(errno.into());
-    let kind = rustix::fs::statfs(&existing).map_err(stat_error)?.f_type;
+    let existing = dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("/"));
+    let stat_error = |errno: rustix::io::Errno| error::file("stat", existing)(errno.into());
+    let kind = rustix::fs::statfs(existing).map_err(stat_error)?.f_type;
     if u64::try_from(kind).ok() == Some(OVERLAYFS_MAGIC) {
-        return Err(LocalError::Host {
-            message: format!("`{text}` is on an overlay file system, which cannot store node disks"),
-            hint: format!("mount a real file system or a tmpfs at `{text}`"),
-        });
+        return Err(error::unsuitable_host(
+            format!("`{text}` is on an overlay file system, which cannot store node disks"),
+            format!("mount a real file system or a tmpfs at `{text}`"),
+        ));
     }
-    let space = rustix::fs::statvfs(&existing).map_err(stat_error)?;
+    let space = rustix::fs::statvfs(existing).map_err(stat_error)?;
     let free = space.f_bavail.saturating_mul(space.f_frsize) >> 30;
     if free < FREE_GIB {
-        return Err(LocalError::Host {
-            message: format!("`{text}` has {free} GiB of free space"),
-            hint: format!("free at least {FREE_GIB} GiB there"),
-        });
+        return Err(error::unsuitable_host(
+            format!("`{text}` has {free} GiB of free space"),
+            format!("free at least {FREE_GIB} GiB there"),
+        ));
     }
     Ok(())
 }
 
-fn existing_ancestor(path: &Path) -> PathBuf {
-    path.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("/")).to_owned()
-}
-
 /// If iptables filters bridged frames and its `FORWARD` policy is `DROP`, nodes cannot reach each other.
-fn check_bridge_filter() -> Result<(), LocalError> {
+fn check_bridge_filter() -> Result<()> {
     let filtered = fs::read_to_string("/proc/sys/net/bridge/bridge-nf-call-iptables").unwrap_or_default();
     if filtered.trim() != "1" {
         return Ok(());
@@ -163,10 +138,10 @@ fn check_bridge_filter() -> Result<(), LocalError> {
     if !String::from_utf8_lossy(&rules.stdout).lines().any(|line| line == "-P FORWARD DROP") {
         return Ok(());
     }
-    Err(LocalError::Host {
-        message: "this host's packet filter drops traffic between nodes on the same bridge".to_owned(),
-        hint: "run `sysctl -w net.bridge.bridge-nf-call-iptables=0`".to_owned(),
-    })
+    Err(error::unsuitable_host(
+        "this host's packet filter drops traffic between nodes on the same bridge",
+        "run `sysctl -w net.bridge.bridge-nf-call-iptables=0`",
+    ))
 }
 
 #[cfg(test)]
@@ -176,7 +151,7 @@ mod tests {
     #[test]
     fn missing_executable_hint_names_its_package() {
         assert!(check_program("sh", "dash").is_none());
-        let missing = Failure::from(check_program("no-such-program", "some-package").unwrap());
+        let missing = check_program("no-such-program", "some-package").unwrap();
         assert!(missing.message.contains("no-such-program"));
         assert!(missing.hint.unwrap().contains("apt-get install some-package"));
     }

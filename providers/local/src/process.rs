@@ -1,18 +1,22 @@
-//! Identifies processes by pid and start time, because pids are reused.
+//! Runs programs, and identifies processes by pid and start time, because pids are reused.
 
 use std::fs;
+use std::io::{self, Write as _};
 use std::os::fd::OwnedFd;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use serde::{Deserialize, Serialize};
+
+use crate::error::{self, Result};
 
 /// A process that cannot be mistaken for a later one with the same pid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Process {
     pub pid: i32,
-    /// In clock ticks since the machine booted.
+    /// The start time, in clock ticks since the host booted.
     pub started: u64,
 }
 
@@ -20,7 +24,7 @@ impl Process {
     /// The live process `pid`; `None` if there is none, or only its zombie.
     pub(crate) fn of(pid: i32) -> Option<Self> {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        // The name in parentheses may hold anything, even parentheses.
+        // Split at the last `)`, because the process name before it may itself contain parentheses.
         let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace();
         let state = fields.next()?;
         if matches!(state, "Z" | "X") {
@@ -39,7 +43,7 @@ impl Process {
         self.is_alive().then_some(fd)
     }
 
-    /// Whether it is PID 1 of a pid namespace directly below ours.
+    /// Whether the process is PID 1 of a pid namespace directly below this program's.
     pub(crate) fn is_namespace_init(self) -> bool {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap_or_default();
         let pids = status.lines().find_map(|line| line.strip_prefix("NSpid:")).unwrap_or_default();
@@ -50,15 +54,27 @@ impl Process {
 /// Waits up to `limit` for the process behind a pidfd to exit. Returns whether it exited.
 pub(crate) fn wait_for_exit(process: &OwnedFd, limit: Duration) -> bool {
     let mut fds = [PollFd::new(process, PollFlags::IN)];
-    matches!(poll(&mut fds, Some(&timespec(limit))), Ok(1..))
+    matches!(poll(&mut fds, limit.try_into().ok().as_ref()), Ok(1..))
 }
 
-/// Converts a duration to a `Timespec`.
-pub(crate) fn timespec(limit: Duration) -> Timespec {
-    Timespec {
-        tv_sec: i64::try_from(limit.as_secs()).unwrap_or(i64::MAX),
-        tv_nsec: limit.subsec_nanos().into(),
+/// Runs a program in the C locale and returns its stdout.
+pub(crate) fn capture_stdout(program: &str, args: &[&str]) -> Result<String> {
+    let output =
+        Command::new(program).args(args).env("LC_ALL", "C").output().map_err(error::spawn(program))?;
+    if !output.status.success() {
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        return Err(error::command(&format!("{program} {}", args.join(" ")), stderr.trim()));
     }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Runs `command` with `input` on its stdin. If the command fails, the inner error is its stderr.
+pub(crate) fn run_with_input(command: &mut Command, input: &str) -> io::Result<Result<(), String>> {
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
+    let written = child.stdin.take().is_some_and(|mut stdin| stdin.write_all(input.as_bytes()).is_ok());
+    let output = child.wait_with_output()?;
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    Ok(if output.status.success() && written { Ok(()) } else { Err(stderr) })
 }
 
 #[cfg(test)]

@@ -1,114 +1,88 @@
 //! Implements the `Provider` trait for the local host. All operations block, so each runs on a blocking
 //! thread.
 
-use std::sync::Arc;
-
 use async_trait::async_trait;
 use castrum_model::names::{ClusterId, ResourceKind, ResourcePath, SiteName};
 use castrum_model::resource::MachineProperty;
 use castrum_provider::{
     Capabilities, EnsureRequest, EnsureResponse, Failure, FailureClass, Observation, PowerControl,
-    PowerState, Provider, RemoveOutcome, ResourceSpec, UnobservedSite,
+    PowerState, Provider, RemoveOutcome, ResourceSpec,
 };
 
 use crate::cgroup::Cgroup;
-use crate::error::LocalError;
+use crate::error::{self, Result};
 use crate::store::{DirLock, Record, Store};
 use crate::{LocalOptions, image, ip, machine, network, observe, power, preflight};
 
 /// The provider that runs one site of one cluster on this host.
 #[derive(Debug, Clone)]
 pub struct LocalProvider {
-    inner: Arc<Inner>,
-}
-
-#[derive(Debug)]
-struct Inner {
     store: Store,
-    options: LocalOptions,
 }
 
 impl LocalProvider {
     /// Creates the provider for `site` of `cluster`. Performs no I/O.
     pub fn new(cluster: ClusterId, site: SiteName, options: LocalOptions) -> Self {
-        let store = Store::new(options.state_root.clone(), cluster, site);
-        Self { inner: Arc::new(Inner { store, options }) }
+        Self { store: Store { options, cluster, site } }
     }
 
     async fn blocking<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Inner) -> Result<T, LocalError> + Send + 'static,
-    ) -> Result<T, Failure> {
-        let inner = Arc::clone(&self.inner);
-        match tokio::task::spawn_blocking(move || work(&inner)).await {
-            Ok(done) => done.map_err(Failure::from),
-            Err(error) => Err(Failure::new(
-                FailureClass::Transient,
-                format!("a task of provider `local` failed: {error}"),
-            )),
-        }
+        work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let provider = self.clone();
+        tokio::task::spawn_blocking(move || work(&provider)).await.map_err(|error| {
+            Failure::new(FailureClass::Transient, format!("a task of provider `local` failed: {error}"))
+        })?
     }
-}
 
-impl Inner {
-    fn ensure(&self, request: &EnsureRequest) -> Result<EnsureResponse, LocalError> {
+    fn ensure_blocking(&self, request: &EnsureRequest) -> Result<EnsureResponse> {
         let (change, record) = match &request.spec {
-            ResourceSpec::Image(spec) => image::ensure_resource(&self.store, &self.options, request, spec)?,
+            ResourceSpec::Image(spec) => image::ensure_resource(&self.store, request, spec)?,
             ResourceSpec::Network(spec) => network::ensure(&self.store, request, spec)?,
-            ResourceSpec::Machine(spec) => machine::ensure(&self.store, &self.options, request, spec)?,
-            other => return Err(LocalError::Unsupported { kind: other.kind() }),
+            ResourceSpec::Machine(spec) => machine::ensure(&self.store, request, spec)?,
+            other => {
+                let message = format!("provider `local` does not support resources of kind {}", other.kind());
+                return Err(Failure::new(FailureClass::Unsupported, message));
+            }
         };
-        let resource = observe::status_of(&self.store, &self.options, &record, &ip::links()?)?;
+        let resource = observe::status_of(&self.store, &record, &ip::links()?)?;
         Ok(EnsureResponse { change, resource })
     }
 
-    fn remove(&self, path: &ResourcePath) -> Result<RemoveOutcome, LocalError> {
-        match path.kind {
-            ResourceKind::Image => image::remove_resource(&self.store, path),
-            ResourceKind::Network => network::remove(&self.store, path),
-            ResourceKind::Machine => machine::remove(&self.store, path),
-            _ => Ok(RemoveOutcome::Absent),
-        }
-    }
-
     /// Locks a completely created machine and returns its record and cgroup.
-    fn machine(&self, path: &ResourcePath) -> Result<(DirLock, Record, Cgroup), LocalError> {
+    fn machine(&self, path: &ResourcePath) -> Result<(DirLock, Record, Cgroup)> {
         if path.kind != ResourceKind::Machine {
             return Err(machine::not_a_machine(path));
         }
         let lock = DirLock::existing(&self.store.dir(path)?)?.ok_or_else(|| no_machine(path))?;
         let record = self.store.read(path)?.ok_or_else(|| no_machine(path))?;
         if !record.complete {
-            return Err(LocalError::NotReady {
-                message: format!("the creation of machine `{path}` is incomplete"),
-            });
+            return Err(error::not_ready(format!("the creation of machine `{path}` is incomplete")));
         }
         Ok((lock, record, Cgroup::of(&self.store.cluster, path)?))
     }
 
-    fn set_power(&self, path: &ResourcePath, desired: PowerState) -> Result<(), LocalError> {
+    fn set_power(&self, path: &ResourcePath, desired: PowerState) -> Result<()> {
         let (_lock, record, cgroup) = self.machine(path)?;
         let dir = self.store.dir(path)?;
-        let now = power::state(&cgroup, &dir);
-        match (now, desired) {
-            (now, desired) if now == desired => Ok(()),
+        let current = power::state(&cgroup, &dir);
+        match (current, desired) {
+            (current, desired) if current == desired => Ok(()),
             (PowerState::Paused, PowerState::On) => cgroup.freeze(false),
-            (_, PowerState::On) => machine::start(&self.store, &self.options, &record),
+            (_, PowerState::On) => machine::start(&self.store, &record),
             (_, PowerState::Off) => power::stop(&cgroup, &dir),
             (PowerState::On, PowerState::Paused) => cgroup.freeze(true),
-            _ => Err(LocalError::Invalid {
-                message: format!("machine `{path}` is {now:?} and cannot become {desired:?}").to_lowercase(),
-                hint: "switch it on first".to_owned(),
-            }),
+            _ => Err(error::invalid(
+                format!("machine `{path}` is {current:?} and cannot become {desired:?}").to_lowercase(),
+                "power the machine on first",
+            )),
         }
     }
 }
 
-fn no_machine(path: &ResourcePath) -> LocalError {
-    LocalError::Invalid {
-        message: format!("there is no machine `{path}`"),
-        hint: "apply the blueprint first".to_owned(),
-    }
+fn no_machine(path: &ResourcePath) -> Failure {
+    error::invalid(format!("there is no machine `{path}`"), "apply the blueprint first")
 }
 
 #[async_trait]
@@ -127,26 +101,28 @@ impl Provider for LocalProvider {
     }
 
     async fn observe(&self) -> Observation {
-        let observation = self.blocking(|inner| Ok(observe::observe(&inner.store, &inner.options))).await;
+        let observation = self.blocking(|this| Ok(observe::observe(&this.store))).await;
         observation.unwrap_or_else(|failure| Observation {
-            unobserved: vec![UnobservedSite {
-                site: self.inner.store.site.clone(),
-                kind: None,
-                reason: failure.message,
-            }],
+            unobserved: vec![observe::unobserved(&self.store, None, failure)],
             taken_at: castrum_provider::now(),
             ..Observation::default()
         })
     }
 
-    async fn ensure(&self, request: &EnsureRequest) -> Result<EnsureResponse, Failure> {
+    async fn ensure(&self, request: &EnsureRequest) -> Result<EnsureResponse> {
         let request = request.clone();
-        self.blocking(move |inner| inner.ensure(&request)).await
+        self.blocking(move |this| this.ensure_blocking(&request)).await
     }
 
-    async fn remove(&self, path: &ResourcePath) -> Result<RemoveOutcome, Failure> {
+    async fn remove(&self, path: &ResourcePath) -> Result<RemoveOutcome> {
         let path = path.clone();
-        self.blocking(move |inner| inner.remove(&path)).await
+        self.blocking(move |this| match path.kind {
+            ResourceKind::Image => image::remove_resource(&this.store, &path),
+            ResourceKind::Network => network::remove(&this.store, &path),
+            ResourceKind::Machine => machine::remove(&this.store, &path),
+            _ => Ok(RemoveOutcome::Absent),
+        })
+        .await
     }
 
     fn power(&self) -> Option<&dyn PowerControl> {
@@ -154,33 +130,33 @@ impl Provider for LocalProvider {
     }
 
     async fn preflight(&self, _machines: &[castrum_provider::MachineSpec]) -> Vec<Failure> {
-        let checked = self.blocking(|inner| Ok(preflight::check(&inner.options))).await;
+        let checked = self.blocking(|this| Ok(preflight::check(&this.store.options))).await;
         checked.unwrap_or_else(|failure| vec![failure])
     }
 }
 
 #[async_trait]
 impl PowerControl for LocalProvider {
-    async fn state(&self, machine: &ResourcePath) -> Result<PowerState, Failure> {
+    async fn state(&self, machine: &ResourcePath) -> Result<PowerState> {
         let path = machine.clone();
-        self.blocking(move |inner| {
-            if inner.store.read(&path)?.is_none() {
+        self.blocking(move |this| {
+            if this.store.read(&path)?.is_none() {
                 return Err(no_machine(&path));
             }
-            Ok(power::state(&Cgroup::of(&inner.store.cluster, &path)?, &inner.store.dir(&path)?))
+            Ok(power::state(&Cgroup::of(&this.store.cluster, &path)?, &this.store.dir(&path)?))
         })
         .await
     }
 
-    async fn set(&self, machine: &ResourcePath, desired: PowerState) -> Result<(), Failure> {
+    async fn set(&self, machine: &ResourcePath, desired: PowerState) -> Result<()> {
         let path = machine.clone();
-        self.blocking(move |inner| inner.set_power(&path, desired)).await
+        self.blocking(move |this| this.set_power(&path, desired)).await
     }
 
-    async fn kill(&self, machine: &ResourcePath) -> Result<(), Failure> {
+    async fn kill(&self, machine: &ResourcePath) -> Result<()> {
         let path = machine.clone();
-        self.blocking(move |inner| {
-            let (_lock, _, cgroup) = inner.machine(&path)?;
+        self.blocking(move |this| {
+            let (_lock, _, cgroup) = this.machine(&path)?;
             cgroup.kill()
         })
         .await

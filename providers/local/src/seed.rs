@@ -6,27 +6,20 @@ use std::path::Path;
 
 use castrum_provider::UserData;
 
-use crate::error::LocalError;
+use crate::error::{self, Result};
 use crate::store::{MachineDetails, PRIVATE, write_file};
 
-/// The seed directory, relative to the node's root.
 const SEED: &str = "var/lib/cloud/seed/nocloud";
-/// The hosts file, relative to the node's root.
 const HOSTS: &str = "etc/hosts";
 
 /// Writes the seed of the node `host` into the upper overlay layer, which must already contain `etc`.
-pub(crate) fn write(
-    upper: &Path,
-    host: &str,
-    details: &MachineDetails,
-    user_data: &UserData,
-) -> Result<(), LocalError> {
+pub(crate) fn write(upper: &Path, host: &str, details: &MachineDetails, user_data: &UserData) -> Result<()> {
     let dir = upper.join(SEED);
-    fs::create_dir_all(&dir).map_err(LocalError::file("create", &dir))?;
+    fs::create_dir_all(&dir).map_err(error::file("create", &dir))?;
     let meta = format!("instance-id: {}\nlocal-hostname: {host}\n", details.incarnation);
     write_file(&dir.join("meta-data"), meta, PRIVATE)?;
     write_file(&dir.join("network-config"), network_config(details), PRIVATE)?;
-    // User data holds a one-time join token.
+    // Only root may read the user data, because it holds a one-time join token.
     write_file(&dir.join("user-data"), user_data.expose(), PRIVATE)?;
     write_file(&upper.join(HOSTS), hosts(host, details), 0o644).map(drop)
 }
@@ -36,8 +29,8 @@ fn hosts(host: &str, details: &MachineDetails) -> String {
     format!("127.0.0.1 localhost\n::1 localhost ip6-localhost ip6-loopback\n{} {host}\n", details.address)
 }
 
-/// Matches by MAC, because the networkd renderer of cloud-init ignores a match by name. There is no gateway,
-/// so connections to other networks fail immediately.
+/// The node's cloud-init network config. It matches by MAC, because the networkd renderer ignores a match by
+/// name. There is no gateway, so connections to other networks fail immediately.
 fn network_config(details: &MachineDetails) -> String {
     format!(
         "version: 2\nethernets:\n  eth0:\n    match: {{macaddress: \"{}\"}}\n    set-name: eth0\n    accept-ra: false\n    \

@@ -20,8 +20,8 @@ pub(crate) fn poweroff_signal() -> Signal {
 
 /// Moves the calling process, which must be single-threaded, into new namespaces.
 pub(crate) fn unshare(flags: UnshareFlags) -> io::Result<()> {
-    debug_assert!(!flags.contains(UnshareFlags::FILES), "descriptors stay shared");
-    #[expect(unsafe_code, reason = "only `FILES` is dangerous, and it is never asked for")]
+    debug_assert!(!flags.contains(UnshareFlags::FILES), "the file descriptor table must stay shared");
+    #[expect(unsafe_code, reason = "only `FILES` is dangerous, and no caller passes it")]
     unsafe {
         rustix::thread::unshare_unsafe(flags)?;
     }

@@ -85,7 +85,7 @@ fn two_clusters_run_independently_on_one_host() {
         assert_eq!(output, format!("node-{node}\nuser data of node-{node}\n1\n"));
         let (address, name) = (fixture.address(*node), format!("node-{node}"));
         let named = fixture.in_node(*node, &format!("getent ahosts {name} >&2 && getent hosts {address}"));
-        assert!(named.split_whitespace().any(|word| word == name), "{named}");
+        assert!(named.split_whitespace().any(|field| field == name), "{named}");
         assert_eq!(fixture.in_node(*node, "systemctl --failed --no-legend"), "");
         assert_ne!(fixture.in_node(*node, "findmnt -no FSTYPE /var/lib/castrum").trim(), "overlay");
     }
@@ -137,7 +137,7 @@ fn nodes_can_be_paused_stopped_killed_and_restarted() {
     assert_eq!(
         fixture.in_node(1, "cat /root/kept /var/lib/castrum/kept"),
         "kept\ndata\n",
-        "the disk is the same"
+        "the disk keeps its files across a restart"
     );
 
     test.run(power.set(&machine, PowerState::Paused)).unwrap();
@@ -160,7 +160,7 @@ fn interrupted_create_is_completed_by_the_next_run() {
     let (most, mut interrupted) = (250, false);
     let later = std::iter::successors(Some(2 * most), |millis| Some(2 * millis)).take(5);
     for millis in [3, 10, 20, 30, 45, 60, 80, 110, 150, most].into_iter().chain(later) {
-        // On a slow host, nothing may have been created by then, so try longer delays.
+        // Use the longer delays only on a slow host, where no kill has interrupted a creation yet.
         if millis > most && interrupted {
             break;
         }

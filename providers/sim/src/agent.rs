@@ -7,17 +7,15 @@ use std::sync::Arc;
 
 use castrum_agent_core::{Action, Now, Round, UnitState, apply_to_files, update_status};
 use castrum_model::availability::{Availability, DecommissionProgress, DecommissionStep};
-use castrum_model::manifest::{ComponentManifest, Manifest};
+use castrum_model::manifest::Manifest;
 use castrum_model::names::{ClusterId, ComponentName, NodeName, Role, Timestamp};
 use castrum_model::status::{CheckResult, Phase, Verdict};
 
 use crate::audit::{SimEvent, SimEventKind};
 use crate::events::{EventQueue, NodeEvent};
-use crate::faults::DISK_FULL;
-use crate::node::{Job, Node, OsState};
+use crate::node::{DISK_FULL, Job, Node, OsState};
 use crate::peers::Peers;
 use crate::quorum::Quorum;
-use crate::random::KeyedRng;
 use crate::resources::ResourceStore;
 use crate::settings::{Range, Settings};
 
@@ -30,12 +28,11 @@ pub(crate) struct NodeContext<'a> {
     pub(crate) peers: &'a mut Peers,
     pub(crate) queue: &'a mut EventQueue,
     pub(crate) settings: &'a Settings,
-    pub(crate) rng: KeyedRng,
     pub(crate) event_log: &'a mut Option<Vec<SimEvent>>,
     pub(crate) now: Timestamp,
 }
 
-/// The limit of rounds at one instant. An action that succeeds without any effect would otherwise loop
+/// The most reconcile rounds at one instant. An action that succeeds without any effect would otherwise loop
 /// forever.
 const MAX_ROUNDS: u32 = 500;
 /// The interval between runs of a failing check, in milliseconds.
@@ -47,14 +44,11 @@ const HEALTHY_CHECK_INTERVAL_MS: u64 = 5_000;
 impl NodeContext<'_> {
     pub(crate) fn handle(&mut self, event: NodeEvent) {
         let is_due = |at: Option<Timestamp>| at.is_some_and(|at| at <= self.now);
+        let next_check = |name: &ComponentName| self.node.run.checks.get(name)?.next;
         match event {
             NodeEvent::FinishJob(job) => self.finish(job),
             // The guards skip events that were cancelled, or replaced by an earlier one.
-            NodeEvent::RunChecks(name)
-                if is_due(self.node.run.checks.get(&name).and_then(|checks| checks.next)) =>
-            {
-                self.check(&name);
-            }
+            NodeEvent::RunChecks(name) if is_due(next_check(&name)) => self.check(&name),
             NodeEvent::Wake if is_due(self.node.run.wake_at) => self.node.run.wake_at = None,
             NodeEvent::EndTask(component) => self.end_task(&component),
             NodeEvent::ReportStatus => return self.report_status(),
@@ -71,7 +65,7 @@ impl NodeContext<'_> {
         Now { monotonic: self.now, wall: self.node.clock(self.now) }
     }
 
-    /// Runs rounds until nothing more happens at this instant, and then publishes the status.
+    /// Runs reconcile rounds until nothing more happens at this instant, then publishes the status.
     pub(crate) fn converge(&mut self) {
         if !self.node.is_running() {
             return;
@@ -93,12 +87,8 @@ impl NodeContext<'_> {
                 }
                 continue;
             }
-            let pending = self
-                .node
-                .run
-                .checks
-                .values()
-                .any(|checks| checks.next.is_some() && checks.results.is_empty());
+            let mut checks = self.node.run.checks.values();
+            let pending = checks.any(|checks| checks.next.is_some() && checks.results.is_empty());
             let warm_up_until = self.node.core.warming_up(&round, pending, self.now);
             if let Some(at) = round.wake_at.into_iter().chain(warm_up_until).min()
                 && self.node.run.wake_at.is_none_or(|planned| at < planned)
@@ -108,13 +98,12 @@ impl NodeContext<'_> {
             }
             return self.publish(warm_up_until.is_none().then_some(&round), None);
         }
-        self.publish(
-            None,
-            Some("the node does not settle: some action succeeds and changes nothing".to_owned()),
-        );
+        let problem = "the agent keeps repeating an action that succeeds but changes nothing";
+        self.publish(None, Some(problem.to_owned()));
     }
 
-    /// Begins an action, if the state machine allows it. Returns its job if that takes no time; otherwise schedules its end.
+    /// Begins an action, if the state machine allows it. Returns the job's ID if the action takes no time;
+    /// otherwise schedules the job's end.
     fn begin(&mut self, round: &Round, action: &Action) -> Option<u64> {
         let Ok(true) = self.node.core.begin_action(round, action) else { return None };
         match action {
@@ -132,7 +121,7 @@ impl NodeContext<'_> {
         }
         let run = &mut self.node.run;
         if action.starts() || matches!(action, Action::Stop { .. }) {
-            // systemd cancels a start that a previous agent process requested.
+            // Cancel the component's pending start, as systemd does when it gets a new start or stop.
             run.jobs.retain(|_, job| !(job.action.starts() && job.action.component() == action.component()));
         }
         run.last_job += 1;
@@ -150,14 +139,15 @@ impl NodeContext<'_> {
             _ => Range::exactly(0),
         };
         let failures = round.facts.attempts.iter().filter(|attempt| attempt.error.is_some()).count();
-        let millis = self.rng.within(range, (action.as_str(), self.name, action.component(), failures));
+        let millis =
+            self.settings.rng().within(range, (action.as_str(), self.name, action.component(), failures));
         if millis > 0 {
             self.schedule(millis, NodeEvent::FinishJob(job));
         }
         (millis == 0).then_some(job)
     }
 
-    /// Ends a job, unless it was cancelled: changes the host, and tells the state machine.
+    /// Ends a job, unless it was cancelled: applies its effect to the host and reports the result to the agent.
     fn finish(&mut self, job: u64) {
         let Some(Job { action, manifest }) = self.node.run.jobs.remove(&job) else { return };
         let error = self.failure_of(&action, &manifest);
@@ -198,7 +188,7 @@ impl NodeContext<'_> {
                 fails.then(|| "simulated: the unit did not start".to_owned())
             }
             Action::Join { component } => {
-                let spec = manifest.components.iter().find(|c| c.name == *component);
+                let spec = manifest.component(component);
                 let from = spec.and_then(|c| c.membership.as_ref()?.outputs_from.clone())?;
                 let members = self.peers.members.get(component).filter(|_| !faults.cut_off);
                 let answers = members.is_some_and(|members| members.contains(&from.name));
@@ -277,9 +267,8 @@ impl NodeContext<'_> {
         let names = components.filter(|component| component.availability.is_some()).map(|c| c.name.clone());
         let mut progress = DecommissionProgress::default();
         for component in names {
-            let has_joined =
-                self.node.core.state().components.get(&component).is_some_and(|has_joined| has_joined.member);
-            let is_member = has_joined && !self.node.run.removed_from.contains(&component);
+            let is_member =
+                self.node.is_member(&component) && !self.node.run.removed_from.contains(&component);
             if !is_member || step <= DecommissionStep::Cordon {
                 progress.members += u32::from(is_member);
                 continue;
@@ -302,7 +291,7 @@ impl NodeContext<'_> {
         let left = self.node.tasks.get(component).copied();
         if left.is_some_and(|left| left > 0) && self.node.run.ending.insert(component.clone()) {
             let range = self.settings.behavior(component).end;
-            let millis = self.rng.within(range, ("end", self.name, component, left)).max(1);
+            let millis = self.settings.rng().within(range, ("end", self.name, component, left)).max(1);
             self.schedule(millis, NodeEvent::EndTask(component.clone()));
         }
     }
@@ -315,7 +304,7 @@ impl NodeContext<'_> {
         }
     }
 
-    /// Schedules the checks that are due, and drops all others. Returns whether some returned a result at once.
+    /// Schedules the checks that the agent would run, and drops all others. Returns whether any ran instantly.
     fn sync_checks(&mut self, round: &Round) -> bool {
         let (mut previous, mut checked) = (std::mem::take(&mut self.node.run.checks), false);
         for component in &round.manifest.components {
@@ -327,13 +316,15 @@ impl NodeContext<'_> {
                 self.node.run.checks.entry(name.clone()).or_insert(previous.remove(name).unwrap_or_default());
             let healthy =
                 round.decision.phases.get(name).is_some_and(|progress| progress.phase == Phase::Healthy);
-            // Nothing would observe further runs of a healthy component's health checks.
+            // Skip a healthy component without upgrade gates: further check runs would change nothing.
             if checks.next.is_some() || (healthy && !component.checks.iter().any(|check| check.upgrade_gate))
             {
                 continue;
             }
-            let duration =
-                self.rng.within(self.settings.behavior(name).check, ("check", self.name, name, 0_u32));
+            let duration = self
+                .settings
+                .rng()
+                .within(self.settings.behavior(name).check, ("check", self.name, name, 0_u32));
             let millis = match round.facts.components.get(name).filter(|state| !state.checks.is_empty()) {
                 None => duration,
                 Some(_) if healthy => HEALTHY_CHECK_INTERVAL_MS,
@@ -350,14 +341,14 @@ impl NodeContext<'_> {
         checked
     }
 
-    /// Runs the checks of a component.
     fn check(&mut self, name: &ComponentName) {
         let at = self.node.clock(self.now);
-        let component = self.node.core.manifest().and_then(|m| m.components.iter().find(|c| c.name == *name));
+        let component = self.node.core.manifest().and_then(|manifest| manifest.component(name));
         let (Some(component), Some(checks)) = (component, self.node.run.checks.get_mut(name)) else { return };
         let behavior = self.settings.behavior(name);
-        let broken = behavior.broken_on.contains(self.name)
-            || behavior.breaks_with.iter().any(|text| config_contains(component, text));
+        let is_configured =
+            |text: &String| component.config.values().chain(&component.unit).any(|file| file.contains(text));
+        let broken = behavior.broken_on.contains(self.name) || behavior.breaks_with.iter().any(is_configured);
         let alarmed = behavior.alarmed_on.contains(self.name);
         let previous = checks.results_of(component);
         let was_healthy = component
@@ -384,29 +375,30 @@ impl NodeContext<'_> {
     /// Updates the status, and sends it to the masters if it has changed.
     fn publish(&mut self, round: Option<&Round>, problem: Option<String>) {
         let now = self.node.clock(self.now);
-        let Node { core, files, failed_agent_update: given_up, run, .. } = &mut *self.node;
+        let Node { core, files, failed_agent_update, run, .. } = &mut *self.node;
         let Some(status) = &mut run.status else { return };
         let changed = update_status(status, problem, now, |status| {
-            status.failed_agent_update.clone_from(given_up);
+            status.failed_agent_update.clone_from(failed_agent_update);
             match round {
                 Some(round) => core.write_status(round, status, now),
                 None => status.blobs.clone_from(&files.blobs),
             }
         });
-        if !changed || run.reporting {
+        if !changed || run.report_scheduled {
             return;
         }
-        let millis = self.rng.within(self.settings.latency.report, ("report", self.name, status.sequence));
+        let millis =
+            self.settings.rng().within(self.settings.latency.report, ("report", self.name, status.sequence));
         if millis == 0 {
             return self.report_status();
         }
-        run.reporting = true;
+        run.report_scheduled = true;
         self.schedule(millis, NodeEvent::ReportStatus);
     }
 
     /// Delivers the node's status to the masters, if it can reach them.
     pub(crate) fn report_status(&mut self) {
-        self.node.run.reporting = false;
+        self.node.run.report_scheduled = false;
         if !self.node.is_reporting() {
             return;
         }
@@ -418,9 +410,4 @@ impl NodeContext<'_> {
             record.push(SimEvent { at: self.now, node: self.name.clone(), kind: event() });
         }
     }
-}
-
-/// Whether any config file of the component contains `text`.
-fn config_contains(component: &ComponentManifest, text: &str) -> bool {
-    component.config.values().any(|file| file.contains(text))
 }

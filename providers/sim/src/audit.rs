@@ -11,38 +11,31 @@ use castrum_model::keys::Credentials;
 use castrum_model::membership::MemberChange;
 use castrum_model::names::{ComponentName, Digest, NodeName, ResourcePath, Timestamp};
 
-use crate::faults::NodeFaults;
+use crate::node::NodeFaults;
 
 /// An entry in the simulator's event log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SimEvent {
-    /// The simulated time of the event.
     pub at: Timestamp,
-    /// The affected node.
     pub node: NodeName,
-    /// The kind of event.
     pub kind: SimEventKind,
 }
 
 /// The kinds of events in the event log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SimEventKind {
-    /// The node's machine was created.
     Created,
     /// The CLI approved the node's join request, and the node has its first certificate.
     JoinApproved,
     /// The machine lost power or was deleted.
     PoweredOff,
-    /// The machine was powered on again.
     PoweredOn,
     /// The machine and its disks are gone. The flag is `true` if the CLI deleted it, and `false` if it was
     /// lost.
     Deleted(bool),
-    /// A component's process crashed.
     Crashed(ComponentName),
     /// The node hung or was paused (`true`), or resumed (`false`).
     Frozen(bool),
-    /// The node's injected faults changed.
     FaultsChanged(NodeFaults),
     /// The masters accepted a manifest for the node, with this generation and these components.
     Published(u64, Vec<ComponentName>),
@@ -50,7 +43,6 @@ pub enum SimEventKind {
     PublishedForOtherMachine(u64),
     /// The node accepted the manifest of this generation.
     ManifestAccepted(u64),
-    /// The agent installed these credentials.
     CredentialsInstalled(Arc<Credentials>),
     /// A running process is about to be restarted, with its old and its new process digest.
     Restarting(ComponentName, Option<Digest>, Digest),
@@ -74,12 +66,10 @@ pub enum SimEventKind {
     Healthy(ComponentName),
 }
 
-/// How a node became a member.
+/// Whether a node bootstrapped a component's cluster or joined an existing one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JoinMode {
-    /// The node bootstrapped the cluster.
     Bootstrapped,
-    /// The node joined an existing cluster.
     Joined,
 }
 
@@ -90,10 +80,9 @@ pub struct Audit {
     pub duplicates: BTreeMap<ResourcePath, usize>,
     /// Components whose cluster was bootstrapped more than once, with the bootstrap nodes.
     pub bootstrapped_twice: BTreeMap<ComponentName, Vec<NodeName>>,
-    /// How many resources exist.
     pub resources: usize,
     /// How many resources were ever created.
     pub created: u64,
-    /// How many agents run.
+    /// How many node agents are running, not counting those on frozen or stopped machines.
     pub agents: usize,
 }

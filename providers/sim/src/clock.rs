@@ -20,12 +20,17 @@ pub fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
 /// The clock of one world. It starts when it is first read.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SimClock {
-    /// Milliseconds that were simulated by earlier processes.
+    /// Milliseconds that were simulated by earlier processes, or skipped.
     offset_ms: Arc<AtomicU64>,
     started: Arc<OnceLock<Instant>>,
 }
 
 impl SimClock {
+    /// Jumps ahead without waiting.
+    pub(crate) fn skip(&self, millis: u64) {
+        self.offset_ms.fetch_add(millis, Ordering::Relaxed);
+    }
+
     pub(crate) fn resume_from(&self, at: Timestamp) {
         self.offset_ms.store(at.since(EPOCH), Ordering::Relaxed);
     }

@@ -20,7 +20,7 @@ pub(crate) enum NodeEvent {
     RunChecks(ComponentName),
     /// A task of a component's workload ends on a drained node.
     EndTask(ComponentName),
-    /// The agent's wake-up time has come.
+    /// The time has come at which the agent asked to run its next round.
     Wake,
     /// The node's status reaches the masters.
     ReportStatus,
@@ -48,8 +48,7 @@ impl EventQueue {
         self.entries.insert((at, self.count), ScheduledEvent { node: node.clone(), boot_count, event });
     }
 
-    /// The time of the next event.
-    pub(crate) fn next(&self) -> Option<Timestamp> {
+    pub(crate) fn next_time(&self) -> Option<Timestamp> {
         self.entries.first_key_value().map(|((at, _), _)| *at)
     }
 

@@ -13,10 +13,9 @@ use castrum_provider::{Enrollment, Failure, FailureClass, Fleet, FleetEvent, Nod
 
 use crate::audit::SimEventKind;
 use crate::events::NodeEvent;
-use crate::faults::DISK_FULL;
-use crate::node::{AgentState, OsState};
-use crate::settings::Range;
-use crate::state::{StoredManifest, WorldState};
+use crate::node::{AgentState, DISK_FULL, Node, OsState};
+use crate::settings::{Latencies, Range};
+use crate::state::{SiteState, StoredManifest, WorldState};
 use crate::world::World;
 
 /// The connection of one CLI run to the nodes.
@@ -24,7 +23,7 @@ struct SimFleet {
     world: Arc<World>,
     /// The position of the last update that this run received.
     cursor: Mutex<Cursor>,
-    /// The version at which this run attached. Earlier joins were approved by another run.
+    /// The value of `Peers::version` when this run connected. Earlier joins were approved by another run.
     attached_at: u64,
     calls: AtomicU64,
 }
@@ -35,7 +34,6 @@ struct Cursor {
     last_heartbeat: Option<Timestamp>,
 }
 
-/// The maximum number of login attempts.
 const LOGIN_TRIES: u32 = 200;
 /// The pause between login attempts, in milliseconds.
 const LOGIN_PAUSE_MS: u64 = 100;
@@ -45,28 +43,25 @@ const HEARTBEAT_MS: u64 = 5_000;
 impl World {
     /// Connects a CLI run to the nodes. Join requests are approved while the returned fleet exists.
     pub fn fleet(self: &Arc<Self>) -> Arc<dyn Fleet> {
-        Arc::new(SimFleet::attach(Arc::clone(self)))
+        let attached_at = self.change(|state| {
+            state.attached += 1;
+            state.retry_waiting_nodes();
+            state.peers.version
+        });
+        let (world, calls) = (Arc::clone(self), AtomicU64::new(0));
+        Arc::new(SimFleet { world, cursor: Mutex::default(), attached_at, calls })
     }
 }
 
 impl SimFleet {
-    fn attach(world: Arc<World>) -> Self {
-        let attached_at = world.change(|state| {
-            state.attached += 1;
-            let attached_at = state.peers.version;
-            state.retry_waiting_nodes();
-            attached_at
-        });
-        Self { world, cursor: Mutex::default(), attached_at, calls: AtomicU64::new(0) }
-    }
-
     /// Sleeps for the latency of one call to the node's site.
-    async fn simulate_latency(&self, node: &NodeName, select: impl Fn(&crate::settings::Latencies) -> Range) {
+    async fn simulate_latency(&self, node: &NodeName, select: impl Fn(&Latencies) -> Range) {
         let nth = self.calls.fetch_add(1, Ordering::Relaxed);
         let millis = self.world.with_state(|state| {
             let site = state.nodes.get(node).and_then(|node| state.sites.get(&node.machine.site));
-            site.or(state.sites.values().next())
-                .map_or(0, |rules| rules.rng.within(select(&rules.settings.latency), ("call", node, nth)))
+            site.or(state.sites.values().next()).map_or(0, |site| {
+                site.settings.rng().within(select(&site.settings.latency), ("call", node, nth))
+            })
         });
         self.world.clock.sleep(millis).await;
     }
@@ -89,16 +84,11 @@ impl SimFleet {
         self.world.with_state(|state| {
             let mut updates = Vec::new();
             if !state.peers.masters.is_empty() {
-                let next_heartbeat = *cursor.last_heartbeat.get_or_insert(state.time);
-                if state.time.since(next_heartbeat) >= HEARTBEAT_MS {
+                let last_heartbeat = *cursor.last_heartbeat.get_or_insert(state.time);
+                if state.time.since(last_heartbeat) >= HEARTBEAT_MS {
                     cursor.last_heartbeat = Some(state.time);
-                    updates.extend(
-                        state
-                            .nodes
-                            .values()
-                            .filter(|n| n.is_reporting())
-                            .filter_map(|n| n.last_status(state.time)),
-                    );
+                    let reporting = state.nodes.values().filter(|node| node.is_reporting());
+                    updates.extend(reporting.filter_map(|node| node.last_status(state.time)));
                 }
                 append_updates(state, cursor.version, self.attached_at, &mut updates);
                 cursor.version = state.peers.version;
@@ -108,7 +98,7 @@ impl SimFleet {
             }
             let next_heartbeat =
                 cursor.last_heartbeat.unwrap_or(state.time).plus(HEARTBEAT_MS).max(state.time.plus(1));
-            Err(state.queue.next().map_or(next_heartbeat, |next| next.min(next_heartbeat)))
+            Err(state.queue.next_time().map_or(next_heartbeat, |next| next.min(next_heartbeat)))
         })
     }
 }
@@ -129,16 +119,13 @@ fn append_updates(state: &WorldState, after: u64, attached_at: u64, updates: &mu
     }
 }
 
-impl crate::node::Node {
+impl Node {
     /// The node's last reported status, with its age.
     fn last_status(&self, now: Timestamp) -> Option<FleetEvent> {
         let mut status = self.run.status.as_ref().filter(|_| self.run.reported_version > 0)?.clone();
-        if !self.is_reporting() {
-            status.at = self.clock(self.last_heartbeat);
-            return Some(FleetEvent::Status(Box::new(status), now.since(self.last_heartbeat)));
-        }
-        status.at = self.clock(now);
-        Some(FleetEvent::Status(Box::new(status), 0))
+        let reported_at = if self.is_reporting() { now } else { self.last_heartbeat };
+        status.at = self.clock(reported_at);
+        Some(FleetEvent::Status(Box::new(status), now.since(reported_at)))
     }
 }
 
@@ -189,12 +176,12 @@ impl Fleet for SimFleet {
         &self,
         node: &NodeName,
         blobs: &[Blob],
-        sent: &(dyn Fn(u64) + Send + Sync),
+        on_progress: &(dyn Fn(u64) + Send + Sync),
     ) -> Result<(), Failure> {
         for blob in blobs {
             self.simulate_latency(node, |latency| latency.upload).await;
             self.world.change(|state| upload_blob(state, node, blob))?;
-            sent(blob.size);
+            on_progress(blob.size);
         }
         Ok(())
     }
@@ -206,7 +193,8 @@ impl Fleet for SimFleet {
             if state.peers.masters.is_empty() {
                 return Err(Failure::new(FailureClass::Transient, "no master is reachable"));
             }
-            Ok(manifests.iter().filter_map(|publication| store_manifest(state, publication).err()).collect())
+            let manifests = manifests.iter().map(|publication| &publication.manifest);
+            Ok(manifests.filter_map(|m| Some((m.node.clone(), store_manifest(state, m).err()?))).collect())
         })
     }
 
@@ -234,11 +222,10 @@ impl Fleet for SimFleet {
         loop {
             let mut changed = std::pin::pin!(self.world.changed.notified());
             changed.as_mut().enable();
-            let next = match self.collect() {
+            let millis = match self.collect() {
                 Ok(updates) => return updates,
-                Err(next) => next,
+                Err(next) => next.since(self.world.now()),
             };
-            let millis = next.since(self.world.now());
             tokio::select! {
                 biased;
                 () = changed => {}
@@ -282,30 +269,23 @@ fn delete_unused_snapshots(state: &mut WorldState, replaced: &Manifest) {
 }
 
 fn snapshots(manifest: &Manifest) -> impl Iterator<Item = Digest> {
-    manifest
-        .components
-        .iter()
-        .filter_map(|component| Some(component.restore.as_ref()?.snapshot.digest.clone()))
+    let restores = manifest.components.iter().filter_map(|component| component.restore.as_ref());
+    restores.map(|restore| restore.snapshot.digest.clone())
 }
 
 /// Stores a manifest on the masters, unless they have a newer one or a different one of the same generation.
-fn store_manifest(state: &mut WorldState, publication: &Publication) -> Result<(), (NodeName, String)> {
-    let manifest = &publication.manifest;
+fn store_manifest(state: &mut WorldState, manifest: &Arc<Manifest>) -> Result<(), String> {
     let name = &manifest.node;
-    let refuse = |text: String| Err((name.clone(), text));
     let mut before = 0;
     if let Some(stored) = state.stored.get(name) {
-        let generation = stored.manifest.generation;
+        let (kept, offered) = (stored.manifest.generation, manifest.generation);
         match compare_offer(&stored.manifest.version(), &manifest.version()) {
             Offer::Same => return Ok(()),
             Offer::Older => {
-                let offered = manifest.generation;
-                return refuse(format!(
-                    "generation {offered} is older than the stored generation {generation}"
-                ));
+                return Err(format!("generation {offered} is older than the stored generation {kept}"));
             }
             Offer::OtherContent => {
-                return refuse(format!("generation {generation} is already stored with different content"));
+                return Err(format!("generation {kept} is already stored with different content"));
             }
             Offer::Newer => before = stored.version,
         }
@@ -317,7 +297,7 @@ fn store_manifest(state: &mut WorldState, publication: &Publication) -> Result<(
         state.replaced.insert(name.clone(), replaced);
     }
     let machine = state.nodes.get(name).map(|node| &node.core.backend().incarnation);
-    let is_for_another = machine.zip(manifest.incarnation.as_ref()).is_some_and(|(is, named)| is != named);
+    let is_for_another = machine.zip(manifest.incarnation.as_ref()).is_some_and(|(own, named)| own != named);
     let components = || manifest.components.iter().map(|component| component.name.clone()).collect();
     state.log_event(name, || {
         if is_for_another {
@@ -326,8 +306,8 @@ fn store_manifest(state: &mut WorldState, publication: &Publication) -> Result<(
         SimEventKind::Published(manifest.generation, components())
     });
     let Some(node) = state.nodes.get(name) else { return Ok(()) };
-    let Some(rules) = state.sites.get(&node.machine.site) else { return Ok(()) };
-    let millis = rules.rng.within(rules.settings.latency.deliver, ("deliver", name, manifest.generation));
+    let Some(SiteState { settings, .. }) = state.sites.get(&node.machine.site) else { return Ok(()) };
+    let millis = settings.rng().within(settings.latency.deliver, ("deliver", name, manifest.generation));
     state.queue.add(state.time.plus(millis), name, node.run.boot_count, NodeEvent::PullManifest);
     Ok(())
 }

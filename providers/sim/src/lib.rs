@@ -4,7 +4,7 @@
 //! [`NodeMachine`](castrum_agent_core::NodeMachine) on a modelled host, inside this process.
 //!
 //! ```text
-//!   Sim (a site: Provider, Power) ──┐
+//!   Sim (a site: the Provider) ─────┐
 //!   SimFleet (the nodes: Fleet) ────┼──▶ World ──▶ event queue ──▶ nodes, manifests, resources
 //!   SimClock (the time: Clock) ─────┘
 //! ```
@@ -17,9 +17,7 @@ mod agent;
 mod audit;
 mod clock;
 mod events;
-mod faults;
 mod fleet;
-mod history;
 mod node;
 mod peers;
 mod persistence;
@@ -34,7 +32,7 @@ mod world;
 
 pub use audit::{Audit, JoinMode, SimEvent, SimEventKind};
 pub use clock::{EPOCH, runtime};
-pub use faults::NodeFaults;
+pub use node::NodeFaults;
 pub use persistence::WorldError;
 pub use settings::{
     CallClass, ComponentBehavior, Faults, Latencies, Range, RateLimit, Settings, SettingsError, validate,

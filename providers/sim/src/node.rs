@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use castrum_agent_core::{
     Action, Backend, ComponentObservation, NodeFacts, NodeMachine, NodeState, Observation, UnitSnapshot,
-    UnitState, initial_status, resume_status,
+    UnitState, resume_status,
 };
 use castrum_model::boot::{BOOT_FILE, BootConfig};
 use castrum_model::manifest::{Check, ComponentManifest, Manifest};
@@ -16,9 +16,26 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
 use crate::events::NodeEvent;
-use crate::faults::NodeFaults;
 
-/// One node.
+/// The error message for a full disk.
+pub(crate) const DISK_FULL: &str = "simulated: no space left on the device";
+
+/// The faults injected into one node. The default is none.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "the faults are independent")]
+pub struct NodeFaults {
+    /// Inbound connections fail, so the node serves no blobs and no requests.
+    pub unreachable: bool,
+    /// Outbound connections fail, so the node fetches no blobs or manifests. Its status is visible only to
+    /// callers that connect to it.
+    pub cut_off: bool,
+    pub disk_full: bool,
+    /// The node serves corrupt blobs and superseded manifests.
+    pub serves_bad_data: bool,
+    /// How far the node's clock is ahead, in milliseconds.
+    pub clock_ms: i64,
+}
+
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Node {
     pub(crate) machine: ResourcePath,
@@ -31,18 +48,16 @@ pub(crate) struct Node {
     pub(crate) paused: bool,
     /// Whether the machine hangs. The provider still reports it as running.
     pub(crate) hung: bool,
-    /// The agent's state machine.
     #[serde(serialize_with = "save_core", deserialize_with = "load_core")]
     pub(crate) core: NodeMachine<Identity>,
-    /// Its files, blobs and accounts. The other facts in it are unused.
+    /// The node's files, blobs and accounts. The other fields of `NodeFacts` are unused.
     pub(crate) files: NodeFacts,
     pub(crate) units: BTreeMap<ComponentName, Unit>,
-    /// The tasks that are left of each component in which the node is drained.
+    /// For each component that is draining this node, the number of workload tasks that still run.
     pub(crate) tasks: BTreeMap<ComponentName, u32>,
     /// The digest of the running agent binary.
     #[serde(default)]
     pub(crate) agent_binary: Option<Digest>,
-    /// The last agent update that failed.
     #[serde(default)]
     pub(crate) failed_agent_update: Option<FailedAgentUpdate>,
     /// The time of the last heartbeat. Valid only while the node is not reporting.
@@ -53,7 +68,6 @@ pub(crate) struct Node {
     pub(crate) run: VolatileState,
 }
 
-/// The state of the operating system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum OsState {
     Off,
@@ -61,7 +75,6 @@ pub(crate) enum OsState {
     Up,
 }
 
-/// The state of the agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AgentState {
     Absent,
@@ -70,7 +83,7 @@ pub(crate) enum AgentState {
     Running,
 }
 
-/// The [`Backend`] of a simulated node. Manifests are not signed, and the state in memory stands for the state on disk.
+/// The [`Backend`] of a simulated node. Manifests are not signed, and saving the state does nothing.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Identity {
     name: NodeName,
@@ -117,7 +130,7 @@ fn load_core<'de, D: Deserializer<'de>>(deserializer: D) -> Result<NodeMachine<I
 pub(crate) struct Unit {
     state: UnitState,
     since: Timestamp,
-    /// How often it was started. This serves as its invocation ID.
+    /// How often the unit was started. The count serves as its systemd invocation ID.
     pub(crate) starts: u64,
     pub(crate) started_since_boot: bool,
     /// How many of the configured start failures have happened.
@@ -136,7 +149,7 @@ pub(crate) struct Job {
 /// The checks of one running process.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Checks {
-    /// When they return their next results.
+    /// When the checks return their next results; `None` if no run is scheduled.
     pub(crate) next: Option<Timestamp>,
     pub(crate) results: Vec<(Check, CheckResult)>,
 }
@@ -169,8 +182,8 @@ pub(crate) struct VolatileState {
     pub(crate) deferred: Vec<NodeEvent>,
     /// The agent's current status. The masters see it once it has been reported.
     pub(crate) status: Option<NodeStatus>,
-    pub(crate) reporting: bool,
-    /// The version at which the node's last status reached the masters.
+    pub(crate) report_scheduled: bool,
+    /// The value of `Peers::version` when the node's last status reached the masters; 0 if none has.
     pub(crate) reported_version: u64,
     /// When the node's join request was approved.
     pub(crate) joined_at: Timestamp,
@@ -204,6 +217,15 @@ impl Node {
         }
     }
 
+    pub(crate) fn component(&self, name: &ComponentName) -> Option<&ComponentManifest> {
+        self.core.manifest()?.component(name)
+    }
+
+    /// Whether the node has joined the component's cluster.
+    pub(crate) fn is_member(&self, component: &ComponentName) -> bool {
+        self.core.state().components.get(component).is_some_and(|installed| installed.member)
+    }
+
     pub(crate) fn is_frozen(&self) -> bool {
         self.paused || self.hung
     }
@@ -233,7 +255,7 @@ impl Node {
         }
         self.tasks.values_mut().for_each(|tasks| *tasks = 0);
         self.run.boot_count += 1;
-        self.run.reporting = false;
+        self.run.report_scheduled = false;
         self.run.jobs.clear();
         self.run.deferred.clear();
         self.run.ending.clear();
@@ -245,7 +267,7 @@ impl Node {
         self.run.checks.clear();
         (self.run.wake_at, self.run.pending_agent) = (None, None);
 
-        // Statuses are ordered by the start time of their process, and several simulated processes can start in one instant.
+        // Start later than the previous process, even in the same instant: start times order the statuses.
         let (last, mut started_at) = (self.run.status.take(), self.clock(now));
         if let Some(last) =
             last.as_ref().filter(|last| (started_at..started_at.plus(100)).contains(&last.started_at))
@@ -254,38 +276,31 @@ impl Node {
         }
         let identity = self.core.backend().clone();
         let boot_id = format!("{}-{}", identity.incarnation, self.run.boot_count);
-        let initial = NodeStatus {
-            agent: self.agent_binary.clone(),
-            credentials: self.files.credentials.clone(),
-            ..initial_status(
-                cluster.clone(),
-                identity.name.clone(),
-                identity.incarnation(),
-                boot_id,
-                started_at,
-            )
-        };
+        let mut initial = NodeStatus::initial(
+            cluster.clone(),
+            identity.name.clone(),
+            identity.incarnation(),
+            boot_id,
+            started_at,
+        );
+        initial.agent.clone_from(&self.agent_binary);
+        initial.credentials.clone_from(&self.files.credentials);
         self.core = NodeMachine::new(identity, self.core.state().clone());
         self.core.start(self.run.status.insert(resume_status(initial, last)), now);
     }
 
-    pub(crate) fn set_unit(
-        &mut self,
-        component: &ComponentName,
-        state: UnitState,
-        now: Timestamp,
-    ) -> &mut Unit {
+    pub(crate) fn set_unit(&mut self, name: &ComponentName, state: UnitState, now: Timestamp) -> &mut Unit {
         let since = self.clock(now);
-        let unit = self.units.entry(component.clone()).or_default();
+        let unit = self.units.entry(name.clone()).or_default();
         (unit.state, unit.since) = (state, since);
         unit
     }
 
-    /// Begins a round of the agent: resolves its open starts, and returns what it sees on the host.
+    /// Tells the agent how the units that it started have fared, and returns the host's state for its next round.
     pub(crate) fn observe(&mut self, manifest: Arc<Manifest>) -> Observation {
         let Ok(()) = self.core.resolve_starts(|name| Some(snapshot(self.units.get(name))));
         let observe = |name: ComponentName| {
-            let component = manifest.components.iter().find(|component| component.name == name);
+            let component = manifest.component(&name);
             let checks = component.zip(self.run.checks.get(&name));
             let observed = ComponentObservation {
                 unit: snapshot(self.units.get(&name)),

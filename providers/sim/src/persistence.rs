@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use castrum_model::manifest::Manifest;
-use castrum_model::names::{ClusterId, ComponentName, NodeName, ResourceKind, Role, Timestamp};
+use castrum_model::names::{ClusterId, ComponentName, NodeName, Role, SiteName, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::node::{AgentState, Node, OsState};
@@ -21,36 +21,15 @@ use crate::state::{StoredManifest, WorldState};
 /// Why a world cannot be loaded from its file.
 #[derive(Debug, thiserror::Error)]
 pub enum WorldError {
-    /// The file cannot be read.
     #[error("failed to read `{}`", path.display())]
-    Read {
-        /// The world's file.
-        path: PathBuf,
-        /// The I/O error.
-        source: io::Error,
-    },
-    /// The file cannot be parsed.
+    Read { path: PathBuf, source: io::Error },
     #[error("failed to parse `{}`", path.display())]
-    Parse {
-        /// The world's file.
-        path: PathBuf,
-        /// The parse error.
-        source: serde_json::Error,
-    },
-    /// The file belongs to another cluster.
+    Parse { path: PathBuf, source: serde_json::Error },
     #[error("`{}` contains the simulation state of another cluster ({cluster})", path.display())]
-    OtherCluster {
-        /// The world's file.
-        path: PathBuf,
-        /// The cluster that the file belongs to.
-        cluster: ClusterId,
-    },
+    OtherCluster { path: PathBuf, cluster: ClusterId },
     /// Two sites of one cluster name different files, although they share one world.
     #[error("another simulated site of this cluster saves its state in `{}`; use the same `state` for all sites", path.display())]
-    OtherFile {
-        /// The file that the other site names.
-        path: PathBuf,
-    },
+    OtherFile { path: PathBuf },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -71,8 +50,8 @@ struct SavedWorld {
 #[derive(Debug)]
 pub(crate) struct WorldFile {
     path: PathBuf,
-    written: Option<Instant>,
-    took: Duration,
+    saved_at: Option<Instant>,
+    save_duration: Duration,
 }
 
 /// The pause between two saves, as a multiple of the last save's duration. This limits saving to about 5% of
@@ -80,27 +59,33 @@ pub(crate) struct WorldFile {
 const SAVE_PAUSE_FACTOR: u32 = 20;
 
 impl WorldFile {
-    /// Opens the file and loads it into `state`. Also returns the saved time, if the file exists.
-    pub(crate) fn open(
-        path: PathBuf,
-        state: &mut WorldState,
-    ) -> Result<(Self, Option<Timestamp>), WorldError> {
-        let file = Self { path: path.clone(), written: None, took: Duration::ZERO };
+    pub(crate) fn new(path: PathBuf) -> Self {
+        Self { path, saved_at: None, save_duration: Duration::ZERO }
+    }
+
+    /// Loads the file into `state`. Returns whether the file exists.
+    pub(crate) fn load(&self, state: &mut WorldState) -> Result<bool, WorldError> {
+        let path = self.path.clone();
         let text = match fs::read(&path) {
             Ok(text) => text,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((file, None)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             Err(source) => return Err(WorldError::Read { path, source }),
         };
-        let saved: SavedWorld = match serde_json::from_slice(&text) {
-            Ok(saved) => saved,
-            Err(source) => return Err(WorldError::Parse { path, source }),
-        };
+        let saved: SavedWorld = serde_json::from_slice(&text)
+            .map_err(|source| WorldError::Parse { path: path.clone(), source })?;
         if saved.cluster != state.cluster {
             return Err(WorldError::OtherCluster { path, cluster: saved.cluster });
         }
-        let time = saved.time;
-        saved.restore(state);
-        Ok((file, Some(time)))
+        state.time = saved.time;
+        state.resources = saved.resources;
+        state.nodes = saved.nodes;
+        state.peers.bootstrap_nodes = saved.bootstrap_nodes;
+        state.peers.quorums = saved.quorums;
+        for (node, manifest) in saved.manifests {
+            let version = state.peers.record_update(&node, 0);
+            state.stored.insert(node, StoredManifest { manifest, version });
+        }
+        Ok(true)
     }
 
     pub(crate) fn check_same_path(&self, path: &Path) -> Result<(), WorldError> {
@@ -109,20 +94,20 @@ impl WorldFile {
 
     /// Saves the world, unless it was saved very recently and `force` is not set.
     pub(crate) fn save(&mut self, state: &WorldState, force: bool) {
-        if !force && self.written.is_some_and(|at| at.elapsed() < self.took * SAVE_PAUSE_FACTOR) {
+        if !force && self.saved_at.is_some_and(|at| at.elapsed() < self.save_duration * SAVE_PAUSE_FACTOR) {
             return;
         }
         let start = Instant::now();
         if let Err(error) = self.write(state) {
             tracing::warn!(%error, path = %self.path.display(), "failed to save the simulation state");
         }
-        self.took = start.elapsed();
-        self.written = Some(Instant::now());
+        self.save_duration = start.elapsed();
+        self.saved_at = Some(Instant::now());
     }
 
     fn write(&self, state: &WorldState) -> io::Result<()> {
         if state.resources.by_path.is_empty() {
-            // Nothing exists: a destroyed world leaves nothing behind.
+            // The cluster was destroyed, so delete the file.
             return match fs::remove_file(&self.path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
                 _ => Ok(()),
@@ -148,26 +133,11 @@ impl WorldFile {
     }
 }
 
-impl SavedWorld {
-    fn restore(self, state: &mut WorldState) {
-        state.time = self.time;
-        state.resources = self.resources;
-        state.nodes = self.nodes;
-        state.peers.bootstrap_nodes = self.bootstrap_nodes;
-        state.peers.quorums = self.quorums;
-        for (node, manifest) in self.manifests {
-            let version = state.peers.record_update(&node, 0);
-            state.stored.insert(node, StoredManifest { manifest, version });
-        }
-    }
-}
-
 /// Resumes the nodes of a loaded world, once the settings of their site are known.
-pub(crate) fn resume(state: &mut WorldState, site: &castrum_model::names::SiteName) {
-    let of_site = state.nodes.iter().filter(|(_, node)| {
-        node.machine.site == *site && node.machine.kind == ResourceKind::Machine && node.run.boot_count == 0
-    });
-    let mut names: Vec<(NodeName, Role)> = of_site.map(|(name, node)| (name.clone(), node.role)).collect();
+pub(crate) fn resume(state: &mut WorldState, site: &SiteName) {
+    let loaded =
+        state.nodes.iter().filter(|(_, node)| node.machine.site == *site && node.run.boot_count == 0);
+    let mut names: Vec<(NodeName, Role)> = loaded.map(|(name, node)| (name.clone(), node.role)).collect();
     names.sort_by_key(|(_, role)| *role);
     for (name, _) in names {
         let Some(node) = state.nodes.get_mut(&name) else { continue };
@@ -176,7 +146,7 @@ pub(crate) fn resume(state: &mut WorldState, site: &castrum_model::names::SiteNa
             (OsState::Off, _) | (OsState::Up, AgentState::Absent) => {}
             (OsState::Booting, _) | (OsState::Up, AgentState::Joining) => state.boot(&name, 0),
             (OsState::Up, AgentState::Running) => {
-                // Also on a frozen node, which needs an agent once it thaws.
+                // Start the node agent even on a frozen node, which needs it once it thaws.
                 node.start_agent(&state.cluster, state.time);
                 state.reconnect(&name);
             }

@@ -2,7 +2,7 @@
 
 use std::hash::{Hash, Hasher};
 
-use crate::settings::Range;
+use crate::settings::{Range, Settings};
 
 /// The random number source of one site.
 #[derive(Debug, Clone, Copy)]
@@ -10,11 +10,13 @@ pub(crate) struct KeyedRng {
     seed: u64,
 }
 
-impl KeyedRng {
-    pub(crate) fn new(seed: u64) -> Self {
-        Self { seed }
+impl Settings {
+    pub(crate) fn rng(&self) -> KeyedRng {
+        KeyedRng { seed: self.seed }
     }
+}
 
+impl KeyedRng {
     fn draw(self, key: impl Hash) -> u64 {
         let mut hasher = Fnv(0xcbf2_9ce4_8422_2325 ^ self.seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         key.hash(&mut hasher);
@@ -67,7 +69,7 @@ mod tests {
     #[test]
     fn draws_depend_on_seed_and_key_only() {
         let range = Range { low: 10, high: 20 };
-        let draws = |seed: u64| (0..50_u32).map(|n| KeyedRng::new(seed).within(range, n)).collect::<Vec<_>>();
+        let draws = |seed: u64| (0..50_u32).map(|n| KeyedRng { seed }.within(range, n)).collect::<Vec<_>>();
         assert_eq!(draws(1), draws(1));
         assert_ne!(draws(1), draws(2));
         assert!(draws(1).iter().all(|n| (10..=20).contains(n)));
@@ -76,12 +78,9 @@ mod tests {
 
     #[test]
     fn hit_rate_matches_the_probability() {
-        let hits = (0..10_000_u32).filter(|n| KeyedRng::new(7).with_probability(0.2, n)).count();
+        let hits = (0..10_000_u32).filter(|n| KeyedRng { seed: 7 }.with_probability(0.2, n)).count();
         assert!((1_800..2_200).contains(&hits), "{hits}");
-        assert!(
-            (0..1000_u32)
-                .all(|n| !KeyedRng::new(7).with_probability(0.0, n)
-                    && KeyedRng::new(7).with_probability(1.0, n))
-        );
+        assert!((0..1000_u32).all(|n| !KeyedRng { seed: 7 }.with_probability(0.0, n)
+            && KeyedRng { seed: 7 }.with_probability(1.0, n)));
     }
 }

@@ -1,11 +1,9 @@
 //! The API rate limit of a simulated site: a token bucket.
 
 use castrum_model::names::Timestamp;
-use serde::{Deserialize, Serialize};
 
 /// The parameters of a token bucket for API calls.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
+#[derive(Debug, Clone, Copy, PartialEq)]
 pub struct RateLimit {
     /// The burst size.
     pub capacity: u32,
@@ -16,7 +14,6 @@ pub struct RateLimit {
 /// A class of API calls that share a token bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CallClass {
-    /// Observing the site.
     Observe,
     /// Creating or changing an image.
     Image,
@@ -26,32 +23,27 @@ pub enum CallClass {
     Machine,
     /// Deleting any resource.
     Remove,
-    /// Power control.
     Power,
 }
 
 impl CallClass {
-    /// Every class.
-    pub(crate) const ALL: [Self; 6] =
-        [Self::Observe, Self::Image, Self::Network, Self::Machine, Self::Remove, Self::Power];
-
-    /// Its name in settings.
-    pub(crate) fn as_str(self) -> &'static str {
-        match self {
-            Self::Observe => "observe",
-            Self::Image => "image",
-            Self::Network => "network",
-            Self::Machine => "machine",
-            Self::Remove => "remove",
-            Self::Power => "power",
-        }
-    }
+    /// Every class, with its key in the `buckets` setting.
+    pub(crate) const ALL: [(Self, &str); 6] = [
+        (Self::Observe, "observe"),
+        (Self::Image, "image"),
+        (Self::Network, "network"),
+        (Self::Machine, "machine"),
+        (Self::Remove, "remove"),
+        (Self::Power, "power"),
+    ];
 
     /// The name of the provider operation for this class.
     pub(crate) fn verb(self) -> &'static str {
         match self {
+            Self::Observe => "observe",
             Self::Image | Self::Network | Self::Machine => "ensure",
-            _ => self.as_str(),
+            Self::Remove => "remove",
+            Self::Power => "power",
         }
     }
 }
@@ -59,7 +51,6 @@ impl CallClass {
 /// The tolerance for floating-point rounding errors.
 const EPSILON: f64 = 1e-6;
 
-/// A token bucket.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Bucket {
     limit: RateLimit,
@@ -107,6 +98,6 @@ mod tests {
         assert_eq!(bucket.take(Timestamp(250)), Ok(()));
         let late = Timestamp(1_000_000);
         assert_eq!([bucket.take(late), bucket.take(late)], [Ok(()), Ok(())]);
-        assert!(bucket.take(late).is_err(), "it never holds more than its capacity");
+        assert!(bucket.take(late).is_err(), "a bucket never holds more than its capacity");
     }
 }

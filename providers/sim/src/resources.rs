@@ -1,4 +1,4 @@
-//! The resources of all simulated sites. Each has a provider ID and a label, and is created once per idempotency key.
+//! The resources of all simulated sites. Each has a provider ID, and is created once per idempotency key.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use castrum_model::names::{Digest, ResourceKind, ResourcePath, SiteName, Timestamp};
 use castrum_model::network::Ipv4Net;
 use castrum_model::resource::{ObservedMachine, ObservedResource, PowerState};
+use castrum_provider::EnsureRequest;
 use serde::{Deserialize, Serialize};
 
 /// The resources of all sites of a world.
@@ -30,7 +31,6 @@ struct AddressAllocator {
     base: Option<Ipv4Addr>,
 }
 
-/// One resource.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Resource {
     pub(crate) id: String,
@@ -51,16 +51,6 @@ pub(crate) struct Machine {
     created_at: Timestamp,
 }
 
-/// A request to create a resource.
-pub(crate) struct CreateRequest<'a> {
-    pub(crate) path: &'a ResourcePath,
-    pub(crate) key: String,
-    pub(crate) spec: Digest,
-    pub(crate) dependencies: Vec<ResourcePath>,
-    pub(crate) ready_at: Timestamp,
-    pub(crate) now: Timestamp,
-}
-
 /// Each site has 2^20 addresses of 10.0.0.0/8.
 const HOSTS: u32 = 1 << 20;
 
@@ -79,7 +69,6 @@ impl ResourceStore {
         self.by_path.get(path)?.first()
     }
 
-    /// The address of a machine.
     pub(crate) fn address_of(&self, path: &ResourcePath) -> Option<IpAddr> {
         Some(self.find(path)?.machine.as_ref()?.address)
     }
@@ -88,49 +77,46 @@ impl ResourceStore {
         self.by_path.get_mut(path)?.first_mut()
     }
 
-    /// Creates the resource, unless one with the same idempotency key exists. Returns whether it was created.
-    pub(crate) fn create(&mut self, create: CreateRequest<'_>) -> bool {
-        let existing = self.by_path.entry(create.path.clone()).or_default();
-        if existing.iter().any(|resource| resource.key == create.key) {
-            return false;
+    /// Creates the resource, unless one with the same idempotency `key` exists. Returns the new resource's ID.
+    pub(crate) fn create(
+        &mut self,
+        request: &EnsureRequest,
+        key: String,
+        now: Timestamp,
+        delay_ms: u64,
+    ) -> Option<String> {
+        let (path, ready_at) = (&request.path, now.plus(delay_ms));
+        if self.by_path.get(path).into_iter().flatten().any(|resource| resource.key == key) {
+            return None;
         }
         self.created += 1;
-        let id = format!("{}-{:08x}", create.path.kind, self.created);
-        let machine = (create.path.kind == ResourceKind::Machine).then(|| {
-            let allocator = self.sites.entry(create.path.site.clone()).or_insert(AddressAllocator {
-                site: 0,
-                next_host: 16,
-                base: None,
-            });
+        let id = format!("{}-{:08x}", path.kind, self.created);
+        let machine = (path.kind == ResourceKind::Machine).then(|| {
+            let unknown_site = AddressAllocator { site: 0, next_host: 16, base: None };
+            let allocator = self.sites.entry(path.site.clone()).or_insert(unknown_site);
             let base = allocator.base.map_or((10 << 24) + allocator.site * HOSTS, Ipv4Addr::to_bits);
-            let host = base + allocator.next_host;
+            let address = Ipv4Addr::from_bits(base + allocator.next_host).into();
             allocator.next_host = (allocator.next_host + 1) % HOSTS;
-            let address = IpAddr::V4(Ipv4Addr::from_bits(host));
-            Machine { address, power: PowerState::On, created_at: create.now }
+            Machine { address, power: PowerState::On, created_at: now }
         });
-        let CreateRequest { key, spec, dependencies, ready_at, .. } = create;
+        let (spec, dependencies) = (request.spec.digest(), dependencies_of(request));
         self.add_references(&dependencies);
-        let resource = Resource { id, key, spec, dependencies, ready_at, machine };
-        self.by_path.entry(create.path.clone()).or_default().push(resource);
-        true
+        let resource = Resource { id: id.clone(), key, spec, dependencies, ready_at, machine };
+        self.by_path.entry(path.clone()).or_default().push(resource);
+        Some(id)
     }
 
     /// Updates the resource's spec. Returns whether the spec changed.
-    pub(crate) fn change(
-        &mut self,
-        path: &ResourcePath,
-        spec: &Digest,
-        dependencies: &[ResourcePath],
-    ) -> bool {
-        let Some(resource) = self.find_mut(path) else { return false };
-        let differs = resource.spec != *spec;
-        if differs {
-            resource.spec.clone_from(spec);
-            let before = std::mem::replace(&mut resource.dependencies, dependencies.to_vec());
-            self.add_references(dependencies);
-            self.remove_references(&before);
-        }
-        differs
+    pub(crate) fn update(&mut self, request: &EnsureRequest) -> bool {
+        let (spec, dependencies) = (request.spec.digest(), dependencies_of(request));
+        let Some(resource) = self.find_mut(&request.path).filter(|old| old.spec != spec) else {
+            return false;
+        };
+        resource.spec = spec;
+        let before = std::mem::replace(&mut resource.dependencies, dependencies.clone());
+        self.add_references(&dependencies);
+        self.remove_references(&before);
+        true
     }
 
     fn add_references(&mut self, dependencies: &[ResourcePath]) {
@@ -150,7 +136,6 @@ impl ResourceStore {
         }
     }
 
-    /// Whether anything uses the resource.
     pub(crate) fn is_used(&self, path: &ResourcePath) -> bool {
         self.users.contains_key(path)
     }
@@ -168,15 +153,12 @@ impl ResourceStore {
         let machine = |path: &&ResourcePath| path.site == *site && path.kind == ResourceKind::Machine;
         self.by_path.keys().filter(machine).count()
     }
+}
 
-    pub(crate) fn observe_site(
-        &self,
-        site: &SiteName,
-        now: Timestamp,
-    ) -> BTreeMap<ResourcePath, ObservedResource> {
-        let in_site = self.by_path.iter().filter(|(path, _)| path.site == *site);
-        in_site.filter_map(|(path, all)| Some((path.clone(), all.first()?.observe(path, now)))).collect()
-    }
+pub(crate) fn dependencies_of(request: &EnsureRequest) -> Vec<ResourcePath> {
+    let site = &request.path.site;
+    let path = |(kind, name)| ResourcePath { site: site.clone(), kind, name: String::from(name) };
+    request.spec.dependencies().into_iter().map(path).collect()
 }
 
 impl Resource {
@@ -197,5 +179,49 @@ impl Resource {
             note: (!ready).then(|| "being created".to_owned()),
             machine,
         }
+    }
+}
+
+/// The past states of each resource and when each began, for eventually consistent reads. `None` means that
+/// the resource did not exist.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ResourceHistory {
+    resources: BTreeMap<ResourcePath, Vec<(Timestamp, Option<Resource>)>>,
+}
+
+impl ResourceHistory {
+    /// Records the current state of `path` as its initial state, unless it already has a history.
+    pub(crate) fn record_initial(&mut self, resources: &ResourceStore, path: &ResourcePath) {
+        let entry = self.resources.entry(path.clone());
+        entry.or_insert_with(|| vec![(Timestamp(0), resources.find(path).cloned())]);
+    }
+
+    /// Records the state of `path` from `now` on.
+    pub(crate) fn record(&mut self, resources: &ResourceStore, path: &ResourcePath, now: Timestamp) {
+        let states = self.resources.entry(path.clone()).or_default();
+        states.push((now, resources.find(path).cloned()));
+    }
+
+    /// Observes a site with each resource as it was `age` milliseconds ago. Resources without a history
+    /// appear in their current state.
+    pub(crate) fn observe_site(
+        &self,
+        resources: &ResourceStore,
+        site: &SiteName,
+        now: Timestamp,
+        age: impl Fn(&ResourcePath) -> u64,
+    ) -> BTreeMap<ResourcePath, ObservedResource> {
+        let in_site = resources.by_path.iter().filter(|(path, _)| path.site == *site);
+        let mut observed: BTreeMap<_, _> =
+            in_site.filter_map(|(path, all)| Some((path.clone(), all.first()?.observe(path, now)))).collect();
+        for (path, states) in self.resources.iter().filter(|(path, _)| path.site == *site) {
+            let then = Timestamp(now.0.saturating_sub(age(path)));
+            let state = states.iter().rfind(|(since, _)| *since <= then);
+            match state.and_then(|(_, resource)| resource.as_ref()) {
+                Some(resource) => drop(observed.insert(path.clone(), resource.observe(path, then))),
+                None => drop(observed.remove(path)),
+            }
+        }
+        observed
     }
 }

@@ -1,6 +1,5 @@
 //! The settings of a simulated site: seed, latencies, API limits, faults and component behavior.
 
-use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{ComponentName, NodeName};
@@ -18,19 +17,16 @@ mod read;
 /// The range from which a latency is drawn, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Range {
-    /// The minimum.
     pub low: u64,
     /// The maximum, inclusive.
     pub high: u64,
 }
 
 impl Range {
-    /// A constant latency.
     pub const fn exactly(millis: u64) -> Self {
         Self { low: millis, high: millis }
     }
 
-    /// A latency from `low` to `high`, inclusive.
     pub const fn between(low: u64, high: u64) -> Self {
         Self { low, high }
     }
@@ -58,7 +54,6 @@ pub struct Settings {
     pub state: Option<String>,
     /// The range that machine addresses start in. `None`: a part of 10.0.0.0/8.
     pub cidr: Option<Ipv4Net>,
-    /// The latency of each operation.
     pub latency: Latencies,
     /// The rate limit for all API calls; `None` for no limit.
     pub bucket: Option<RateLimit>,
@@ -66,9 +61,7 @@ pub struct Settings {
     pub buckets: BTreeMap<CallClass, RateLimit>,
     /// The machine quota; `None` for no limit.
     pub machines: Option<u64>,
-    /// The faults to inject.
     pub faults: Faults,
-    /// The behavior of individual components.
     pub components: BTreeMap<ComponentName, ComponentBehavior>,
     /// The behavior of components that are not in `components`.
     pub component: ComponentBehavior,
@@ -77,21 +70,17 @@ pub struct Settings {
 /// The latency of each simulated operation, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Latencies {
-    /// Observing the site.
     pub observe: Range,
-    /// Creating an image.
     pub image: Range,
-    /// Creating a network resource.
     pub network: Range,
     /// Creating or changing a machine.
     pub machine: Range,
     /// Deleting any resource.
     pub remove: Range,
-    /// Switching power.
     pub power: Range,
     /// From power-on until the machine accepts logins and reads its user data.
     pub boot: Range,
-    /// Installing the agent over SSH.
+    /// Installing the node agent over SSH.
     pub enroll: Range,
     /// Joining with the token from the user data.
     pub join: Range,
@@ -133,7 +122,7 @@ pub struct Faults {
     pub missing_images: BTreeSet<String>,
     /// Nodes whose machines never boot.
     pub never_boots: BTreeSet<NodeName>,
-    /// Nodes on which every agent update fails.
+    /// Nodes on which every update of the node agent fails.
     pub bad_agents: BTreeSet<NodeName>,
     /// Nodes that hang this many milliseconds after their machine is created. The provider still reports them
     /// as running.
@@ -143,25 +132,25 @@ pub struct Faults {
 /// The simulated timing and faults of one component. Times are in milliseconds.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ComponentBehavior {
-    /// Fetching its bundle.
+    /// Fetching the component's bundle.
     pub fetch: Range,
-    /// Starting its unit.
+    /// Starting the component's systemd unit.
     pub start: Range,
-    /// From its start until its checks are ok.
+    /// From the component's start until its checks pass.
     pub check: Range,
-    /// Becoming a member.
+    /// Joining the component's cluster, changing its members, or setting a node's availability.
     pub join: Range,
     /// The number of the component's tasks on each node.
     pub tasks: u32,
     /// The time that each task takes to end once the node is drained.
     pub end: Range,
-    /// How often its start fails before it works.
+    /// How many starts of the component fail on each node before one succeeds.
     pub failing_starts: u32,
     /// Nodes on which the component's health checks never pass.
     pub broken_on: BTreeSet<NodeName>,
     /// Nodes on which the component's upgrade gates never pass.
     pub alarmed_on: BTreeSet<NodeName>,
-    /// Strings that make the component unhealthy if its config contains them.
+    /// Strings that make the component unhealthy if one of its config files or its systemd unit contains them.
     pub breaks_with: BTreeSet<String>,
     /// Nodes on which restoring the component's data fails.
     pub unrestorable_on: BTreeSet<NodeName>,
@@ -177,41 +166,32 @@ pub struct SettingsError {
 
 impl Default for Latencies {
     fn default() -> Self {
-        Self {
-            observe: Range::between(100, 300),
-            image: Range::between(40_000, 80_000),
-            network: Range::between(500, 1_500),
-            machine: Range::between(2_000, 5_000),
-            remove: Range::between(500, 2_000),
-            power: Range::between(500, 1_000),
-            boot: Range::between(8_000, 15_000),
-            enroll: Range::between(1_000, 2_000),
-            join: Range::between(500, 1_000),
-            upload: Range::between(300, 900),
-            publish: Range::between(20, 60),
-            deliver: Range::between(5, 30),
-            report: Range::between(5, 30),
-        }
+        Self::from_fn(|_, default| default)
     }
 }
 
 impl Latencies {
-    /// Every kind of latency the same.
-    pub const fn all(range: Range) -> Self {
+    /// The same latency for every operation.
+    pub fn all(range: Range) -> Self {
+        Self::from_fn(|_, _| range)
+    }
+
+    /// Calls `latency` with each operation's key in the `latency` setting and its default.
+    fn from_fn(mut latency: impl FnMut(&'static str, Range) -> Range) -> Self {
         Self {
-            observe: range,
-            image: range,
-            network: range,
-            machine: range,
-            remove: range,
-            power: range,
-            boot: range,
-            enroll: range,
-            join: range,
-            upload: range,
-            publish: range,
-            deliver: range,
-            report: range,
+            observe: latency("observe", Range::between(100, 300)),
+            image: latency("image", Range::between(40_000, 80_000)),
+            network: latency("network", Range::between(500, 1_500)),
+            machine: latency("machine", Range::between(2_000, 5_000)),
+            remove: latency("remove", Range::between(500, 2_000)),
+            power: latency("power", Range::between(500, 1_000)),
+            boot: latency("boot", Range::between(8_000, 15_000)),
+            enroll: latency("enroll", Range::between(1_000, 2_000)),
+            join: latency("join", Range::between(500, 1_000)),
+            upload: latency("upload", Range::between(300, 900)),
+            publish: latency("publish", Range::between(20, 60)),
+            deliver: latency("deliver", Range::between(5, 30)),
+            report: latency("report", Range::between(5, 30)),
         }
     }
 }
@@ -245,10 +225,8 @@ impl ComponentBehavior {
 impl Settings {
     /// Parses a site's settings. Unknown keys are errors.
     pub fn read(settings: &BTreeMap<String, Value>) -> Result<Self, SettingsError> {
-        let problems = RefCell::new(Vec::new());
-        let read = read_all(&mut Reader::top(settings, &problems));
-        let mut problems: Vec<String> =
-            problems.into_inner().into_iter().map(|problem| problem.message).collect();
+        let (read, problems) = Reader::read_settings(settings, read_all);
+        let mut problems: Vec<String> = problems.into_iter().map(|problem| problem.message).collect();
         problems.sort();
         if problems.is_empty() { Ok(read) } else { Err(SettingsError { problems }) }
     }
@@ -259,7 +237,6 @@ impl Settings {
         Self { latency: Latencies::all(none), component: ComponentBehavior::instant(), ..Self::default() }
     }
 
-    /// The latency of a call of `class`.
     pub(crate) fn latency(&self, class: CallClass) -> Range {
         match class {
             CallClass::Observe => self.latency.observe,
@@ -271,7 +248,6 @@ impl Settings {
         }
     }
 
-    /// The behavior of a component.
     pub(crate) fn behavior(&self, component: &ComponentName) -> &ComponentBehavior {
         self.components.get(component).unwrap_or(&self.component)
     }
@@ -279,9 +255,7 @@ impl Settings {
 
 /// Checks the settings of a `sim` site.
 pub fn validate(request: &ValidationRequest) -> Validation {
-    let collected = RefCell::new(Vec::new());
-    let settings = read_all(&mut Reader::top(&request.settings, &collected));
-    let mut problems = collected.into_inner();
+    let (settings, mut problems) = Reader::read_settings(&request.settings, read_all);
     problems.extend(request.settings.get("cidr").and_then(|cidr| check_prefix("cidr", cidr, 8..=24)));
     for name in ["zones", "gateways"] {
         if request.settings.contains_key(name) && !settings.cloud {
@@ -293,96 +267,58 @@ pub fn validate(request: &ValidationRequest) -> Validation {
 }
 
 fn read_all(top: &mut Reader<'_>) -> Settings {
-    let defaults = Settings::default();
-    // Blueprint resolution reads these keys, not the provider.
-    for key in ["zones", "gateways"] {
-        let _ = top.take(key);
-    }
-    let component = top
-        .nested("component")
-        .map_or(defaults.component, |mut r| read_component(&mut r, &ComponentBehavior::default()));
-    let mut components = BTreeMap::new();
-    for (name, mut reader) in top.named("components") {
-        components.insert(name, read_component(&mut reader, &component));
-    }
-    let settings = Settings {
-        seed: top.integer("seed").unwrap_or(defaults.seed),
-        image: top.flag("image").unwrap_or(defaults.image),
+    // Accept and ignore these keys: blueprint resolution reads them, not the provider.
+    top.take("zones");
+    top.take("gateways");
+    let component = top.nested("component", |reader| read_component(reader, &ComponentBehavior::default()));
+    let component = component.unwrap_or_default();
+    Settings {
+        components: top.named("components", |reader| Some(read_component(reader, &component))),
+        component,
+        seed: top.integer("seed").unwrap_or(0),
+        image: top.flag("image"),
         newest_image: top.text("newestImage"),
         account: top.text("account"),
         instance_type: top.text("instanceType"),
         fixed: top.list("fixed"),
-        cloud: top.flag("cloud").unwrap_or(defaults.cloud),
+        cloud: top.flag("cloud"),
         state: top.text("state"),
         cidr: top.take("cidr").and_then(Value::as_str).and_then(parse_cidr),
-        latency: read_latency(top),
-        bucket: top.nested("bucket").and_then(|mut r| read_bucket(&mut r)),
-        buckets: top.nested("buckets").map_or(defaults.buckets, |mut r| read_buckets(&mut r)),
+        latency: read_latency(top).unwrap_or_default(),
+        bucket: top.nested("bucket", read_bucket).flatten(),
+        buckets: top.nested("buckets", read_buckets).unwrap_or_default(),
         machines: top.integer("machines"),
-        faults: top.nested("faults").map_or(defaults.faults, |mut r| read_faults(&mut r)),
-        components,
-        component,
-    };
-    top.report_unknown_keys();
-    settings
+        faults: top.nested("faults", read_faults).unwrap_or_default(),
+    }
 }
 
-fn read_latency(top: &mut Reader<'_>) -> Latencies {
-    if let Some(range) = top.range_if_flat("latency") {
-        return Latencies::all(range);
+fn read_latency(top: &mut Reader<'_>) -> Option<Latencies> {
+    if !top.is_map("latency") {
+        return top.range("latency").map(Latencies::all);
     }
-    let mut latency = Latencies::default();
-    let Some(mut reader) = top.nested("latency") else { return latency };
-    let kinds: [(&str, &mut Range); 13] = [
-        ("observe", &mut latency.observe),
-        ("image", &mut latency.image),
-        ("network", &mut latency.network),
-        ("machine", &mut latency.machine),
-        ("remove", &mut latency.remove),
-        ("power", &mut latency.power),
-        ("boot", &mut latency.boot),
-        ("enroll", &mut latency.enroll),
-        ("join", &mut latency.join),
-        ("upload", &mut latency.upload),
-        ("publish", &mut latency.publish),
-        ("deliver", &mut latency.deliver),
-        ("report", &mut latency.report),
-    ];
-    for (name, field) in kinds {
-        if let Some(range) = reader.range(name) {
-            *field = range;
-        }
-    }
-    reader.report_unknown_keys();
-    latency
+    top.nested("latency", |reader| Latencies::from_fn(|key, default| reader.range(key).unwrap_or(default)))
 }
 
 fn read_bucket(reader: &mut Reader<'_>) -> Option<RateLimit> {
-    let capacity = reader.integer("capacity").and_then(|n| u32::try_from(n).ok()).filter(|n| *n > 0);
+    let capacity = reader.integer::<u32>("capacity").filter(|capacity| *capacity > 0);
     let refill = reader.positive("refillPerSecond");
     if capacity.is_none() || refill.is_none() {
         reader.report_map("`capacity` and `refillPerSecond` are both required and must be greater than 0");
     }
-    reader.report_unknown_keys();
     Some(RateLimit { capacity: capacity?, refill_per_second: refill? })
 }
 
 fn read_buckets(reader: &mut Reader<'_>) -> BTreeMap<CallClass, RateLimit> {
-    let mut buckets = BTreeMap::new();
-    for class in CallClass::ALL {
-        let limit = reader.nested(class.as_str()).and_then(|mut limit| read_bucket(&mut limit));
-        buckets.extend(limit.map(|limit| (class, limit)));
-    }
-    reader.report_unknown_keys();
-    buckets
+    let read = |(class, key)| Some((class, reader.nested(key, read_bucket)??));
+    CallClass::ALL.into_iter().filter_map(read).collect()
 }
 
 fn read_faults(reader: &mut Reader<'_>) -> Faults {
-    let freezes = reader.named("freezes");
-    let faults = Faults {
-        before: reader.probability("before").unwrap_or(0.0),
-        after: reader.probability("after").unwrap_or(0.0),
-        unobserved: reader.probability("unobserved").unwrap_or(0.0),
+    Faults {
+        freezes: reader.named("freezes", |freeze| freeze.integer("after")),
+        before: reader.probability("before"),
+        after: reader.probability("after"),
+        unobserved: reader.probability("unobserved"),
         denied: reader.list("denied"),
         stale: reader.integer("stale").unwrap_or(0),
         hangs: reader.list("hangs"),
@@ -393,30 +329,23 @@ fn read_faults(reader: &mut Reader<'_>) -> Faults {
         missing_images: reader.list("missingImages"),
         never_boots: reader.list("neverBoots"),
         bad_agents: reader.list("badAgents"),
-        freezes: freezes.into_iter().filter_map(|(node, mut r)| Some((node, r.integer("after")?))).collect(),
-    };
-    reader.report_unknown_keys();
-    faults
+    }
 }
 
-fn read_component(reader: &mut Reader<'_>, other: &ComponentBehavior) -> ComponentBehavior {
-    let failing = reader.integer("failingStarts").and_then(|n| u32::try_from(n).ok());
-    let tasks = reader.integer("tasks").and_then(|n| u32::try_from(n).ok());
-    let component = ComponentBehavior {
-        fetch: reader.range("fetch").unwrap_or(other.fetch),
-        start: reader.range("start").unwrap_or(other.start),
-        check: reader.range("check").unwrap_or(other.check),
-        join: reader.range("join").unwrap_or(other.join),
-        tasks: tasks.unwrap_or(other.tasks),
-        end: reader.range("end").unwrap_or(other.end),
-        failing_starts: failing.unwrap_or(other.failing_starts),
+fn read_component(reader: &mut Reader<'_>, defaults: &ComponentBehavior) -> ComponentBehavior {
+    ComponentBehavior {
+        failing_starts: reader.integer("failingStarts").unwrap_or(defaults.failing_starts),
+        tasks: reader.integer("tasks").unwrap_or(defaults.tasks),
+        fetch: reader.range("fetch").unwrap_or(defaults.fetch),
+        start: reader.range("start").unwrap_or(defaults.start),
+        check: reader.range("check").unwrap_or(defaults.check),
+        join: reader.range("join").unwrap_or(defaults.join),
+        end: reader.range("end").unwrap_or(defaults.end),
         broken_on: reader.list("brokenOn"),
         alarmed_on: reader.list("alarmedOn"),
         breaks_with: reader.list("breaksWith"),
         unrestorable_on: reader.list("unrestorableOn"),
-    };
-    reader.report_unknown_keys();
-    component
+    }
 }
 
 #[cfg(test)]

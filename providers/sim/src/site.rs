@@ -9,7 +9,7 @@ use castrum_model::names::{NodeName, ResourceKind, ResourcePath, Role, SiteName}
 use castrum_model::resource::{MachineSpec, ObservedResource, ResourceSpec};
 use castrum_provider::{
     Capabilities, Change, EnsureRequest, EnsureResponse, Failure, FailureClass, ImageLookup, Observation,
-    PowerControl, PowerState, Provider, RemoveOutcome, SimulatedSite, UnobservedSite, idempotency_key,
+    PowerControl, PowerState, Provider, RemoveOutcome, SimulatedSite, UserData, idempotency_key,
 };
 use serde_json::Value;
 
@@ -17,9 +17,8 @@ use crate::audit::SimEventKind;
 use crate::events::NodeEvent;
 use crate::node::Node;
 use crate::persistence::{WorldError, resume};
-use crate::random::KeyedRng;
-use crate::rate_limit::{Bucket, CallClass};
-use crate::resources::CreateRequest;
+use crate::rate_limit::CallClass;
+use crate::resources::{ResourceHistory, dependencies_of};
 use crate::settings::{Range, Settings, SettingsError};
 use crate::state::{SiteState, WorldState};
 use crate::world::World;
@@ -27,7 +26,6 @@ use crate::world::World;
 /// Why a simulated site cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum SimError {
-    /// Its settings are not valid.
     #[error(transparent)]
     Settings(#[from] SettingsError),
     /// The file that the `state` setting names cannot be used.
@@ -41,7 +39,6 @@ pub struct Sim {
     world: Arc<World>,
     site: SiteName,
     settings: Arc<Settings>,
-    rng: KeyedRng,
 }
 
 impl Sim {
@@ -59,18 +56,13 @@ impl Sim {
         if let Some(path) = &settings.state {
             world.persist_to(PathBuf::from(path))?;
         }
-        let (rng, settings) = (KeyedRng::new(settings.seed), Arc::new(settings));
+        let settings = Arc::new(settings);
         world.with_state(|state| {
-            let bucket = settings.bucket.map(|limit| Bucket::new(limit, state.time));
-            let buckets =
-                settings.buckets.iter().map(|(class, limit)| (*class, Bucket::new(*limit, state.time)));
-            let rules =
-                SiteState { settings: Arc::clone(&settings), rng, bucket, buckets: buckets.collect() };
-            state.sites.insert(site.clone(), rules);
+            state.sites.insert(site.clone(), SiteState::new(Arc::clone(&settings), state.time));
             state.resources.add_site(&site, settings.cidr);
             resume(state, &site);
         });
-        Ok(Self { world: Arc::clone(world), site, settings, rng })
+        Ok(Self { world: Arc::clone(world), site, settings })
     }
 
     /// Simulates one API call: applies the rate limits and latency, and may fail before or after `effect`.
@@ -83,18 +75,17 @@ impl Sim {
         let (verb, name) = (class.verb(), path.map_or("", |path| path.name.as_str()));
         let (nth, taken) = self.world.with_state(|state| {
             let (nth, now) = (state.count_call(format!("{}/{verb}/{name}", self.site)), state.time);
-            (nth, state.sites.get_mut(&self.site).map_or(Ok(()), |rules| rules.take(class, now)))
+            (nth, state.sites.get_mut(&self.site).map_or(Ok(()), |site| site.take_token(class, now)))
         });
         if let Err(wait) = taken {
-            let mut failure = Failure::new(FailureClass::Throttled, "simulated: rate limit exceeded");
-            failure.retry_after_ms = Some(wait);
-            return Err(failure);
+            let failure = Failure::new(FailureClass::Throttled, "simulated: rate limit exceeded");
+            return Err(Failure { retry_after_ms: Some(wait), ..failure });
         }
         self.inject_resource_faults(verb, if name.is_empty() { verb } else { name }).await?;
         let faults = &self.settings.faults;
-        let latency = self.rng.within(self.settings.latency(class), (verb, name, nth));
+        let latency = self.settings.rng().within(self.settings.latency(class), (verb, name, nth));
         self.world.clock.sleep(latency / 2).await;
-        if self.rng.with_probability(faults.before, ("before", verb, name, nth)) {
+        if self.settings.rng().with_probability(faults.before, ("before", verb, name, nth)) {
             return Err(Failure::new(FailureClass::Transient, "simulated: the request failed"));
         }
         let remembered = path.filter(|_| faults.stale > 0);
@@ -109,7 +100,7 @@ impl Sim {
             result
         });
         self.world.clock.sleep(latency - latency / 2).await;
-        if self.rng.with_probability(faults.after, ("after", verb, name, nth)) {
+        if self.settings.rng().with_probability(faults.after, ("after", verb, name, nth)) {
             return Err(Failure::new(FailureClass::Transient, "simulated: the response was lost"));
         }
         result
@@ -123,7 +114,7 @@ impl Sim {
         }
         let refusals = [
             (&faults.denied, FailureClass::Denied, "not allowed to"),
-            (&faults.dead, FailureClass::Transient, "no response to"),
+            (&faults.dead, FailureClass::Transient, "no response when trying to"),
             (&faults.foreign, FailureClass::NotOwned, "another owner's resource; refusing to"),
         ];
         for (names, class, prefix) in refusals {
@@ -144,36 +135,17 @@ impl Sim {
     }
 
     fn check_image(&self, machine: &MachineSpec) -> Result<(), Failure> {
-        match machine.image.as_ref().filter(|image| self.settings.faults.missing_images.contains(*image)) {
-            Some(image) => Err(Failure::new(
-                FailureClass::Invalid,
-                format!("simulated: the image `{image}` does not exist"),
-            )
-            .with_hint("run `castrum upgrade --images` to pin the newest image")),
-            None => Ok(()),
-        }
-    }
-
-    fn unobserved(&self, reason: &str) -> UnobservedSite {
-        UnobservedSite { site: self.site.clone(), kind: None, reason: reason.to_owned() }
+        let missing = machine.image.as_ref().and_then(|image| self.settings.faults.missing_images.get(image));
+        let Some(image) = missing else { return Ok(()) };
+        Err(Failure::new(FailureClass::Invalid, format!("simulated: the image `{image}` does not exist"))
+            .with_hint("run `castrum upgrade --images` to pin the newest image"))
     }
 
     /// The resources that the site's `nth` observation returns.
-    fn observe_resources(
-        &self,
-        state: &mut WorldState,
-        nth: u32,
-    ) -> BTreeMap<ResourcePath, ObservedResource> {
+    fn observe_resources(&self, state: &WorldState, nth: u32) -> BTreeMap<ResourcePath, ObservedResource> {
         let (faults, now) = (&self.settings.faults, state.time);
         let ages = Range::between(0, faults.stale);
-        let age = |path: &ResourcePath| match faults.stale {
-            0 => 0,
-            _ => self.rng.within(ages, ("stale", &path.name, nth)),
-        };
-        if faults.stale == 0 {
-            // The history is left over from settings that allowed stale reads.
-            state.history = crate::history::ResourceHistory::default();
-        }
+        let age = |path: &ResourcePath| self.settings.rng().within(ages, ("stale", &path.name, nth));
         let mut observed = state.history.observe_site(&state.resources, &self.site, now, age);
         for path in state.lingering.iter().filter(|path| path.site == self.site) {
             observed.entry(path.clone()).or_insert_with(|| lingering_resource(path));
@@ -189,9 +161,9 @@ impl Sim {
         delay_ms: u64,
     ) -> Result<Change, Failure> {
         let (path, now) = (&request.path, state.time);
-        let spec = request.spec.digest();
-        let dependencies = dependencies_of(request);
-        if let Some(missing) = dependencies.iter().find(|dependency| !is_ready(state, dependency)) {
+        let is_ready =
+            |path: &ResourcePath| state.resources.find(path).is_some_and(|found| found.ready_at <= now);
+        if let Some(missing) = dependencies_of(request).into_iter().find(|dependency| !is_ready(dependency)) {
             let text = format!("simulated: the dependency `{missing}` is missing or not ready");
             return Err(Failure::new(FailureClass::NotReady, text));
         }
@@ -200,7 +172,7 @@ impl Sim {
             if off {
                 state.set_power(path, PowerState::On);
             }
-            let changed = state.resources.change(path, &spec, &dependencies) || off;
+            let changed = state.resources.update(request) || off;
             return Ok(if changed { Change::Changed } else { Change::Unchanged });
         }
         if path.kind == ResourceKind::Machine && request.user_data.is_none() {
@@ -212,64 +184,31 @@ impl Sim {
         if let ResourceSpec::Machine(machine) = &request.spec {
             self.check_image(machine)?;
         }
-        let full = self
-            .settings
-            .machines
-            .is_some_and(|quota| state.resources.machines_in(&self.site) as u64 >= quota);
-        if path.kind == ResourceKind::Machine && full {
+        let is_full = |quota| state.resources.machines_in(&self.site) as u64 >= quota;
+        if path.kind == ResourceKind::Machine && self.settings.machines.is_some_and(is_full) {
             return Err(Failure::new(FailureClass::Exhausted, "simulated: the machine quota is exhausted"));
         }
-        let key = idempotency_key(&state.cluster, path);
-        let create = CreateRequest { path, key, spec, dependencies, ready_at: now.plus(delay_ms), now };
-        if state.resources.create(create)
-            && let ResourceSpec::Machine(machine) = &request.spec
-        {
-            let id = state.resources.find(path).map(|resource| resource.id.clone()).unwrap_or_default();
-            let user_data = request.user_data.as_ref().map(castrum_provider::UserData::expose);
-            let node = Node::new(machine.node.clone(), path.clone(), machine.role, id, user_data);
-            add_node(state, &machine.node, node, delay_ms);
+        let created = state.resources.create(request, idempotency_key(&state.cluster, path), now, delay_ms);
+        if let (Some(id), ResourceSpec::Machine(machine)) = (created, &request.spec) {
+            let (name, user_data) = (&machine.node, request.user_data.as_ref().map(UserData::expose));
+            let mut node = Node::new(name.clone(), path.clone(), machine.role, id, user_data);
+            // Start with a new boot count, so that events for an earlier machine with this name are dropped.
+            node.run.boot_count = state.resources.created;
+            if let Some(after) = self.settings.faults.freezes.get(name) {
+                state.queue.add(now.plus(*after), name, node.run.boot_count, NodeEvent::Hang);
+            }
+            state.nodes.insert(name.clone(), node);
+            state.log_event(name, || SimEventKind::Created);
+            state.boot(name, delay_ms);
         }
         Ok(Change::Created)
     }
 }
 
-fn dependencies_of(request: &EnsureRequest) -> Vec<ResourcePath> {
-    let site = &request.path.site;
-    let path =
-        |(kind, name): (ResourceKind, &str)| ResourcePath { site: site.clone(), kind, name: name.to_owned() };
-    request.spec.dependencies().into_iter().map(path).collect()
-}
-
-fn is_ready(state: &WorldState, path: &ResourcePath) -> bool {
-    state.resources.find(path).is_some_and(|resource| resource.ready_at <= state.time)
-}
-
 /// The observation of a deleted resource that stays visible.
 fn lingering_resource(path: &ResourcePath) -> ObservedResource {
-    let (note, path) = (Some("being deleted".to_owned()), path.clone());
-    ObservedResource {
-        id: format!("{}-gone", path.kind),
-        path,
-        spec: None,
-        ready: false,
-        note,
-        machine: None,
-    }
-}
-
-/// Adds the node of a new machine. Schedules its boot, and a hang if the site's faults call for one.
-fn add_node(state: &mut WorldState, name: &NodeName, mut node: Node, delay_ms: u64) {
-    let site = node.machine.site.clone();
-    // Start with a new boot count, so that events for an earlier machine with this name are dropped.
-    node.run.boot_count = state.resources.created;
-    let boot_count = node.run.boot_count;
-    state.nodes.insert(name.clone(), node);
-    state.log_event(name, || SimEventKind::Created);
-    let rules = &state.sites[&site];
-    if let Some(after) = rules.settings.faults.freezes.get(name) {
-        state.queue.add(state.time.plus(*after), name, boot_count, NodeEvent::Hang);
-    }
-    state.boot(name, delay_ms);
+    let (id, note) = (format!("{}-gone", path.kind), Some("being deleted".to_owned()));
+    ObservedResource { path: path.clone(), id, spec: None, ready: false, note, machine: None }
 }
 
 #[async_trait]
@@ -293,30 +232,26 @@ impl Provider for Sim {
     }
 
     async fn observe(&self) -> Observation {
-        self.world.warm_up().await;
-        let taken_at = self.world.now();
-        let unobserved = |reason: &str| Observation {
-            unobserved: vec![self.unobserved(reason)],
-            taken_at,
-            ..Default::default()
-        };
+        self.world.warm_up();
+        let (faults, taken_at) = (&self.settings.faults, self.world.now());
+        let failed = |reason| Observation::failed(&self.site, reason, taken_at);
         let response = self.call(CallClass::Observe, None, |state, _| {
+            if faults.stale == 0 {
+                // Drop any history that is left from earlier settings that allowed stale reads.
+                state.history = ResourceHistory::default();
+            }
             let nth = state.count_call(format!("{}/unobserved", self.site));
             Ok((self.observe_resources(state, nth), nth))
         });
         match response.await {
-            Err(failure) => unobserved(&failure.message),
-            Ok((_, nth))
-                if self.rng.with_probability(self.settings.faults.unobserved, ("unobserved", nth)) =>
-            {
-                unobserved("simulated: the provider does not respond")
+            Err(failure) => failed(failure.message),
+            Ok((_, nth)) if self.settings.rng().with_probability(faults.unobserved, ("unobserved", nth)) => {
+                failed("simulated: the provider does not respond".to_owned())
             }
-            Ok((observed, _)) => Observation {
-                resources: observed,
-                unobserved: Vec::new(),
-                identity: self.settings.account.clone(),
-                taken_at,
-            },
+            Ok((resources, _)) => {
+                let identity = self.settings.account.clone();
+                Observation { resources, unobserved: Vec::new(), identity, taken_at }
+            }
         }
     }
 
@@ -331,18 +266,12 @@ impl Provider for Sim {
             ResourceKind::Machine => CallClass::Machine,
             _ => CallClass::Network,
         };
-        let call = self.call(class, Some(&request.path), |state, delay_ms| {
-            self.create_or_update(state, request, delay_ms)
-        });
+        let (path, world) = (&request.path, &self.world);
+        let call = self.call(class, Some(path), |state, delay| self.create_or_update(state, request, delay));
         let change = call.await?;
-        let ready_at = self
-            .world
-            .with_state(|state| state.resources.find(&request.path).map(|resource| resource.ready_at));
-        self.world.clock.sleep(ready_at.unwrap_or_default().since(self.world.now())).await;
-        let observed = self.world.with_state(|state| {
-            let now = state.time;
-            state.resources.find(&request.path).map(|resource| resource.observe(&request.path, now))
-        });
+        let ready_at = world.with_state(|state| Some(state.resources.find(path)?.ready_at));
+        world.clock.sleep(ready_at.unwrap_or_default().since(world.now())).await;
+        let observed = world.with_state(|state| Some(state.resources.find(path)?.observe(path, state.time)));
         let gone =
             || Failure::new(FailureClass::NotReady, "the resource was deleted while it was being created");
         Ok(EnsureResponse { change, resource: observed.ok_or_else(gone)? })
@@ -350,16 +279,12 @@ impl Provider for Sim {
 
     async fn remove(&self, path: &ResourcePath) -> Result<RemoveOutcome, Failure> {
         self.call(CallClass::Remove, Some(path), |state, _| {
-            if self.settings.faults.held.contains(&path.name) {
-                return Err(Failure::new(FailureClass::NotReady, "simulated: the resource is still in use"));
+            let pinned = self.settings.faults.held.contains(&path.name);
+            if !pinned && path.kind == ResourceKind::Network && state.resources.machines_in(&self.site) > 0 {
+                let text = "simulated: machines are still in the network";
+                return Err(Failure::new(FailureClass::NotReady, text));
             }
-            if path.kind == ResourceKind::Network && state.resources.machines_in(&self.site) > 0 {
-                return Err(Failure::new(
-                    FailureClass::NotReady,
-                    "simulated: machines are still in the network",
-                ));
-            }
-            if state.resources.is_used(path) {
+            if pinned || state.resources.is_used(path) {
                 return Err(Failure::new(FailureClass::NotReady, "simulated: the resource is still in use"));
             }
             let existed = state.resources.remove(path);
@@ -387,7 +312,10 @@ impl Provider for Sim {
     }
 
     fn simulation(&self) -> Option<SimulatedSite> {
-        Some(SimulatedSite { fleet: self.world.fleet(), clock: self.world.clock() })
+        let fleet = self.world.fleet();
+        // Warm up before the caller reads the clock, so that the time does not count towards its timeouts.
+        self.world.warm_up();
+        Some(SimulatedSite { fleet, clock: self.world.clock() })
     }
 }
 

@@ -13,13 +13,10 @@ use crate::agent::NodeContext;
 use crate::audit::{SimEvent, SimEventKind};
 use crate::clock::EPOCH;
 use crate::events::{EventQueue, NodeEvent, ScheduledEvent};
-use crate::faults::NodeFaults;
-use crate::history::ResourceHistory;
-use crate::node::{AgentState, Node, OsState};
+use crate::node::{AgentState, Node, NodeFaults, OsState};
 use crate::peers::Peers;
-use crate::random::KeyedRng;
 use crate::rate_limit::{Bucket, CallClass};
-use crate::resources::ResourceStore;
+use crate::resources::{ResourceHistory, ResourceStore};
 use crate::settings::Settings;
 
 /// The complete state of a simulated world.
@@ -41,8 +38,8 @@ pub(crate) struct WorldState {
     pub(crate) attached: usize,
     /// The event log; `None` unless recording is enabled.
     pub(crate) event_log: Option<Vec<SimEvent>>,
-    /// How often each call was made, so that a retry can have a different random outcome.
-    calls: BTreeMap<String, u32>,
+    /// How often each `site/verb/resource` was called, so that a retry can have a different random outcome.
+    pub(crate) calls: BTreeMap<String, u32>,
     /// Earlier states of resources, for stale reads.
     pub(crate) history: ResourceHistory,
     /// Deleted resources that stay visible.
@@ -54,18 +51,23 @@ const AGENT_UPDATE_MS: u64 = 1_500;
 /// The delay before retrying the download of an agent that no master has, in milliseconds.
 const AGENT_FETCH_RETRY_MS: u64 = 1_000;
 
-/// The settings, random source and rate limiters of one site.
+/// The settings and rate limiters of one site.
 #[derive(Debug, Clone)]
 pub(crate) struct SiteState {
     pub(crate) settings: Arc<Settings>,
-    pub(crate) rng: KeyedRng,
-    pub(crate) bucket: Option<Bucket>,
-    pub(crate) buckets: BTreeMap<CallClass, Bucket>,
+    bucket: Option<Bucket>,
+    buckets: BTreeMap<CallClass, Bucket>,
 }
 
 impl SiteState {
+    pub(crate) fn new(settings: Arc<Settings>, now: Timestamp) -> Self {
+        let buckets =
+            settings.buckets.iter().map(|(class, limit)| (*class, Bucket::new(*limit, now))).collect();
+        Self { bucket: settings.bucket.map(|limit| Bucket::new(limit, now)), buckets, settings }
+    }
+
     /// Takes a token for a call of `class`, or returns the milliseconds until one is available.
-    pub(crate) fn take(&mut self, class: CallClass, now: Timestamp) -> Result<(), u64> {
+    pub(crate) fn take_token(&mut self, class: CallClass, now: Timestamp) -> Result<(), u64> {
         let own = self.buckets.get_mut(&class);
         own.into_iter().chain(&mut self.bucket).try_for_each(|bucket| bucket.take(now))
     }
@@ -75,6 +77,7 @@ impl SiteState {
 #[derive(Debug, Clone)]
 pub(crate) struct StoredManifest {
     pub(crate) manifest: Arc<Manifest>,
+    /// The value of `Peers::version` when the manifest was stored.
     pub(crate) version: u64,
 }
 
@@ -132,33 +135,20 @@ impl WorldState {
     /// The context in which the node's agent runs.
     pub(crate) fn node_context(&mut self, name: &NodeName) -> Option<NodeContext<'_>> {
         let Self { cluster, resources, nodes, peers, queue, sites, event_log, time, .. } = self;
-        let (found, node) = nodes.range_mut(name.clone()..).next()?;
-        let rules = sites.get(&node.machine.site).filter(|_| found == name)?;
-        let (settings, rng, now) = (&*rules.settings, rules.rng, *time);
-        Some(NodeContext {
-            cluster,
-            resources,
-            name: found,
-            node,
-            peers,
-            queue,
-            settings,
-            rng,
-            event_log,
-            now,
-        })
+        let (name, node) = nodes.range_mut::<NodeName, _>(name..=name).next()?;
+        let settings = &sites.get(&node.machine.site)?.settings;
+        Some(NodeContext { cluster, resources, name, node, peers, queue, settings, event_log, now: *time })
     }
 
     /// Schedules the node's boot, starting in `after` milliseconds.
     pub(crate) fn boot(&mut self, name: &NodeName, after: u64) {
-        let (now, Some(node)) = (self.time, self.nodes.get_mut(name)) else { return };
+        let Some(node) = self.nodes.get_mut(name) else { return };
         node.system = OsState::Booting;
-        let Some(rules) = self.sites.get(&node.machine.site) else { return };
-        if rules.settings.faults.never_boots.contains(name) {
-            return;
+        let Some(SiteState { settings, .. }) = self.sites.get(&node.machine.site) else { return };
+        if !settings.faults.never_boots.contains(name) {
+            let millis = settings.rng().within(settings.latency.boot, ("boot", name, node.run.boot_count));
+            self.queue.add(self.time.plus(after + millis), name, node.run.boot_count, NodeEvent::Booted);
         }
-        let millis = rules.rng.within(rules.settings.latency.boot, ("boot", name, node.run.boot_count));
-        self.queue.add(now.plus(after + millis), name, node.run.boot_count, NodeEvent::Booted);
     }
 
     fn booted(&mut self, name: &NodeName) {
@@ -169,8 +159,9 @@ impl WorldState {
             AgentState::Absent if node.boot.is_none() => {}
             AgentState::Absent | AgentState::Joining => {
                 node.agent = AgentState::Joining;
-                let site = &self.sites[&node.machine.site];
-                let millis = site.rng.within(site.settings.latency.join, ("join", name, node.run.boot_count));
+                let settings = &self.sites[&node.machine.site].settings;
+                let millis =
+                    settings.rng().within(settings.latency.join, ("join", name, node.run.boot_count));
                 self.queue.add(now.plus(millis), name, node.run.boot_count, NodeEvent::RequestJoin);
             }
         }
@@ -206,11 +197,8 @@ impl WorldState {
 
     /// Starts a new agent process on the node, unless the machine is down or frozen.
     pub(crate) fn start_agent(&mut self, name: &NodeName) {
-        let (now, Some(node)) = (self.time, self.nodes.get_mut(name)) else { return };
-        if !node.is_running() {
-            return;
-        }
-        node.start_agent(&self.cluster, now);
+        let Some(node) = self.nodes.get_mut(name).filter(|node| node.is_running()) else { return };
+        node.start_agent(&self.cluster, self.time);
         self.reconnect(name);
     }
 
@@ -241,8 +229,8 @@ impl WorldState {
         }
         if self.peers.masters.len() == 1 {
             for (name, node) in &self.nodes {
-                if self.stored.get(name).is_some_and(|held| held.manifest.generation > node.core.generation())
-                {
+                let stored = self.stored.get(name);
+                if stored.is_some_and(|stored| stored.manifest.generation > node.core.generation()) {
                     self.queue.add(now, name, node.run.boot_count, NodeEvent::PullManifest);
                 }
             }
@@ -269,7 +257,6 @@ impl WorldState {
         }
     }
 
-    /// Offers a manifest to the node's agent.
     fn offer(&mut self, name: &NodeName, manifest: Arc<Manifest>) {
         let (now, generation) = (self.time, manifest.generation);
         if self.nodes.get_mut(name).is_some_and(|node| matches!(node.core.accept(manifest, now), Ok(true))) {
@@ -278,15 +265,15 @@ impl WorldState {
         }
     }
 
-    /// Lets the node's agent react to a change.
+    /// Runs the node's agent until it has nothing more to do at this instant.
     pub(crate) fn converge(&mut self, name: &NodeName) {
         if let Some(mut context) = self.node_context(name) {
             context.converge();
         }
     }
 
-    /// Schedules an agent update if the manifest names a different agent. Returns whether the manifest is
-    /// left for the new agent to accept.
+    /// Schedules an update if the manifest names a different node agent binary. Returns whether the manifest
+    /// is left for the new binary to accept.
     fn begin_agent_update(&mut self, name: &NodeName) -> bool {
         let (Some(node), Some(stored)) = (self.nodes.get_mut(name), self.stored.get(name)) else {
             return false;
@@ -319,8 +306,8 @@ impl WorldState {
         if !self.peers.serves(&agent) {
             return self.pull_manifest(name);
         }
-        let rules = self.sites.get(&node.machine.site);
-        if rules.is_some_and(|rules| rules.settings.faults.bad_agents.contains(name)) {
+        let site = self.sites.get(&node.machine.site);
+        if site.is_some_and(|site| site.settings.faults.bad_agents.contains(name)) {
             let reason = "simulated: the new agent did not start".to_owned();
             node.failed_agent_update = Some(FailedAgentUpdate { agent: agent.clone(), reason });
         } else {
@@ -360,7 +347,6 @@ impl WorldState {
         self.reconnect(name);
     }
 
-    /// Cuts the node's power.
     pub(crate) fn lose_power(&mut self, name: &NodeName) {
         self.freeze(name, Node::lose_power);
         self.log_event(name, || SimEventKind::PoweredOff);
@@ -399,7 +385,6 @@ impl WorldState {
         }
     }
 
-    /// Changes the faults of a node.
     pub(crate) fn change_faults(&mut self, name: &NodeName, change: impl FnOnce(&mut NodeFaults)) {
         let (now, Some(node)) = (self.time, self.nodes.get_mut(name)) else { return };
         let was_reporting = node.is_reporting();
@@ -417,11 +402,6 @@ impl WorldState {
         {
             context.report_status();
         }
-    }
-
-    /// The number of calls, by `site/verb/resource`.
-    pub(crate) fn calls(&self) -> &BTreeMap<String, u32> {
-        &self.calls
     }
 
     /// Counts a call, and returns how many calls with this name have been made.

@@ -7,13 +7,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use castrum_agent_core::UnitState;
 use castrum_model::names::{ClusterId, ComponentName, NodeName, ResourcePath, Timestamp};
+use castrum_model::status::ComponentStatus;
 use castrum_provider::{Clock, PowerState};
 use tokio::sync::Notify;
 
 use crate::audit::{Audit, SimEvent, SimEventKind};
 use crate::clock::SimClock;
-use crate::faults::NodeFaults;
-use crate::node::{AgentState, Node};
+use crate::node::{AgentState, Node, NodeFaults};
 use crate::persistence::{WorldError, WorldFile};
 use crate::state::WorldState;
 
@@ -35,25 +35,19 @@ const WARM_UP_MS: u64 = 60_000;
 impl World {
     /// A world in which nothing exists yet.
     pub fn new(cluster: ClusterId) -> Arc<Self> {
-        let state = Mutex::new(WorldState::new(cluster));
-        let (clock, changed) = (SimClock::default(), Notify::new());
-        Arc::new(Self {
-            state,
-            file: Mutex::new(None),
-            clock,
-            changed,
-            needs_warm_up: AtomicBool::new(false),
-        })
+        Self::from_state(WorldState::new(cluster))
     }
 
-    /// Clones the world, including operations in progress. The copy has no connected CLI run and no file.
-    pub fn copy(&self) -> Arc<Self> {
-        let mut state = self.with_state(|state| state.clone());
-        state.attached = 0;
+    fn from_state(state: WorldState) -> Arc<Self> {
         let clock = SimClock::default();
         clock.resume_from(state.time);
         let (file, needs_warm_up) = (Mutex::new(None), AtomicBool::new(false));
         Arc::new(Self { state: Mutex::new(state), file, clock, changed: Notify::new(), needs_warm_up })
+    }
+
+    /// Clones the world, including operations in progress. The copy has no connected CLI run and no file.
+    pub fn copy(&self) -> Arc<Self> {
+        Self::from_state(WorldState { attached: 0, ..self.with_state(|state| state.clone()) })
     }
 
     /// Saves the world to `path` from now on, and first loads it if the file exists.
@@ -62,10 +56,9 @@ impl World {
         if let Some(file) = &*file {
             return file.check_same_path(&path);
         }
-        let mut state = self.lock();
-        let (opened, at) = WorldFile::open(path, &mut state)?;
-        if let Some(at) = at {
-            self.clock.resume_from(at);
+        let (opened, mut state) = (WorldFile::new(path), self.lock());
+        if opened.load(&mut state)? {
+            self.clock.resume_from(state.time);
             self.needs_warm_up.store(true, Ordering::Relaxed);
         }
         *file = Some(opened);
@@ -73,9 +66,10 @@ impl World {
     }
 
     /// Advances time in a world that was just loaded, because real nodes keep running between two commands.
-    pub(crate) async fn warm_up(&self) {
+    pub(crate) fn warm_up(&self) {
         if self.needs_warm_up.swap(false, Ordering::Relaxed) {
-            self.clock.sleep(WARM_UP_MS).await;
+            self.clock.skip(WARM_UP_MS);
+            self.changed.notify_waiters();
         }
     }
 
@@ -105,12 +99,11 @@ impl World {
         result
     }
 
-    /// The world's virtual clock.
     pub fn clock(&self) -> Arc<dyn Clock> {
         Arc::new(self.clock.clone())
     }
 
-    /// Counts resources and agents, and finds duplicate resources and bootstraps.
+    /// Counts resources and running node agents, and finds duplicate resources and bootstraps.
     pub fn audit(&self) -> Audit {
         self.with_state(|state| {
             let many = state.resources.by_path.iter().filter(|(_, all)| all.len() > 1);
@@ -129,7 +122,7 @@ impl World {
     pub fn calls(&self) -> BTreeMap<String, u32> {
         self.with_state(|state| {
             let mut verbs = BTreeMap::new();
-            for (name, count) in state.calls() {
+            for (name, count) in &state.calls {
                 if let [_, verb, _] = name.split('/').collect::<Vec<_>>().as_slice() {
                     *verbs.entry((*verb).to_owned()).or_insert(0) += count;
                 }
@@ -138,7 +131,6 @@ impl World {
         })
     }
 
-    /// The paths of all existing resources.
     pub fn resources(&self) -> BTreeSet<ResourcePath> {
         self.with_state(|state| state.resources.by_path.keys().cloned().collect())
     }
@@ -150,10 +142,9 @@ impl World {
             let lines = |node: &Node| {
                 let status = node.run.status.as_ref();
                 let components = status.into_iter().flat_map(|status| &status.components);
-                let line = |(name, component): (&ComponentName, &castrum_model::status::ComponentStatus)| {
-                    let member =
-                        node.core.state().components.get(name).is_some_and(|installed| installed.member);
-                    format!("{name} {}{}", component.phase, if member { ", member" } else { "" })
+                let line = |(name, component): (&ComponentName, &ComponentStatus)| {
+                    let member = if node.is_member(name) { ", member" } else { "" };
+                    format!("{name} {}{member}", component.phase)
                 };
                 components.map(line).collect()
             };
@@ -226,7 +217,6 @@ impl World {
         self.power(node, PowerState::Off);
     }
 
-    /// Switches a node's machine on.
     pub fn restore_power(&self, node: &NodeName) {
         self.power(node, PowerState::On);
     }
@@ -264,7 +254,7 @@ impl World {
         self.with_state(|state| state.peers.bootstrap_nodes.clone())
     }
 
-    /// When any component last changed its phase. In a healthy cluster, this is when it became healthy.
+    /// When any component last changed its phase. For a healthy cluster, that is when it became healthy.
     pub fn last_change(&self) -> Timestamp {
         self.with_state(|state| {
             let statuses = state.nodes.values().filter_map(|node| node.run.status.as_ref());
@@ -273,7 +263,6 @@ impl World {
         })
     }
 
-    /// The current simulated time.
     pub fn now(&self) -> Timestamp {
         self.clock.time()
     }

@@ -84,7 +84,7 @@ fn simulator_conforms_with_images_high_latency_and_lost_responses() {
         .filter(|(check, verdict)| *verdict != Verdict::Ok && *check != Check::Unsupported)
         .collect();
     assert!(failed.is_empty(), "{failed:#?}");
-    // A retry cannot know what the lost call did, so run only the checks that do not depend on that.
+    // After a lost response, a retry reports `Unchanged` or `Absent`. Assert only the checks that accept that.
     let retry_safe = [Check::InterruptedCreate, Check::InterruptedRemove, Check::Labels, Check::NotOwned];
     for seed in 0..5 {
         let verdicts = verdicts(Settings { seed, faults: faults.clone(), ..Settings::default() });

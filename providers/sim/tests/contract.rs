@@ -139,7 +139,7 @@ fn failures_have_a_class() {
         assert_eq!(class(lost).await, Some((FailureClass::Transient, false)));
         let full = Settings { machines: Some(0), ..Settings::default() };
         assert_eq!(class(full).await, Some((FailureClass::Exhausted, false)));
-        assert_eq!(world.audit().created, 0, "none of them had an effect");
+        assert_eq!(world.audit().created, 0, "a failed call must have no effect");
         let limit = RateLimit { capacity: 1, refill_per_second: 0.1 };
         let busy = site(&world, Settings { bucket: Some(limit), ..Settings::default() });
         let (first, second) = tokio::join!(busy.ensure(&machine), busy.ensure(&machine));
@@ -239,7 +239,7 @@ fn per_resource_faults_affect_deletion() {
         assert_eq!(foreign.expect_err("foreign").class, FailureClass::NotOwned);
         let held = sim(Faults { held: name(), ..Faults::default() }).remove(&path).await;
         assert_eq!(held.expect_err("held").class, FailureClass::NotReady);
-        assert_eq!(world.audit().resources, 1, "none of them had an effect");
+        assert_eq!(world.audit().resources, 1, "a failed call must have no effect");
         let lingers = sim(Faults { lingers: name(), ..Faults::default() });
         assert_eq!(lingers.remove(&path).await.expect("removed"), RemoveOutcome::Removed);
         assert_eq!((world.audit().resources, lingers.observe().await.resources.len()), (0, 1));

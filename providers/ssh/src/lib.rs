@@ -7,4 +7,4 @@ mod owner;
 mod provider;
 
 pub use machine::SshOptions;
-pub use provider::{SshProvider, machines_of, validate};
+pub use provider::{ExistingHosts, SshProvider, validate};

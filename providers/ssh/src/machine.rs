@@ -29,7 +29,7 @@ pub struct SshOptions {
 }
 
 impl SshOptions {
-    /// The options of the user that runs this process.
+    /// Uses the SSH configuration and identities of the current user.
     pub fn from_environment() -> Result<Self, SshError> {
         Ok(Self::new(ClientConfig::from_environment()?, Auth::from_environment()))
     }
@@ -96,12 +96,12 @@ pub(crate) async fn run_script(
 }
 
 /// Converts and classifies an SSH error.
-pub(crate) fn failure(machine: &str, error: &SshError) -> Failure {
-    let needs_password = matches!(error, SshError::CommandFailed { stderr, .. } if stderr.contains("sudo:"));
+fn failure(machine: &str, error: &SshError) -> Failure {
+    let sudo_failed = matches!(error, SshError::CommandFailed { stderr, .. } if stderr.contains("sudo:"));
     let class = match error.kind() {
         SshErrorKind::Refused | SshErrorKind::HostKey => FailureClass::Denied,
         SshErrorKind::Local => FailureClass::Invalid,
-        SshErrorKind::Command if needs_password => FailureClass::Denied,
+        SshErrorKind::Command if sudo_failed => FailureClass::Denied,
         SshErrorKind::Unreachable | SshErrorKind::Command | SshErrorKind::TimedOut | SshErrorKind::Lost => {
             FailureClass::Transient
         }
@@ -112,14 +112,10 @@ pub(crate) fn failure(machine: &str, error: &SshError) -> Failure {
         message = format!("{message}: {cause}");
         source = cause.source();
     }
-    let failure = Failure::new(class, message);
-    let hint = if needs_password {
+    let hint = if sudo_failed {
         Some("log in as root, or let the user run `sudo` without a password".to_owned())
     } else {
         error.hint()
     };
-    match hint {
-        Some(hint) => failure.with_hint(hint),
-        None => failure,
-    }
+    Failure { hint, ..Failure::new(class, message) }
 }

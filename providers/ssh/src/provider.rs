@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
 use async_trait::async_trait;
-use castrum_model::names::{ClusterId, Digest, ResourceKind, ResourcePath, SiteName, Timestamp};
+use castrum_model::names::{ClusterId, Digest, ResourceKind, ResourcePath, Timestamp};
 use castrum_model::network::{ContainerRange, Port};
 use castrum_model::preflight::{CONFLICTS_SCRIPT, Conflict};
 use castrum_model::resource::ExistingMachine;
@@ -18,7 +18,7 @@ use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 
 use crate::machine::{ScriptOutput, SshOptions, run_script};
-use crate::owner::{Owner, OwnerLabel};
+use crate::owner::Owner;
 
 const OBSERVE: &str = include_str!("scripts/read-owner.sh");
 static CHECK: LazyLock<String> =
@@ -26,19 +26,29 @@ static CHECK: LazyLock<String> =
 const CLAIM: &str = include_str!("scripts/claim.sh");
 const RELEASE: &str = include_str!("scripts/release.sh");
 
-/// The machines of one site of one cluster.
+/// The provider for the existing hosts of one site.
 #[derive(Debug)]
 pub struct SshProvider {
-    cluster: ClusterId,
-    machines: BTreeMap<ResourcePath, ExistingMachine>,
-    /// Hosts that were removed from the blueprint and may still need to be released.
-    former: BTreeMap<ResourcePath, ExistingMachine>,
-    /// Hosts that are already nodes. Preflight ignores them while they are unreachable.
-    enrolled: BTreeSet<ResourcePath>,
-    listening: BTreeMap<ResourcePath, BTreeSet<Port>>,
-    conflicts: BTreeMap<ResourcePath, Vec<Conflict>>,
-    container_ranges: Vec<ContainerRange>,
-    options: SshOptions,
+    pub cluster: ClusterId,
+    pub hosts: ExistingHosts,
+    pub options: SshOptions,
+}
+
+/// A site's existing hosts (machines that the user provides), and what `preflight` requires of them.
+#[derive(Debug, Default)]
+pub struct ExistingHosts {
+    /// The hosts that the blueprint declares.
+    pub machines: BTreeMap<ResourcePath, ExistingMachine>,
+    /// Hosts that were removed from the blueprint. They are only observed and released.
+    pub former: BTreeMap<ResourcePath, ExistingMachine>,
+    /// Hosts that are already nodes. `preflight` ignores them while they are unreachable.
+    pub enrolled: BTreeSet<ResourcePath>,
+    /// The ports that components will listen on, which must be free.
+    pub listening: BTreeMap<ResourcePath, BTreeSet<Port>>,
+    /// Software that must not be installed.
+    pub conflicts: BTreeMap<ResourcePath, Vec<Conflict>>,
+    /// The IP ranges that containers use, which must not contain a host's address.
+    pub container_ranges: Vec<ContainerRange>,
 }
 
 /// Checks the settings of an `ssh` site. The provider has none.
@@ -49,69 +59,10 @@ pub fn validate(request: &ValidationRequest) -> Validation {
     Validation { problems, default_pool: None }
 }
 
-/// The machines that `resources` declare in `site`.
-pub fn machines_of(
-    resources: &BTreeMap<ResourcePath, ResourceSpec>,
-    site: &SiteName,
-) -> BTreeMap<ResourcePath, ExistingMachine> {
-    let in_site = resources.iter().filter(|(path, _)| path.site == *site);
-    in_site.filter_map(|(path, spec)| Some((path.clone(), existing(spec)?.1.clone()))).collect()
-}
-
-fn existing(spec: &ResourceSpec) -> Option<(&MachineSpec, &ExistingMachine)> {
-    match spec {
-        ResourceSpec::Machine(machine) => Some((machine, machine.existing.as_ref()?)),
-        _ => None,
-    }
-}
-
 impl SshProvider {
-    /// Creates the provider for the site of `cluster` that consists of `machines`. Does not connect yet.
-    pub fn new(
-        cluster: ClusterId,
-        machines: BTreeMap<ResourcePath, ExistingMachine>,
-        options: SshOptions,
-    ) -> Self {
-        let (former, enrolled, listening) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
-        Self {
-            cluster,
-            machines,
-            former,
-            enrolled,
-            listening,
-            conflicts: BTreeMap::new(),
-            container_ranges: Vec::new(),
-            options,
-        }
-    }
-
-    /// Sets the hosts that were removed from the blueprint. They are only observed and released.
-    #[must_use]
-    pub fn former(self, former: BTreeMap<ResourcePath, ExistingMachine>) -> Self {
-        Self { former, ..self }
-    }
-
-    /// Sets the hosts that are already nodes. `preflight` ignores them while they are unreachable.
-    #[must_use]
-    pub fn enrolled(self, known: BTreeSet<ResourcePath>) -> Self {
-        Self { enrolled: known, ..self }
-    }
-
-    /// Sets the ports that nodes will listen on. `preflight` requires them to be free.
-    #[must_use]
-    pub fn listening(self, listening: BTreeMap<ResourcePath, BTreeSet<Port>>) -> Self {
-        Self { listening, ..self }
-    }
-
-    /// Sets the conflicting software that `preflight` rejects on each host.
-    #[must_use]
-    pub fn conflicts(self, conflicts: BTreeMap<ResourcePath, Vec<Conflict>>) -> Self {
-        Self { conflicts, ..self }
-    }
-
     /// Turns the output of the preflight script on one machine into failures.
     fn findings(&self, path: &ResourcePath, machine: &ExistingMachine, output: &str) -> Vec<Failure> {
-        let conflicts = self.conflicts.get(path).into_iter().flatten().filter_map(|conflict| {
+        let conflicts = self.hosts.conflicts.get(path).into_iter().flatten().filter_map(|conflict| {
             let message = format!("on machine `{}`, {}", machine.address, conflict.found_in(output)?);
             Some(Failure::new(FailureClass::Unsupported, message).with_hint(&conflict.hint))
         });
@@ -119,23 +70,18 @@ impl SshProvider {
         conflicts.chain(others.map(|line| preflight_failure(machine, line))).collect()
     }
 
-    /// With the stack's container ranges. `preflight` rejects a machine whose address is in one.
-    #[must_use]
-    pub fn container_ranges(self, container_ranges: Vec<ContainerRange>) -> Self {
-        Self { container_ranges, ..self }
-    }
-
-    /// The address of a machine that is listed by name is only known after connecting to it.
-    fn address_conflict(&self, machine: &ExistingMachine, script_output: &ScriptOutput) -> Option<Failure> {
-        let address = script_output.own_address?;
-        let range = self.container_ranges.iter().find(|range| range.contains(address))?;
+    /// Reports a host whose address is in a container range. Blueprint validation cannot do this for a host
+    /// that is listed by name.
+    fn address_conflict(&self, machine: &ExistingMachine, output: &ScriptOutput) -> Option<Failure> {
+        let address = output.own_address?;
+        let range = self.hosts.container_ranges.iter().find(|range| range.contains(address))?;
         let message = format!("the address {address} of machine `{}` is in {range}", machine.address);
         Some(Failure::new(FailureClass::Unsupported, message).with_hint(range.hint()))
     }
 
     /// Reads the owner file of every host, including those removed from the blueprint.
     async fn read_owners(&self) -> Vec<(&ResourcePath, &ExistingMachine, Result<ScriptOutput, Failure>)> {
-        self.run_on_all(self.machines.iter().chain(&self.former), OBSERVE, |_| Vec::new()).await
+        self.run_on_all(self.hosts.machines.iter().chain(&self.hosts.former), OBSERVE, |_| Vec::new()).await
     }
 
     /// Runs a script on several hosts, with at most `SshOptions::parallel` sessions at once.
@@ -163,33 +109,38 @@ impl SshProvider {
         machine: &ExistingMachine,
     ) -> Result<RemoveOutcome, Failure> {
         let resource = path.to_string();
-        let script_output =
-            run_script(&self.options, machine, RELEASE, &[self.cluster.as_str(), &resource]).await?;
-        match script_output.text.split_once('\n').map(|(done, _)| done) {
+        let output = run_script(&self.options, machine, RELEASE, &[self.cluster.as_str(), &resource]).await?;
+        match output.text.split_once('\n').map(|(outcome, _)| outcome) {
             Some("removed") => Ok(RemoveOutcome::Removed),
             // The host has another owner, so this resource does not exist on it.
             Some("absent" | "refused") => Ok(RemoveOutcome::Absent),
-            _ => Err(unexpected(machine, &script_output.text)),
+            _ => Err(unexpected(machine, &output.text)),
         }
     }
 
-    fn not_owned(&self, path: &ResourcePath, machine: &ExistingMachine, label: &OwnerLabel) -> Failure {
-        let (whose, hint) = match label {
-            OwnerLabel::Claimed(owner) if owner.cluster == self.cluster => (
-                format!("is `{}` of this cluster already", owner.resource),
+    /// The failure for a claim that the host refused. `owner` is `None` if the owner file is invalid.
+    fn not_owned(&self, path: &ResourcePath, machine: &ExistingMachine, owner: Option<Owner>) -> Failure {
+        let (reason, hint) = match owner {
+            Some(owner) if owner.cluster == self.cluster => (
+                format!("is already claimed by this cluster as `{}`", owner.resource),
                 "run the command again after the host has been released from that node",
             ),
-            OwnerLabel::Claimed(owner) => (
+            Some(owner) => (
                 format!("belongs to the cluster {}, as `{}`", owner.cluster, owner.resource),
                 "destroy that cluster first",
             ),
-            _ => (
+            None => (
                 "has an owner label that cannot be read".to_owned(),
                 "inspect `/etc/castrum/owner` on the host, and remove the file if the host is unused",
             ),
         };
-        let message = format!("machine `{}` cannot become `{path}`: it {whose}", machine.address);
+        let message = format!("machine `{}` cannot become `{path}`: it {reason}", machine.address);
         Failure::new(FailureClass::NotOwned, message).with_hint(hint)
+    }
+
+    /// Parses the output of the read-owner script. Returns `None` unless this cluster owns the host.
+    fn own_claim(&self, output: &ScriptOutput) -> Option<Owner> {
+        Owner::parse(&output.text).filter(|owner| owner.cluster == self.cluster)
     }
 }
 
@@ -208,30 +159,28 @@ impl Provider for SshProvider {
     async fn observe(&self) -> Observation {
         let taken_at = now();
         let mut resources = BTreeMap::new();
-        for (path, machine, script_output) in self.read_owners().await {
-            let found = match script_output {
-                Err(failure) if self.former.contains_key(path) => {
-                    Some(unreachable_former_host(path, machine, &failure))
-                }
-                // An unreachable host is reported as existing but not ready, so that the rest of the site
-                // stays observed.
-                Err(failure) => Some(unreachable_host(path, machine, &failure, taken_at)),
-                Ok(script_output) => match OwnerLabel::parse(&script_output.text) {
-                    OwnerLabel::Claimed(owner) if owner.cluster == self.cluster => {
-                        Some(claimed(machine, owner, script_output.own_address))
-                    }
-                    _ => None,
+        for (path, machine, output) in self.read_owners().await {
+            let found = match output {
+                Ok(output) => match self.own_claim(&output) {
+                    Some(owner) => claimed(machine, owner, output.own_address),
+                    None => continue,
                 },
+                Err(failure) if self.hosts.former.contains_key(path) => {
+                    ObservedResource { machine: None, ..unreachable_host(path, machine, &failure, taken_at) }
+                }
+                Err(failure) => unreachable_host(path, machine, &failure, taken_at),
             };
-            if let Some(found) = found {
-                merge(&mut resources, found);
-            }
+            merge(&mut resources, found);
         }
         Observation { resources, unobserved: Vec::new(), identity: None, taken_at }
     }
 
     async fn ensure(&self, request: &EnsureRequest) -> Result<EnsureResponse, Failure> {
-        let Some((_, machine)) = existing(&request.spec) else {
+        let existing = match &request.spec {
+            ResourceSpec::Machine(spec) => spec.existing.as_ref(),
+            _ => None,
+        };
+        let Some(machine) = existing else {
             let message = format!(
                 "cannot create `{}`: provider `ssh` only supports hosts that the blueprint lists",
                 request.path
@@ -241,25 +190,21 @@ impl Provider for SshProvider {
         };
         let (path, spec, now) = (request.path.to_string(), request.spec.digest(), now().0.to_string());
         let arguments = [self.cluster.as_str(), &path, spec.as_str(), &now];
-        let script_output = run_script(&self.options, machine, CLAIM, &arguments).await?;
-        let (done, label) = script_output.text.split_once('\n').unwrap_or((&script_output.text, ""));
-        let change = match done {
+        let output = run_script(&self.options, machine, CLAIM, &arguments).await?;
+        let (outcome, owner_file) = output.text.split_once('\n').unwrap_or((&output.text, ""));
+        let change = match outcome {
             "created" => Change::Created,
             "changed" => Change::Changed,
             "unchanged" => Change::Unchanged,
-            "refused" => return Err(self.not_owned(&request.path, machine, &OwnerLabel::parse(label))),
-            _ => return Err(unexpected(machine, &script_output.text)),
+            "refused" => return Err(self.not_owned(&request.path, machine, Owner::parse(owner_file))),
+            _ => return Err(unexpected(machine, &output.text)),
         };
-        match OwnerLabel::parse(label) {
-            OwnerLabel::Claimed(owner) => {
-                Ok(EnsureResponse { change, resource: claimed(machine, owner, script_output.own_address) })
-            }
-            _ => Err(unexpected(machine, &script_output.text)),
-        }
+        let owner = Owner::parse(owner_file).ok_or_else(|| unexpected(machine, &output.text))?;
+        Ok(EnsureResponse { change, resource: claimed(machine, owner, output.own_address) })
     }
 
     async fn remove(&self, path: &ResourcePath) -> Result<RemoveOutcome, Failure> {
-        let former = match self.former.get(path) {
+        let former = match self.hosts.former.get(path) {
             None => Ok(RemoveOutcome::Absent),
             Some(machine) => self.release(path, machine).await.map_err(|failure| {
                 let advice = format!("if the host is permanently gone, run `castrum forget {}`", path.name);
@@ -269,43 +214,39 @@ impl Provider for SshProvider {
         if matches!(former, Ok(RemoveOutcome::Removed)) {
             return former;
         }
-        if let Some(machine) = self.machines.get(path)
+        if let Some(machine) = self.hosts.machines.get(path)
             && self.release(path, machine).await? == RemoveOutcome::Removed
         {
             return Ok(RemoveOutcome::Removed);
         }
-        // The blueprint may have reordered its hosts, so the label may be on another host.
-        for (other, machine, script_output) in self.read_owners().await {
-            if other == path {
-                continue;
-            }
-            let label = OwnerLabel::parse(&script_output?.text);
-            if matches!(&label, OwnerLabel::Claimed(owner) if owner.cluster == self.cluster && owner.resource == *path)
-            {
+        // Search the other hosts: if the blueprint reordered them, one may be claimed under this path.
+        for (other, machine, output) in self.read_owners().await {
+            if other != path && self.own_claim(&output?).is_some_and(|owner| owner.resource == *path) {
                 return self.release(path, machine).await;
             }
         }
         former
     }
 
-    async fn preflight(&self, _machines: &[castrum_provider::MachineSpec]) -> Vec<Failure> {
+    async fn preflight(&self, _machines: &[MachineSpec]) -> Vec<Failure> {
         let arguments = |path: &ResourcePath| {
-            let ports = self.listening.get(path).into_iter().flatten();
+            let ports = self.hosts.listening.get(path).into_iter().flatten();
             let ports = ports.map(|port| format!("{}:{}", port.protocol.as_str(), port.number));
-            let signs = self.conflicts.get(path).into_iter().flatten().flat_map(|conflict| &conflict.signs);
+            let signs =
+                self.hosts.conflicts.get(path).into_iter().flatten().flat_map(|conflict| &conflict.signs);
             std::iter::once(self.cluster.to_string())
                 .chain(ports)
                 .chain(signs.map(ToString::to_string))
                 .collect()
         };
-        let checked = self.run_on_all(self.machines.iter(), &CHECK, arguments).await.into_iter();
+        let checked = self.run_on_all(self.hosts.machines.iter(), &CHECK, arguments).await.into_iter();
         checked
-            .flat_map(|(path, machine, script_output)| match script_output {
-                Err(_) if self.enrolled.contains(path) => Vec::new(),
+            .flat_map(|(path, machine, output)| match output {
+                Err(_) if self.hosts.enrolled.contains(path) => Vec::new(),
                 Err(failure) => vec![failure],
-                Ok(script_output) => {
-                    let findings = self.findings(path, machine, &script_output.text).into_iter();
-                    findings.chain(self.address_conflict(machine, &script_output)).collect()
+                Ok(output) => {
+                    let findings = self.findings(path, machine, &output.text).into_iter();
+                    findings.chain(self.address_conflict(machine, &output)).collect()
                 }
             })
             .collect()
@@ -349,7 +290,7 @@ fn merge(resources: &mut BTreeMap<ResourcePath, ObservedResource>, found: Observ
         None => {
             resources.insert(found.path.clone(), found);
         }
-        // A host that moved to another node is observed under both paths.
+        // Ignore a second sighting of one host, which is listed twice after moving to another node.
         Some(known) if known.id == found.id => {}
         Some(known) if known.ready || !found.ready => {
             known.note = Some(format!("also found on `{}`", found.id));
@@ -361,19 +302,13 @@ fn merge(resources: &mut BTreeMap<ResourcePath, ObservedResource>, found: Observ
     }
 }
 
-/// The status of an unreachable host that was removed from the blueprint but not released.
-fn unreachable_former_host(
-    path: &ResourcePath,
+fn claimed(
     machine: &ExistingMachine,
-    failure: &Failure,
+    owner: Owner,
+    own_address: Option<std::net::IpAddr>,
 ) -> ObservedResource {
-    let (path, id, note) = (path.clone(), machine.address.clone(), Some(failure.message.clone()));
-    ObservedResource { path, id, spec: None, ready: false, note, machine: None }
-}
-
-fn claimed(machine: &ExistingMachine, owner: Owner, own: Option<std::net::IpAddr>) -> ObservedResource {
-    let reached = machine.address.parse().ok();
-    let address = machine.private_address.or(own).or(reached);
+    let declared_address = machine.address.parse().ok();
+    let address = machine.private_address.or(own_address).or(declared_address);
     let incarnation = Digest::of(format!("{}\0{}", machine.address, owner.claimed_at.0).as_bytes());
     ObservedResource {
         path: owner.resource,
@@ -383,7 +318,7 @@ fn claimed(machine: &ExistingMachine, owner: Owner, own: Option<std::net::IpAddr
         note: None,
         machine: Some(ObservedMachine {
             address,
-            public_address: reached.filter(|reached| Some(*reached) != address),
+            public_address: declared_address.filter(|declared_address| Some(*declared_address) != address),
             power: PowerState::On,
             created_at: owner.claimed_at,
             incarnation: incarnation.short().to_owned(),
@@ -391,14 +326,15 @@ fn claimed(machine: &ExistingMachine, owner: Owner, own: Option<std::net::IpAddr
     }
 }
 
-/// The status of an unreachable declared host. Its owner is unknown, but it must not be reported as absent.
+/// Reports an unreachable host as existing but not ready, so that the host does not count as absent and the
+/// rest of the site stays observed.
 fn unreachable_host(
     path: &ResourcePath,
     machine: &ExistingMachine,
     failure: &Failure,
     taken_at: Timestamp,
 ) -> ObservedResource {
-    let reached = machine.address.parse().ok();
+    let declared_address = machine.address.parse().ok();
     ObservedResource {
         path: path.clone(),
         id: machine.address.clone(),
@@ -406,8 +342,8 @@ fn unreachable_host(
         ready: false,
         note: Some(failure.message.clone()),
         machine: Some(ObservedMachine {
-            address: machine.private_address.or(reached),
-            public_address: reached.filter(|_| machine.private_address.is_some()),
+            address: machine.private_address.or(declared_address),
+            public_address: declared_address.filter(|_| machine.private_address.is_some()),
             power: PowerState::Unknown,
             created_at: taken_at,
             incarnation: String::new(),

@@ -13,6 +13,7 @@ use russh::keys::key::PrivateKeyWithHashAlg;
 use russh::keys::{HashAlg, PrivateKey, PublicKey};
 use tokio::net::UnixStream;
 
+use crate::config::HostSettings;
 use crate::error::{SshError, fingerprint};
 
 /// The identities that are offered to a host.
@@ -22,7 +23,8 @@ pub struct Auth {
     agent: Option<PathBuf>,
     files: Vec<PathBuf>,
     /// Whether the files were set explicitly instead of being the default key files.
-    files_named: bool,
+    files_are_explicit: bool,
+    /// `IdentitiesOnly`.
     only_listed: bool,
 }
 
@@ -38,13 +40,13 @@ impl fmt::Debug for Auth {
 }
 
 impl Auth {
-    /// The agent on `socket`, if there is one, and the key files that OpenSSH looks for in `home/.ssh`.
+    /// Uses the ssh-agent on `socket`, if given, and OpenSSH's default key files in `home/.ssh`.
     pub(crate) fn for_user(home: &Path, socket: Option<PathBuf>) -> Self {
         let files = ["id_ed25519", "id_ecdsa", "id_rsa"].map(|name| home.join(".ssh").join(name));
         Self { agent: socket, files: files.to_vec(), ..Self::default() }
     }
 
-    /// The agent and the default key files of the user that runs this process (`HOME`, `SSH_AUTH_SOCK`).
+    /// Uses the ssh-agent and the default key files of the current user (`HOME`, `SSH_AUTH_SOCK`).
     pub fn from_environment() -> Self {
         let home = std::env::home_dir().unwrap_or_default();
         Self::for_user(&home, std::env::var_os("SSH_AUTH_SOCK").map(PathBuf::from))
@@ -57,36 +59,38 @@ impl Auth {
         self
     }
 
-    /// Uses the agent on `socket`.
     #[must_use]
     pub fn with_agent(mut self, socket: impl Into<PathBuf>) -> Self {
         self.agent = Some(socket.into());
         self
     }
 
-    /// Disables the agent.
     #[must_use]
     pub fn without_agent(mut self) -> Self {
         self.agent = None;
         self
     }
 
-    /// Offers exactly these files, in this order, in place of those listed before.
+    /// Offers exactly these key files, in this order, instead of the current ones.
     #[must_use]
     pub fn with_files(mut self, files: impl IntoIterator<Item = PathBuf>) -> Self {
         self.files = files.into_iter().collect();
-        self.files_named = true;
+        self.files_are_explicit = true;
         self
     }
 
-    /// Adds files from the SSH configuration after explicitly set ones, or in place of the defaults.
-    #[must_use]
-    pub(crate) fn with_configured_files(self, files: &[PathBuf]) -> Self {
-        let named = if self.files_named { self.files.clone() } else { Vec::new() };
-        self.with_files(named.into_iter().chain(files.iter().cloned()))
+    /// Applies a host's SSH configuration. Its key files follow explicitly set ones, or replace the defaults.
+    pub(crate) fn with_settings(mut self, settings: &HostSettings) -> Self {
+        if !settings.identity_files.is_empty() {
+            let explicit = if self.files_are_explicit { self.files.clone() } else { Vec::new() };
+            self = self.with_files([explicit, settings.identity_files.clone()].concat());
+        }
+        self.only_listed |= settings.identities_only;
+        self.agent = settings.identity_agent.clone().unwrap_or(self.agent);
+        self
     }
 
-    /// Offers only those agent keys whose file is listed (`IdentitiesOnly`).
+    /// Offers only those ssh-agent keys whose file is listed (`IdentitiesOnly`).
     #[must_use]
     pub fn only_listed(mut self) -> Self {
         self.only_listed = true;
@@ -99,7 +103,7 @@ impl Auth {
     }
 }
 
-/// Authenticates `user` with the first identity that the server takes.
+/// Authenticates `user` with the first identity that the server accepts.
 pub(crate) async fn authenticate(
     handle: &mut Handle<impl Handler>,
     address: &str,
@@ -107,8 +111,12 @@ pub(crate) async fn authenticate(
     auth: &Auth,
 ) -> Result<(), SshError> {
     let mut login = Login { handle, user, tried: Vec::new(), ended: false };
-    let done = login.with_memory(auth).await || login.with_agent_and_files(auth).await;
-    if done {
+    for key in &auth.keys {
+        if login.offer_key(&format!("key {}", fingerprint(key.public_key())), key.clone()).await {
+            return Ok(());
+        }
+    }
+    if login.offer_agent_keys_and_files(auth).await {
         return Ok(());
     }
     let mut tried = login.tried;
@@ -121,7 +129,7 @@ pub(crate) async fn authenticate(
 /// The usable content of a key file.
 enum FileKey {
     Usable(Arc<PrivateKey>),
-    /// Only the public key is usable, for the given reason. The agent may hold the private key.
+    /// Only the public key is usable, for the given reason. ssh-agent may hold the private key.
     PublicOnly(PublicKey, &'static str),
 }
 
@@ -134,35 +142,39 @@ impl FileKey {
     }
 }
 
+/// One authentication attempt. Each `offer_` method returns whether the server accepted the login.
 struct Login<'a, H: Handler> {
     handle: &'a mut Handle<H>,
     user: &'a str,
+    /// Each identity that failed, with the reason.
     tried: Vec<String>,
     /// The server has ended authentication, so no more identities are offered.
     ended: bool,
 }
 
 impl<H: Handler> Login<'_, H> {
-    async fn with_memory(&mut self, auth: &Auth) -> bool {
-        for key in &auth.keys {
-            let name = format!("key {}", fingerprint(key.public_key()));
-            if self.offer_key(&name, key.clone()).await {
-                return true;
+    /// Offers ssh-agent keys whose file is listed, then its other keys, then key files that it lacks.
+    async fn offer_agent_keys_and_files(&mut self, auth: &Auth) -> bool {
+        let mut files = Vec::new();
+        for path in &auth.files {
+            match read_file(path) {
+                Ok(key) => files.extend(key.map(|key| (path, key))),
+                Err(reason) => self.tried.push(format!("{}: {reason}", path.display())),
             }
         }
-        false
-    }
-
-    /// Agent keys whose file is listed come first, then the agent's others, then files that the agent does not hold.
-    async fn with_agent_and_files(&mut self, auth: &Auth) -> bool {
-        let files = self.read_files(&auth.files);
-        let mut agent = self.open_agent(auth.agent.as_deref()).await;
-        let listed = |id: &AgentIdentity| {
-            files.iter().position(|(_, file)| file.public().key_data() == public_of(id).key_data())
+        let mut agent = None;
+        if let Some(socket) = &auth.agent {
+            match self.open_agent(socket).await {
+                Ok(opened) => agent = Some(opened),
+                Err(error) => self.tried.push(format!("agent on {}: {error}", socket.display())),
+            }
+        }
+        let file_position = |id: &AgentIdentity| {
+            files.iter().position(|(_, file)| file.public().key_data() == id.public_key().key_data())
         };
         if let Some((client, identities)) = &mut agent {
-            identities.retain(|id| !auth.only_listed || listed(id).is_some());
-            identities.sort_by_key(|id| listed(id).unwrap_or(usize::MAX));
+            identities.retain(|id| !auth.only_listed || file_position(id).is_some());
+            identities.sort_by_key(|id| file_position(id).unwrap_or(usize::MAX));
             for identity in &*identities {
                 if self.offer_agent(client, identity).await {
                     return true;
@@ -170,15 +182,14 @@ impl<H: Handler> Login<'_, H> {
             }
         }
         let in_agent = |key: &PublicKey| {
-            let ids = agent.iter().flat_map(|(_, ids)| ids);
-            ids.into_iter().any(|id| public_of(id).key_data() == key.key_data())
+            agent.iter().flat_map(|(_, ids)| ids).any(|id| id.public_key().key_data() == key.key_data())
         };
         for (path, file) in files.iter().filter(|(_, file)| !in_agent(file.public())) {
             let name = path.display().to_string();
             match file {
                 FileKey::Usable(key) if self.offer_key(&name, key.clone()).await => return true,
                 FileKey::Usable(_) => {}
-                FileKey::PublicOnly(_, why) => self.tried.push(format!("{name}: {why}")),
+                FileKey::PublicOnly(_, reason) => self.tried.push(format!("{name}: {reason}")),
             }
         }
         false
@@ -197,7 +208,7 @@ impl<H: Handler> Login<'_, H> {
         if self.ended {
             return false;
         }
-        let public = public_of(identity);
+        let public = identity.public_key().into_owned();
         let hash = if public.algorithm().is_rsa() { Some(HashAlg::Sha512) } else { None };
         let result = match identity {
             AgentIdentity::PublicKey { key, .. } => {
@@ -207,12 +218,12 @@ impl<H: Handler> Login<'_, H> {
                 self.handle.authenticate_certificate_with(self.user, certificate.clone(), hash, agent).await
             }
         };
-        let name = format!("{} in the agent", fingerprint(&public));
+        let name = format!("{} in ssh-agent", fingerprint(&public));
         self.record_result(&name, result.map_err(|error| error.to_string()))
     }
 
     fn record_result(&mut self, name: &str, result: Result<AuthResult, String>) -> bool {
-        let why = match result {
+        let reason = match result {
             Ok(AuthResult::Success) => return true,
             Ok(AuthResult::Failure { partial_success: true, remaining_methods }) => {
                 self.ended = true;
@@ -225,54 +236,21 @@ impl<H: Handler> Login<'_, H> {
             Ok(AuthResult::Failure { .. }) => "refused".to_owned(),
             Err(error) => error,
         };
-        self.tried.push(format!("{name}: {why}"));
+        self.tried.push(format!("{name}: {reason}"));
         false
     }
 
     async fn open_agent(
         &mut self,
-        socket: Option<&Path>,
-    ) -> Option<(AgentClient<UnixStream>, Vec<AgentIdentity>)> {
-        let socket = socket?;
-        let mut agent = match AgentClient::connect_uds(socket).await {
-            Ok(agent) => agent,
-            Err(error) => {
-                self.tried.push(format!("agent on {}: {error}", socket.display()));
-                return None;
-            }
-        };
+        socket: &Path,
+    ) -> Result<(AgentClient<UnixStream>, Vec<AgentIdentity>), russh::keys::Error> {
+        let mut agent = AgentClient::connect_uds(socket).await?;
         if let Some(binding) = self.handle.agent_session_binding() {
-            // Agents older than OpenSSH 8.9 do not know the request; they have no constrained keys either.
+            // Ignore a rejection: ssh-agent before OpenSSH 8.9 has no destination-constrained keys to bind.
             let _ = agent.bind_session(binding, false).await;
         }
-        match agent.request_identities().await {
-            Ok(identities) => Some((agent, identities)),
-            Err(error) => {
-                self.tried.push(format!("agent on {}: {error}", socket.display()));
-                None
-            }
-        }
-    }
-
-    fn read_files(&mut self, paths: &[PathBuf]) -> Vec<(PathBuf, FileKey)> {
-        let mut keys = Vec::new();
-        for path in paths {
-            match read_file(path) {
-                Ok(Some(key)) => keys.push((path.clone(), key)),
-                Ok(None) => {}
-                Err(why) => self.tried.push(format!("{}: {why}", path.display())),
-            }
-        }
-        keys
-    }
-}
-
-fn public_of(identity: &AgentIdentity) -> PublicKey {
-    match identity {
-        AgentIdentity::PublicKey { key, .. } => key.clone(),
-        AgentIdentity::Certificate { certificate, .. } => {
-            PublicKey::new(certificate.public_key().clone(), "")
-        }
+        let identities = agent.request_identities().await?;
+        Ok((agent, identities))
     }
 }
 
@@ -280,7 +258,7 @@ fn public_of(identity: &AgentIdentity) -> PublicKey {
 fn read_file(path: &Path) -> Result<Option<FileKey>, String> {
     let Ok(text) = std::fs::read_to_string(path) else {
         let public = read_public(path).or_else(|| PublicKey::read_openssh_file(path).ok());
-        return Ok(public.map(|key| FileKey::PublicOnly(key, "not in the agent")));
+        return Ok(public.map(|key| FileKey::PublicOnly(key, "not in ssh-agent")));
     };
     let mode = std::fs::metadata(path).map_err(|error| error.to_string())?.permissions().mode();
     if mode & 0o077 != 0 {
@@ -289,16 +267,17 @@ fn read_file(path: &Path) -> Result<Option<FileKey>, String> {
     if let Ok(key) = PrivateKey::from_openssh(&text) {
         let public = key.public_key().clone();
         return Ok(Some(match (key.is_encrypted(), public.algorithm().is_rsa()) {
-            (true, _) => FileKey::PublicOnly(public, "encrypted, and not in the agent"),
-            (_, true) => FileKey::PublicOnly(public, "an RSA key, which only the agent can use"),
+            (true, _) => FileKey::PublicOnly(public, "encrypted, and not in ssh-agent"),
+            (_, true) => FileKey::PublicOnly(public, "an RSA key, which works only through ssh-agent"),
             _ => FileKey::Usable(Arc::new(key)),
         }));
     }
     match (russh::keys::decode_secret_key(&text, None), read_public(path)) {
         (Ok(key), _) => Ok(Some(FileKey::Usable(Arc::new(key)))),
-        (Err(_), Some(public)) => {
-            Ok(Some(FileKey::PublicOnly(public, "encrypted or of another format, and not in the agent")))
-        }
+        (Err(_), Some(public)) => Ok(Some(FileKey::PublicOnly(
+            public,
+            "encrypted or in an unsupported format, and not in ssh-agent",
+        ))),
         (Err(error), None) => Err(error.to_string()),
     }
 }

@@ -10,10 +10,8 @@
 mod parser;
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
-use self::parser::{Reader, in_home};
-use crate::auth::Auth;
+use self::parser::expand_home;
 use crate::error::SshError;
 use crate::pattern;
 
@@ -22,78 +20,48 @@ use crate::pattern;
 pub struct ClientConfig {
     lines: Vec<Setting>,
     home: PathBuf,
-    local_user: String,
+    pub(crate) local_user: String,
 }
 
-/// One configuration line and its enclosing block.
+/// One configuration line, which applies to a host if all `conditions` hold.
 #[derive(Debug, Clone)]
 struct Setting {
-    block: Arc<Block>,
+    /// The conditions of the enclosing `Host` or `Match` block, and of the blocks around each `Include`.
+    conditions: Vec<Condition>,
+    /// In lower case.
     keyword: String,
-    words: Vec<String>,
+    arguments: Vec<String>,
 }
 
-/// The condition of a `Host` or `Match` block. In an included file, the block around the `Include` must match
-/// too.
-#[derive(Debug)]
-struct Block {
-    when: BlockCondition,
-    outer: Option<Arc<Block>>,
+/// A `Match` criterion, such as `user`, with its patterns. A condition without patterns never holds.
+#[derive(Debug, Clone)]
+struct Condition {
+    criterion: String,
+    patterns: Vec<String>,
 }
 
-#[derive(Debug)]
-enum BlockCondition {
-    Always,
-    Never,
-    Host(Vec<String>),
-    Match(Vec<(String, Vec<String>)>),
-}
-
-/// The resolved configuration for one host.
+/// The resolved configuration for one host. Fields are named after their `ssh_config` keywords.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct HostSettings {
     /// The address to connect to (`HostName`, else the name itself).
     pub host_name: String,
-    /// `Port`.
     pub port: Option<u16>,
-    /// `User`.
     pub user: Option<String>,
-    /// `IdentityFile`, all of them.
     pub identity_files: Vec<PathBuf>,
-    /// `IdentitiesOnly`.
     pub identities_only: bool,
-    /// `IdentityAgent`: `Some(None)` is `none`.
+    /// The ssh-agent socket. `None` keeps the default, and `Some(None)` disables the agent.
     pub identity_agent: Option<Option<PathBuf>>,
-    /// `ProxyJump`, host by host.
+    /// The jump hosts, in connection order.
     pub proxy_jump: Vec<String>,
-    /// `ProxyCommand`, which is not supported.
+    /// Recorded only so that it can be rejected as unsupported.
     pub proxy_command: Option<String>,
     /// `UserKnownHostsFile` and `GlobalKnownHostsFile`.
     pub known_hosts: Vec<PathBuf>,
-    /// `HostKeyAlias`.
     pub host_key_alias: Option<String>,
 }
 
-impl HostSettings {
-    /// `auth` with what the configuration adds to it.
-    pub(crate) fn identities(&self, auth: &Auth) -> Auth {
-        let mut auth = auth.clone();
-        if !self.identity_files.is_empty() {
-            auth = auth.with_configured_files(&self.identity_files);
-        }
-        if self.identities_only {
-            auth = auth.only_listed();
-        }
-        match &self.identity_agent {
-            Some(Some(socket)) => auth.with_agent(socket),
-            Some(None) => auth.without_agent(),
-            None => auth,
-        }
-    }
-}
-
 impl ClientConfig {
-    /// The configuration of the user that runs this process and that of the system.
+    /// Reads `~/.ssh/config` and `/etc/ssh/ssh_config`.
     pub fn from_environment() -> Result<Self, SshError> {
         let home = std::env::home_dir().unwrap_or_default();
         let user = std::env::var("USER").or_else(|_| std::env::var("LOGNAME"));
@@ -101,37 +69,29 @@ impl ClientConfig {
         Self::load(&files, &home, &user.unwrap_or_else(|_| "root".to_owned()))
     }
 
-    /// The configuration in `files`, the first of which wins; those that do not exist are empty.
+    /// Reads `files`. Earlier files take precedence, and missing files are skipped.
     pub fn load(files: &[PathBuf], home: &Path, local_user: &str) -> Result<Self, SshError> {
-        let mut reader = Reader { home: home.to_owned(), lines: Vec::new() };
+        let mut config = Self::parse("", home, local_user)?;
         for file in files {
-            let always = Arc::new(Block { when: BlockCondition::Always, outer: None });
-            reader.file(file, &always, 0)?;
+            config.add_file(file, &[], 0)?;
         }
-        Ok(Self { lines: reader.lines, home: home.to_owned(), local_user: local_user.to_owned() })
+        Ok(config)
     }
 
-    /// The configuration in `text`.
+    /// Parses `text` as if it were `~/.ssh/config`.
     pub fn parse(text: &str, home: &Path, local_user: &str) -> Result<Self, SshError> {
-        let mut reader = Reader { home: home.to_owned(), lines: Vec::new() };
-        let always = Arc::new(Block { when: BlockCondition::Always, outer: None });
-        reader.text(text, &home.join(".ssh/config"), &always, 0)?;
-        Ok(Self { lines: reader.lines, home: home.to_owned(), local_user: local_user.to_owned() })
-    }
-
-    pub(crate) fn local_user(&self) -> &str {
-        &self.local_user
+        let mut config = Self { lines: Vec::new(), home: home.to_owned(), local_user: local_user.to_owned() };
+        config.add_text(text, &home.join(".ssh/config"), &[], 0)?;
+        Ok(config)
     }
 
     /// Resolves the settings for host `name`. `user` is the login name, if it is already known.
     pub fn host(&self, name: &str, user: Option<&str>) -> HostSettings {
-        let mut resolver =
-            HostResolver { name, user, settings: HostSettings::default(), known_hosts: [None, None] };
+        let mut resolver = HostResolver { name, user, ..HostResolver::default() };
         let mut seen: Vec<&str> = Vec::new();
         for line in &self.lines {
-            // A keyword's first line wins; only key files add up.
-            let adds_up = line.keyword == "identityfile";
-            if (adds_up || !seen.contains(&line.keyword.as_str())) && self.applies(&line.block, &resolver) {
+            let is_settled = line.keyword != "identityfile" && seen.contains(&line.keyword.as_str());
+            if !is_settled && line.conditions.iter().all(|condition| self.holds(condition, &resolver)) {
                 resolver.apply(line);
                 seen.push(&line.keyword);
             }
@@ -139,31 +99,18 @@ impl ClientConfig {
         self.finish(resolver)
     }
 
-    fn applies(&self, block: &Block, resolver: &HostResolver<'_>) -> bool {
-        let here = match &block.when {
-            BlockCondition::Always => true,
-            BlockCondition::Never => false,
-            BlockCondition::Host(patterns) => {
-                pattern::list_matches(patterns.iter().map(String::as_str), resolver.name)
-            }
-            BlockCondition::Match(criteria) => {
-                criteria.iter().all(|(criterion, list)| self.fits(criterion, list, resolver))
-            }
-        };
-        here && block.outer.as_ref().is_none_or(|outer| self.applies(outer, resolver))
-    }
-
-    fn fits(&self, criterion: &str, list: &[String], resolver: &HostResolver<'_>) -> bool {
+    fn holds(&self, condition: &Condition, resolver: &HostResolver<'_>) -> bool {
         let host = Some(resolver.settings.host_name.as_str()).filter(|host| !host.is_empty());
-        let text = match criterion {
+        let text = match condition.criterion.as_str() {
             "host" => host.unwrap_or(resolver.name),
             "originalhost" => resolver.name,
             "user" => resolver.user.or(resolver.settings.user.as_deref()).unwrap_or(&self.local_user),
             _ => &self.local_user,
         };
-        pattern::list_matches(list.iter().map(String::as_str), text)
+        pattern::list_matches(condition.patterns.iter().map(String::as_str), text)
     }
 
+    /// Fills in defaults, and expands `~` and `%` tokens.
     fn finish(&self, resolver: HostResolver<'_>) -> HostSettings {
         let mut settings = resolver.settings;
         settings.host_name = match settings.host_name.as_str() {
@@ -184,54 +131,57 @@ impl ClientConfig {
             ];
             let text =
                 tokens.iter().fold(path.into_owned(), |text, (token, value)| text.replace(token, value));
-            in_home(&text.replace("%%", "%"), &self.home)
+            expand_home(&text.replace("%%", "%"), &self.home)
         };
-        let [user_files, global_files] = resolver.known_hosts;
-        let ssh = self.home.join(".ssh");
-        let user_files =
-            user_files.unwrap_or_else(|| vec![ssh.join("known_hosts"), ssh.join("known_hosts2")]);
-        let global_files = global_files.unwrap_or_else(|| vec!["/etc/ssh/ssh_known_hosts".into()]);
+        let user_files = resolver.user_known_hosts.unwrap_or_else(|| {
+            ["known_hosts", "known_hosts2"].map(|name| self.home.join(".ssh").join(name)).into()
+        });
+        let global_files =
+            resolver.global_known_hosts.unwrap_or_else(|| vec!["/etc/ssh/ssh_known_hosts".into()]);
         settings.known_hosts = user_files.iter().chain(&global_files).map(|path| expand(path)).collect();
         settings.identity_files = settings.identity_files.iter().map(|path| expand(path)).collect();
-        settings.identity_agent = settings.identity_agent.as_ref().map(|s| s.as_deref().map(expand));
+        settings.identity_agent =
+            settings.identity_agent.as_ref().map(|socket| socket.as_deref().map(expand));
         settings
     }
 }
 
 /// Accumulates the settings that apply to one host.
+#[derive(Default)]
 struct HostResolver<'a> {
     name: &'a str,
     user: Option<&'a str>,
     settings: HostSettings,
-    /// The user's and the global `known_hosts` files.
-    known_hosts: [Option<Vec<PathBuf>>; 2],
+    user_known_hosts: Option<Vec<PathBuf>>,
+    global_known_hosts: Option<Vec<PathBuf>>,
 }
 
 impl HostResolver<'_> {
     fn apply(&mut self, line: &Setting) {
-        let Some(first) = line.words.first() else { return };
-        let s = &mut self.settings;
-        let paths = || line.words.iter().filter(|w| *w != "none").map(PathBuf::from).collect::<Vec<_>>();
+        let Some(first) = line.arguments.first() else { return };
+        let settings = &mut self.settings;
+        let paths =
+            || line.arguments.iter().filter(|path| *path != "none").map(PathBuf::from).collect::<Vec<_>>();
         match line.keyword.as_str() {
-            "hostname" => s.host_name.clone_from(first),
-            "port" => s.port = first.parse().ok(),
-            "user" => s.user = Some(first.clone()),
-            "identityfile" => s.identity_files.extend(paths()),
-            "identitiesonly" => s.identities_only = first.eq_ignore_ascii_case("yes"),
+            "hostname" => settings.host_name.clone_from(first),
+            "port" => settings.port = first.parse().ok(),
+            "user" => settings.user = Some(first.clone()),
+            "identityfile" => settings.identity_files.extend(paths()),
+            "identitiesonly" => settings.identities_only = first.eq_ignore_ascii_case("yes"),
             "identityagent" => {
-                s.identity_agent = match first.as_str() {
+                settings.identity_agent = match first.as_str() {
                     "none" => Some(None),
                     "SSH_AUTH_SOCK" => None,
                     path => Some(Some(PathBuf::from(path))),
                 }
             }
             "proxyjump" if first != "none" => {
-                s.proxy_jump = first.split(',').map(|jump| jump.trim().to_owned()).collect();
+                settings.proxy_jump = first.split(',').map(|jump| jump.trim().to_owned()).collect();
             }
-            "proxycommand" if first != "none" => s.proxy_command = Some(line.words.join(" ")),
-            "userknownhostsfile" => self.known_hosts[0] = Some(paths()),
-            "globalknownhostsfile" => self.known_hosts[1] = Some(paths()),
-            "hostkeyalias" => s.host_key_alias = Some(first.clone()),
+            "proxycommand" if first != "none" => settings.proxy_command = Some(line.arguments.join(" ")),
+            "userknownhostsfile" => self.user_known_hosts = Some(paths()),
+            "globalknownhostsfile" => self.global_known_hosts = Some(paths()),
+            "hostkeyalias" => settings.host_key_alias = Some(first.clone()),
             _ => {}
         }
     }
@@ -272,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn known_hosts_agents_and_jumps() {
+    fn known_hosts_agent_and_jump_host_settings_are_resolved() {
         let text = "Host a\n UserKnownHostsFile /x/a ~/b\n HostKeyAlias c\n IdentityAgent none\n ProxyJump p,q\n\
                     StrictHostKeyChecking no\n";
         let a = host(text, "a");
@@ -284,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn included_files_keep_the_condition_around_them() {
+    fn included_files_apply_only_to_hosts_of_the_enclosing_block() {
         let dir = tempfile::tempdir().unwrap();
         let ssh = dir.path().join(".ssh");
         std::fs::create_dir_all(ssh.join("conf.d")).unwrap();

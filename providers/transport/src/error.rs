@@ -1,182 +1,98 @@
 //! SSH errors and their hints for the operator.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fmt, io};
 
 use russh::keys::{HashAlg, PublicKey};
 
 /// An SSH error. It contains no secrets, because secrets are never part of a command line.
+///
+/// `address` is `HOST:PORT`, and `found` is the fingerprint of the host key that the server presented.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SshError {
-    /// The TCP connection failed.
     #[error("`{address}` cannot be reached")]
-    Unreachable {
-        /// Host and port.
-        address: String,
-        /// The OS error.
-        source: io::Error,
-    },
+    Unreachable { address: String, source: io::Error },
     /// The TCP connection succeeded, but the SSH handshake failed.
     #[error("the SSH handshake with `{address}` failed")]
-    Handshake {
-        /// Host and port.
-        address: String,
-        /// The protocol error.
-        source: russh::Error,
-    },
-    /// The server accepts none of the identities.
+    Handshake { address: String, source: russh::Error },
     #[error("`{address}` refused every identity of user `{user}`: {}", tried.join("; "))]
     AuthRefused {
-        /// Host and port.
         address: String,
-        /// The login name.
         user: String,
         /// Each identity that was tried, with its result.
         tried: Vec<String>,
     },
-    /// The host presents another key than the expected one: possibly a man in the middle.
+    /// The host presents an unexpected key: possibly a man in the middle.
     #[error("`{address}` presents the host key {found}, but the expected key is {}", expected.join(" or "))]
     HostKeyMismatch {
-        /// Host and port.
         address: String,
-        /// Fingerprints of the keys that would be right.
+        /// The fingerprints of the trusted keys.
         expected: Vec<String>,
-        /// The fingerprint of the key that was presented.
         found: String,
     },
-    /// The host's key is not in any `known_hosts` file.
     #[error("the host key {found} of `{address}` is not known")]
     HostKeyUnknown {
-        /// Host and port.
         address: String,
-        /// The fingerprint of the key that was presented.
         found: String,
-        /// The key itself, as a `known_hosts` file or a blueprint would hold it.
+        /// The key as `TYPE BASE64`, for a `known_hosts` file or a blueprint.
         line: String,
-        /// The files that were searched.
-        files: Vec<PathBuf>,
     },
-    /// The machine has no proof for its host key yet; it may still be starting.
-    #[error("`{address}` has no proof for its host key {found} (yet)")]
-    HostKeyProofMissing {
-        /// Host and port.
-        address: String,
-        /// The fingerprint of the key that was presented.
-        found: String,
-    },
-    /// The proof does not fit the host key: possibly a man in the middle.
+    /// The machine may still be booting. See [`crate::HostKeyProof`].
+    #[error("`{address}` has not yet written the file that authenticates its host key {found}")]
+    HostKeyProofMissing { address: String, found: String },
     #[error("`{address}` could not prove its host key {found}, possibly a man in the middle: {reason}")]
-    HostKeyUnproven {
-        /// Host and port.
-        address: String,
-        /// The fingerprint of the key that was presented.
-        found: String,
-        /// The verifier's error.
-        reason: String,
-    },
-    /// A command ran and failed.
+    HostKeyUnproven { address: String, found: String, reason: String },
     #[error("`{command}` failed on `{address}` ({status}): {stderr}")]
     CommandFailed {
-        /// Host and port.
         address: String,
-        /// The command, shortened.
         command: String,
-        /// How it ended.
         status: ExitStatus,
         /// The end of the command's standard error.
         stderr: String,
     },
-    /// A deadline passed.
     #[error("{operation} took longer than {after:?}")]
-    TimedOut {
-        /// The operation that timed out.
-        operation: String,
-        /// The deadline.
-        after: Duration,
-    },
-    /// The session ended during an operation.
+    TimedOut { operation: String, after: Duration },
     #[error("the session with `{address}` was lost: {reason}")]
-    Lost {
-        /// Host and port.
-        address: String,
-        /// The reason for the disconnect.
-        reason: String,
-    },
-    /// The server refused a channel or a command.
+    Lost { address: String, reason: String },
     #[error("`{address}` refused {request}: {reason}")]
-    Refused {
-        /// Host and port.
-        address: String,
-        /// The request that was refused.
-        request: String,
-        /// The server's reason.
-        reason: String,
-    },
-    /// The server refused to open a tunnel.
+    Refused { address: String, request: String, reason: String },
     #[error("`{address}` refused a tunnel to `{destination}`: {reason}")]
-    TunnelRefused {
-        /// Host and port.
-        address: String,
-        /// The host and port that the server was asked to connect to.
-        destination: String,
-        /// The server's reason.
-        reason: String,
-    },
-    /// The local source of a command's standard input could not be read.
+    TunnelRefused { address: String, destination: String, reason: String },
     #[error("failed to read the command's input")]
     Source(#[source] io::Error),
-    /// A key cannot be used.
     #[error("the key `{name}` cannot be used: {reason}")]
-    Key {
-        /// The key's file name or description.
-        name: String,
-        /// The reason why the key is unusable.
-        reason: String,
-    },
-    /// A file cannot be read.
-    #[error("failed to read `{}`", path.display())]
-    File {
-        /// The path of the file.
-        path: PathBuf,
-        /// The OS error.
-        source: io::Error,
-    },
-    /// The SSH configuration is invalid or unsupported.
+    Key { name: String, reason: String },
+    #[error("failed to read `{path}`")]
+    File { path: PathBuf, source: io::Error },
     #[error("{location}: {reason}")]
     Config {
         /// File and line, or the host.
         location: String,
-        /// The description of the problem.
         reason: String,
     },
-    /// An argument holds a NUL byte.
-    #[error("a command's argument holds a NUL byte")]
+    #[error("a command's argument contains a NUL byte")]
     Argument,
 }
 
 /// The category of an SSH error, for callers that decide whether to retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SshErrorKind {
-    /// The machine does not answer, or not as an SSH server; it may later.
+    /// No SSH server responds at the address. A later attempt may succeed.
     Unreachable,
     /// The host rejected all identities, or refused a request.
     Refused,
-    /// The host key is not the right one.
+    /// The host key is unknown, unexpected or not authenticated.
     HostKey,
-    /// A command ran and failed.
     Command,
-    /// A deadline passed.
     TimedOut,
-    /// The session ended during an operation.
     Lost,
     /// A local key, file or setting is invalid.
     Local,
 }
 
 impl SshError {
-    /// What kind of failure this is.
     pub fn kind(&self) -> SshErrorKind {
         match self {
             Self::Unreachable { .. } | Self::Handshake { .. } | Self::HostKeyProofMissing { .. } => {
@@ -212,7 +128,7 @@ impl SshError {
                 "find the cause before you continue; if the machine was re-created, replace the recorded host key".into()
             }
             Self::HostKeyUnknown { line, .. } => {
-                format!("compare it on the machine's console, then declare the host key `{line}`")
+                format!("compare the fingerprint with the one on the machine's console, then declare the host key `{line}`")
             }
             Self::Key { .. } => "load it into ssh-agent (`ssh-add`)".into(),
             Self::TunnelRefused { .. } => {
@@ -239,6 +155,14 @@ fn unreachable_hint(source: &io::Error) -> Option<String> {
     Some(text.into())
 }
 
+/// Reads a text file. A missing file counts as empty.
+pub(crate) fn read_if_exists(path: &Path) -> Result<String, SshError> {
+    match std::fs::read_to_string(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+        result => result.map_err(|source| SshError::File { path: path.to_owned(), source }),
+    }
+}
+
 /// The fingerprint of a key as OpenSSH shows it: algorithm and `SHA256:...`.
 pub fn fingerprint(key: &PublicKey) -> String {
     format!("{} {}", key.algorithm(), key.fingerprint(HashAlg::Sha256))
@@ -247,14 +171,11 @@ pub fn fingerprint(key: &PublicKey) -> String {
 /// How a command ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ExitStatus {
-    /// It exited.
     Code(u32),
-    /// A signal ended it.
     Signal(String),
 }
 
 impl ExitStatus {
-    /// Whether it exited with 0.
     pub fn is_success(&self) -> bool {
         *self == Self::Code(0)
     }

@@ -1,12 +1,11 @@
 //! `known_hosts` files, read as OpenSSH reads them: patterns, ports, hashed names, revoked keys.
 
-use std::io;
 use std::path::{Path, PathBuf};
 
 use russh::keys::PublicKey;
 use russh::keys::ssh_key::known_hosts::{Entry, HostPatterns, Marker};
 
-use crate::error::SshError;
+use crate::error::{SshError, read_if_exists};
 use crate::pattern;
 
 /// The keys on record for one host.
@@ -34,14 +33,11 @@ pub(crate) fn look_up(files: &[PathBuf], host: &str, port: u16) -> Result<Record
 }
 
 fn read_into(path: &Path, name: &str, known: &mut RecordedKeys) -> Result<(), SshError> {
-    let text = match std::fs::read_to_string(path) {
-        Ok(text) => text,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(source) => return Err(SshError::File { path: path.to_owned(), source }),
-    };
-    // Skip malformed lines.
-    let entries = text.lines().filter_map(|line| normalize_whitespace(line).parse::<Entry>().ok());
-    for entry in entries.filter(|entry| names_host(entry.host_patterns(), name)) {
+    let text = read_if_exists(path)?;
+    // The parser requires single spaces between fields. Malformed lines are skipped.
+    let lines = text.lines().map(|line| line.split_ascii_whitespace().collect::<Vec<_>>().join(" "));
+    let entries = lines.filter_map(|line| line.parse::<Entry>().ok());
+    for entry in entries.filter(|entry| matches_host(entry.host_patterns(), name)) {
         match entry.marker() {
             None => known.trusted.push(entry.public_key().clone()),
             Some(Marker::Revoked) => known.revoked.push(entry.public_key().clone()),
@@ -52,12 +48,7 @@ fn read_into(path: &Path, name: &str, known: &mut RecordedKeys) -> Result<(), Ss
     Ok(())
 }
 
-/// Separates fields by single spaces, as the parser requires.
-fn normalize_whitespace(line: &str) -> String {
-    line.split_ascii_whitespace().collect::<Vec<_>>().join(" ")
-}
-
-fn names_host(patterns: &HostPatterns, name: &str) -> bool {
+fn matches_host(patterns: &HostPatterns, name: &str) -> bool {
     match patterns {
         HostPatterns::Patterns(patterns) => pattern::list_matches(patterns.iter().map(String::as_str), name),
         HostPatterns::HashedName { salt, hash } => {
@@ -85,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn names_ports_patterns_and_revocations() {
+    fn lookup_honors_names_ports_patterns_and_revocations() {
         let text = format!(
             "# comment\nweb,10.0.0.1 {A} me@there\n[web]:2222\t{B}\n*.example.org,!bad.example.org {A}\n\
              @revoked * {B}\n@cert-authority * {A}\nnonsense\n"

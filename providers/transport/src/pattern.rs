@@ -1,4 +1,4 @@
-//! Host patterns as `ssh_config` and `known_hosts` share them: `*`, `?`, and `!` for "but not".
+//! Host patterns of `ssh_config` and `known_hosts`: the wildcards `*` and `?`, and `!` for exclusion.
 
 /// Whether `text` matches `pattern`, where `*` is any run of characters and `?` is one.
 pub(crate) fn matches(pattern: &str, text: &str) -> bool {
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stars_questions_and_exclusions() {
+    fn wildcards_match_and_negated_patterns_exclude() {
         assert!(matches("*.example.org", "a.b.example.org"));
         assert!(matches("192.168.?.*", "192.168.7.22"));
         assert!(!matches("web?", "web"));

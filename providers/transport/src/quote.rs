@@ -19,9 +19,9 @@ pub fn quote(argument: &str) -> Result<Cow<'_, str>, SshError> {
     Ok(Cow::Owned(format!("'{}'", argument.replace('\'', r"'\''"))))
 }
 
-/// The words of a command, each quoted, as one line for a remote shell.
-pub fn command_line<S: AsRef<str>>(words: &[S]) -> Result<String, SshError> {
-    let quoted: Result<Vec<_>, _> = words.iter().map(|word| quote(word.as_ref())).collect();
+/// Quotes each argument, and joins them into one command for a remote shell.
+pub fn command_line<S: AsRef<str>>(arguments: &[S]) -> Result<String, SshError> {
+    let quoted: Result<Vec<_>, _> = arguments.iter().map(|argument| quote(argument.as_ref())).collect();
     Ok(quoted?.join(" "))
 }
 
@@ -33,8 +33,8 @@ mod tests {
 
     use super::*;
 
-    fn read_back_by_sh(words: &[String]) -> Vec<u8> {
-        let line = command_line(words).unwrap();
+    fn read_back_by_sh(arguments: &[String]) -> Vec<u8> {
+        let line = command_line(arguments).unwrap();
         let script = format!("for word in {line}; do printf '%s\\0' \"$word\"; done");
         Command::new("sh").args(["-c", &script]).output().unwrap().stdout
     }
@@ -42,20 +42,20 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(200))]
         #[test]
-        fn a_shell_reads_back_what_was_quoted(words in proptest::collection::vec("[^\0]{0,24}", 1..5)) {
-            let expected: Vec<u8> = words.iter().flat_map(|word| [word.as_bytes(), b"\0"].concat()).collect();
-            prop_assert_eq!(read_back_by_sh(&words), expected);
+        fn a_shell_reads_back_what_was_quoted(arguments in proptest::collection::vec("[^\0]{0,24}", 1..5)) {
+            let expected: Vec<u8> = arguments.iter().flat_map(|argument| [argument.as_bytes(), b"\0"].concat()).collect();
+            prop_assert_eq!(read_back_by_sh(&arguments), expected);
         }
 
         #[test]
-        fn hostile_characters_stay_characters(word in "[$`\"'\\\\!*?~#&|;<>(){}\n\t -]{0,32}") {
-            let expected = [word.as_bytes(), b"\0"].concat();
-            prop_assert_eq!(read_back_by_sh(&[word]), expected);
+        fn shell_metacharacters_are_not_interpreted(argument in "[$`\"'\\\\!*?~#&|;<>(){}\n\t -]{0,32}") {
+            let expected = [argument.as_bytes(), b"\0"].concat();
+            prop_assert_eq!(read_back_by_sh(&[argument]), expected);
         }
     }
 
     #[test]
-    fn plain_words_stay_readable_and_nul_is_refused() {
+    fn plain_arguments_are_not_quoted_and_nul_is_refused() {
         assert_eq!(command_line(&["ls", "-l", "/opt/a b"]).unwrap(), "ls -l '/opt/a b'");
         assert_eq!(quote("").unwrap(), "''");
         assert!(matches!(quote("a\0b"), Err(SshError::Argument)));

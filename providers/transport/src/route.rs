@@ -1,22 +1,39 @@
 //! The route to a machine: any jump hosts, then the machine itself.
 
+use std::fmt;
+
 use crate::auth::Auth;
 use crate::config::{ClientConfig, HostSettings};
 use crate::error::SshError;
 use crate::host_key::{HostKeyPolicy, KnownHosts};
-use crate::target::Target;
 
 /// The maximum number of jump hosts. More indicates a cycle in the configuration.
 const MAX_HOPS: usize = 8;
 
+/// A machine's SSH server and the user on it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Target {
+    /// A host name or an IP address.
+    pub address: String,
+    pub port: u16,
+    pub user: String,
+}
+
+impl fmt::Display for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.address.contains(':') {
+            write!(f, "[{}]:{}", self.address, self.port)
+        } else {
+            write!(f, "{}:{}", self.address, self.port)
+        }
+    }
+}
+
 /// One host on a route: a jump host or the destination.
 #[derive(Clone)]
 pub struct Hop {
-    /// The host's address, port and user.
     pub target: Target,
-    /// The identities to offer to the host.
     pub auth: Auth,
-    /// How the host key is verified.
     pub policy: HostKeyPolicy,
 }
 
@@ -39,11 +56,6 @@ impl Route {
         self.jumps.push(jump);
         self
     }
-
-    /// The destination of the route.
-    pub fn target(&self) -> &Target {
-        &self.last.target
-    }
 }
 
 /// Connection parameters for a machine, which override the user's SSH configuration.
@@ -51,9 +63,7 @@ impl Route {
 pub struct RouteRequest {
     /// A host name, an address, or an alias of the configuration.
     pub name: String,
-    /// The port, if declared.
     pub port: Option<u16>,
-    /// The user, if declared.
     pub user: Option<String>,
     /// The identities; key files of the configuration are added.
     pub auth: Auth,
@@ -74,16 +84,12 @@ impl ClientConfig {
         let target = Target {
             address: settings.host_name.clone(),
             port: request.port.or(settings.port).unwrap_or(22),
-            user: user.unwrap_or_else(|| self.local_user().to_owned()),
+            user: user.unwrap_or_else(|| self.local_user.clone()),
         };
-        let known = || {
-            HostKeyPolicy::KnownHosts(KnownHosts {
-                files: settings.known_hosts.clone(),
-                alias: settings.host_key_alias.clone(),
-            })
-        };
-        let policy = request.policy.clone().unwrap_or_else(known);
-        Hop { target, auth: settings.identities(&request.auth), policy }
+        let known_hosts =
+            KnownHosts { files: settings.known_hosts.clone(), alias: settings.host_key_alias.clone() };
+        let policy = request.policy.clone().unwrap_or(HostKeyPolicy::KnownHosts(known_hosts));
+        Hop { target, auth: request.auth.clone().with_settings(settings), policy }
     }
 
     fn jumps_of(
@@ -95,25 +101,21 @@ impl ClientConfig {
     ) -> Result<Vec<Hop>, SshError> {
         let refuse =
             |reason: &str| SshError::Config { location: format!("host `{name}`"), reason: reason.into() };
-        if settings.proxy_jump.is_empty() {
-            return match &settings.proxy_command {
-                Some(_) => Err(refuse("`ProxyCommand` is not supported; use `ProxyJump`")),
-                None => Ok(Vec::new()),
-            };
+        if settings.proxy_jump.is_empty() && settings.proxy_command.is_some() {
+            return Err(refuse("`ProxyCommand` is not supported; use `ProxyJump`"));
         }
-        if depth + settings.proxy_jump.len() > MAX_HOPS {
-            return Err(refuse("`ProxyJump` goes in a circle, or through too many hosts"));
+        let depth = depth + settings.proxy_jump.len();
+        if depth > MAX_HOPS {
+            return Err(refuse("`ProxyJump` forms a cycle, or has too many hosts"));
         }
         let mut hops = Vec::new();
         for (index, jump) in settings.proxy_jump.iter().enumerate() {
-            let mut request =
-                parse_jump(jump).ok_or_else(|| refuse("failed to parse a host in `ProxyJump`"))?;
-            request.auth = auth.without_keys();
+            let request = parse_jump(jump, auth.without_keys())
+                .ok_or_else(|| refuse("failed to parse a host in `ProxyJump`"))?;
             let jump_settings = self.host(&request.name, request.user.as_deref());
-            // Only the first host is reached from here, so only its own `ProxyJump` has a meaning.
+            // Later jump hosts are reached through the previous one, so their own `ProxyJump` is ignored.
             if index == 0 {
-                hops =
-                    self.jumps_of(&request.name, &jump_settings, auth, depth + settings.proxy_jump.len())?;
+                hops = self.jumps_of(&request.name, &jump_settings, auth, depth)?;
             }
             hops.push(self.hop(&request, &jump_settings));
         }
@@ -121,13 +123,11 @@ impl ClientConfig {
     }
 }
 
-/// `[user@]host[:port]`, with an IPv6 address in brackets, or the same behind `ssh://`.
-fn parse_jump(text: &str) -> Option<RouteRequest> {
+/// Parses `[ssh://][user@]host[:port]`. An IPv6 address with a port must be in brackets.
+fn parse_jump(text: &str, auth: Auth) -> Option<RouteRequest> {
     let text = text.strip_prefix("ssh://").unwrap_or(text);
-    let (user, rest) = match text.rsplit_once('@') {
-        Some((user, rest)) => (Some(user.to_owned()), rest),
-        None => (None, text),
-    };
+    let (user, rest) =
+        text.rsplit_once('@').map_or((None, text), |(user, rest)| (Some(user.to_owned()), rest));
     let (name, port) = if let Some(rest) = rest.strip_prefix('[') {
         let (name, port) = rest.split_once(']')?;
         (name, port.strip_prefix(':'))
@@ -138,10 +138,7 @@ fn parse_jump(text: &str) -> Option<RouteRequest> {
         }
     };
     let port = port.map(str::parse).transpose().ok()?;
-    if name.is_empty() {
-        return None;
-    }
-    Some(RouteRequest { name: name.to_owned(), port, user, auth: Auth::default(), policy: None })
+    (!name.is_empty()).then(|| RouteRequest { name: name.to_owned(), port, user, auth, policy: None })
 }
 
 #[cfg(test)]
@@ -160,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn jumps_are_resolved_by_the_same_configuration() {
+    fn jump_hosts_are_resolved_with_their_own_host_blocks() {
         let text = "Host inner\n HostName 10.0.0.9\n User deep\n ProxyJump ops@gate,[fd00::1]:2200\n\
                     Host gate\n HostName gate.example.org\n Port 2022\n ProxyJump outer\nHost *\n User any\n";
         let expected = "any@outer:22 > ops@gate.example.org:2022 > any@[fd00::1]:2200 > deep@10.0.0.9:22";
@@ -170,9 +167,9 @@ mod tests {
     }
 
     #[test]
-    fn circles_and_proxy_commands_are_refused() {
-        let circle = route("Host a\n ProxyJump b\nHost b\n ProxyJump a\n", "a").unwrap_err();
-        assert!(circle.to_string().contains("circle"), "{circle}");
+    fn jump_cycles_and_proxy_commands_are_refused() {
+        let cycle = route("Host a\n ProxyJump b\nHost b\n ProxyJump a\n", "a").unwrap_err();
+        assert!(cycle.to_string().contains("cycle"), "{cycle}");
         let command = route("Host a\n ProxyCommand nc %h %p\n", "a").unwrap_err();
         assert!(command.to_string().contains("use `ProxyJump`"), "{command}");
         assert_eq!(route("Host a\n ProxyJump none\n ProxyCommand none\n", "a").unwrap(), "me@a:22");

@@ -1,15 +1,14 @@
 //! One authenticated SSH connection to one machine, shared by concurrent operations.
 
+pub(crate) mod channel;
 pub(crate) mod exec;
 pub(crate) mod shell;
 pub(crate) mod tunnel;
 
-mod channel;
 mod connect;
 mod stream;
 
 use std::fmt;
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,35 +21,27 @@ use crate::auth::Auth;
 use crate::error::SshError;
 use crate::host_key::HostKeyPolicy;
 use crate::quote::quote;
-use crate::route::Route;
+use crate::route::{Route, Target};
 use crate::session::connect::{Client, ConnectionInfo};
-use crate::session::stream::AbortSignal;
-use crate::target::Target;
+use crate::session::stream::AbortOnDrop;
 
 /// How long a machine may take to open a channel or a tunnel.
-pub(crate) const CHANNEL_OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+const CHANNEL_OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An authenticated session. Clones are the same session; it ends when the last one, and all that was opened on it,
-/// is dropped.
+/// An authenticated session. Clones share the connection, which ends when all clones and channels are dropped.
 #[derive(Clone)]
 pub struct Session(Arc<Inner>);
 
-pub(crate) struct Inner {
-    pub(crate) handle: Handle<Client>,
-    pub(crate) abort: Arc<AbortSignal>,
-    pub(crate) info: Arc<ConnectionInfo>,
-    pub(crate) closed: watch::Receiver<()>,
-    pub(crate) address: String,
-    pub(crate) user: String,
-    pub(crate) host_key: PublicKey,
-    /// The session that this one runs through.
-    pub(crate) _via: Option<Session>,
-}
-
-impl Drop for Inner {
-    fn drop(&mut self) {
-        self.abort.abort();
-    }
+struct Inner {
+    abort: AbortOnDrop,
+    handle: Handle<Client>,
+    info: Arc<ConnectionInfo>,
+    closed: watch::Receiver<()>,
+    address: String,
+    user: String,
+    host_key: PublicKey,
+    /// Keeps the session to the jump host alive.
+    _via: Option<Session>,
 }
 
 impl fmt::Debug for Session {
@@ -70,40 +61,24 @@ impl Session {
         Self::open(&Route::direct(target.clone(), auth.clone(), policy), time_limit).await
     }
 
-    /// Connects along `route` and authenticates, within `time_limit`.
-    pub async fn open(route: &Route, time_limit: Duration) -> Result<Self, SshError> {
-        connect::open(route, time_limit).await
-    }
-
-    pub(crate) fn new(inner: Inner) -> Self {
-        Self(Arc::new(inner))
-    }
-
-    pub(crate) fn handle(&self) -> &Handle<Client> {
-        &self.0.handle
-    }
-
-    /// Host and port.
+    /// The server as `HOST:PORT`.
     pub fn address(&self) -> &str {
         &self.0.address
     }
 
-    /// The login name.
     pub fn user(&self) -> &str {
         &self.0.user
     }
 
-    /// The host key that was accepted.
     pub fn host_key(&self) -> &PublicKey {
         &self.0.host_key
     }
 
-    /// Whether the session has ended.
     pub fn is_closed(&self) -> bool {
         self.0.handle.is_closed()
     }
 
-    /// `script` as one command that runs as root: as it is for root, else through `sudo` without a password.
+    /// Wraps `script` in a command that runs as root, using passwordless `sudo` unless the user is root.
     pub fn as_root(&self, script: &str) -> Result<String, SshError> {
         let sudo = if self.user() == "root" { "" } else { "sudo -n " };
         Ok(format!("{sudo}sh -c {}", quote(script)?))
@@ -115,7 +90,7 @@ impl Session {
         if matches!(timeout(Duration::from_secs(1), goodbye).await, Ok(Ok(()))) {
             let _ = timeout(Duration::from_secs(1), self.closed()).await;
         }
-        self.0.abort.abort();
+        self.0.abort.0.abort();
     }
 
     /// Waits until the session has ended.
@@ -125,12 +100,22 @@ impl Session {
     }
 
     /// The error for an operation on a session that has ended.
-    pub(crate) fn lost(&self) -> SshError {
+    fn lost(&self) -> SshError {
         let reason = self.0.info.end.get().map_or("the connection was interrupted", String::as_str);
         SshError::Lost { address: self.0.address.clone(), reason: reason.to_owned() }
     }
 
-    pub(crate) fn timed_out(&self, operation: &str, after: Duration) -> SshError {
-        SshError::TimedOut { operation: format!("{operation} on `{}`", self.0.address), after }
+    /// Runs `work` with a time limit. `operation` describes the work in the timeout error.
+    async fn within<T>(
+        &self,
+        limit: Duration,
+        operation: &str,
+        work: impl Future<Output = Result<T, SshError>>,
+    ) -> Result<T, SshError> {
+        let timed_out = |_| SshError::TimedOut {
+            operation: format!("{operation} on `{}`", self.0.address),
+            after: limit,
+        };
+        timeout(limit, work).await.map_err(timed_out)?
     }
 }

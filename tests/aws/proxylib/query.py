@@ -31,7 +31,7 @@ class Call:
     raw: bytes
     service: str = ""
     region: str = ""
-    who: str = ""
+    access_key: str = ""
     action: str = ""
     params: dict = field(default_factory=dict)
 
@@ -41,7 +41,7 @@ class Call:
         call = Call(method, path, headers, raw)
         scope = headers.get("authorization", "").partition("Credential=")[2].partition(",")[0].split("/")
         if len(scope) >= 4:
-            call.who, _, call.region, call.service = scope[:4]
+            call.access_key, _, call.region, call.service = scope[:4]
         if headers.get("content-type", "").startswith("application/x-www-form-urlencoded"):
             call.params = dict(parse_qsl(raw.decode("utf-8", "replace"), keep_blank_values=True))
             call.action = call.params.get("Action", "")
@@ -53,7 +53,9 @@ class Call:
         """Returns a copy of the call with other parameters."""
         raw = urlencode(params).encode()
         headers = {**self.headers, "content-length": str(len(raw))}
-        return Call(self.method, self.path, headers, raw, self.service, self.region, self.who, self.action, params)
+        return Call(
+            self.method, self.path, headers, raw, self.service, self.region, self.access_key, self.action, params
+        )
 
     def many(self, name):
         """The values of a list in the form, as in `InstanceId.1`, `InstanceId.2`."""
@@ -95,15 +97,15 @@ def failed(call, code, message, status=400):
     """Builds an error response in the format of the called service."""
     error = f"<Error>{{}}<Code>{escape(code)}</Code><Message>{escape(message)}</Message></Error>"
     if call.service == "ec2":
-        body = f"<Response><Errors>{error.format('')}</Errors><RequestID>gate</RequestID></Response>"
+        body = f"<Response><Errors>{error.format('')}</Errors><RequestID>proxy</RequestID></Response>"
     else:
         kind = f"<Type>{'Receiver' if status >= 500 else 'Sender'}</Type>"
-        body = f"<ErrorResponse>{error.format(kind)}<RequestId>gate</RequestId></ErrorResponse>"
+        body = f"<ErrorResponse>{error.format(kind)}<RequestId>proxy</RequestId></ErrorResponse>"
     return Response(status, f'<?xml version="1.0" encoding="UTF-8"?>{body}'.encode())
 
 
 def done(call, inside="<return>true</return>"):
     """Builds a successful EC2 response, for calls that bypass moto."""
     name = f"{call.action}Response"
-    body = f'<{name} xmlns="{EC2_NAMESPACE}"><requestId>gate</requestId>{inside}</{name}>'
+    body = f'<{name} xmlns="{EC2_NAMESPACE}"><requestId>proxy</requestId>{inside}</{name}>'
     return Response(200, f'<?xml version="1.0" encoding="UTF-8"?>{body}'.encode())

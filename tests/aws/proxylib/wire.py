@@ -8,7 +8,7 @@ from socketserver import ThreadingMixIn, TCPServer
 
 from .query import Response, Call
 
-CONTROL = "/_gate/"
+CONTROL = "/_control/"
 # Framing headers, which this server sets itself.
 FRAMING = ("connection", "content-length", "transfer-encoding")
 

@@ -26,8 +26,8 @@ const KEY: &str = "id_ed25519";
 const USER: &str = "deploy";
 
 /// The file that cloud-init writes when it finishes.
-const BOOTED: &str = "/var/lib/cloud/data/result.json";
-const BOOT: Duration = Duration::from_mins(5);
+const BOOT_RESULT_FILE: &str = "/var/lib/cloud/data/result.json";
+const BOOT_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// The existing hosts of one test, named `rack-1`, `rack-2` and so on.
 pub struct ExistingHosts {
@@ -40,7 +40,7 @@ impl ExistingHosts {
     /// Creates the hosts. Writes the ID file first, so that a later run can clean up if this one is killed.
     pub(super) fn create(dir: &Path, machines: u32) -> Self {
         let unique = format!("{} {:?}", dir.display(), std::time::SystemTime::now());
-        let cluster: ClusterId = Digest::of(unique.as_bytes()).short().parse().expect("an id");
+        let cluster: ClusterId = Digest::of(unique.as_bytes()).short().parse().expect("a valid id");
         fs::write(dir.join(HOSTS_ID_FILE), cluster.as_str()).expect("a note");
         let key = new_key(&dir.join(KEY));
         let addresses = block_on(async {
@@ -62,15 +62,15 @@ impl ExistingHosts {
             let created = futures_util::future::join_all(created).await;
             created
                 .into_iter()
-                .map(|seen| seen.machine.expect("a machine").address.expect("an address"))
+                .map(|resource| resource.machine.expect("a machine").address.expect("an address"))
                 .collect()
         });
         let hosts = Self { dir: dir.to_owned(), cluster, addresses };
         for number in 1..=hosts.addresses.len() {
-            poll_until(BOOT, "the machine's first boot", || {
-                ok_if(hosts.try_exec(number, &format!("test -s {BOOTED}")).is_ok())
+            poll_until(BOOT_TIMEOUT, "the machine's first boot", || {
+                ok_if(hosts.try_exec(number, &format!("test -s {BOOT_RESULT_FILE}")).is_ok())
             });
-            let booted = hosts.exec(number, &format!("cat {BOOTED}"));
+            let booted = hosts.exec(number, &format!("cat {BOOT_RESULT_FILE}"));
             assert!(booted.contains("\"errors\": []"), "{booted}");
         }
         hosts
@@ -175,9 +175,9 @@ fn lines(prefix: &str, text: &str) -> BTreeSet<String> {
 
 /// Deletes the existing hosts of a project directory, and returns the resources that remain.
 pub(super) fn delete_hosts(dir: &Path) -> Vec<String> {
-    let Ok(note) = fs::read_to_string(dir.join(HOSTS_ID_FILE)) else { return Vec::new() };
+    let Ok(id_text) = fs::read_to_string(dir.join(HOSTS_ID_FILE)) else { return Vec::new() };
     // An unparsable ID means that the run was killed while writing the file, before it created any host.
-    let Ok(cluster) = note.parse::<ClusterId>() else { return Vec::new() };
+    let Ok(cluster) = id_text.parse::<ClusterId>() else { return Vec::new() };
     if leftovers(&cluster).is_empty() {
         return Vec::new();
     }
@@ -194,7 +194,7 @@ pub(super) fn delete_hosts(dir: &Path) -> Vec<String> {
 
 fn local(cluster: &ClusterId) -> LocalProvider {
     let options = LocalOptions { launcher: castrum_binary(), ..LocalOptions::default() };
-    LocalProvider::new(cluster.clone(), "onprem".parse().expect("a name"), options)
+    LocalProvider::new(cluster.clone(), "onprem".parse().expect("a valid name"), options)
 }
 
 fn new_key(path: &Path) -> String {
@@ -207,7 +207,7 @@ fn new_key(path: &Path) -> String {
 fn machine(number: u32, key: &str) -> EnsureRequest {
     let name = format!("rack-{number}");
     let spec = MachineSpec {
-        node: name.parse().expect("a name"),
+        node: name.parse().expect("a valid name"),
         role: Role::Agent,
         size: Size { cpus: 1, memory_mib: 1024, disk_gib: 8 },
         disks: Vec::new(),
@@ -232,6 +232,6 @@ fn ensure_request(
     spec: ResourceSpec,
     user_data: Option<UserData>,
 ) -> EnsureRequest {
-    let path = ResourcePath { site: "onprem".parse().expect("a name"), kind, name: name.to_owned() };
+    let path = ResourcePath { site: "onprem".parse().expect("a valid name"), kind, name: name.to_owned() };
     EnsureRequest { path, spec, user_data }
 }

@@ -108,7 +108,8 @@ impl TestCluster {
     pub fn cut_power(&self, node: &str) {
         let init = init_pid(&self.machine_dir(node)).expect("a PID 1");
         let init = rustix::process::Pid::from_raw(init).expect("a valid PID");
-        rustix::process::kill_process(init, rustix::process::Signal::KILL).expect("it is killed");
+        rustix::process::kill_process(init, rustix::process::Signal::KILL)
+            .expect("the init process is killed");
         poll_until(TIMEOUT, "the machine to be off", || ok_if(self.machines()[node].1 == PowerState::Off));
     }
 

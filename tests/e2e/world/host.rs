@@ -74,9 +74,9 @@ fn links(id: &str) -> Vec<String> {
 fn cgroup_dir(id: &str) -> String {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     let mount = mounts.lines().find_map(|line| {
-        let mut args = line.split(' ').skip(1);
-        let mount_point = args.next()?;
-        (args.next()? == "cgroup2").then(|| mount_point.to_owned())
+        let mut fields = line.split(' ').skip(1);
+        let mount_point = fields.next()?;
+        (fields.next()? == "cgroup2").then(|| mount_point.to_owned())
     });
     format!("{}/castrum/{id}/here", mount.unwrap_or_else(|| "/sys/fs/cgroup".to_owned()))
 }
@@ -87,11 +87,11 @@ fn init_pids(id: &str) -> Vec<u32> {
     pids.filter(|pid| {
         let read = |file: &str| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
         let status = read("status");
-        let spaces = status.lines().find_map(|line| line.strip_prefix("NSpid:")).unwrap_or_default();
-        let numbers: Vec<_> = spaces.split_ascii_whitespace().collect();
-        // Containers inside nodes have a third PID. Zombies stay listed until they are reaped.
-        let lives = !status.lines().any(|line| line.starts_with("State:\tZ"));
-        lives && numbers.len() == 2 && numbers[1] == "1" && read("cgroup").contains(id)
+        let namespace_pids = status.lines().find_map(|line| line.strip_prefix("NSpid:")).unwrap_or_default();
+        let numbers: Vec<_> = namespace_pids.split_ascii_whitespace().collect();
+        // Keep live processes with exactly two PIDs. A third PID means a container inside a node.
+        let is_alive = !status.lines().any(|line| line.starts_with("State:\tZ"));
+        is_alive && numbers.len() == 2 && numbers[1] == "1" && read("cgroup").contains(id)
     })
     .collect()
 }

@@ -84,7 +84,7 @@ impl Journal {
         steps.collect()
     }
 
-    /// The last events as lines.
+    /// The last `lines` events, one JSON object per line.
     pub fn tail(&self, lines: usize) -> String {
         let all: Vec<_> =
             self.0.iter().map(|event| serde_json::to_string(event).unwrap_or_default()).collect();

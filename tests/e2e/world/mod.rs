@@ -51,15 +51,15 @@ pub struct TestCluster {
 
 impl TestCluster {
     /// Creates a project directory with a blueprint for `groups`. Does not create any machines.
-    pub fn new(name: &str, groups: &[(&str, &str, u32)], limits: &str) -> Self {
+    pub fn new(name: &str, groups: &[(&str, &str, u32)], extra_yaml: &str) -> Self {
         let (dir, slot) = project(name);
-        let mut text = heading(name, "local");
+        let mut text = blueprint_header(name, "local");
         for (group, role, count) in groups {
             writeln!(text, "  {group}: {{ role: {role}, count: {count} }}")
                 .expect("writing to a `String` cannot fail");
         }
         text.push_str("stack: { name: swarm }\n");
-        text.push_str(limits);
+        text.push_str(extra_yaml);
         Self::with(dir, slot, groups, &text)
     }
 
@@ -69,7 +69,7 @@ impl TestCluster {
         // Built first, so that its `Drop` deletes the hosts even if the rest of the setup panics.
         let world = Self::with(dir, slot, groups, "");
         let hosts = ExistingHosts::create(&world.dir, groups.iter().map(|(_, _, count)| count).sum());
-        let (mut text, mut numbers) = (heading(name, "ssh"), 1..);
+        let (mut text, mut numbers) = (blueprint_header(name, "ssh"), 1..);
         for (group, role, count) in groups {
             let machines = hosts.blueprint_entries(numbers.by_ref().take(*count as usize));
             writeln!(text, "  {group}: {{ role: {role}, machines: [{machines}] }}")
@@ -105,8 +105,8 @@ impl TestCluster {
     /// Replaces `from` with `to` in the blueprint. Panics if `from` does not occur.
     pub fn edit(&self, from: &str, to: &str) {
         let text = fs::read_to_string(self.blueprint()).expect("a blueprint");
-        assert!(text.contains(from), "no `{from}`\n{text}");
-        fs::write(self.blueprint(), text.replace(from, to)).expect("written");
+        assert!(text.contains(from), "the blueprint lacks `{from}`\n{text}");
+        fs::write(self.blueprint(), text.replace(from, to)).expect("the file is written");
     }
 
     /// The cluster's id, from its lock file.
@@ -142,7 +142,7 @@ impl TestCluster {
     #[track_caller]
     pub fn apply_ok(&self) -> RunOutput {
         let ran = self.apply();
-        assert_eq!(ran.code, 0, "apply has failed\n{}", ran.tail());
+        assert_eq!(ran.code, 0, "`apply` failed\n{}", ran.tail());
         ran
     }
 
@@ -150,7 +150,7 @@ impl TestCluster {
     pub fn destroy_ok(&self) {
         let id = self.id();
         let ran = self.start(&["destroy", "--yes"]).wait(DESTROY_TIMEOUT);
-        assert_eq!(ran.code, 0, "destroy has failed\n{}", ran.tail());
+        assert_eq!(ran.code, 0, "`destroy` failed\n{}", ran.tail());
         let left = leftovers(&id);
         assert!(left.is_empty(), "destroy left {left:#?}");
     }
@@ -194,7 +194,7 @@ pub fn castrum_binary() -> PathBuf {
     let path = std::env::var_os("CASTRUM_BIN").map_or_else(built, PathBuf::from);
     assert!(
         path.is_file(),
-        "`{}` is not there: build it with `make build-quick`, or set `CASTRUM_BIN`",
+        "`{}` does not exist: build it with `make build-quick`, or set `CASTRUM_BIN`",
         path.display()
     );
     std::path::absolute(path).expect("a path")
@@ -202,13 +202,16 @@ pub fn castrum_binary() -> PathBuf {
 
 /// Waits for a free cluster slot, and creates an empty project directory.
 fn project(name: &str) -> (PathBuf, ClusterSlot) {
-    assert!(rustix::process::geteuid().is_root(), "nodes are made of namespaces: run these tests as root");
+    assert!(
+        rustix::process::geteuid().is_root(),
+        "run these tests as root: they create Linux namespaces for the nodes"
+    );
     let dir = Path::new(PROJECTS).join(format!("{name}-{}", std::process::id()));
     let slot = ClusterSlot::acquire(&dir);
     (dir, slot)
 }
 
-fn heading(name: &str, provider: &str) -> String {
+fn blueprint_header(name: &str, provider: &str) -> String {
     format!("apiVersion: castrum/v1\nname: e2e-{name}\nsites:\n  here: {{ provider: {provider} }}\ngroups:\n")
 }
 
@@ -221,7 +224,7 @@ fn castrum(dir: &Path, config: &Path) -> Command {
 
 fn cluster_id(dir: &Path) -> Option<ClusterId> {
     let text = fs::read_to_string(dir.join("castrum.lock")).ok()?;
-    Some(castrum_planner::lock::Lock::from_text(&text).expect("a lock file of ours").pins.cluster_id)
+    Some(castrum_planner::lock::Lock::from_text(&text).expect("the lock file is valid").pins.cluster_id)
 }
 
 fn leftovers(id: &ClusterId) -> Vec<String> {
@@ -234,7 +237,7 @@ fn remove_state_backend(dir: &Path) {
     let path = dir.join("cluster.yaml");
     let text = fs::read_to_string(&path).expect("a blueprint");
     let kept: String = text.split_inclusive('\n').filter(|line| !line.starts_with("state:")).collect();
-    fs::write(path, kept).expect("written");
+    fs::write(path, kept).expect("the file is written");
 }
 
 /// Destroys the project's cluster, if any, and returns the leftovers. Removes the directory if there are

@@ -42,9 +42,9 @@ impl AvailabilityMonitor {
         fs::create_dir_all(&dir).expect("a directory");
         let trust = world.trust();
         let identity = trust.identity().expect("a certificate");
-        fs::write(dir.join("ca.pem"), trust.ca_pem()).expect("written");
-        fs::write(dir.join("certificate.pem"), &identity.certificate.pem).expect("written");
-        fs::write(dir.join("key.pem"), identity.private_key_pem().as_bytes()).expect("written");
+        fs::write(dir.join("ca.pem"), trust.ca_pem()).expect("the file is written");
+        fs::write(dir.join("certificate.pem"), &identity.certificate.pem).expect("the file is written");
+        fs::write(dir.join("key.pem"), identity.private_key_pem().as_bytes()).expect("the file is written");
         let machines = world.machines();
         let addresses = |group: &str| -> BTreeMap<&String, String> {
             let all = machines.iter().filter(|(name, _)| name.starts_with(group));
@@ -93,8 +93,8 @@ impl AvailabilityMonitor {
 
     /// Stops the monitor. Returns the number of acknowledged writes, and how many of them each master has.
     pub fn finish(mut self) -> (u64, BTreeMap<String, u64>) {
-        self.child.stdin.take().expect("a pipe").write_all(b"\n").expect("it listens");
-        poll_until(TIMEOUT, "the last count", || {
+        self.child.stdin.take().expect("a pipe").write_all(b"\n").expect("the monitor reads its stdin");
+        poll_until(TIMEOUT, "the monitor to print its final counts and exit", || {
             ok_if(self.child.try_wait().expect("the child process can be waited for").is_some())
         });
         let text = fs::read_to_string(&self.output_path).expect("the monitor's output");
@@ -105,13 +105,13 @@ impl AvailabilityMonitor {
 
     fn lines(&self, from: usize) -> Vec<String> {
         let text = fs::read_to_string(&self.output_path).unwrap_or_default();
-        let whole = text.rfind('\n').map_or("", |end| &text[..end]);
-        whole.lines().skip(from).map(str::to_owned).collect()
+        let complete_lines = text.rfind('\n').map_or("", |end| &text[..end]);
+        complete_lines.lines().skip(from).map(str::to_owned).collect()
     }
 
     fn unavailable(&self, line: &str) -> BTreeSet<String> {
-        let here: BTreeSet<&str> = names(line, 0).into_iter().chain(names(line, 1)).collect();
-        self.nodes.iter().filter(|node| !here.contains(node.as_str())).cloned().collect()
+        let available: BTreeSet<&str> = names(line, 0).into_iter().chain(names(line, 1)).collect();
+        self.nodes.iter().filter(|node| !available.contains(node.as_str())).cloned().collect()
     }
 }
 
@@ -145,11 +145,11 @@ impl fmt::Display for AvailabilityStats {
     }
 }
 
-fn names(line: &str, word: usize) -> Vec<&str> {
-    let names = line.split(' ').nth(word).unwrap_or_default().split(',');
+fn names(line: &str, column: usize) -> Vec<&str> {
+    let names = line.split(' ').nth(column).unwrap_or_default().split(',');
     names.filter(|name| !name.is_empty() && *name != "-").collect()
 }
 
-fn number(line: &str, word: usize) -> u64 {
-    line.split(' ').nth(word).and_then(|word| word.parse().ok()).unwrap_or_default()
+fn number(line: &str, column: usize) -> u64 {
+    line.split(' ').nth(column).and_then(|text| text.parse().ok()).unwrap_or_default()
 }

@@ -119,7 +119,7 @@ impl RunningProcess {
 
     /// Kills the process with SIGKILL.
     pub fn kill(mut self) {
-        self.child.kill().expect("the child process can be waited for");
+        self.child.kill().expect("the child process can be killed");
         self.child.wait().expect("the child process can be waited for");
     }
 

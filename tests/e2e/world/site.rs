@@ -71,7 +71,7 @@ impl TestCluster {
             for name in nodes {
                 let name = (*name).to_owned();
                 let path = ResourcePath { site: site(), kind: ResourceKind::Machine, name };
-                local.remove(&path).await.expect("it is removed");
+                local.remove(&path).await.expect("the machine is deleted");
             }
         });
     }
@@ -101,11 +101,12 @@ impl TestCluster {
         let tls =
             ClientTls::from_pem(&identity.certificate.pem, &identity.private_key_pem(), &trust.ca_pem());
         let dialer = DirectDialer(SocketAddr::new(self.address(node), AGENT_PORT));
-        MasterClient::new(node.parse().expect("a name"), Arc::new(dialer), tls.expect("an identity"))
+        MasterClient::new(node.parse().expect("a valid name"), Arc::new(dialer), tls.expect("an identity"))
             .with_connect_timeout(Duration::from_secs(3))
     }
 
-    /// The watch responses of all reachable masters.
+    /// The response of each reachable master to `GET /v1/watch`: node statuses and published manifest
+    /// versions.
     pub fn watch(&self) -> Vec<WatchResponse> {
         let masters: Vec<_> = self
             .nodes()
@@ -168,5 +169,5 @@ fn health_problem(status: &NodeStatus) -> Option<String> {
 }
 
 fn site() -> SiteName {
-    "here".parse().expect("a name")
+    "here".parse().expect("a valid name")
 }

@@ -58,9 +58,9 @@ fn try_lock(path: &str) -> Option<File> {
 fn clean_up_killed_runs() {
     for entry in fs::read_dir(PROJECTS).expect("the projects directory").flatten() {
         let alive = entry.path().with_extension(ALIVE);
-        let lives = File::open(&alive).is_ok_and(|file| file.try_lock().is_err());
+        let is_in_use = File::open(&alive).is_ok_and(|file| file.try_lock().is_err());
         // Checks the lock first: a test that exits normally removes its directory before it unlocks.
-        if !lives && entry.path().is_dir() {
+        if !is_in_use && entry.path().is_dir() {
             let left = clean_up(&entry.path());
             assert!(left.is_empty(), "failed to remove the leftovers of a killed run: {left:#?}");
             let _ = fs::remove_file(alive);

@@ -25,9 +25,9 @@ impl TestCluster {
         let before = listed();
         let token = self.docker("masters-1", "swarm join-token --quiet manager");
         let path = self.dir().join("stray");
-        fs::write(&path, request(token.trim())).expect("written");
+        fs::write(&path, request(token.trim())).expect("the file is written");
         let address = self.address("masters-1");
-        let asked = Command::new("curl")
+        let curl_output = Command::new("curl")
             .args(["-sS", "--insecure", "--noproxy", "*", "--max-time", "60", "--include"])
             .args(["--no-alpn", "--http2-prior-knowledge"])
             .args(["-H", "content-type: application/grpc", "--data-binary"])
@@ -35,14 +35,14 @@ impl TestCluster {
             .arg(format!("https://{address}:2377/docker.swarmkit.v1.NodeCA/IssueNodeCertificate"))
             .output();
         fs::remove_file(path).expect("removed");
-        assert_eq!(listed(), before + 1, "{asked:?}");
+        assert_eq!(listed(), before + 1, "{curl_output:?}");
     }
 }
 
 /// Encodes an `IssueNodeCertificateRequest` (swarmkit's `api/ca.proto`) in a gRPC frame. Swarmkit creates the
 /// entry before it parses the CSR.
 fn request(token: &str) -> Vec<u8> {
-    let length = |bytes: &[u8]| u8::try_from(bytes.len()).expect("it is short");
+    let length = |bytes: &[u8]| u8::try_from(bytes.len()).expect("the length fits in one byte");
     let field = |number: u8, bytes: &[u8]| [&[number << 3 | 2, length(bytes)], bytes].concat();
     let drained = vec![4 << 3, 2];
     let message = [field(2, b"none"), field(3, token.as_bytes()), drained].concat();

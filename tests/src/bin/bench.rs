@@ -28,13 +28,13 @@ type Measurements = BTreeMap<String, f64>;
 
 fn main() -> Result<(), Error> {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    if let [word, case, size, world @ ..] = args.as_slice()
-        && word == "case"
+    if let [subcommand, case, size, world @ ..] = args.as_slice()
+        && subcommand == "case"
     {
         return run_case(case, size.parse()?, world.first());
     }
-    let goals = report()?;
-    if args.iter().any(|arg| arg == "--check") && !goals {
+    let goals_met = report()?;
+    if args.iter().any(|arg| arg == "--check") && !goals_met {
         return Err("a goal was missed".into());
     }
     Ok(())
@@ -45,16 +45,21 @@ fn report() -> Result<bool, Error> {
     let mut table = Table { met: true };
     let dir = tempfile::tempdir()?;
     report_planning(&mut table, dir.path())?;
-    let (one, ten) = (case("run", 1_000, None)?, case("run", 10_000, None)?);
+    let (thousand, ten_thousand) = (case("run", 1_000, None)?, case("run", 10_000, None)?);
     // Scaling is linear except for two effects: 1,000 nodes fit into the CPU caches, and each burst that
     // probes the provider's rate limit costs one more full plan.
-    for (verb, linear) in [("apply", 20.0), ("destroy", 30.0)] {
-        table.print_row(&format!("{verb} of 1,000 simulated nodes, no latency"), one[verb], "CPU-s", 0.5);
+    for (verb, goal_ratio) in [("apply", 20.0), ("destroy", 30.0)] {
+        table.print_row(
+            &format!("{verb} of 1,000 simulated nodes, no latency"),
+            thousand[verb],
+            "CPU-s",
+            0.5,
+        );
         table.print_row(
             &format!("{verb} of 10,000 nodes, relative to 1,000"),
-            ten[verb] / one[verb],
+            ten_thousand[verb] / thousand[verb],
             "times",
-            linear,
+            goal_ratio,
         );
     }
     for (nodes, goal) in [(50, 1.10), (500, 1.25)] {
@@ -63,9 +68,9 @@ fn report() -> Result<bool, Error> {
             format!("boot of {nodes} nodes: {} s / {} s critical path", boot["taken"], boot["critical"]);
         table.print_row(&label, boot["ratio"], "", goal);
     }
-    let make = case("make", 1_000, None)?;
+    let creation = case("make", 1_000, None)?;
     for (key, bucket) in [("requests", "5 calls, 2/s"), ("machines", "1,000, 2/s")] {
-        let value = |label: &str| make[&format!("{key} {label}")];
+        let value = |label: &str| creation[&format!("{key} {label}")];
         let label = format!("1,000 machines, {bucket}: {:.0} s / {:.0} s", value("taken"), value("bound"));
         table.print_row(&label, value("taken") / value("bound"), "", 1.05);
         let label = format!("  API calls: {} / {} needed", value("calls"), value("needed"));
@@ -171,7 +176,7 @@ fn run_case(name: &str, nodes: u32, world: Option<&String>) -> Result<(), Error>
     Ok(())
 }
 
-/// Five masters, and 49 groups of agents.
+/// A cluster of `nodes` nodes: five masters, and the rest spread over 49 groups of agents.
 fn cluster(nodes: u32) -> Cluster {
     let mut cluster = Cluster::new(stack::stack()).group("masters", Role::Master, 5.min(nodes));
     let rest = nodes.saturating_sub(5);
@@ -209,7 +214,8 @@ fn bench_preview(nodes: u32, path: &Path) -> Result<Measurements, Error> {
     Ok(named(measured))
 }
 
-/// Plans an existing cluster twice: converged, and with the last waves of every node still pending.
+/// Plans an existing cluster twice: once converged, and once with the last components in boot order not yet
+/// enabled on any node.
 fn bench_plan_converged(nodes: u32, path: &Path) -> Result<Measurements, Error> {
     let (bootstrap_nodes, mut observed): (BTreeMap<ComponentName, NodeName>, Observed) =
         serde_json::from_reader(BufReader::new(File::open(path)?))?;
@@ -221,7 +227,7 @@ fn bench_plan_converged(nodes: u32, path: &Path) -> Result<Measurements, Error> 
     let rss = peak_mib()?;
     assert_eq!((converged.progress(), converged.steps.len()), (Progress::Converged, 0));
     for node in observed.nodes.values_mut() {
-        let late = ["pool", "net", "edge"].map(|name| name.parse::<ComponentName>().expect("a name"));
+        let late = ["pool", "net", "edge"].map(|name| name.parse::<ComponentName>().expect("a valid name"));
         node.enabled.retain(|name| !late.contains(name));
         let Some(heartbeat) = &mut node.heartbeat else { continue };
         Arc::make_mut(&mut heartbeat.status).components.retain(|name, _| !late.contains(name));
@@ -229,10 +235,10 @@ fn bench_plan_converged(nodes: u32, path: &Path) -> Result<Measurements, Error> 
         Arc::make_mut(&mut heartbeat.status).content = None;
     }
     let before = cpu()?;
-    let opening = plan(&desired, &observed, now())?;
-    let opening_cpu = cpu()? - before;
-    assert!(opening.steps.len() + 10 > nodes as usize, "{} steps", opening.steps.len());
-    Ok(named([("converged", converged_cpu), ("waves", opening_cpu), ("loaded", loaded), ("rss", rss)]))
+    let pending = plan(&desired, &observed, now())?;
+    let pending_cpu = cpu()? - before;
+    assert!(pending.steps.len() + 10 > nodes as usize, "{} steps", pending.steps.len());
+    Ok(named([("converged", converged_cpu), ("waves", pending_cpu), ("loaded", loaded), ("rss", rss)]))
 }
 
 /// Runs `apply` and `destroy` in a simulated world without latency.
@@ -265,7 +271,7 @@ fn bench_create(machines: u32) -> Measurements {
     let mut measured = Measurements::new();
     for (key, buckets) in [("requests", clouds::ec2()), ("machines", clouds::ec2_machines())] {
         let makespan = makespan::measure(machines, buckets);
-        let bound = makespan.critical.max(makespan.bucket);
+        let bound = makespan.critical.max(makespan.rate_limited);
         let values = [
             ("taken", makespan.taken),
             ("bound", bound),
@@ -286,7 +292,7 @@ fn bench_boot(nodes: u32) -> Measurements {
         let harness = Harness::new(cluster(nodes), settings);
         let begun = harness.world.now();
         let (engine, _canceller) = harness.engine_with_listeners(Vec::new());
-        let outcome = engine.converge(harness.desired()).await.expect("rendered");
+        let outcome = engine.converge(harness.desired()).await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged));
         taken = harness.world.last_change().since(begun);
     });

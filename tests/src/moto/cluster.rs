@@ -51,7 +51,7 @@ fn executable() -> PathBuf {
     let candidates =
         ["dist", "release", "debug"].map(|path| target().join(path).join("castrum-provider-aws"));
     let found = candidates.into_iter().find(|path| path.is_file());
-    found.expect("castrum-provider-aws is built: `make build-aws`, or name it in CASTRUM_PROVIDER_AWS")
+    found.expect("castrum-provider-aws was not found: run `make build-aws`, or set CASTRUM_PROVIDER_AWS")
 }
 
 /// Environment variables that point the provider at the emulator and away from any real account.
@@ -68,7 +68,8 @@ pub fn environment(emulator: &Emulator) -> BTreeMap<&'static str, String> {
     all.map(|(name, value)| (name, value.to_owned())).into()
 }
 
-/// Writes a wrapper script into `dir` that runs the provider against the emulator, with `more` variables.
+/// Writes a wrapper script into `dir` that runs the provider against the emulator, with the extra environment
+/// variables in `more`.
 pub fn write_wrapper(emulator: &Emulator, dir: &Path, more: &[(&str, &str)]) -> PathBuf {
     let environment = environment(emulator);
     let mut environment: BTreeMap<&str, &str> =
@@ -76,11 +77,11 @@ pub fn write_wrapper(emulator: &Emulator, dir: &Path, more: &[(&str, &str)]) -> 
     environment.extend(more.iter().copied());
     let mut text = "#!/bin/sh\n".to_owned();
     for (name, value) in environment {
-        writeln!(text, "export {name}='{value}'").expect("text");
+        writeln!(text, "export {name}='{value}'").expect("writing to a `String` cannot fail");
     }
     // Redirect the provider's log to a file if the test wants to read it.
     text += "[ -z \"$CASTRUM_TEST_LOG\" ] || exec 2>> \"$CASTRUM_TEST_LOG\"\n";
-    writeln!(text, "exec '{}' \"$@\"", executable().display()).expect("text");
+    writeln!(text, "exec '{}' \"$@\"", executable().display()).expect("writing to a `String` cannot fail");
     let path = dir.join("castrum-provider-aws");
     write_executable(&path, &text);
     path
@@ -93,7 +94,7 @@ fn write_executable(path: &Path, text: &str) {
     let mut shell =
         Command::new("sh").args(["-c", script]).arg(path).stdin(Stdio::piped()).spawn().expect("sh runs");
     let mut input = shell.stdin.take().expect("a pipe");
-    input.write_all(text.as_bytes()).expect("it is read");
+    input.write_all(text.as_bytes()).expect("`sh` reads the script");
     drop(input);
     assert!(shell.wait().expect("sh ends").success(), "failed to write `{}`", path.display());
 }
@@ -118,7 +119,7 @@ pub struct MotoCluster {
     pub world: Arc<World>,
     /// The lock file.
     pub project: Arc<MemoryProject>,
-    /// The provider.
+    /// The running `aws` provider process.
     pub cloud: Arc<ProcessProvider>,
     hybrid: Arc<HybridProvider>,
     binary: PathBuf,
@@ -136,7 +137,7 @@ pub struct ClusterSnapshot {
 impl ClusterSnapshot {
     /// Identifies the snapshot, ignoring timestamps.
     pub fn fingerprint(&self) -> (u64, String) {
-        (self.account, format!("{:?} {:?} {:?}", self.lock, self.world.summary(), self.pairs.1))
+        (self.account, format!("{:?} {:?} {:?}", self.lock, self.world.summary(), self.pairs.instance_ids))
     }
 }
 
@@ -200,7 +201,7 @@ impl MotoCluster {
         let capabilities = BTreeMap::from([(site(), self.cloud.capabilities())]);
         let lock = self.project.lock();
         resolve(&self.cluster.blueprint, &self.cluster.stack, &lock, &capabilities)
-            .expect("it can be resolved")
+            .expect("the blueprint resolves")
     }
 
     /// The steps of the current plan, each with its reason.
@@ -208,7 +209,7 @@ impl MotoCluster {
         let (engine, _recorder, _canceller) = self.engine();
         let desired = self.desired();
         let observed = engine.observe(&desired).await;
-        let plan = plan(&desired, &observed, self.world.now()).expect("rendered");
+        let plan = plan(&desired, &observed, self.world.now()).expect("manifests render");
         plan.steps.into_iter().map(|step| (step.id.to_string(), step.reason.to_string())).collect()
     }
 
@@ -228,10 +229,10 @@ impl MotoCluster {
         (engine, recorder, canceller)
     }
 
-    /// One `apply`.
+    /// Runs `apply` on a fresh engine. Returns the outcome and the recorded events.
     pub async fn apply(&self) -> (Outcome, EventRecorder) {
         let (engine, recorder, _canceller) = self.engine();
-        (engine.converge(self.desired()).await.expect("rendered"), recorder)
+        (engine.converge(self.desired()).await.expect("manifests render"), recorder)
     }
 
     /// Repeats `apply` until it converges. Returns the last outcome and the number of runs.
@@ -245,7 +246,7 @@ impl MotoCluster {
         unreachable!("the last run returns")
     }
 
-    /// One `destroy`.
+    /// Runs `destroy` on a fresh engine. Returns the outcome and the recorded events.
     pub async fn destroy(&self) -> (Outcome, EventRecorder) {
         let (engine, recorder, _canceller) = self.engine();
         (engine.destroy().await, recorder)

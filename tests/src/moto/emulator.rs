@@ -33,10 +33,10 @@ pub struct ApiCall {
     /// The API action.
     pub action: String,
     /// The caller's access key.
-    pub who: String,
+    pub access_key: String,
     /// The attempt number, as reported by the caller.
     pub attempt: u32,
-    /// Its client token.
+    /// The idempotency token (`ClientToken`) of the call, if any.
     pub token: Option<String>,
     /// The HTTP status of the response, or `refused`, `lost` or `dropped`.
     pub outcome: Option<Value>,
@@ -56,16 +56,16 @@ pub struct PausedCall {
     pub nth: usize,
     /// The API action.
     pub action: String,
-    /// `before`, `effect` or `answer`.
+    /// The phase of the call: `before` it is executed, after its `effect`, or after its `answer` was sent.
     pub moment: String,
 }
 
 /// A point at which the proxy pauses.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Breakpoint {
-    /// The call, counted from now on.
+    /// The number of the call to pause at. The first call after the breakpoint is set has number 1.
     pub nth: usize,
-    /// `before`, `effect` or `answer`.
+    /// The phase of the call: `before` it is executed, after its `effect`, or after its `answer` was sent.
     pub moment: &'static str,
 }
 
@@ -143,7 +143,7 @@ impl Emulator {
 
     async fn control(&self, method: &str, endpoint: &str, payload: &Value) -> Value {
         let body = if payload.is_null() { String::new() } else { payload.to_string() };
-        let (status, text) = self.send(method, &format!("/_gate/{endpoint}"), "", &body).await;
+        let (status, text) = self.send(method, &format!("/_control/{endpoint}"), "", &body).await;
         assert_eq!(status, 200, "{text}");
         serde_json::from_str(&text).expect("JSON from the proxy")
     }
@@ -163,7 +163,7 @@ impl Emulator {
         self.control("POST", "faults", &faults).await;
     }
 
-    /// Limits, delays and seeds, as `tests/aws/proxy.py` describes them.
+    /// Sets the proxy's quotas, delays and random seed. `tests/aws/proxy.py` lists the keys.
     pub async fn settings(&self, settings: Value) {
         self.control("POST", "settings", &settings).await;
     }
@@ -191,7 +191,7 @@ impl Emulator {
 
     /// Waits up to `seconds` for the proxy to pause, and returns the paused action.
     pub async fn paused_action(&self, seconds: u64) -> Option<String> {
-        let paused = self.control("GET", &format!("held?{seconds}"), &Value::Null).await;
+        let paused = self.control("GET", &format!("paused?{seconds}"), &Value::Null).await;
         paused["action"].as_str().map(str::to_owned)
     }
 
@@ -200,14 +200,14 @@ impl Emulator {
         self.control("POST", "release", &Value::Null).await;
     }
 
-    /// Pauses at every point of every call until [`Self::resume`].
+    /// Pauses the proxy at every phase of every call until [`Self::resume`].
     pub async fn single_step(&self) {
         self.control("POST", "watch", &Value::Null).await;
     }
 
     /// Waits up to `seconds` for the proxy to pause, and returns the paused call.
     pub async fn paused_call(&self, seconds: u64) -> Option<PausedCall> {
-        let paused = self.control("GET", &format!("held?{seconds}"), &Value::Null).await;
+        let paused = self.control("GET", &format!("paused?{seconds}"), &Value::Null).await;
         serde_json::from_value(paused).expect("a paused call or null")
     }
 
@@ -223,8 +223,8 @@ impl Emulator {
     }
 
     /// Restores a snapshot of the account.
-    pub async fn restore(&self, copy: u64) {
-        self.control("POST", "restore", &json!({ "state": copy })).await;
+    pub async fn restore(&self, snapshot: u64) {
+        self.control("POST", "restore", &json!({ "state": snapshot })).await;
     }
 
     /// Dumps all resources of the account, as the API describes them.
@@ -245,8 +245,8 @@ impl Emulator {
             let matching = tags.iter().filter(|tag| tag["key"] == key && tag["value"] == value);
             matching.filter_map(|tag| tag["resourceId"].as_str().map(str::to_owned)).collect()
         };
-        let (of_cluster, of_path) = (with("castrum-cluster", cluster), with("castrum-resource", path));
-        of_cluster.intersection(&of_path).cloned().collect()
+        let (in_cluster, with_path) = (with("castrum-cluster", cluster), with("castrum-resource", path));
+        in_cluster.intersection(&with_path).cloned().collect()
     }
 
     /// Calls an API as another user of the account. Panics if the call fails.
@@ -254,7 +254,7 @@ impl Emulator {
         let version = if service == "ec2" { "2016-11-15" } else { "2015-12-01" };
         let mut form = format!("Action={action}&Version={version}");
         for (name, value) in fields {
-            write!(form, "&{name}={}", escaped(value)).expect("text");
+            write!(form, "&{name}={}", escaped(value)).expect("writing to a `String` cannot fail");
         }
         let headers = format!(
             "Content-Type: application/x-www-form-urlencoded\r\nAuthorization: AWS4-HMAC-SHA256 \
@@ -285,7 +285,7 @@ fn escaped(text: &str) -> String {
         if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
             escaped.push(char::from(byte));
         } else {
-            write!(escaped, "%{byte:02X}").expect("text");
+            write!(escaped, "%{byte:02X}").expect("writing to a `String` cannot fail");
         }
     }
     escaped

@@ -4,8 +4,8 @@ use super::emulator::Emulator;
 
 /// The text of the first XML element with this name.
 fn text(response: &str, element: &str) -> String {
-    let begun = response.split_once(&format!("<{element}>")).map(|(_, rest)| rest);
-    let text = begun.and_then(|rest| rest.split_once('<')).map(|(text, _)| text.to_owned());
+    let after_tag = response.split_once(&format!("<{element}>")).map(|(_, rest)| rest);
+    let text = after_tag.and_then(|rest| rest.split_once('<')).map(|(text, _)| text.to_owned());
     text.unwrap_or_else(|| panic!("no `{element}` in {response}"))
 }
 
@@ -15,11 +15,11 @@ fn text(response: &str, element: &str) -> String {
 pub async fn create_foreign_resources(emulator: &Emulator, cluster: &str) {
     let path = ("castrum-resource", "here/network/nodes");
     let other = [("castrum-cluster", "ffffffffffff"), path];
-    let alike = [("Name", cluster), path];
-    for (number, tags) in [&[][..], &other[..], &alike[..]].into_iter().enumerate() {
-        let own = Owner { emulator, number, tags };
-        let vpc = own.machines().await;
-        own.balancer(&vpc).await;
+    let lookalike = [("Name", cluster), path];
+    for (number, tags) in [&[][..], &other[..], &lookalike[..]].into_iter().enumerate() {
+        let owner = Owner { emulator, number, tags };
+        let (vpc, subnet) = owner.create_network_and_instance().await;
+        owner.create_load_balancer(&vpc, &subnet).await;
     }
 }
 
@@ -41,13 +41,14 @@ impl Owner<'_> {
     }
 
     /// Creates a network with an instance and its related resources. Returns the VPC id and the subnet id.
-    async fn machines(&self) -> (String, String) {
-        let (range, inner) =
+    async fn create_network_and_instance(&self) -> (String, String) {
+        let (range, subnet_range) =
             (format!("172.{}.0.0/16", 20 + self.number), format!("172.{}.1.0/24", 20 + self.number));
         let zone = ("AvailabilityZone", "eu-central-1a");
         let vpc = self.create("CreateVpc", &[("CidrBlock", &range)], "vpcId").await;
-        let subnet =
-            self.create("CreateSubnet", &[("VpcId", &vpc), ("CidrBlock", &inner), zone], "subnetId").await;
+        let subnet = self
+            .create("CreateSubnet", &[("VpcId", &vpc), ("CidrBlock", &subnet_range), zone], "subnetId")
+            .await;
         let fields = [("VpcId", &*vpc), ("GroupName", "theirs"), ("GroupDescription", "of another owner")];
         let group = self.create("CreateSecurityGroup", &fields, "groupId").await;
         let fields = [
@@ -66,7 +67,7 @@ impl Owner<'_> {
         (vpc, subnet)
     }
 
-    async fn balancer(&self, (vpc, subnet): &(String, String)) {
+    async fn create_load_balancer(&self, vpc: &str, subnet: &str) {
         let (service, name) = ("elasticloadbalancing", format!("theirs-{}", self.number));
         let fields = [("Name", &*name), ("Type", "network"), ("Subnets.member.1", subnet)];
         let balancer = self.emulator.call(service, "CreateLoadBalancer", &fields).await;

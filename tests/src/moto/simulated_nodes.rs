@@ -26,14 +26,18 @@ pub struct HybridProvider {
     cloud: Arc<ProcessProvider>,
     world: Arc<World>,
     sim: Sim,
-    /// The request for each machine, even if it got no response.
+    /// The `ensure` request that created each machine, kept even if its response was lost.
     requests: Mutex<BTreeMap<ResourcePath, EnsureRequest>>,
     /// The instance id of each simulated node.
     paired: Mutex<BTreeMap<ResourcePath, String>>,
 }
 
 /// The request and the instance id of each machine.
-pub type MachinePairs = (BTreeMap<ResourcePath, EnsureRequest>, BTreeMap<ResourcePath, String>);
+#[derive(Clone)]
+pub struct MachinePairs {
+    requests: BTreeMap<ResourcePath, EnsureRequest>,
+    pub(super) instance_ids: BTreeMap<ResourcePath, String>,
+}
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -42,7 +46,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl HybridProvider {
     /// Simulates nodes in `world` for the machines that `cloud` creates.
     pub fn new(cloud: Arc<ProcessProvider>, world: &Arc<World>) -> Self {
-        let sim = Sim::with(world, site(), Settings::instant()).expect("a world without a file");
+        let sim =
+            Sim::with(world, site(), Settings::instant()).expect("the simulator has no state file to load");
         let world = Arc::clone(world);
         Self { cloud, world, sim, requests: Mutex::default(), paired: Mutex::default() }
     }
@@ -53,19 +58,15 @@ impl HybridProvider {
         Self::from_pairs(cloud, &self.world, self.pairs())
     }
 
-    /// Creates a provider from saved pairs.
-    pub fn from_pairs(
-        cloud: Arc<ProcessProvider>,
-        world: &Arc<World>,
-        (requests, paired): MachinePairs,
-    ) -> Self {
-        let (requests, paired) = (Mutex::new(requests), Mutex::new(paired));
+    /// Creates a provider whose machines are already paired with simulated nodes, as saved in `pairs`.
+    pub fn from_pairs(cloud: Arc<ProcessProvider>, world: &Arc<World>, pairs: MachinePairs) -> Self {
+        let (requests, paired) = (Mutex::new(pairs.requests), Mutex::new(pairs.instance_ids));
         Self { requests, paired, ..Self::new(cloud, world) }
     }
 
     /// The current pairs of machines and nodes.
     pub fn pairs(&self) -> MachinePairs {
-        (lock(&self.requests).clone(), lock(&self.paired).clone())
+        MachinePairs { requests: lock(&self.requests).clone(), instance_ids: lock(&self.paired).clone() }
     }
 
     /// Creates or updates the simulated node to match its machine.
@@ -86,14 +87,14 @@ impl HybridProvider {
             .remove(&observed_resource.path)
             .and_then(|observed_resource| observed_resource.machine);
         if let (Some(machine), Some(node)) = (&mut observed_resource.machine, node) {
-            // The engine uses the clock of the simulated world.
+            // Report the simulated creation time, because the engine uses the simulated clock.
             machine.created_at = node.created_at;
-            let power = self.sim.power().expect("it has power control");
+            let power = self.sim.power().expect("the provider supports power control");
             if machine.power == PowerState::Off && node.power != PowerState::Off {
-                power.set(&observed_resource.path, PowerState::Off).await.expect("it is there");
+                power.set(&observed_resource.path, PowerState::Off).await.expect("the simulated node exists");
             }
             if machine.power == PowerState::On && node.power == PowerState::Off {
-                power.set(&observed_resource.path, PowerState::On).await.expect("it is there");
+                power.set(&observed_resource.path, PowerState::On).await.expect("the simulated node exists");
             }
         }
     }

@@ -8,28 +8,28 @@ use super::scenario::{Fault, InjectedNodeFault, ScenarioStep};
 /// Counts what the simulation exercised.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Scenarios.
+    /// The number of scenarios run.
     pub scenarios: u64,
-    /// Scenario steps.
+    /// The number of scenario steps run.
     pub steps: u64,
     /// Engine runs, including killed ones.
     pub runs: u64,
-    /// Killed runs.
+    /// Engine runs that the scenario killed.
     pub kills: u64,
     /// Runs in which the operator retried a rolled-back change.
     pub retries: u64,
-    /// Nodes that were rolled back with their batch.
+    /// Nodes that were rolled back because another node in their rollout batch failed.
     pub batch_rollbacks: u64,
-    /// Faults of each kind.
+    /// The number of injected faults, by kind.
     pub faults: BTreeMap<&'static str, u64>,
     /// Processes that a change restarted.
     pub restarts: u64,
     /// The most masters that a rollout took down at once.
     pub masters_down: usize,
-    /// The most other nodes that a rollout took down at once.
+    /// The most non-master nodes that a rollout took down at once.
     pub workers_down: usize,
     /// Events in the simulated world.
-    pub happenings: u64,
+    pub events: u64,
 }
 
 impl Counters {
@@ -58,7 +58,7 @@ impl Counters {
         self.restarts += other.restarts;
         self.masters_down = self.masters_down.max(other.masters_down);
         self.workers_down = self.workers_down.max(other.workers_down);
-        self.happenings += other.happenings;
+        self.events += other.events;
     }
 }
 
@@ -89,13 +89,13 @@ fn fault_label(fault: &Fault) -> &'static str {
 impl fmt::Display for Counters {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { scenarios, steps, runs, kills, retries, restarts, masters_down, workers_down, .. } = self;
-        let events = self.happenings;
+        let events = self.events;
         writeln!(
             f,
             "{scenarios} scenarios with {steps} steps: {runs} runs ({kills} killed, {retries} retries), \
              {events} events"
         )?;
-        let most = format!("{masters_down} masters, {workers_down} others");
+        let most = format!("{masters_down} masters, {workers_down} agents");
         writeln!(
             f,
             "{restarts} restarts caused by changes; most nodes taken down at once by a rollout: {most}"

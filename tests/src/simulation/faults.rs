@@ -19,7 +19,7 @@ pub(super) fn faulty_settings(base: &Settings, step: &ScenarioStep) -> Settings 
             Fault::BreaksOneNode(node, level) => {
                 let breaks_with = [format!("level = {level}\nnode = {node}\n")].into();
                 let broken = ComponentBehavior { breaks_with, ..base.component.clone() };
-                components.insert("runtime".parse().expect("a name"), broken);
+                components.insert("runtime".parse().expect("a valid name"), broken);
             }
             Fault::CliDiskFull(..) | Fault::CliClockSkew(_) | Fault::Node(..) => {}
         }

@@ -14,41 +14,44 @@ use crate::assertions::converged_summary;
 impl ScenarioRunner {
     /// Checks the final state of a step whose last run had no faults.
     pub(super) async fn check_final_state(&mut self, command: &ScenarioCommand) {
-        let audit = self.rig.world.audit();
+        let audit = self.harness.world.audit();
         if !audit.duplicates.is_empty() {
-            self.watch.violation("no duplicate resources", format!("{:?}", audit.duplicates));
+            self.checker.violation("no duplicate resources", format!("{:?}", audit.duplicates));
         }
         if *command == ScenarioCommand::Destroy {
             if (audit.resources, audit.agents) != (0, 0) {
-                self.watch
-                    .violation("destroy removes all resources", format!("{:?}", self.rig.world.resources()));
+                self.checker.violation(
+                    "destroy removes all resources",
+                    format!("{:?}", self.harness.world.resources()),
+                );
             }
             return;
         }
         self.check_bootstrap();
         self.check_converged();
         self.check_nothing_in_progress();
-        let before = self.rig.world.events().len();
+        let before = self.harness.world.events().len();
         let Run { ended, events, .. } = self.run(&ScenarioCommand::Reapply, None, 0).await;
         let again: Vec<_> = events.iter().filter_map(started).collect();
-        let changed = &self.rig.world.events()[before..];
+        let changed = &self.harness.world.events()[before..];
         if !again.is_empty() || !changed.is_empty() {
-            self.watch.violation("a second apply is a no-op", format!("{again:?} {changed:?}"));
+            self.checker.violation("a second apply is a no-op", format!("{again:?} {changed:?}"));
         }
         if !matches!(ended, RunEnd::Finished(outcome) if outcome.progress == Some(Progress::Converged)) {
-            self.watch.violation("apply converges", "the second apply did not converge");
+            self.checker.violation("apply converges", "the second apply did not converge");
         }
-        self.cursor.happenings = self.rig.world.events().len();
-        self.watch.tally.runs += 1;
+        self.cursor.events = self.harness.world.events().len();
+        self.checker.counters.runs += 1;
     }
 
     fn check_bootstrap(&mut self) {
-        let state = self.rig.project.lock().state;
+        let state = self.harness.project.lock().state;
         let (pinned, member_lists) = (state.bootstrap_nodes(), state.members());
         // A bootstrap node that left is replaced in the lock file by a node that did not bootstrap the
         // component.
         let is_original_member = |node: &NodeName| {
-            // After a restore, every member counts as an original member.
+            // A restore bootstraps components again, so the recorded origin of a member is not checked
+            // afterwards.
             !self.restored
                 && member_lists.values().any(|member_list| {
                     member_list
@@ -57,60 +60,63 @@ impl ScenarioRunner {
                         .is_some_and(|member| member.origin == MemberOrigin::Bootstrap)
                 })
         };
-        for (component, bootstrap_nodes) in self.rig.world.bootstrap_nodes() {
+        for (component, bootstrap_nodes) in self.harness.world.bootstrap_nodes() {
             if bootstrap_nodes.len() > 1 {
-                self.watch.violation(
+                self.checker.violation(
                     "each component is bootstrapped once",
-                    format!("{component} by {bootstrap_nodes:?}"),
+                    format!("{component} was bootstrapped by {bootstrap_nodes:?}"),
                 );
             } else if bootstrap_nodes.first() != pinned.get(&component)
                 && bootstrap_nodes.iter().all(is_original_member)
             {
-                let detail =
-                    format!("{component} by {bootstrap_nodes:?}, but {:?} is pinned", pinned.get(&component));
-                self.watch.violation("bootstrap nodes are pinned", detail);
+                let detail = format!(
+                    "{component} was bootstrapped by {bootstrap_nodes:?}, but {:?} is in the lock file",
+                    pinned.get(&component)
+                );
+                self.checker.violation("bootstrap nodes are recorded in the lock file", detail);
             }
         }
     }
 
     /// Checks that no membership change, key rotation, replacement or restore is still in progress.
     fn check_nothing_in_progress(&mut self) {
-        let (lock, keys) = (self.rig.project.lock(), self.rig.project.keys());
-        self.watch.check_final_members(&self.rig.desired(), lock.state.members());
+        let (lock, keys) = (self.harness.project.lock(), self.harness.project.keys());
+        self.checker.check_final_members(&self.harness.desired(), lock.state.members());
         if keys.stage != RotationStage::Steady {
-            self.watch.violation("key rotations finish", format!("still in stage `{}`", keys.stage.as_str()));
+            self.checker
+                .violation("key rotations finish", format!("still in stage `{}`", keys.stage.as_str()));
         }
         if !lock.state.replaced_nodes().is_empty() {
-            self.watch.violation("replacements finish", format!("{:?}", lock.state.replaced_nodes()));
+            self.checker.violation("replacements finish", format!("{:?}", lock.state.replaced_nodes()));
         }
         if !lock.state.restores().is_empty() {
-            self.watch.violation("restores finish", format!("{:?}", lock.state.restores()));
+            self.checker.violation("restores finish", format!("{:?}", lock.state.restores()));
         }
     }
 
     /// Checks that everything declared exists and is healthy, and that nothing else exists.
     fn check_converged(&mut self) {
-        let (harness, desired) = (&self.rig, self.rig.desired());
+        let (harness, desired) = (&self.harness, self.harness.desired());
         let (actual, expected) = (harness.world.summary(), converged_summary(harness));
         if let Some((node, lines)) = expected.iter().find(|(node, lines)| actual.get(*node) != Some(lines)) {
             let detail = format!("{node} is {:?}, expected {lines:?}", actual.get(node));
-            return self.watch.violation("all declared nodes are healthy", detail);
+            return self.checker.violation("all declared nodes are healthy", detail);
         }
-        if let Some(detail) = self.watch.availability_mismatch(&desired) {
-            return self.watch.violation("nodes have their desired availability", detail);
+        if let Some(detail) = self.checker.availability_mismatch(&desired) {
+            return self.checker.violation("nodes have their desired availability", detail);
         }
         let declared: BTreeSet<_> = desired.resources.keys().cloned().collect();
         let exist = harness.world.resources();
         if exist != declared {
             let other: Vec<_> = exist.symmetric_difference(&declared).map(ToString::to_string).collect();
-            return self.watch.violation("no resource is orphaned or missing", format!("{other:?}"));
+            return self.checker.violation("no resource is orphaned or missing", format!("{other:?}"));
         }
         for (node, installed) in harness.world.installed_components() {
             let desired_components = &desired.role_components[&desired.nodes[&node].role];
             let other: Vec<_> = installed.iter().filter(|name| !desired_components.contains(name)).collect();
             if !other.is_empty() {
                 return self
-                    .watch
+                    .checker
                     .violation("removed components are uninstalled", format!("{other:?} on {node}"));
             }
         }

@@ -42,8 +42,8 @@ pub(super) struct InvariantChecker {
     nodes: BTreeMap<NodeName, TrackedNode>,
     members: members::Members,
     trust: trust::TrustState,
-    pub(super) findings: Vec<InvariantViolation>,
-    pub(super) tally: Counters,
+    pub(super) violations: Vec<InvariantViolation>,
+    pub(super) counters: Counters,
 }
 
 /// The facts about the current scenario step that the invariants depend on.
@@ -81,7 +81,7 @@ const OBSERVATION_AGE_MS: u64 = 5_000;
 
 impl InvariantChecker {
     pub(super) fn violation(&mut self, rule: &'static str, detail: impl Into<String>) {
-        self.findings.push(InvariantViolation { rule, detail: detail.into() });
+        self.violations.push(InvariantViolation { rule, detail: detail.into() });
     }
 
     /// Finds a declared node that has been down for so long that the CLI must have noticed, given
@@ -94,37 +94,37 @@ impl InvariantChecker {
     ) -> Option<&'a NodeName> {
         let known_at = known_before(desired, now);
         let observed_at = Timestamp(now.0.saturating_sub(stale_ms.saturating_add(OBSERVATION_AGE_MS)));
-        let wrong = |(name, node): &(&NodeName, &DesiredNode)| {
+        let is_known_down = |(name, node): &(&NodeName, &DesiredNode)| {
             let Some(tracked) = self.nodes.get(*name) else { return false };
             let unreachable = tracked.off_since.is_none() && !tracked.is_reachable(node.role);
             tracked.impaired_since.is_some_and(|since| unreachable && since < known_at)
                 || tracked.off_since.is_some_and(|since| since < observed_at)
         };
-        desired.nodes.iter().find(wrong).map(|(name, _)| name)
+        desired.nodes.iter().find(is_known_down).map(|(name, _)| name)
     }
 
     /// Describes a declared node whose availability differs from the desired one.
     pub(super) fn availability_mismatch(&self, desired: &Desired) -> Option<String> {
-        let wants = |node: &NodeName| {
+        let desired_availability = |node: &NodeName| {
             desired.state.cordons().get(node).map_or_else(Default::default, |it| it.desired)
         };
         let mut workers = desired.nodes.iter().filter(|(_, node)| node.role != Role::Master);
         workers.find_map(|(name, _)| {
-            let (actual, expected) = (self.nodes.get(name)?.availability, wants(name));
+            let (actual, expected) = (self.nodes.get(name)?.availability, desired_availability(name));
             (actual != expected).then(|| format!("{name} is {actual}, expected {expected}"))
         })
     }
 
     /// Processes the next event.
     pub(super) fn on_event(&mut self, context: &StepContext<'_>, event: &SimEvent) {
-        self.tally.happenings += 1;
-        let SimEvent { at, node, kind: what } = event;
+        self.counters.events += 1;
+        let SimEvent { at, node, kind } = event;
         let tracked = self.nodes.entry(node.clone()).or_default();
-        tracked.update(*at, what);
-        match what {
+        tracked.update(*at, kind);
+        match kind {
             SimEventKind::Created => {
-                // The masters still hold the previous machine's manifest, which does not apply to the new
-                // machine.
+                // Reset the node's state, except for the last published manifest, which the masters still
+                // hold although it does not apply to the new machine.
                 let published = std::mem::take(tracked).published;
                 (tracked.published, tracked.last_impaired) = (published, *at);
                 self.check_not_a_member(node);
@@ -141,13 +141,13 @@ impl InvariantChecker {
                 }
             }
             SimEventKind::Published(generation, components) => {
-                self.on_published(context, (node, *at), *generation, components);
+                self.on_published(context, node, *at, *generation, components);
             }
             SimEventKind::PublishedForOtherMachine(generation) => {
                 let before = std::mem::replace(&mut tracked.published.0, *generation);
                 self.check_generation(node, before, *generation);
             }
-            SimEventKind::ManifestAccepted(generation) => self.on_accepted((node, *at), *generation),
+            SimEventKind::ManifestAccepted(generation) => self.on_accepted(node, *at, *generation),
             SimEventKind::Restarting(component, before, next) => {
                 if before.as_ref() == Some(next) {
                     self.violation("no restart without a change", format!("{component} on {node}"));
@@ -163,7 +163,7 @@ impl InvariantChecker {
             {
                 tracked.recover(*at);
             }
-            SimEventKind::Decommissioned(leave) if *leave > DecommissionStep::Cordon => {
+            SimEventKind::Decommissioned(stage) if *stage > DecommissionStep::Cordon => {
                 tracked.joined.clear();
             }
             SimEventKind::Joined(component, JoinMode::Joined) => {
@@ -172,8 +172,8 @@ impl InvariantChecker {
                     self.violation("bootstrap precedes join", format!("{node} joined {component}"));
                 }
             }
-            SimEventKind::MembersChanged(component, what, member, address) => {
-                self.on_member_operation(context, (node, component), (*what, &(member.clone(), *address)));
+            SimEventKind::MembersChanged(component, change, member, address) => {
+                self.on_member_operation(context, node, component, *change, &(member.clone(), *address));
             }
             // During a restore, a join may fail and be retried until another node has bootstrapped from the
             // backup.
@@ -200,40 +200,47 @@ impl InvariantChecker {
     fn on_published(
         &mut self,
         context: &StepContext<'_>,
-        (node, at): (&NodeName, Timestamp),
+        node: &NodeName,
+        at: Timestamp,
         generation: u64,
         components: &[ComponentName],
     ) {
         let tracked = &self.nodes[node];
-        let (before, opened) = (tracked.published.0, tracked.opened.clone());
+        let (before, enabled) = (tracked.published.0, tracked.enabled.clone());
         self.check_generation(node, before, generation);
         self.trust.on_signed(node, generation);
-        for component in components.iter().filter(|component| !opened.contains(*component)) {
+        for component in components.iter().filter(|component| !enabled.contains(*component)) {
             if let Some(required) = self.unmet_dependency(context.desired, node, component) {
                 self.violation(
-                    "waves follow dependency order",
+                    "components are enabled in dependency order",
                     format!("{component} was enabled on {node} before {required}"),
                 );
             }
         }
         let tracked = self.nodes.get_mut(node).expect("the node is tracked");
         tracked.published = (generation, at);
-        tracked.opened = components.iter().cloned().collect();
+        tracked.enabled = components.iter().cloned().collect();
     }
 
-    fn on_accepted(&mut self, (node, at): (&NodeName, Timestamp), generation: u64) {
+    fn on_accepted(&mut self, node: &NodeName, at: Timestamp, generation: u64) {
         let tracked = self.nodes.get_mut(node).expect("the node is tracked");
         let before = std::mem::replace(&mut tracked.accepted_generation, generation);
         tracked.accepted_late_at = (tracked.last_impaired >= tracked.published.1).then_some(at);
         if before >= generation {
-            self.violation("generations increase", format!("{node} went from {before} to {generation}"));
+            self.violation(
+                "generations increase",
+                format!("{node} accepted generation {generation} after {before}"),
+            );
         }
         self.check_signature(node, generation);
     }
 
     fn check_generation(&mut self, node: &NodeName, before: u64, generation: u64) {
         if before >= generation {
-            self.violation("generations increase", format!("{node} was given {generation} after {before}"));
+            self.violation(
+                "generations increase",
+                format!("{node} was sent generation {generation} after {before}"),
+            );
         }
     }
 
@@ -311,17 +318,17 @@ impl InvariantChecker {
     /// Checks the disruption limits when a change restarts a component.
     fn check_restart(&mut self, context: &StepContext<'_>, node: &NodeName, component: &ComponentName) {
         let Some(role) = context.desired.nodes.get(node).map(|node| node.role) else { return };
-        self.tally.restarts += 1;
+        self.counters.restarts += 1;
         let tracked = self.nodes.get_mut(node).expect("the node is tracked");
         if !tracked.healthy.remove(component) {
             return;
         }
         if !tracked.is_undisturbed() {
-            // A master that missed its turn must not apply its change while other masters are known to be
-            // down.
+            // A master that accepts its manifest late, because of a fault, must not restart while other
+            // masters are known to be down.
             if let Some(at) = tracked.accepted_late_at.filter(|_| role == Role::Master && !context.has_kills)
             {
-                self.check_quorum(context, (node, at), component);
+                self.check_quorum(context, node, at, component);
             }
             return;
         }
@@ -335,18 +342,21 @@ impl InvariantChecker {
         let (masters, others): (Vec<NodeName>, Vec<NodeName>) = self.down().partition(is_master);
         let counts = (masters.len(), others.len());
         if role == Role::Master {
-            self.tally.masters_down = self.tally.masters_down.max(counts.0);
+            self.counters.masters_down = self.counters.masters_down.max(counts.0);
             if counts.0 > context.cli_count {
                 let names: Vec<&str> = masters.iter().map(NodeName::as_str).collect();
                 self.violation("masters are changed one at a time", names.join(", "));
             }
-            self.check_quorum(context, (node, published), component);
+            self.check_quorum(context, node, published, component);
             return;
         }
-        self.tally.workers_down = self.tally.workers_down.max(counts.1);
+        self.counters.workers_down = self.counters.workers_down.max(counts.1);
         let limit = context.desired.limits.max_unavailable as usize * context.cli_count;
         if counts.1 > limit {
-            self.violation("unavailable nodes stay within the limit", format!("{} of {limit}", counts.1));
+            self.violation(
+                "unavailable nodes stay within the limit",
+                format!("{} nodes are down, but the limit is {limit}", counts.1),
+            );
         }
         self.check_drained(context, node, component);
         self.check_zone(context, node, &others);
@@ -356,27 +366,33 @@ impl InvariantChecker {
     /// Checks that a node is drained before a component that hosts workload restarts.
     fn check_drained(&mut self, context: &StepContext<'_>, node: &NodeName, component: &ComponentName) {
         let (renderer, tracked) = (&context.desired.renderer, &self.nodes[node]);
-        let busy =
+        let hosts_workload =
             |name: &&ComponentName| renderer.has_availability(name) && depends_on(renderer, name, component);
-        let member =
-            tracked.joined.iter().find(busy).filter(|_| tracked.availability != Availability::Drained);
+        let member = tracked
+            .joined
+            .iter()
+            .find(hosts_workload)
+            .filter(|_| tracked.availability != Availability::Drained);
         if let Some(member) = member {
-            let detail = format!("{component} on {node}, which runs workload of {member}");
+            let detail = format!("{component} restarted on {node} while the node ran workload of {member}");
             self.violation("nodes are drained before a restart", detail);
         }
     }
 
     /// Checks that a rollout does not take down all nodes of a group in one zone, if there are several.
     fn check_zone(&mut self, context: &StepContext<'_>, node: &NodeName, down: &[NodeName]) {
-        let part = |name: &NodeName| {
+        let group_and_zone = |name: &NodeName| {
             let node = context.desired.nodes.get(name)?;
             Some((&node.group, context.desired.zone_of(node)?))
         };
-        let Some(own) = part(node) else { return };
-        let all = context.desired.nodes.keys().filter(|name| part(name) == Some(own)).count();
-        let down = down.iter().filter(|name| part(name) == Some(own)).count();
+        let Some(own) = group_and_zone(node) else { return };
+        let all = context.desired.nodes.keys().filter(|name| group_and_zone(name) == Some(own)).count();
+        let down = down.iter().filter(|name| group_and_zone(name) == Some(own)).count();
         if all > 1 && down == all && context.cli_count == 1 {
-            self.violation("no zone loses a whole group", format!("{all} of {} in {}", own.0, own.1));
+            self.violation(
+                "no zone loses a whole group",
+                format!("all {all} nodes of group {} in zone {} are down", own.0, own.1),
+            );
         }
     }
 
@@ -390,8 +406,8 @@ impl InvariantChecker {
             declared.get(*name).is_some_and(|it| it.role == role && (is_public || it.group == *group))
         };
         let (all, down) = (declared.keys().filter(counts).count(), down.iter().filter(counts).count());
-        let least = if is_public { context.desired.limits.min_public_agents(all) } else { all / 2 }.max(1);
-        if all > 1 && context.cli_count == 1 && all - down < least + usize::from(down > 1) {
+        let minimum = if is_public { context.desired.limits.min_public_agents(all) } else { all / 2 }.max(1);
+        if all > 1 && context.cli_count == 1 && all - down < minimum + usize::from(down > 1) {
             self.violation(
                 "enough nodes keep serving",
                 format!("{down} of {all} nodes in the pool of {node} are down"),
@@ -419,7 +435,8 @@ impl InvariantChecker {
     fn check_quorum(
         &mut self,
         context: &StepContext<'_>,
-        (node, published): (&NodeName, Timestamp),
+        node: &NodeName,
+        published: Timestamp,
         component: &ComponentName,
     ) {
         if !context.desired.renderer.is_quorum(component) {
@@ -433,7 +450,7 @@ impl InvariantChecker {
         if others + 1 >= majority && others < majority && all > 2 {
             self.violation(
                 "rollouts never break quorum",
-                format!("{component} on {node}: {others} of {all} are left"),
+                format!("restarting {component} on {node} leaves {others} of {all} voters serving"),
             );
         }
     }
@@ -458,9 +475,9 @@ fn masters(desired: &Desired) -> impl Iterator<Item = &NodeName> {
 /// Whether all enabled components of a node are healthy again.
 fn has_recovered(context: &StepContext<'_>, node: &NodeName, tracked: &TrackedNode) -> bool {
     let Some(role) = context.desired.nodes.get(node).map(|node| node.role) else { return true };
-    let with_process = |name: &&ComponentName| tracked.opened.contains(*name);
+    let is_enabled = |name: &&ComponentName| tracked.enabled.contains(*name);
     context.desired.role_components[&role]
         .iter()
-        .filter(with_process)
+        .filter(is_enabled)
         .all(|name| tracked.healthy.contains(name))
 }

@@ -10,7 +10,7 @@ impl SeededRng {
         Self(seed)
     }
 
-    /// splitmix64.
+    /// Returns the next number of the `SplitMix64` sequence.
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;

@@ -12,7 +12,7 @@ use castrum_model::names::{ComponentName, Digest, NodeName, ResourceKind, Timest
 use castrum_planner::desired::Desired;
 use castrum_planner::event::{Event, EventKind};
 use castrum_planner::lock::{Lock, PendingRestore, StateChange};
-use castrum_planner::plan::{Blocked, Condition as Open, FailureArea, Progress, StepId, StepReason};
+use castrum_planner::plan::{Blocked, Condition, FailureArea, Progress, StepId, StepReason};
 use castrum_provider::Clock;
 use castrum_provider_sim::{ComponentBehavior, SimEvent};
 use futures_util::future::join_all;
@@ -32,13 +32,13 @@ use crate::state::StateFixture as _;
 #[derive(Debug, Clone, PartialEq)]
 pub struct ScenarioReport {
     /// The violated invariants.
-    pub findings: Vec<InvariantViolation>,
+    pub violations: Vec<InvariantViolation>,
     /// Statistics of the scenario.
-    pub tally: Counters,
+    pub counters: Counters,
     /// A human-readable log of the steps and their outcomes.
     pub log: Vec<String>,
     /// All events in the simulated world.
-    pub happenings: Vec<SimEvent>,
+    pub events: Vec<SimEvent>,
 }
 
 /// Runs a scenario to its end, or to the first step that violates an invariant.
@@ -48,7 +48,7 @@ pub fn run_scenario(scenario: &Scenario) -> ScenarioReport {
         let mut runner = ScenarioRunner::new(scenario);
         for step in &scenario.steps {
             Box::pin(runner.run_step(step)).await;
-            if !runner.watch.findings.is_empty() {
+            if !runner.checker.violations.is_empty() {
                 break;
             }
         }
@@ -57,9 +57,9 @@ pub fn run_scenario(scenario: &Scenario) -> ScenarioReport {
 }
 
 pub(super) struct ScenarioRunner {
-    pub(super) rig: Harness,
+    pub(super) harness: Harness,
     scenario: Scenario,
-    pub(super) watch: InvariantChecker,
+    pub(super) checker: InvariantChecker,
     log: Vec<String>,
     pub(super) cursor: HistoryCursor,
     /// Whether a backup has been restored.
@@ -69,7 +69,7 @@ pub(super) struct ScenarioRunner {
 /// How many entries of each history the checker has processed.
 #[derive(Default)]
 pub(super) struct HistoryCursor {
-    pub(super) happenings: usize,
+    pub(super) events: usize,
     pub(super) member_lists: usize,
     pub(super) stages: usize,
 }
@@ -83,7 +83,7 @@ const PAUSE_MS: u64 = 3_000;
 /// How often the same step may start in a fault-free run.
 const MAX_STEP_STARTS: usize = 3;
 
-/// A run, and when it ended.
+/// The result of one engine run: how and when it ended, and its events.
 pub(super) struct Run {
     pub(super) ended: RunEnd,
     pub(super) events: Vec<Event>,
@@ -106,43 +106,44 @@ impl ScenarioRunner {
         harness.world.record();
         harness.project.track_keys(&harness.world);
         let (checker, log, cursor) = (InvariantChecker::default(), Vec::new(), HistoryCursor::default());
-        Self { rig: harness, scenario: scenario.clone(), watch: checker, log, cursor, restored: false }
+        Self { harness, scenario: scenario.clone(), checker, log, cursor, restored: false }
     }
 
     fn into_report(mut self) -> ScenarioReport {
-        self.watch.tally.scenarios = 1;
-        let events = self.rig.world.events();
+        self.checker.counters.scenarios = 1;
+        let events = self.harness.world.events();
         ScenarioReport {
-            findings: self.watch.findings,
-            tally: self.watch.tally,
+            violations: self.checker.violations,
+            counters: self.checker.counters,
             log: self.log,
-            happenings: events,
+            events,
         }
     }
 
-    async fn run_step(&mut self, act: &ScenarioStep) {
-        self.watch.tally.count_step(act);
-        self.log.push(format!("{act:?}"));
-        self.prepare(&act.command);
-        self.restored |= matches!(act.command, ScenarioCommand::Recover(_));
-        let fault_free = act.faults.is_empty() && act.kills.is_empty() && act.concurrent_after_ms.is_none();
+    async fn run_step(&mut self, step: &ScenarioStep) {
+        self.checker.counters.count_step(step);
+        self.log.push(format!("{step:?}"));
+        self.prepare(&step.command);
+        self.restored |= matches!(step.command, ScenarioCommand::Recover(_));
+        let fault_free =
+            step.faults.is_empty() && step.kills.is_empty() && step.concurrent_after_ms.is_none();
         if fault_free {
-            let run = self.run(&act.command, None, 0).await;
-            self.check_run((act, fault_free), run);
+            let run = self.run(&step.command, None, 0).await;
+            self.check_run(step, fault_free, run);
         } else {
-            Box::pin(self.run_with_faults(act)).await;
+            Box::pin(self.run_with_faults(step)).await;
             self.clear_faults().await;
-            let run = self.run(&act.command, None, 0).await;
-            let retry_desired = self.retry(act, &run);
-            self.check_run((act, fault_free), run);
+            let run = self.run(&step.command, None, 0).await;
+            let retry_desired = self.retry(step, &run);
+            self.check_run(step, fault_free, run);
             if let Some(desired) = retry_desired {
-                self.watch.tally.retries += 1;
-                let run = self.run_for(&act.command, desired, (None, 0)).await;
-                self.check_run((act, fault_free), run);
+                self.checker.counters.retries += 1;
+                let run = self.run_for(&step.command, desired, None, 0).await;
+                self.check_run(step, fault_free, run);
             }
         }
-        if self.watch.findings.is_empty() {
-            self.check_final_state(&act.command).await;
+        if self.checker.violations.is_empty() {
+            self.check_final_state(&step.command).await;
         }
     }
 
@@ -150,25 +151,26 @@ impl ScenarioRunner {
     /// rolled-back change.
     fn retry(&self, step: &ScenarioStep, run: &Run) -> Option<Desired> {
         let RunEnd::Finished(outcome) = &run.ended else { return None };
-        let rolled_back = |blocked: &Blocked| matches!(blocked.condition, Open::RolledBack { .. });
+        let rolled_back = |blocked: &Blocked| matches!(blocked.condition, Condition::RolledBack { .. });
         let due = !step.faults.is_empty() && outcome.plan.blocked.iter().any(rolled_back);
-        due.then(|| self.rig.desired().with_retries(&outcome.observed))
+        due.then(|| self.harness.desired().with_retries(&outcome.observed))
     }
 
     /// Edits the blueprint, the lock file or the simulated world as `command` requires.
     fn prepare(&mut self, command: &ScenarioCommand) {
-        let (cluster, original, now) = (&mut self.rig.cluster, &self.scenario.cluster, self.rig.world.now());
+        let (cluster, original, now) =
+            (&mut self.harness.cluster, &self.scenario.cluster, self.harness.world.now());
         match command {
             ScenarioCommand::Configure(component, setting, value) => {
                 let settings = cluster.blueprint.stack.settings.entry((*component).to_owned()).or_default();
                 settings.insert((*setting).to_owned(), json!(value));
             }
             ScenarioCommand::Upgrade(component) => {
-                let name: ComponentName = component.parse().expect("a name");
-                self.rig.project.change(|lock| {
+                let name: ComponentName = component.parse().expect("a valid name");
+                self.harness.project.change(|lock| {
                     let bundle =
                         lock.pins.components.get_mut(&name).and_then(|locked| locked.bundle.as_mut());
-                    let bundle = bundle.expect("it has a bundle");
+                    let bundle = bundle.expect("the component has a bundle");
                     let digest = Digest::of(bundle.digest.as_str().as_bytes());
                     *bundle = Blob { digest, size: bundle.size };
                 });
@@ -186,32 +188,32 @@ impl ScenarioRunner {
             ScenarioCommand::Rename(former, name) => {
                 let groups = &mut cluster.blueprint.groups;
                 let group = groups.remove(*former).expect("a group");
-                groups.insert(name.parse().expect("a name"), group);
+                groups.insert(name.parse().expect("a valid name"), group);
             }
-            ScenarioCommand::SetAvailability(node, want) => {
-                self.rig.project.change(|lock| set_availability(lock, node, *want, now));
+            ScenarioCommand::SetAvailability(node, availability) => {
+                self.harness.project.change(|lock| set_availability(lock, node, *availability, now));
             }
             ScenarioCommand::Recover(component) => {
-                self.rig.project.change(|lock| recover(lock, component, now));
+                self.harness.project.change(|lock| begin_restore(lock, component, now));
             }
-            ScenarioCommand::Lose(node) => self.rig.world.lose(node),
+            ScenarioCommand::Lose(node) => self.harness.world.lose(node),
             ScenarioCommand::Replace(node) => {
-                self.rig.project.change(|lock| lock.state.request_replacement(node));
+                self.harness.project.change(|lock| lock.state.request_replacement(node));
             }
-            ScenarioCommand::Rotate => self.rig.project.change_keys(begin_rotation),
+            ScenarioCommand::Rotate => self.harness.project.change_keys(begin_rotation),
             ScenarioCommand::Install | ScenarioCommand::Reapply | ScenarioCommand::Destroy => {}
         }
     }
 
     /// Runs a step with its faults, kills and concurrent CLI.
     async fn run_with_faults(&mut self, step: &ScenarioStep) {
-        self.rig.set_settings(faulty_settings(&self.scenario.settings, step));
+        self.harness.set_settings(faulty_settings(&self.scenario.settings, step));
         let clock_ms = step.faults.iter().find_map(|fault| match fault {
             Fault::CliClockSkew(ahead) => Some(*ahead),
             _ => None,
         });
         let clock_ms = clock_ms.unwrap_or_default();
-        let injections = join_all(step.faults.iter().map(|fault| inject(&self.rig, fault)));
+        let injections = join_all(step.faults.iter().map(|fault| inject(&self.harness, fault)));
         let second = async {
             let after = step.concurrent_after_ms?;
             sleep_ms(after).await;
@@ -231,23 +233,23 @@ impl ScenarioRunner {
         let mut runs: Vec<Run> = runs.into_iter().chain(second).collect();
         runs.sort_by_key(|run| run.at);
         for run in runs {
-            self.check_run((step, false), run);
+            self.check_run(step, false, run);
         }
     }
 
     /// Clears all faults.
     async fn clear_faults(&mut self) {
-        self.rig.set_settings(self.scenario.settings.clone());
-        self.rig.project.set_disk_full(false);
-        let declared = self.rig.desired().nodes;
-        for node in self.rig.world.summary().keys() {
-            self.rig
+        self.harness.set_settings(self.scenario.settings.clone());
+        self.harness.project.set_disk_full(false);
+        let declared = self.harness.desired().nodes;
+        for node in self.harness.world.summary().keys() {
+            self.harness
                 .world
                 .change_faults(node, |faults| *faults = castrum_provider_sim::NodeFaults::default());
-            // Castrum does not power on undeclared nodes, and the remaining members may need this one for a
+            // Power on undeclared nodes here: Castrum does not, and the remaining members may need them for a
             // majority.
             if !declared.contains_key(node) {
-                self.rig.world.restore_power(node);
+                self.harness.world.restore_power(node);
             }
         }
         // A drain may have been delayed by a fault. Give its tasks time to end.
@@ -261,19 +263,20 @@ impl ScenarioRunner {
         kill: Option<(usize, KillPoint)>,
         clock_ms: i64,
     ) -> Run {
-        self.run_for(command, self.rig.desired(), (kill, clock_ms)).await
+        self.run_for(command, self.harness.desired(), kill, clock_ms).await
     }
 
     async fn run_for(
         &self,
         command: &ScenarioCommand,
         desired: Desired,
-        (kill, clock_ms): (Option<(usize, KillPoint)>, i64),
+        kill: Option<(usize, KillPoint)>,
+        clock_ms: i64,
     ) -> Run {
-        let interceptor = Interceptor::new(&self.rig, kill.or(Some((MAX_OPERATIONS, KillPoint::Before))));
-        let (mut engine, _canceller) = interceptor.engine(&self.rig);
+        let interceptor = Interceptor::new(&self.harness, kill.or(Some((MAX_OPERATIONS, KillPoint::Before))));
+        let (mut engine, _canceller) = interceptor.engine(&self.harness);
         let recorder = EventRecorder::default();
-        let clock: Arc<dyn Clock> = Arc::new(SkewedClock(self.rig.world.clock(), clock_ms));
+        let clock: Arc<dyn Clock> = Arc::new(SkewedClock(self.harness.world.clock(), clock_ms));
         let listeners: Vec<Box<dyn Listener>> =
             vec![Box::new(interceptor.clone()), Box::new(recorder.clone())];
         engine.events = Events::new("simulation", Arc::clone(&clock), listeners);
@@ -281,7 +284,7 @@ impl ScenarioRunner {
         let run = async {
             match command {
                 ScenarioCommand::Destroy => engine.destroy().await,
-                _ => engine.converge(desired).await.expect("rendered"),
+                _ => engine.converge(desired).await.expect("manifests render"),
             }
         };
         let ended = tokio::time::timeout(MAX_RUN_TIME, interceptor.run_until_killed(run)).await;
@@ -293,30 +296,27 @@ impl ScenarioRunner {
         Run {
             ended,
             events: recorder.all(),
-            at: self.rig.world.now(),
-            resource_count: self.rig.world.resources().len(),
+            at: self.harness.world.now(),
+            resource_count: self.harness.world.resources().len(),
         }
     }
 
     /// Checks the outcome of a run, and the invariants for all events up to its end.
-    fn check_run(
-        &mut self,
-        (step, fault_free): (&ScenarioStep, bool),
-        Run { ended, events, at, resource_count }: Run,
-    ) {
-        self.watch.tally.runs += 1;
+    fn check_run(&mut self, step: &ScenarioStep, fault_free: bool, run: Run) {
+        let Run { ended, events, at, resource_count } = run;
+        self.checker.counters.runs += 1;
         self.replay_events(step, fault_free, at);
         self.check_steps(&events, fault_free);
         self.log.extend(events.iter().filter_map(log_line));
         let outcome = match ended {
             RunEnd::Killed => {
-                self.watch.tally.kills += 1;
+                self.checker.counters.kills += 1;
                 self.log.push("  the CLI was killed".to_owned());
                 return;
             }
             RunEnd::Hung => {
                 return self
-                    .watch
+                    .checker
                     .violation("every run terminates", "the run exceeded its time or operation limit");
             }
             RunEnd::Finished(outcome) => outcome,
@@ -331,27 +331,27 @@ impl ScenarioRunner {
         self.log.push(format!("  {summary}"));
         match outcome.progress {
             Some(Progress::Converged) => {
-                let desired = self.rig.desired();
-                let wrong = match step.command {
-                    // A concurrent CLI may still have had calls in flight.
+                let desired = self.harness.desired();
+                let problem = match step.command {
+                    // Allow leftovers if a concurrent CLI ran, because it may still have had calls in flight.
                     ScenarioCommand::Destroy if resource_count > 0 && step.concurrent_after_ms.is_none() => {
                         Some(format!("{resource_count} resources are left"))
                     }
                     ScenarioCommand::Destroy => None,
                     _ => self
-                        .watch
+                        .checker
                         .impaired_node(&desired, at, max_staleness_ms(step))
                         .map(|node| format!("{node} is unhealthy")),
                 };
-                if let Some(wrong) = wrong {
-                    self.watch.violation(
-                        "reported convergence is real",
-                        format!("the run reported convergence, but {wrong}"),
+                if let Some(problem) = problem {
+                    self.checker.violation(
+                        "a run reports convergence only if the cluster has converged",
+                        format!("the run reported convergence, but {problem}"),
                     );
                 }
             }
             Some(Progress::Partial) => self.check_partial(step, &outcome, summary),
-            _ => self.watch.violation("every run terminates", summary),
+            _ => self.checker.violation("every run terminates", summary),
         }
     }
 
@@ -360,22 +360,22 @@ impl ScenarioRunner {
         let plan = &outcome.plan;
         let awaited: Vec<_> = plan.blocked.iter().filter(|blocked| !blocked.stalled).collect();
         if plan.failures.is_empty() {
-            self.watch.violation(
+            self.checker.violation(
                 "partial runs report their cause",
                 format!("{summary}; blocked {:?}", plan.blocked),
             );
         } else if !awaited.is_empty() {
-            self.watch.violation(
+            self.checker.violation(
                 "partial runs report their cause",
                 format!("{awaited:?} were still awaited; {summary}"),
             );
         } else if plan.failures.iter().any(|failure| failure.area == FailureArea::Safety) {
-            self.watch.violation(
+            self.checker.violation(
                 "partial runs report their cause",
                 format!("unexpected safety failure; {summary}"),
             );
         } else if step.faults.is_empty() {
-            self.watch.violation("apply converges", summary);
+            self.checker.violation("apply converges", summary);
         }
     }
 
@@ -389,17 +389,17 @@ impl ScenarioRunner {
                 }
                 EventKind::StepStarted { id, reason } => {
                     started.push(id);
-                    self.watch.tally.batch_rollbacks +=
+                    self.checker.counters.batch_rollbacks +=
                         u64::from(matches!(reason, StepReason::BatchRollback { .. }));
                     let again = started.iter().filter(|other| **other == id).count();
                     if unobserved && matches!(id, StepId::Ensure { .. } | StepId::Remove { .. }) {
-                        self.watch.violation("unobserved sites are not changed", id.to_string());
+                        self.checker.violation("unobserved sites are not changed", id.to_string());
                     } else if fault_free && again > MAX_STEP_STARTS && !may_need_retries(id) {
-                        self.watch.violation("steps do not repeat endlessly", id.to_string());
+                        self.checker.violation("steps do not repeat endlessly", id.to_string());
                     }
                 }
                 EventKind::StepFailed { id, message, .. } if fault_free && !may_need_retries(id) => {
-                    self.watch.violation("no failure without a fault", format!("{id}: {message}"));
+                    self.checker.violation("no failure without a fault", format!("{id}: {message}"));
                 }
                 _ => {}
             }
@@ -408,8 +408,8 @@ impl ScenarioRunner {
 
     /// Feeds the new events up to `until` to the checker, in order.
     fn replay_events(&mut self, step: &ScenarioStep, fault_free: bool, until: Timestamp) {
-        let (events, desired) = (self.rig.world.events(), self.rig.desired());
-        let (member_lists, stages) = (self.rig.project.member_lists(), self.rig.project.stages());
+        let (events, desired) = (self.harness.world.events(), self.harness.desired());
+        let (member_lists, stages) = (self.harness.project.member_lists(), self.harness.project.stages());
         let cli_count = 1 + usize::from(step.concurrent_after_ms.is_some());
         let has_kills = !step.kills.is_empty();
         let stale_ms = max_staleness_ms(step);
@@ -421,7 +421,7 @@ impl ScenarioRunner {
             stale_ms,
             command: &step.command,
         };
-        let (checker, cursor) = (&mut self.watch, &mut self.cursor);
+        let (checker, cursor) = (&mut self.checker, &mut self.cursor);
         let replay_writes = |cursor: &mut HistoryCursor, checker: &mut InvariantChecker, until: Timestamp| {
             while let Some((_, component, member_list)) =
                 member_lists.get(cursor.member_lists).filter(|(at, ..)| *at <= until)
@@ -434,45 +434,50 @@ impl ScenarioRunner {
                 cursor.stages += 1;
             }
         };
-        while let Some(event) = events.get(cursor.happenings).filter(|event| event.at <= until) {
+        while let Some(event) = events.get(cursor.events).filter(|event| event.at <= until) {
             replay_writes(cursor, checker, event.at);
             checker.on_event(&context, event);
-            cursor.happenings += 1;
+            cursor.events += 1;
         }
         replay_writes(cursor, checker, until);
     }
 }
 
 /// Records the desired availability of a node in the lock file.
-fn set_availability(lock: &mut Lock, node: &NodeName, want: Availability, since: Timestamp) {
-    if want.is_active() {
+fn set_availability(lock: &mut Lock, node: &NodeName, availability: Availability, since: Timestamp) {
+    if availability.is_active() {
         lock.state.apply(StateChange::Uncordon(node.clone()));
     } else {
-        let pinned =
-            PinnedAvailability { desired: want, since, reason: None, timeout_seconds: None, force: false };
+        let pinned = PinnedAvailability {
+            desired: availability,
+            since,
+            reason: None,
+            timeout_seconds: None,
+            force: false,
+        };
         lock.state.apply(StateChange::Cordon { node: node.clone(), cordon: pinned });
     }
 }
 
-/// Begins a restore of a component from a backup of its own.
-fn recover(lock: &mut Lock, component: &str, now: Timestamp) {
+/// Begins a restore of a component from a fake backup that is named after the component and the time.
+fn begin_restore(lock: &mut Lock, component: &str, now: Timestamp) {
     let (id, backup) = (now.0.to_string(), format!("{component}-{}", now.0));
     let restore = PendingRestore { id, snapshot: blob(&backup), backup };
-    lock.state.begin_restore(&component.parse().expect("a name"), restore, component == "pool");
+    lock.state.begin_restore(&component.parse().expect("a valid name"), restore, component == "pool");
 }
 
 /// The maximum age of an observation during `step`. Effectively unlimited if observations can fail.
 fn max_staleness_ms(step: &ScenarioStep) -> u64 {
-    let late = step.faults.iter().map(|fault| match fault {
+    let staleness = step.faults.iter().map(|fault| match fault {
         Fault::Stale(millis) => *millis,
         Fault::ObserveFails(_) => u64::MAX / 2,
         _ => 0,
     });
-    late.max().unwrap_or(0)
+    staleness.max().unwrap_or(0)
 }
 
-/// Whether the step removes a resource that others of its kind may use. Only the provider knows those
-/// dependencies, so the removal may fail and be retried.
+/// Whether the step removes a firewall, subnet or address, which other resources may still use. Only the
+/// provider knows those dependencies, so the removal may fail and be retried.
 fn may_need_retries(step: &StepId) -> bool {
     let kinds = [ResourceKind::Firewall, ResourceKind::Subnet, ResourceKind::Address];
     matches!(step, StepId::Remove { path } if kinds.contains(&path.kind))

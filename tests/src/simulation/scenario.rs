@@ -42,7 +42,7 @@ pub struct ScenarioStep {
 pub enum ScenarioCommand {
     /// Creates the cluster.
     Install,
-    /// Changes a setting of a component.
+    /// Changes a setting. The fields are the component, the setting and the new value.
     Configure(&'static str, &'static str, u32),
     /// Changes the bundle of a component.
     Upgrade(&'static str),
@@ -73,7 +73,8 @@ pub enum ScenarioCommand {
 /// An injected fault. Times are in milliseconds from the start of the step.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Fault {
-    /// Provider calls fail with these probabilities, before and after their effect.
+    /// Provider calls fail at random. The fields are the probabilities of failing before and after the
+    /// effect.
     FlakyCalls(f64, f64),
     /// All provider calls for one node's machine fail.
     MachineCallsFail(NodeName),
@@ -100,11 +101,11 @@ pub enum InjectedNodeFault {
     Lost,
     /// The node hangs for this duration.
     Hangs(u64),
-    /// The agent is killed.
+    /// The node agent process is killed.
     Killed,
     /// A component's process crashes.
     Crashes(ComponentName),
-    /// Inbound traffic, outbound traffic or both are blocked for this duration.
+    /// Traffic is blocked. The fields are: block inbound, block outbound, and the duration.
     Partition(bool, bool, u64),
     /// The disk is full for this duration.
     DiskFull(u64),
@@ -122,7 +123,7 @@ impl Scenario {
     pub fn generate(seed: u64) -> Self {
         let mut rng = SeededRng::new(seed);
         let (masters, agents) = (rng.pick(&[1, 3, 3, 3, 3, 5]), rng.count(1, 4));
-        // With more public agents, several may be down at once.
+        // Give every fifth seed enough public agents that several may be down at once.
         let (edges, min_available) = match seed % 5 {
             3 => (rng.count(3, 5), Some(1)),
             _ => (rng.count(0, 2), None),
@@ -133,7 +134,8 @@ impl Scenario {
             ready_seconds: rng.count(30, 120),
             heartbeat_seconds: rng.count(15, 40),
             max_unavailable: rng.count(1, 3),
-            // The first draw is unused. Removing it would change the scenario of every regression seed.
+            // The first random number is unused. Not drawing it would change the scenario of every regression
+            // seed.
             min_ready_seconds: (rng.count(1, 2), rng.count(0, 10)).1,
             ..Limits::default()
         };
@@ -161,14 +163,15 @@ impl Scenario {
             removed: false,
             maintenance,
             names: ["masters", "agents"],
-            former: ["masters", "agents"],
+            previous: ["masters", "agents"],
         };
-        // A separate generator keeps the scenarios of the regression seeds unchanged.
+        // Breaking changes draw from their own generator, so they do not alter the scenarios of the
+        // regression seeds.
         let mut extra_rng = SeededRng::new(!seed);
         let mut steps = vec![shape.random_step(ScenarioCommand::Install, &mut rng)];
         for _ in 0..rng.between(1, 5) {
             (shape.most_masters, shape.fewest_masters) = (shape.masters, shape.masters);
-            shape.former = shape.names;
+            shape.previous = shape.names;
             let command = shape.random_command(&mut rng);
             let mut step = shape.random_step(command, &mut rng);
             step.faults.extend(shape.breaking_change_fault(&step.command, &mut extra_rng));
@@ -235,7 +238,7 @@ struct ClusterShape {
     maintenance: bool,
     /// The names of the master and agent groups, now and before the current step.
     names: [&'static str; 2],
-    former: [&'static str; 2],
+    previous: [&'static str; 2],
 }
 
 impl ClusterShape {
@@ -291,29 +294,29 @@ impl ClusterShape {
 
     fn maintenance_command(&mut self, rng: &mut SeededRng) -> ScenarioCommand {
         if rng.percent(60) {
-            let wants = [Availability::Drained, Availability::Cordoned, Availability::Active];
-            return ScenarioCommand::SetAvailability(self.worker(rng), rng.pick(&wants));
+            let availabilities = [Availability::Drained, Availability::Cordoned, Availability::Active];
+            return ScenarioCommand::SetAvailability(self.worker(rng), rng.pick(&availabilities));
         }
         if rng.percent(40) {
             return ScenarioCommand::Recover(rng.pick(&["store", "pool"]));
         }
         let (group, names) = rng.pick(&[(0, MASTER_GROUPS), (1, AGENT_GROUPS)]);
-        let former = self.names[group];
-        self.names[group] = if former == names[0] { names[1] } else { names[0] };
-        ScenarioCommand::Rename(former, self.names[group])
+        let previous = self.names[group];
+        self.names[group] = if previous == names[0] { names[1] } else { names[0] };
+        ScenarioCommand::Rename(previous, self.names[group])
     }
 
     /// The current or, at random, the previous name of a group.
     fn group_name(&self, group: usize, rng: &mut SeededRng) -> &'static str {
-        let (name, former) = (self.names[group], self.former[group]);
-        if name != former && rng.percent(50) { former } else { name }
+        let (name, previous) = (self.names[group], self.previous[group]);
+        if name != previous && rng.percent(50) { previous } else { name }
     }
 
     fn worker(&self, rng: &mut SeededRng) -> NodeName {
         if self.edges > 0 && rng.percent(30) {
-            return named("edges", rng.count(1, self.edges));
+            return node_name("edges", rng.count(1, self.edges));
         }
-        named(self.group_name(1, rng), rng.count(1, self.agents))
+        node_name(self.group_name(1, rng), rng.count(1, self.agents))
     }
 
     fn node(&self, rng: &mut SeededRng) -> NodeName {
@@ -321,7 +324,7 @@ impl ClusterShape {
     }
 
     fn master(&self, rng: &mut SeededRng) -> NodeName {
-        named(self.group_name(0, rng), rng.count(1, self.most_masters))
+        node_name(self.group_name(0, rng), rng.count(1, self.most_masters))
     }
 
     /// Generates the faults for a command. A third of the steps have none.
@@ -348,9 +351,10 @@ impl ClusterShape {
                 0 | 1 => {
                     let point =
                         rng.pick(&[KillPoint::Before, KillPoint::AfterEffect, KillPoint::AfterResponse]);
-                    step.kills.push((usize::try_from(rng.below(140)).expect("small"), point));
+                    step.kills
+                        .push((usize::try_from(rng.below(140)).expect("the value fits in usize"), point));
                 }
-                // The keyring has a single writer: the CLI that holds the lease.
+                // Add a second CLI, except in a rotation (the keyring has one writer) or a membership change.
                 2 if !step.changes_members() && step.command != ScenarioCommand::Rotate => {
                     step.concurrent_after_ms = Some(rng.below(20_000));
                 }
@@ -376,8 +380,8 @@ impl ClusterShape {
                     ]));
                 }
                 _ => {
-                    let spare = self.can_lose(&step);
-                    let fault = self.node_fault(spare, rng);
+                    let can_lose_master = self.can_lose(&step);
+                    let fault = self.node_fault(can_lose_master, rng);
                     step.faults.push(fault);
                 }
             }
@@ -385,7 +389,7 @@ impl ClusterShape {
         step
     }
 
-    /// At random, makes a runtime configuration change break one agent.
+    /// At random, makes a runtime configuration change break one agent node.
     fn breaking_change_fault(&self, command: &ScenarioCommand, rng: &mut SeededRng) -> Option<Fault> {
         let ScenarioCommand::Configure("runtime", _, level) = command else { return None };
         rng.percent(50).then(|| Fault::BreaksOneNode(self.worker(rng), *level))
@@ -393,26 +397,26 @@ impl ClusterShape {
 
     /// Whether the cluster survives the permanent loss of a master during `step`.
     fn can_lose(&self, step: &ScenarioStep) -> bool {
-        let is_one_more = step.loses_master();
+        let already_loses_master = step.loses_master();
         self.fewest_masters >= 3
-            && !is_one_more
+            && !already_loses_master
             && step.concurrent_after_ms.is_none()
             && step.command != ScenarioCommand::Install
     }
 
-    /// Generates a node fault. A master can be lost only if `spare` is set.
-    fn node_fault(&self, spare: bool, rng: &mut SeededRng) -> Fault {
+    /// Generates a node fault. A master can be lost only if `can_lose_master` is set.
+    fn node_fault(&self, can_lose_master: bool, rng: &mut SeededRng) -> Fault {
         let (mut node, at) = (self.node(rng), rng.pick(&[40, 3, 8]) * rng.between(0, 1_000));
         let long = rng.between(60_000, 400_000);
         let duration_ms = rng.pick(&[long, 5_000, 20_000]);
-        let (component, ways) = (rng.pick(&["store", "runtime", "engine", "gauge"]), rng.below(3));
+        let (component, direction) = (rng.pick(&["store", "runtime", "engine", "gauge"]), rng.below(3));
         let fault = match rng.below(10) {
             0 | 1 => InjectedNodeFault::Off,
             9 => InjectedNodeFault::Lost,
             2 | 3 => InjectedNodeFault::Hangs(duration_ms),
             4 => InjectedNodeFault::Killed,
-            5 => InjectedNodeFault::Crashes(component.parse().expect("a name")),
-            6 => InjectedNodeFault::Partition(ways != 0, ways != 1, duration_ms),
+            5 => InjectedNodeFault::Crashes(component.parse().expect("a valid name")),
+            6 => InjectedNodeFault::Partition(direction != 0, direction != 1, duration_ms),
             7 => rng.pick(&[
                 InjectedNodeFault::DiskFull(duration_ms),
                 InjectedNodeFault::Clock(CLOCK_SKEW_MS),
@@ -422,7 +426,7 @@ impl ClusterShape {
         };
         match fault {
             InjectedNodeFault::ServesBadData(_) => node = self.master(rng),
-            InjectedNodeFault::Lost if spare && rng.percent(30) => node = self.master(rng),
+            InjectedNodeFault::Lost if can_lose_master && rng.percent(30) => node = self.master(rng),
             InjectedNodeFault::Lost => node = self.worker(rng),
             _ => {}
         }
@@ -430,6 +434,6 @@ impl ClusterShape {
     }
 }
 
-fn named(group: &str, number: u32) -> NodeName {
-    format!("{group}-{number}").parse().expect("a name")
+fn node_name(group: &str, number: u32) -> NodeName {
+    format!("{group}-{number}").parse().expect("a valid name")
 }

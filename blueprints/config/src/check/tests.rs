@@ -85,7 +85,7 @@ fn warns_about_a_single_master_and_no_agents() {
 }
 
 #[test]
-fn node_names_stay_within_their_limit() {
+fn group_is_rejected_if_its_node_names_would_exceed_40_characters() {
     let group = |letters: usize, count: u32| {
         blueprint_with_groups(&format!(
             "  m: {{ role: master }}\n  {}: {{ role: agent, count: {count} }}",
@@ -117,4 +117,16 @@ fn diagnostics_beyond_the_limit_are_only_counted() {
     assert_eq!(findings.list.len(), 100);
     assert!(findings.omitted >= 400);
     assert!(findings.render().contains("more findings"));
+}
+
+#[test]
+fn error_is_reported_even_if_earlier_warnings_fill_the_list() {
+    let with_unused_sites = |masters: u32| {
+        let sites: Vec<_> = (0..150).map(|index| format!("  site{index}: {{ provider: sim }}")).collect();
+        let groups = format!("groups:\n  m: {{ role: master, site: site0, count: {masters} }}");
+        format!("apiVersion: castrum/v1\nname: demo\nsites:\n{}\n{groups}\n", sites.join("\n"))
+    };
+    let (_, warnings) = valid_blueprint(&with_unused_sites(3));
+    assert_eq!(warnings.count(Severity::Warning), 100);
+    assert_eq!(codes(&with_unused_sites(2)), [Code::Quorum]);
 }

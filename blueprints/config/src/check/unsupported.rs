@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::Validator;
 use crate::document::Code;
 use crate::document::path::steps;
-use crate::document::raw::{FieldValue, RawGroup};
+use crate::document::raw::RawGroup;
 
 /// Provider, group field, and the reason why the provider cannot apply the field.
 const UNSUPPORTED: [(&str, &str, &str); 5] = [
@@ -25,7 +25,7 @@ impl Validator<'_> {
             let path = steps!["groups", group.name.as_str(), field];
             if self.document.contains(path) {
                 let message = format!("provider `{provider}` does not support `{field}`: {reason}");
-                self.key_error(Code::Conflict, path, message, &format!("remove `{field}`"));
+                self.key_error(Code::Conflict, path, &message, &format!("remove `{field}`"));
             }
         }
         self.overridden_size(group);
@@ -41,12 +41,7 @@ impl Validator<'_> {
 
     /// Warns about `size` fields that a site's `instanceType` overrides.
     fn overridden_size(&mut self, group: &RawGroup) {
-        let site = match (&group.site, self.raw.sites.as_slice()) {
-            (FieldValue::Absent, [only]) => Some(only),
-            (FieldValue::Valid(name), sites) => sites.iter().find(|site| site.name == *name),
-            _ => None,
-        };
-        let overrides = match site.and_then(|site| site.settings.get(INSTANCE_TYPE)) {
+        let overrides = match self.site(group).and_then(|site| site.settings.get(INSTANCE_TYPE)) {
             Some(Value::Object(by_role)) => {
                 group.role.is_some_and(|role| by_role.contains_key(role.as_str()))
             }
@@ -56,12 +51,13 @@ impl Validator<'_> {
             let path = steps!["groups", group.name.as_str(), "size", field];
             if overrides && self.document.contains(path) {
                 let message = format!("`size.{field}` has no effect, because the site sets `instanceType`");
-                self.warn(path, message, "remove one of them");
+                self.warn(path, &message, &format!("remove either `size.{field}` or `instanceType`"));
             }
         }
     }
 
-    /// Authorized keys reach a node in its user data, which `ssh` machines never read.
+    /// Reports `authorizedKeys` for groups on the `ssh` provider. The keys reach a machine in its user data, which
+    /// existing hosts never read.
     pub(super) fn unsupported_access(&mut self) {
         let groups = &self.raw.groups;
         let on_ssh = groups.iter().filter(|group| self.provider(group) == Some("ssh")).count();
@@ -72,7 +68,7 @@ impl Validator<'_> {
         let message = "provider `ssh` does not install `authorizedKeys` on its machines";
         let hint = "add the keys to `~/.ssh/authorized_keys` on those machines instead";
         if on_ssh == groups.len() {
-            self.key_error(Code::Conflict, path, message.to_owned(), hint);
+            self.key_error(Code::Conflict, path, message, hint);
         } else {
             self.warn(path, message, hint);
         }

@@ -3,35 +3,27 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use castrum_model::diagnostic::{did_you_mean, quote};
+use castrum_model::diagnostic::{closest, quote};
 use serde::Serialize;
 
-use super::fields::renamed;
-use super::fields::{BLUEPRINT, belongs_elsewhere};
+use super::fields::{self, BLUEPRINT};
 use super::types::{Field, Presence, Record, Shape};
 use crate::stack::{Setting, Stack};
 use crate::stacks;
 
 /// The documentation of one field, or of the whole blueprint if the path is empty.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Explanation {
-    /// The field's path, as in `groups.NAME.count`.
     pub path: String,
-    /// The field's type.
     pub kind: String,
-    /// Whether the field is required.
     pub required: bool,
-    /// The default value.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub default: Option<String>,
     /// The behaviour if the field is omitted and has no default value.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub if_omitted: Option<String>,
-    /// The field's description.
     pub description: String,
-    /// An example.
     pub example: String,
-    /// The values that are allowed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub allowed: Option<String>,
     /// The nested fields, depth first.
@@ -46,11 +38,8 @@ pub struct Explanation {
 pub struct NestedField {
     /// The path relative to the explained field, such as `size.cpus`.
     pub path: String,
-    /// The field's type.
     pub kind: String,
-    /// Whether the field is required.
     pub required: bool,
-    /// The field's description.
     pub description: String,
 }
 
@@ -58,9 +47,7 @@ pub struct NestedField {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("a blueprint has no field {}", quote(path))]
 pub struct UnknownField {
-    /// The requested path.
     pub path: String,
-    /// A suggestion for the intended field.
     pub hint: String,
 }
 
@@ -82,80 +69,68 @@ struct Position {
     path: String,
     field: Option<&'static Field>,
     record: Option<&'static Record>,
-    /// Whether the next step may be a name.
+    /// Whether the next step may be a user-defined map key, such as a group name.
     in_map: bool,
 }
 
 impl Position {
     fn step(self, step: &str, is_last: bool) -> Result<Self, String> {
-        let Some(record) = self.record else { return self.step_into_leaf(step) };
+        let Some(record) = self.record else {
+            // Below a field without fixed keys, only a free-form map accepts further steps.
+            if self.field.is_some_and(|field| matches!(field.shape, Shape::Map(_))) {
+                return Ok(self);
+            }
+            return Err(format!("`{}` is a scalar and has no field {}", self.path, quote(step)));
+        };
         if let Some(field) = record.field(step) {
             let (inner, record) = field.shape.inner();
             let between = self.field.map_or(String::new(), |field| format!("{}.", field.shape.inner().0));
             let path = format!("{}{between}{}", self.path, field.key);
             return Ok(Self { path, field: Some(field), record, in_map: inner.starts_with('.') });
         }
-        let near = did_you_mean(step, record.fields.iter().map(|field| field.key));
-        // Treat the step as a map key, unless it is the last step and looks like a misspelled field.
-        if self.in_map && !(is_last && near.is_some()) {
+        let is_misspelled = is_last && closest(step, record.keys()).is_some();
+        if self.in_map && !is_misspelled {
             return Ok(Self { in_map: false, ..self });
         }
-        Err(renamed(step).or(near).or_else(|| belongs_elsewhere(step)).unwrap_or_else(|| {
-            let keys: Vec<&str> = record.fields.iter().map(|field| field.key).collect();
-            format!("{} has {}", record.title, super::types::listed(&keys))
-        }))
-    }
-
-    /// Resolves a step below a field without fixed keys. Only free-form maps accept one.
-    fn step_into_leaf(self, step: &str) -> Result<Self, String> {
-        let free = |shape: Option<Shape>| matches!(shape, Some(Shape::Map(_)));
-        if free(self.field.map(|field| field.shape)) {
-            return Ok(self);
-        }
-        Err(format!("`{}` is a scalar and has no field {}", self.path, quote(step)))
+        Err(fields::unknown_key_hint(step, record))
     }
 
     fn explain(self) -> Explanation {
-        let mut fields = Vec::new();
-        if let Some(record) = self.record {
-            let prefix = self.field.map_or(String::new(), |field| field.shape.inner().0);
-            let prefix =
-                if prefix.is_empty() { prefix } else { format!("{}.", prefix.trim_start_matches('.')) };
-            inner_fields(&prefix, record, &mut fields);
-        }
+        let prefix = self.field.map_or(String::new(), |field| field.shape.inner().0);
+        let prefix = if prefix.is_empty() { prefix } else { format!("{}.", prefix.trim_start_matches('.')) };
+        let nested = self.record.into_iter().flat_map(|record| record.nested_fields(&prefix));
+        let fields = nested.map(|(path, field)| NestedField {
+            path,
+            kind: field.shape.kind(),
+            required: field.presence == Presence::Required,
+            description: field.description.to_owned(),
+        });
         let Some(field) = self.field else {
             return Explanation {
-                path: String::new(),
                 kind: "map".to_owned(),
                 required: true,
-                default: None,
-                if_omitted: None,
                 description: "A blueprint: one YAML file declares one cluster.".to_owned(),
                 example: "castrum init".to_owned(),
-                allowed: None,
-                fields,
-                settings: BTreeMap::new(),
+                fields: fields.collect(),
+                ..Explanation::default()
             };
+        };
+        let (default, if_omitted) = match field.presence {
+            Presence::Required => (None, None),
+            Presence::Default(value) => (Some(value.to_owned()), None),
+            Presence::Optional(behaviour) => (None, Some(behaviour.to_owned())),
         };
         Explanation {
             settings: if self.path == "stack.settings" { default_stack_settings() } else { BTreeMap::new() },
             path: self.path,
             kind: field.shape.kind(),
             required: field.presence == Presence::Required,
-            default: if let Presence::Default(value) = field.presence {
-                Some(value.to_owned())
-            } else {
-                None
-            },
-            if_omitted: if let Presence::Optional(case) = field.presence {
-                Some(case.to_owned())
-            } else {
-                None
-            },
+            default,
+            if_omitted,
             description: field.description.to_owned(),
             example: format!("{}: {}", field.key, field.example),
             allowed: field.shape.allowed(),
-            fields,
+            fields: fields.collect(),
         }
     }
 }
@@ -169,44 +144,21 @@ fn default_stack_settings() -> BTreeMap<String, Setting> {
     settings.collect()
 }
 
-fn inner_fields(prefix: &str, record: &'static Record, out: &mut Vec<NestedField>) {
-    for field in record.fields {
-        let path = format!("{prefix}{}", field.key);
-        let (between, inner) = field.shape.inner();
-        out.push(NestedField {
-            path: path.clone(),
-            kind: field.shape.kind(),
-            required: field.presence == Presence::Required,
-            description: field.description.to_owned(),
-        });
-        if let Some(inner) = inner {
-            inner_fields(&format!("{path}{between}."), inner, out);
-        }
-    }
-}
-
 impl Explanation {
-    /// Renders the explanation as text.
     pub fn render(&self) -> String {
         let mut out = String::new();
         if !self.path.is_empty() {
-            let _ = writeln!(
-                out,
-                "{}: {}{}\n",
-                self.path,
-                self.kind,
-                if self.required { ", required" } else { "" }
-            );
+            let required = if self.required { ", required" } else { "" };
+            let _ = writeln!(out, "{}: {}{required}\n", self.path, self.kind);
         }
         let _ = writeln!(out, "{}\n", wrapped(&self.description, 0));
-        let lines =
-            [("default", &self.default), ("if omitted", &self.if_omitted), ("allowed", &self.allowed)];
-        for (word, text) in lines {
-            if let (Some(text), false) = (text, self.path.is_empty()) {
-                let _ = writeln!(out, "  {:13}{}", format!("{word}:"), wrapped(text, 15));
-            }
-        }
         if !self.path.is_empty() {
+            let lines =
+                [("default", &self.default), ("if omitted", &self.if_omitted), ("allowed", &self.allowed)];
+            for (label, text) in lines {
+                let Some(text) = text else { continue };
+                let _ = writeln!(out, "  {:13}{}", format!("{label}:"), wrapped(text, 15));
+            }
             let _ = writeln!(out, "  example:     {}", self.example);
         }
         if !self.fields.is_empty() {

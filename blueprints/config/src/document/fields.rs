@@ -1,10 +1,15 @@
 //! The table of blueprint fields, which drives parsing, the JSON schema, `explain` and `fmt`.
 
+use castrum_model::diagnostic::did_you_mean;
+
 use super::formats::StringFormat;
-use super::types::{Field, Map, Presence, Record, Shape};
+use super::types::{Field, Map, Presence, Record, Shape, listed};
 
 /// The blueprint format version that this build supports.
 pub const API_VERSION: &str = "castrum/v1";
+
+const ROLE: Shape = Shape::Choice(&["master", "agent", "public-agent"]);
+const SETTINGS: Shape = Shape::map("SETTING", StringFormat::Setting, &Shape::Free);
 
 /// The top-level fields of a blueprint.
 pub(crate) static BLUEPRINT: Record = Record {
@@ -60,12 +65,7 @@ pub(crate) static BLUEPRINT: Record = Record {
         },
         Field {
             key: "checks",
-            shape: Shape::Map(Map {
-                key: "NAME",
-                key_format: StringFormat::Name,
-                value: &Shape::Record(&CHECK),
-                min_entries: 0,
-            }),
+            shape: Shape::map("NAME", StringFormat::Name, &Shape::Record(&CHECK)),
             presence: Presence::Default("{}"),
             description: "Custom health checks, by name. Each is a script that the nodes of its roles run \
                  periodically as root, once the components common to those roles are healthy on the node. \
@@ -128,12 +128,7 @@ static SITE: Record = Record {
         },
         Field {
             key: "settings",
-            shape: Shape::Map(Map {
-                key: "SETTING",
-                key_format: StringFormat::Setting,
-                value: &Shape::Free,
-                min_entries: 0,
-            }),
+            shape: SETTINGS,
             presence: Presence::Default("{}"),
             description: "Provider-specific settings for this site.",
             example: "{ region: north }",
@@ -146,7 +141,7 @@ static GROUP: Record = Record {
     fields: &[
         Field {
             key: "role",
-            shape: Shape::Choice(&["master", "agent", "public-agent"]),
+            shape: ROLE,
             presence: Presence::Required,
             description: "The role of the nodes. Masters run the quorum store and the control plane. Agents run \
                  workloads and are only reachable from inside the cluster. Public agents run the ingress \
@@ -198,12 +193,7 @@ static GROUP: Record = Record {
         },
         Field {
             key: "labels",
-            shape: Shape::Map(Map {
-                key: "LABEL",
-                key_format: StringFormat::LabelKey,
-                value: &Shape::Text(StringFormat::LabelValue),
-                min_entries: 0,
-            }),
+            shape: Shape::map("LABEL", StringFormat::LabelKey, &Shape::Text(StringFormat::LabelValue)),
             presence: Presence::Default("{}"),
             description: "Node labels for workload placement. Keys that begin with `castrum` are reserved.",
             example: "{ tier: gold }",
@@ -332,37 +322,20 @@ static STACK: Record = Record {
         },
         Field {
             key: "componentReleases",
-            shape: Shape::Map(Map {
-                key: "COMPONENT",
-                key_format: StringFormat::Name,
-                value: &Shape::Text(StringFormat::Name),
-                min_entries: 0,
-            }),
+            shape: Shape::map("COMPONENT", StringFormat::Name, &Shape::Text(StringFormat::Name)),
             presence: Presence::Default("{}"),
             description: "Per-component overrides of `release`.",
             example: "{ etcd: trixie }",
         },
         Field {
             key: "settings",
-            shape: Shape::Map(Map {
-                key: "COMPONENT",
-                key_format: StringFormat::Name,
-                value: &COMPONENT_SETTINGS,
-                min_entries: 0,
-            }),
+            shape: Shape::map("COMPONENT", StringFormat::Name, &SETTINGS),
             presence: Presence::Default("{}"),
             description: "Settings by component. The stack defines the available settings.",
             example: "{ prometheus: { retention: 7d } }",
         },
     ],
 };
-
-static COMPONENT_SETTINGS: Shape = Shape::Map(Map {
-    key: "SETTING",
-    key_format: StringFormat::Setting,
-    value: &Shape::Free,
-    min_entries: 0,
-});
 
 static CHECK: Record = Record {
     title: "a check",
@@ -384,7 +357,7 @@ static CHECK: Record = Record {
         },
         Field {
             key: "roles",
-            shape: Shape::List(&Shape::Choice(&["master", "agent", "public-agent"])),
+            shape: Shape::List(&ROLE),
             presence: Presence::Optional("all roles"),
             description: "The roles of the nodes that run the check.",
             example: "[agent]",
@@ -540,23 +513,20 @@ static STATE: Record = Record {
 
 /// Returns every field with its path, such as `groups.NAME.count`, depth first.
 pub(crate) fn all() -> Vec<(String, &'static Field)> {
-    fn collect_fields(prefix: &str, record: &'static Record, out: &mut Vec<(String, &'static Field)>) {
-        for field in record.fields {
-            let path = format!("{prefix}{}", field.key);
-            let (inner, record) = field.shape.inner();
-            out.push((path.clone(), field));
-            if let Some(record) = record {
-                collect_fields(&format!("{path}{inner}."), record, out);
-            }
-        }
-    }
-    let mut out = Vec::new();
-    collect_fields("", &BLUEPRINT, &mut out);
-    out
+    BLUEPRINT.nested_fields("")
+}
+
+/// A hint for a `key` that `record` does not have: the key's new name, a similar key, the section that the key
+/// belongs in, or else the list of valid keys.
+pub(crate) fn unknown_key_hint(key: &str, record: &Record) -> String {
+    renamed(key)
+        .or_else(|| did_you_mean(key, record.keys()))
+        .or_else(|| belongs_elsewhere(key))
+        .unwrap_or_else(|| format!("{} has {}", record.title, listed(&record.keys().collect::<Vec<_>>())))
 }
 
 /// A hint that names the replacement of a key from an earlier version of Castrum.
-pub(crate) fn renamed(key: &str) -> Option<String> {
+fn renamed(key: &str) -> Option<String> {
     let replacement = match key {
         "limits" => {
             let hint = "`limits` was split: use `timeouts.boot`, `timeouts.ready` (was `settle`), `timeouts.heartbeat` \

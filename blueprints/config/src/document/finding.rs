@@ -6,7 +6,7 @@ use annotate_snippets::{AnnotationKind, Group, Level, Renderer, Snippet};
 use castrum_model::diagnostic::Severity;
 use serde::Serialize;
 
-use super::source::{Source, Span};
+use super::source::{Excerpt, Source, Span};
 
 /// Diagnostics beyond this limit are only counted, because a malicious file could produce millions.
 const MAX_SHOWN: usize = 100;
@@ -19,33 +19,25 @@ pub enum Code {
     TooLarge,
     /// Invalid UTF-8, or control or invisible characters.
     BadText,
-    /// Not YAML.
     YamlSyntax,
     /// An unsupported YAML feature: anchors, aliases, merge keys, tags or multiple documents.
     YamlFeature,
-    /// The same key twice in one map.
     DuplicateKey,
     /// A key that is not valid at its position.
     UnknownKey,
-    /// A required key is missing.
     MissingKey,
-    /// A value of the wrong type, such as a list instead of a number.
     WrongType,
     /// An invalid value of the right type.
     BadValue,
-    /// A name that violates the naming rule.
     BadName,
-    /// A reference to an undeclared name.
     UnknownReference,
-    /// The same thing declared twice.
     DuplicateValue,
-    /// Two values that contradict each other.
     Conflict,
     /// A name or path that is reserved for Castrum or the operating system.
     Reserved,
     /// A master count other than 1, 3, 5 or 7.
     Quorum,
-    /// A warning about a valid but inadvisable configuration.
+    /// A valid but inadvisable configuration. This is the only code that is a warning rather than an error.
     Advice,
     /// A layout that `fmt` cannot reformat safely.
     Layout,
@@ -54,9 +46,7 @@ pub enum Code {
 /// An error or warning at a position in a blueprint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Finding {
-    /// Whether this is an error or a warning.
     pub severity: Severity,
-    /// The kind of diagnostic.
     pub code: Code,
     /// The path of the value, such as `groups.masters.count`. Empty for the whole file.
     pub path: String,
@@ -70,9 +60,7 @@ pub struct Finding {
     pub caret: usize,
     /// The width of the span in `source`, in characters.
     pub width: usize,
-    /// The description of the problem.
     pub message: String,
-    /// A suggested fix.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
 }
@@ -80,21 +68,19 @@ pub struct Finding {
 /// All diagnostics for one file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Findings {
-    /// The file's name.
     pub file: String,
     /// The diagnostics, sorted by position.
     pub list: Vec<Finding>,
-    /// The number of diagnostics omitted from `list`.
+    /// How many more diagnostics were found. If any of them is an error, `list` contains an error too.
     pub omitted: usize,
 }
 
 impl Findings {
-    /// Counts the listed diagnostics that have this severity.
     pub fn count(&self, severity: Severity) -> usize {
         self.list.iter().filter(|finding| finding.severity == severity).count()
     }
 
-    /// Whether the blueprint cannot be used.
+    /// Whether any diagnostic is an error, which makes the blueprint unusable.
     pub fn has_errors(&self) -> bool {
         self.list.iter().any(|finding| finding.severity == Severity::Error)
     }
@@ -111,7 +97,6 @@ impl Findings {
         out
     }
 
-    /// Returns the diagnostics as JSON.
     pub fn to_json(&self) -> serde_json::Value {
         serde_json::json!({
             "format_version": 1,
@@ -163,19 +148,16 @@ impl Finding {
 
 /// A diagnostic whose position is still a byte span.
 pub(crate) struct SpanDiagnostic {
-    pub(crate) severity: Severity,
-    pub(crate) code: Code,
-    pub(crate) path: String,
-    pub(crate) span: Span,
-    pub(crate) message: String,
-    pub(crate) hint: Option<String>,
+    code: Code,
+    path: String,
+    span: Span,
+    message: String,
+    hint: Option<String>,
 }
 
 impl SpanDiagnostic {
-    /// An error without a hint.
-    pub(crate) fn error(code: Code, span: Span, message: impl Into<String>) -> Self {
-        let (path, hint) = (String::new(), None);
-        Self { severity: Severity::Error, code, path, span, message: message.into(), hint }
+    pub(crate) fn new(code: Code, span: Span, message: impl Into<String>) -> Self {
+        Self { code, path: String::new(), span, message: message.into(), hint: None }
     }
 
     /// Sets the path of the value that the diagnostic refers to.
@@ -184,15 +166,13 @@ impl SpanDiagnostic {
         self
     }
 
-    /// Sets the hint.
     pub(crate) fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
         self
     }
 
-    /// Sets or clears the hint.
-    pub(crate) fn maybe_hint(mut self, hint: Option<String>) -> Self {
-        self.hint = hint;
+    pub(crate) fn maybe_hint(mut self, hint: Option<impl Into<String>>) -> Self {
+        self.hint = hint.map(Into::into);
         self
     }
 }
@@ -205,34 +185,41 @@ pub(crate) struct DiagnosticCollector {
 }
 
 impl DiagnosticCollector {
-    /// Adds a diagnostic. The closure is only called if the diagnostic will be shown.
+    /// Adds an error. The closure is only called if the error will be shown.
+    ///
+    /// If the list is full of warnings, the error replaces the last one, so that warnings never hide all errors.
     pub(crate) fn add(&mut self, source: &Source, diagnostic: impl FnOnce() -> SpanDiagnostic) {
         if self.is_full() {
             self.omitted += 1;
-            return;
+            if self.list.iter().rev().any(|finding| finding.severity == Severity::Error) {
+                return;
+            }
+            self.list.pop();
         }
-        let SpanDiagnostic { severity, code, path, span, message, hint } = diagnostic();
-        let shown = source.excerpt(span);
-        self.list.push(Finding {
-            severity,
-            code,
-            path,
-            line: shown.line,
-            column: shown.column,
-            source: shown.text,
-            caret: shown.caret,
-            width: shown.width,
-            message,
-            hint,
-        });
+        let SpanDiagnostic { code, path, span, message, hint } = diagnostic();
+        let severity = if code == Code::Advice { Severity::Warning } else { Severity::Error };
+        let Excerpt { line, column, text: source, caret, width } = source.excerpt(span);
+        self.list.push(Finding { severity, code, path, line, column, source, caret, width, message, hint });
     }
 
-    /// Whether further findings would only be counted.
+    /// Like [`Self::add`], for a diagnostic that is a warning if `code` is `Code::Advice`.
+    pub(crate) fn add_with_code(
+        &mut self,
+        source: &Source,
+        code: Code,
+        diagnostic: impl FnOnce() -> SpanDiagnostic,
+    ) {
+        if code == Code::Advice && self.is_full() {
+            self.omitted += 1;
+        } else {
+            self.add(source, diagnostic);
+        }
+    }
+
     pub(crate) fn is_full(&self) -> bool {
         self.list.len() >= MAX_SHOWN
     }
 
-    /// Whether no diagnostic has been collected.
     pub(crate) fn is_empty(&self) -> bool {
         self.list.is_empty()
     }

@@ -26,7 +26,7 @@ pub fn format(document: &Document) -> Result<String, Findings> {
     let mut diagnostics = super::DiagnosticCollector::default();
     diagnostics.add(&document.source, || {
         let message = "failed to format this file without changing its meaning or losing comments";
-        SpanDiagnostic::error(Code::Layout, Span::at(0), message)
+        SpanDiagnostic::new(Code::Layout, Span::at(0), message)
             .hint("write lists and maps in block style, one entry per line")
     });
     Err(diagnostics.into_findings(document.file()))

@@ -14,23 +14,15 @@ use crate::blueprint::ObjectStoreKind;
 pub(crate) enum StringFormat {
     /// A name that follows the DNS label rule.
     Name,
-    /// A duration, such as `5m`.
     Duration,
-    /// An amount of memory.
     Memory,
-    /// A disk size.
     Disk,
-    /// A port with its protocol.
     Port,
-    /// A zone of a site.
     Zone,
-    /// The key of a label.
     LabelKey,
-    /// The value of a label.
     LabelValue,
     /// A host name, address or SSH alias.
     Host,
-    /// A Unix user name.
     User,
     /// The path of a file on the machine that runs the CLI.
     File,
@@ -40,116 +32,26 @@ pub(crate) enum StringFormat {
     Script,
     /// A single line of human-readable text.
     Sentence,
-    /// An SSH public key.
     PublicKey,
-    /// An IP address.
     Address,
     /// The name of a built-in stack, or the path of a stack directory.
     Stack,
-    /// The key of a setting.
     Setting,
-    /// The URL of a state backend.
     StateUrl,
-    /// The endpoint URL of an object store.
     Endpoint,
 }
 
-struct FormatSpec {
-    title: &'static str,
-    pattern: &'static str,
-    rule: &'static str,
+/// How a format appears in messages and in the JSON Schema.
+pub(crate) struct FormatSpec {
+    /// The format's name with its article, such as `a port`.
+    pub(crate) title: &'static str,
+    pub(crate) pattern: &'static str,
+    /// A hint that explains how to write a valid value.
+    pub(crate) rule: &'static str,
 }
 
-const FILE: FormatSpec = FormatSpec {
-    title: "the path of a file",
-    pattern: "^[^\\u0000-\\u001f\\u007f]{1,1024}$",
-    rule: "write a path; `~/` is your home directory",
-};
-
-const DIRECTORY: FormatSpec = FormatSpec {
-    title: "an absolute path",
-    pattern: "^(/[A-Za-z0-9_][A-Za-z0-9._-]{0,62}){1,8}$",
-    rule: "write an absolute path without `.`, `..` or a trailing `/`, such as `/data`",
-};
-
-const SETTING: FormatSpec = FormatSpec {
-    title: "the key of a setting",
-    pattern: "^[A-Za-z][A-Za-z0-9._-]{0,62}$",
-    rule: "use 1 to 63 letters, digits, `.`, `_` and `-`, beginning with a letter",
-};
-
-const STACK: FormatSpec = FormatSpec {
-    title: "a stack",
-    pattern: "^([a-z]([a-z0-9-]{0,38}[a-z0-9])?|[^\\u0000-\\u001f\\u007f/]{0,255}/[^\\u0000-\\u001f\\u007f]{0,768})$",
-    rule: "write the name of a stack, or the path (containing a `/`) of a directory with a `stack.yaml`",
-};
-
-const SCRIPT: FormatSpec = FormatSpec {
-    title: "a script path relative to the blueprint",
-    pattern: "^[A-Za-z0-9_][A-Za-z0-9._-]{0,62}(/[A-Za-z0-9_][A-Za-z0-9._-]{0,62}){0,7}$",
-    rule: "write a path relative to the blueprint's directory, without `.` or `..`, such as `checks/disk.sh`",
-};
-
-const SENTENCE: FormatSpec = FormatSpec {
-    title: "a sentence",
-    pattern: "^[^\\u0000-\\u001f\\u007f]{1,200}$",
-    rule: "write a single line of at most 200 characters",
-};
-
-const STATE_URL: FormatSpec = FormatSpec {
-    title: "a state backend URL",
-    pattern: "^(s3|gs|az)://[a-z0-9]([a-z0-9._-]{0,61}[a-z0-9])?(/[A-Za-z0-9_][A-Za-z0-9._-]{0,62}){0,8}$",
-    rule: "write `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX` or `az://CONTAINER/PREFIX`",
-};
-
-const ENDPOINT: FormatSpec = FormatSpec {
-    title: "an endpoint",
-    pattern: "^https?://[A-Za-z0-9]([A-Za-z0-9.-]{0,251}[A-Za-z0-9])?(:[1-9][0-9]{0,4})?$",
-    rule: "write `https://HOST` or `https://HOST:PORT`, without a user, a path or a trailing `/`",
-};
-
 impl StringFormat {
-    /// All formats.
-    #[cfg(test)]
-    pub(crate) const ALL: [Self; 20] = [
-        Self::Name,
-        Self::Duration,
-        Self::Memory,
-        Self::Disk,
-        Self::Port,
-        Self::Zone,
-        Self::LabelKey,
-        Self::LabelValue,
-        Self::Host,
-        Self::User,
-        Self::File,
-        Self::Directory,
-        Self::Script,
-        Self::Sentence,
-        Self::PublicKey,
-        Self::Address,
-        Self::Stack,
-        Self::Setting,
-        Self::StateUrl,
-        Self::Endpoint,
-    ];
-
-    /// The format's name for messages, with its article.
-    pub(crate) fn title(self) -> &'static str {
-        self.spec().title
-    }
-
-    /// The regular expression for the schema.
-    pub(crate) fn pattern(self) -> &'static str {
-        self.spec().pattern
-    }
-
-    /// A hint that explains how to write a valid value.
-    pub(crate) fn rule(self) -> &'static str {
-        self.spec().rule
-    }
-
-    fn spec(self) -> FormatSpec {
+    pub(crate) fn spec(self) -> FormatSpec {
         let (title, pattern, rule) = match self {
             Self::Name => ("a name", LABEL_PATTERN, LABEL_RULE),
             Self::Duration => (
@@ -205,19 +107,50 @@ impl StringFormat {
             Self::Address => {
                 ("an IP address", "^[0-9A-Fa-f.:]{2,45}$", "write an IPv4 or IPv6 address, as in `10.0.0.5`")
             }
-            Self::File => return FILE,
-            Self::Directory => return DIRECTORY,
-            Self::Setting => return SETTING,
-            Self::Stack => return STACK,
-            Self::Script => return SCRIPT,
-            Self::Sentence => return SENTENCE,
-            Self::StateUrl => return STATE_URL,
-            Self::Endpoint => return ENDPOINT,
+            Self::File => (
+                "the path of a file",
+                "^[^\\u0000-\\u001f\\u007f]{1,1024}$",
+                "write a path; `~/` is your home directory",
+            ),
+            Self::Directory => (
+                "an absolute path",
+                "^(/[A-Za-z0-9_][A-Za-z0-9._-]{0,62}){1,8}$",
+                "write an absolute path without `.`, `..` or a trailing `/`, such as `/data`",
+            ),
+            Self::Setting => (
+                "the key of a setting",
+                "^[A-Za-z][A-Za-z0-9._-]{0,62}$",
+                "use 1 to 63 letters, digits, `.`, `_` and `-`, beginning with a letter",
+            ),
+            Self::Stack => (
+                "a stack",
+                "^([a-z]([a-z0-9-]{0,38}[a-z0-9])?|[^\\u0000-\\u001f\\u007f/]{0,255}/[^\\u0000-\\u001f\\u007f]{0,768})$",
+                "write the name of a stack, or the path (containing a `/`) of a directory with a `stack.yaml`",
+            ),
+            Self::Script => (
+                "a script path relative to the blueprint",
+                "^[A-Za-z0-9_][A-Za-z0-9._-]{0,62}(/[A-Za-z0-9_][A-Za-z0-9._-]{0,62}){0,7}$",
+                "write a path relative to the blueprint's directory, without `.` or `..`, such as `checks/disk.sh`",
+            ),
+            Self::Sentence => (
+                "a sentence",
+                "^[^\\u0000-\\u001f\\u007f]{1,200}$",
+                "write a single line of at most 200 characters",
+            ),
+            Self::StateUrl => (
+                "a state backend URL",
+                "^(s3|gs|az)://[a-z0-9]([a-z0-9._-]{0,61}[a-z0-9])?(/[A-Za-z0-9_][A-Za-z0-9._-]{0,62}){0,8}$",
+                "write `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX` or `az://CONTAINER/PREFIX`",
+            ),
+            Self::Endpoint => (
+                "an endpoint",
+                "^https?://[A-Za-z0-9]([A-Za-z0-9.-]{0,251}[A-Za-z0-9])?(:[1-9][0-9]{0,4})?$",
+                "write `https://HOST` or `https://HOST:PORT`, without a user, a path or a trailing `/`",
+            ),
         };
         FormatSpec { title, pattern, rule }
     }
 
-    /// Whether `text` is valid in this format.
     pub(crate) fn accepts(self, text: &str) -> bool {
         match self {
             Self::Name => is_label(text),
@@ -228,9 +161,7 @@ impl StringFormat {
             Self::Zone => matches_charset(text, 63, alphanumeric, dotted),
             Self::LabelKey => {
                 let lower = !text.bytes().any(|b| b.is_ascii_uppercase());
-                lower
-                    && text.starts_with(|c: char| c.is_ascii_lowercase())
-                    && matches_charset(text, 63, alphanumeric, dotted)
+                lower && text.starts_with(|c: char| c.is_ascii_lowercase()) && Self::Zone.accepts(text)
             }
             Self::LabelValue => text.is_empty() || matches_charset(text, 63, alphanumeric, dotted),
             Self::Host => host(text),
@@ -247,10 +178,8 @@ impl StringFormat {
             Self::Address => text.parse::<IpAddr>().is_ok(),
             Self::Stack => is_label(text) || is_stack_path(text),
             Self::Setting => {
-                let inner = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
-                text.len() <= 63
-                    && text.starts_with(|c: char| c.is_ascii_alphabetic())
-                    && text.chars().all(inner)
+                text.starts_with(|c: char| c.is_ascii_alphabetic())
+                    && matches_charset(text, 63, dotted, dotted)
             }
             Self::StateUrl => parse_state_url(text).is_some(),
             Self::Endpoint => endpoint(text),
@@ -265,10 +194,9 @@ pub(crate) fn parse_state_url(text: &str) -> Option<(ObjectStoreKind, &str, &str
     let (bucket, prefix) =
         rest.split_once('/').map_or((rest, None), |(bucket, prefix)| (bucket, Some(prefix)));
     let lower = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
-    let bucket_inner =
-        |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || matches!(b, b'.' | b'_' | b'-');
-    let good = matches_charset(bucket, 63, lower, bucket_inner) && prefix.is_none_or(is_safe_relative_path);
-    good.then_some((store, bucket, prefix.unwrap_or_default()))
+    let bucket_inner = |b: u8| dotted(b) && !b.is_ascii_uppercase();
+    let valid = matches_charset(bucket, 63, lower, bucket_inner) && prefix.is_none_or(is_safe_relative_path);
+    valid.then_some((store, bucket, prefix.unwrap_or_default()))
 }
 
 fn endpoint(text: &str) -> bool {
@@ -282,48 +210,27 @@ fn endpoint(text: &str) -> bool {
 
 /// Parses a duration of at most one day into seconds.
 pub fn seconds(text: &str) -> Option<u32> {
-    let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    let factor = match unit {
-        "s" => 1,
-        "m" => 60,
-        "h" => 3600,
-        _ => return None,
-    };
-    let seconds = u32::try_from(positive_integer(number, 5)?).ok()?.checked_mul(factor)?;
-    (seconds <= 86_400).then_some(seconds)
+    let seconds = amount(text, 5, &[("s", 1), ("m", 60), ("h", 3600)])?;
+    u32::try_from(seconds).ok().filter(|seconds| *seconds <= 86_400)
 }
 
-/// Parses an amount of memory into MiB.
 pub(crate) fn mebibytes(text: &str) -> Option<u64> {
-    let (number, unit) = text.split_at_checked(text.len().checked_sub(3)?)?;
-    let factor = match unit {
-        "MiB" => 1,
-        "GiB" => 1024,
-        "TiB" => 1024 * 1024,
-        _ => return None,
-    };
-    Some(positive_integer(number, 7)? * factor)
+    amount(text, 7, &[("MiB", 1), ("GiB", 1024), ("TiB", 1024 * 1024)])
 }
 
-/// Parses a disk size into GiB.
 pub(crate) fn gibibytes(text: &str) -> Option<u64> {
-    let (number, unit) = text.split_at_checked(text.len().checked_sub(3)?)?;
-    let factor = match unit {
-        "GiB" => 1,
-        "TiB" => 1024,
-        _ => return None,
-    };
-    Some(positive_integer(number, 6)? * factor)
+    amount(text, 6, &[("GiB", 1), ("TiB", 1024)])
+}
+
+/// Parses a number of at most `digits` digits followed by one of `units`, and multiplies it by that unit's factor.
+fn amount(text: &str, digits: usize, units: &[(&str, u64)]) -> Option<u64> {
+    units.iter().find_map(|(unit, factor)| Some(positive_integer(text.strip_suffix(unit)?, digits)? * factor))
 }
 
 /// Parses a port such as `8080/tcp`.
 pub(crate) fn port(text: &str) -> Option<Port> {
     let (number, protocol) = text.split_once('/')?;
-    let protocol = match protocol {
-        "tcp" => Protocol::Tcp,
-        "udp" => Protocol::Udp,
-        _ => return None,
-    };
+    let protocol = [Protocol::Tcp, Protocol::Udp].into_iter().find(|known| known.as_str() == protocol)?;
     let number = u16::try_from(positive_integer(number, 5)?).ok()?;
     Some(Port { number, protocol })
 }
@@ -354,7 +261,7 @@ fn printable(text: &str) -> bool {
     !text.chars().any(|c| c.is_ascii_control())
 }
 
-/// A leading `-` would be an option to `ssh`.
+/// Whether `text` is a valid host. A leading `-` is rejected, because `ssh` would read the host as an option.
 fn host(text: &str) -> bool {
     let last = |b: u8| b.is_ascii_alphanumeric() || b == b'_';
     let inner = |b: u8| last(b) || matches!(b, b'.' | b':' | b'%' | b'-');
@@ -418,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_has_a_protocol() {
+    fn port_needs_a_number_in_range_and_a_protocol() {
         assert_eq!(port("53/udp"), Some(Port { number: 53, protocol: Protocol::Udp }));
         for bad in ["80", "0/tcp", "65536/tcp", "80/sctp", "/tcp", "80/", "080/tcp"] {
             assert_eq!(port(bad), None, "{bad}");
@@ -426,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_cannot_be_an_option_of_ssh() {
+    fn host_that_ssh_would_read_as_an_option_is_rejected() {
         assert!(
             StringFormat::Host.accepts("10.0.0.5")
                 && StringFormat::Host.accepts("fe80::1")

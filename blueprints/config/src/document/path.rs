@@ -9,7 +9,6 @@ use castrum_model::diagnostic::clip;
 /// One step from a value to a value inside it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Step<'a> {
-    /// A map key.
     Key(&'a str),
     /// A zero-based list index.
     Item(usize),
@@ -31,27 +30,19 @@ impl From<usize> for Step<'_> {
 pub(crate) fn show(steps: &[Step<'_>]) -> String {
     let mut out = String::new();
     for step in steps {
-        match step {
-            Step::Item(item) => {
-                let _ = write!(out, "[{item}]");
-            }
-            Step::Key(key) => {
-                if !out.is_empty() {
-                    out.push('.');
-                }
-                out.push_str(&show_key(key));
-            }
-        }
+        let separator = if out.is_empty() { "" } else { "." };
+        let _ = match step {
+            Step::Item(index) => write!(out, "[{index}]"),
+            Step::Key(key) if is_plain(key) => write!(out, "{separator}{key}"),
+            Step::Key(key) => write!(out, "{separator}\"{}\"", clip(key)),
+        };
     }
     out
 }
 
-fn show_key(key: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-    if !key.is_empty() && key.len() <= 60 && key.chars().all(plain) {
-        return key.to_owned();
-    }
-    format!("\"{}\"", clip(key))
+/// Whether `key` can be shown without quotes.
+fn is_plain(key: &str) -> bool {
+    (1..=60).contains(&key.len()) && key.chars().all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '_')
 }
 
 /// Builds a path from keys and indexes.

@@ -29,7 +29,7 @@ pub(crate) struct RawBlueprint {
     pub(crate) preflight: PreflightConfig,
     pub(crate) limits: Limits,
     pub(crate) access: Access,
-    pub(crate) state: FieldValue<StateBackendConfig>,
+    pub(crate) state: Option<StateBackendConfig>,
 }
 
 /// A site as written.
@@ -58,15 +58,13 @@ pub(crate) struct RawGroup {
 /// An optional field that may also be invalid.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum FieldValue<T> {
-    /// The field is omitted.
     Absent,
     /// The field is invalid, and the error has been reported.
     Invalid,
-    /// The field is valid.
     Valid(T),
 }
 
-/// A record in the tree: its fields by key, with the table's defaults.
+/// Reads the fields of one YAML map, and falls back to the defaults in the field table.
 #[derive(Clone, Copy)]
 struct View<'a> {
     record: &'static Record,
@@ -129,8 +127,7 @@ impl<'a> View<'a> {
     }
 
     fn map<T>(self, key: &str, read: impl Fn(&Node) -> Option<T>) -> BTreeMap<String, T> {
-        let entries = self.node(key).map(Node::entries).unwrap_or_default().iter();
-        entries.filter_map(|entry| Some((entry.key.to_string(), read(&entry.value)?))).collect()
+        self.node(key).map(|node| read_map(node, read)).unwrap_or_default()
     }
 
     fn named(self, key: &str) -> Vec<(String, View<'a>)> {
@@ -140,7 +137,11 @@ impl<'a> View<'a> {
     }
 }
 
-/// Converts the YAML tree to a `RawBlueprint`.
+/// Reads the entries of a YAML map, and skips those whose value `read` rejects.
+fn read_map<T>(node: &Node, read: impl Fn(&Node) -> Option<T>) -> BTreeMap<String, T> {
+    node.entries().iter().filter_map(|entry| Some((entry.key.to_string(), read(&entry.value)?))).collect()
+}
+
 pub(crate) fn read(root: Option<&Node>) -> RawBlueprint {
     let view = View { record: &BLUEPRINT, node: root };
     let sites = view.named("sites").into_iter().map(|(name, site)| RawSite {
@@ -149,6 +150,7 @@ pub(crate) fn read(root: Option<&Node>) -> RawBlueprint {
         settings: site.map("settings", value),
     });
     let stack = view.record("stack");
+    let ignored = view.record("preflight").list("ignore").filter_map(|node| preflight_category(node.text()?));
     RawBlueprint {
         name: view.owned("name"),
         sites: sites.collect(),
@@ -156,35 +158,19 @@ pub(crate) fn read(root: Option<&Node>) -> RawBlueprint {
         stack: StackConfig {
             name: stack.owned("name").unwrap_or_default(),
             release: stack.owned("release"),
-            releases: stack.map("componentReleases", |release| value(release)?.as_str().map(str::to_owned)),
-            settings: stack.map("settings", |component| {
-                let settings = component.entries().iter();
-                Some(
-                    settings
-                        .filter_map(|entry| Some((entry.key.to_string(), value(&entry.value)?)))
-                        .collect(),
-                )
-            }),
+            releases: stack.map("componentReleases", |release| release.text().map(str::to_owned)),
+            settings: stack.map("settings", |component| Some(read_map(component, value))),
         },
         checks: view.named("checks").into_iter().map(|(name, check)| (name, read_check(check))).collect(),
-        preflight: PreflightConfig {
-            ignored: view
-                .record("preflight")
-                .list("ignore")
-                .filter_map(|node| subject(node.text()?))
-                .collect(),
-        },
+        preflight: PreflightConfig { ignored: ignored.collect() },
         limits: read_limits(view.record("rollout"), view.record("timeouts")),
         access: Access { authorized_keys: view.record("access").texts("authorizedKeys") },
-        state: match view.node("state") {
-            None => FieldValue::Absent,
-            Some(_) => read_state(view.record("state")).map_or(FieldValue::Invalid, FieldValue::Valid),
-        },
+        state: read_state(view.record("state")),
     }
 }
 
 fn read_check(check: View<'_>) -> Option<CustomCheck> {
-    let roles = check.list("roles").map(|node| node.text().and_then(role));
+    let roles = check.list("roles").map(|node| node.text()?.parse().ok());
     let roles: BTreeSet<Role> = roles.collect::<Option<_>>()?;
     Some(CustomCheck {
         description: check.owned("description")?,
@@ -195,12 +181,8 @@ fn read_check(check: View<'_>) -> Option<CustomCheck> {
     })
 }
 
-fn role(text: &str) -> Option<Role> {
-    Role::ALL.into_iter().find(|role| role.as_str() == text)
-}
-
-fn subject(text: &str) -> Option<PreflightCategory> {
-    PreflightCategory::ALL.into_iter().find(|subject| subject.as_str() == text)
+fn preflight_category(text: &str) -> Option<PreflightCategory> {
+    PreflightCategory::ALL.into_iter().find(|category| category.as_str() == text)
 }
 
 fn read_state(state: View<'_>) -> Option<StateBackendConfig> {
@@ -228,7 +210,7 @@ fn read_group(name: String, group: View<'_>) -> RawGroup {
     let disks = group.views("disks", group.list("disks")).into_iter();
     RawGroup {
         name,
-        role: group.read("role", role),
+        role: group.read("role", |text| text.parse().ok()),
         site: group.optional("site", |text| Some(text.to_owned())),
         count: group.optional("count", number),
         size: Size {

@@ -3,17 +3,13 @@
 /// The resolved type and value of a scalar.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum ScalarValue {
-    /// `null`, `~` or an empty value.
     Null,
-    /// `true` or `false`.
     Bool(bool),
-    /// A whole number.
     Integer(i64),
     /// An integer that exceeds `i64`.
     Unsigned(u64),
     /// Any other number, including infinity and NaN.
     Float(f64),
-    /// Text.
     Text,
 }
 
@@ -45,17 +41,12 @@ impl ScalarValue {
 }
 
 fn integer(text: &str) -> Option<ScalarValue> {
-    let digits_of = |prefix: &str, radix: u32| {
-        let digits = text.strip_prefix(prefix)?;
-        let all = !digits.is_empty() && digits.chars().all(|c| c.is_digit(radix));
-        all.then(|| u64::from_str_radix(digits, radix).ok()).flatten()
+    let unsigned = |prefix: &str, radix: u32| {
+        let digits = text.strip_prefix(prefix).filter(|digits| digits.chars().all(|c| c.is_digit(radix)))?;
+        u64::from_str_radix(digits, radix).ok()
     };
-    if let Some(value) = digits_of("0x", 16).or_else(|| digits_of("0o", 8)) {
+    if let Some(value) = unsigned("0x", 16).or_else(|| unsigned("0o", 8)) {
         return Some(i64::try_from(value).map_or(ScalarValue::Unsigned(value), ScalarValue::Integer));
-    }
-    let digits = text.strip_prefix(['+', '-']).unwrap_or(text);
-    if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
-        return None;
     }
     let signed = text.parse().ok().map(ScalarValue::Integer);
     signed.or_else(|| text.parse().ok().map(ScalarValue::Unsigned))
@@ -72,10 +63,8 @@ fn float(text: &str) -> Option<ScalarValue> {
         ".nan" | ".NaN" | ".NAN" if body == text => return Some(ScalarValue::Float(f64::NAN)),
         _ => {}
     }
-    let is_float_char = |b: u8| b.is_ascii_digit() || matches!(b, b'.' | b'e' | b'E' | b'+' | b'-');
-    let begins = body.bytes().next().is_some_and(|b| b.is_ascii_digit())
-        || (body.len() > 1 && body.starts_with('.') && body.as_bytes()[1].is_ascii_digit());
-    if !begins || !body.bytes().all(is_float_char) {
+    // Require a digit first: Rust would also parse `inf` and `nan`, which are text in YAML.
+    if !body.strip_prefix('.').unwrap_or(body).starts_with(|c: char| c.is_ascii_digit()) {
         return None;
     }
     body.parse::<f64>().ok().map(|value| ScalarValue::Float(sign * value))

@@ -10,20 +10,11 @@ use super::tree::{Entry, Kind, Node};
 /// The reason why a group cannot be scaled.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ScaleError {
-    /// There is no such group.
     #[error("the blueprint has no group `{group}`")]
-    NoGroup {
-        /// The requested group name.
-        group: String,
-        /// A suggestion for the intended group.
-        hint: Option<String>,
-    },
+    NoGroup { group: String, hint: Option<String> },
     /// The group lists existing hosts, which determine its size.
     #[error("group `{group}` cannot be scaled, because its `machines` list determines its size")]
-    Listed {
-        /// The group.
-        group: String,
-    },
+    Listed { group: String },
 }
 
 /// Returns the text of a valid document with each group in `counts` set to that node count.
@@ -88,7 +79,7 @@ groups:
     }
 
     #[test]
-    fn only_the_numbers_change_and_comments_stay() {
+    fn scaling_changes_only_the_counts_and_keeps_comments() {
         let text = scale_to(&[("agents", 12), ("masters", 5), ("edges", 2), ("flow", 7)]).expect("scaled");
         let lines = |text: &str| text.lines().map(str::to_owned).collect::<Vec<_>>();
         let (before, after) = (lines(TEXT), lines(&text));

@@ -14,26 +14,19 @@ pub fn text() -> String {
     format!("{:#}\n", schema())
 }
 
-/// The schema.
 pub fn schema() -> Value {
     let mut schema = record(&BLUEPRINT);
-    if let Value::Object(object) = &mut schema {
-        object.insert("$schema".to_owned(), json!("https://json-schema.org/draft/2020-12/schema"));
-        object.insert("title".to_owned(), json!("Castrum blueprint"));
-        object.insert("description".to_owned(), json!("One file declares one cluster."));
-    }
+    schema["$schema"] = json!("https://json-schema.org/draft/2020-12/schema");
+    schema["title"] = json!("Castrum blueprint");
+    schema["description"] = json!("One file declares one cluster.");
     schema
 }
 
 fn record(record: &Record) -> Value {
     let properties: Object<String, Value> =
         record.fields.iter().map(|field| (field.key.to_owned(), property(field))).collect();
-    let required: Vec<&str> = record
-        .fields
-        .iter()
-        .filter(|field| field.presence == Presence::Required)
-        .map(|field| field.key)
-        .collect();
+    let required = record.fields.iter().filter(|field| field.presence == Presence::Required);
+    let required: Vec<&str> = required.map(|field| field.key).collect();
     let mut schema = json!({ "type": "object", "additionalProperties": false, "properties": properties });
     if !required.is_empty() {
         schema["required"] = json!(required);
@@ -57,12 +50,12 @@ fn property(field: &Field) -> Value {
 
 fn shape(value_shape: &Shape) -> Value {
     match value_shape {
-        Shape::Text(word) => json!({ "type": "string", "pattern": word.pattern() }),
+        Shape::Text(format) => json!({ "type": "string", "pattern": format.spec().pattern }),
         Shape::Integer(min, max) => json!({ "type": "integer", "minimum": min, "maximum": max }),
-        Shape::Choice(words) => json!({ "type": "string", "enum": words }),
+        Shape::Choice(choices) => json!({ "type": "string", "enum": choices }),
         Shape::Record(inner) => record(inner),
         Shape::Map(map) => {
-            let keys = json!({ "pattern": map.key_format.pattern() });
+            let keys = json!({ "pattern": map.key_format.spec().pattern });
             let mut schema =
                 json!({ "type": "object", "propertyNames": keys, "additionalProperties": shape(map.value) });
             if map.min_entries > 0 {

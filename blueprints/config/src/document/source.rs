@@ -2,20 +2,17 @@
 
 use castrum_model::diagnostic::{has_url_credentials, sanitize_char};
 
-/// The maximum length of an excerpt, in characters.
 const EXCERPT_CHARS: usize = 110;
 
 /// A byte range in the source text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Span {
-    /// The start offset.
     pub(crate) start: usize,
     /// The end offset, exclusive.
     pub(crate) end: usize,
 }
 
 impl Span {
-    /// The empty span at `offset`.
     pub(crate) fn at(offset: usize) -> Self {
         Self { start: offset, end: offset }
     }
@@ -24,11 +21,10 @@ impl Span {
 /// A file's name and text, with the offsets of its lines.
 #[derive(Debug, Clone)]
 pub(crate) struct Source {
-    /// The file name shown in diagnostics.
     pub(crate) file: String,
     /// The text, without a byte order mark.
     pub(crate) text: String,
-    lines: Vec<usize>,
+    line_starts: Vec<usize>,
 }
 
 /// The source text shown for a diagnostic.
@@ -47,41 +43,38 @@ pub(crate) struct Excerpt {
 }
 
 impl Source {
-    /// Indexes the lines of `text`, the contents of `file`.
     pub(crate) fn new(file: &str, text: &str) -> Self {
         let text = text.strip_prefix('\u{feff}').unwrap_or(text).to_owned();
         let bytes = text.as_bytes();
         let ends_line =
             |at: usize| bytes[at] == b'\n' || (bytes[at] == b'\r' && bytes.get(at + 1) != Some(&b'\n'));
         let after_breaks = (0..bytes.len()).filter(|at| ends_line(*at)).map(|at| at + 1);
-        let lines = std::iter::once(0).chain(after_breaks).collect();
-        Self { file: file.to_owned(), text, lines }
+        let line_starts = std::iter::once(0).chain(after_breaks).collect();
+        Self { file: file.to_owned(), text, line_starts }
     }
 
     /// The line that `offset` is on, from 1.
     pub(crate) fn line(&self, offset: usize) -> usize {
-        self.lines.partition_point(|start| *start <= offset)
+        self.line_starts.partition_point(|start| *start <= offset)
     }
 
     /// The column of `offset` in characters, from 0.
     pub(crate) fn indent(&self, offset: usize) -> usize {
-        let start = self.lines[self.line(offset) - 1];
+        let start = self.line_starts[self.line(offset) - 1];
         self.text.get(start..offset).map_or(0, |before| before.chars().count())
     }
 
     /// The text of a line (from 1), without its break.
     pub(crate) fn line_text(&self, line: usize) -> &str {
-        let start = self.lines.get(line - 1).copied().unwrap_or(self.text.len());
-        let end = self.lines.get(line).copied().unwrap_or(self.text.len());
+        let start = self.line_starts.get(line - 1).copied().unwrap_or(self.text.len());
+        let end = self.line_starts.get(line).copied().unwrap_or(self.text.len());
         self.text.get(start..end).unwrap_or("").trim_end_matches(['\n', '\r'])
     }
 
-    /// The text of `span`.
     pub(crate) fn slice(&self, span: Span) -> &str {
         self.text.get(span.start..span.end).unwrap_or("")
     }
 
-    /// Returns the excerpt for `span`.
     pub(crate) fn excerpt(&self, span: Span) -> Excerpt {
         let line = self.line(span.start);
         let line_text = self.line_text(line);

@@ -10,6 +10,17 @@ use super::types::{Field, Presence, Record, Shape};
 use super::*;
 use crate::check::check;
 
+const STRING_FORMATS: [StringFormat; 20] = {
+    use StringFormat::{
+        Address, Directory, Disk, Duration, Endpoint, File, Host, LabelKey, LabelValue, Memory, Name, Port,
+        PublicKey, Script, Sentence, Setting, Stack, StateUrl, User, Zone,
+    };
+    [
+        Name, Duration, Memory, Disk, Port, Zone, LabelKey, LabelValue, Host, User, File, Directory, Script,
+        Sentence, PublicKey, Address, Stack, Setting, StateUrl, Endpoint,
+    ]
+};
+
 /// Builds a blueprint that sets every field in the table to its example.
 fn full(record: &Record) -> Value {
     let entry = |field: &Field| (field.key.to_owned(), full_value(field));
@@ -249,12 +260,12 @@ fn explain_output_matches_snapshots() {
     insta::assert_snapshot!("explain-machines", explain("groups.machines").expect("a field").render());
 }
 
-fn bounded(bytes: &[u8]) -> Findings {
+/// Validates `bytes` and asserts that the diagnostics stay within their size limits.
+fn assert_bounded_diagnostics(bytes: &[u8]) {
     let document = read("any", bytes);
     let findings = check(&document).map_or_else(|findings| findings, |checked| checked.warnings);
     assert!(findings.list.len() <= 100);
     assert!(findings.render().len() < 256 * 1024);
-    findings
 }
 
 proptest! {
@@ -262,12 +273,12 @@ proptest! {
 
     #[test]
     fn any_bytes_are_read_without_panic(bytes in proptest::collection::vec(any::<u8>(), 0..2000)) {
-        bounded(&bytes);
+        assert_bounded_diagnostics(&bytes);
     }
 
     #[test]
     fn any_yaml_like_text_is_read_without_panic(text in "[a-z0-9:,{}\\[\\]&*!|>'\"%@#?~<. \n\t-]{0,400}") {
-        bounded(text.as_bytes());
+        assert_bounded_diagnostics(text.as_bytes());
     }
 
     #[test]
@@ -276,24 +287,24 @@ proptest! {
         let from = text.char_indices().map(|(at, _)| at).rfind(|start| *start <= at).unwrap_or(0);
         let end = text.char_indices().map(|(at, _)| at).find(|end| *end >= from + cut).unwrap_or(text.len());
         text.replace_range(from..end, &put);
-        bounded(text.as_bytes());
+        assert_bounded_diagnostics(text.as_bytes());
     }
 
     /// The schema's pattern never rejects a value that the parser accepts. For most formats they agree
     /// exactly.
     #[test]
-    fn schema_patterns_and_parsers_agree(word in proptest::sample::select(&StringFormat::ALL[..]), text in "[a-zA-Z0-9_./:@%=+ -]{0,45}|[0-9]{1,6}(s|m|h|GiB|MiB|/tcp|/udp)|(/[a-z._-]{1,4}){1,3}|ssh-rsa [A-Z=]{1,6}( a)?") {
-        let schema = json!({ "type": "string", "pattern": word.pattern() });
+    fn schema_patterns_and_parsers_agree(format in proptest::sample::select(&STRING_FORMATS[..]), text in "[a-zA-Z0-9_./:@%=+ -]{0,45}|[0-9]{1,6}(s|m|h|GiB|MiB|/tcp|/udp)|(/[a-z._-]{1,4}){1,3}|ssh-rsa [A-Z=]{1,6}( a)?") {
+        let schema = json!({ "type": "string", "pattern": format.spec().pattern });
         let by_schema = jsonschema::is_valid(&schema, &json!(text));
-        let by_reader = word.accepts(&text);
-        prop_assert!(by_schema || !by_reader, "{word:?} {text:?}: the schema rejects a valid value");
-        let looser = matches!(word, StringFormat::Duration | StringFormat::Port | StringFormat::Address);
-        prop_assert!(by_reader || !by_schema || looser, "{word:?} {text:?}: the schema accepts an invalid value");
+        let by_parser = format.accepts(&text);
+        prop_assert!(by_schema || !by_parser, "{format:?} {text:?}: the schema rejects a valid value");
+        let looser = matches!(format, StringFormat::Duration | StringFormat::Port | StringFormat::Address);
+        prop_assert!(by_parser || !by_schema || looser, "{format:?} {text:?}: the schema accepts an invalid value");
     }
 }
 
 #[test]
-fn a_misplaced_key_gets_a_hint() {
+fn key_in_the_wrong_section_gets_a_hint_that_names_the_right_section() {
     let hint = super::fields::belongs_elsewhere;
     assert_eq!(hint("cpus").as_deref(), Some("`cpus` belongs in `groups.NAME.size`"));
     assert_eq!(hint("nothing"), None);

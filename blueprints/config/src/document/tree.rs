@@ -5,6 +5,8 @@
 //! documents) and input that exceeds the size limits. The builder uses an explicit stack, so deep nesting
 //! cannot overflow the call stack.
 
+use std::collections::BTreeMap;
+
 use castrum_model::diagnostic::quote;
 use serde_saphyr::granit_parser::{
     ErrorKind, Event, Parser, ScalarStyle, ScanError, Span as Range, StructureStyle, options,
@@ -15,11 +17,9 @@ use super::path::{Step, show};
 use super::scalar::ScalarValue;
 use super::source::{Source, Span};
 
-/// How deeply lists and maps may be nested.
 const MAX_DEPTH: usize = 32;
 /// The maximum number of values. Parsing takes about half a microsecond per value.
 const MAX_VALUES: usize = 60_000;
-/// How long one value may be, in bytes.
 const MAX_SCALAR_BYTES: usize = 64 * 1024;
 
 /// A YAML value with its source position.
@@ -27,7 +27,6 @@ const MAX_SCALAR_BYTES: usize = 64 * 1024;
 pub(crate) struct Node {
     /// The source span. For a block list or map, only the start is known.
     pub(crate) span: Span,
-    /// The node's type and content.
     pub(crate) kind: Kind,
 }
 
@@ -49,9 +48,7 @@ pub(crate) enum Kind {
 pub(crate) struct Entry {
     /// The key's text after unquoting.
     pub(crate) key: Box<str>,
-    /// The span of the key.
     pub(crate) key_span: Span,
-    /// The value.
     pub(crate) value: Node,
 }
 
@@ -65,7 +62,6 @@ impl Node {
         }
     }
 
-    /// Returns the text of a string scalar.
     pub(crate) fn text(&self) -> Option<&str> {
         match &self.kind {
             Kind::Scalar(text, _) if self.scalar_value() == Some(ScalarValue::Text) => Some(text),
@@ -83,9 +79,16 @@ impl Node {
         if let Kind::Map(entries, _) = &self.kind { entries } else { &[] }
     }
 
-    /// The entry of `key`.
     pub(crate) fn entry(&self, key: &str) -> Option<&Entry> {
         self.entries().iter().find(|entry| &*entry.key == key)
+    }
+
+    /// Returns the value at `step` and, for a map entry, the span of its key.
+    pub(crate) fn child(&self, step: Step<'_>) -> Option<(&Self, Option<Span>)> {
+        match step {
+            Step::Key(key) => self.entry(key).map(|entry| (&entry.value, Some(entry.key_span))),
+            Step::Item(index) => self.items().get(index).map(|item| (item, None)),
+        }
     }
 }
 
@@ -102,20 +105,16 @@ pub(crate) fn build(source: &Source, diagnostics: &mut DiagnosticCollector) -> O
     options.set_emit_comments(false);
     let mut builder = Builder { source, diagnostics, stack: Vec::new(), root: None, nodes: 0, documents: 0 };
     for event in Parser::new_from_str_with_options(&source.text, options) {
-        let (event, range) = match event {
-            Ok(event) => event,
-            Err(error) => return builder.not_yaml(&error),
-        };
+        let (event, range) = event.inspect_err(|error| builder.report_syntax_error(error)).ok()?;
         if !builder.handle_event(event, &range) {
             return None;
         }
     }
-    let root = builder.root.take();
-    if root.is_none() {
-        let diagnostic = || SpanDiagnostic::error(Code::MissingKey, Span::at(0), "the file is empty");
-        diagnostics.add(source, || diagnostic().hint("run `castrum init` to create a starter blueprint"));
+    if builder.root.is_none() {
+        let hint = "run `castrum init` to create a starter blueprint";
+        builder.report(SpanDiagnostic::new(Code::MissingKey, Span::at(0), "the file is empty").hint(hint));
     }
-    root
+    builder.root
 }
 
 struct Builder<'a> {
@@ -173,41 +172,36 @@ impl Builder<'_> {
     fn begin_document(&mut self, span: Span) -> bool {
         self.documents += 1;
         if self.documents > 1 {
-            self.reject(
-                span,
-                "several YAML documents in one file",
-                "one file declares one cluster: split it at `---`",
-            );
+            let hint = "one file declares one cluster: split it at `---`";
+            self.reject(span, "several YAML documents in one file", hint);
         }
         self.documents == 1
     }
 
-    fn reject(&mut self, span: Span, feature: &str, hint: &str) {
-        let path = self.path();
-        self.diagnostics.add(self.source, || {
-            let message = format!("{feature} are not allowed in blueprints");
-            SpanDiagnostic::error(Code::YamlFeature, span, message).with_path(path).hint(hint)
-        });
+    /// Reports `diagnostic` at the path of the value that is being read.
+    fn report(&mut self, diagnostic: SpanDiagnostic) {
+        self.diagnostics.add(self.source, || diagnostic.with_path(show(&path(&self.stack))));
     }
 
+    fn reject(&mut self, span: Span, feature: &str, hint: &str) {
+        let message = format!("{feature} are not allowed in blueprints");
+        self.report(SpanDiagnostic::new(Code::YamlFeature, span, message).hint(hint));
+    }
+
+    /// Reports an exceeded limit. Returns `false`, so that callers can pass the result on to stop parsing.
     fn too_large(&mut self, span: Span, message: String) -> bool {
-        let path = self.path();
-        self.diagnostics
-            .add(self.source, || SpanDiagnostic::error(Code::TooLarge, span, message).with_path(path));
+        self.report(SpanDiagnostic::new(Code::TooLarge, span, message));
         false
     }
 
     fn scalar(&mut self, text: &str, style: ScalarStyle, span: Span) -> bool {
         if text.len() > MAX_SCALAR_BYTES {
-            let size = text.len() / 1024;
-            self.too_large(
-                span,
-                format!("a value of {size} KiB exceeds the limit of {} KiB", MAX_SCALAR_BYTES / 1024),
-            );
+            let (size, limit) = (text.len() / 1024, MAX_SCALAR_BYTES / 1024);
+            self.too_large(span, format!("a value of {size} KiB exceeds the limit of {limit} KiB"));
             self.push_node(Node { span, kind: Kind::Rejected });
             return true;
         }
-        // The parser reports a missing value as `~`.
+        // Store a missing value as empty text, not as the `~` that the parser reports for it.
         let text = if span.start == span.end && style == ScalarStyle::Plain { "" } else { text };
         self.push_node(Node { span, kind: Kind::Scalar(text.into(), style) });
         self.nodes += 1;
@@ -230,10 +224,7 @@ impl Builder<'_> {
         let Some(Frame { span, flow, content }) = self.stack.pop() else { return };
         let kind = match content {
             Content::List(items) => Kind::List(items, flow),
-            Content::Map(mut entries, _) => {
-                self.reject_duplicates(&mut entries);
-                Kind::Map(entries, flow)
-            }
+            Content::Map(entries, _) => Kind::Map(self.reject_duplicates(entries), flow),
         };
         let end = if flow { end.end } else { span.start };
         self.push_node(Node { span: Span { start: span.start, end }, kind });
@@ -267,86 +258,57 @@ impl Builder<'_> {
             Kind::Scalar(text, _) if resolved != Some(ScalarValue::Null) => Some((text, node.span)),
             Kind::Rejected => None,
             _ => {
-                let path = self.path();
-                self.diagnostics.add(self.source, || {
-                    let diagnostic = SpanDiagnostic::error(Code::WrongType, node.span, "a key must be text")
-                        .with_path(path);
-                    diagnostic.hint("write `key: value`; a `{{ ... }}` template must be quoted")
-                });
+                let hint = "write `key: value`; a `{{ ... }}` template must be quoted";
+                self.report(SpanDiagnostic::new(Code::WrongType, node.span, "a key must be text").hint(hint));
                 None
             }
         }
     }
 
-    fn reject_duplicates(&mut self, entries: &mut Vec<Entry>) {
-        let mut order: Vec<usize> = (0..entries.len()).collect();
-        order.sort_by(|a, b| (&entries[*a].key, a).cmp(&(&entries[*b].key, b)));
-        let repeats = |pair: &&[usize]| entries[pair[0]].key == entries[pair[1]].key;
-        let mut duplicates: Vec<usize> = order.windows(2).filter(repeats).map(|pair| pair[1]).collect();
-        if duplicates.is_empty() {
-            return;
-        }
-        duplicates.sort_unstable();
-        let path = self.path();
-        for at in &duplicates {
-            let Entry { key, key_span, .. } = &entries[*at];
-            let first = order[order.partition_point(|other| entries[*other].key < *key)];
-            let line = self.source.line(entries[first].key_span.start);
+    /// Reports each entry that repeats the key of an earlier entry, and returns the other entries.
+    fn reject_duplicates(&mut self, mut entries: Vec<Entry>) -> Vec<Entry> {
+        let mut first_spans: BTreeMap<Box<str>, Span> = BTreeMap::new();
+        entries.retain(|Entry { key, key_span, .. }| {
+            let Some(first) = first_spans.get(key) else {
+                first_spans.insert(key.clone(), *key_span);
+                return true;
+            };
             self.diagnostics.add(self.source, || {
+                let line = self.source.line(first.start);
                 let message = format!("duplicate key {}, first defined on line {line}", quote(key));
-                SpanDiagnostic::error(Code::DuplicateKey, *key_span, message)
-                    .with_path(child_path(&path, key))
+                let path = [path(&self.stack), vec![Step::Key(key)]].concat();
+                SpanDiagnostic::new(Code::DuplicateKey, *key_span, message).with_path(show(&path))
             });
-        }
-        let mut at = 0;
-        entries.retain(|_| {
-            at += 1;
-            duplicates.binary_search(&(at - 1)).is_err()
+            false
         });
+        entries
     }
 
-    /// The path of the value that is being read.
-    fn path(&self) -> String {
-        let step = |frame: &'_ Frame| match &frame.content {
-            Content::List(items) => Some((None, items.len())),
-            Content::Map(_, Some(Key(Some((key, _))))) => Some((Some(key.clone()), 0)),
-            Content::Map(..) => None,
-        };
-        let steps: Vec<(Option<Box<str>>, usize)> = self.stack.iter().filter_map(step).collect();
-        let borrowed = |(key, item): &'_ (Option<Box<str>>, usize)| -> String {
-            key.as_deref().map_or_else(|| show(&[Step::Item(*item)]), |key| show(&[Step::Key(key)]))
-        };
-        steps.iter().map(borrowed).reduce(|path, step| join(&path, &step)).unwrap_or_default()
-    }
-
-    fn not_yaml(&mut self, error: &ScanError) -> Option<Node> {
-        let marker = error.marker();
-        let offset = marker.byte_offset().unwrap_or(0).min(self.source.text.len());
-        if *error.kind() == ErrorKind::RecursionLimitExceeded {
-            self.too_large(Span::at(offset), format!("lists and maps are nested more than {MAX_DEPTH} deep"));
-            return None;
+    fn report_syntax_error(&mut self, error: &ScanError) {
+        let span = Span::at(error.marker().byte_offset().unwrap_or(0).min(self.source.text.len()));
+        match error.kind() {
+            ErrorKind::RecursionLimitExceeded => {
+                self.too_large(span, format!("lists and maps are nested more than {MAX_DEPTH} deep"));
+            }
+            ErrorKind::DirectiveDisallowed => self.reject(span, "YAML directives", "remove this line"),
+            kind => {
+                let message = format!("invalid YAML: {}", error.info());
+                self.report(
+                    SpanDiagnostic::new(Code::YamlSyntax, span, message).maybe_hint(syntax_hint(kind)),
+                );
+            }
         }
-        if *error.kind() == ErrorKind::DirectiveDisallowed {
-            self.reject(Span::at(offset), "YAML directives", "remove this line");
-            return None;
-        }
-        let path = self.path();
-        self.diagnostics.add(self.source, || {
-            let message = format!("invalid YAML: {}", error.info());
-            let diagnostic =
-                SpanDiagnostic::error(Code::YamlSyntax, Span::at(offset), message).with_path(path);
-            diagnostic.maybe_hint(syntax_hint(error.kind()).map(str::to_owned))
-        });
-        None
     }
 }
 
-fn child_path(path: &str, key: &str) -> String {
-    join(path, &show(&[Step::Key(key)]))
-}
-
-fn join(path: &str, step: &str) -> String {
-    if path.is_empty() || step.starts_with('[') { format!("{path}{step}") } else { format!("{path}.{step}") }
+/// The path of the value that is being read inside the open lists and maps of `stack`.
+fn path(stack: &[Frame]) -> Vec<Step<'_>> {
+    let steps = stack.iter().filter_map(|frame| match &frame.content {
+        Content::List(items) => Some(Step::Item(items.len())),
+        Content::Map(_, Some(Key(Some((key, _))))) => Some(Step::Key(key)),
+        Content::Map(..) => None,
+    });
+    steps.collect()
 }
 
 fn span_of(range: &Range) -> Span {

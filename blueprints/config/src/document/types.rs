@@ -5,17 +5,13 @@ use super::formats::StringFormat;
 /// The shape of a value.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Shape {
-    /// A string in the given format.
     Text(StringFormat),
     /// A whole number, with its bounds.
     Integer(u32, u32),
-    /// One of a few words.
+    /// One of a few fixed strings.
     Choice(&'static [&'static str]),
-    /// A map with fixed keys.
     Record(&'static Record),
-    /// A map with user-defined keys.
     Map(Map),
-    /// A list.
     List(&'static Shape),
     /// Any value. The provider or the stack validates it.
     Free,
@@ -26,11 +22,8 @@ pub(crate) enum Shape {
 pub(crate) struct Map {
     /// The placeholder for a key in paths, such as `NAME` in `groups.NAME`.
     pub(crate) key: &'static str,
-    /// The format of the keys.
     pub(crate) key_format: StringFormat,
-    /// The values.
     pub(crate) value: &'static Shape,
-    /// The minimum number of entries.
     pub(crate) min_entries: usize,
 }
 
@@ -46,13 +39,9 @@ pub(crate) struct Record {
 /// One field of a record.
 #[derive(Debug)]
 pub(crate) struct Field {
-    /// Its key.
     pub(crate) key: &'static str,
-    /// The field's type.
     pub(crate) shape: Shape,
-    /// Whether the field is required, and its default.
     pub(crate) presence: Presence,
-    /// The description shown to users.
     pub(crate) description: &'static str,
     /// An example value, as one line of YAML.
     pub(crate) example: &'static str,
@@ -61,7 +50,6 @@ pub(crate) struct Field {
 /// Whether a field is required, and what applies if it is omitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Presence {
-    /// The field is required.
     Required,
     /// The field defaults to this YAML value.
     Default(&'static str),
@@ -70,13 +58,18 @@ pub(crate) enum Presence {
 }
 
 impl Shape {
+    /// A map with user-defined keys that may be empty.
+    pub(crate) const fn map(key: &'static str, key_format: StringFormat, value: &'static Self) -> Self {
+        Self::Map(Map { key, key_format, value, min_entries: 0 })
+    }
+
     /// Describes the expected value for error messages.
     pub(crate) fn title(&self) -> String {
         match self {
-            Self::Text(word) => word.title().to_owned(),
+            Self::Text(format) => format.spec().title.to_owned(),
             Self::Integer(min, max) => format!("a whole number from {min} to {max}"),
             Self::Choice([only]) => format!("`{only}`"),
-            Self::Choice(words) => format!("one of {}", listed(words)),
+            Self::Choice(choices) => format!("one of {}", listed(choices)),
             Self::Record(_) | Self::Map(_) => "a map of keys and values".to_owned(),
             Self::List(_) => "a list".to_owned(),
             Self::Free => "any value".to_owned(),
@@ -86,13 +79,10 @@ impl Shape {
     /// The type in a few words, for `explain`.
     pub(crate) fn kind(&self) -> String {
         match self {
-            Self::Text(word) => {
-                let title = word.title();
-                ["a ", "an ", "the "]
-                    .iter()
-                    .find_map(|article| title.strip_prefix(article))
-                    .unwrap_or(title)
-                    .to_owned()
+            Self::Text(format) => {
+                let (_article, noun) =
+                    format.spec().title.split_once(' ').expect("a title begins with an article");
+                noun.to_owned()
             }
             Self::Integer(..) => "whole number".to_owned(),
             Self::Choice(_) => "word".to_owned(),
@@ -106,11 +96,11 @@ impl Shape {
     /// Describes the allowed values in one line, if possible.
     pub(crate) fn allowed(&self) -> Option<String> {
         match self {
-            Self::Text(word) => Some(word.rule().to_owned()),
+            Self::Text(format) => Some(format.spec().rule.to_owned()),
             Self::Integer(min, max) => Some(format!("{min} to {max}")),
-            Self::Choice(words) => Some(listed(words)),
+            Self::Choice(choices) => Some(listed(choices)),
             Self::List(item) => item.allowed(),
-            Self::Map(map) => Some(format!("{}: {}", map.key, map.key_format.rule())),
+            Self::Map(map) => Some(format!("{}: {}", map.key, map.key_format.spec().rule)),
             Self::Record(_) | Self::Free => None,
         }
     }
@@ -133,13 +123,28 @@ impl Shape {
 }
 
 impl Record {
-    /// The field of `key`.
     pub(crate) fn field(&self, key: &str) -> Option<&'static Field> {
         self.fields.iter().find(|field| field.key == key)
     }
+
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &'static str> {
+        self.fields.iter().map(|field| field.key)
+    }
+
+    /// Returns this record's fields and all fields below them, depth first. Each path starts with `prefix`.
+    pub(crate) fn nested_fields(&self, prefix: &str) -> Vec<(String, &'static Field)> {
+        let mut nested = Vec::new();
+        for field in self.fields {
+            nested.push((format!("{prefix}{}", field.key), field));
+            if let (suffix, Some(record)) = field.shape.inner() {
+                nested.extend(record.nested_fields(&format!("{prefix}{}{suffix}.", field.key)));
+            }
+        }
+        nested
+    }
 }
 
-/// Joins `words` with commas, each in backticks.
-pub(crate) fn listed(words: &[&str]) -> String {
-    words.iter().map(|word| format!("`{word}`")).collect::<Vec<_>>().join(", ")
+/// Joins `names` with commas, each in backticks.
+pub(crate) fn listed(names: &[&str]) -> String {
+    format!("`{}`", names.join("`, `"))
 }

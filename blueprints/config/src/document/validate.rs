@@ -4,15 +4,14 @@
 
 use castrum_model::diagnostic::{did_you_mean, quote};
 
-use super::fields::belongs_elsewhere;
-use super::fields::renamed;
+use super::fields::unknown_key_hint;
 use super::finding::{Code, DiagnosticCollector, SpanDiagnostic};
 use super::formats::StringFormat;
 use super::path::{Step, show};
 use super::scalar::ScalarValue;
 use super::source::{Source, Span};
 use super::tree::{Kind, Node};
-use super::types::{Map, Presence, Record, Shape, listed};
+use super::types::{Map, Presence, Record, Shape};
 
 /// Reports every part of `node` that does not match `shape`.
 pub(crate) fn walk(source: &Source, node: &Node, shape: &Shape, diagnostics: &mut DiagnosticCollector) {
@@ -36,10 +35,10 @@ struct Walker<'a> {
 }
 
 impl<'a> Walker<'a> {
+    /// Adds a diagnostic at the current path. The closure receives that path in the form that messages show.
     fn report(&mut self, diagnostic: impl FnOnce(&str) -> SpanDiagnostic) {
-        let path = &self.path;
         self.diagnostics.add(self.source, || {
-            let path = show(path);
+            let path = show(&self.path);
             let subject = if path.is_empty() { "a blueprint".to_owned() } else { format!("`{path}`") };
             diagnostic(&subject).with_path(path)
         });
@@ -54,19 +53,13 @@ impl<'a> Walker<'a> {
     fn value(&mut self, node: &'a Node, shape: &Shape, at: Span) {
         match (shape, &node.kind) {
             (_, Kind::Rejected) => {}
-            (Shape::Free, _) => self.free(node, at),
             (Shape::Record(record), Kind::Map(..)) => self.record(node, record, at),
             (Shape::Map(map), Kind::Map(..)) => self.map(node, map, at),
-            (Shape::List(item), Kind::List(items, _)) => {
-                for (index, node) in items.iter().enumerate() {
-                    self.inside(index, |walker| walker.value(node, item, node.span));
-                }
-            }
-            (Shape::Text(word), Kind::Scalar(text, _)) => self.text(node, *word, text, at),
-            (Shape::Integer(min, max), Kind::Scalar(text, _)) => {
-                self.integer(node, *min, *max, text, at);
-            }
-            (Shape::Choice(words), Kind::Scalar(text, _)) => self.choice(node, words, text, at),
+            (Shape::List(item), Kind::List(..)) => self.list(node, item),
+            (Shape::Free, _) => self.free(node, at),
+            (Shape::Text(format), Kind::Scalar(text, _)) => self.text(node, *format, text, at),
+            (Shape::Integer(min, max), Kind::Scalar(text, _)) => self.integer(node, *min, *max, text, at),
+            (Shape::Choice(choices), Kind::Scalar(text, _)) => self.choice(node, choices, text, at),
             _ => self.wrong_type(node, shape, at),
         }
     }
@@ -80,11 +73,10 @@ impl<'a> Walker<'a> {
         if node.scalar_value() == Some(ScalarValue::Null) {
             let hint = "give it a value, or remove the key";
             return self.report(|path| {
-                SpanDiagnostic::error(Code::WrongType, at, format!("{path} has no value")).hint(hint)
+                SpanDiagnostic::new(Code::WrongType, at, format!("{path} has no value")).hint(hint)
             });
         }
-        let (expected, field) =
-            (shape.title(), (!self.path.is_empty() && !self.diagnostics.is_full()).then(|| show(&self.path)));
+        let field = (!self.path.is_empty() && !self.diagnostics.is_full()).then(|| show(&self.path));
         self.report(|path| {
             let hint = field.map(|field| match (shape, &node.kind) {
                 (Shape::List(_), Kind::Scalar(text, _)) => {
@@ -92,31 +84,34 @@ impl<'a> Walker<'a> {
                 }
                 _ => format!("see `castrum explain {field}`"),
             });
-            let message = format!("{path} must be {expected}, but it is {given}");
-            SpanDiagnostic::error(Code::WrongType, at, message).maybe_hint(hint)
+            let message = format!("{path} must be {}, but it is {given}", shape.title());
+            SpanDiagnostic::new(Code::WrongType, at, message).maybe_hint(hint)
         });
     }
 
-    fn text(&mut self, node: &Node, word: StringFormat, text: &str, at: Span) {
+    fn text(&mut self, node: &Node, format: StringFormat, text: &str, at: Span) {
         let resolved = node.scalar_value();
         if resolved == Some(ScalarValue::Null) {
-            return self.wrong_type(node, &Shape::Text(word), at);
+            return self.wrong_type(node, &Shape::Text(format), at);
         }
         let is_text = resolved == Some(ScalarValue::Text);
-        if is_text && word.accepts(text) {
+        if is_text && format.accepts(text) {
             return;
         }
-        let code = match word {
+        let code = match format {
             _ if !is_text => Code::WrongType,
             StringFormat::Name => Code::BadName,
             _ => Code::BadValue,
         };
         self.report(|path| {
             let given = if is_text { "not" } else { resolved.map_or("", ScalarValue::describe) };
-            let message = format!("{path} must be {}; {} is {given}", word.title(), quote(text));
-            let hint =
-                if word.accepts(text) { format!("quote it: \"{text}\"") } else { word.rule().to_owned() };
-            SpanDiagnostic::error(code, at, message).hint(hint)
+            let message = format!("{path} must be {}; {} is {given}", format.spec().title, quote(text));
+            let hint = if format.accepts(text) {
+                format!("quote it: \"{text}\"")
+            } else {
+                format.spec().rule.to_owned()
+            };
+            SpanDiagnostic::new(code, at, message).hint(hint)
         });
     }
 
@@ -126,26 +121,26 @@ impl<'a> Walker<'a> {
             Some(ScalarValue::Integer(_) | ScalarValue::Unsigned(_)) => self.report(|path| {
                 let message =
                     format!("{path} must be a whole number from {min} to {max}; {} is not", quote(text));
-                SpanDiagnostic::error(Code::BadValue, at, message)
+                SpanDiagnostic::new(Code::BadValue, at, message)
             }),
             Some(ScalarValue::Text) if text.parse::<u32>().is_ok() => self.report(|path| {
                 let message = format!("{path} must be a whole number, but it is text");
-                SpanDiagnostic::error(Code::WrongType, at, message).hint(format!("remove the quotes: {text}"))
+                SpanDiagnostic::new(Code::WrongType, at, message).hint(format!("remove the quotes: {text}"))
             }),
             _ => self.wrong_type(node, &Shape::Integer(min, max), at),
         }
     }
 
-    fn choice(&mut self, node: &Node, words: &'static [&'static str], text: &str, at: Span) {
+    fn choice(&mut self, node: &Node, choices: &'static [&'static str], text: &str, at: Span) {
+        let shape = Shape::Choice(choices);
         match node.scalar_value() {
-            Some(ScalarValue::Text) if words.contains(&text) => {}
+            Some(ScalarValue::Text) if choices.contains(&text) => {}
             Some(ScalarValue::Text) => self.report(|path| {
-                let message =
-                    format!("{path} must be {}; {} is not", Shape::Choice(words).title(), quote(text));
-                SpanDiagnostic::error(Code::BadValue, at, message)
-                    .maybe_hint(did_you_mean(text, words.iter().copied()))
+                let message = format!("{path} must be {}; {} is not", shape.title(), quote(text));
+                let hint = did_you_mean(text, choices.iter().copied());
+                SpanDiagnostic::new(Code::BadValue, at, message).maybe_hint(hint)
             }),
-            _ => self.wrong_type(node, &Shape::Choice(words), at),
+            _ => self.wrong_type(node, &shape, at),
         }
     }
 
@@ -158,30 +153,20 @@ impl<'a> Walker<'a> {
             let at = diagnostic_span(&entry.value, Some(entry.key_span));
             self.inside(field.key, |walker| walker.value(&entry.value, &field.shape, at));
         }
-        let missing = |key: &str| node.entry(key).is_none();
-        for field in
-            record.fields.iter().filter(|field| field.presence == Presence::Required && missing(field.key))
-        {
+        let required = record.fields.iter().filter(|field| field.presence == Presence::Required);
+        for field in required.filter(|field| node.entry(field.key).is_none()) {
             self.report(|path| {
                 let message = format!("{path} is missing the required key `{}`", field.key);
-                SpanDiagnostic::error(Code::MissingKey, at, message)
+                SpanDiagnostic::new(Code::MissingKey, at, message)
                     .hint(format!("add `{}: {}`", field.key, field.example))
             });
         }
     }
 
     fn unknown(&mut self, key: &str, at: Span, record: &'static Record) {
-        let title = record.title;
         self.report(|_| {
-            let hint = renamed(key)
-                .or_else(|| did_you_mean(key, record.fields.iter().map(|field| field.key)))
-                .or_else(|| belongs_elsewhere(key))
-                .unwrap_or_else(|| {
-                    let keys: Vec<&str> = record.fields.iter().map(|field| field.key).collect();
-                    format!("{title} has {}", listed(&keys))
-                });
-            SpanDiagnostic::error(Code::UnknownKey, at, format!("{} is not a key of {title}", quote(key)))
-                .hint(hint)
+            let message = format!("{} is not a key of {}", quote(key), record.title);
+            SpanDiagnostic::new(Code::UnknownKey, at, message).hint(unknown_key_hint(key, record))
         });
     }
 
@@ -190,9 +175,9 @@ impl<'a> Walker<'a> {
             let value_at = diagnostic_span(&entry.value, Some(entry.key_span));
             self.inside(&*entry.key, |walker| {
                 if !map.key_format.accepts(&entry.key) {
-                    let message = format!("{} is not {}", quote(&entry.key), map.key_format.title());
-                    let diagnostic = |_: &str| SpanDiagnostic::error(Code::BadName, entry.key_span, message);
-                    walker.report(|path| diagnostic(path).hint(map.key_format.rule()));
+                    let message = format!("{} is not {}", quote(&entry.key), map.key_format.spec().title);
+                    let diagnostic = SpanDiagnostic::new(Code::BadName, entry.key_span, message);
+                    walker.report(|_| diagnostic.hint(map.key_format.spec().rule));
                 }
                 walker.value(&entry.value, map.value, value_at);
             });
@@ -200,33 +185,30 @@ impl<'a> Walker<'a> {
         if node.entries().len() < map.min_entries {
             self.report(|path| {
                 let message = format!("{path} must have at least {} entry", map.min_entries);
-                SpanDiagnostic::error(Code::MissingKey, at, message)
+                SpanDiagnostic::new(Code::MissingKey, at, message)
             });
         }
     }
 
-    /// Checks that a free-form value can be represented as JSON.
+    fn list(&mut self, node: &'a Node, item_shape: &Shape) {
+        for (index, item) in node.items().iter().enumerate() {
+            self.inside(index, |walker| walker.value(item, item_shape, item.span));
+        }
+    }
+
+    /// Checks that a free-form value, and every value inside it, can be represented as JSON.
     fn free(&mut self, node: &'a Node, at: Span) {
-        match &node.kind {
-            Kind::List(items, _) => {
-                for (index, item) in items.iter().enumerate() {
-                    self.inside(index, |walker| walker.free(item, item.span));
-                }
-            }
-            Kind::Map(entries, _) => {
-                for entry in entries {
-                    let at = diagnostic_span(&entry.value, Some(entry.key_span));
-                    self.inside(&*entry.key, |walker| walker.free(&entry.value, at));
-                }
-            }
-            _ if matches!(node.scalar_value(), Some(ScalarValue::Float(value)) if !value.is_finite()) => {
-                let hint = "quote the value if it is meant as text";
-                self.report(|path| {
-                    SpanDiagnostic::error(Code::BadValue, at, format!("{path} must be a finite number"))
-                        .hint(hint)
-                });
-            }
-            _ => {}
+        self.list(node, &Shape::Free);
+        for entry in node.entries() {
+            let at = diagnostic_span(&entry.value, Some(entry.key_span));
+            self.inside(&*entry.key, |walker| walker.free(&entry.value, at));
+        }
+        if matches!(node.scalar_value(), Some(ScalarValue::Float(value)) if !value.is_finite()) {
+            self.report(|path| {
+                let message = format!("{path} must be a finite number");
+                SpanDiagnostic::new(Code::BadValue, at, message)
+                    .hint("quote the value if it is meant as text")
+            });
         }
     }
 }

@@ -25,21 +25,16 @@ pub struct BackupScripts {
 /// Identifies one of the backup scripts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ScriptKind {
-    /// Takes a snapshot.
     Snapshot,
-    /// Verifies a snapshot.
     Verify,
-    /// Restores a snapshot.
     Restore,
 }
 
 impl BackupScripts {
-    /// The paths of all templates.
     pub fn templates(&self) -> [&String; 3] {
         [&self.snapshot, &self.verify, &self.restore]
     }
 
-    /// The path of one template.
     pub fn template(&self, kind: ScriptKind) -> &str {
         match kind {
             ScriptKind::Snapshot => &self.snapshot,

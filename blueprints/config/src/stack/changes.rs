@@ -19,7 +19,6 @@ pub enum ChangeClass {
 }
 
 impl ChangeClass {
-    /// The name used in output.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Live => "live",
@@ -45,7 +44,6 @@ pub enum Reversibility {
 }
 
 impl Reversibility {
-    /// The name used in output.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Reversible => "reversible",

@@ -1,14 +1,13 @@
 //! Adds a blueprint's custom health checks to the stack as components.
 //!
-//! Like any component, a check then has a wave, blocks rollouts while it fails, and keeps a history.
+//! Like any other component, a check then starts in dependency order and blocks rollouts while it fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::manifest::Assertion;
 use castrum_model::names::ComponentName;
-use castrum_model::preflight::ComponentRequirements;
 
-use super::{Category, ChangeRules, CheckTemplate, Component, FileSource, Source, Stack, StackError};
+use super::{CheckTemplate, Component, FileSource, Source, Stack, StackError};
 use crate::blueprint::CustomCheck;
 
 /// Returns the name of the component that runs a custom check.
@@ -22,12 +21,11 @@ pub fn custom_check_file(check: &str) -> String {
     format!("//checks/{check}")
 }
 
-/// The script's file name in its component's store.
 const SCRIPT_NAME: &str = "check";
 
 impl Stack {
-    /// Adds each custom check as a component without a process. It depends on every component that all of its
-    /// roles run.
+    /// Adds each custom check as a component without a process. That component depends on the components that run
+    /// on all of the check's roles.
     ///
     /// The caller must add the scripts to the stack's files under `custom_check_file`.
     pub fn with_checks(mut self, checks: &BTreeMap<String, CustomCheck>) -> Result<Self, StackError> {
@@ -55,25 +53,10 @@ impl Stack {
         let file =
             FileSource { path: custom_check_file(name), target: SCRIPT_NAME.to_owned(), executable: true };
         Component {
-            reload: BTreeSet::new(),
-            bootstrap_config: BTreeMap::new(),
-            members: None,
-            category: Category::ClusterManagement,
             description: check.description.clone(),
             roles: check.roles.clone(),
             requires: requires.map(|(name, _)| name.clone()).collect(),
-            quorum: false,
             source: Some(Source::File(file)),
-            account: None,
-            directories: Vec::new(),
-            ports: Vec::new(),
-            requirements: ComponentRequirements::default(),
-            settings: BTreeMap::new(),
-            config: BTreeMap::new(),
-            unit: None,
-            membership: None,
-            outputs: BTreeMap::new(),
-            backup: None,
             checks: vec![CheckTemplate {
                 roles: BTreeSet::new(),
                 upgrade_gate: false,
@@ -83,8 +66,7 @@ impl Stack {
                 every: check.every_seconds,
                 timeout: check.timeout_seconds,
             }],
-            changes: ChangeRules::default(),
-            availability: None,
+            ..Component::default()
         }
     }
 }

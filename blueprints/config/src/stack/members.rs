@@ -26,7 +26,6 @@ pub struct MemberScripts {
 }
 
 impl MemberScripts {
-    /// The paths of all templates.
     pub fn templates(&self) -> impl Iterator<Item = &String> {
         self.add.iter().chain(&self.promote).chain([&self.remove])
     }
@@ -41,32 +40,27 @@ impl MemberScripts {
     }
 }
 
-/// Returns the errors in a component's `members` declaration.
-pub(super) fn problems(component: &Component) -> Vec<&'static str> {
+/// Reports the errors in a component's `members` declaration.
+pub(super) fn check(component: &Component, report: &mut impl FnMut(&str)) {
     let Some(members) = &component.members else {
-        return component
-            .bootstrap_config
-            .keys()
-            .next()
-            .map(|_| "has `bootstrapConfig` files, but no `members`")
-            .into_iter()
-            .collect();
+        if !component.bootstrap_config.is_empty() {
+            report("has `bootstrapConfig` files, but no `members`");
+        }
+        return;
     };
-    let mut problems = Vec::new();
     if !component.roles.contains(&Role::Master) {
-        problems.push("has `members`, but does not run on masters");
+        report("has `members`, but does not run on masters");
     }
     if members.add.is_some() != members.promote.is_some() {
-        problems.push(
+        report(
             "`members`: `add` and `promote` must be set together, because an added member must be promoted",
         );
     }
     if members.add.is_none() && component.membership.is_none() {
-        problems.push(
+        report(
             "`members`: there is neither an `add` script nor a `membership` with which a node joins by itself",
         );
     }
-    problems
 }
 
 #[cfg(test)]

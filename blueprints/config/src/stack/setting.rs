@@ -127,7 +127,7 @@ fn is_duration(text: &str) -> bool {
     while !rest.is_empty() {
         let (number, tail) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len()));
         let (unit, tail) = tail.split_at(tail.find(|c: char| c.is_ascii_digit()).unwrap_or(tail.len()));
-        // `any` consumes the larger units, which enforces the order.
+        // `any` advances the iterator past the larger units, so units out of descending order are rejected.
         match number.parse::<u32>() {
             Ok(number) if units.any(|known| known == unit) => positive |= number > 0,
             _ => return false,

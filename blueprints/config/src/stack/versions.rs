@@ -38,59 +38,43 @@ pub enum VersionDistance {
 /// The classification of a change from one version to another.
 #[derive(Debug, PartialEq, Eq)]
 pub struct VersionStep {
-    /// How disruptive the step is.
     pub class: ChangeClass,
-    /// Whether the step can be rolled back.
     pub reversibility: Reversibility,
-    /// Why the step has this class.
     pub reason: String,
     /// What to do instead, if the step is forbidden.
     pub hint: Option<String>,
 }
 
 impl VersionRule {
-    /// Classifies a version change. `not_migrated` is true if no data is known to have been migrated beyond
-    /// `to`.
+    /// Classifies the version change from `from` to `to`. `not_migrated` is true if no node is known to have written
+    /// data in a format newer than that of `to`, which makes any downgrade safe.
     pub fn classify(&self, from: &str, to: &str, not_migrated: bool) -> VersionStep {
-        let Some((gap, forward)) = distance(from, to) else {
-            let reason = format!("`{from}` and `{to}` cannot be compared");
-            return self.forbidden(reason, from);
-        };
-        if forward {
-            if gap > self.forward {
-                let reason = format!("the upgrade skips too many versions. {}", self.reason);
-                return VersionStep {
-                    hint: Some(format!(
-                        "upgrade in smaller steps: take `{}` from a release with an intermediate version",
-                        self.package
-                    )),
-                    ..self.forbidden(reason, from)
-                };
-            }
-            let reversibility =
-                if gap > self.back { Reversibility::Irreversible } else { Reversibility::Reversible };
-            let reason = if gap > self.back { self.reason.clone() } else { NEW_BINARY_REASON.to_owned() };
-            return VersionStep { class: ChangeClass::Restart, reversibility, reason, hint: None };
-        }
-        if gap > self.back && !not_migrated {
-            return self.forbidden(format!("this downgrade is not supported. {}", self.reason), from);
-        }
-        VersionStep {
-            class: ChangeClass::Restart,
-            reversibility: Reversibility::Reversible,
-            reason: NEW_BINARY_REASON.to_owned(),
-            hint: None,
-        }
-    }
-
-    fn forbidden(&self, reason: String, from: &str) -> VersionStep {
-        let hint = Some(format!("stay at `{}` {from}", self.package));
-        VersionStep {
+        let forbidden = |reason: String, hint: String| VersionStep {
             class: ChangeClass::Forbidden,
             reversibility: Reversibility::Irreversible,
             reason,
-            hint,
+            hint: Some(hint),
+        };
+        let stay = format!("stay at `{}` {from}", self.package);
+        let Some((gap, is_upgrade)) = distance(from, to) else {
+            return forbidden(format!("`{from}` and `{to}` cannot be compared"), stay);
+        };
+        if is_upgrade && gap > self.forward {
+            let package = &self.package;
+            let hint = format!(
+                "upgrade in smaller steps: take `{package}` from a release with an intermediate version"
+            );
+            return forbidden(format!("the upgrade skips too many versions. {}", self.reason), hint);
         }
+        if !is_upgrade && gap > self.back && !not_migrated {
+            return forbidden(format!("this downgrade is not supported. {}", self.reason), stay);
+        }
+        let (reversibility, reason) = if is_upgrade && gap > self.back {
+            (Reversibility::Irreversible, self.reason.clone())
+        } else {
+            (Reversibility::Reversible, NEW_BINARY_REASON.to_owned())
+        };
+        VersionStep { class: ChangeClass::Restart, reversibility, reason, hint: None }
     }
 }
 
@@ -114,15 +98,14 @@ fn distance(from: &str, to: &str) -> Option<(VersionDistance, bool)> {
 /// The first two numbers of the upstream version.
 fn numbers(version: &str) -> Option<(u64, u64)> {
     let upstream = version.split_once(':').map_or(version, |(_, rest)| rest);
-    let mut parts = upstream.split(|c: char| !c.is_ascii_digit());
-    let first = parts.next()?.parse().ok()?;
-    let second =
-        if upstream[first_len(upstream)..].starts_with('.') { parts.next()?.parse().ok()? } else { 0 };
-    Some((first, second))
+    let (major, rest) = split_digits(upstream);
+    let minor = rest.strip_prefix('.').map_or("0", |rest| split_digits(rest).0);
+    Some((major.parse().ok()?, minor.parse().ok()?))
 }
 
-fn first_len(text: &str) -> usize {
-    text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len())
+/// Splits `text` after its leading digits.
+fn split_digits(text: &str) -> (&str, &str) {
+    text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()))
 }
 
 #[cfg(test)]
@@ -134,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_two_numbers_of_debians_versions_are_compared() {
+    fn distance_compares_only_the_major_and_minor_number_of_debian_versions() {
         for (from, to, expected) in [
             ("3.4.23-4+b4", "3.5.16-4", Some((VersionDistance::Minor, true))),
             ("3.4.23-4+b4", "3.4.27-1", Some((VersionDistance::Patch, true))),

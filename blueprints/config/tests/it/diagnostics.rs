@@ -51,7 +51,7 @@ fn every_span_lies_within_its_line() {
 }
 
 #[test]
-fn check_with_having_requires_each() {
+fn http_check_that_sets_the_having_field_without_the_each_field_is_rejected() {
     let mut files = castrum_config::stacks::files("swarm").expect("a stack");
     let text = files.get_mut("stack.yaml").expect("its file");
     *text = text.replace("each: /ManagerStatus/Reachability", "");

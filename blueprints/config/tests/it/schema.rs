@@ -13,7 +13,7 @@ fn blueprints_path(name: &str) -> PathBuf {
 
 /// Set `UPDATE_SCHEMA=1` to regenerate the committed schema.
 #[test]
-fn the_committed_schema_is_fresh() {
+fn committed_schema_matches_the_generated_one() {
     let path = blueprints_path("schema/blueprint.schema.json");
     if env::var_os("UPDATE_SCHEMA").is_some_and(|value| value == "1") {
         fs::write(&path, schema::text()).expect("writing the schema");

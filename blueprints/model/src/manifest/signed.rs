@@ -1,4 +1,4 @@
-//! Signed manifests, and the header fields that a relay reads.
+//! Signed manifests, and the header fields that a master reads when it relays a manifest to its node.
 
 use serde::{Deserialize, Serialize};
 
@@ -37,34 +37,25 @@ impl SignedManifest {
     }
 }
 
-/// The manifest fields that a relay reads. They are stable across Castrum versions; only the target node
-/// parses the rest.
+/// The manifest fields that a master reads to relay a manifest. They are stable across Castrum versions; only the
+/// target node parses the rest.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct ManifestHeader {
-    /// The format version of the full manifest.
     pub format_version: u32,
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The node that the manifest is for.
     pub node: NodeName,
-    /// The node's role.
     pub role: Role,
-    /// The manifest's generation.
     pub generation: u64,
-    /// The manifest's content digest.
     pub content: Digest,
     /// The agent binary that the node should run, which can parse the full manifest.
     pub agent: Blob,
-    /// The masters.
     pub masters: Vec<Peer>,
     components: Vec<ComponentHeader>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 struct ComponentHeader {
-    #[serde(default)]
     bundle: Option<Blob>,
-    #[serde(default)]
     restore: Option<RestoreHeader>,
 }
 
@@ -91,10 +82,8 @@ impl ManifestHeader {
 /// Why a manifest header is rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum HeaderError {
-    /// The signed bytes are not a manifest.
     #[error("failed to parse the manifest header")]
     Parse(#[source] serde_json::Error),
-    /// An unsigned copy of a field differs from the signed value.
     #[error("the manifest's `{0}` differs from the signed value")]
     Mismatch(&'static str),
 }

@@ -34,7 +34,7 @@ pub enum Sign {
 }
 
 impl Conflict {
-    /// An existing account with the name of the account that a component runs as.
+    /// The conflict for a machine that already has a user named `account`, which a component needs for itself.
     pub fn with_account(account: &str) -> Self {
         Self {
             software: "another user".to_owned(),

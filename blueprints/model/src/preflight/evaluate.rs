@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use super::{
     DiskMeasurement, KernelRequirement, Lookup, Measurements, PeerMeasurement, PreflightCategory,
-    PreflightFailure, Reachability, Requirements, Severity,
+    PreflightFailure, Reachability, Requirements, ServedPort, Severity,
 };
 use crate::names::NodeName;
 use crate::network::{AGENT_PORT, Port};
 
-/// Having this percentage of the required memory is only a warning, because a 2 GiB machine reports slightly
-/// less than 2 GiB.
+/// A machine that has less than the required memory, but at least this percentage of it, causes only a warning.
+/// A 2 GiB machine reports slightly less than 2 GiB.
 const MEMORY_TOLERANCE_PERCENT: u64 = 90;
 /// Bundles and data directories contain a few thousand files, and container images contain more.
 const MIN_FREE_INODES: u64 = 10_000;
@@ -18,7 +18,6 @@ const MIN_FREE_INODES: u64 = 10_000;
 pub const CLOCK_WARNING_MS: u64 = 3_000;
 /// The clock skew that is an error: log timestamps mislead, and new certificates may not be valid yet.
 const CLOCK_ERROR_MS: u64 = 30_000;
-/// The hint for clock skew.
 pub const CLOCK_HINT: &str = "enable time synchronization: `timedatectl set-ntp true`";
 const FIREWALL_HINT: &str =
     "allow the traffic on both machines and between them; `castrum get firewall` prints the required rules";
@@ -38,7 +37,11 @@ pub fn evaluate_requirements(
         evaluator.disks(&measurements.disks);
         evaluator.ports(measurements);
         for (peer, measured) in &measurements.peers {
+            let first_new = evaluator.failures.len();
             evaluator.peer(peer, measured);
+            for failure in &mut evaluator.failures[first_new..] {
+                failure.peer = Some(peer.clone());
+            }
         }
     }
     evaluator.failures
@@ -50,66 +53,12 @@ struct Evaluator<'a> {
 }
 
 impl Evaluator<'_> {
-    fn error(&mut self, category: PreflightCategory, message: String, hint: impl Into<String>) {
+    /// Records a failure and returns it for further changes. The failure is an error, unless the blueprint ignores
+    /// its category.
+    fn error(&mut self, category: PreflightCategory, message: String, hint: &str) -> &mut PreflightFailure {
         let ignored = self.requirements.ignored.contains(&category);
         let severity = if ignored { Severity::Warning } else { Severity::Error };
         let message = if ignored { format!("{message} (ignored by the blueprint)") } else { message };
-        self.failures.push(PreflightFailure { category, severity, message, hint: hint.into(), peer: None });
-    }
-
-    /// Records an error between this node and `peer`.
-    fn peer_error(
-        &mut self,
-        peer: &NodeName,
-        category: PreflightCategory,
-        message: String,
-        hint: impl Into<String>,
-    ) {
-        self.error(category, message, hint);
-        if let Some(failure) = self.failures.last_mut() {
-            failure.peer = Some(peer.clone());
-        }
-    }
-
-    fn not_measured(&mut self, category: PreflightCategory, what: &str) {
-        self.error(category, format!("failed to determine {what}"), "check the agent log on the node");
-    }
-
-    fn cpus(&mut self, measured: Option<u64>) {
-        let required = self.requirements.millicpus;
-        match measured {
-            _ if required == 0 => {}
-            None => self.not_measured(PreflightCategory::Cpus, "the number of CPUs"),
-            Some(measured) if measured < required => {
-                let message = format!(
-                    "the machine has {} CPUs, but its components require {}",
-                    format_cpus(measured),
-                    format_cpus(required)
-                );
-                self.error(PreflightCategory::Cpus, message, "give the machine more CPUs");
-            }
-            Some(_) => {}
-        }
-    }
-
-    fn memory(&mut self, measured: Option<u64>) {
-        let required = self.requirements.memory_mib;
-        let Some(measured) = measured else {
-            if required > 0 {
-                self.not_measured(PreflightCategory::Memory, "the amount of memory");
-            }
-            return;
-        };
-        if measured >= required {
-            return;
-        }
-        let message =
-            format!("the machine has {measured} MiB of memory, but its components require {required} MiB");
-        let hint = "give the machine more memory";
-        if measured * 100 < required * MEMORY_TOLERANCE_PERCENT {
-            return self.error(PreflightCategory::Memory, message, hint);
-        }
-        let (category, severity) = (PreflightCategory::Memory, Severity::Warning);
         self.failures.push(PreflightFailure {
             category,
             severity,
@@ -117,6 +66,45 @@ impl Evaluator<'_> {
             hint: hint.to_owned(),
             peer: None,
         });
+        self.failures.last_mut().expect("a failure was just added")
+    }
+
+    fn not_measured(&mut self, category: PreflightCategory, subject: &str) {
+        self.error(category, format!("failed to determine {subject}"), "check the agent log on the node");
+    }
+
+    fn cpus(&mut self, measured: Option<u64>) {
+        let required = self.requirements.millicpus;
+        match measured {
+            None if required > 0 => self.not_measured(PreflightCategory::Cpus, "the number of CPUs"),
+            Some(measured) if measured < required => {
+                let (measured, required) = (format_cpus(measured), format_cpus(required));
+                let message =
+                    format!("the machine has {measured} CPUs, but its components require {required}");
+                self.error(PreflightCategory::Cpus, message, "give the machine more CPUs");
+            }
+            _ => {}
+        }
+    }
+
+    fn memory(&mut self, measured: Option<u64>) {
+        let (category, required) = (PreflightCategory::Memory, self.requirements.memory_mib);
+        match measured {
+            None if required > 0 => self.not_measured(category, "the amount of memory"),
+            Some(measured) if measured < required => {
+                let message = format!(
+                    "the machine has {measured} MiB of memory, but its components require {required} MiB"
+                );
+                let hint = "give the machine more memory";
+                if measured * 100 < required * MEMORY_TOLERANCE_PERCENT {
+                    self.error(category, message, hint);
+                } else {
+                    let (severity, hint) = (Severity::Warning, hint.to_owned());
+                    self.failures.push(PreflightFailure { category, severity, message, hint, peer: None });
+                }
+            }
+            _ => {}
+        }
     }
 
     /// Directories on the same file system share its free space.
@@ -127,54 +115,45 @@ impl Evaluator<'_> {
                 self.not_measured(PreflightCategory::Disk, &format!("the free space for `{dir}`"));
                 continue;
             };
-            let system = systems.entry(disk.device).or_insert((disk, Vec::new(), 0));
-            system.1.push(dir);
-            system.2 += required;
+            let (_, dirs, total) = systems.entry(disk.device).or_insert((disk, Vec::new(), 0));
+            dirs.push(dir);
+            *total += required;
         }
         for (disk, dirs, required) in systems.into_values() {
-            let dirs = quote_list(&dirs);
+            let dirs = format!("`{}`", dirs.join("`, `"));
             if disk.free_mib < required {
                 let message =
                     format!("{} MiB are free for {dirs}, but {required} MiB are required", disk.free_mib);
                 let hint = format!("free up space, or mount a larger disk at one of {dirs}");
-                self.error(PreflightCategory::Disk, message, hint);
+                self.error(PreflightCategory::Disk, message, &hint);
             }
             if let Some(free) = disk.free_inodes.filter(|free| *free < MIN_FREE_INODES) {
                 let message = format!("the file system of {dirs} has only {free} free inodes");
-                self.error(
-                    PreflightCategory::Inodes,
-                    message,
-                    "delete files, or re-create the file system with more inodes",
-                );
+                let hint = "delete files, or re-create the file system with more inodes";
+                self.error(PreflightCategory::Inodes, message, hint);
             }
         }
     }
 
     fn kernel(&mut self, measured: &BTreeMap<KernelRequirement, u64>) {
-        let requirements = self.requirements;
-        for requirement in &requirements.kernel {
+        let category = PreflightCategory::Kernel;
+        for requirement in &self.requirements.kernel {
             match (requirement, measured.get(requirement)) {
-                (_, None) => self.not_measured(
-                    PreflightCategory::Kernel,
-                    &format!("whether the kernel has `{requirement}`"),
-                ),
+                (_, None) => self.not_measured(category, &format!("whether the kernel has `{requirement}`")),
                 (KernelRequirement::Sysctl(name, minimum), Some(value)) if value < minimum => {
                     let message = format!("`{name}` is {value}, but at least {minimum} is required");
                     let hint = format!("set it with `sysctl -w {name}={minimum}`, and in `/etc/sysctl.d/`");
-                    self.error(PreflightCategory::Kernel, message, hint);
+                    self.error(category, message, &hint);
                 }
                 (KernelRequirement::Filesystem(name), Some(0)) => {
                     let message = format!("the kernel does not support the `{name}` file system");
-                    self.error(
-                        PreflightCategory::Kernel,
-                        message,
-                        format!("run `modprobe {name}`, or boot a kernel that supports it"),
-                    );
+                    let hint = format!("run `modprobe {name}`, or boot a kernel that supports it");
+                    self.error(category, message, &hint);
                 }
                 (KernelRequirement::Module(name), Some(0)) => {
                     let message = format!("the kernel has no `{name}`, neither built in nor as a module");
                     self.error(
-                        PreflightCategory::Kernel,
+                        category,
                         message,
                         "boot a kernel that includes it, such as the Debian kernel",
                     );
@@ -185,9 +164,9 @@ impl Evaluator<'_> {
     }
 
     fn names(&mut self, measured: &BTreeMap<Lookup, Result<String, String>>) {
-        let requirements = self.requirements;
-        for lookup in &requirements.names {
-            let (what, hint) = match lookup {
+        let category = PreflightCategory::Names;
+        for lookup in &self.requirements.names {
+            let (subject, hint) = match lookup {
                 Lookup::HostName => (
                     "the machine's host name",
                     "add the host name to `/etc/hosts` on the machine, or to its DNS server",
@@ -198,9 +177,9 @@ impl Evaluator<'_> {
                 ),
             };
             match measured.get(lookup) {
-                None => self.not_measured(PreflightCategory::Names, &format!("whether {what} resolves")),
+                None => self.not_measured(category, &format!("whether {subject} resolves")),
                 Some(Err(reason)) => {
-                    self.error(PreflightCategory::Names, format!("{what} does not resolve: {reason}"), hint);
+                    self.error(category, format!("{subject} does not resolve: {reason}"), hint);
                 }
                 Some(Ok(_)) => {}
             }
@@ -208,27 +187,19 @@ impl Evaluator<'_> {
     }
 
     fn ports(&mut self, measurements: &Measurements) {
-        let requirements = self.requirements;
-        for served in &requirements.ports {
-            let port = format!("{}/{}", served.port.number, served.port.protocol.as_str());
-            match measurements.ports.get(&served.port) {
+        for ServedPort { port, component, .. } in &self.requirements.ports {
+            match measurements.ports.get(port) {
                 None => self.not_measured(PreflightCategory::Ports, &format!("whether port {port} is free")),
                 Some(Some(holder)) => {
-                    let message =
-                        format!("port {port}, which {} needs, is in use by {holder}", served.component);
-                    self.error(
-                        PreflightCategory::Ports,
-                        message,
-                        "stop that process, or move it to another port",
-                    );
+                    let message = format!("port {port}, which {component} needs, is in use by {holder}");
+                    let hint = "stop that process, or move it to another port";
+                    self.error(PreflightCategory::Ports, message, hint);
                 }
                 Some(None) => {}
             }
         }
     }
-}
 
-impl Evaluator<'_> {
     fn conflicts(&mut self, output: Option<&str>) {
         let conflicts = &self.requirements.conflicts;
         if output.is_none() && !conflicts.is_empty() {
@@ -244,15 +215,16 @@ impl Evaluator<'_> {
     fn peer(&mut self, peer: &NodeName, measured: &PeerMeasurement) {
         if let Some(reason) = &measured.agent_error {
             let message = format!("the agent of {peer} (port {AGENT_PORT}/tcp) cannot be reached: {reason}");
-            return self.peer_error(peer, PreflightCategory::Reach, message, FIREWALL_HINT);
+            self.error(PreflightCategory::Reach, message, FIREWALL_HINT);
+            return;
         }
         if let Some(ports) = blocked(&measured.outbound) {
             let message = format!("{peer} cannot be reached at {ports}");
-            self.peer_error(peer, PreflightCategory::Reach, message, FIREWALL_HINT);
+            self.error(PreflightCategory::Reach, message, FIREWALL_HINT);
         }
         if let Some(ports) = blocked(&measured.inbound) {
             let message = format!("{peer} cannot reach this node at {ports}");
-            self.peer_error(peer, PreflightCategory::Reach, message, FIREWALL_HINT);
+            self.error(PreflightCategory::Reach, message, FIREWALL_HINT);
         }
         let mtu = self.requirements.mtu;
         for (passes, direction) in [(measured.mtu_outbound, "to"), (measured.mtu_inbound, "from")] {
@@ -260,21 +232,16 @@ impl Evaluator<'_> {
                 let message = format!("packets of {mtu} bytes do not pass {direction} {peer}");
                 let hint =
                     format!("set an MTU of at least {mtu} on both machines and on the network between them");
-                self.peer_error(peer, PreflightCategory::Mtu, message, hint);
+                self.error(PreflightCategory::Mtu, message, &hint);
             }
         }
-        self.clock(peer, measured.ahead_ms);
-    }
-
-    fn clock(&mut self, peer: &NodeName, ahead_ms: i64) {
-        let skew_ms = ahead_ms.unsigned_abs();
+        let skew_ms = measured.ahead_ms.unsigned_abs();
         let Some(severity) = clock_severity(skew_ms) else { return };
-        let direction = if ahead_ms > 0 { "behind" } else { "ahead of" };
+        let direction = if measured.ahead_ms > 0 { "behind" } else { "ahead of" };
         let message = format!("the clock is {} seconds {direction} that of {peer}", skew_ms / 1000);
-        self.peer_error(peer, PreflightCategory::Clock, message, CLOCK_HINT);
-        if let Some(failure) = self.failures.last_mut() {
-            failure.severity = failure.severity.max(severity);
-        }
+        let failure = self.error(PreflightCategory::Clock, message, CLOCK_HINT);
+        // `Warning` sorts after `Error`, so this keeps the milder severity.
+        failure.severity = failure.severity.max(severity);
     }
 }
 
@@ -291,9 +258,7 @@ pub fn clock_severity(skew_ms: u64) -> Option<Severity> {
 fn blocked(ports: &BTreeMap<Port, Reachability>) -> Option<String> {
     let blocked = ports.iter().filter_map(|(port, reachability)| match reachability {
         Reachability::Open | Reachability::Closed => None,
-        Reachability::Blocked(reason) => {
-            Some(format!("{}/{} ({reason})", port.number, port.protocol.as_str()))
-        }
+        Reachability::Blocked(reason) => Some(format!("{port} ({reason})")),
     });
     let blocked = blocked.collect::<Vec<_>>().join(", ");
     (!blocked.is_empty()).then_some(blocked)
@@ -301,14 +266,6 @@ fn blocked(ports: &BTreeMap<Port, Reachability>) -> Option<String> {
 
 /// Formats thousandths of a CPU: `1500` becomes `1.5`.
 fn format_cpus(thousandths: u64) -> String {
-    let (whole, part) = (thousandths / 1000, thousandths % 1000);
-    let part = format!("{part:03}");
-    match part.trim_end_matches('0') {
-        "" => whole.to_string(),
-        part => format!("{whole}.{part}"),
-    }
-}
-
-fn quote_list(dirs: &[&str]) -> String {
-    dirs.iter().map(|dir| format!("`{dir}`")).collect::<Vec<_>>().join(", ")
+    let decimal = format!("{}.{:03}", thousandths / 1000, thousandths % 1000);
+    decimal.trim_end_matches('0').trim_end_matches('.').to_owned()
 }

@@ -58,14 +58,14 @@ impl FromStr for KernelRequirement {
         let is_name = |name: &str| {
             !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c))
         };
-        let (kind, rest) = text.split_once(':').ok_or_else(error)?;
-        let (name, minimum) =
-            rest.split_once(">=").map_or((rest, None), |(name, minimum)| (name, Some(minimum)));
-        match (kind, minimum.map(str::parse)) {
-            _ if !is_name(name) => Err(error()),
-            ("filesystem", None) => Ok(Self::Filesystem(name.to_owned())),
-            ("module", None) => Ok(Self::Module(name.to_owned())),
-            ("sysctl", Some(Ok(minimum))) => Ok(Self::Sysctl(name.to_owned(), minimum)),
+        let name = |name: &str| is_name(name).then(|| name.to_owned()).ok_or_else(error);
+        match text.split_once(':') {
+            Some(("filesystem", rest)) => Ok(Self::Filesystem(name(rest)?)),
+            Some(("module", rest)) => Ok(Self::Module(name(rest)?)),
+            Some(("sysctl", rest)) => {
+                let (key, minimum) = rest.split_once(">=").ok_or_else(error)?;
+                Ok(Self::Sysctl(name(key)?, minimum.parse().map_err(|_| error())?))
+            }
             _ => Err(error()),
         }
     }
@@ -108,11 +108,9 @@ pub enum Lookup {
 /// A port that a component will listen on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServedPort {
-    /// The port.
     pub port: Port,
-    /// The component that listens on the port.
     pub component: ComponentName,
-    /// The roles whose nodes must reach it.
+    /// The roles whose nodes must be able to reach the port.
     pub from: BTreeSet<Role>,
 }
 
@@ -120,21 +118,15 @@ pub struct ServedPort {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Requirements {
-    /// CPU, in thousandths of a CPU.
     pub millicpus: u64,
-    /// Memory, in MiB.
     pub memory_mib: u64,
     /// Free disk space by directory, in MiB.
     pub disk_mib: BTreeMap<String, u64>,
-    /// Required kernel features.
     pub kernel: BTreeSet<KernelRequirement>,
-    /// Name lookups that must succeed on the node.
     pub names: BTreeSet<Lookup>,
-    /// The ports that the components will listen on.
     pub ports: Vec<ServedPort>,
     /// The packet size in bytes that must pass between nodes without fragmentation; 0 for no requirement.
     pub mtu: u32,
-    /// Software that must not be on the machine.
     pub conflicts: Vec<Conflict>,
     /// The categories in the blueprint's `preflight.ignore`. Their failures are only warnings.
     pub ignored: BTreeSet<PreflightCategory>,

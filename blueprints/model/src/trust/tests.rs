@@ -64,7 +64,7 @@ fn token_round_trips_and_parse_errors_omit_the_input() {
 }
 
 #[test]
-fn a_token_is_not_printed() {
+fn debug_output_of_a_token_is_redacted() {
     assert_eq!(format!("{:?}", token()), "JoinToken(redacted)");
 }
 

@@ -12,20 +12,16 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// The validity period of a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Validity {
-    /// The start of the period (`notBefore`).
     pub from: Timestamp,
-    /// The end of the period (`notAfter`).
     pub until: Timestamp,
 }
 
 /// How close a certificate is to expiry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Expiry {
-    /// The certificate does not expire soon.
     Valid,
     /// The certificate expires within [`EXPIRY_WARNING_DAYS`].
     ExpiringSoon,
-    /// The certificate has expired.
     Expired,
 }
 
@@ -39,7 +35,6 @@ impl Validity {
         Some(Self { from: millis(validity.not_before)?, until: millis(validity.not_after)? })
     }
 
-    /// How close the certificate is to expiry at `now`.
     pub fn expiry(&self, now: Timestamp) -> Expiry {
         match self.until.0.checked_sub(now.0) {
             None | Some(0) => Expiry::Expired,
@@ -97,9 +92,9 @@ mod tests {
 
     #[test]
     fn malformed_certificates_have_no_validity_period() {
-        let whole = certificate(value(UTC_TIME, b"240229235959Z"), value(UTC_TIME, b"250229235959Z"));
-        for length in 0..whole.len() - 1 {
-            assert_eq!(Validity::from_der(&whole[..length]), None, "{length} bytes");
+        let complete = certificate(value(UTC_TIME, b"240229235959Z"), value(UTC_TIME, b"250229235959Z"));
+        for length in 0..complete.len() - 1 {
+            assert_eq!(Validity::from_der(&complete[..length]), None, "{length} bytes");
         }
         for wrong in ["241329235959Z", "24022923595", "24022923595\u{fc}Z", "690101000000Z", "-40229235959Z"]
         {

@@ -7,10 +7,11 @@
 use std::collections::BTreeSet;
 
 use castrum_model::membership::{Member, MemberList};
-use castrum_model::names::{ComponentName, NodeName, ResourceKind, Role};
+use castrum_model::names::{ComponentName, NodeName, Role};
 
 use super::RestoreRefusal;
-use crate::desired::{Desired, DesiredNode};
+use crate::cluster::members::{has_all_member_lists, member_list};
+use crate::desired::Desired;
 use crate::observed::Observed;
 
 /// Whether all masters are lost, so that the cluster must be bootstrapped again.
@@ -18,7 +19,7 @@ pub fn all_masters_lost(desired: &Desired, observed: &Observed) -> Result<bool, 
     if let Some(unobserved) = observed.unobserved.first() {
         return Err(RestoreRefusal::UnobservedSite { site: unobserved.site.clone() });
     }
-    Ok(!masters(desired).any(|(_, node)| observed.resources.contains_key(&node.machine)))
+    Ok(!desired.masters().any(|(_, node)| observed.resources.contains_key(&node.machine)))
 }
 
 /// The lost masters, if a restore of `components` can begin without them. The surviving masters restore the
@@ -28,27 +29,22 @@ pub fn lost_members(
     desired: &Desired,
     observed: &Observed,
 ) -> Result<BTreeSet<NodeName>, RestoreRefusal> {
-    let mut missing = masters(desired).filter(|(_, node)| !observed.resources.contains_key(&node.machine));
+    let mut missing = desired.masters().filter(|(_, node)| !observed.resources.contains_key(&node.machine));
     if let (false, Some((node, _))) = (has_all_member_lists(desired), missing.next()) {
         return Err(RestoreRefusal::NoMemberList { node: node.clone() });
     }
     let mut lost = BTreeSet::new();
-    for (component, member_list) in desired.state.members() {
-        let restored = components.contains(component);
-        let lost_here: BTreeSet<_> = members_without_machine(member_list, observed).cloned().collect();
-        if restored && let Some(node) = member_list.members.keys().find(|node| !is_master(desired, node)) {
-            return Err(RestoreRefusal::UndeclaredMember {
-                component: component.clone(),
-                node: node.clone(),
-            });
+    for (component, list) in desired.state.members() {
+        let (restored, component) = (components.contains(component), component.clone());
+        let is_master =
+            |name: &NodeName| desired.nodes.get(name).is_some_and(|node| node.role == Role::Master);
+        if restored && let Some(node) = list.members.keys().find(|node| !is_master(node)) {
+            return Err(RestoreRefusal::UndeclaredMember { component, node: node.clone() });
         }
-        let (left, all) = (member_list.members.len() - lost_here.len(), member_list.members.len());
-        if left == 0 || (!restored && left <= all / 2) {
-            return Err(RestoreRefusal::NoQuorum {
-                component: component.clone(),
-                remaining: left,
-                total: all,
-            });
+        let lost_here: Vec<_> = members_without_machine(list, observed).cloned().collect();
+        let (remaining, total) = (list.members.len() - lost_here.len(), list.members.len());
+        if remaining == 0 || (!restored && remaining <= total / 2) {
+            return Err(RestoreRefusal::NoQuorum { component, remaining, total });
         }
         lost.extend(lost_here);
     }
@@ -58,31 +54,12 @@ pub fn lost_members(
 /// The pending restores that cannot finish, because at least half of the members have since lost their
 /// machines.
 pub fn abandoned_restores(desired: &Desired, observed: &Observed) -> BTreeSet<ComponentName> {
-    let lost = |component: &&ComponentName| {
-        let member_list =
-            desired.state.members().get(*component).filter(|member_list| !member_list.members.is_empty());
-        member_list.is_some_and(|member_list| {
-            members_without_machine(member_list, observed).count() * 2 >= member_list.members.len()
-        })
+    let has_lost_half =
+        |list: &MemberList| members_without_machine(list, observed).count() * 2 >= list.members.len();
+    let is_abandoned = |name: &&ComponentName| {
+        observed.unobserved.is_empty() && member_list(desired, name).is_some_and(has_lost_half)
     };
-    let all_sites_observed = observed.unobserved.is_empty();
-    desired.state.restores().keys().filter(|_| all_sites_observed).filter(lost).cloned().collect()
-}
-
-fn masters(desired: &Desired) -> impl Iterator<Item = (&NodeName, &DesiredNode)> {
-    desired.nodes.iter().filter(|(_, node)| node.role == Role::Master)
-}
-
-/// Whether every clustered component has a recorded member list. Without one, new members cannot be added.
-fn has_all_member_lists(desired: &Desired) -> bool {
-    let names = desired.renderer.components_with_member_list();
-    let has_members =
-        |name: &&ComponentName| desired.state.members().get(*name).is_some_and(|c| !c.members.is_empty());
-    !names.is_empty() && names.iter().all(has_members)
-}
-
-fn is_master(desired: &Desired, node: &NodeName) -> bool {
-    desired.nodes.get(node).is_some_and(|node| node.role == Role::Master)
+    desired.state.restores().keys().filter(is_abandoned).cloned().collect()
 }
 
 /// The members whose machine was deleted or has a different address. A member that is no longer declared may
@@ -92,10 +69,9 @@ fn members_without_machine<'a>(
     observed: &'a Observed,
 ) -> impl Iterator<Item = &'a NodeName> {
     let is_gone = move |(node, member): &(&NodeName, &Member)| {
-        let mut machines = observed.resources.iter().filter(|(path, _)| path.kind == ResourceKind::Machine);
-        let resource = machines.find(|(path, _)| path.name == node.as_str());
-        let address = resource.and_then(|(_, resource)| resource.machine.as_ref()?.address);
-        resource.is_none() || address.is_some_and(|address| address != member.address)
+        let path = observed.machine_paths().find(|path| path.name == node.as_str());
+        let address = path.and_then(|path| observed.machine(path)?.address);
+        path.is_none() || address.is_some_and(|address| address != member.address)
     };
     member_list.members.iter().filter(is_gone).map(|(node, _)| node)
 }

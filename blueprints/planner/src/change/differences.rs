@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_config::render::mentions_in;
 use castrum_config::stack::{ChangeClass, Component, NEW_BINARY_REASON, Reversibility};
-use castrum_model::names::ComponentName;
+use castrum_model::names::{ComponentName, Role};
+use serde_json::Value;
 
 use super::{ComponentDeployment, Difference};
-use crate::lock::AppliedConfig;
-use crate::lock::Attribute;
+use crate::lock::{AppliedConfig, Attribute};
 
-const CONFIG: &str = "the process must restart to read the changed file";
+const RESTARTS_FOR_FILE: &str = "the process must restart to read the changed file";
 const RELOADS_FILE: &str = "the process reloads the changed file";
 const KEYS: &str = "the process reads the node's certificates and keys, which change";
 const BOOTSTRAP_ONLY: &str =
@@ -27,31 +27,13 @@ pub(super) struct ComponentComparison<'a> {
 }
 
 /// The difference for a component that was removed from the stack.
-pub(super) fn removal(applied: &[AppliedConfig]) -> Vec<Difference> {
-    let Some(last) = applied.last() else { return Vec::new() };
-    let stopped = "the component is stopped and its data is left in place".to_owned();
-    let (class, reason) = match (last.quorum, &last.unit) {
-        (true, _) => {
-            (ChangeClass::Forbidden, "the component is a quorum store, and its data would be lost".to_owned())
-        }
-        (false, Some(_)) => (ChangeClass::Restart, stopped),
-        (false, None) => (ChangeClass::Live, "the component has no running process".to_owned()),
+pub(super) fn removal(applied: &AppliedConfig) -> Difference {
+    let (class, reason) = match (applied.quorum, &applied.unit) {
+        (true, _) => (ChangeClass::Forbidden, "the component is a quorum store, and its data would be lost"),
+        (false, Some(_)) => (ChangeClass::Restart, "the component is stopped and its data is left in place"),
+        (false, None) => (ChangeClass::Live, "the component has no running process"),
     };
-    let hint = last.quorum.then(|| "add the component back to the stack".to_owned());
-    vec![Difference { hint, ..plain(Attribute::Removed, class, reason) }]
-}
-
-fn plain(attribute: Attribute, class: ChangeClass, reason: impl Into<String>) -> Difference {
-    let reason = reason.into();
-    Difference {
-        attribute,
-        from: None,
-        to: None,
-        class,
-        reversibility: Reversibility::Reversible,
-        reason,
-        hint: None,
-    }
+    Difference::new(Attribute::Removed, class, reason).with_hint("add the component back to the stack")
 }
 
 impl ComponentComparison<'_> {
@@ -74,44 +56,39 @@ impl ComponentComparison<'_> {
             return vec![self.unrecorded()];
         }
         let nodes = (worst.is_empty() && differing > deployment.rekeyed).then(|| self.node_list_difference());
-        let keys =
-            (deployment.rekeyed > 0).then(|| plain(Attribute::Credentials, self.process_impact(), KEYS));
+        let keys = (deployment.rekeyed > 0)
+            .then(|| Difference::new(Attribute::Credentials, self.process_impact(), KEYS));
         worst.into_values().chain(nodes).chain(keys).collect()
     }
 
     fn compare(&self, before: &AppliedConfig, deployment: &ComponentDeployment) -> Vec<Difference> {
-        let mut all = self.roles(before);
+        let mut all = Vec::from_iter(self.roles(before));
         let versions = self.versions(before, self.can_downgrade(deployment));
         if versions.is_empty() && before.bundle != self.desired.bundle {
-            all.push(plain(
-                Attribute::Files,
-                self.process_impact(),
-                "the files that the process reads change",
-            ));
+            let reason = "the files that the process reads change";
+            all.push(Difference::new(Attribute::Files, self.process_impact(), reason));
         }
         all.extend(versions);
         all.extend(self.account(before));
         all.extend(self.directories(before));
-        all.extend(self.settings(before));
-        all.extend(self.texts(before));
+        let settings = changed_values(&before.settings, &self.desired.settings);
+        all.extend(settings.map(|(name, from, to)| self.setting(name, from, to, before)));
+        all.extend(self.config_files_and_unit(before));
         if before.bootstrap.is_some() && before.bootstrap != self.desired.bootstrap {
             let class = self.component.changes.bootstrap.unwrap_or(ChangeClass::Forbidden);
-            let keep = || "revert `membership.bootstrap` in the stack".to_owned();
-            all.push(Difference {
-                hint: (class == ChangeClass::Forbidden).then(keep),
-                ..plain(Attribute::Bootstrap, class, BOOTSTRAP_ONLY)
-            });
+            let hint = "revert `membership.bootstrap` in the stack";
+            all.push(Difference::new(Attribute::Bootstrap, class, BOOTSTRAP_ONLY).with_hint(hint));
         }
         if before.metadata != self.desired.metadata {
-            all.push(plain(Attribute::Checks, ChangeClass::Live, "no process reads the checks"));
+            all.push(Difference::new(Attribute::Checks, ChangeClass::Live, "no process reads the checks"));
         }
         if before.reload != self.desired.reload {
-            all.push(plain(Attribute::ReloadedFiles, ChangeClass::Live, "no process reads it"));
+            all.push(Difference::new(Attribute::ReloadedFiles, ChangeClass::Live, "no process reads it"));
         }
         all
     }
 
-    /// The impact of changing something that the component's process reads, if it has a process.
+    /// The impact of changing a process input: a restart, or `Live` if the component has no process.
     fn process_impact(&self) -> ChangeClass {
         if self.desired.unit.is_some() { ChangeClass::Restart } else { ChangeClass::Live }
     }
@@ -123,23 +100,21 @@ impl ComponentComparison<'_> {
         if reloads { self.process_impact().min(ChangeClass::Reload) } else { self.process_impact() }
     }
 
-    fn roles(&self, before: &AppliedConfig) -> Vec<Difference> {
-        let left: BTreeSet<_> = before.roles.difference(&self.desired.roles).collect();
+    fn roles(&self, before: &AppliedConfig) -> Option<Difference> {
         let quorum = before.quorum || self.desired.quorum;
-        if before.roles == self.desired.roles || (left.is_empty() && !quorum) {
-            return Vec::new();
+        if before.roles == self.desired.roles || (before.roles.is_subset(&self.desired.roles) && !quorum) {
+            return None;
         }
-        let names = |roles: &BTreeSet<castrum_model::names::Role>| {
-            roles.iter().map(|role| role.as_str()).collect::<Vec<_>>().join(", ")
-        };
+        let names =
+            |roles: &BTreeSet<Role>| roles.iter().map(|role| role.as_str()).collect::<Vec<_>>().join(", ");
         let (class, reason) = if quorum {
             (ChangeClass::Forbidden, "the component is a quorum store, which must run on exactly the masters")
         } else {
             (self.process_impact(), "the component is stopped on nodes of the removed roles")
         };
         let (from, to) = (names(&before.roles), names(&self.desired.roles));
-        let hint = quorum.then(|| format!("set the component's roles back to {from}"));
-        vec![Difference { from: Some(from), to: Some(to), hint, ..plain(Attribute::Roles, class, reason) }]
+        let hint = format!("set the component's roles back to {from}");
+        Some(Difference::new(Attribute::Roles, class, reason).with_values(from, to).with_hint(hint))
     }
 
     /// Whether a downgrade of any distance is safe. A quorum store keeps its data format until its last
@@ -152,38 +127,26 @@ impl ComponentComparison<'_> {
     }
 
     fn versions(&self, before: &AppliedConfig, can_downgrade: bool) -> Vec<Difference> {
-        let differing = self.desired.versions.iter().filter_map(|(package, to)| {
-            let from = before.versions.get(package)?;
-            (from != to).then_some((package, from, to))
-        });
-        let rule = self.component.changes.versions.as_ref();
         let difference = |(package, from, to): (&String, &String, &String)| {
-            let ends = Difference {
-                from: Some(from.clone()),
-                to: Some(to.clone()),
-                ..plain(Attribute::Version(package.clone()), self.process_impact(), NEW_BINARY_REASON)
-            };
-            match rule.filter(|rule| rule.package == *package) {
-                Some(rule) => {
-                    let step = rule.classify(from, to, can_downgrade);
-                    let class =
-                        if step.class == ChangeClass::Forbidden { step.class } else { self.process_impact() };
-                    Difference {
-                        class,
-                        reversibility: step.reversibility,
-                        reason: step.reason,
-                        hint: step.hint,
-                        ..ends
-                    }
+            let attribute = Attribute::Version(package.clone());
+            let mut difference =
+                Difference::new(attribute, self.process_impact(), NEW_BINARY_REASON).with_values(from, to);
+            if let Some(rule) =
+                self.component.changes.versions.as_ref().filter(|rule| rule.package == *package)
+            {
+                let step = rule.classify(from, to, can_downgrade);
+                if step.class == ChangeClass::Forbidden {
+                    difference.class = step.class;
                 }
-                // A component with data directories may have written data in a newer format.
-                None if !self.desired.directories.is_empty() => {
-                    Difference { reversibility: Reversibility::Compensable, ..ends }
-                }
-                None => ends,
+                (difference.reversibility, difference.reason, difference.hint) =
+                    (step.reversibility, step.reason, step.hint);
+            } else if !self.desired.directories.is_empty() {
+                // Not fully reversible: the new version may write a newer format to the data directories.
+                difference.reversibility = Reversibility::Compensable;
             }
+            difference
         };
-        differing.map(difference).collect()
+        changed_values(&before.versions, &self.desired.versions).map(difference).collect()
     }
 
     fn account(&self, before: &AppliedConfig) -> Option<Difference> {
@@ -193,77 +156,62 @@ impl ComponentComparison<'_> {
         let name = |account: &Option<String>| account.clone().unwrap_or_else(|| "root".to_owned());
         let (from, to) = (name(&before.account), name(&self.desired.account));
         let keeps_data = before.directories.keys().any(|path| self.desired.directories.contains_key(path));
-        let (class, reason, hint) = if keeps_data {
-            let hint = Some(format!("set the account back to `{from}`"));
-            (ChangeClass::Forbidden, "the files in its data directories belong to the previous account", hint)
+        let (class, reason) = if keeps_data {
+            (ChangeClass::Forbidden, "the files in its data directories belong to the previous account")
         } else {
-            (self.process_impact(), "the process runs under a different account", None)
+            (self.process_impact(), "the process runs under a different account")
         };
-        Some(Difference { from: Some(from), to: Some(to), hint, ..plain(Attribute::Account, class, reason) })
+        let hint = format!("set the account back to `{from}`");
+        Some(Difference::new(Attribute::Account, class, reason).with_values(from, to).with_hint(hint))
     }
 
     fn directories(&self, before: &AppliedConfig) -> Vec<Difference> {
         let desired = &self.desired.directories;
-        let gone =
-            before.directories.keys().filter(|path| !desired.contains_key(*path)).map(|path| Difference {
-                hint: Some(format!("keep the directory `{path}` in the stack")),
-                ..plain(
-                    Attribute::Directory(path.clone()),
-                    ChangeClass::Forbidden,
-                    "the data in the directory would be left behind, and the component would start empty",
-                )
-            });
-        let other = desired.iter().filter_map(|(path, to)| {
+        let removed = before.directories.keys().filter(|path| !desired.contains_key(*path)).map(|path| {
+            let reason =
+                "the data in the directory would be left behind, and the component would start empty";
+            Difference::new(Attribute::Directory(path.clone()), ChangeClass::Forbidden, reason)
+                .with_hint(format!("keep the directory `{path}` in the stack"))
+        });
+        let changed = desired.iter().filter_map(|(path, to)| {
             let from = before.directories.get(path);
             let reason = if from.is_some() { "owner and mode are set" } else { "the directory is created" };
             (from != Some(to) && before.account == self.desired.account).then(|| Difference {
                 from: from.cloned(),
                 to: Some(to.clone()),
-                ..plain(Attribute::Directory(path.clone()), ChangeClass::Live, reason)
+                ..Difference::new(Attribute::Directory(path.clone()), ChangeClass::Live, reason)
             })
         });
-        gone.chain(other).collect()
+        removed.chain(changed).collect()
     }
 
-    fn settings(&self, before: &AppliedConfig) -> Vec<Difference> {
-        let differing = self.desired.settings.iter().filter_map(|(setting, to)| {
-            let from = before.settings.get(setting)?;
-            (from != to).then_some((setting, from, to))
-        });
-        differing
-            .map(|(setting, from, to)| {
-                self.setting(setting, &display_value(from), &display_value(to), before)
-            })
-            .collect()
-    }
-
-    fn setting(&self, setting: &str, from: &str, to: &str, before: &AppliedConfig) -> Difference {
+    fn setting(&self, setting: &str, from: &Value, to: &Value, before: &AppliedConfig) -> Difference {
+        let [from, to] =
+            [from, to].map(|value| value.as_str().map_or_else(|| value.to_string(), str::to_owned));
         let (mut class, mut reason) = self.setting_impact(setting, before);
         let rule = self.component.changes.settings.get(setting);
         if let Some(rule) = rule {
             class = rule.class.unwrap_or(class);
             reason.clone_from(&rule.reason);
         }
-        let hint = (class == ChangeClass::Forbidden).then(|| {
-            format!("set `stack.settings.{}.{setting}` back to {from}, or create a new cluster", self.name)
-        });
-        Difference {
-            from: Some(from.to_owned()),
-            to: Some(to.to_owned()),
-            reversibility: rule.map(|rule| rule.undo).unwrap_or_default(),
-            hint,
-            ..plain(Attribute::Setting(setting.to_owned()), class, reason)
-        }
+        let hint =
+            format!("set `stack.settings.{}.{setting}` back to {from}, or create a new cluster", self.name);
+        let difference = Difference::new(Attribute::Setting(setting.to_owned()), class, reason)
+            .with_values(from, to)
+            .with_hint(hint);
+        Difference { reversibility: rule.map(|rule| rule.undo).unwrap_or_default(), ..difference }
     }
 
     /// The impact of changing a setting, inferred from the templates that read it.
     fn setting_impact(&self, setting: &str, before: &AppliedConfig) -> (ChangeClass, String) {
-        let word = format!("settings.{setting}");
-        let bootstrap = self.component.membership.as_ref().map(|membership| as_text(&membership.bootstrap));
-        if bootstrap.is_some_and(|text| mentions_in(&text, &word)) {
+        let variable = format!("settings.{setting}");
+        let bootstrap = self.component.membership.as_ref().map(|membership| &membership.bootstrap);
+        let bootstrap =
+            bootstrap.map(|calls| serde_json::to_string(calls).expect("a component is plain data"));
+        if bootstrap.is_some_and(|text| mentions_in(&text, &variable)) {
             return (ChangeClass::Forbidden, BOOTSTRAP_ONLY.to_owned());
         }
-        match self.variable_impact(&[&word], before) {
+        match self.variable_impact(&[&variable], before) {
             (ChangeClass::Live, _) => (ChangeClass::Live, "no process reads it".to_owned()),
             (class, None) => (class, "the systemd unit uses the setting".to_owned()),
             (ChangeClass::Reload, Some(path)) => {
@@ -273,10 +221,14 @@ impl ComponentComparison<'_> {
         }
     }
 
-    /// The impact of changing any of the template variables `words`, and the config file that causes it
+    /// The impact of changing any of the template `variables`, and the config file that causes it
     /// (`None` for the unit).
-    fn variable_impact(&self, words: &[&str], before: &AppliedConfig) -> (ChangeClass, Option<&str>) {
-        let mentions = |template: &String| words.iter().any(|word| self.template_mentions(template, word));
+    fn variable_impact(&self, variables: &[&str], before: &AppliedConfig) -> (ChangeClass, Option<&str>) {
+        let mentions = |template: &String| {
+            self.templates
+                .get(template)
+                .is_some_and(|text| variables.iter().any(|variable| mentions_in(text, variable)))
+        };
         let files = self.component.config.iter().filter(|(_, template)| mentions(template));
         let files = files.map(|(path, _)| (self.file_impact(path, before), Some(path.as_str())));
         let unit =
@@ -285,25 +237,18 @@ impl ComponentComparison<'_> {
         worst.unwrap_or((ChangeClass::Live, None))
     }
 
-    fn template_mentions(&self, template: &str, word: &str) -> bool {
-        self.templates.get(template).is_some_and(|text| mentions_in(text, word))
-    }
-
-    fn texts(&self, before: &AppliedConfig) -> Vec<Difference> {
+    fn config_files_and_unit(&self, before: &AppliedConfig) -> Vec<Difference> {
         let (old, new) = (&before.config, &self.desired.config);
         let paths: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
         let differing = paths.into_iter().filter(|path| old.get(*path) != new.get(*path));
         let difference = |path: &String| {
             let class = self.file_impact(path, before);
-            plain(
-                Attribute::ConfigFile(path.clone()),
-                class,
-                if class == ChangeClass::Reload { RELOADS_FILE } else { CONFIG },
-            )
+            let reason = if class == ChangeClass::Reload { RELOADS_FILE } else { RESTARTS_FOR_FILE };
+            Difference::new(Attribute::ConfigFile(path.clone()), class, reason)
         };
         let mut all: Vec<Difference> = differing.map(difference).collect();
         if before.unit != self.desired.unit {
-            all.push(plain(Attribute::Unit, ChangeClass::Restart, "the systemd unit changes"));
+            all.push(Difference::new(Attribute::Unit, ChangeClass::Restart, "the systemd unit changes"));
         }
         all
     }
@@ -316,26 +261,25 @@ impl ComponentComparison<'_> {
             ChangeClass::Live => "no process reads it",
             _ => "its files list the cluster's nodes, which have changed",
         };
-        plain(Attribute::Nodes, class, reason)
+        Difference::new(Attribute::Nodes, class, reason)
     }
 
     /// The difference when the applied configuration was not recorded. The change is forbidden unless it
     /// cannot harm data.
     fn unrecorded(&self) -> Difference {
-        let (changes, keeps) = (&self.component.changes, !self.desired.directories.is_empty());
-        let fixed = keeps || self.desired.bootstrap.is_some() || changes.versions.is_some();
-        if !fixed {
-            return plain(Attribute::Unknown, self.process_impact(), UNRECORDED);
-        }
-        let hint = "restore the lock file from version control".to_owned();
-        Difference { hint: Some(hint), ..plain(Attribute::Unknown, ChangeClass::Forbidden, UNRECORDED) }
+        let has_data = !self.desired.directories.is_empty()
+            || self.desired.bootstrap.is_some()
+            || self.component.changes.versions.is_some();
+        let class = if has_data { ChangeClass::Forbidden } else { self.process_impact() };
+        Difference::new(Attribute::Unknown, class, UNRECORDED)
+            .with_hint("restore the lock file from version control")
     }
 }
 
-fn display_value(value: &serde_json::Value) -> String {
-    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
-}
-
-fn as_text(data: &impl serde::Serialize) -> String {
-    serde_json::to_string(data).expect("a component is plain data")
+/// The keys that both maps have with different values, each with its old and its new value.
+fn changed_values<'a, V: PartialEq>(
+    old: &'a BTreeMap<String, V>,
+    new: &'a BTreeMap<String, V>,
+) -> impl Iterator<Item = (&'a String, &'a V, &'a V)> {
+    new.iter().filter_map(|(key, to)| Some((key, old.get(key).filter(|from| *from != to)?, to)))
 }

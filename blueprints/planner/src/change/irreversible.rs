@@ -1,4 +1,4 @@
-//! Decides which irreversible changes need a backup first. Each difference is backed up once.
+//! Decides which irreversible changes need a backup first. Each change triggers only one backup.
 //!
 //! The backup is recorded in the state, because a run that resumes the change may be unable to take another
 //! one.
@@ -12,8 +12,8 @@ use super::{Change, DeployedVersions, Difference};
 use crate::lock::{ClusterState, IrreversibleChange, IrreversibleChanges};
 
 /// The irreversible differences in `changes` that need a backup first, because a component with backups
-/// depends on them. An earlier backup only counts once a node has begun the change, since data may have been
-/// written in between. Returns nothing during a restore, when the data cannot be read.
+/// depends on the changed component. If no node has begun the change, an earlier backup does not count, because
+/// data may have been written since. Returns nothing during a restore, when the data cannot be read.
 pub fn to_back_up(
     stack: &Stack,
     changes: &[Change],
@@ -29,25 +29,26 @@ pub fn to_back_up(
     });
     let recorded = irreversible.map(|change| {
         let differences =
-            change.differences.iter().filter(|one| one.reversibility == Reversibility::Irreversible);
+            change.differences.iter().filter(|d| d.reversibility == Reversibility::Irreversible);
         (change.component.clone(), differences.map(record).collect::<BTreeSet<_>>())
     });
     let is_new = |(name, recorded): &(ComponentName, BTreeSet<IrreversibleChange>)| {
         let has_begun = deployed.of_component(name).up_to_date > 0;
-        !has_begun || state.backed_up_changes().get(name).is_none_or(|known| !recorded.is_subset(known))
+        !has_begun
+            || state.backed_up_changes().get(name).is_none_or(|backed_up| !recorded.is_subset(backed_up))
     };
     recorded.filter(is_new).collect()
 }
 
-/// Whether `below` has backups, or a component with backups depends on it.
-fn affects_backed_up_data(stack: &Stack, below: &ComponentName) -> bool {
+/// Whether `dependency` has backups, or a component with backups depends on it.
+fn affects_backed_up_data(stack: &Stack, dependency: &ComponentName) -> bool {
     let mut backed_up = stack.components.iter().filter(|(_, component)| component.backup.is_some());
-    backed_up.any(|(name, _)| depends_on(stack, name, below))
+    backed_up.any(|(name, _)| depends_on(stack, name, dependency))
 }
 
-fn depends_on(stack: &Stack, name: &ComponentName, below: &ComponentName) -> bool {
+fn depends_on(stack: &Stack, name: &ComponentName, dependency: &ComponentName) -> bool {
     let requires = stack.components.get(name).into_iter().flat_map(|component| &component.requires);
-    name == below || requires.into_iter().any(|required| depends_on(stack, required, below))
+    name == dependency || requires.into_iter().any(|required| depends_on(stack, required, dependency))
 }
 
 fn record(difference: &Difference) -> IrreversibleChange {

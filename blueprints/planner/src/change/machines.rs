@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_config::stack::{ChangeClass, Reversibility};
+use castrum_config::stack::ChangeClass;
 use castrum_model::names::{GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName};
 use castrum_model::resource::{Capabilities, INSTANCE_TYPE, MachineProperty, ResourceSpec, VolumeSpec};
 use serde::{Deserialize, Serialize};
@@ -11,14 +11,13 @@ use serde::{Deserialize, Serialize};
 use super::Difference;
 use crate::desired::Desired;
 use crate::lock::{
-    Attribute, ClusterState, Lock, MachineConfig, MachineConfigs, NodeLifecycle, StateChange, last_number,
+    Attribute, ClusterState, Lock, MachineConfig, MachineConfigs, NodeLifecycle, StateChange, highest_ordinal,
 };
 use crate::observed::Observed;
 
 /// The differences between the applied and the desired machines of a group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineChange {
-    /// The group.
     pub group: GroupName,
     /// The group's existing nodes that the change affects.
     pub nodes: BTreeSet<NodeName>,
@@ -49,21 +48,23 @@ impl MachineDiff {
         let mut diff = Self { desired, ..Self::default() };
         for (group, to) in &diff.desired {
             let Some(from) = lock.state.applied_machines().get(group) else { continue };
-            let last = last_number(&lock.pins.sites, group);
+            let last = highest_ordinal(&lock.pins.sites, group);
             let numbered =
                 |applied: &MachineConfig| MachineConfig { count: applied.count.max(last), ..applied.clone() };
             let (from, to) = (&numbered(from), &numbered(to));
-            let comparison = Comparison { group, from, to };
-            let site = capabilities.get(&to.site);
-            let is_fixed = |property| site.is_some_and(|site| comparison.needs_replacement(property, site));
-            let mut differences = comparison.differences(&is_fixed);
+            let comparison = Comparison { group, from, to, site: capabilities.get(&to.site) };
+            let mut differences = comparison.differences();
             differences.sort_by_key(|difference| std::cmp::Reverse(difference.class));
             let Some(class) = differences.iter().map(|difference| difference.class).max() else { continue };
             let (role, name) = (comparison.former_role(), |n| NodeName::of(group, n));
             if from.site == to.site {
-                let fixed = || MachineProperty::ALL.into_iter().filter(|property| is_fixed(*property));
                 let all_differ = role.is_some() || from.settings != to.settings;
-                let differs = |n: &u32| all_differ || fixed().any(|p| comparison.differs(p, *n));
+                let differs = |n: &u32| {
+                    all_differ
+                        || MachineProperty::ALL
+                            .into_iter()
+                            .any(|p| comparison.needs_replacement(p) && comparison.differs(p, *n))
+                };
                 diff.differing.extend(comparison.ordinals().filter(differs).map(name));
             }
             let nodes: BTreeSet<NodeName> = comparison.ordinals().map(name).collect();
@@ -81,10 +82,9 @@ impl MachineDiff {
         let mut machines = state.applied_machines().clone();
         for (group, to) in &self.desired {
             let known = machines.get(group);
-            let hidden = observed.unobserved.iter().any(|unobserved| unobserved.site == to.site);
             // A group without a record gets one only when its machines match the desired spec.
             let unknown = known.is_none() && !group_matches_desired_spec(group, desired, observed);
-            if hidden || unknown {
+            if unknown || observed.is_unobserved(&to.site) {
                 continue;
             }
             let count = to.count.max(known.map_or(0, |known| known.count));
@@ -94,15 +94,15 @@ impl MachineDiff {
         state.apply(StateChange::SetAppliedMachines(machines));
     }
 
-    /// Records the current role of each node that is about to be replaced or moved, so that it keeps that
-    /// role until then.
+    /// Records the current role of each node that is about to be replaced or moved. The node keeps that role until it has
+    /// a new machine.
     fn record_previous_roles(&self, state: &mut ClusterState, desired: &Desired, observed: &Observed) {
         let effective = desired.adjusted_to(observed);
         let moves = |name: &NodeName| {
             let machine = |cluster: &Desired| cluster.nodes.get(name).map(|node| node.machine.clone());
             machine(&effective) != machine(desired)
         };
-        // A role that is already recorded belongs to a machine that still exists, so it takes precedence.
+        // Let an already recorded role win, because it belongs to a machine that still exists.
         let mut roles = self.former_roles.clone();
         roles.extend(state.previous_roles().map(|(node, role)| (node.clone(), role)));
         for (node, role) in roles {
@@ -111,7 +111,7 @@ impl MachineDiff {
         }
     }
 
-    /// The changes to show after they were recorded. Nodes that already match their desired spec are left
+    /// The changes to show in the plan. Call it after [`Self::record`]. Nodes that already match their desired spec are left
     /// out.
     pub fn changes(&self, state: &ClusterState) -> Vec<MachineChange> {
         let reported = self.changes.iter().filter_map(|change| {
@@ -148,7 +148,7 @@ pub fn update_replacement_marks<'n>(
 
 /// Records that a run is about to decommission the nodes whose machines are no longer declared.
 pub fn begin_decommissions(state: &mut ClusterState, desired: &Desired, observed: &Observed) {
-    let undeclared = machine_paths(observed).filter(|path| !desired.resources.contains_key(*path));
+    let undeclared = observed.machine_paths().filter(|path| !desired.resources.contains_key(*path));
     for node in undeclared.filter_map(|path| path.name.parse().ok()) {
         state.apply(StateChange::Decommission { node, at: observed.taken_at });
     }
@@ -160,17 +160,13 @@ pub fn forget_deleted_nodes(state: &mut ClusterState, desired: &Desired, observe
         return;
     }
     let exists = |node: &NodeName| {
-        desired.nodes.contains_key(node) || machine_paths(observed).any(|path| path.name == node.as_str())
+        desired.nodes.contains_key(node) || observed.machine_paths().any(|path| path.name == node.as_str())
     };
     let recorded = state.cordons().keys().chain(state.lifecycles().keys());
     let deleted: Vec<NodeName> = recorded.filter(|node| !exists(node)).cloned().collect();
     for node in deleted {
         state.apply(StateChange::ForgetNode(node));
     }
-}
-
-fn machine_paths(observed: &Observed) -> impl Iterator<Item = &ResourcePath> {
-    observed.resources.keys().filter(|path| path.kind == ResourceKind::Machine)
 }
 
 /// Whether the node's machine was created with the desired spec. Returns `None` if it has no machine.
@@ -184,11 +180,8 @@ pub fn matches_desired_spec(name: &NodeName, desired: &Desired, observed: &Obser
 /// An existing data volume that is larger than the blueprint now declares.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShrunkVolume {
-    /// The volume.
     pub path: ResourcePath,
-    /// Its current size.
     pub from_gib: u64,
-    /// Its declared size.
     pub to_gib: u64,
 }
 
@@ -202,11 +195,8 @@ pub fn shrunk_volume(
         let ResourceSpec::Machine(machine) = desired.resources.get(&node.machine)? else { return None };
         let sizes = &applied.get(&node.group)?.disk_sizes_gib;
         machine.attached.volumes.iter().zip(sizes).find_map(|(name, &from_gib)| {
-            let path = ResourcePath {
-                site: node.machine.site.clone(),
-                kind: ResourceKind::Volume,
-                name: name.clone(),
-            };
+            let path =
+                ResourcePath { kind: ResourceKind::Volume, name: name.clone(), ..node.machine.clone() };
             let ResourceSpec::Volume(volume) = desired.resources.get(&path)? else { return None };
             // The lock file also records a size that the volume failed to grow to, so compare with the observed digest.
             let recorded = ResourceSpec::Volume(VolumeSpec { size_gib: from_gib, ..volume.clone() });
@@ -227,6 +217,7 @@ struct Comparison<'a> {
     group: &'a GroupName,
     from: &'a MachineConfig,
     to: &'a MachineConfig,
+    site: Option<&'a Capabilities>,
 }
 
 impl Comparison<'_> {
@@ -253,8 +244,9 @@ impl Comparison<'_> {
             && self.to.settings.contains_key(INSTANCE_TYPE)
     }
 
-    /// Whether a change of `property` replaces the machines in `site`.
-    fn needs_replacement(&self, property: MachineProperty, site: &Capabilities) -> bool {
+    /// Whether a change of `property` replaces the machines.
+    fn needs_replacement(&self, property: MachineProperty) -> bool {
+        let Some(site) = self.site else { return false };
         // Where a site has block volumes, the root disk is one. A volume can grow but not shrink.
         let shrinks_volume = property == MachineProperty::Disk
             && site.kinds.contains(&ResourceKind::Volume)
@@ -262,29 +254,25 @@ impl Comparison<'_> {
         shrinks_volume || (site.immutable.contains(&property) && !self.is_overridden(property))
     }
 
-    /// The role that the machines were created with, if a role change replaces them. Changes from or to
-    /// master are ignored.
+    /// The role that the machines were created with, if a role change replaces them. `None` otherwise, and
+    /// for changes from or to master.
     fn former_role(&self) -> Option<Role> {
         let (from, to) = (self.from.role?, self.to.role?);
         (from != to && ![from, to].contains(&Role::Master)).then_some(from)
     }
 
-    fn differences(&self, is_fixed: &dyn Fn(MachineProperty) -> bool) -> Vec<Difference> {
+    fn differences(&self) -> Vec<Difference> {
         let (from, to) = (self.from, self.to);
         let mut all = Vec::new();
         if let Some((former, role)) = self.former_role().zip(to.role) {
             let reason = format!("a machine cannot change its role after joining: {REPLACED}");
-            all.push(difference("role", former.to_string(), role.to_string(), ChangeClass::Recreate, reason));
+            let (former, role) = (former.to_string(), role.to_string());
+            all.push(difference("role", ChangeClass::Recreate, reason).with_values(former, role));
         }
         if from.site != to.site {
             let reason = format!("group {} moves to another site: {REPLACED}", self.group);
-            all.push(difference(
-                "site",
-                from.site.to_string(),
-                to.site.to_string(),
-                ChangeClass::Recreate,
-                reason,
-            ));
+            let (from, to) = (from.site.as_str(), to.site.as_str());
+            all.push(difference("site", ChangeClass::Recreate, reason).with_values(from, to));
             return all;
         }
         let names: BTreeSet<&String> = from.settings.keys().chain(to.settings.keys()).collect();
@@ -293,30 +281,28 @@ impl Comparison<'_> {
                 config.settings.get(name).map_or("default", String::as_str).to_owned()
             };
             let reason = format!("this setting only applies when a machine is created: {REPLACED}");
-            all.push(difference(name, value(from), value(to), ChangeClass::Recreate, reason));
+            all.push(difference(name, ChangeClass::Recreate, reason).with_values(value(from), value(to)));
         }
-        let ends = |property| match property {
+        let values = |property| match property {
             MachineProperty::Cpus => (from.cpus.to_string(), to.cpus.to_string()),
             MachineProperty::Memory => (format!("{} MiB", from.memory_mib), format!("{} MiB", to.memory_mib)),
             MachineProperty::Disk => (format!("{} GiB", from.disk_gib), format!("{} GiB", to.disk_gib)),
-            MachineProperty::Disks => (listed(&from.disks), listed(&to.disks)),
-            MachineProperty::Zone => (listed(&from.zones), listed(&to.zones)),
+            MachineProperty::Disks => (join_or_none(&from.disks), join_or_none(&to.disks)),
+            MachineProperty::Zone => (join_or_none(&from.zones), join_or_none(&to.zones)),
         };
         let differing =
             MachineProperty::ALL.into_iter().filter(|p| self.ordinals().any(|n| self.differs(*p, n)));
         let reported = differing.map(|property| {
-            let (class, reason) = if is_fixed(property) {
-                (
-                    ChangeClass::Recreate,
-                    format!("the provider cannot change this on an existing machine: {REPLACED}"),
-                )
+            let (class, reason) = if self.needs_replacement(property) {
+                let reason = format!("the provider cannot change this on an existing machine: {REPLACED}");
+                (ChangeClass::Recreate, reason)
             } else if self.is_overridden(property) {
                 (ChangeClass::Live, format!("this has no effect, because the site sets `{INSTANCE_TYPE}`"))
             } else {
                 (ChangeClass::Live, "the provider changes this in place".to_owned())
             };
-            let (from, to) = ends(property);
-            difference(property.as_str(), from, to, class, reason)
+            let (from, to) = values(property);
+            difference(property.as_str(), class, reason).with_values(from, to)
         });
         all.extend(reported);
         all
@@ -327,20 +313,11 @@ impl Comparison<'_> {
 const REPLACED: &str =
     "the machines are replaced a few at a time, and data stored only on their disks is lost";
 
-fn difference(property: &str, from: String, to: String, class: ChangeClass, reason: String) -> Difference {
-    let attribute = Attribute::Machine(property.to_owned());
-    Difference {
-        attribute,
-        from: Some(from),
-        to: Some(to),
-        class,
-        reversibility: Reversibility::Reversible,
-        reason,
-        hint: None,
-    }
+fn difference(property: &str, class: ChangeClass, reason: String) -> Difference {
+    Difference::new(Attribute::Machine(property.to_owned()), class, reason)
 }
 
-fn listed(names: &[String]) -> String {
+fn join_or_none(names: &[String]) -> String {
     if names.is_empty() { "none".to_owned() } else { names.join(", ") }
 }
 
@@ -372,15 +349,15 @@ mod tests {
         }
     }
 
-    /// The reported differences and the nodes to replace, on a provider that cannot change `fixed` in place.
+    /// The reported differences and the nodes to replace, on a provider that cannot change `immutable` in place.
     fn changed(
-        fixed: &[MachineProperty],
+        immutable: &[MachineProperty],
         change: impl FnOnce(&mut MachineConfig),
     ) -> (Vec<String>, Vec<String>) {
         let name = "demo".parse().expect("a name");
         let mut lock = Lock::new("0123456789ab".parse().expect("an id"), name);
         let capabilities =
-            Capabilities { immutable: fixed.iter().copied().collect(), ..Capabilities::default() };
+            Capabilities { immutable: immutable.iter().copied().collect(), ..Capabilities::default() };
         let capabilities = BTreeMap::from([("here".parse().expect("a name"), capabilities)]);
         let first: MachineConfigs = [(group("agents"), agents())].into();
         assert_eq!(
@@ -403,7 +380,7 @@ mod tests {
 
     #[test]
     fn only_immutable_properties_replace_machines() {
-        let cpus = |fixed: &[MachineProperty]| changed(fixed, |machines| machines.cpus = 4);
+        let cpus = |immutable: &[MachineProperty]| changed(immutable, |machines| machines.cpus = 4);
         let (reported, replaced) = cpus(&[MachineProperty::Cpus, MachineProperty::Memory]);
         assert_eq!(reported, ["cpus of its machines Some(\"2\") Recreate"]);
         assert_eq!(replaced, ALL);
@@ -426,14 +403,15 @@ mod tests {
 
     #[test]
     fn new_nodes_and_nodes_that_keep_their_zone_are_not_replaced() {
-        let fixed = [MachineProperty::Zone, MachineProperty::Cpus];
-        let (_, replaced) = changed(&fixed, |machines| machines.zones = vec!["a".to_owned(), "c".to_owned()]);
+        let immutable = [MachineProperty::Zone, MachineProperty::Cpus];
+        let (_, replaced) =
+            changed(&immutable, |machines| machines.zones = vec!["a".to_owned(), "c".to_owned()]);
         assert_eq!(replaced, ["agents-2"]);
-        let (_, replaced) = changed(&fixed, |machines| (machines.cpus, machines.count) = (4, 5));
+        let (_, replaced) = changed(&immutable, |machines| (machines.cpus, machines.count) = (4, 5));
         assert_eq!(replaced, ALL);
-        let (_, replaced) = changed(&fixed, |machines| (machines.cpus, machines.count) = (4, 1));
+        let (_, replaced) = changed(&immutable, |machines| (machines.cpus, machines.count) = (4, 1));
         assert_eq!(replaced, ["agents-1"]);
-        assert_eq!(changed(&fixed, |machines| machines.count = 9), (Vec::new(), Vec::new()));
+        assert_eq!(changed(&immutable, |machines| machines.count = 9), (Vec::new(), Vec::new()));
     }
 
     #[test]

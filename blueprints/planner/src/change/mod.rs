@@ -27,6 +27,7 @@ use castrum_model::names::{ComponentName, GroupName, NodeName};
 use serde::{Deserialize, Serialize};
 
 use crate::lock::{AppliedConfig, AppliedConfigs, Attribute, ClusterState, StateChange};
+use differences::ComponentComparison;
 pub use irreversible::to_back_up;
 pub use machines::{
     MachineChange, MachineDiff, ShrunkVolume, begin_decommissions, forget_deleted_nodes,
@@ -36,15 +37,12 @@ pub use machines::{
 /// One difference between the applied and the desired configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Difference {
-    /// The attribute that differs.
     pub attribute: Attribute,
     /// The applied value, if it is short enough to show.
     pub from: Option<String>,
     /// The desired value, if it is short enough to show.
     pub to: Option<String>,
-    /// How disruptive the change is.
     pub class: ChangeClass,
-    /// Whether the change can be undone.
     pub reversibility: Reversibility,
     /// Why the change has this class.
     pub reason: String,
@@ -53,10 +51,26 @@ pub struct Difference {
     pub hint: Option<String>,
 }
 
+impl Difference {
+    /// A reversible difference without values or hint.
+    fn new(attribute: Attribute, class: ChangeClass, reason: impl Into<String>) -> Self {
+        let (reversibility, reason) = (Reversibility::Reversible, reason.into());
+        Self { attribute, from: None, to: None, class, reversibility, reason, hint: None }
+    }
+
+    fn with_values(self, from: impl Into<String>, to: impl Into<String>) -> Self {
+        Self { from: Some(from.into()), to: Some(to.into()), ..self }
+    }
+
+    /// Sets `hint` if the change is forbidden.
+    fn with_hint(self, hint: impl Into<String>) -> Self {
+        Self { hint: (self.class == ChangeClass::Forbidden).then(|| hint.into()), ..self }
+    }
+}
+
 /// The differences of one component, and the nodes that they affect.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
-    /// The component.
     pub component: ComponentName,
     /// The reachable nodes that run a different configuration, by group. Empty if no node that runs the
     /// component is reachable.
@@ -99,7 +113,6 @@ impl ComponentDeployment {
 }
 
 impl DeployedVersions {
-    /// The deployment of one component.
     pub fn of_component(&self, name: &ComponentName) -> &ComponentDeployment {
         self.components.get(name).unwrap_or(&self.others)
     }
@@ -120,50 +133,34 @@ pub fn changes(
     desired: &BTreeMap<ComponentName, AppliedConfig>,
     deployed: &DeployedVersions,
 ) -> Vec<Change> {
-    let none = Vec::new();
     let names: BTreeSet<&ComponentName> = desired.keys().chain(applied.keys()).collect();
     let change = |name: &ComponentName| {
-        let (previous, deployment) = (applied.get(name).unwrap_or(&none), deployed.of_component(name));
+        let (previous, deployment) =
+            (applied.get(name).map_or(&[][..], Vec::as_slice), deployed.of_component(name));
         if !deployment.may_be_deployed() {
             return None;
         }
-        let (component, config) = (stack.components.get(name), desired.get(name));
-        let differences = match component.zip(config) {
+        let mut differences = match stack.components.get(name).zip(desired.get(name)) {
             Some((component, desired)) => {
-                let differing = differences::ComponentComparison {
-                    name,
-                    component,
-                    templates: &stack.templates,
-                    desired,
-                };
-                differing.compare_all(previous, deployment)
+                let comparison =
+                    ComponentComparison { name, component, templates: &stack.templates, desired };
+                comparison.compare_all(previous, deployment)
             }
-            None => differences::removal(previous),
+            None => previous.last().map(differences::removal).into_iter().collect(),
         };
-        Change::new(name, deployment, differences)
+        differences.sort_by_key(|difference| Reverse((difference.class, difference.reversibility)));
+        Some(Change {
+            component: name.clone(),
+            nodes: deployment.differing.clone(),
+            class: differences.first()?.class,
+            reversibility: differences.iter().map(|difference| difference.reversibility).max()?,
+            differences,
+        })
     };
     names.into_iter().filter_map(change).collect()
 }
 
 impl Change {
-    fn new(
-        name: &ComponentName,
-        deployment: &ComponentDeployment,
-        mut differences: Vec<Difference>,
-    ) -> Option<Self> {
-        differences.sort_by_key(|difference| Reverse((difference.class, difference.reversibility)));
-        let class = differences.iter().map(|difference| difference.class).max()?;
-        let undo = differences.iter().map(|difference| difference.reversibility).max()?;
-        Some(Self {
-            component: name.clone(),
-            nodes: deployment.differing.clone(),
-            class,
-            reversibility: undo,
-            differences,
-        })
-    }
-
-    /// The forbidden differences.
     pub fn forbidden(&self) -> impl Iterator<Item = &Difference> {
         self.differences.iter().filter(|difference| difference.class == ChangeClass::Forbidden)
     }

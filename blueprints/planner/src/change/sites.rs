@@ -15,12 +15,11 @@ impl Pins {
             let machines = existing_machines(blueprint, &self.sites, name);
             let (provider, settings) = (site.provider.clone(), site.settings.clone());
             let mut next = LockedSite { provider, identity: None, settings, hosts: BTreeMap::new() };
-            if let Some(known) = self.sites.remove(name) {
-                let is_unobserved = observed.unobserved.iter().any(|unobserved| unobserved.site == *name);
-                next = if is_unobserved {
-                    known
+            if let Some(pinned) = self.sites.remove(name) {
+                next = if observed.is_unobserved(name) {
+                    pinned
                 } else {
-                    LockedSite { identity: known.identity, hosts: known.hosts, ..next }
+                    LockedSite { identity: pinned.identity, hosts: pinned.hosts, ..next }
                 };
             }
             let hosts =
@@ -38,12 +37,11 @@ impl Pins {
         observed: &Observed,
         unsure: &BTreeSet<SiteName>,
     ) -> bool {
-        let is_unobserved = |name: &SiteName| {
-            unsure.contains(name) || observed.unobserved.iter().any(|unobserved| unobserved.site == *name)
-        };
-        let left: Vec<SiteName> = self.sites.keys().filter(|name| !is_unobserved(name)).cloned().collect();
+        let is_unobserved = |name: &SiteName| unsure.contains(name) || observed.is_unobserved(name);
+        let observed_sites: Vec<SiteName> =
+            self.sites.keys().filter(|name| !is_unobserved(name)).cloned().collect();
         let mut forgot = false;
-        for name in left {
+        for name in observed_sites {
             let former = undeclared_hosts(blueprint, &self.sites, &name);
             for path in former.keys().filter(|path| !observed.resources.contains_key(*path)) {
                 let site = self.sites.get_mut(&name);

@@ -15,7 +15,7 @@ use crate::lock::{Lock, LockedComponent, component_configs};
 #[derive(Clone)]
 struct Platform {
     files: StackFiles,
-    choice: StackConfig,
+    stack_config: StackConfig,
     lock: Lock,
 }
 
@@ -27,9 +27,9 @@ impl Platform {
     /// The built-in stack with Debian 12 packages.
     fn swarm() -> Self {
         let files = castrum_config::stacks::files("swarm").expect("a built-in stack");
-        let choice = StackConfig { name: "swarm".to_owned(), ..StackConfig::default() };
+        let stack_config = StackConfig { name: "swarm".to_owned(), ..StackConfig::default() };
         let lock = Lock::new("0123456789ab".parse().expect("an id"), "demo".parse().expect("a name"));
-        let mut platform = Self { files, choice, lock };
+        let mut platform = Self { files, stack_config, lock };
         for (component, package, version) in [
             ("etcd", "etcd-server", "3.4.23-4+b4"),
             ("containerd", "containerd", "1.6.20~ds1-1+b1"),
@@ -53,7 +53,7 @@ impl Platform {
     }
 
     fn set(mut self, component: &str, setting: &str, value: impl Into<serde_json::Value>) -> Self {
-        let settings = self.choice.settings.entry(component.to_owned()).or_default();
+        let settings = self.stack_config.settings.entry(component.to_owned()).or_default();
         settings.insert(setting.to_owned(), value.into());
         self
     }
@@ -70,7 +70,7 @@ impl Platform {
     }
 
     fn configs(&self) -> BTreeMap<ComponentName, AppliedConfig> {
-        component_configs(&self.stack(), &self.choice, &self.lock.pins)
+        component_configs(&self.stack(), &self.stack_config, &self.lock.pins)
     }
 
     fn applied(&self) -> AppliedConfigs {
@@ -113,13 +113,18 @@ fn all_same() -> DeployedVersions {
 fn lines(applied: &AppliedConfigs, after: &Platform, deployed: &DeployedVersions) -> Vec<String> {
     let changes = changes(applied, &after.stack(), &after.configs(), deployed);
     let line = |change: &Change, difference: &Difference| {
-        let Difference { attribute: what, from, to, class, reversibility: undo, reason, hint } = difference;
-        let ends = match (from, to) {
+        let Difference { attribute, from, to, class, reversibility: undo, reason, hint } = difference;
+        let values = match (from, to) {
             (Some(from), Some(to)) => format!(": {from} -> {to}"),
             _ => String::new(),
         };
         let hint = hint.as_ref().map(|hint| format!(" ({hint})")).unwrap_or_default();
-        format!("{} {} {}: {what}{ends} -- {reason}{hint}", change.component, class.as_str(), undo.as_str())
+        format!(
+            "{} {} {}: {attribute}{values} -- {reason}{hint}",
+            change.component,
+            class.as_str(),
+            undo.as_str()
+        )
     };
     changes.iter().flat_map(|change| change.differences.iter().map(|d| line(change, d))).collect()
 }
@@ -132,18 +137,24 @@ fn describe_changes(after: &Platform) -> Vec<String> {
 fn each_change_has_a_class_and_a_reason() {
     let swarm = Platform::swarm;
     let cases = [
-        ("nothing", swarm()),
-        ("read by a process", swarm().set("etcd", "quotaBytes", 4_294_967_296_u64)),
-        ("named by a unit, cannot be undone", swarm().set("prometheus", "retention", "1d")),
-        ("read only at bootstrap", swarm().set("overlay", "subnet", "10.9.0.0/16")),
-        ("likewise", swarm().set("swarm", "addressPool", "10.8.0.0/16")),
-        ("read again", swarm().set("prometheus", "scrapeSeconds", 10)),
+        ("no change", swarm()),
+        ("a setting that a process reads", swarm().set("etcd", "quotaBytes", 4_294_967_296_u64)),
+        ("an irreversible setting that a unit uses", swarm().set("prometheus", "retention", "1d")),
         (
-            "likewise, a template",
+            "an overlay setting that is only read at bootstrap",
+            swarm().set("overlay", "subnet", "10.9.0.0/16"),
+        ),
+        (
+            "a swarm setting that is only read at bootstrap",
+            swarm().set("swarm", "addressPool", "10.8.0.0/16"),
+        ),
+        ("a setting in a reloadable file", swarm().set("prometheus", "scrapeSeconds", 10)),
+        (
+            "the template of a reloadable file",
             swarm().replace("prometheus/prometheus.yaml.hbs", "job_name: etcd", "job_name: store"),
         ),
         (
-            "to be read again from now on",
+            "a setting in a file that is no longer reloadable",
             swarm().replace("stack.yaml", "reload: [prometheus.yaml]", "reload: []").set(
                 "prometheus",
                 "scrapeSeconds",
@@ -166,12 +177,12 @@ fn each_change_has_a_class_and_a_reason() {
         ("a directory's mode", swarm().replace("stack.yaml", "etcd, mode: \"0700\"", "etcd, mode: \"0750\"")),
         ("an account with data", swarm().replace("stack.yaml", "account: castrum-etcd", "account: other")),
         (
-            "an account without",
+            "an account without data",
             swarm().replace("stack.yaml", "account: castrum-node-exporter", "account: other"),
         ),
-        ("an account less", swarm().replace("stack.yaml", "    account: castrum-router\n", "")),
+        ("a removed account", swarm().replace("stack.yaml", "    account: castrum-router\n", "")),
         (
-            "roles of a store",
+            "the roles of a quorum store",
             swarm().replace(
                 "stack.yaml",
                 "roles: [master]\n    quorum",
@@ -213,13 +224,13 @@ fn quorum_store_can_be_downgraded_while_a_member_runs_the_old_version() {
     applied = rolled_out(&applied, &new, &all_same());
     assert_eq!(applied[&name("etcd")].len(), 2, "a node may still run the previous configuration");
     let mut deployed = all_differ();
-    let back = |deployed: &DeployedVersions| {
+    let downgrade_class = |deployed: &DeployedVersions| {
         let reported = changes(&applied, &old.stack(), &old.configs(), deployed);
         reported.iter().find(|change| change.component == name("etcd")).expect("it differs").class
     };
-    assert_eq!(back(&deployed), ChangeClass::Forbidden);
+    assert_eq!(downgrade_class(&deployed), ChangeClass::Forbidden);
     deployed.components.get_mut(&name("etcd")).expect("deployed").up_to_date = 1;
-    assert_eq!(back(&deployed), ChangeClass::Restart);
+    assert_eq!(downgrade_class(&deployed), ChangeClass::Restart);
 }
 
 #[test]
@@ -228,19 +239,19 @@ fn downgrade_is_forbidden_once_any_node_has_migrated_its_local_data() {
     let mut applied = old.applied();
     applied = rolled_out(&applied, &new, &all_same());
     let mut deployed = all_differ();
-    let back = |deployed: &DeployedVersions| {
+    let downgrade_class = |deployed: &DeployedVersions| {
         let reported = changes(&applied, &old.stack(), &old.configs(), deployed);
         reported.iter().find(|change| change.component == name("docker")).expect("it differs").class
     };
     deployed.components.get_mut(&name("docker")).expect("deployed").up_to_date = 1;
     assert_eq!(
-        back(&deployed),
+        downgrade_class(&deployed),
         ChangeClass::Forbidden,
         "one node on the old version does not make the downgrade safe for another"
     );
     let all_rolled_back = ComponentDeployment { up_to_date: 2, ..ComponentDeployment::default() };
     deployed.components.insert(name("docker"), all_rolled_back);
-    assert_eq!(back(&deployed), ChangeClass::Restart);
+    assert_eq!(downgrade_class(&deployed), ChangeClass::Restart);
 }
 
 #[test]
@@ -330,7 +341,7 @@ fn old_configurations_stay_recorded_until_the_rollout_ends() {
 }
 
 #[test]
-fn undeployed_components_may_change_freely() {
+fn no_change_is_reported_for_components_that_no_node_runs() {
     let after = Platform::swarm().set("overlay", "subnet", "10.9.0.0/16");
     let applied = Platform::swarm().applied();
     assert_eq!(lines(&applied, &after, &DeployedVersions::default()), Vec::<String>::new());

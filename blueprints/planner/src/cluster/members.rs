@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use castrum_model::manifest::Manifest;
 use castrum_model::membership::{Member, MemberList};
-use castrum_model::names::{ComponentName, NodeName, ResourceKind, ResourcePath, Role, Timestamp};
+use castrum_model::names::{ComponentName, NodeName, Role, Timestamp};
 use castrum_model::resource::ObservedMachine;
 use castrum_model::status::Phase;
 
-use super::nodes::{NodeState, NodeStates, ReachableNode, has_publish_failed, unmet_check};
+use super::nodes::{NodeState, NodeStates, ReachableNode, component_status, has_publish_failed, unmet_check};
 use crate::desired::{Desired, DesiredNode};
 use crate::draft::Draft;
-use crate::observed::{Heartbeat, Observed, ObservedNode};
+use crate::observed::{Heartbeat, Observed};
 use crate::plan::{StepId, UpgradeGate, WaitReason};
 
 /// Whether every component with changeable membership has a recorded member list.
@@ -37,12 +37,12 @@ pub(crate) fn other_member_count(desired: &Desired, node: &NodeName) -> usize {
     if !has_all_member_lists(desired) {
         return 0;
     }
-    let beside = |list: &MemberList| list.members.keys().filter(|name| *name != node).count();
-    desired.state.members().values().map(beside).min().unwrap_or_default()
+    let others = |list: &MemberList| list.members.keys().filter(|name| *name != node).count();
+    desired.state.members().values().map(others).min().unwrap_or_default()
 }
 
-/// Whether the node appears in other nodes' configuration. A master only does once it is a member of every
-/// clustered component.
+/// Whether the node appears in other nodes' configuration. A master appears only after it has become a member of
+/// every clustered component.
 pub(crate) fn is_listed_to_peers(desired: &Desired, name: &NodeName, node: &DesiredNode) -> bool {
     let is_member = |component: &&ComponentName| {
         member_list(desired, component).is_some_and(|list| list.members.contains_key(name))
@@ -62,7 +62,7 @@ pub(crate) fn is_changing(desired: &Desired) -> bool {
     desired.state.members().values().any(|list| list.change.is_some())
 }
 
-/// Why the component cannot start yet on a master that is not a member, if it cannot.
+/// The wait that keeps the component from starting on a master that is not a member yet, if any.
 pub(super) fn membership_wait_reason(
     desired: &Desired,
     live: &ReachableNode<'_>,
@@ -80,8 +80,8 @@ pub(super) fn membership_wait_reason(
         let member = live.node_state.address.and_then(|address| list.member_at(live.name, address));
         return member.is_none().then(|| WaitReason::MemberAddition { component: name.clone() });
     }
-    let early = desired.renderer.needs_nodes(name) && !is_listed_to_peers(desired, live.name, node);
-    early.then_some(WaitReason::FullMembership)
+    let is_too_early = desired.renderer.needs_nodes(name) && !is_listed_to_peers(desired, live.name, node);
+    is_too_early.then_some(WaitReason::FullMembership)
 }
 
 /// Whether the component must wait for this master to become a member.
@@ -100,7 +100,7 @@ pub(crate) fn awaits_membership(
     node.role == Role::Master && waits
 }
 
-/// When the executing member was given the pending member operation.
+/// When the pending member operation was published to `executor`, the member that carries it out.
 pub(crate) fn operation_requested_at(
     draft: &Draft<'_>,
     executor: Option<(&&NodeName, &NodeState<'_>)>,
@@ -108,18 +108,13 @@ pub(crate) fn operation_requested_at(
     list: &MemberList,
 ) -> Timestamp {
     let Some((node, node_state)) = executor else { return draft.now };
-    let operation_serial = |published: &Arc<Manifest>| {
-        published.member_operations.get(name).map(|operation_serial| operation_serial.serial)
-    };
-    let has_operation = |observation: &ObservedNode| {
-        observation.manifest.as_ref().is_none_or(|manifest| operation_serial(manifest) == Some(list.serial))
+    let is_current = |manifest: &Arc<Manifest>| {
+        manifest.member_operations.get(name).is_some_and(|operation| operation.serial == list.serial)
     };
     let observation = node_state.observed;
-    // The operation is about to be published, so the time of the previous manifest does not apply.
-    if node_state.heartbeat.is_some()
-        && !has_publish_failed(draft, node, node_state)
-        && !observation.is_some_and(has_operation)
-    {
+    let has_operation = observation.is_some_and(|node| node.manifest.as_ref().is_none_or(is_current));
+    // Count from now if the operation is about to be published: `published_at` is for an older manifest.
+    if node_state.heartbeat.is_some() && !has_publish_failed(draft, node, node_state) && !has_operation {
         return draft.now;
     }
     observation.and_then(|observation| observation.published_at).unwrap_or(draft.now)
@@ -129,9 +124,9 @@ pub(crate) fn member_list_step_id(component: &ComponentName, serial: u64) -> Ste
     StepId::SetMembers { component: component.clone(), serial }
 }
 
-/// The serial for the initial member list. It continues from an earlier list that was emptied.
+/// The serial number for the initial member list. After a re-bootstrap, it continues from that of the emptied list.
 pub(crate) fn first_serial(desired: &Desired, name: &ComponentName) -> u64 {
-    desired.state.members().get(name).map_or(0, |spent| spent.serial + 1)
+    desired.state.members().get(name).map_or(0, |emptied| emptied.serial + 1)
 }
 
 /// Whether the node remains a master on its current machine.
@@ -143,7 +138,6 @@ pub(crate) fn remains_master(desired: &Desired, node: &NodeName) -> bool {
 /// The health of a member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum MemberHealth {
-    /// The member is reachable and healthy.
     Healthy,
     /// The member is unreachable or unhealthy, but may recover.
     Unhealthy(String),
@@ -161,30 +155,25 @@ pub(crate) fn health(
 ) -> MemberHealth {
     let heartbeat = recent_heartbeat(draft, node_states, node);
     let healthy = is_healthy(heartbeat, component);
-    match machine(draft.desired, draft.observed, node) {
-        // An eventually consistent provider may briefly omit an existing machine.
+    let has_other_address =
+        |machine: &ObservedMachine| machine.address.is_some_and(|address| address != member.address);
+    MemberHealth::Unhealthy(match machine(draft.desired, draft.observed, node).map(has_other_address) {
+        // Do not declare it dead: the provider's listing may be stale or incomplete.
         None if heartbeat.is_some() || has_unobserved_site(draft.observed) => {
-            MemberHealth::Unhealthy(format!("the machine of {node} was not observed"))
+            format!("the machine of {node} was not observed")
         }
-        None => MemberHealth::Dead,
-        Some(machine) if machine.address.is_some_and(|address| address != member.address) && healthy => {
-            MemberHealth::Unhealthy(format!(
-                "the machine of {node} no longer has the address {}",
-                member.address
-            ))
+        Some(true) if healthy => {
+            format!("the machine of {node} no longer has the address {}", member.address)
         }
-        Some(machine) if machine.address.is_some_and(|address| address != member.address) => {
-            MemberHealth::Dead
-        }
-        Some(_) if heartbeat.is_none() => MemberHealth::Unhealthy(format!("{node} is unreachable")),
-        Some(_) if !healthy => MemberHealth::Unhealthy(format!("{component} is not healthy on {node}")),
-        Some(_) => MemberHealth::Healthy,
-    }
+        None | Some(true) => return MemberHealth::Dead,
+        Some(false) if heartbeat.is_none() => format!("{node} is unreachable"),
+        Some(false) if !healthy => format!("{component} is not healthy on {node}"),
+        Some(false) => return MemberHealth::Healthy,
+    })
 }
 
 pub(crate) fn is_healthy(heartbeat: Option<&Heartbeat>, component: &ComponentName) -> bool {
-    let status = heartbeat.and_then(|heartbeat| heartbeat.status.components.get(component));
-    status.is_some_and(|status| status.phase == Phase::Healthy)
+    component_status(heartbeat, component).is_some_and(|status| status.phase == Phase::Healthy)
 }
 
 /// The node's last heartbeat if it is recent, even if the node is no longer declared.
@@ -197,19 +186,12 @@ pub(crate) fn recent_heartbeat<'a>(
         return node_state.heartbeat;
     }
     let timeout_ms = u64::from(draft.desired.limits.heartbeat_seconds) * 1000;
-    let heartbeat = draft.observed.nodes.get(node)?.heartbeat.as_ref()?;
-    Some(heartbeat).filter(|heartbeat| draft.now.since(heartbeat.at) < timeout_ms)
+    draft.observed.heartbeat(node).filter(|heartbeat| draft.now.since(heartbeat.at) < timeout_ms)
 }
 
 fn machine<'a>(desired: &Desired, observed: &'a Observed, node: &NodeName) -> Option<&'a ObservedMachine> {
-    let path = path_of(desired, observed, node)?;
-    observed.resources.get(&path)?.machine.as_ref()
-}
-
-fn path_of(desired: &Desired, observed: &Observed, node: &NodeName) -> Option<ResourcePath> {
-    let named = |path: &&ResourcePath| path.kind == ResourceKind::Machine && path.name == node.as_str();
-    let declared = desired.nodes.get(node).map(|node| node.machine.clone());
-    declared.or_else(|| observed.resources.keys().find(named).cloned())
+    let declared = desired.nodes.get(node).map(|node| &node.machine);
+    observed.machine(declared.or_else(|| observed.machine_paths().find(|path| path.name == node.as_str()))?)
 }
 
 /// Whether a missing machine may still exist. Nodes can move, so any unobserved site may contain it.
@@ -225,9 +207,9 @@ pub(crate) fn count_present_members(desired: &Desired, observed: &Observed) -> (
 
 /// The members whose machine is missing although all sites were observed.
 pub fn missing_members<'a>(desired: &'a Desired, observed: &Observed) -> BTreeSet<&'a NodeName> {
-    let missed =
+    let is_missing =
         |node: &&NodeName| machine(desired, observed, node).is_none() && !has_unobserved_site(observed);
-    all_members(desired).into_iter().filter(missed).collect()
+    all_members(desired).into_iter().filter(is_missing).collect()
 }
 
 fn all_members(desired: &Desired) -> BTreeSet<&NodeName> {
@@ -243,7 +225,8 @@ pub(crate) fn is_safe_to_delete(desired: &Desired, node: &NodeName) -> bool {
         && !desired.state.bootstrap_nodes().values().any(|bootstrap_node| bootstrap_node == node)
 }
 
-/// An upgrade gate that a member has not passed.
+/// An upgrade gate that a member has not passed. An upgrade gate is a check that must pass on all other members before one
+/// member is changed.
 pub(crate) struct UnmetUpgradeGate {
     pub(crate) since: Timestamp,
     pub(crate) gate: Box<UpgradeGate>,
@@ -261,13 +244,10 @@ pub(crate) fn unmet_upgrade_gate(
     let voters = list.voters().filter(|(node, _)| Some(*node) != except);
     for (node, node_state) in voters.filter_map(|(node, _)| Some((node, node_states.get(node)?))) {
         let Some(heartbeat) = node_state.heartbeat else { continue };
-        let after = node_state
-            .observed
-            .and_then(|detail| detail.since.get(name))
-            .map(|(_, at)| *at)
-            .unwrap_or_default();
-        for (check, holds) in draft.desired.renderer.upgrade_gates(name) {
-            let result = heartbeat.status.components.get(name).and_then(|status| status.checks.get(check));
+        let phase_change = node_state.observed.and_then(|observed| observed.since.get(name));
+        let after = phase_change.map(|(_, at)| *at).unwrap_or_default();
+        for (check, description) in draft.desired.renderer.upgrade_gates(name) {
+            let result = component_status(Some(heartbeat), name).and_then(|status| status.checks.get(check));
             let Some((since, detail)) =
                 unmet_check(heartbeat, result, after, draft.observed.listening_since())
             else {
@@ -277,7 +257,7 @@ pub(crate) fn unmet_upgrade_gate(
                 node: node.clone(),
                 component: name.clone(),
                 check: check.to_owned(),
-                description: holds.to_owned(),
+                description: description.to_owned(),
             });
             return Some(UnmetUpgradeGate { since, gate, detail });
         }

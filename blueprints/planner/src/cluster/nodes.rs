@@ -12,6 +12,7 @@ use castrum_model::status::{
 };
 use castrum_model::wire::ManifestVersion;
 
+use super::members;
 use crate::desired::{Desired, DesiredNode};
 use crate::draft::Draft;
 use crate::observed::{Heartbeat, Observed, ObservedNode};
@@ -33,6 +34,16 @@ pub(crate) struct NodeState<'a> {
 }
 
 impl<'a> NodeState<'a> {
+    /// The node's newest manifest that is stored on a master.
+    fn published(&self) -> Option<&'a ManifestVersion> {
+        self.observed?.published.as_ref()
+    }
+
+    /// The node's last heartbeat, however old.
+    pub(crate) fn last_heartbeat(&self) -> Option<&'a Heartbeat> {
+        self.observed?.heartbeat.as_ref()
+    }
+
     /// The published manifest that the node has not applied yet.
     pub(crate) fn pending_manifest(&self) -> Option<&'a ManifestVersion> {
         self.observed?.pending_manifest()
@@ -40,6 +51,15 @@ impl<'a> NodeState<'a> {
 }
 
 pub(crate) type NodeStates<'a> = BTreeMap<&'a NodeName, NodeState<'a>>;
+
+pub(crate) fn masters<'s, 'a>(
+    node_states: &'s NodeStates<'a>,
+) -> impl Iterator<Item = (&'a NodeName, &'s NodeState<'a>)> {
+    node_states
+        .iter()
+        .map(|(name, state)| (*name, state))
+        .filter(|(_, state)| state.node.role == Role::Master)
+}
 
 /// A node with a recent heartbeat.
 pub(crate) struct ReachableNode<'a> {
@@ -61,7 +81,6 @@ pub(crate) struct NodeUpdate<'a> {
     pub(crate) content: Digest,
     /// The running components that the update changes.
     pub(crate) differing: Vec<&'a ComponentName>,
-    /// Whether the update changes the node's agent.
     pub(crate) agent: AgentChange,
     /// Whether a manifest with this content is already published.
     pub(crate) published: bool,
@@ -72,11 +91,11 @@ pub(crate) struct NodeUpdate<'a> {
 }
 
 impl NodeUpdate<'_> {
-    /// Whether to publish the update: it changes the agent or a component, is neither published nor rolled back,
-    /// and any new agent binary is uploaded.
+    /// Whether to publish the update: it changes the node agent or a component, is neither published nor
+    /// rolled back, and any new agent binary is uploaded.
     pub(crate) fn is_due(&self) -> bool {
-        let other = self.agent == AgentChange::Due || !self.differing.is_empty();
-        !self.published && other && self.agent != AgentChange::NotUploaded && self.failed.is_none()
+        let has_changes = self.agent == AgentChange::Due || !self.differing.is_empty();
+        !self.published && has_changes && self.agent != AgentChange::NotUploaded && self.failed.is_none()
     }
 
     /// Whether the node's complete desired manifest is published.
@@ -84,7 +103,7 @@ impl NodeUpdate<'_> {
         self.published && self.complete
     }
 
-    /// Whether the node runs an outdated agent or component.
+    /// Whether the node runs an outdated agent binary or component.
     pub(crate) fn is_behind(&self) -> bool {
         self.agent != AgentChange::None || !self.differing.is_empty()
     }
@@ -93,9 +112,7 @@ impl NodeUpdate<'_> {
 /// Whether the node's agent must be updated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AgentChange {
-    /// The agent is up to date.
     None,
-    /// The agent must be updated.
     Due,
     /// The agent must be updated, but no artifact store has the new binary.
     NotUploaded,
@@ -123,19 +140,20 @@ pub(crate) fn is_ready(desired: &Desired, node_state: &NodeState<'_>) -> bool {
 
 /// Whether all running components of the node are healthy, even if they are outdated.
 pub(crate) fn all_healthy(node_state: &NodeState<'_>) -> bool {
-    let healthy = |heartbeat: &Heartbeat| {
-        heartbeat.status.components.values().all(|component| component.phase == Phase::Healthy)
-    };
-    node_state.heartbeat.is_some_and(healthy)
+    let is_healthy = |component: &ComponentStatus| component.phase == Phase::Healthy;
+    node_state.heartbeat.is_some_and(|heartbeat| heartbeat.status.components.values().all(is_healthy))
 }
 
+/// Whether the component is healthy on the node, and the node is not marked as failed.
 pub(crate) fn is_healthy(node_state: &NodeState<'_>, name: &ComponentName) -> bool {
-    let status = node_state.heartbeat.and_then(|heartbeat| heartbeat.status.components.get(name));
-    status.is_some_and(|status| status.phase == Phase::Healthy) && !node_state.failed
+    members::is_healthy(node_state.heartbeat, name) && !node_state.failed
 }
 
-pub(super) fn phase(heartbeat: Option<&Heartbeat>, name: &ComponentName) -> Option<Phase> {
-    heartbeat.and_then(|heartbeat| heartbeat.status.components.get(name)).map(|component| component.phase)
+pub(crate) fn component_status<'a>(
+    heartbeat: Option<&'a Heartbeat>,
+    name: &ComponentName,
+) -> Option<&'a ComponentStatus> {
+    heartbeat?.status.components.get(name)
 }
 
 /// The node's last rollback, unless a newer manifest was published since or a retry was requested.
@@ -149,7 +167,7 @@ pub(crate) fn active_rollback<'a>(
 
 fn last_rollback<'a>(node_state: &NodeState<'a>) -> Option<&'a RolledBack> {
     let rollback = node_state.heartbeat?.status.rolled_back.as_ref()?;
-    let published = node_state.observed.and_then(|observed| observed.published.as_ref());
+    let published = node_state.published();
     Some(rollback).filter(|_| published.is_none_or(|published| published.generation <= rollback.generation))
 }
 
@@ -160,10 +178,7 @@ pub(crate) fn is_retry_pending(desired: &Desired, name: &NodeName, node_state: &
 
 /// The content digest of the node's newest manifest, if known.
 pub(crate) fn latest_content<'a>(node_state: &NodeState<'a>) -> Option<&'a Digest> {
-    let published = node_state
-        .observed
-        .and_then(|observed| observed.published.as_ref())
-        .map(|published| &published.content);
+    let published = node_state.published().map(|published| &published.content);
     published.or_else(|| node_state.heartbeat.and_then(|heartbeat| heartbeat.status.content.as_ref()))
 }
 
@@ -184,7 +199,7 @@ pub(crate) fn describe(renderer: &Renderer, name: &ComponentName, status: &Compo
         return format!("{name} keeps crashing");
     }
     let unhealthy = |(check, result): &(&String, &CheckResult)| {
-        // The unit check only says that the unit is down. The note says why, for example that a script failed.
+        // Prefer the note to the unit check: the check only says that the unit is down, the note says why.
         let is_explained = *check == UNIT_CHECK && status.note.is_some();
         result.verdict != Verdict::Ok && renderer.is_health_check(name, check) && !is_explained
     };
@@ -198,7 +213,7 @@ pub(crate) fn describe(renderer: &Renderer, name: &ComponentName, status: &Compo
     }
 }
 
-/// Whether the node runs an agent other than the desired one.
+/// Whether the node runs an agent binary other than the desired one.
 pub(crate) fn runs_other_agent(desired: &Desired, heartbeat: &Heartbeat) -> bool {
     heartbeat.status.agent.as_ref() != Some(&desired.agent.digest)
 }
@@ -213,27 +228,21 @@ pub(crate) fn failed_agent_update<'a>(
 
 /// The generation of the next manifest of a node.
 pub(crate) fn next_generation(node_state: &NodeState<'_>) -> u64 {
-    let published =
-        node_state.observed.and_then(|observed| observed.published.as_ref()).map(|p| p.generation);
+    let published = node_state.published().map(|p| p.generation);
     let heartbeat = node_state.heartbeat.map(|heartbeat| heartbeat.status.generation);
     published.max(heartbeat).unwrap_or_default() + 1
 }
 
-/// The id of the step that publishes a manifest to a node.
-pub(crate) fn publish_id(name: &NodeName, generation: u64) -> StepId {
-    StepId::Publish { node: name.clone(), generation }
-}
-
 /// Whether this run has stopped retrying to publish the node's next manifest.
 pub(crate) fn has_publish_failed(draft: &Draft<'_>, name: &NodeName, node_state: &NodeState<'_>) -> bool {
-    !draft.observed.failures.is_empty()
-        && draft.has_failed_permanently(&publish_id(name, next_generation(node_state)))
+    let id = || StepId::Publish { node: name.clone(), generation: next_generation(node_state) };
+    !draft.observed.failures.is_empty() && draft.has_failed_permanently(&id())
 }
 
 /// Whether a published manifest enables the component on the node, or the agent already runs it.
 pub(crate) fn is_enabled(node_state: &NodeState<'_>, name: &ComponentName) -> bool {
     node_state.observed.is_some_and(|observed| observed.enabled.contains(name))
-        || node_state.heartbeat.is_some_and(|heartbeat| heartbeat.status.components.contains_key(name))
+        || component_status(node_state.heartbeat, name).is_some()
 }
 
 /// The components that were enabled on a node that is now unreachable. Returns `None` if there were none.
@@ -242,22 +251,19 @@ pub(crate) fn last_enabled_components<'a>(
     node_state: &NodeState<'a>,
 ) -> Option<Vec<&'a ComponentName>> {
     let observed = node_state.observed.filter(|observed| observed.published.is_some())?;
-    let machine =
-        draft.observed.resources.get(&node_state.node.machine).and_then(|observed| observed.machine.as_ref());
+    let machine = draft.observed.machine(&node_state.node.machine);
     // Ignore a heartbeat from the node's previous machine.
-    let last = observed
-        .heartbeat
-        .as_ref()
-        .filter(|heartbeat| machine.is_none_or(|machine| heartbeat.at >= machine.created_at));
-    let was_reported =
-        |name: &ComponentName| last.is_some_and(|heartbeat| heartbeat.status.components.contains_key(name));
+    let is_current =
+        |heartbeat: &&Heartbeat| machine.is_none_or(|machine| heartbeat.at >= machine.created_at);
+    let last = observed.heartbeat.as_ref().filter(is_current);
+    let was_reported = |name: &ComponentName| component_status(last, name).is_some();
     let components = draft.desired.role_components[&node_state.node.role].iter();
-    let open: Vec<_> =
+    let enabled: Vec<_> =
         components.filter(|name| observed.enabled.contains(*name) || was_reported(name)).collect();
-    (!open.is_empty()).then_some(open)
+    (!enabled.is_empty()).then_some(enabled)
 }
 
-/// When the wait began for an enabled component to become healthy.
+/// Since when the planner has been waiting for an enabled component to become healthy.
 pub(crate) fn waiting_since(node_state: &NodeState<'_>, name: &ComponentName, now: Timestamp) -> Timestamp {
     let since =
         node_state.observed.and_then(|observed| observed.furthest_phase.get(name)).map(|(_, since)| *since);
@@ -299,8 +305,9 @@ pub(crate) fn needs_expired_certificate_replaced(
     node: &NodeName,
     heartbeat: Option<&Heartbeat>,
 ) -> bool {
-    let ended = desired.keys.nodes.get(node).is_some_and(|known| known.replaces_expired);
-    ended && !heartbeat.is_some_and(|heartbeat| has_desired_credentials(desired, node, &heartbeat.status))
+    let was_reissued = desired.keys.nodes.get(node).is_some_and(|known| known.replaces_expired);
+    was_reissued
+        && !heartbeat.is_some_and(|heartbeat| has_desired_credentials(desired, node, &heartbeat.status))
 }
 
 /// Whether the node's certificate has expired and no replacement has been issued yet.
@@ -328,7 +335,7 @@ pub(crate) fn blobs_of<'a>(node_state: &NodeState<'a>) -> impl Iterator<Item = &
     node_state.heartbeat.into_iter().flat_map(|heartbeat| &heartbeat.status.blobs).chain(uploaded)
 }
 
-/// The undeclared machine resource that still occupies the existing host that `path` is declared on.
+/// If `path` is declared on an existing host, returns the undeclared machine that still uses that host.
 pub(crate) fn occupant<'a>(
     desired: &Desired,
     observed: &'a Observed,
@@ -336,20 +343,19 @@ pub(crate) fn occupant<'a>(
 ) -> Option<&'a ResourcePath> {
     let Some(ResourceSpec::Machine(spec)) = desired.resources.get(path) else { return None };
     let host = spec.existing.as_ref().filter(|_| !observed.resources.contains_key(path))?;
-    let mut on_it = observed
-        .resources
-        .values()
-        .filter(|resource| resource.id == host.address)
-        .map(|resource| &resource.path);
-    on_it.find(|other| !desired.resources.contains_key(*other))
+    let on_host = observed.resources.values().filter(|resource| resource.id == host.address);
+    on_host.map(|resource| &resource.path).find(|other| !desired.resources.contains_key(*other))
 }
 
 /// Infers the role of an undeclared node from the components that it runs.
 pub(crate) fn infer_role(desired: &Desired, heartbeat: &Heartbeat) -> Role {
     let renderer = &desired.renderer;
-    let only = |role: Role| {
+    let runs_component_exclusive_to = |role: Role| {
         let known = renderer.names().filter(|name| heartbeat.status.components.contains_key(*name));
         known.into_iter().any(|name| renderer.roles(name).iter().eq([&role]))
     };
-    [Role::Master, Role::PublicAgent].into_iter().find(|role| only(*role)).unwrap_or(Role::Agent)
+    [Role::Master, Role::PublicAgent]
+        .into_iter()
+        .find(|role| runs_component_exclusive_to(*role))
+        .unwrap_or(Role::Agent)
 }

@@ -3,13 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{ComponentName, Digest, Role, Timestamp};
-use castrum_model::status::Phase;
 
 use super::members;
 use super::nodes::{self, NodeStates, ReachableNode};
 use super::restores::RestoreProgress;
 use crate::draft::Draft;
-use crate::plan::WaitReason;
+use crate::plan::{DependencyHealth, WaitReason};
 
 /// Whether missing blobs can still be uploaded to the artifact store in this run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,27 +43,20 @@ impl<'a> ClusterReadiness<'a> {
         let mut components: BTreeMap<&ComponentName, InstanceCounts> =
             desired.renderer.names().map(|name| (name, InstanceCounts::default())).collect();
         for (node, node_state) in node_states {
+            let is_master = node_state.node.role == Role::Master;
             for name in &desired.role_components[&node_state.node.role] {
                 // A master that is not a member yet does not count towards the quorum size.
-                if node_state.node.role == Role::Master
-                    && members::member_list(desired, name)
-                        .is_some_and(|member_list| !member_list.members.contains_key(*node))
-                {
+                let list = members::member_list(desired, name);
+                if is_master && list.is_some_and(|list| !list.members.contains_key(*node)) {
                     continue;
                 }
                 let counts = components.get_mut(name).expect("every component of a role is in the stack");
-                let healthy = nodes::phase(node_state.heartbeat, name) == Some(Phase::Healthy);
-                let count = if node_state.node.role == Role::Master {
-                    &mut counts.masters
-                } else {
-                    &mut counts.others
-                };
+                let healthy = members::is_healthy(node_state.heartbeat, name);
+                let count = if is_master { &mut counts.masters } else { &mut counts.others };
                 count.0 += 1;
                 count.1 += usize::from(node_state.failed);
                 count.2 += usize::from(healthy && !node_state.failed);
-                if let Some((_, since)) =
-                    node_state.observed.and_then(|observation| observation.since.get(name))
-                {
+                if let Some((_, since)) = node_state.observed.and_then(|node| node.since.get(name)) {
                     counts.since = counts.since.max(*since);
                 }
                 counts.bootstrapped |= healthy && desired.state.bootstrap_nodes().get(name) == Some(*node);
@@ -106,12 +98,9 @@ impl<'a> ClusterReadiness<'a> {
     pub(crate) fn remote_wait_reason(&self, name: &ComponentName, quorum: bool) -> Option<WaitReason> {
         let (on_masters, (total, failed, healthy)) = self.instance_counts(name);
         let needed = Self::needed(total, failed, quorum);
-        (healthy < needed).then(|| WaitReason::RemoteDependency {
-            component: name.clone(),
-            on_masters,
-            healthy,
-            total,
-            needed,
+        (healthy < needed).then(|| {
+            let component = name.clone();
+            WaitReason::RemoteDependency(DependencyHealth { component, on_masters, healthy, total, needed })
         })
     }
 }
@@ -125,13 +114,10 @@ fn is_bootstrapped_by_undeclared_node(
     let former =
         draft.desired.state.bootstrap_nodes().get(name).filter(|node| !node_states.contains_key(*node));
     let member = former.filter(|node| members::find_member(draft.desired, node).is_some());
-    let heartbeat = member.and_then(|node| draft.observed.nodes.get(node)?.heartbeat.as_ref());
-    let timeout_ms = u64::from(draft.desired.limits.heartbeat_seconds) * 1000;
-    let recent = heartbeat.filter(|heartbeat| draft.now.since(heartbeat.at) < timeout_ms);
-    nodes::phase(recent, name) == Some(Phase::Healthy)
+    members::is_healthy(member.and_then(|node| members::recent_heartbeat(draft, node_states, node)), name)
 }
 
-/// Why `name` cannot start on the node yet, if it cannot.
+/// The wait that keeps component `name` from starting on the node, if any.
 pub(crate) fn start_wait_reason(
     draft: &Draft<'_>,
     readiness: &ClusterReadiness<'_>,
@@ -142,7 +128,7 @@ pub(crate) fn start_wait_reason(
     others.or_else(|| members::membership_wait_reason(draft.desired, live, name))
 }
 
-/// Why `name` cannot start on the node yet, ignoring whether the node is a member.
+/// Like [`start_wait_reason`], but ignores whether the node is a member.
 pub(crate) fn dependency_wait_reason(
     draft: &Draft<'_>,
     readiness: &ClusterReadiness<'_>,
@@ -163,7 +149,7 @@ pub(crate) fn dependency_wait_reason(
     }
     for required in renderer.requires(name) {
         let here = renderer.roles(required).contains(&live.node_state.node.role);
-        if here && nodes::phase(Some(live.heartbeat), required) != Some(Phase::Healthy) {
+        if here && !members::is_healthy(Some(live.heartbeat), required) {
             return Some(WaitReason::LocalDependency {
                 component: required.clone(),
                 node: live.name.clone(),

@@ -3,10 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{ComponentName, Digest, NodeName, Role};
-use castrum_model::status::{ComponentStatus, Phase};
 
 use super::members;
-use super::nodes::{NodeState, NodeStates};
+use super::nodes::{NodeState, NodeStates, component_status};
 use crate::desired::Desired;
 use crate::draft::Draft;
 use crate::lock::PendingRestore;
@@ -30,11 +29,10 @@ impl RestoreProgress {
                 progress.available.insert(name.clone(), restore.clone());
             }
             let can_be_joined = |node_state: &NodeState<'_>| {
-                let is_addressable_master =
-                    node_state.node.role == Role::Master && node_state.address.is_some();
-                is_addressable_master
+                node_state.node.role == Role::Master
+                    && node_state.address.is_some()
                     && has_joined_restored(desired, node_state.heartbeat, name)
-                    && is_healthy(node_state, name)
+                    && members::is_healthy(node_state.heartbeat, name)
             };
             if desired.renderer.has_membership(name) && !node_states.values().any(can_be_joined) {
                 progress.closed.insert(name.clone());
@@ -67,11 +65,12 @@ impl RestoreProgress {
         name: &ComponentName,
     ) -> Option<WaitReason> {
         let bootstrap_node = desired.state.bootstrap_nodes().get(name);
-        // Once the snapshot is available, any node may be chosen as the bootstrap node.
+        // Until a bootstrap node is chosen, treat every node as a candidate for it.
         let may_bootstrap = bootstrap_node.is_none_or(|bootstrap_node| bootstrap_node == node);
         let closed = self.is_closed_to(name, may_bootstrap);
-        let below = || desired.renderer.requires(name).iter().find(|required| self.is_closed(required));
-        let closed = closed.then_some(name).or_else(below)?;
+        let closed_dependency =
+            || desired.renderer.requires(name).iter().find(|required| self.is_closed(required));
+        let closed = closed.then_some(name).or_else(closed_dependency)?;
         Some(WaitReason::RestoredData { component: name.clone(), restored: closed.clone() })
     }
 }
@@ -85,22 +84,11 @@ pub(crate) fn requirements_restored(
     node_state: &NodeState<'_>,
     name: &ComponentName,
 ) -> bool {
-    desired.renderer.requires(name).iter().filter(|required| !desired.renderer.has_membership(required)).all(
-        |required| {
-            desired
-                .state
-                .restores()
-                .get(required)
-                .is_none_or(|restore| has_restored(node_state, required, restore))
-        },
-    )
-}
-
-pub(crate) fn component_status<'a>(
-    heartbeat: Option<&'a Heartbeat>,
-    name: &ComponentName,
-) -> Option<&'a ComponentStatus> {
-    heartbeat.and_then(|heartbeat| heartbeat.status.components.get(name))
+    let (renderer, restores) = (&desired.renderer, desired.state.restores());
+    let mut required = renderer.requires(name).iter().filter(|required| !renderer.has_membership(required));
+    required.all(|required| {
+        restores.get(required).is_none_or(|restore| has_restored(node_state, required, restore))
+    })
 }
 
 pub(crate) fn has_restored(
@@ -126,19 +114,16 @@ pub(crate) fn has_joined_restored(
     })
 }
 
-pub(crate) fn is_healthy(node_state: &NodeState<'_>, name: &ComponentName) -> bool {
-    component_status(node_state.heartbeat, name).is_some_and(|status| status.phase == Phase::Healthy)
-}
-
 /// Whether the restore does not wait for this node, because it failed or its machine was deleted or replaced.
 pub(crate) fn is_excluded(draft: &Draft<'_>, node_state: &NodeState<'_>, name: &ComponentName) -> bool {
     let member = members::member_list(draft.desired, name)
         .and_then(|member_list| member_list.members.get(node_state.node.machine.name.as_str()));
-    let another = member.zip(node_state.address).is_some_and(|(member, address)| member.address != address);
-    node_state.failed || another || is_gone(draft, node_state)
+    let was_replaced =
+        member.zip(node_state.address).is_some_and(|(member, address)| member.address != address);
+    node_state.failed || was_replaced || is_gone(draft, node_state)
 }
 
-/// Whether a node has no machine.
+/// Whether the node is unreachable, and its machine is missing although all sites were observed.
 pub(crate) fn is_gone(draft: &Draft<'_>, node_state: &NodeState<'_>) -> bool {
     let observed = draft.observed;
     let may_exist =

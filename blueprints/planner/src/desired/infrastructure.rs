@@ -14,18 +14,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_config::blueprint::{Blueprint, Group, Site};
+use castrum_config::blueprint::{Blueprint, Group};
 use castrum_config::stack::{PortScope, ServicePort, Stack};
 use castrum_model::names::{GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName};
 use castrum_model::network::{AGENT_PORT, Port, Protocol};
+use castrum_model::os::RELEASE;
 use castrum_model::resource::{
     Attachments, Capabilities, Egress, ExistingMachine, FirewallRule, FirewallSpec, ImageSpec, KeySpec,
     LoadBalancerSpec, MachineSpec, NetworkSpec, ResourceSpec, SubnetSpec, TrafficSource, VolumeSpec,
 };
 
-use super::{IMAGE, RELEASE, ResolveError, open_ports};
+use super::ResolveError;
 
-/// The names of the resources that exist once per site.
+// The names of the resources that exist once per site.
 const NETWORK: &str = "nodes";
 /// The firewall that is attached to every machine.
 const COMMON_FIREWALL: &str = "nodes";
@@ -34,14 +35,13 @@ const KEY: &str = "access";
 const MASTERS: &str = "masters";
 const PUBLIC: &str = "public";
 const SSH: Port = Port { number: 22, protocol: Protocol::Tcp };
-const AGENT: Port = Port { number: AGENT_PORT, protocol: Protocol::Tcp };
+pub(super) const AGENT: Port = Port { number: AGENT_PORT, protocol: Protocol::Tcp };
 
 /// Builds the desired resources of one site.
 pub(super) struct Infrastructure<'a> {
     blueprint: &'a Blueprint,
     stack: &'a Stack,
     site: &'a SiteName,
-    declared: &'a Site,
     capabilities: &'a Capabilities,
     /// The site's zones. Empty if the provider has no subnets.
     zones: Vec<String>,
@@ -52,10 +52,9 @@ impl<'a> Infrastructure<'a> {
         blueprint: &'a Blueprint,
         stack: &'a Stack,
         site: &'a SiteName,
-        declared: &'a Site,
         capabilities: &'a Capabilities,
     ) -> Result<Self, ResolveError> {
-        let mut infrastructure = Self { blueprint, stack, site, declared, capabilities, zones: Vec::new() };
+        let mut infrastructure = Self { blueprint, stack, site, capabilities, zones: Vec::new() };
         if infrastructure.supports(ResourceKind::Subnet) {
             infrastructure.zones = blueprint.zones(site);
             if infrastructure.zones.is_empty() {
@@ -67,6 +66,10 @@ impl<'a> Infrastructure<'a> {
 
     fn supports(&self, kind: ResourceKind) -> bool {
         self.capabilities.kinds.contains(&kind)
+    }
+
+    fn setting(&self, name: &str) -> Option<&str> {
+        self.blueprint.sites[self.site].settings.get(name)?.as_str()
     }
 
     fn groups(&self) -> impl Iterator<Item = (&'a GroupName, &'a Group)> {
@@ -85,7 +88,7 @@ impl<'a> Infrastructure<'a> {
     /// All resources except machines and their volumes and addresses.
     pub(super) fn resources(&self) -> BTreeMap<ResourcePath, ResourceSpec> {
         let mut specs = vec![
-            (IMAGE.to_owned(), ResourceSpec::Image(ImageSpec { release: RELEASE.to_owned() })),
+            (RELEASE.to_owned(), ResourceSpec::Image(ImageSpec { release: RELEASE.to_owned() })),
             (NETWORK.to_owned(), ResourceSpec::Network(self.network())),
         ];
         if !self.zones.is_empty() {
@@ -100,23 +103,24 @@ impl<'a> Infrastructure<'a> {
         if self.count(Role::Master) > 1 {
             specs.push((MASTERS.to_owned(), ResourceSpec::Placement));
         }
-        let supported = specs.into_iter().filter(|(_, spec)| self.supports(spec.kind()));
-        supported.map(|(name, spec)| (self.path(spec.kind(), name), spec)).collect()
+        specs.retain(|(_, spec)| self.supports(spec.kind()));
+        self.with_paths(specs)
     }
 
-    fn path(&self, kind: ResourceKind, name: String) -> ResourcePath {
-        ResourcePath { site: self.site.clone(), kind, name }
+    fn with_paths(&self, named: Vec<(String, ResourceSpec)>) -> BTreeMap<ResourcePath, ResourceSpec> {
+        let path = |kind, name| ResourcePath { site: self.site.clone(), kind, name };
+        named.into_iter().map(|(name, spec)| (path(spec.kind(), name), spec)).collect()
     }
 
     fn network(&self) -> NetworkSpec {
         let nodes = self.groups().map(|(_, group)| group.count).sum();
-        let cidr = self.declared.settings.get("cidr").and_then(|v| v.as_str()).map(str::to_owned);
+        let cidr = self.setting("cidr").map(str::to_owned);
         NetworkSpec { nodes, cidr }
     }
 
     /// The public address of the gateway in each zone that has one.
     fn gateways(&self) -> BTreeMap<&str, String> {
-        let per_zone = self.declared.settings.get("gateways").and_then(|v| v.as_str()) == Some("per-zone");
+        let per_zone = self.setting("gateways") == Some("per-zone");
         let zones = self.zones.iter().take(if per_zone { self.zones.len() } else { 1 });
         let zones = zones.filter(|_| self.has_role(Role::Agent) && self.supports(ResourceKind::Address));
         zones.map(|zone| (zone.as_str(), format!("{GATEWAY}-{zone}"))).collect()
@@ -124,10 +128,10 @@ impl<'a> Infrastructure<'a> {
 
     fn subnets(&self) -> Vec<(String, SubnetSpec)> {
         let gateways = self.gateways();
-        let subnet = |zone: &str, exit, gateway| SubnetSpec {
+        let subnet = |zone: &str, egress, gateway| SubnetSpec {
             network: NETWORK.to_owned(),
             zone: zone.to_owned(),
-            egress: exit,
+            egress,
             gateway,
         };
         let mut subnets = Vec::new();
@@ -143,7 +147,9 @@ impl<'a> Infrastructure<'a> {
     }
 
     fn firewalls(&self) -> Vec<(String, ResourceSpec)> {
-        let mut firewalls = vec![firewall(COMMON_FIREWALL, common_rules())];
+        // On every node, allow SSH from administrators, and traffic between the node agent daemons.
+        let common = [rule(SSH, TrafficSource::Admin), rule(AGENT, TrafficSource::SameFirewall)];
+        let mut firewalls = vec![firewall(COMMON_FIREWALL, common.into())];
         for role in Role::ALL.into_iter().filter(|role| self.has_role(*role)) {
             firewalls.push(firewall(role_firewall(role), self.role_rules(role)));
         }
@@ -151,8 +157,8 @@ impl<'a> Infrastructure<'a> {
             let rules = group.open_ports.iter().map(|port| rule(*port, TrafficSource::Anywhere));
             firewalls.push(firewall(&group_firewall(name), rules.collect()));
         }
-        for (name, role, zone) in BALANCERS {
-            let rules = self.balanced_ports(role).into_iter().map(|port| rule(port, zone.clone()));
+        for (name, role, source) in BALANCERS {
+            let rules = self.balanced_ports(role).into_iter().map(|port| rule(port, source.clone()));
             let rules: BTreeSet<_> = rules.collect();
             if !rules.is_empty() {
                 firewalls.push(firewall(&balancer(name), rules));
@@ -197,10 +203,16 @@ impl<'a> Infrastructure<'a> {
         if !self.supports(ResourceKind::LoadBalancer) || !self.has_role(role) {
             return BTreeSet::new();
         }
-        let of_stack =
-            self.stack.ports(role).filter(|port| port.from == PortScope::Outside).map(ServicePort::port);
-        let groups = self.groups().filter(|(_, group)| group.role == role);
-        of_stack.chain(groups.flat_map(|(_, group)| group.open_ports.iter().copied())).collect()
+        self.groups()
+            .filter(|(_, group)| group.role == role)
+            .flat_map(|(_, group)| self.open_ports(group))
+            .collect()
+    }
+
+    /// The ports of a group's nodes that are reachable from outside: those of the stack and those that the group adds.
+    fn open_ports(&self, group: &Group) -> BTreeSet<Port> {
+        let external = self.stack.ports(group.role).filter(|port| port.from == PortScope::Outside);
+        external.map(ServicePort::port).chain(group.open_ports.iter().copied()).collect()
     }
 
     fn balancers(&self) -> Vec<(String, ResourceSpec)> {
@@ -229,13 +241,18 @@ impl<'a> Infrastructure<'a> {
         ordinal: u32,
         existing: Option<&ExistingMachine>,
         image: Option<&str>,
-    ) -> Vec<(ResourcePath, ResourceSpec)> {
+    ) -> BTreeMap<ResourcePath, ResourceSpec> {
         let (index, node) = (ordinal as usize - 1, NodeName::of(name, ordinal));
         let zones = if group.zones.is_empty() { &self.zones } else { &group.zones };
         let zone = (!zones.is_empty()).then(|| zones[index % zones.len()].clone());
-        let own_image = self.supports(ResourceKind::Image).then(|| IMAGE.to_owned());
+        let own_image = self.supports(ResourceKind::Image).then(|| RELEASE.to_owned());
         let attached = self.attachments(name, group, &node, zone.as_deref());
-        let mut created = self.dedicated_resources(group, &attached, zone.as_deref());
+        let mut specs: Vec<_> =
+            attached.address.iter().map(|name| (name.clone(), ResourceSpec::Address)).collect();
+        for (name, disk) in attached.volumes.iter().zip(&group.disks) {
+            let volume = VolumeSpec { zone: zone.clone().unwrap_or_default(), size_gib: disk.size_gib };
+            specs.push((name.clone(), ResourceSpec::Volume(volume)));
+        }
         let spec = MachineSpec {
             node: node.clone(),
             role: group.role,
@@ -243,14 +260,13 @@ impl<'a> Infrastructure<'a> {
             disks: group.disks.clone(),
             zone,
             image: own_image.or_else(|| image.map(str::to_owned)),
-            open_ports: open_ports(self.stack, group),
+            open_ports: self.open_ports(group).into_iter().collect(),
             existing: existing.cloned(),
             attached,
             settings: self.capabilities.machine_settings.get(&group.role).cloned().unwrap_or_default(),
         };
-        let path = self.path(ResourceKind::Machine, node.to_string());
-        created.push((path, ResourceSpec::Machine(Box::new(spec))));
-        created
+        specs.push((node.to_string(), ResourceSpec::Machine(Box::new(spec))));
+        self.with_paths(specs)
     }
 
     fn attachments(
@@ -286,25 +302,6 @@ impl<'a> Infrastructure<'a> {
             balancers: balancers.map(|(name, ..)| name.to_owned()).collect(),
         }
     }
-
-    /// The resources that belong to a single machine.
-    fn dedicated_resources(
-        &self,
-        group: &Group,
-        attached: &Attachments,
-        zone: Option<&str>,
-    ) -> Vec<(ResourcePath, ResourceSpec)> {
-        let mut created = Vec::new();
-        if let Some(name) = &attached.address {
-            let path = self.path(ResourceKind::Address, name.clone());
-            created.push((path, ResourceSpec::Address));
-        }
-        for (name, disk) in attached.volumes.iter().zip(&group.disks) {
-            let spec = VolumeSpec { zone: zone.unwrap_or_default().to_owned(), size_gib: disk.size_gib };
-            created.push((self.path(ResourceKind::Volume, name.clone()), ResourceSpec::Volume(spec)));
-        }
-        created
-    }
 }
 
 /// A load balancer: its name, the role that it forwards to, and the allowed source.
@@ -339,11 +336,6 @@ fn balancer(name: &str) -> String {
 
 fn rule(port: Port, from: TrafficSource) -> FirewallRule {
     FirewallRule { port, from }
-}
-
-/// The rules for every node: agents reach each other, and administrators reach SSH.
-fn common_rules() -> BTreeSet<FirewallRule> {
-    BTreeSet::from([rule(SSH, TrafficSource::Admin), rule(AGENT, TrafficSource::SameFirewall)])
 }
 
 fn firewall(name: &str, rules: BTreeSet<FirewallRule>) -> (String, ResourceSpec) {

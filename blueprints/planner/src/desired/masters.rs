@@ -1,9 +1,9 @@
-//! Finds the masters whose membership disagrees with the blueprint in a way that changes the desired nodes.
+//! Finds undeclared masters that are still needed for quorum, and declared masters that were removed as members.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::membership::MemberList;
-use castrum_model::names::{ComponentName, GroupName, NodeName, ResourceKind, ResourcePath, Role};
+use castrum_model::names::{ComponentName, GroupName, NodeName, ResourcePath, Role};
 
 use super::{Desired, DesiredNode};
 use crate::observed::Observed;
@@ -11,30 +11,24 @@ use crate::observed::Observed;
 /// The undeclared masters that must stay masters for now, because the declared ones do not have enough votes
 /// yet. They add the new masters, and the other nodes reach the cluster through them until then.
 pub(super) fn still_needed(desired: &Desired, observed: &Observed) -> Vec<(NodeName, DesiredNode)> {
-    let member_lists =
-        || desired.state.members().values().filter(|member_list| !member_list.members.is_empty());
-    if member_lists()
-        .flat_map(|member_list| member_list.members.keys())
-        .all(|name| desired.nodes.contains_key(name))
-    {
+    let lists = || desired.state.members().values().filter(|list| !list.members.is_empty());
+    let members = || lists().flat_map(|list| list.members.keys());
+    if members().all(|name| desired.nodes.contains_key(name)) {
         return Vec::new();
     }
-    let machines = observed.resources.keys().filter(|path| path.kind == ResourceKind::Machine);
-    let machines: BTreeMap<&str, &ResourcePath> = machines.map(|path| (path.name.as_str(), path)).collect();
+    let machines: BTreeMap<&str, &ResourcePath> =
+        observed.machine_paths().map(|path| (path.name.as_str(), path)).collect();
     let has_vote = |name: &&NodeName| {
         machines.contains_key(name.as_str())
-            && member_lists()
-                .all(|member_list| member_list.members.get(*name).is_some_and(|member| !member.is_learner))
+            && lists().all(|list| list.members.get(*name).is_some_and(|member| !member.is_learner))
     };
-    let voters: BTreeSet<&NodeName> =
-        member_lists().flat_map(|member_list| member_list.members.keys()).filter(has_vote).collect();
-    let masters = || desired.nodes.iter().filter(|(_, node)| node.role == Role::Master);
-    let declared_voters = masters().filter(|(name, _)| voters.contains(name)).count();
-    if declared_voters * 2 >= voters.len() || declared_voters == masters().count() {
+    let voters: BTreeSet<&NodeName> = members().filter(has_vote).collect();
+    let declared_voters = desired.masters().filter(|(name, _)| voters.contains(name)).count();
+    if declared_voters * 2 >= voters.len() || declared_voters == desired.masters().count() {
         return Vec::new();
     }
-    // If the group was only renamed, its labels match those of the old masters.
-    let labels = masters().next().map(|(_, node)| node.labels.clone()).unwrap_or_default();
+    // Borrow the labels of a declared master: if the group was only renamed, they match the old ones.
+    let labels = desired.masters().next().map(|(_, node)| node.labels.clone()).unwrap_or_default();
     let former = voters.into_iter().filter(|name| !desired.nodes.contains_key(*name)).filter_map(|name| {
         let (machine, labels) = (machines[name.as_str()].clone(), labels.clone());
         let (group, role) = (group_of(name)?, Role::Master);
@@ -59,22 +53,20 @@ pub(super) fn removed_members(desired: &Desired, observed: &Observed) -> Vec<Nod
     if member_lists.is_empty() || !desired.state.restores().is_empty() {
         return Vec::new();
     }
-    let masters = desired.nodes.iter().filter(|(_, node)| node.role == Role::Master);
-    let removed = masters.filter(|(name, node)| {
-        let machine =
-            observed.resources.get(&node.machine).and_then(|observation| observation.machine.as_ref());
-        let heartbeat = observed.nodes.get(*name).and_then(|observation| observation.heartbeat.as_ref());
+    let removed = desired.masters().filter(|(name, node)| {
+        let machine = observed.machine(&node.machine);
         // Ignore a heartbeat from the node's previous machine.
-        let heartbeat =
-            heartbeat.filter(|heartbeat| machine.is_some_and(|machine| heartbeat.at >= machine.created_at));
-        let is_listed = |member_list: &MemberList| member_list.members.contains_key(*name);
-        let is_member = member_lists.iter().any(|(_, member_list)| is_listed(member_list));
-        let was_member = |(component, member_list): &(&ComponentName, &MemberList)| {
+        let heartbeat = observed
+            .heartbeat(name)
+            .filter(|heartbeat| machine.is_some_and(|machine| heartbeat.at >= machine.created_at));
+        let is_listed = |list: &MemberList| list.members.contains_key(*name);
+        let is_member = member_lists.iter().any(|(_, list)| is_listed(list));
+        let was_member = |(component, list): &(&ComponentName, &MemberList)| {
             let for_masters = desired.renderer.roles(component).iter().eq([&Role::Master]);
             let runs =
                 heartbeat.is_some_and(|heartbeat| heartbeat.status.components.contains_key(*component));
-            // A new master does not run the component before it becomes a member.
-            runs && !is_listed(member_list) && (for_masters || is_member)
+            // Running the component implies past membership: a new master starts it only as a member.
+            runs && !is_listed(list) && (for_masters || is_member)
         };
         member_lists.iter().any(was_member)
     });

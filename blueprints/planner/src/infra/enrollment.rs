@@ -1,6 +1,6 @@
 //! Enrolls the agent on each machine, waits for its first status, and marks unreachable nodes as failed.
 
-use castrum_model::names::{ComponentName, NodeName, Role, Timestamp};
+use castrum_model::names::{ComponentName, NodeName, Timestamp};
 use castrum_model::resource::{ObservedMachine, PowerState};
 
 use crate::cluster::nodes::{self, NodeState, NodeStates};
@@ -19,25 +19,23 @@ pub(crate) fn plan<'a>(draft: &mut Draft<'a>) -> NodeStates<'a> {
     let (desired, observed) = (draft.desired, draft.observed);
     let mut node_states = NodeStates::new();
     for (name, node) in desired.nodes.iter() {
-        let machine =
-            observed.resources.get(&node.machine).and_then(|observation| observation.machine.as_ref());
-        let observation = observed.nodes.get(name);
-        let (mut heartbeat, mut refused) =
-            (observation.and_then(|observation| observation.heartbeat.as_ref()), false);
+        let (machine, observation) = (observed.machine(&node.machine), observed.nodes.get(name));
+        let (mut heartbeat, mut refused) = (observed.heartbeat(name), false);
         if let Some(reason) = machine.and_then(|machine| address_conflict(draft, name, machine)) {
             draft.fail_node(name, reason, observed.taken_at, FailureArea::Preflight);
             (heartbeat, refused) = (None, true);
         } else if let Some(machine) = machine {
             heartbeat = plan_node(draft, name, node, machine, observation);
         } else {
-            // The last heartbeat of a deleted machine expires too.
+            // The machine is gone, but keep its last heartbeat until the heartbeat timeout has passed.
             heartbeat = heartbeat
                 .filter(|heartbeat| !draft.overdue(heartbeat.at, draft.desired.limits.heartbeat_seconds));
         }
         if let Some(reason) = heartbeat.and_then(|heartbeat| role_conflict(draft, node, heartbeat)) {
-            refuse_role(draft, name, reason);
-            refused = true;
-            heartbeat = None;
+            let wait = agent_wait(name, WaitReason::DeclaredRole, &reason.to_string(), observed.taken_at);
+            draft.fail_node(name, reason, observed.taken_at, FailureArea::Safety);
+            draft.stall(Wait { subject: Subject::Change { node: name.clone() }, ..wait });
+            (heartbeat, refused) = (None, true);
         }
         let (failed, publishing) = (draft.is_node_failed(name), observed.publishing.contains(name));
         // Hide a refused node's address, so that other nodes do not look for a master there.
@@ -59,8 +57,8 @@ fn address_conflict(draft: &Draft<'_>, name: &NodeName, machine: &ObservedMachin
     Some(FailureReason::AddressConflict { address, range: range.to_string(), hint: range.hint() })
 }
 
-/// The failure if the node's components show that its declared role conflicts with its quorum store
-/// membership.
+/// The failure if the node runs a quorum store that its declared role must not run, or if it has joined without a
+/// quorum store that its declared role must run.
 fn role_conflict(draft: &Draft<'_>, node: &DesiredNode, heartbeat: &Heartbeat) -> Option<FailureReason> {
     let (renderer, running) = (&draft.desired.renderer, &heartbeat.status.components);
     let depends_on = |name: &ComponentName, store: &ComponentName| {
@@ -76,19 +74,6 @@ fn role_conflict(draft: &Draft<'_>, node: &DesiredNode, heartbeat: &Heartbeat) -
         };
         conflicts.then(|| FailureReason::RoleConflict { store: store.clone(), is_member, role: node.role })
     })
-}
-
-fn refuse_role(draft: &mut Draft<'_>, name: &NodeName, reason: FailureReason) {
-    let since = draft.observed.taken_at;
-    let last_seen = reason.to_string();
-    draft.fail_node(name, reason, since, FailureArea::Safety);
-    draft.stall(Wait {
-        subject: Subject::Change { node: name.clone() },
-        waits_for: WaitReason::DeclaredRole,
-        last_seen,
-        since,
-        node: Some(name.clone()),
-    });
 }
 
 /// Enrolls the node, waits for it, or marks it as failed. Returns its last heartbeat if that is recent.
@@ -108,45 +93,30 @@ fn plan_node<'a>(
     if machine.power == PowerState::Off {
         return None;
     }
-    if let Some(heartbeat) = heartbeat {
-        let timeout = draft.desired.limits.heartbeat_seconds;
-        if !draft.overdue(heartbeat.at, timeout) {
-            return Some(heartbeat);
-        }
-        // Ignore a heartbeat from a previous machine with this name, or from before this machine was powered
-        // on.
-        if heartbeat.at < machine.created_at
-            || observation.is_some_and(|observation| observation.awaited_since.is_some())
-        {
-            plan_unreachable_node(draft, name, node, machine, observation);
-            return None;
-        }
-        if let Some(since) = draft.observed.listening_since
-            && !draft.overdue(since, timeout)
-        {
-            await_reconnect(draft, name, heartbeat, since);
-            return None;
-        }
-        let reason = FailureReason::AgentUnreachable {
-            generation: heartbeat.status.generation,
-            certificate_expired: nodes::has_expired_certificate(draft, name),
-        };
-        fail_node(draft, name, WaitReason::Agent { reconnect: true }, reason, heartbeat.at);
-        return None;
+    let timeout = draft.desired.limits.heartbeat_seconds;
+    if heartbeat.is_some_and(|heartbeat| !draft.overdue(heartbeat.at, timeout)) {
+        return heartbeat;
     }
-    plan_unreachable_node(draft, name, node, machine, observation);
+    // Ignore a heartbeat from a previous machine with this name, or from before this machine was powered on.
+    let is_booting = observation.is_some_and(|observation| observation.awaited_since.is_some());
+    let Some(heartbeat) = heartbeat.filter(|heartbeat| heartbeat.at >= machine.created_at && !is_booting)
+    else {
+        plan_unreachable_node(draft, name, node, machine, observation);
+        return None;
+    };
+    let generation = heartbeat.status.generation;
+    if let Some(since) = draft.observed.listening_since
+        && !draft.overdue(since, timeout)
+    {
+        // Give the node time to reconnect, since it may have resumed just before the CLI began to listen.
+        let last_seen = format!("the node was at generation {generation}");
+        draft.wait(agent_wait(name, WaitReason::AgentReconnect, &last_seen, since));
+    } else {
+        let certificate_expired = nodes::has_expired_certificate(draft, name);
+        let reason = FailureReason::AgentUnreachable { generation, certificate_expired };
+        fail_node(draft, name, WaitReason::Agent { reconnect: true }, reason, heartbeat.at);
+    }
     None
-}
-
-/// Gives the node time to reconnect, since it may have resumed just before the CLI began to listen.
-fn await_reconnect(draft: &mut Draft<'_>, name: &NodeName, heartbeat: &Heartbeat, since: Timestamp) {
-    draft.wait(Wait {
-        subject: Subject::Agent { node: name.clone() },
-        waits_for: WaitReason::AgentReconnect,
-        last_seen: format!("the node was at generation {}", heartbeat.status.generation),
-        since,
-        node: Some(name.clone()),
-    });
 }
 
 fn plan_unreachable_node(
@@ -165,16 +135,18 @@ fn plan_unreachable_node(
     let enrolled_at =
         observation.and_then(|observation| observation.enrolled_at).filter(|at| *at >= machine.created_at);
     // An agent with an expired certificate cannot connect, so only SSH can deliver a new one.
-    let expired = nodes::needs_expired_certificate_replaced(
-        draft.desired,
-        name,
-        observation.and_then(|observation| observation.heartbeat.as_ref()),
-    );
+    let expired =
+        nodes::needs_expired_certificate_replaced(draft.desired, name, draft.observed.heartbeat(name));
     let enroll = (node.is_enrolled_over_ssh() || predates_all_masters(draft, machine) || expired)
         && !nodes::has_expired_certificate(draft, name)
         && enrolled_at.is_none_or(|at| draft.overdue(at, ENROLL_AGAIN_SECONDS));
     if !enroll {
-        return await_agent(draft, name, enrolled_at, since);
+        let last_seen = match enrolled_at {
+            _ if nodes::has_expired_certificate(draft, name) => CERTIFICATE_EXPIRED,
+            Some(_) => "the agent was started over SSH but has not reported yet",
+            None => "the machine is running, but its agent has not reported yet",
+        };
+        return draft.wait(agent_wait(name, WaitReason::Agent { reconnect: false }, last_seen, since));
     }
     match machine.public_address.or(machine.address) {
         Some(address) => {
@@ -184,10 +156,7 @@ fn plan_unreachable_node(
         }
         None => draft.wait(Wait {
             subject: StepId::Enroll { node: name.clone() }.into(),
-            waits_for: WaitReason::MachineAddress,
-            last_seen: "the machine has no address yet".to_owned(),
-            since,
-            node: Some(name.clone()),
+            ..agent_wait(name, WaitReason::MachineAddress, "the machine has no address yet", since)
         }),
     }
 }
@@ -195,31 +164,16 @@ fn plan_unreachable_node(
 /// Whether every master is newer than the machine. Its agent then knows only deleted masters and must be
 /// enrolled again.
 fn predates_all_masters(draft: &Draft<'_>, machine: &ObservedMachine) -> bool {
-    let masters = || draft.desired.nodes.iter().filter(|(_, node)| node.role == Role::Master);
-    let newer = |node: &DesiredNode| {
-        let observation =
-            draft.observed.resources.get(&node.machine).and_then(|observation| observation.machine.as_ref());
-        observation.is_some_and(|master| master.address.is_some() && master.created_at > machine.created_at)
-    };
-    let has_reported = |name: &NodeName| {
-        draft.observed.nodes.get(name).is_some_and(|observation| observation.heartbeat.is_some())
-    };
-    masters().all(|(_, node)| newer(node)) && masters().any(|(name, _)| has_reported(name))
+    let (desired, observed) = (draft.desired, draft.observed);
+    let is_newer =
+        |master: &ObservedMachine| master.address.is_some() && master.created_at > machine.created_at;
+    desired.masters().all(|(_, node)| observed.machine(&node.machine).is_some_and(is_newer))
+        && desired.masters().any(|(name, _)| observed.heartbeat(name).is_some())
 }
 
-fn await_agent(draft: &mut Draft<'_>, name: &NodeName, enrolled_at: Option<Timestamp>, since: Timestamp) {
-    let last_seen = match enrolled_at {
-        _ if nodes::has_expired_certificate(draft, name) => CERTIFICATE_EXPIRED,
-        Some(_) => "the agent was started over SSH",
-        None => "the machine is running and reading its user data",
-    };
-    draft.wait(Wait {
-        subject: Subject::Agent { node: name.clone() },
-        waits_for: WaitReason::Agent { reconnect: false },
-        last_seen: last_seen.to_owned(),
-        since,
-        node: Some(name.clone()),
-    });
+fn agent_wait(name: &NodeName, waits_for: WaitReason, last_seen: &str, since: Timestamp) -> Wait {
+    let subject = Subject::Agent { node: name.clone() };
+    Wait { subject, waits_for, last_seen: last_seen.to_owned(), since, node: Some(name.clone()) }
 }
 
 fn fail_node(
@@ -229,13 +183,7 @@ fn fail_node(
     reason: FailureReason,
     since: Timestamp,
 ) {
-    let last_seen = reason.to_string();
+    let wait = agent_wait(name, waits_for, &reason.to_string(), since);
     draft.fail_node(name, reason, since, FailureArea::Boot);
-    draft.stall(Wait {
-        subject: Subject::Agent { node: name.clone() },
-        waits_for,
-        last_seen,
-        since,
-        node: Some(name.clone()),
-    });
+    draft.stall(wait);
 }

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use castrum_model::names::{ComponentName, NodeName, ResourceKind, ResourcePath, Role, SiteName};
-use castrum_model::resource::{ObservedResource, PowerState, ResourceDependency, ResourceSpec};
+use castrum_model::names::{ComponentName, Digest, NodeName, ResourceKind, ResourcePath, Role, SiteName};
+use castrum_model::resource::{NetworkSpec, ObservedResource, PowerState, ResourceDependency, ResourceSpec};
 
+use super::resource_wait;
 use crate::cluster::{members, nodes};
-use crate::desired::{Desired, DesiredNode};
+use crate::desired::Desired;
 use crate::draft::{Draft, Wait};
 use crate::plan::{Action, EnsureStep, FailureArea, FailureReason, StepId, StepReason, Subject, WaitReason};
 
@@ -15,27 +16,17 @@ pub(crate) fn plan(draft: &mut Draft<'_>) {
     let prerequisites = Prerequisites::new(draft);
     for (path, spec) in desired.resources.iter() {
         if let Some(message) = unobserved_reason(draft, path) {
-            let wait = Wait {
-                subject: Subject::Resource { path: path.clone() },
-                waits_for: WaitReason::Site { site: path.site.clone() },
-                last_seen: message.clone(),
-                since: draft.observed.taken_at,
-                node: None,
-            };
+            let waits_for = WaitReason::Site { site: path.site.clone() };
+            let wait = Wait { node: None, ..resource_wait(draft, path, waits_for, &message) };
             draft.fail(wait, FailureReason::Unobserved { message }, FailureArea::Infrastructure);
-            continue;
-        }
-        if desired.is_replaced(path) {
+        } else if desired.is_replaced(path) {
             end_replacement(draft, path);
-            continue;
-        }
-        if let Some(awaited) = prerequisites.pending_dependency(path, spec) {
-            wait(draft, path, awaited);
-            continue;
-        }
-        match spec {
-            ResourceSpec::Machine(_) => machine(draft, path, spec, &prerequisites),
-            _ => ensure(draft, path, spec, false),
+        } else if let Some(awaited) = prerequisites.pending_dependency(path, spec) {
+            await_dependency(draft, path, awaited);
+        } else if matches!(spec, ResourceSpec::Machine(_)) {
+            plan_machine(draft, path, spec, &prerequisites);
+        } else {
+            ensure(draft, path, spec, false);
         }
     }
 }
@@ -49,7 +40,7 @@ pub(crate) fn unobserved_reason(draft: &Draft<'_>, path: &ResourcePath) -> Optio
 struct Prerequisites<'a> {
     /// Whether the masters that are listed in other nodes' user data have addresses.
     masters_known: bool,
-    /// Why a missing master's machine must not be created, if so.
+    /// The failure that forbids creating a missing master's machine, if any.
     refused: Option<FailureReason>,
     /// The declared resources that are not ready yet, by site.
     missing: BTreeMap<&'a SiteName, Missing<'a>>,
@@ -74,22 +65,18 @@ pub(super) const SITE_WIDE_KINDS: [ResourceKind; 2] = [ResourceKind::Image, Reso
 impl<'a> Prerequisites<'a> {
     fn new(draft: &Draft<'a>) -> Self {
         let (desired, observed) = (draft.desired, draft.observed);
-        let masters = || desired.nodes.values().filter(|node| node.role == Role::Master);
         let masters_known = are_masters_known(draft);
-        let all_exist = masters().all(|node| observed.resources.contains_key(&node.machine));
+        let all_exist = desired.masters().all(|(_, node)| observed.resources.contains_key(&node.machine));
         let refused = if all_exist { None } else { refusal(draft) };
         let mut missing: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
         for path in desired.resources.keys().filter(|path| path.kind != ResourceKind::Machine) {
             let observation = observed.resources.get(path);
             if !observation.is_some_and(|observation| observation.ready) {
-                let (note, hidden) = (
-                    observation.and_then(|observation| observation.note.clone()),
-                    unobserved_reason(draft, path),
-                );
-                // An unobserved resource may exist. The site is observed again once nothing else is left to
-                // do.
-                let can_progress = hidden.is_none() && !draft.has_failed_permanently(&ensure_id(path));
-                let last_seen = hidden.or(note).unwrap_or_else(|| "not created yet".to_owned());
+                let note = observation.and_then(|observation| observation.note.clone());
+                let unobserved = unobserved_reason(draft, path);
+                // Stall if unobserved: the site is observed again only once nothing else is left to do.
+                let can_progress = unobserved.is_none() && !draft.has_failed_permanently(&ensure_id(path));
+                let last_seen = unobserved.or(note).unwrap_or_else(|| "not created yet".to_owned());
                 let site_wide = SITE_WIDE_KINDS.contains(&path.kind);
                 let awaited = PendingResource { path, last_seen, can_progress, site_wide };
                 missing.entry(&path.site).or_default().insert((path.kind, path.name.as_str()), awaited);
@@ -105,19 +92,12 @@ impl<'a> Prerequisites<'a> {
     fn pending_dependency(&self, path: &ResourcePath, spec: &ResourceSpec) -> Option<PendingResource<'a>> {
         let missing = self.missing.get(&path.site)?;
         let is_machine = path.kind == ResourceKind::Machine;
-        let site_wide = || missing.values().find(|awaited| awaited.site_wide);
-        let pending_site_wide = is_machine.then(site_wide).flatten();
-        let needs = spec.dependencies();
-        let mut needs = needs.iter().filter_map(|need| missing.get(need));
-        let first = needs.next();
+        let site_wide = is_machine.then(|| missing.values().find(|awaited| awaited.site_wide)).flatten();
+        let dependencies = spec.dependencies();
+        let pending = || dependencies.iter().filter_map(|dependency| missing.get(dependency));
         // Report a stalled dependency before one that can still become ready.
-        let named = || {
-            first
-                .filter(|awaited| !awaited.can_progress)
-                .or_else(|| needs.find(|it| !it.can_progress))
-                .or(first)
-        };
-        pending_site_wide.or_else(named).cloned()
+        let stalled = || pending().find(|awaited| !awaited.can_progress);
+        site_wide.or_else(stalled).or_else(|| pending().next()).cloned()
     }
 }
 
@@ -128,26 +108,22 @@ pub(crate) fn replacement_blocker(draft: &Draft<'_>, name: &NodeName) -> Option<
     let node = desired.nodes.get(name).filter(|node| desired.is_replaced(&node.machine))?;
     let spec = desired.resources.get(&node.machine)?;
     let next = ResourcePath::machine(&node.next_site, name);
-    let PendingResource { path, last_seen, can_progress, .. } =
-        Prerequisites::new(draft).pending_dependency(&next, spec)?;
-    let wait = Wait {
-        subject: Subject::Replacement { node: name.clone() },
-        waits_for: WaitReason::ReplacementResource { path: path.clone() },
-        last_seen,
-        since: draft.observed.taken_at,
-        node: Some(name.clone()),
-    };
-    Some((wait, can_progress))
+    let pending = Prerequisites::new(draft).pending_dependency(&next, spec)?;
+    let waits_for = WaitReason::ReplacementResource { path: pending.path.clone() };
+    let wait = resource_wait(draft, &next, waits_for, &pending.last_seen);
+    Some((Wait { subject: Subject::Replacement { node: name.clone() }, ..wait }, pending.can_progress))
 }
 
 /// Marks every resource that depends on a stalled one as stalled too.
 fn propagate_stalls(desired: &Desired, missing: &mut Missing<'_>) {
-    let is_lost = |missing: &Missing<'_>, awaited: &PendingResource<'_>| {
+    let is_stalled = |missing: &Missing<'_>, awaited: &PendingResource<'_>| {
         let needs = desired.resources[awaited.path].dependencies();
         awaited.can_progress
             && needs.iter().any(|need| missing.get(need).is_some_and(|awaited| !awaited.can_progress))
     };
-    while let Some(need) = missing.iter().find(|(_, it)| is_lost(missing, it)).map(|(need, _)| *need) {
+    while let Some(need) =
+        missing.iter().find(|(_, resource)| is_stalled(missing, resource)).map(|(need, _)| *need)
+    {
         missing.entry(need).and_modify(|awaited| awaited.can_progress = false);
     }
 }
@@ -156,81 +132,69 @@ fn propagate_stalls(desired: &Desired, missing: &mut Missing<'_>) {
 /// have no machine are ignored, as long as a majority remains.
 fn are_masters_known(draft: &Draft<'_>) -> bool {
     let (desired, observed) = (draft.desired, draft.observed);
-    let pinned = members::has_all_member_lists(desired);
-    let named = |(name, node): &(&NodeName, &DesiredNode)| {
-        let exists = observed.resources.contains_key(&node.machine);
-        node.role == Role::Master && (!pinned || exists && members::is_listed_to_peers(desired, name, node))
-    };
-    let mut named = desired.nodes.iter().filter(named).peekable();
-    (!pinned || named.peek().is_some() && !is_majority_gone(draft))
-        && named.all(|(_, node)| address_known(observed.resources.get(&node.machine)))
+    let mut masters: Vec<_> = desired.masters().collect();
+    if members::has_all_member_lists(desired) {
+        masters.retain(|(name, node)| {
+            observed.resources.contains_key(&node.machine) && members::is_listed_to_peers(desired, name, node)
+        });
+        if masters.is_empty() || is_majority_gone(draft) {
+            return false;
+        }
+    }
+    masters.iter().all(|(_, node)| observed.machine(&node.machine).is_some_and(|m| m.address.is_some()))
 }
 
-fn address_known(observation: Option<&ObservedResource>) -> bool {
-    observation
-        .and_then(|observation| observation.machine.as_ref())
-        .is_some_and(|machine| machine.address.is_some())
-}
-
-fn machine(
+fn plan_machine(
     draft: &mut Draft<'_>,
     path: &ResourcePath,
     spec: &ResourceSpec,
     prerequisites: &Prerequisites<'_>,
 ) {
-    let node = path.name.parse::<NodeName>().ok().and_then(|name| draft.desired.nodes.get(&name));
-    let known = draft.observed.resources.contains_key(path);
+    let node = draft.desired.nodes.get_key_value(path.name.as_str());
+    let exists = draft.observed.resources.contains_key(path);
     if let Some(occupant) = nodes::occupant(draft.desired, draft.observed, path) {
-        return await_host_release(draft, path, occupant);
+        // Wait for the previous node to leave: an existing host runs only one node at a time.
+        let waits_for = WaitReason::HostRelease { path: occupant.clone() };
+        let last_seen = "the previous node still occupies the host";
+        return draft.wait(resource_wait(draft, path, waits_for, last_seen));
     }
-    if node.is_some_and(|node| node.role == Role::Master)
-        && !known
-        && !is_listing_stale(draft, path)
-        && let Ok(name) = path.name.parse::<NodeName>()
-    {
-        let needs_removal = needs_member_removal(draft, &name);
-        if (needs_removal || prerequisites.refused.is_some()) && await_heartbeat(draft, path, &name) {
+    let missing_master =
+        node.filter(|(_, node)| node.role == Role::Master && !exists && !is_listing_stale(draft, path));
+    if let Some((name, _)) = missing_master {
+        let needs_removal = needs_member_removal(draft, name);
+        if (needs_removal || prerequisites.refused.is_some()) && await_heartbeat(draft, path, name) {
             return;
         }
         if needs_removal {
-            return await_dead_member_removal(draft, path, &name);
+            return await_dead_member_removal(draft, path, name);
         }
     }
-    if !known && let Some(site) = may_be_elsewhere(draft, path) {
-        return await_site(draft, path, site);
+    if !exists && let Some(site) = may_be_elsewhere(draft, path) {
+        // Do not create a possible duplicate. Stall: the site is observed again only once the run is idle.
+        let waits_for = WaitReason::OtherSite { site };
+        return draft.stall(resource_wait(
+            draft,
+            path,
+            waits_for,
+            "the node has joined before, so its machine may still exist",
+        ));
     }
-    if let Some(reason) = &prerequisites.refused
-        && node.is_some_and(|node| node.role == Role::Master)
-        && !draft.observed.resources.contains_key(path)
-        && !is_listing_stale(draft, path)
-    {
-        return refuse_master(draft, path, reason);
+    if let (Some(reason), Some((name, _))) = (&prerequisites.refused, missing_master) {
+        // Refuse to create the machine: it would start empty and bootstrap a second quorum store. The checks
+        // of both stores would pass, so the split would go unnoticed.
+        draft.fail_node(name, reason.clone(), draft.observed.taken_at, FailureArea::Safety);
+        let wait = resource_wait(draft, path, WaitReason::LostMachine, &reason.to_string());
+        return draft.stall(Wait { subject: ensure_id(path).into(), ..wait });
     }
-    let joins = node.is_some_and(|node| !node.is_enrolled_over_ssh());
+    let joins = node.is_some_and(|(_, node)| !node.is_enrolled_over_ssh());
     let is_ready = draft.observed.resources.get(path).is_some_and(|observation| observation.ready);
     if joins && !is_ready && !prerequisites.masters_known {
-        let wait = Wait {
-            subject: Subject::Resource { path: path.clone() },
-            waits_for: WaitReason::MasterAddresses,
-            last_seen: "a master's machine has no address yet".to_owned(),
-            since: draft.observed.taken_at,
-            node: path.node(),
-        };
+        let last_seen = "a master's machine has no address yet";
+        let wait = resource_wait(draft, path, WaitReason::MasterAddresses, last_seen);
         let lost = members::has_all_member_lists(draft.desired) && is_majority_gone(draft);
         return draft.wait_or_stall(wait, prerequisites.refused.is_none() && !lost);
     }
     ensure(draft, path, spec, joins);
-}
-
-/// Waits for an existing host to be released, since a host runs only one node at a time.
-fn await_host_release(draft: &mut Draft<'_>, path: &ResourcePath, occupant: &ResourcePath) {
-    draft.wait(Wait {
-        subject: Subject::Resource { path: path.clone() },
-        waits_for: WaitReason::HostRelease { path: occupant.clone() },
-        last_seen: "the previous node still occupies the host".to_owned(),
-        since: draft.observed.taken_at,
-        node: path.node(),
-    });
 }
 
 /// Whether the machine exists but the eventually consistent provider does not list it yet. A heartbeat after
@@ -244,23 +208,12 @@ fn is_listing_stale(draft: &Draft<'_>, path: &ResourcePath) -> bool {
 /// An unobserved site that may contain the machine of a node that has joined before.
 fn may_be_elsewhere(draft: &Draft<'_>, path: &ResourcePath) -> Option<SiteName> {
     let (desired, observed) = (draft.desired, draft.observed);
-    let hidden = observed.unobserved.iter().find(|unobserved| unobserved.site != path.site)?;
+    let unobserved = observed.unobserved.iter().find(|unobserved| unobserved.site != path.site)?;
     let name: NodeName = path.name.parse().ok()?;
-    let heartbeat = observed.nodes.get(&name).is_some_and(|observation| observation.heartbeat.is_some());
-    let joined =
-        heartbeat || desired.keys.nodes.contains_key(&name) || members::find_member(desired, &name).is_some();
-    joined.then(|| hidden.site.clone())
-}
-
-/// Waits for an unobserved site, which is observed again once nothing else is left to do.
-fn await_site(draft: &mut Draft<'_>, path: &ResourcePath, site: SiteName) {
-    draft.stall(Wait {
-        subject: Subject::Resource { path: path.clone() },
-        waits_for: WaitReason::OtherSite { site },
-        last_seen: "the node has joined before".to_owned(),
-        since: draft.observed.taken_at,
-        node: path.node(),
-    });
+    let joined = observed.heartbeat(&name).is_some()
+        || desired.keys.nodes.contains_key(&name)
+        || members::find_member(desired, &name).is_some();
+    joined.then(|| unobserved.site.clone())
 }
 
 /// Whether the member with this name must be removed first. A new machine with the same name is a different
@@ -282,122 +235,66 @@ fn is_majority_gone(draft: &Draft<'_>) -> bool {
 /// or times out. Returns whether a wait was added.
 fn await_heartbeat(draft: &mut Draft<'_>, path: &ResourcePath, name: &NodeName) -> bool {
     let (taken_at, timeout) = (draft.observed.taken_at, draft.desired.limits.heartbeat_seconds);
-    let heartbeat = draft.observed.nodes.get(name).and_then(|observation| observation.heartbeat.as_ref());
-    let Some(heartbeat) =
-        heartbeat.filter(|heartbeat| heartbeat.at <= taken_at && !draft.overdue(heartbeat.at, timeout))
-    else {
+    let before_listing = draft.observed.heartbeat(name).filter(|heartbeat| heartbeat.at <= taken_at);
+    let Some(recent) = before_listing.filter(|heartbeat| !draft.overdue(heartbeat.at, timeout)) else {
         return false;
     };
-    draft.wait(Wait {
-        subject: Subject::Resource { path: path.clone() },
-        waits_for: WaitReason::AgentOrTimeout { node: name.clone() },
-        last_seen: "the provider does not list the machine".to_owned(),
-        since: heartbeat.at,
-        node: Some(name.clone()),
-    });
+    let waits_for = WaitReason::AgentOrTimeout { node: name.clone() };
+    let wait = resource_wait(draft, path, waits_for, "the provider does not list the machine");
+    draft.wait(Wait { since: recent.at, ..wait });
     true
 }
 
 fn await_dead_member_removal(draft: &mut Draft<'_>, path: &ResourcePath, name: &NodeName) {
     let (present, all) = members::count_present_members(draft.desired, draft.observed);
     let since = draft.observed.taken_at;
-    let heartbeat = draft.observed.nodes.get(name).and_then(|observation| observation.heartbeat.as_ref());
-    let last_seen = if heartbeat.is_some_and(|heartbeat| heartbeat.at > since) {
-        draft.add_failure_once(
-            Subject::Node { node: name.clone() },
-            FailureReason::MachineNotListed,
-            since,
-            FailureArea::Boot,
-        );
+    let last_seen = if draft.observed.heartbeat(name).is_some_and(|heartbeat| heartbeat.at > since) {
+        let subject = Subject::Node { node: name.clone() };
+        draft.add_failure_once(subject, FailureReason::MachineNotListed, since, FailureArea::Boot);
         FailureReason::MachineNotListed.to_string()
     } else {
         format!("{present} of {all} members have a machine")
     };
-    // The membership pass records its own wait if the removal can progress.
-    draft.stall(Wait {
-        subject: Subject::Resource { path: path.clone() },
-        waits_for: WaitReason::DeadMemberRemoval { node: name.clone() },
-        last_seen,
-        since,
-        node: Some(name.clone()),
-    });
+    // Always stalled: if the removal can progress, the membership pass's own wait keeps the run going.
+    draft.stall(resource_wait(draft, path, WaitReason::DeadMemberRemoval { node: name.clone() }, &last_seen));
 }
 
-/// Why a missing master's machine must not be created, if so.
+/// The failure that forbids creating a missing master's machine, if any.
 fn refusal(draft: &Draft<'_>) -> Option<FailureReason> {
+    let (desired, observed) = (draft.desired, draft.observed);
     // With recorded member lists, a new machine is harmless: it is not a member until it is added.
-    if members::has_all_member_lists(draft.desired)
-        && members::count_present_members(draft.desired, draft.observed).0 > 0
-    {
+    if members::has_all_member_lists(desired) && members::count_present_members(desired, observed).0 > 0 {
         return None;
     }
-    // Only a restore may bootstrap the platform a second time.
-    let lost = (!draft.desired.state.bootstrap_nodes().is_empty()).then_some(FailureReason::AllMastersLost);
-    running_quorum(draft).or_else(|| possibly_running_quorum(draft)).or(lost)
-}
-
-/// The failure if a quorum store runs on any node, declared or not.
-fn running_quorum(draft: &Draft<'_>) -> Option<FailureReason> {
-    let renderer = &draft.desired.renderer;
-    let stores: Vec<&ComponentName> = renderer.names().filter(|name| renderer.is_quorum(name)).collect();
-    let mut running = draft.observed.nodes.iter().filter_map(|(name, observation)| {
-        let components = &observation.heartbeat.as_ref()?.status.components;
-        let store = stores.iter().find(|store| components.contains_key(**store))?;
-        Some(FailureReason::StoreRunsElsewhere { store: (*store).clone(), node: name.clone() })
-    });
-    running.next()
-}
-
-/// The failure if a quorum store may run on an unreachable master of a bootstrapped cluster.
-fn possibly_running_quorum(draft: &Draft<'_>) -> Option<FailureReason> {
-    let (desired, observed) = (draft.desired, draft.observed);
-    let mut masters = desired.nodes.iter().filter(|(_, node)| node.role == Role::Master);
-    let existing = masters.find(|(_, node)| observed.resources.contains_key(&node.machine));
-    existing
-        .filter(|_| !desired.state.bootstrap_nodes().is_empty())
-        .map(|(name, _)| FailureReason::StoreMayRunElsewhere { node: name.clone() })
-}
-
-/// Refuses to create a master. New machines start empty and would bootstrap a second quorum store. The checks
-/// of both stores would pass, so the split would go unnoticed.
-fn refuse_master(draft: &mut Draft<'_>, path: &ResourcePath, reason: &FailureReason) {
-    let since = draft.observed.taken_at;
-    let node = path.node();
-    match &node {
-        Some(node) => draft.fail_node(node, reason.clone(), since, FailureArea::Safety),
-        None => draft.add_failure(
-            Subject::Resource { path: path.clone() },
-            reason.clone(),
-            since,
-            FailureArea::Safety,
-        ),
+    let stores: Vec<&ComponentName> =
+        desired.renderer.names().filter(|name| desired.renderer.is_quorum(name)).collect();
+    for node in observed.nodes.keys() {
+        let runs =
+            |store: &&ComponentName| nodes::component_status(observed.heartbeat(node), store).is_some();
+        if let Some(store) = stores.iter().copied().find(runs) {
+            return Some(FailureReason::StoreRunsElsewhere { store: store.clone(), node: node.clone() });
+        }
     }
-    draft.stall(Wait {
-        subject: ensure_id(path).into(),
-        waits_for: WaitReason::LostMachine,
-        last_seen: reason.to_string(),
-        since,
-        node,
-    });
+    if desired.state.bootstrap_nodes().is_empty() {
+        return None;
+    }
+    // The cluster was bootstrapped, and only a restore may bootstrap it a second time.
+    Some(match desired.masters().find(|(_, node)| observed.resources.contains_key(&node.machine)) {
+        Some((name, _)) => FailureReason::StoreMayRunElsewhere { node: name.clone() },
+        None => FailureReason::AllMastersLost,
+    })
 }
 
-fn wait(draft: &mut Draft<'_>, path: &ResourcePath, awaited: PendingResource<'_>) {
+fn await_dependency(draft: &mut Draft<'_>, path: &ResourcePath, awaited: PendingResource<'_>) {
     let PendingResource { path: needed, last_seen, can_progress, site_wide } = awaited;
-    let node = path.node();
-    // An existing machine reports its own health. If a site-wide resource is missing, no machine exists that
-    // this node could block.
+    // Mark the node as failed, so that other nodes do not wait for it. That is not needed for an existing machine, which
+    // reports its own health, nor for a missing site-wide resource, which blocks all machines alike.
     let missing = !draft.observed.resources.contains_key(path);
-    if let (Some(node), false, false, true) = (&node, can_progress, site_wide, missing) {
+    if let (Some(node), false, false, true) = (&path.node(), can_progress, site_wide, missing) {
         let reason = FailureReason::MissingResource { path: needed.clone(), last_seen: last_seen.clone() };
         draft.fail_node(node, reason, draft.observed.taken_at, FailureArea::Infrastructure);
     }
-    let wait = Wait {
-        subject: Subject::Resource { path: path.clone() },
-        waits_for: WaitReason::Resource { path: needed.clone() },
-        last_seen,
-        since: draft.observed.taken_at,
-        node,
-    };
+    let wait = resource_wait(draft, path, WaitReason::Resource { path: needed.clone() }, &last_seen);
     draft.wait_or_stall(wait, can_progress);
 }
 
@@ -407,17 +304,17 @@ pub(super) fn ensure_id(path: &ResourcePath) -> StepId {
 
 fn ensure(draft: &mut Draft<'_>, path: &ResourcePath, spec: &ResourceSpec, joins: bool) {
     let observation = draft.observed.resources.get(path);
-    let power = observation.and_then(|observation| observation.machine.as_ref()).map(|machine| machine.power);
+    let power = draft.observed.machine(path).map(|machine| machine.power);
     let (create, reason) = match observation {
         None => (true, StepReason::Missing),
         // An operator paused the machine on purpose, so do not resume it.
         Some(_) if power == Some(PowerState::Paused) => return,
-        // The provider's note comes first, because it names the duplicates that the step will delete.
+        // Prefer the provider's note to other reasons: it names the duplicates that the step will delete.
         Some(observation) if !observation.ready && observation.note.is_some() => {
             (false, StepReason::NotReady { note: observation.note.clone() })
         }
-        Some(observation) if observation.spec.as_ref().is_some_and(|digest| *digest != spec.digest()) => {
-            (false, StepReason::Drifted)
+        Some(ObservedResource { spec: Some(digest), .. }) if *digest != spec.digest() => {
+            (false, drift_reason(spec, digest))
         }
         Some(_) if power == Some(PowerState::Off) => (false, StepReason::PoweredOff),
         Some(observation) if !observation.ready => (false, StepReason::NotReady { note: None }),
@@ -427,11 +324,48 @@ fn ensure(draft: &mut Draft<'_>, path: &ResourcePath, spec: &ResourceSpec, joins
     draft.step(Action::Ensure(step), reason);
 }
 
+/// The largest earlier node count that [`drift_reason`] recognizes.
+const MAX_SITE_NODES: u32 = 10_000;
+
+/// Why a resource whose spec had the digest `applied` must be updated to `spec`.
+///
+/// A network's spec contains the site's node count, so scaling a group changes it too. Providers report only the digest, so
+/// the earlier count is found by trying each one.
+fn drift_reason(spec: &ResourceSpec, applied: &Digest) -> StepReason {
+    let ResourceSpec::Network(network) = spec else { return StepReason::Drifted };
+    let digest_with = |nodes| ResourceSpec::Network(NetworkSpec { nodes, ..network.clone() }).digest();
+    let from = (0..=MAX_SITE_NODES).find(|nodes| digest_with(*nodes) == *applied);
+    from.map_or(StepReason::Drifted, |from| StepReason::NodeCountChanged { from, to: network.nodes })
+}
+
 /// Ends the replacement once the old machine is deleted. This is recorded before the new machine is created,
-/// or that one would be replaced too.
+/// because otherwise the new machine would be replaced too.
 fn end_replacement(draft: &mut Draft<'_>, path: &ResourcePath) {
     let Ok(node) = path.name.parse::<NodeName>() else { return };
     if !draft.observed.resources.contains_key(path) {
         draft.step(Action::EndReplacement { node }, StepReason::MachineGone);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn network_update_after_scaling_is_explained_by_the_node_count() {
+        let network =
+            |nodes, cidr: &str| ResourceSpec::Network(NetworkSpec { nodes, cidr: Some(cidr.to_owned()) });
+        let applied = network(4, "10.1.0.0/24").digest();
+        for to in [3, 6] {
+            assert_eq!(
+                drift_reason(&network(to, "10.1.0.0/24"), &applied),
+                StepReason::NodeCountChanged { from: 4, to }
+            );
+        }
+        assert_eq!(
+            drift_reason(&network(6, "10.2.0.0/24"), &applied),
+            StepReason::Drifted,
+            "the range changed too"
+        );
     }
 }

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_config::blueprint::StackConfig;
-use castrum_config::stack::{CheckTemplate, Component, Reversibility, Source, Stack};
+use castrum_config::stack::{CheckTemplate, Component, DataDirectory, Reversibility, Source, Stack};
 use castrum_model::names::{ComponentName, Digest, Role};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -21,21 +21,17 @@ pub type AppliedConfigs = BTreeMap<ComponentName, Vec<AppliedConfig>>;
 pub enum Attribute {
     /// The component was removed from the stack.
     Removed,
-    /// The node's certificates and keys.
     Credentials,
     /// The files of the bundle.
     Files,
     /// The calls that bootstrap the component's cluster.
     Bootstrap,
-    /// Health checks and outputs.
     Checks,
     /// The list of config files that a reload applies.
     ReloadedFiles,
-    /// The roles that run the component.
     Roles,
     /// The version of this package.
     Version(String),
-    /// The system account.
     Account,
     /// The data directory at this path.
     Directory(String),
@@ -43,7 +39,6 @@ pub enum Attribute {
     Setting(String),
     /// The config file at this path.
     ConfigFile(String),
-    /// The systemd unit.
     Unit,
     /// The set of nodes that the config files list.
     Nodes,
@@ -79,11 +74,8 @@ impl std::fmt::Display for Attribute {
 /// A change of one attribute that cannot be rolled back.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct IrreversibleChange {
-    /// The attribute that changes.
     pub attribute: Attribute,
-    /// The applied value.
     pub from: Option<String>,
-    /// The desired value.
     pub to: Option<String>,
 }
 
@@ -95,18 +87,14 @@ pub type IrreversibleChanges = BTreeMap<ComponentName, BTreeSet<IrreversibleChan
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AppliedConfig {
-    /// The roles that run the component.
     pub roles: BTreeSet<Role>,
-    /// Whether the component is a quorum store.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub quorum: bool,
     /// The version of each package that the stack lists by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub versions: BTreeMap<String, String>,
-    /// The digest of the component's bundle.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bundle: Option<Digest>,
-    /// The account that the process runs as.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub account: Option<String>,
     /// The owner and mode of each data directory, by path.
@@ -134,11 +122,12 @@ pub struct AppliedConfig {
 /// The configuration of each component of `stack`, with the blueprint's settings and the lock file's pins.
 pub fn component_configs(
     stack: &Stack,
-    choice: &StackConfig,
+    stack_config: &StackConfig,
     pins: &Pins,
 ) -> BTreeMap<ComponentName, AppliedConfig> {
-    let each = stack.components.iter();
-    each.map(|(name, component)| (name.clone(), component_config(stack, name, component, choice, pins)))
+    let components = stack.components.iter();
+    components
+        .map(|(name, component)| (name.clone(), component_config(stack, name, component, stack_config, pins)))
         .collect()
 }
 
@@ -146,23 +135,23 @@ fn component_config(
     stack: &Stack,
     name: &ComponentName,
     component: &Component,
-    choice: &StackConfig,
+    stack_config: &StackConfig,
     pins: &Pins,
 ) -> AppliedConfig {
-    let chosen = choice.settings.get(name.as_str());
+    let overrides = stack_config.settings.get(name.as_str());
     let setting = |setting: &String, default: &Value| {
-        chosen.and_then(|chosen| chosen.get(setting)).unwrap_or(default).clone()
+        overrides.and_then(|overrides| overrides.get(setting)).unwrap_or(default).clone()
     };
     let digest =
         |path: &String| Digest::of(stack.templates.get(path).map(String::as_bytes).unwrap_or_default());
     let membership = component.membership.as_ref();
-    let joined = membership.map(|membership| (&membership.member, &membership.join));
+    let join_calls = membership.map(|membership| (&membership.member, &membership.join));
     let without_description =
         |check: &CheckTemplate| CheckTemplate { description: String::new(), ..check.clone() };
     let checks: Vec<_> = component.checks.iter().map(without_description).collect();
-    let owner = |directory: &castrum_config::stack::DataDirectory| {
+    let directory = |directory: &DataDirectory| {
         let owner = directory.owner.as_deref().or(component.account.as_deref()).unwrap_or("root");
-        format!("{owner} {}", directory.mode)
+        (directory.path.clone(), format!("{owner} {}", directory.mode))
     };
     AppliedConfig {
         roles: component.roles.clone(),
@@ -170,17 +159,13 @@ fn component_config(
         versions: versions(component, pins, name),
         bundle: pins.components.get(name).and_then(|locked| Some(locked.bundle.as_ref()?.digest.clone())),
         account: component.account.clone(),
-        directories: component
-            .directories
-            .iter()
-            .map(|directory| (directory.path.clone(), owner(directory)))
-            .collect(),
+        directories: component.directories.iter().map(directory).collect(),
         settings: component.settings.iter().map(|(n, s)| (n.clone(), setting(n, &s.default))).collect(),
         config: component.config.iter().map(|(path, template)| (path.clone(), digest(template))).collect(),
         reload: component.reload.clone(),
         unit: component.unit.as_ref().map(digest),
-        bootstrap: membership.map(|membership| digest_of(&membership.bootstrap)),
-        metadata: digest_of(&(&component.requires, checks, &component.outputs, joined)),
+        bootstrap: membership.map(|membership| Digest::of_json(&membership.bootstrap)),
+        metadata: Digest::of_json(&(&component.requires, checks, &component.outputs, join_calls)),
     }
 }
 
@@ -203,17 +188,13 @@ pub(crate) fn irreversibly_upgraded_bundles(
     lock: &Lock,
 ) -> BTreeSet<Digest> {
     let Some(rule) = &component.changes.versions else { return BTreeSet::new() };
-    let present = versions(component, &lock.pins, name);
-    let is_irreversible = |known: &&AppliedConfig| {
-        let ends = known.versions.get(&rule.package).zip(present.get(&rule.package));
-        ends.is_some_and(|(from, to)| {
+    let current = versions(component, &lock.pins, name);
+    let is_irreversible = |applied: &&AppliedConfig| {
+        let versions = applied.versions.get(&rule.package).zip(current.get(&rule.package));
+        versions.is_some_and(|(from, to)| {
             rule.classify(from, to, true).reversibility == Reversibility::Irreversible
         })
     };
-    let known = lock.state.applied_components().get(name).into_iter().flatten();
-    known.filter(is_irreversible).filter_map(|known| known.bundle.clone()).collect()
-}
-
-fn digest_of(data: &impl Serialize) -> Digest {
-    Digest::of(&serde_json::to_vec(data).expect("a component is plain data"))
+    let applied = lock.state.applied_components().get(name).into_iter().flatten();
+    applied.filter(is_irreversible).filter_map(|applied| applied.bundle.clone()).collect()
 }

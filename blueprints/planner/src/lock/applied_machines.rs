@@ -14,16 +14,12 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MachineConfig {
-    /// The site.
     pub site: SiteName,
-    /// The role. `None` if an older version of Castrum wrote the record.
+    /// `None` if an older version of Castrum wrote the record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<Role>,
-    /// The number of machines.
     pub count: u32,
-    /// The number of CPUs.
     pub cpus: u32,
-    /// Memory, in MiB.
     pub memory_mib: u64,
     /// Root disk, in GiB.
     pub disk_gib: u64,
@@ -50,42 +46,35 @@ pub fn machine_configs(
     capabilities: &BTreeMap<SiteName, Capabilities>,
 ) -> MachineConfigs {
     let config_of = |group: &Group| {
+        let provider = capabilities.get(&group.site);
         // On a provider with subnets, a group without zones is spread over all zones of the site.
         let spread = group.zones.is_empty()
-            && capabilities
-                .get(&group.site)
-                .is_some_and(|provider| provider.kinds.contains(&ResourceKind::Subnet));
-        let zones = if spread { blueprint.zones(&group.site) } else { group.zones.clone() };
-        let settings = capabilities.get(&group.site).and_then(|site| site.machine_settings.get(&group.role));
-        let config = machine_config(group, zones, settings.cloned().unwrap_or_default());
+            && provider.is_some_and(|provider| provider.kinds.contains(&ResourceKind::Subnet));
+        let settings = provider.and_then(|provider| provider.machine_settings.get(&group.role));
+        let config = MachineConfig {
+            site: group.site.clone(),
+            role: Some(group.role),
+            count: group.count,
+            cpus: group.size.cpus,
+            memory_mib: group.size.memory_mib,
+            disk_gib: group.size.disk_gib,
+            disks: group.disks.iter().map(|disk| disk.mount.clone()).collect(),
+            disk_sizes_gib: group.disks.iter().map(|disk| disk.size_gib).collect(),
+            zones: if spread { blueprint.zones(&group.site) } else { group.zones.clone() },
+            settings: settings.cloned().unwrap_or_default(),
+        };
         if group.machines.is_empty() { config } else { config.for_existing_hosts() }
     };
     blueprint.groups.iter().map(|(name, group)| (name.clone(), config_of(group))).collect()
 }
 
-fn machine_config(group: &Group, zones: Vec<String>, settings: MachineSettings) -> MachineConfig {
-    MachineConfig {
-        site: group.site.clone(),
-        role: Some(group.role),
-        count: group.count,
-        cpus: group.size.cpus,
-        memory_mib: group.size.memory_mib,
-        disk_gib: group.size.disk_gib,
-        disks: group.disks.iter().map(|disk| disk.mount.clone()).collect(),
-        disk_sizes_gib: group.disks.iter().map(|disk| disk.size_gib).collect(),
-        zones,
-        settings,
-    }
-}
-
 impl MachineConfig {
     /// Clears the properties that Castrum does not control on existing hosts.
     pub(crate) fn for_existing_hosts(self) -> Self {
-        let (cpus, memory_mib, disk_gib) = (0, 0, 0);
         Self {
-            cpus,
-            memory_mib,
-            disk_gib,
+            cpus: 0,
+            memory_mib: 0,
+            disk_gib: 0,
             disks: Vec::new(),
             disk_sizes_gib: Vec::new(),
             zones: Vec::new(),

@@ -11,10 +11,9 @@ use castrum_model::resource::ExistingMachine;
 
 use crate::lock::LockedSite;
 
-/// The pinned sites.
 type PinnedSites = BTreeMap<SiteName, LockedSite>;
 
-/// The ordinals of a group's nodes, each with its existing host if it has one.
+/// The ordinals of a group's nodes (2 for `agents-2`), each with its existing host if it has one.
 pub(crate) fn node_ordinals<'a>(
     pinned: &PinnedSites,
     name: &GroupName,
@@ -24,7 +23,8 @@ pub(crate) fn node_ordinals<'a>(
         return (1..=group.count).map(|number| (number, None)).collect();
     }
     let hosts = pinned.values().flat_map(|site| &site.hosts);
-    let hosts: Vec<_> = hosts.filter_map(|(node, machine)| Some((number_in(name, node)?, machine))).collect();
+    let hosts: Vec<_> =
+        hosts.filter_map(|(node, machine)| Some((ordinal_in(name, node)?, machine))).collect();
     let mut free = (1..).filter(|number| hosts.iter().all(|(taken, _)| taken != number));
     let number =
         |machine: &ExistingMachine| pinned_ordinal(&hosts, &group.machines, machine).or_else(|| free.next());
@@ -39,23 +39,23 @@ fn pinned_ordinal(
     machine: &ExistingMachine,
 ) -> Option<u32> {
     let is_listed = |known: &ExistingMachine| listed.iter().any(|other| other.endpoint() == known.endpoint());
-    let reached = hosts.iter().find(|(_, known)| known.endpoint() == machine.endpoint());
-    let same = |known: &ExistingMachine| {
+    let by_endpoint = hosts.iter().find(|(_, known)| known.endpoint() == machine.endpoint());
+    let has_same_address = |known: &ExistingMachine| {
         known.private_address.is_some() && known.private_address == machine.private_address
     };
-    let moved = || hosts.iter().find(|(_, known)| same(known) && !is_listed(known));
-    reached.or_else(moved).map(|(number, _)| *number)
+    let by_address = || hosts.iter().find(|(_, known)| has_same_address(known) && !is_listed(known));
+    by_endpoint.or_else(by_address).map(|(number, _)| *number)
 }
 
-fn number_in(group: &GroupName, node: &NodeName) -> Option<u32> {
+fn ordinal_in(group: &GroupName, node: &NodeName) -> Option<u32> {
     let (prefix, number) = node.as_str().rsplit_once('-')?;
     number.parse().ok().filter(|_| prefix == group.as_str())
 }
 
 /// The highest ordinal among the group's existing hosts. Hosts keep their ordinals when others are removed.
-pub(crate) fn last_number(pinned: &PinnedSites, group: &GroupName) -> u32 {
+pub(crate) fn highest_ordinal(pinned: &PinnedSites, group: &GroupName) -> u32 {
     let hosts = pinned.values().flat_map(|site| site.hosts.keys());
-    hosts.filter_map(|node| number_in(group, node)).max().unwrap_or(0)
+    hosts.filter_map(|node| ordinal_in(group, node)).max().unwrap_or(0)
 }
 
 /// The nodes that a blueprint declares.
@@ -73,13 +73,20 @@ pub fn existing_machines(
     pinned: &PinnedSites,
     site: &SiteName,
 ) -> BTreeMap<ResourcePath, ExistingMachine> {
-    let groups = blueprint.groups.iter().filter(|(_, group)| group.site == *site);
-    let machines = groups.flat_map(|(name, group)| {
+    site_machines(blueprint, pinned, site).filter_map(|(path, _, host)| Some((path, host?.clone()))).collect()
+}
+
+/// The machines that the blueprint declares in a site, each with its group and its existing host if it has one.
+pub(crate) fn site_machines<'a>(
+    blueprint: &'a Blueprint,
+    pinned: &'a PinnedSites,
+    site: &'a SiteName,
+) -> impl Iterator<Item = (ResourcePath, &'a Group, Option<&'a ExistingMachine>)> {
+    let groups = blueprint.groups.iter().filter(move |(_, group)| group.site == *site);
+    groups.flat_map(move |(name, group)| {
         let path = move |number| ResourcePath::machine(site, &NodeName::of(name, number));
-        let numbered = node_ordinals(pinned, name, group).into_iter();
-        numbered.filter_map(move |(number, machine)| Some((path(number), machine?.clone())))
-    });
-    machines.collect()
+        node_ordinals(pinned, name, group).into_iter().map(move |(number, host)| (path(number), group, host))
+    })
 }
 
 /// The existing hosts of a site that are no longer declared and may still need to be released.

@@ -12,44 +12,38 @@ use serde::{Deserialize, Serialize};
 
 /// The phase of a node whose machine is going to be deleted.
 ///
+/// `requested` is set if the operator asked for the replacement. If not, the replacement is cancelled once the machine matches
+/// the blueprint again.
+///
 /// `previous_role` is the role that the machine joined with, if the blueprint now declares another one. The node keeps that role
-/// for as long as the machine exists. `decommissioned_at` is set if a run may have cordoned the node, so that the node is
-/// uncordoned if it stays after all.
+/// for as long as the machine exists. `decommissioned_at` is when a run started to decommission the node. That run may
+/// have cordoned the node, so the node must be uncordoned if it stays after all.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "phase", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum NodeLifecycle {
     /// The machine is marked for replacement and waits for its turn.
     ReplacementPending {
-        /// Whether the operator asked for the replacement. If not, it is cancelled once the machine matches the blueprint again.
         requested: bool,
-        /// The role that the machine joined with, if it has changed.
         #[serde(skip_serializing_if = "Option::is_none")]
         previous_role: Option<Role>,
-        /// When an earlier run started to decommission the node.
         #[serde(skip_serializing_if = "Option::is_none")]
         decommissioned_at: Option<Timestamp>,
     },
     /// The replacement has begun: the node may be cordoned or drained, or its machine deleted.
     Replacing {
-        /// Whether the operator asked for the replacement.
         requested: bool,
-        /// The role that the machine joined with, if it has changed.
         #[serde(skip_serializing_if = "Option::is_none")]
         previous_role: Option<Role>,
     },
     /// The node moves to another site and changes its role. The planner detects the move itself from the observed machines.
     Moving {
-        /// The role that the machine joined with.
         previous_role: Role,
-        /// When a run started to decommission the old machine.
         #[serde(skip_serializing_if = "Option::is_none")]
         decommissioned_at: Option<Timestamp>,
     },
-    /// The machine was undeclared when a run started, or its replacement was cancelled after it had begun.
-    Decommissioning {
-        /// When that happened. A machine that was created later is not affected.
-        since: Timestamp,
-    },
+    /// The machine was undeclared when a run started, or its replacement was cancelled after it had begun. `since` is
+    /// when that happened. A machine that was created later is not affected.
+    Decommissioning { since: Timestamp },
 }
 
 impl NodeLifecycle {
@@ -99,7 +93,7 @@ impl NodeLifecycle {
         }
     }
 
-    /// Sets both optional properties and keeps the progress of a replacement. Returns `None` if nothing is left to record.
+    /// Replaces `previous_role` and `decommissioned_at`, and keeps the progress of a replacement. Returns `None` if nothing is left to record.
     pub(super) fn with(
         self,
         previous_role: Option<Role>,

@@ -20,10 +20,8 @@ pub struct Pins {
     pub cluster_id: ClusterId,
     /// The name of the cluster. A blueprint with another name is refused.
     pub cluster_name: ClusterName,
-    /// The stack.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stack: Option<LockedStack>,
-    /// The node agent binary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agent: Option<Blob>,
     /// The sites in use. A site that is removed from the blueprint stays here until it is empty.
@@ -35,7 +33,6 @@ pub struct Pins {
     /// The images before the last image upgrade, for `rollback --images`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub previous_images: BTreeMap<SiteName, LockedImage>,
-    /// The packages and the bundle of each component.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub components: BTreeMap<ComponentName, LockedComponent>,
     /// The components that the last upgrade changed, as they were before it, for `rollback`.
@@ -71,14 +68,11 @@ impl Pins {
     }
 }
 
-/// The stack that was resolved.
+/// The pinned stack. `digest` covers all of the stack's files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockedStack {
-    /// Its name.
     pub name: String,
-    /// Its version.
     pub version: String,
-    /// The digest of its files.
     pub digest: Digest,
 }
 
@@ -88,7 +82,6 @@ pub struct LockedStack {
 pub struct LockedImage {
     /// The OS release that was looked up, such as `debian-12`.
     pub release: String,
-    /// The provider's id of the image.
     pub id: String,
 }
 

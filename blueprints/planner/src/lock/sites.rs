@@ -15,7 +15,6 @@ use super::{Lock, Pins, StateChange, undeclared_hosts};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LockedSite {
-    /// The provider's name.
     pub provider: String,
     /// The identity that the provider reported before anything was created, such as an account and a region.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -59,12 +58,11 @@ impl Lock {
 
     /// Forgets one entry of [`Lock::former`], even if resources remain there.
     pub fn forget_former(&mut self, blueprint: &Blueprint, name: &str) {
-        let sites: Vec<SiteName> = self.pins.sites.keys().cloned().collect();
-        for site in sites {
-            let mut former = undeclared_hosts(blueprint, &self.pins.sites, &site).into_keys();
-            let is_former = former.any(|path| path.name == name);
-            if let Some(pinned) = self.pins.sites.get_mut(&site).filter(|_| is_former) {
-                pinned.hosts.remove(name);
+        let sites = &self.pins.sites;
+        let hosts = sites.keys().flat_map(|site| undeclared_hosts(blueprint, sites, site).into_keys());
+        for path in hosts.filter(|path| path.name == name).collect::<Vec<_>>() {
+            if let Some(site) = self.pins.sites.get_mut(&path.site) {
+                site.hosts.remove(name);
             }
         }
         self.pins.sites.remove(name);

@@ -48,9 +48,7 @@ pub struct ClusterState {
 pub struct PendingRestore {
     /// A unique ID, which each master reports once it has installed the snapshot.
     pub id: String,
-    /// The name of the backup.
     pub backup: String,
-    /// The snapshot in the backup.
     pub snapshot: Blob,
 }
 
@@ -60,109 +58,52 @@ pub enum StateChange {
     /// Records the masters that the blueprint declares.
     SetMasters(BTreeSet<NodeName>),
     /// Records the bootstrap node of a component before the node is asked to bootstrap, so that this happens only once.
-    SetBootstrapNode {
-        /// The component.
-        component: ComponentName,
-        /// The node.
-        node: NodeName,
-        /// The current bootstrap node to replace. Any other node that is already recorded stays.
-        replaces: Option<NodeName>,
-    },
+    /// A bootstrap node that is already recorded stays, unless `replaces` names it.
+    SetBootstrapNode { component: ComponentName, node: NodeName, replaces: Option<NodeName> },
     /// Records the members of a component, unless another run has changed them since `members` was derived from them.
-    SetMembers {
-        /// The component.
-        component: ComponentName,
-        /// The next version of the member list.
-        members: MemberList,
-    },
+    SetMembers { component: ComponentName, members: MemberList },
     /// Starts a new epoch after all masters were lost: clears the bootstrap nodes and the members of every component.
     BeginEpoch,
-    /// Begins a restore. All remaining members count as initial members of the restored component.
+    /// Begins a restore, and drops the `lost` members, whose machines are gone. All remaining members count as initial members
+    /// of the restored component. With `bootstrap`, the component is bootstrapped again from the backup, in a new epoch.
     BeginRestore {
-        /// The component.
         component: ComponentName,
-        /// The backup to restore.
         restore: PendingRestore,
-        /// Whether the component is bootstrapped again from the backup, in a new epoch.
         bootstrap: bool,
-        /// The members to drop because their machines are gone.
         lost: BTreeSet<NodeName>,
     },
-    /// Starts a restore over, in a new epoch and with a new bootstrap node.
-    RestartRestore {
-        /// The component.
-        component: ComponentName,
-        /// The ID of the restore. Another restore of the component is not affected.
-        id: String,
-    },
-    /// Forgets a restore that has finished or was abandoned.
-    EndRestore {
-        /// The component.
-        component: ComponentName,
-        /// The ID of the restore. Another restore of the component is not affected.
-        id: String,
-    },
+    /// Starts the restore with this `id` over, in a new epoch and with a new bootstrap node.
+    RestartRestore { component: ComponentName, id: String },
+    /// Forgets the restore with this `id`, which has finished or was abandoned.
+    EndRestore { component: ComponentName, id: String },
     /// Cordons or drains a node.
-    Cordon {
-        /// The node.
-        node: NodeName,
-        /// The requested availability.
-        cordon: PinnedAvailability,
-    },
+    Cordon { node: NodeName, cordon: PinnedAvailability },
     /// Lets a node take workload again.
     Uncordon(NodeName),
-    /// Marks a node's machine for replacement.
-    MarkForReplacement {
-        /// The node.
-        node: NodeName,
-        /// Whether the operator asked for it. This also lifts a cordon, which was meant for the old machine.
-        requested: bool,
-    },
+    /// Marks a node's machine for replacement. If the operator `requested` it, this also lifts a cordon, which was meant for the
+    /// old machine.
+    MarkForReplacement { node: NodeName, requested: bool },
     /// Records that a marked node is about to be cordoned or deleted. An unmarked node is not affected.
     BeginReplacement(NodeName),
     /// Keeps a node's machine after all. If the replacement has begun, a later run uncordons the node.
-    CancelReplacement {
-        /// The node.
-        node: NodeName,
-        /// The current time.
-        at: Timestamp,
-    },
+    CancelReplacement { node: NodeName, at: Timestamp },
     /// Returns a node to normal service, after its machine was replaced or it was uncordoned.
     ClearLifecycle(NodeName),
     /// Records that a run is about to decommission an undeclared machine.
-    Decommission {
-        /// The node.
-        node: NodeName,
-        /// The current time.
-        at: Timestamp,
-    },
+    Decommission { node: NodeName, at: Timestamp },
     /// Records or clears the role that a node keeps until it has a new machine.
-    SetPreviousRole {
-        /// The node.
-        node: NodeName,
-        /// The role that the machine joined with.
-        role: Option<Role>,
-    },
+    SetPreviousRole { node: NodeName, role: Option<Role> },
     /// Forgets the cordon and the decommissioning of a node that is neither declared nor has a machine.
     ForgetNode(NodeName),
-    /// Records the configurations that are about to be rolled out. Earlier ones are kept until [`Self::EndRollout`].
-    BeginRollout {
-        /// The new configuration of each component.
-        components: BTreeMap<ComponentName, AppliedConfig>,
-        /// The components that no node runs. Their earlier configurations are dropped.
-        undeployed: BTreeSet<ComponentName>,
-    },
+    /// Records the configurations that are about to be rolled out. Earlier ones are kept until [`Self::EndRollout`],
+    /// except for the `undeployed` components, which no node runs.
+    BeginRollout { components: BTreeMap<ComponentName, AppliedConfig>, undeployed: BTreeSet<ComponentName> },
     /// Records the specification of the machines of each group.
     SetAppliedMachines(MachineConfigs),
     /// Records that a backup was taken before these irreversible changes.
     RecordBackup(IrreversibleChanges),
     /// Records that the cluster has converged: every node has this configuration and its declared role.
-    EndRollout {
-        /// The configuration of each component.
-        components: BTreeMap<ComponentName, AppliedConfig>,
-        /// The specification of the machines of each group.
-        machines: MachineConfigs,
-    },
+    EndRollout { components: BTreeMap<ComponentName, AppliedConfig>, machines: MachineConfigs },
     /// Forgets everything except the epochs, after the cluster was destroyed.
     Reset,
 }
@@ -225,11 +166,7 @@ impl ClusterState {
 
     /// The nodes whose machines are marked for replacement.
     pub fn replaced_nodes(&self) -> BTreeSet<&NodeName> {
-        self.lifecycles
-            .iter()
-            .filter(|(_, lifecycle)| lifecycle.is_replaced())
-            .map(|(node, _)| node)
-            .collect()
+        self.lifecycles.keys().filter(|node| self.is_replaced(node)).collect()
     }
 
     /// The nodes that a run has started to decommission, and when.
@@ -248,11 +185,8 @@ impl ClusterState {
         match change {
             StateChange::SetMasters(masters) => self.masters = masters,
             StateChange::SetBootstrapNode { component, node, replaces } => {
-                if self
-                    .bootstrap_nodes
-                    .get(&component)
-                    .is_none_or(|current| Some(current) == replaces.as_ref())
-                {
+                let current = self.bootstrap_nodes.get(&component);
+                if current.is_none() || current == replaces.as_ref() {
                     self.bootstrap_nodes.insert(component, node);
                 }
             }
@@ -348,12 +282,9 @@ impl ClusterState {
                     components.into_iter().map(|(name, config)| (name, vec![config])).collect();
                 self.applied_machines = machines;
                 self.backed_up_changes.clear();
-                self.lifecycles = std::mem::take(&mut self.lifecycles)
-                    .into_iter()
-                    .filter_map(|(node, lifecycle)| {
-                        Some((node, lifecycle.with(None, lifecycle.decommissioned_at())?))
-                    })
-                    .collect();
+                for node in self.lifecycles.keys().cloned().collect::<Vec<_>>() {
+                    self.set_previous_role(node, None);
+                }
             }
             StateChange::Reset => {
                 let component_epochs = std::mem::take(&mut self.component_epochs);
@@ -426,7 +357,11 @@ mod tests {
             Some(NodeLifecycle::Replacing { requested: true, previous_role: Some(Role::Agent) })
         );
         let end = StateChange::ClearLifecycle(node());
-        assert_eq!(lifecycle_after(&[&mark(true), &end, &begin]), None, "another run has replaced it");
+        assert_eq!(
+            lifecycle_after(&[&mark(true), &end, &begin]),
+            None,
+            "another run has replaced the machine"
+        );
     }
 
     #[test]

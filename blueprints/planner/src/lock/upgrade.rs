@@ -9,21 +9,12 @@ use crate::lock::{LockedComponent, Pins};
 /// Why the pins cannot be rolled back.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PinRollbackError {
-    /// No previous pins are recorded.
     #[error("there is no upgrade to roll back")]
     NoUpgrade,
-    /// The component was not part of the last upgrade.
     #[error("the last upgrade did not change `{component}`")]
-    NotUpgraded {
-        /// The component.
-        component: ComponentName,
-    },
-    /// The stack's source for the component has changed since the upgrade.
+    NotUpgraded { component: ComponentName },
     #[error("the stack's source for `{component}` has changed since the upgrade")]
-    SourceChanged {
-        /// The component.
-        component: ComponentName,
-    },
+    SourceChanged { component: ComponentName },
 }
 
 /// Pins newly resolved packages, and saves the replaced pins in [`Pins::previous_components`]. Returns the
@@ -41,11 +32,11 @@ pub fn upgrade_pins(
         }
         before.insert(name, std::mem::replace(current, new));
     }
-    let moved: BTreeSet<ComponentName> = before.keys().cloned().collect();
-    if !moved.is_empty() {
+    let upgraded: BTreeSet<ComponentName> = before.keys().cloned().collect();
+    if !upgraded.is_empty() {
         pins.previous_components = before;
     }
-    moved
+    upgraded
 }
 
 /// Restores the pins from before the last upgrade for the `chosen` components, or for all if `chosen` is
@@ -125,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_packages_of_another_release_are_no_upgrade() {
+    fn identical_packages_from_another_debian_release_do_not_count_as_an_upgrade() {
         let mut pins = pins();
         assert!(upgrade_pins(&mut pins, [(name("a"), pinned("1", Some("trixie")))].into()).is_empty());
         assert_eq!(pins.components[&name("a")].release.as_deref(), Some("trixie"));

@@ -1,10 +1,10 @@
-//! Chooses the bootstrap node of each clustered component, and replaces it when it is gone.
+//! Chooses the bootstrap node of each clustered component: the master that creates the cluster and that others join through.
 
 use castrum_model::membership::Member;
-use castrum_model::names::{ComponentName, NodeName, Role};
+use castrum_model::names::{ComponentName, NodeName};
 
 use crate::cluster::members::{self, MemberHealth};
-use crate::cluster::nodes::{NodeStates, ReachableNode};
+use crate::cluster::nodes::{NodeState, NodeStates, ReachableNode, is_healthy, masters};
 use crate::cluster::readiness::{ClusterReadiness, start_wait_reason};
 use crate::cluster::restores;
 use crate::draft::Draft;
@@ -27,17 +27,13 @@ pub(crate) fn choose_bootstrap_nodes(
                 && restores::requirements_restored(desired, live.node_state, name)
                 && start_wait_reason(draft, readiness, live, name).is_none()
         };
-        let candidates = node_states.iter().filter(|(_, s)| s.node.role == Role::Master && !s.failed);
-        let live = candidates.filter_map(|(name, node_state)| {
+        let candidates = masters(node_states).filter(|(_, state)| !state.failed);
+        let mut live = candidates.filter_map(|(name, node_state)| {
             Some(ReachableNode { name, node_state, heartbeat: node_state.heartbeat? })
         });
-        if let Some(bootstrap_node) = live.into_iter().find(ready).map(|live| live.name.clone()) {
-            let action = Action::SetBootstrapNode {
-                component: name.clone(),
-                node: bootstrap_node.clone(),
-                replaces: None,
-            };
-            draft.step(action, StepReason::FirstCandidate { node: bootstrap_node });
+        if let Some(node) = live.find(ready).map(|live| live.name.clone()) {
+            let reason = StepReason::FirstCandidate { node: node.clone() };
+            draft.step(Action::SetBootstrapNode { component: name.clone(), node, replaces: None }, reason);
         }
     }
 }
@@ -52,27 +48,26 @@ pub(crate) fn replace_bootstrap_nodes(draft: &mut Draft<'_>, node_states: &NodeS
     {
         return false;
     }
-    // A node that waits to join through a dead bootstrap node may be needed for the majority that removes it.
+    // Replace a dead bootstrap node before its removal, which may need the nodes that are waiting to join.
     let (present, all) = members::count_present_members(desired, draft.observed);
     let is_dead = |name: &ComponentName, node: &NodeName, member: &Member| {
         present > all / 2 && members::health(draft, node_states, name, node, member) == MemberHealth::Dead
     };
-    let is_away = |(name, bootstrap_node): &(&ComponentName, &NodeName)| {
+    let is_gone = |(name, bootstrap_node): &(&ComponentName, &NodeName)| {
         members::find_member(desired, bootstrap_node)
             .is_none_or(|member| is_dead(name, bootstrap_node, member))
     };
     let mut chosen = false;
-    let bootstrap_nodes: Vec<_> = desired.state.bootstrap_nodes().iter().filter(is_away).collect();
-    for (name, bootstrap_node) in bootstrap_nodes {
-        let counted = node_states.iter().filter(|(_, s)| s.node.role == Role::Master && s.address.is_some());
-        let mut eligible =
-            counted.filter(|(node, s)| members::is_listed_to_peers(desired, node, s.node) && !s.failed);
-        let Some((other, _)) = eligible.find(|(_, s)| members::is_healthy(s.heartbeat, name)) else {
-            continue;
+    let gone: Vec<_> = desired.state.bootstrap_nodes().iter().filter(is_gone).collect();
+    for (name, bootstrap_node) in gone {
+        let is_eligible = |(node, state): &(&NodeName, &NodeState<'_>)| {
+            state.address.is_some()
+                && members::is_listed_to_peers(desired, node, state.node)
+                && is_healthy(state, name)
         };
-        let reason =
-            StepReason::BootstrapNodeRemoved { former: bootstrap_node.clone(), node: (*other).clone() };
-        let (component, node) = (name.clone(), (*other).clone());
+        let Some((other, _)) = masters(node_states).find(is_eligible) else { continue };
+        let reason = StepReason::BootstrapNodeRemoved { former: bootstrap_node.clone(), node: other.clone() };
+        let (component, node) = (name.clone(), other.clone());
         let action = Action::SetBootstrapNode { component, node, replaces: Some(bootstrap_node.clone()) };
         draft.step(action, reason);
         chosen = true;

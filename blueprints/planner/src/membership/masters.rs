@@ -1,11 +1,11 @@
-//! Checks that the declared masters can be reached from the pinned ones.
+//! Checks that the declared masters can safely replace the ones recorded in the lock file.
 //!
 //! A master that is not added as a member would bootstrap a second, empty quorum store, and the health checks of both would
 //! pass. So the names are compared before anything is planned.
 
 use std::collections::BTreeSet;
 
-use castrum_model::names::{NodeName, ResourceKind, Role};
+use castrum_model::names::NodeName;
 use castrum_model::resource::ResourceSpec;
 
 use crate::cluster::members;
@@ -15,40 +15,22 @@ use crate::observed::Observed;
 /// Why the cluster's masters cannot be changed to the ones that the blueprint declares.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MasterChangeError {
-    /// No member list is recorded.
+    /// The masters differ, and no member list is recorded that could be changed.
     #[error("the cluster has the masters {}, but the blueprint declares {}", listed(.pinned), listed(.declared))]
-    NoMemberList {
-        /// The current masters.
-        pinned: BTreeSet<NodeName>,
-        /// The declared masters.
-        declared: BTreeSet<NodeName>,
-    },
+    NoMemberList { pinned: BTreeSet<NodeName>, declared: BTreeSet<NodeName> },
     /// An existing host is declared under a name other than that of the member running on it.
     #[error("the host declared for master {node} already runs the member {member}, which cannot be renamed")]
-    HostRenamed {
-        /// The declared master.
-        node: NodeName,
-        /// The member.
-        member: NodeName,
-    },
+    HostRenamed { node: NodeName, member: NodeName },
     /// The majority of members is gone.
     #[error(
         "only {present} of {all} masters have a machine, and membership cannot change without a majority"
     )]
-    NoMajority {
-        /// How many members have a machine.
-        present: usize,
-        /// The total number of members.
-        all: usize,
-    },
+    NoMajority { present: usize, all: usize },
     /// A master must be replaced, but no other member could add its replacement.
     #[error(
         "cannot replace the machine of master {node}: no other master is a member that could add the replacement"
     )]
-    OnlyMember {
-        /// The master.
-        node: NodeName,
-    },
+    OnlyMember { node: NodeName },
 }
 
 impl MasterChangeError {
@@ -79,15 +61,14 @@ fn listed(names: &BTreeSet<NodeName>) -> String {
     names.iter().map(NodeName::as_str).collect::<Vec<_>>().join(", ")
 }
 
-/// Returns the declared masters, to be pinned. Fails if different masters exist, or may exist in an
-/// unobserved site, and cannot be changed to the declared ones.
+/// Returns the declared masters, to be recorded in the lock file. Fails if different masters exist, or
+/// may exist in an unobserved site, and cannot be changed to the declared ones.
 pub fn masters_to_pin(
     pinned: &BTreeSet<NodeName>,
     desired: &Desired,
     observed: &Observed,
 ) -> Result<BTreeSet<NodeName>, MasterChangeError> {
-    let masters = desired.nodes.iter().filter(|(_, node)| node.role == Role::Master);
-    let declared: BTreeSet<NodeName> = masters.map(|(name, _)| name.clone()).collect();
+    let declared: BTreeSet<NodeName> = desired.masters().map(|(name, _)| name.clone()).collect();
     let desired = &*desired.adjusted_to(observed);
     if let Some(node) = irreplaceable_master(desired, observed) {
         return Err(MasterChangeError::OnlyMember { node });
@@ -96,8 +77,7 @@ pub fn masters_to_pin(
         return Ok(declared);
     }
     let is_pinned = |name: &str| name.parse().is_ok_and(|name: NodeName| pinned.contains(&name));
-    let mut machines = observed.resources.keys().filter(|path| path.kind == ResourceKind::Machine);
-    if observed.unobserved.is_empty() && !machines.any(|path| is_pinned(&path.name)) {
+    if observed.unobserved.is_empty() && !observed.machine_paths().any(|path| is_pinned(&path.name)) {
         return Ok(declared);
     }
     if !members::has_all_member_lists(desired) {
@@ -131,11 +111,11 @@ fn irreplaceable_master(desired: &Desired, observed: &Observed) -> Option<NodeNa
         return None;
     }
     let replaced = |(name, node): &(&NodeName, &DesiredNode)| {
-        let is_replaced =
-            desired.is_replaced(&node.machine) && observed.resources.contains_key(&node.machine);
-        node.role == Role::Master && is_replaced && members::other_member_count(desired, name) == 0
+        desired.is_replaced(&node.machine)
+            && observed.resources.contains_key(&node.machine)
+            && members::other_member_count(desired, name) == 0
     };
-    desired.nodes.iter().find(replaced).map(|(name, _)| name.clone())
+    desired.masters().find(replaced).map(|(name, _)| name.clone())
 }
 
 #[cfg(test)]
@@ -143,11 +123,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn error_lists_current_and_declared_masters() {
+    fn no_member_list_error_names_the_current_and_the_declared_masters() {
         let names = |names: &[&str]| names.iter().map(|name| name.parse().expect("a name")).collect();
-        let other =
+        let error =
             MasterChangeError::NoMemberList { pinned: names(&["a-1"]), declared: names(&["a-1", "a-2"]) };
         let message = "the cluster has the masters a-1, but the blueprint declares a-1, a-2";
-        assert_eq!(other.to_string(), message);
+        assert_eq!(error.to_string(), message);
     }
 }

@@ -9,14 +9,14 @@ mod masters;
 mod selection;
 
 use castrum_model::membership::{Member, MemberChange, MemberList, MemberOrigin, PendingMemberChange};
-use castrum_model::names::{ComponentName, NodeName, Role};
+use castrum_model::names::{ComponentName, NodeName};
 
 use crate::cluster::members::{self, MemberHealth};
-use crate::cluster::nodes::{NodeState, NodeStates};
+use crate::cluster::nodes::{self, NodeState, NodeStates};
 use crate::cluster::readiness::ClusterReadiness;
 use crate::draft::{Draft, Wait};
 use crate::observed::ObservedNode;
-use crate::plan::{Action, FailureArea, FailureReason, StepReason, Subject, WaitReason};
+use crate::plan::{Action, Condition, FailureArea, FailureReason, StepReason, Subject, WaitReason};
 use crate::safety::progress::ProgressAnalysis;
 use selection::{ChangeSelector, Selection};
 
@@ -35,12 +35,9 @@ pub(crate) fn plan(
 ) -> bool {
     let desired = draft.desired;
     let names = desired.renderer.components_with_member_list();
-    let unpinned: Vec<_> =
-        names.iter().filter(|name| members::member_list(desired, name).is_none()).collect();
-    if !unpinned.is_empty() {
-        for name in unpinned {
-            pin_initial_members(draft, node_states, name);
-        }
+    let unrecorded = || names.iter().filter(|name| members::member_list(desired, name).is_none());
+    if unrecorded().next().is_some() {
+        unrecorded().for_each(|name| record_initial_members(draft, node_states, name));
         return false;
     }
     if names.is_empty() || !desired.state.restores().is_empty() {
@@ -66,42 +63,42 @@ fn begin(
 ) -> bool {
     let desired = draft.desired;
     let is_unchanging =
-        |name: &&ComponentName| members::member_list(desired, name).is_some_and(|c| c.change.is_none());
+        |name: &&ComponentName| members::member_list(desired, name).is_some_and(|list| list.change.is_none());
     let names = desired.renderer.components_with_member_list().into_iter().filter(is_unchanging).collect();
     match (ChangeSelector { draft, node_states, progress, readiness, names }).next() {
         None => {}
         Some(Selection::Begin { component, member_list, reason }) => {
             let begins =
                 !draft.has_failed_permanently(&members::member_list_step_id(component, member_list.serial));
-            pin(draft, component, member_list, reason);
+            record(draft, component, member_list, reason);
             return begins;
         }
-        Some(Selection::Wait(wait, progress)) => {
-            if progress {
+        Some(Selection::Wait(wait, can_progress)) => {
+            if can_progress {
                 draft.wake(draft.now.plus(RECHECK_MS));
             } else {
-                draft.stall_membership_waits();
+                draft.stall_waits(|condition| matches!(condition, Condition::Members { .. }));
             }
-            draft.wait_or_stall(wait, progress);
+            draft.wait_or_stall(wait, can_progress);
         }
         Some(Selection::Impossible(wait, reason)) => draft.fail(wait, reason, FailureArea::Safety),
     }
     false
 }
 
-fn pin(draft: &mut Draft<'_>, component: &ComponentName, member_list: MemberList, reason: StepReason) {
+fn record(draft: &mut Draft<'_>, component: &ComponentName, member_list: MemberList, reason: StepReason) {
     draft.step(Action::SetMembers { component: component.clone(), member_list }, reason);
 }
 
 /// Records all declared masters as the initial members.
-fn pin_initial_members(draft: &mut Draft<'_>, node_states: &NodeStates<'_>, name: &ComponentName) {
+fn record_initial_members(draft: &mut Draft<'_>, node_states: &NodeStates<'_>, name: &ComponentName) {
     let initial_member = |address| Member { address, origin: MemberOrigin::Bootstrap, is_learner: false };
-    let masters = node_states.iter().filter(|(_, s)| s.node.role == Role::Master);
-    let entries =
-        masters.filter_map(|(node, s)| Some(((*node).clone(), initial_member(s.address?)))).collect();
+    let entry =
+        |(node, state): (&NodeName, &NodeState<'_>)| Some((node.clone(), initial_member(state.address?)));
+    let entries = nodes::masters(node_states).filter_map(entry).collect();
     let serial = members::first_serial(draft.desired, name);
     let member_list = MemberList { serial, members: entries, change: None };
-    pin(draft, name, member_list, StepReason::InitialMembers);
+    record(draft, name, member_list, StepReason::InitialMembers);
 }
 
 fn continue_change(
@@ -114,14 +111,10 @@ fn continue_change(
     let PendingMemberChange { executor, kind: operation, node, .. } = pending;
     let node_state = node_states.get(executor);
     let heartbeat = node_state.and_then(|node_state| node_state.heartbeat);
-    let status = heartbeat.and_then(|heartbeat| heartbeat.status.components.get(name));
+    let status = nodes::component_status(heartbeat, name);
     if status.is_some_and(|status| status.last_member_operation == Some(member_list.serial)) {
-        return pin(
-            draft,
-            name,
-            member_list.complete_change(),
-            StepReason::MemberChangeDone { executor: executor.clone() },
-        );
+        let reason = StepReason::MemberChangeDone { executor: executor.clone() };
+        return record(draft, name, member_list.complete_change(), reason);
     }
     if let Some(next) = substitute(draft, node_states, name, member_list, pending) {
         let reason = StepReason::MemberChangeSubstituted {
@@ -130,22 +123,18 @@ fn continue_change(
             node: node.clone(),
             removed: next.node.clone(),
         };
-        return pin(draft, name, member_list.begin_change(next), reason);
+        return record(draft, name, member_list.begin_change(next), reason);
     }
     let dead = |entry| members::health(draft, node_states, name, executor, entry) == MemberHealth::Dead;
     let lost = node_state.is_none_or(|node_state| node_state.failed || node_state.address.is_none())
         || member_list.members.get(executor).is_some_and(dead);
-    // The manifest that the executor rolled back to does not contain the operation.
+    // Reassign the operation if its executor is lost, or rolled back to a manifest without it.
     if (lost || heartbeat.is_some_and(|heartbeat| heartbeat.status.rolled_back.is_some()))
         && let Some(other) = other_executor(node_states, name, member_list, pending)
     {
         let reason = StepReason::ExecutorReplaced { former: executor.clone(), executor: other.clone() };
-        return pin(
-            draft,
-            name,
-            member_list.begin_change(PendingMemberChange { executor: other, ..pending.clone() }),
-            reason,
-        );
+        let reassigned = PendingMemberChange { executor: other, ..pending.clone() };
+        return record(draft, name, member_list.begin_change(reassigned), reason);
     }
     let note = status.and_then(|status| status.note.clone());
     let since =
@@ -163,12 +152,8 @@ fn continue_change(
         node: Some(executor.clone()),
     };
     if draft.overdue(since, draft.desired.limits.ready_seconds) {
-        let unhealthy = member_list.voters().find_map(|(node, entry)| {
-            match members::health(draft, node_states, name, node, entry) {
-                MemberHealth::Unhealthy(why) => Some(why),
-                MemberHealth::Healthy | MemberHealth::Dead => None,
-            }
-        });
+        let health = |(node, entry)| members::health(draft, node_states, name, node, entry);
+        let unhealthy = member_list.voters().map(health).find_map(unhealthy_reason);
         let reason = FailureReason::MemberChangeTimeout {
             waits_for: wait.waits_for.clone(),
             last_seen: wait.last_seen.clone(),
@@ -179,6 +164,11 @@ fn continue_change(
     draft.wait(wait);
 }
 
+/// Why a member is unhealthy. `None` for a healthy or dead member.
+fn unhealthy_reason(health: MemberHealth) -> Option<String> {
+    if let MemberHealth::Unhealthy(reason) = health { Some(reason) } else { None }
+}
+
 /// Another member that can execute the pending operation.
 fn other_executor(
     node_states: &NodeStates<'_>,
@@ -186,17 +176,15 @@ fn other_executor(
     member_list: &MemberList,
     pending: &PendingMemberChange,
 ) -> Option<NodeName> {
-    let is_eligible = |node: &NodeName| {
-        let is_present = |node_state: &&NodeState<'_>| !node_state.failed && node_state.address.is_some();
-        let node_state =
-            node_states.get(node).filter(is_present).filter(|node_state| can_execute(node_state));
-        node_state.is_some_and(|node_state| members::is_healthy(node_state.heartbeat, name))
+    let is_eligible = |state: &NodeState<'_>| {
+        !state.failed
+            && state.address.is_some()
+            && can_execute(state)
+            && members::is_healthy(state.heartbeat, name)
     };
-    let others = member_list.voters().map(|(node, _)| node);
-    others
-        .filter(|node| **node != pending.executor && **node != pending.node)
-        .find(|node| is_eligible(node))
-        .cloned()
+    let voters = member_list.voters().map(|(node, _)| node);
+    let mut others = voters.filter(|node| **node != pending.executor && **node != pending.node);
+    others.find(|node| node_states.get(*node).is_some_and(is_eligible)).cloned()
 }
 
 /// The member removal that replaces `pending` when missing members make that change impossible.
@@ -214,7 +202,7 @@ fn substitute(
 ) -> Option<PendingMemberChange> {
     let health = |(node, entry): (&NodeName, &Member)| members::health(draft, node_states, name, node, entry);
     let others: Vec<_> = member_list.voters().filter(|(node, _)| **node != pending.node).collect();
-    // An unreachable member that is also due for removal may never report again.
+    // Count an unreachable member that is due for removal as missing: it may never report again.
     let is_unreachable = |node: &NodeName| {
         !members::remains_master(draft.desired, node)
             && members::recent_heartbeat(draft, node_states, node).is_none()
@@ -223,26 +211,27 @@ fn substitute(
         others.iter().filter(|other| health(**other) == MemberHealth::Dead || is_unreachable(other.0));
     let missing: Vec<_> = missing.collect();
     if missing.iter().any(|(node, _)| **node == pending.executor) {
-        // First the same operation is reassigned to another executor.
+        // The executor itself is missing, so the operation must first be reassigned to another member.
         return None;
     }
-    let own =
+    let target =
         member_list.members.get_key_value(&pending.node).map(|entry| (entry.1.is_learner, health(entry)));
-    let itself = (pending.node.clone(), pending.address);
-    let (node, address) = match (pending.kind, own) {
-        (MemberChange::Add, _) if !missing.is_empty() => itself,
-        (MemberChange::Promote, Some((_, MemberHealth::Dead))) => itself,
+    let same_node = (pending.node.clone(), pending.address);
+    let (node, address) = match (pending.kind, target) {
+        (MemberChange::Add, _) if !missing.is_empty() => same_node,
+        (MemberChange::Promote, Some((_, MemberHealth::Dead))) => same_node,
         (MemberChange::Promote, Some((_, MemberHealth::Unhealthy(_))))
             if !members::remains_master(draft.desired, &pending.node) =>
         {
-            itself
+            same_node
         }
-        // Without this member, no majority remains to remove another one.
+        // Keep removing an unreachable member: it cannot be part of a majority that removes another.
         (MemberChange::Remove, _) if is_unreachable(&pending.node) => return None,
         (MemberChange::Remove, Some((false, MemberHealth::Healthy | MemberHealth::Unhealthy(_)))) => {
             let present = others.len() - missing.len();
-            let (allowed, able) = (present > others.len() / 2, (present + 1) * 2 > others.len() + 1);
-            let (node, entry) = missing.first().filter(|_| !allowed && able)?;
+            let (keeps_majority, has_majority_now) =
+                (present > others.len() / 2, (present + 1) * 2 > others.len() + 1);
+            let (node, entry) = missing.first().filter(|_| !keeps_majority && has_majority_now)?;
             ((*node).clone(), entry.address)
         }
         _ => return None,
@@ -251,15 +240,11 @@ fn substitute(
         let observation = draft.observed.nodes.get(member.0);
         *member.0 != pending.executor
             && health(*member) != MemberHealth::Dead
-            && !observation.is_some_and(|s| is_idle(s, name))
+            && !observation.is_some_and(|observed| is_idle(observed, name))
     };
-    let only_executor = !member_list.voters().any(|member| may_still_act(&member));
-    only_executor.then(|| PendingMemberChange {
-        executor: pending.executor.clone(),
-        kind: MemberChange::Remove,
-        node,
-        address,
-    })
+    let executor = pending.executor.clone();
+    let removal = PendingMemberChange { executor, kind: MemberChange::Remove, node, address };
+    (!member_list.voters().any(|member| may_still_act(&member))).then_some(removal)
 }
 
 /// Whether the node runs its newest manifest and has no unfinished member operation for `name`. A node that
@@ -268,26 +253,20 @@ fn is_idle(observation: &ObservedNode, name: &ComponentName) -> bool {
     let (Some(heartbeat), Some(manifest)) = (&observation.heartbeat, &observation.manifest) else {
         return false;
     };
-    if heartbeat
-        .status
-        .rolled_back
-        .as_ref()
-        .is_some_and(|rollback| rollback.generation >= manifest.generation)
-    {
+    let status = &heartbeat.status;
+    if status.rolled_back.as_ref().is_some_and(|rollback| rollback.generation >= manifest.generation) {
         return true;
     }
-    let done = heartbeat.status.components.get(name).and_then(|status| status.last_member_operation);
+    let done = status.components.get(name).and_then(|status| status.last_member_operation);
     let requested = manifest.member_operations.get(name);
-    heartbeat.status.content.as_ref() == Some(&manifest.content)
+    status.content.as_ref() == Some(&manifest.content)
         && observation.pending_manifest().is_none()
         && requested.is_none_or(|requested| done == Some(requested.serial))
 }
 
 /// Whether a master can execute a member operation: it has not just rolled back, and its manifest is known.
 fn can_execute(node_state: &NodeState<'_>) -> bool {
-    let unknown = node_state
-        .observed
-        .and_then(|observation| observation.manifest.as_ref())
-        .is_some_and(|m| m.is_placeholder());
+    let manifest = node_state.observed.and_then(|observation| observation.manifest.as_ref());
+    let unknown = manifest.is_some_and(|manifest| manifest.is_placeholder());
     node_state.heartbeat.is_some_and(|heartbeat| heartbeat.status.rolled_back.is_none()) && !unknown
 }

@@ -1,16 +1,16 @@
 //! Selects the next membership change, or the condition that it has to wait for.
 
-use castrum_model::membership::{Member, MemberChange, MemberList, PendingMemberChange};
+use castrum_model::membership::{Member, MemberChange, MemberList, MemberOrigin, PendingMemberChange};
 use castrum_model::names::{ComponentName, NodeName, Role};
 
-use super::can_execute;
+use super::{can_execute, unhealthy_reason};
 use crate::cluster::members::{self, MemberHealth};
-use crate::cluster::nodes::{NodeState, NodeStates, ReachableNode, is_updating};
+use crate::cluster::nodes::{NodeState, NodeStates, ReachableNode, is_updating, masters};
 use crate::cluster::readiness::{ClusterReadiness, dependency_wait_reason};
 use crate::desired::DesiredNode;
 use crate::draft::{Draft, Wait};
 use crate::infra::resources;
-use crate::plan::{FailureReason, MemberCondition, StepReason, Subject, WaitReason};
+use crate::plan::{BlockedMemberChange, FailureReason, MemberCondition, StepReason, Subject, WaitReason};
 use crate::safety::progress::ProgressAnalysis;
 
 /// The inputs for selecting the next membership change.
@@ -25,7 +25,7 @@ pub(super) struct ChangeSelector<'n, 'a> {
 
 /// The next membership action.
 pub(super) enum Selection<'a> {
-    /// A change begins.
+    /// A change begins by recording this member list.
     Begin { component: &'a ComponentName, member_list: MemberList, reason: StepReason },
     /// A change must wait. The flag says whether the wait can end in this run.
     Wait(Wait, bool),
@@ -43,7 +43,7 @@ struct RequiredChange<'a> {
 
 impl<'a> ChangeSelector<'_, 'a> {
     pub(super) fn next(&self) -> Option<Selection<'a>> {
-        // If all members are dead, none can add others. Each one is reported separately.
+        // Select nothing if all members are dead: none could execute it. Another pass reports them.
         if self.all_members().all(|(name, node, entry)| self.health(name, node, entry) == MemberHealth::Dead)
         {
             return None;
@@ -51,17 +51,20 @@ impl<'a> ChangeSelector<'_, 'a> {
         if let Some(dead) = self.dead_member_removal() {
             return Some(self.remove_unhealthy(&dead));
         }
-        let growth = || self.promotion().or_else(|| self.addition());
-        let lost = || self.removal(true);
-        let change = self.learner_removal().or_else(lost).or_else(growth).or_else(|| self.removal(false))?;
+        let promotion = || self.first_change(MemberChange::Promote, |_, _, entry| entry.is_learner);
+        let change = self
+            .learner_removal()
+            .or_else(|| self.removal(true))
+            .or_else(promotion)
+            .or_else(|| self.addition())
+            .or_else(|| self.removal(false))?;
         if let Some(next) = self.blocker(&change) {
             return Some(next);
         }
-        Some(if self.removes_unhealthy_member(&change) {
-            self.remove_unhealthy(&change)
-        } else {
-            self.begin(&change)
-        })
+        if self.removes_unhealthy_member(&change) {
+            return Some(self.remove_unhealthy(&change));
+        }
+        self.upgrade_gate_wait(&change).or_else(|| Some(self.begin(&change)))
     }
 
     fn all_members(&self) -> impl Iterator<Item = (&'a ComponentName, &'a NodeName, &'a Member)> {
@@ -77,12 +80,21 @@ impl<'a> ChangeSelector<'_, 'a> {
         members::health(self.draft, self.node_states, component, node, entry)
     }
 
+    /// The change that applies `operation` to the first member that matches.
+    fn first_change(
+        &self,
+        operation: MemberChange,
+        matches: impl Fn(&ComponentName, &NodeName, &Member) -> bool,
+    ) -> Option<RequiredChange<'a>> {
+        let (component, node, entry) =
+            self.all_members().find(|(name, node, entry)| matches(name, node, entry))?;
+        Some(RequiredChange { component, operation, node: node.clone(), entry: entry.clone() })
+    }
+
     fn dead_member_removal(&self) -> Option<RequiredChange<'a>> {
-        let (component, node, entry) = self
-            .all_members()
-            .find(|(name, node, entry)| self.health(name, node, entry) == MemberHealth::Dead)?;
-        let (operation, node, entry) = (MemberChange::Remove, node.clone(), entry.clone());
-        Some(RequiredChange { component, operation, node, entry })
+        self.first_change(MemberChange::Remove, |name, node, entry| {
+            self.health(name, node, entry) == MemberHealth::Dead
+        })
     }
 
     /// Whether the change removes an unhealthy member. Upgrade gates cannot pass then, so they are skipped.
@@ -94,94 +106,67 @@ impl<'a> ChangeSelector<'_, 'a> {
     /// Removes a dead or unhealthy member, provided that a majority is healthy.
     fn remove_unhealthy(&self, change: &RequiredChange<'a>) -> Selection<'a> {
         let member_list = &self.draft.desired.state.members()[change.component];
-        let is_healthy = |(node, entry): &(&NodeName, &Member)| {
-            self.health(change.component, node, entry) == MemberHealth::Healthy
-        };
-        let (healthy, all) = (member_list.voters().filter(is_healthy).count(), member_list.voters().count());
-        if healthy <= all / 2 {
-            let machine_gone =
-                self.health(change.component, &change.node, &change.entry) == MemberHealth::Dead;
-            let reason =
-                FailureReason::NoMajority { node: change.node.clone(), machine_gone, healthy, total: all };
-            let wait = self.wait(change, MemberCondition::Majority, reason.to_string());
-            let gone = member_list
-                .members
-                .iter()
-                .filter(|(node, entry)| self.health(change.component, node, entry) == MemberHealth::Dead);
-            // Unhealthy members may recover unless they are stalled. Dead members cannot.
-            let may_recover = |(node, entry): (&NodeName, &Member)| {
-                let unhealthy =
-                    matches!(self.health(change.component, node, entry), MemberHealth::Unhealthy(_));
-                unhealthy && !self.progress.is_stuck(node) && self.may_report(node)
-            };
-            let can_progress = member_list.voters().any(may_recover);
-            return if gone.count() * 2 >= all {
-                Selection::Impossible(wait, reason)
-            } else {
-                Selection::Wait(wait, can_progress)
-            };
+        let health = |node, entry| self.health(change.component, node, entry);
+        let healthy =
+            member_list.voters().filter(|(node, entry)| health(node, entry) == MemberHealth::Healthy).count();
+        let total = member_list.voters().count();
+        if healthy > total / 2 {
+            return self.begin(change);
         }
-        self.begin(change)
+        let machine_gone = health(&change.node, &change.entry) == MemberHealth::Dead;
+        let reason = FailureReason::NoMajority { node: change.node.clone(), machine_gone, healthy, total };
+        let wait = self.wait(change, MemberCondition::Majority, reason.to_string());
+        let dead =
+            member_list.members.iter().filter(|(node, entry)| health(node, entry) == MemberHealth::Dead);
+        if dead.count() * 2 >= total {
+            return Selection::Impossible(wait, reason);
+        }
+        // The wait can end only if some voter is unhealthy but neither dead nor lost, and so may recover.
+        let may_recover =
+            |(node, entry)| matches!(health(node, entry), MemberHealth::Unhealthy(_)) && !self.is_lost(node);
+        Selection::Wait(wait, member_list.voters().any(may_recover))
     }
 
     /// The removal of a learner that should no longer be a member. It may never catch up enough to be
     /// promoted.
     fn learner_removal(&self) -> Option<RequiredChange<'a>> {
         let is_leaving = |node: &NodeName| !members::remains_master(self.draft.desired, node);
-        let (component, node, entry) =
-            self.all_members().find(|(_, node, entry)| entry.is_learner && is_leaving(node))?;
-        let (operation, node, entry) = (MemberChange::Remove, node.clone(), entry.clone());
-        Some(RequiredChange { component, operation, node, entry })
-    }
-
-    /// The promotion of a learner to a voting member.
-    fn promotion(&self) -> Option<RequiredChange<'a>> {
-        let (component, node, entry) = self.all_members().find(|(_, _, entry)| entry.is_learner)?;
-        let (operation, node, entry) = (MemberChange::Promote, node.clone(), entry.clone());
-        Some(RequiredChange { component, operation, node, entry })
+        self.first_change(MemberChange::Remove, |_, node, entry| entry.is_learner && is_leaving(node))
     }
 
     /// The addition of a declared master that is ready to become a member.
     fn addition(&self) -> Option<RequiredChange<'a>> {
         let desired = self.draft.desired;
-        let is_joining = |s: &NodeState<'_>| {
-            s.node.role == Role::Master && !s.failed && !desired.is_replaced(&s.node.machine)
-        };
-        let masters = || self.node_states.iter().filter(|(_, s)| is_joining(s));
+        let is_joining = |state: &NodeState<'_>| !state.failed && !desired.is_replaced(&state.node.machine);
+        let masters = || masters(self.node_states).filter(|(_, state)| is_joining(state));
         self.names.iter().find_map(|component| {
             let member_list = members::member_list(self.draft.desired, component)?;
-            masters().filter(|(node, _)| !member_list.members.contains_key(**node)).find_map(
-                |(name, node_state)| {
-                    let live = ReachableNode { name, node_state, heartbeat: node_state.heartbeat? };
-                    let (address, learning) = (node_state.address?, true);
-                    let ready =
-                        dependency_wait_reason(self.draft, self.readiness, &live, component).is_none();
-                    let entry = Member {
-                        address,
-                        origin: castrum_model::membership::MemberOrigin::Added,
-                        is_learner: learning,
-                    };
-                    let (operation, node) = (MemberChange::Add, (*name).clone());
-                    ready.then_some(RequiredChange { component, operation, node, entry })
-                },
-            )
+            let mut non_members = masters().filter(|(node, _)| !member_list.members.contains_key(*node));
+            non_members.find_map(|(name, node_state)| {
+                let live = ReachableNode { name, node_state, heartbeat: node_state.heartbeat? };
+                let entry =
+                    Member { address: node_state.address?, origin: MemberOrigin::Added, is_learner: true };
+                let ready = dependency_wait_reason(self.draft, self.readiness, &live, component).is_none();
+                let node = name.clone();
+                ready.then_some(RequiredChange { component, operation: MemberChange::Add, node, entry })
+            })
         })
     }
 
     /// The removal of a member that is undeclared or marked for replacement, once all other declared masters
-    /// are members. Replacements run one at a time. With `only_lost`, selects lost members without waiting,
-    /// because they would block additions.
+    /// are members. Replacements run one at a time. With `only_lost`, selects only members that cannot
+    /// become healthy, and does not wait for the other masters, because such members would block additions.
     fn removal(&self, only_lost: bool) -> Option<RequiredChange<'a>> {
         let desired = self.draft.desired;
-        let masters = || desired.nodes.iter().filter(|(_, node)| node.role == Role::Master);
-        let mut missing = masters().filter(|(name, node)| !members::is_listed_to_peers(desired, name, node));
+        let missing =
+            || desired.masters().filter(|(name, node)| !members::is_listed_to_peers(desired, name, node));
         // Continue with the replacement that is furthest along: a node that has left all member lists is
         // about to be re-created.
-        let replaced = missing.clone().filter(|(_, node)| desired.is_replaced(&node.machine));
+        let replaced = missing().filter(|(_, node)| desired.is_replaced(&node.machine));
         let begun = replaced.min_by_key(|(name, _)| !members::is_non_member(desired, name));
         // Ignore masters that are being replaced, since they cannot rejoin until they have left every
         // component.
-        let complete = !missing.any(|(_, node)| !desired.is_replaced(&node.machine));
+        let complete = !missing().any(|(_, node)| !desired.is_replaced(&node.machine));
         if !(complete || only_lost) {
             return None;
         }
@@ -199,16 +184,18 @@ impl<'a> ChangeSelector<'_, 'a> {
             let is_unhealthy = |(node, entry): &(&'a NodeName, &'a Member)| {
                 self.health(component, node, entry) != MemberHealth::Healthy
             };
-            let lost = |it: &(&'a NodeName, &'a Member)| self.is_lost(it.0) && is_unhealthy(it);
-            let mut candidates =
-                member_list.members.iter().filter(|it| is_leaving(it.0) && (!only_lost || lost(it)));
+            let lost = |member: &(&'a NodeName, &'a Member)| self.is_lost(member.0) && is_unhealthy(member);
+            let mut candidates = member_list
+                .members
+                .iter()
+                .filter(|member| is_leaving(member.0) && (!only_lost || lost(member)));
             let (node, entry) = candidates.clone().find(is_unhealthy).or_else(|| candidates.next_back())?;
             let (operation, node, entry) = (MemberChange::Remove, node.clone(), entry.clone());
             Some(RequiredChange { component, operation, node, entry })
         })
     }
 
-    /// The wait before `change` can begin, or `None` if it can begin now.
+    /// The wait for resources and other members before `change` can begin, if any.
     fn blocker(&self, change: &RequiredChange<'a>) -> Option<Selection<'a>> {
         if change.operation == MemberChange::Remove
             && let Some((wait, can_progress)) = resources::replacement_blocker(self.draft, &change.node)
@@ -221,33 +208,28 @@ impl<'a> ChangeSelector<'_, 'a> {
             *node == change.node && change.operation == MemberChange::Remove
                 || lost && self.is_lost(node) && self.is_due_for_removal(node)
         };
-        // A component that depends on the one being joined cannot be healthy on the node yet.
+        // On the joining node, ignore dependents of the joined component: they cannot be healthy yet.
         let renderer = &self.draft.desired.renderer;
         let is_expected_unhealthy = |member: &ComponentName, node: &NodeName| {
-            let admits = change.operation == MemberChange::Add && *node == change.node;
-            admits && renderer.requires(member).contains(change.component)
+            let is_joining = change.operation == MemberChange::Add && *node == change.node;
+            is_joining && renderer.requires(member).contains(change.component)
         };
         let mut others = self
             .all_members()
             .filter(|(member, node, _)| !is_leaving(node) && !is_expected_unhealthy(member, node));
-        let unhealthy = others.find_map(|(name, node, entry)| match self.health(name, node, entry) {
-            MemberHealth::Unhealthy(why) => Some((node, why)),
-            MemberHealth::Healthy | MemberHealth::Dead => None,
-        });
-        if let Some((node, why)) = unhealthy {
-            // An undeclared, unreachable node may never report again.
-            let hidden = !self.draft.observed.unobserved.is_empty();
-            let can_progress = !hidden && !self.progress.is_stuck(node) && self.may_report(node);
-            let wait = self.wait(change, MemberCondition::OtherMembers, why);
+        let unhealthy = others
+            .find_map(|(name, node, entry)| Some((node, unhealthy_reason(self.health(name, node, entry))?)));
+        if let Some((node, reason)) = unhealthy {
+            // Stall if that member is lost or a site is unobserved: the member may never report again.
+            let can_progress = self.draft.observed.unobserved.is_empty() && !self.is_lost(node);
+            let wait = self.wait(change, MemberCondition::OtherMembers, reason);
             return Some(Selection::Wait(wait, can_progress));
         }
-        if let Some(node) =
-            self.node_states.iter().find(|(_, s)| s.node.role == Role::Master && is_updating(s))
-        {
-            let detail = format!("{} has not applied its latest manifest", node.0);
+        if let Some((node, _)) = masters(self.node_states).find(|(_, state)| is_updating(state)) {
+            let detail = format!("{node} has not applied its latest manifest");
             return Some(Selection::Wait(self.wait(change, MemberCondition::MasterRollout, detail), true));
         }
-        self.upgrade_gate_wait(change)
+        None
     }
 
     /// Whether the node must stop being a member on its current machine. This includes masters that only stay
@@ -270,24 +252,19 @@ impl<'a> ChangeSelector<'_, 'a> {
         let is_declared = |node_state: &NodeState<'_>| declared.contains_key(&node_state.node.machine);
         let timeout_ms = u64::from(self.draft.desired.limits.heartbeat_seconds) * 1000;
         let listens = observed.listening_since.is_none_or(|since| self.draft.now.since(since) < timeout_ms);
-        let heartbeat = observed.nodes.get(node).and_then(|observation| observation.heartbeat.as_ref());
+        let heartbeat = observed.heartbeat(node);
         let recent = heartbeat.is_some_and(|heartbeat| self.draft.now.since(heartbeat.at) < timeout_ms);
         self.node_states.get(node).is_some_and(is_declared) || listens || recent
     }
 
     /// The wait for the component's upgrade gates on its voting members, if any is unmet.
     fn upgrade_gate_wait(&self, change: &RequiredChange<'a>) -> Option<Selection<'a>> {
-        if self.removes_unhealthy_member(change) {
-            return None;
-        }
         let unmet =
             members::unmet_upgrade_gate(self.draft, self.node_states, change.component, Some(&change.node))?;
         let timeout_ms = u64::from(self.draft.desired.limits.ready_seconds) * 1000;
         let can_progress = unmet.since.plus(timeout_ms) > self.draft.now;
-        Some(Selection::Wait(
-            self.wait(change, MemberCondition::UpgradeGate { gate: unmet.gate }, unmet.detail),
-            can_progress,
-        ))
+        let wait = self.wait(change, MemberCondition::UpgradeGate { gate: unmet.gate }, unmet.detail);
+        Some(Selection::Wait(wait, can_progress))
     }
 
     /// Begins the change. One member executes it, unless the new node joins by itself.
@@ -296,11 +273,8 @@ impl<'a> ChangeSelector<'_, 'a> {
         let member_list = &self.draft.desired.state.members()[component];
         if !self.draft.desired.renderer.has_member_script(component, operation) {
             let reason = StepReason::MemberJoins { node: node.clone() };
-            return Selection::Begin {
-                component,
-                member_list: member_list.with_member(node.clone(), entry.address),
-                reason,
-            };
+            let member_list = member_list.with_member(node.clone(), entry.address);
+            return Selection::Begin { component, member_list, reason };
         }
         let Some(executor) = self.choose_executor(change) else {
             let detail = format!("no member is available to {} {node}", operation.as_str());
@@ -325,25 +299,16 @@ impl<'a> ChangeSelector<'_, 'a> {
                 && self.node_states.get(*node).is_some_and(can_execute)
                 && self.health(change.component, node, entry) == MemberHealth::Healthy
         };
-        self.draft.desired.state.members()[change.component]
-            .voters()
-            .find(is_eligible)
-            .map(|(node, _)| node.clone())
+        let member_list = &self.draft.desired.state.members()[change.component];
+        member_list.voters().find(is_eligible).map(|(node, _)| node.clone())
     }
 
     fn wait(&self, change: &RequiredChange<'_>, condition: MemberCondition, last_seen: String) -> Wait {
-        let RequiredChange { component, operation, node, .. } = change;
-        Wait {
-            subject: Subject::Members { component: (*component).clone() },
-            waits_for: WaitReason::BeforeMemberChange {
-                component: (*component).clone(),
-                condition,
-                change: *operation,
-                node: node.clone(),
-            },
-            last_seen,
-            since: self.draft.observed.taken_at,
-            node: Some(node.clone()),
-        }
+        let (component, node) = (change.component.clone(), change.node.clone());
+        let subject = Subject::Members { component: component.clone() };
+        let blocked =
+            BlockedMemberChange { component, condition, change: change.operation, node: node.clone() };
+        let waits_for = WaitReason::BeforeMemberChange(blocked);
+        Wait { subject, waits_for, last_seen, since: self.draft.observed.taken_at, node: Some(node) }
     }
 }

@@ -18,7 +18,10 @@ pub(crate) use failure::CERTIFICATE_EXPIRED;
 pub use failure::{FailureArea, FailureReason, PlanFailure};
 pub use step::{Action, EnsureStep, Step, StepReason};
 pub use subject::{StepId, Subject};
-pub use wait::{Blocked, CanaryFailure, Condition, MemberCondition, UpgradeGate, WaitReason};
+pub use wait::{
+    Blocked, BlockedMemberChange, CanaryFailure, Condition, DependencyHealth, MemberCondition, UpgradeGate,
+    WaitReason,
+};
 
 /// One round of planning: the steps to run now, and the work that is blocked, failed or deferred.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -30,7 +33,6 @@ pub struct Plan {
     pub blocked: Vec<Blocked>,
     /// The work that has failed or timed out.
     pub failures: Vec<PlanFailure>,
-    /// The node changes whose turn cannot come in this run.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub deferred: Vec<DeferredChange>,
     /// The latest time to plan again: when the next wait times out or a failed step may be retried.
@@ -38,7 +40,6 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// How close the cluster is to the desired state.
     pub fn progress(&self) -> Progress {
         if !self.steps.is_empty() || self.blocked.iter().any(|blocked| !blocked.stalled) {
             Progress::Pending
@@ -50,10 +51,9 @@ impl Plan {
     }
 }
 
-/// A node's change whose turn cannot come in this run.
+/// A change to a node that the rollout will not reach in this run, because an earlier node is stuck.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeferredChange {
-    /// The node.
     pub node: NodeName,
     /// The running components that the change would affect.
     pub differing: BTreeSet<ComponentName>,
@@ -113,7 +113,6 @@ pub struct WithText<'a, T> {
 }
 
 impl<'a, T: fmt::Display> WithText<'a, T> {
-    /// Pairs `value` with its text.
     pub fn new(value: &'a T) -> Self {
         Self { text: value.to_string(), value }
     }
@@ -133,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn json_has_structured_fields_and_text_and_round_trips() {
+    fn failure_serializes_with_its_fields_and_display_text_and_deserializes_unchanged() {
         let step = StepId::Publish { node: "agents-1".parse().unwrap(), generation: 3 };
         let (subject, reason) = (step.into(), FailureReason::MachinePaused);
         let failure = PlanFailure { subject, reason, since: Timestamp(1), area: FailureArea::Boot };

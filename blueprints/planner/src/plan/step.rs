@@ -20,14 +20,11 @@ use crate::lock::StateChange;
 pub struct Step {
     /// The [`Action::id`] of the action.
     pub id: StepId,
-    /// The action to execute.
     pub action: Action,
-    /// Why the step is planned.
     pub reason: StepReason,
 }
 
 impl Step {
-    /// The step that executes `action`.
     pub fn new(action: Action, reason: StepReason) -> Self {
         Self { id: action.id(), action, reason }
     }
@@ -37,96 +34,40 @@ impl Step {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case")]
 pub enum Action {
-    /// Create or update a resource.
+    /// Create or update a resource at its provider.
     Ensure(EnsureStep),
-    /// Remove a resource.
-    Remove {
-        /// The resource.
-        path: ResourcePath,
-    },
-    /// Install the agent on a machine over SSH and issue its certificate.
-    Enroll {
-        /// The node.
-        node: NodeName,
-        /// The machine's SSH address.
-        address: IpAddr,
-    },
-    /// Enroll a node again whose keyring was lost.
-    Reenroll {
-        /// The node.
-        node: NodeName,
-        /// The machine's SSH address.
-        address: IpAddr,
-    },
-    /// Upload bundles to a master's artifact store.
-    Upload {
-        /// The master.
-        node: NodeName,
-        /// The missing blobs, in boot order.
-        blobs: Vec<Blob>,
-    },
+    /// Delete a resource at its provider.
+    Remove { path: ResourcePath },
+    /// Install the agent over SSH at `address`, and issue its certificate.
+    Enroll { node: NodeName, address: IpAddr },
+    /// Enroll a node again over SSH, after the operator lost the cluster's keyring.
+    Reenroll { node: NodeName, address: IpAddr },
+    /// Upload the missing blobs to a master's artifact store, in boot order.
+    Upload { node: NodeName, blobs: Vec<Blob> },
     /// Record a component's bootstrap node, before the node is told to bootstrap.
     SetBootstrapNode {
-        /// The component.
         component: ComponentName,
-        /// The node.
         node: NodeName,
         /// The previous bootstrap node that this one replaces.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         replaces: Option<NodeName>,
     },
     /// Record a component's member list and its pending member operation.
-    SetMembers {
-        /// The component.
-        component: ComponentName,
-        /// The members and the change.
-        member_list: MemberList,
-    },
+    SetMembers { component: ComponentName, member_list: MemberList },
     /// End a restore that every node has applied.
-    EndRestore {
-        /// The component.
-        component: ComponentName,
-        /// The id of the restore.
-        id: String,
-    },
+    EndRestore { component: ComponentName, id: String },
     /// Restart a restore whose bootstrap node was lost, together with the restored data.
-    RestartRestore {
-        /// The component.
-        component: ComponentName,
-        /// The id of the restore.
-        id: String,
-    },
-    /// Issue a new certificate for a node's key. The node receives it with its next manifest.
-    Renew {
-        /// The node.
-        node: NodeName,
-        /// The node's cluster address.
-        address: IpAddr,
-    },
-    /// Advance the key rotation to its next stage.
-    AdvanceKeyRotation {
-        /// The stage that every node has reached.
-        from: RotationStage,
-    },
+    RestartRestore { component: ComponentName, id: String },
+    /// Issue a new certificate for a node's key and cluster address. The node receives it with its next manifest.
+    Renew { node: NodeName, address: IpAddr },
+    /// Advance the key rotation to the stage after `from`, which every node has reached.
+    AdvanceKeyRotation { from: RotationStage },
     /// Clear a node's replacement mark after its old machine was deleted.
-    EndReplacement {
-        /// The node.
-        node: NodeName,
-    },
+    EndReplacement { node: NodeName },
     /// Have a master run one stage of decommissioning a node.
-    Decommission {
-        /// The node.
-        node: NodeName,
-        /// The stage to run.
-        stage: DecommissionStep,
-    },
-    /// Publish a node's next manifest.
-    Publish {
-        /// The complete manifest.
-        manifest: Arc<Manifest>,
-        /// The manifest's content digest.
-        content: Digest,
-    },
+    Decommission { node: NodeName, stage: DecommissionStep },
+    /// Publish a node's next manifest. `content` is the manifest's content digest.
+    Publish { manifest: Arc<Manifest>, content: Digest },
 }
 
 impl Action {
@@ -154,7 +95,6 @@ impl Action {
         })
     }
 
-    /// The id of the step that executes this action.
     pub fn id(&self) -> StepId {
         match self {
             Self::Ensure(EnsureStep { path, .. }) => StepId::Ensure { path: path.clone() },
@@ -180,7 +120,6 @@ impl Action {
         }
     }
 
-    /// The node that the action concerns.
     pub fn node(&self) -> Option<NodeName> {
         match self {
             Self::SetBootstrapNode { node, .. } => Some(node.clone()),
@@ -195,15 +134,7 @@ impl Action {
                 FailureArea::Infrastructure
             }
             Self::Enroll { .. } | Self::Reenroll { .. } => FailureArea::Boot,
-            Self::Upload { .. }
-            | Self::SetBootstrapNode { .. }
-            | Self::SetMembers { .. }
-            | Self::EndRestore { .. }
-            | Self::RestartRestore { .. }
-            | Self::Renew { .. }
-            | Self::AdvanceKeyRotation { .. }
-            | Self::Decommission { .. }
-            | Self::Publish { .. } => FailureArea::Platform,
+            _ => FailureArea::Platform,
         }
     }
 }
@@ -211,9 +142,7 @@ impl Action {
 /// Creates or updates a resource.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct EnsureStep {
-    /// The resource.
     pub path: ResourcePath,
-    /// The desired properties.
     pub spec: ResourceSpec,
     /// Whether the resource does not exist yet.
     pub create: bool,
@@ -224,11 +153,11 @@ pub struct EnsureStep {
 /// Why a step is planned.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
-#[expect(missing_docs, reason = "the message of each variant describes it")]
 pub enum StepReason {
     // Resources and machines.
     Missing,
     Drifted,
+    NodeCountChanged { from: u32, to: u32 },
     PoweredOff,
     NotReady { note: Option<String> },
     Undeclared,
@@ -289,97 +218,90 @@ impl StepReason {
     /// The text of the reason. For a line that already names the node `known`, that node is called "it".
     pub fn describe(&self, known: Option<&NodeName>) -> String {
         let name = |node: &NodeName| if Some(node) == known { "it".to_owned() } else { node.to_string() };
-        match self {
-            Self::Missing => "does not exist".to_owned(),
-            Self::Drifted => "differs from the blueprint".to_owned(),
-            Self::PoweredOff => "is powered off".to_owned(),
-            Self::NotReady { note } => note.clone().unwrap_or_else(|| "is not ready".to_owned()),
-            Self::Undeclared => "is no longer declared".to_owned(),
-            Self::Redeclared => "was being decommissioned, but is declared again".to_owned(),
-            Self::Replaced => "is being replaced".to_owned(),
+        let text = match self {
+            Self::Missing => "does not exist",
+            Self::Drifted => "differs from the blueprint",
+            Self::NodeCountChanged { from, to } => {
+                &format!("must fit the site's node count, which changes from {from} to {to}")
+            }
+            Self::PoweredOff => "is powered off",
+            Self::NotReady { note } => note.as_deref().unwrap_or("is not ready"),
+            Self::Undeclared => "is no longer declared",
+            Self::Redeclared => "was being decommissioned, but is declared again",
+            Self::Replaced => "is being replaced",
             Self::RoleChanged { from, to } => {
-                format!("is being replaced: its role changed from {from} to {to}")
+                &format!("is being replaced: its role changed from {from} to {to}")
             }
-            Self::MachineGone => "its machine is gone".to_owned(),
+            Self::MachineGone => "its machine is gone",
             Self::DrainTimeout { workload } => {
-                format!("the drain timed out with {workload} of its tasks still running")
+                &format!("the drain timed out with {workload} of its tasks still running")
             }
-            Self::Destroy => "destroy".to_owned(),
-            Self::AgentUnreachable => "its agent has not connected".to_owned(),
-            Self::CertificateExpired => "its agent needs a new certificate".to_owned(),
-            Self::LostKeyring => "it still uses the lost keyring".to_owned(),
-            Self::Renewal { cause } => match cause {
-                Renewal::Rotation => "it needs a certificate from the new CA",
-                Renewal::Expired => "its certificate has expired",
-                Renewal::Age => "two thirds of its certificate's lifetime have passed",
-            }
-            .to_owned(),
+            Self::Destroy => "destroy",
+            Self::AgentUnreachable => "its agent has not connected",
+            Self::CertificateExpired => "its agent needs a new certificate",
+            Self::LostKeyring => "it still uses the lost keyring",
+            Self::Renewal { cause: Renewal::Rotation } => "it needs a certificate from the new CA",
+            Self::Renewal { cause: Renewal::Expired } => "its certificate has expired",
+            Self::Renewal { cause: Renewal::Age } => "two thirds of its certificate's lifetime have passed",
             Self::NewKeysTrusted => {
-                "every node trusts the new keys, so they are used for signing from now on".to_owned()
+                "every node trusts the new keys, so they are used for signing from now on"
             }
             Self::CertificatesReissued => {
-                "every node has a certificate from the new CA, so the old CA is no longer trusted".to_owned()
+                "every node has a certificate from the new CA, so the old CA is no longer trusted"
             }
             Self::FirstCandidate { node } => {
-                format!("{} is the first master that is ready to bootstrap", name(node))
+                &format!("{} is the first master that is ready to bootstrap", name(node))
             }
-            Self::BootstrapNodeRemoved { former, node } => format!(
+            Self::BootstrapNodeRemoved { former, node } => &format!(
                 "new nodes can no longer join through {former}, and {} is the first healthy member",
                 name(node)
             ),
             Self::BootstrapNodeLost { former, node } => {
-                format!("bootstrap node {former} is unavailable, and {} has already joined", name(node))
+                &format!("bootstrap node {former} is unavailable, and {} has already joined", name(node))
             }
-            Self::DependentBootstrapNodeLost { former, node, component } => {
-                format!(
-                    "bootstrap node {former} is unavailable, and {} is a member of {component}",
-                    name(node)
-                )
-            }
+            Self::DependentBootstrapNodeLost { former, node, component } => &format!(
+                "bootstrap node {former} is unavailable, and {} is a member of {component}",
+                name(node)
+            ),
             Self::RestoreWithoutMajority { former } => {
-                format!("bootstrap node {former} is unavailable, and too few masters had joined it")
+                &format!("bootstrap node {former} is unavailable, and too few masters had joined it")
             }
-            Self::RestoreComplete => "every node has restored the backup".to_owned(),
-            Self::InitialMembers => "all masters are initial members".to_owned(),
-            Self::MemberJoins { node } => format!("{node} joins by itself"),
+            Self::RestoreComplete => "every node has restored the backup",
+            Self::InitialMembers => "all masters are initial members",
+            Self::MemberJoins { node } => &format!("{node} joins by itself"),
             Self::MemberChangeRequested { executor, change, node } => {
-                format!("{executor} will {} {node}", change.as_str())
+                &format!("{executor} will {} {node}", change.as_str())
             }
-            Self::MemberChangeDone { executor } => format!("{executor} has completed the member operation"),
+            Self::MemberChangeDone { executor } => &format!("{executor} has completed the member operation"),
             Self::MemberChangeSubstituted { executor, change, node, removed } => {
-                format!("no member can {} {node} now, so {executor} will remove {removed}", change.as_str())
+                &format!("no member can {} {node} now, so {executor} will remove {removed}", change.as_str())
             }
             Self::ExecutorReplaced { former, executor } => {
-                format!("{former} can no longer run the member operation, so {executor} takes over")
+                &format!("{former} can no longer run the member operation, so {executor} takes over")
             }
-            Self::MemberOperation { change, node } => format!("it will {} {node}", change.as_str()),
-            Self::MemberOperationReassigned => {
-                "its member operation was reassigned to another master".to_owned()
-            }
-            Self::ComponentsStarted => "components are ready to start".to_owned(),
-            Self::ComponentsChanged => "its components change".to_owned(),
-            Self::AgentChanged => "its agent changes".to_owned(),
-            Self::AgentAndComponentsChanged => "its agent and its components change".to_owned(),
-            Self::KeysChanged => "its keys change".to_owned(),
-            Self::KeysChangedWithRestart => {
-                "its keys change, which restarts the components that use them".to_owned()
-            }
-            Self::Availability { want } => format!("it will be {want}"),
-            Self::NoRestart => "its manifest changes without restarting anything".to_owned(),
-            Self::Restore => "its data is restored from a backup".to_owned(),
+            Self::MemberOperation { change, node } => &format!("it will {} {node}", change.as_str()),
+            Self::MemberOperationReassigned => "its member operation was reassigned to another master",
+            Self::ComponentsStarted => "components are ready to start",
+            Self::ComponentsChanged => "its components change",
+            Self::AgentChanged => "its agent changes",
+            Self::AgentAndComponentsChanged => "its agent and its components change",
+            Self::KeysChanged => "its keys change",
+            Self::KeysChangedWithRestart => "its keys change, which restarts the components that use them",
+            Self::Availability { want } => &format!("it will be {want}"),
+            Self::NoRestart => "its manifest changes without restarting anything",
+            Self::Restore => "its data is restored from a backup",
             Self::BatchRollback { cause } => {
-                format!("it rolls back because {cause} in the same batch rolled back")
+                &format!("it rolls back because {cause} in the same batch rolled back")
             }
-            Self::ManifestRevoked => {
-                "it became unreachable during its update, so the update is revoked".to_owned()
-            }
+            Self::ManifestRevoked => "it became unreachable during its update, so the update is revoked",
             Self::MissingArtifacts { missing, total } => {
-                format!("{missing} of {total} bundles are not uploaded yet")
+                &format!("{missing} of {total} bundles are not uploaded yet")
             }
-            Self::PackagedComponents { count } => format!("{count} components have packages"),
-            Self::UnpinnedComponents { count } => format!("{count} components are not pinned"),
-            Self::MissingBundles { count } => format!("{count} bundles are not in the local cache"),
-        }
+            Self::PackagedComponents { count } => &format!("{count} components have packages"),
+            Self::UnpinnedComponents { count } => &format!("{count} components are not pinned"),
+            Self::MissingBundles { count } => &format!("{count} bundles are not in the local cache"),
+        };
+        text.to_owned()
     }
 }
 

@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 /// Identifies a step. The same step has the same id in every round.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
-#[expect(missing_docs, reason = "the message of each variant describes it")]
 pub enum StepId {
     Ensure { path: ResourcePath },
     Remove { path: ResourcePath },
@@ -35,7 +34,7 @@ pub enum StepId {
 }
 
 impl StepId {
-    /// The node that the id names, directly or by its machine.
+    /// The node that the step acts on. For a step on a machine, the node that runs on the machine.
     pub fn node(&self) -> Option<NodeName> {
         match self {
             Self::Ensure { path } | Self::Remove { path } => path.node(),
@@ -50,7 +49,6 @@ impl StepId {
         }
     }
 
-    /// The component that the id names.
     pub fn component(&self) -> Option<&ComponentName> {
         match self {
             Self::SetBootstrapNode { component }
@@ -61,7 +59,7 @@ impl StepId {
         }
     }
 
-    /// The text of the id, with `nodes` in place of the name of its node.
+    /// Describes the step, with `nodes` in place of the node name, so that one line can cover many nodes.
     pub fn describe(&self, nodes: &str) -> String {
         match self {
             Self::Ensure { path } => format!("ensure {}", describe_path(path, nodes)),
@@ -100,7 +98,6 @@ impl fmt::Display for StepId {
 /// The object that a wait or a failure is about.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
-#[expect(missing_docs, reason = "the message of each variant describes it")]
 pub enum Subject {
     Step { step: StepId },
     Resource { path: ResourcePath },
@@ -120,7 +117,7 @@ pub enum Subject {
 }
 
 impl Subject {
-    /// The node that the subject names, directly or by its machine.
+    /// The node that the subject is about. For a machine, the node that runs on the machine.
     pub fn node(&self) -> Option<NodeName> {
         match self {
             Self::Step { step } => step.node(),
@@ -138,7 +135,6 @@ impl Subject {
         }
     }
 
-    /// The component that the subject names.
     pub fn component(&self) -> Option<&ComponentName> {
         match self {
             Self::Step { step } => step.component(),
@@ -149,7 +145,6 @@ impl Subject {
         }
     }
 
-    /// The resource that the subject names.
     pub fn resource(&self) -> Option<&ResourcePath> {
         match self {
             Self::Resource { path }
@@ -158,7 +153,7 @@ impl Subject {
         }
     }
 
-    /// The text of the subject, with `nodes` in place of the name of its node. Views use it to show many nodes in one line.
+    /// Describes the subject, with `nodes` in place of the node name, so that one line can cover many nodes.
     pub fn describe(&self, nodes: &str) -> String {
         match self {
             Self::Step { step } => step.describe(nodes),

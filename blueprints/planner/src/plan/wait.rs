@@ -13,111 +13,64 @@ use super::{NodeList, Subject, with_text};
 /// Work that cannot start or finish yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Blocked {
-    /// The object that waits.
     #[serde(serialize_with = "with_text")]
     pub subject: Subject,
-    /// The reason for the wait.
     #[serde(serialize_with = "with_text")]
     pub waits_for: WaitReason,
     /// The [`WaitReason::condition`] of `waits_for`.
     pub condition: Condition,
-    /// When the wait began.
     pub since: Timestamp,
     /// The last observation of the awaited object, for display only.
     pub last_seen: String,
-    /// The affected node, if any.
     pub node: Option<NodeName>,
     /// Whether the wait cannot end in this run, usually because it depends on something that has failed.
     pub stalled: bool,
 }
 
-/// The category of condition that blocked work waits for.
+/// The category of a [`WaitReason`]. Each variant describes what the blocked work waits for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum Condition {
     /// The retry of a failed step.
-    Retry {
-        /// When the retry is due.
-        at: Timestamp,
-    },
+    Retry { at: Timestamp },
     /// An operator to fix a permanent failure.
     OperatorAction,
     /// A site to become observable again.
-    Site {
-        /// The site.
-        site: SiteName,
-    },
+    Site { site: SiteName },
     /// Another resource to become ready or to be deleted.
-    Resource {
-        /// The resource.
-        path: ResourcePath,
-    },
+    Resource { path: ResourcePath },
     /// Machines to get their addresses.
     Addresses,
     /// A machine that is paused, or that is missing and cannot be re-created.
     Machine,
-    /// A heartbeat from a node's agent.
-    Agent {
-        /// Whether the agent has connected before.
-        reconnect: bool,
-    },
+    /// A heartbeat from a node's agent. `reconnect` is set if the agent has connected before.
+    Agent { reconnect: bool },
     /// A machine to pass its preflight checks.
     Preflight,
-    /// A problem that the node's agent reports to be fixed.
+    /// The fix of a problem that the node's agent reports.
     NodeProblem,
     /// A bundle to be uploaded to the artifact store.
-    Bundle {
-        /// The component.
-        component: ComponentName,
-    },
+    Bundle { component: ComponentName },
     /// The desired agent binary to be uploaded to the artifact store.
     AgentBinary,
     /// Another component to be healthy.
-    Component {
-        /// The component.
-        component: ComponentName,
-    },
+    Component { component: ComponentName },
     /// A clustered component to be bootstrapped.
-    Bootstrap {
-        /// The component.
-        component: ComponentName,
-    },
+    Bootstrap { component: ComponentName },
     /// The members of a component to be added, removed or healthy.
-    Members {
-        /// The component.
-        component: ComponentName,
-    },
+    Members { component: ComponentName },
     /// The node's turn in the rollout, while other nodes are updating or unhealthy.
     Turn,
     /// The canary, or a node on which the change failed, to stay healthy with the change for the bake time.
-    Canary {
-        /// The canary.
-        node: NodeName,
-    },
+    Canary { node: NodeName },
     /// An upgrade gate: a check that must pass on one master before another is changed.
-    UpgradeGate {
-        /// The master.
-        node: NodeName,
-        /// The component that declares the check.
-        component: ComponentName,
-        /// The name of the check.
-        check: String,
-    },
-    /// A change other than the one that the node rolled back.
-    RolledBack {
-        /// The generation that the node rolled back.
-        generation: u64,
-    },
+    UpgradeGate { node: NodeName, component: ComponentName, check: String },
+    /// A new change, after the node rolled back the manifest with this generation.
+    RolledBack { generation: u64 },
     /// A node's agent to apply its manifest.
-    Manifest {
-        /// The generation.
-        generation: u64,
-    },
+    Manifest { generation: u64 },
     /// A component's own health checks to pass.
-    Checks {
-        /// The component.
-        component: ComponentName,
-    },
+    Checks { component: ComponentName },
     /// A node to be cordoned, drained or uncordoned.
     Availability {
         /// How many workloads still run on the node, if it is being drained and they were counted.
@@ -139,16 +92,15 @@ impl Condition {
 
     /// Whether the condition can only be met by a step of the CLI or by the end of another wait.
     pub(crate) fn needs_step(&self) -> bool {
-        use Condition::{Addresses, AgentBinary, Bootstrap, Bundle, Component, Resource, Turn};
         matches!(
             self,
-            Addresses
-                | Bundle { .. }
-                | Component { .. }
-                | Bootstrap { .. }
-                | AgentBinary
-                | Resource { .. }
-                | Turn
+            Self::Addresses
+                | Self::Bundle { .. }
+                | Self::Component { .. }
+                | Self::Bootstrap { .. }
+                | Self::AgentBinary
+                | Self::Resource { .. }
+                | Self::Turn
         )
     }
 }
@@ -156,220 +108,94 @@ impl Condition {
 /// Why work is blocked. [`Condition`] is the category of the reason.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
-#[expect(missing_docs, reason = "the message of each variant describes it")]
 pub enum WaitReason {
     // Failed steps and refused changes.
-    Retry {
-        at: Timestamp,
-    },
+    Retry { at: Timestamp },
     Operator,
     WorkingAgent,
-    DifferentChange {
-        components: Vec<ComponentName>,
-        generation: u64,
-    },
+    DifferentChange { components: Vec<ComponentName>, generation: u64 },
     DeclaredRole,
     Declaration,
     NoReplacement,
 
     // Sites, resources and machines.
-    Site {
-        site: SiteName,
-    },
-    OtherSite {
-        site: SiteName,
-    },
-    Resource {
-        path: ResourcePath,
-    },
-    ReplacementResource {
-        path: ResourcePath,
-    },
-    ResourceRemoval {
-        path: ResourcePath,
-    },
-    ResourceUser {
-        path: ResourcePath,
-    },
-    HostRelease {
-        path: ResourcePath,
-    },
+    Site { site: SiteName },
+    OtherSite { site: SiteName },
+    Resource { path: ResourcePath },
+    ReplacementResource { path: ResourcePath },
+    ResourceRemoval { path: ResourcePath },
+    ResourceUser { path: ResourcePath },
+    HostRelease { path: ResourcePath },
     MachineAddress,
     MasterAddresses,
-    NodeAddresses {
-        missing: usize,
-    },
+    NodeAddresses { missing: usize },
     LostMachine,
-    MachineListing {
-        seconds: u64,
-    },
+    MachineListing { seconds: u64 },
 
-    // Agents.
+    // Node agents.
     PausedAgent,
-    Agent {
-        reconnect: bool,
-    },
+    Agent { reconnect: bool },
     AgentReconnect,
-    AgentOrTimeout {
-        node: NodeName,
-    },
+    AgentOrTimeout { node: NodeName },
     Preflight,
     AgentProblem,
     AgentRestart,
     AgentBinary,
-    Manifest {
-        generation: u64,
-    },
-    Availability {
-        node: NodeName,
-        want: Availability,
-        workload: Option<u32>,
-    },
-    KeyRotation {
-        node: NodeName,
-        stage: RotationStage,
-        reachable: bool,
-    },
+    Manifest { generation: u64 },
+    Availability { node: NodeName, want: Availability, workload: Option<u32> },
+    KeyRotation { node: NodeName, stage: RotationStage, reachable: bool },
 
     // Components and restores.
-    Bundle {
-        component: ComponentName,
-    },
-    Checks {
-        component: ComponentName,
-    },
-    LocalDependency {
-        component: ComponentName,
-        node: NodeName,
-    },
-    RemoteDependency {
-        component: ComponentName,
-        on_masters: bool,
-        healthy: usize,
-        total: usize,
-        needed: usize,
-    },
-    RestoredData {
-        component: ComponentName,
-        restored: ComponentName,
-    },
-    RestoreSnapshot {
-        component: ComponentName,
-    },
-    RestoreOnNodes {
-        component: ComponentName,
-        nodes: NodeList,
-    },
-    RestoreJoin {
-        component: ComponentName,
-        nodes: NodeList,
-    },
-    RestoreBootstrapNode {
-        component: ComponentName,
-    },
-    RestoreBootstrap {
-        component: ComponentName,
-        node: NodeName,
-    },
-    BootstrapNode {
-        component: ComponentName,
-    },
-    Bootstrap {
-        component: ComponentName,
-        node: NodeName,
-    },
+    Bundle { component: ComponentName },
+    Checks { component: ComponentName },
+    LocalDependency { component: ComponentName, node: NodeName },
+    RemoteDependency(DependencyHealth),
+    RestoredData { component: ComponentName, restored: ComponentName },
+    RestoreSnapshot { component: ComponentName },
+    RestoreOnNodes { component: ComponentName, nodes: NodeList },
+    RestoreJoin { component: ComponentName, nodes: NodeList },
+    RestoreBootstrapNode { component: ComponentName },
+    RestoreBootstrap { component: ComponentName, node: NodeName },
+    BootstrapNode { component: ComponentName },
+    Bootstrap { component: ComponentName, node: NodeName },
 
     // Membership.
-    InitialMembers {
-        component: ComponentName,
-    },
-    MemberAddition {
-        component: ComponentName,
-    },
-    MemberChange {
-        component: ComponentName,
-        executor: NodeName,
-        change: MemberChange,
-        node: NodeName,
-    },
-    BeforeMemberChange {
-        component: ComponentName,
-        condition: MemberCondition,
-        change: MemberChange,
-        node: NodeName,
-    },
+    InitialMembers { component: ComponentName },
+    MemberAddition { component: ComponentName },
+    MemberChange { component: ComponentName, executor: NodeName, change: MemberChange, node: NodeName },
+    BeforeMemberChange(BlockedMemberChange),
     FullMembership,
     MemberList,
-    MemberRemoval {
-        node: NodeName,
-    },
-    DeadMemberRemoval {
-        node: NodeName,
-    },
+    MemberRemoval { node: NodeName },
+    DeadMemberRemoval { node: NodeName },
 
     // The rollout schedule.
-    Canary {
-        node: NodeName,
-        seconds: u32,
-    },
-    FailedCanary {
-        node: NodeName,
-        failure: CanaryFailure,
-    },
-    FinalBake {
-        node: NodeName,
-        seconds: u32,
-        last: NodeName,
-    },
-    UpgradeGate {
-        gate: Box<UpgradeGate>,
-    },
+    Canary { node: NodeName, seconds: u32 },
+    FailedCanary { node: NodeName, failure: CanaryFailure },
+    FinalBake { node: NodeName, seconds: u32, last: NodeName },
+    UpgradeGate { gate: Box<UpgradeGate> },
     OtherNodes,
     MembershipChange,
-    LeavingMember {
-        node: NodeName,
-    },
-    JoiningMembers {
-        nodes: NodeList,
-    },
-    HealthyMasters {
-        nodes: NodeList,
-    },
-    MasterRollout {
-        nodes: NodeList,
-    },
-    MasterRolloutHealth {
-        nodes: NodeList,
-    },
-    ZoneCapacity {
-        group: GroupName,
-        zone: String,
-    },
-    GroupCapacity {
-        group: GroupName,
-        minimum: usize,
-    },
-    PublicCapacity {
-        minimum: usize,
-        serving: usize,
-    },
-    NewNodes {
-        nodes: NodeList,
-    },
+    LeavingMember { node: NodeName },
+    JoiningMembers { nodes: NodeList },
+    HealthyMasters { nodes: NodeList },
+    MasterRollout { nodes: NodeList },
+    MasterRolloutHealth { nodes: NodeList },
+    ZoneCapacity { group: GroupName, zone: String },
+    GroupCapacity { group: GroupName, minimum: usize },
+    PublicCapacity { minimum: usize, serving: usize },
+    NewNodes { nodes: NodeList },
     DrainTurn,
 
     // `castrum recover`.
     RecoveredComponents,
-    RecoveredNode {
-        node: NodeName,
-    },
+    RecoveredNode { node: NodeName },
     RecoveredMasters,
     RecoveredAgents,
     RecoveryAddress,
 }
 
 impl WaitReason {
-    /// The category of this reason.
     pub fn condition(&self) -> Condition {
         match self {
             Self::Retry { at } => Condition::Retry { at: *at },
@@ -385,23 +211,18 @@ impl WaitReason {
             Self::MachineAddress | Self::MasterAddresses | Self::NodeAddresses { .. } => Condition::Addresses,
             Self::LostMachine | Self::MachineListing { .. } | Self::PausedAgent => Condition::Machine,
             Self::Agent { reconnect } => Condition::Agent { reconnect: *reconnect },
-            Self::AgentReconnect | Self::AgentOrTimeout { .. } => Condition::Agent { reconnect: true },
+            Self::AgentReconnect
+            | Self::AgentOrTimeout { .. }
+            | Self::KeyRotation { reachable: false, .. } => Condition::Agent { reconnect: true },
             Self::Preflight => Condition::Preflight,
             Self::AgentProblem | Self::AgentRestart => Condition::NodeProblem,
             Self::AgentBinary => Condition::AgentBinary,
             Self::Manifest { generation } => Condition::Manifest { generation: *generation },
             Self::Availability { workload, .. } => Condition::Availability { workload: *workload },
-            Self::KeyRotation { reachable, .. } => {
-                if *reachable {
-                    Condition::Turn
-                } else {
-                    Condition::Agent { reconnect: true }
-                }
-            }
             Self::Bundle { component } => Condition::Bundle { component: component.clone() },
             Self::Checks { component } => Condition::Checks { component: component.clone() },
             Self::LocalDependency { component, .. }
-            | Self::RemoteDependency { component, .. }
+            | Self::RemoteDependency(DependencyHealth { component, .. })
             | Self::RestoredData { component, .. }
             | Self::RestoreSnapshot { component }
             | Self::RestoreOnNodes { component, .. }
@@ -416,10 +237,11 @@ impl WaitReason {
             Self::InitialMembers { component }
             | Self::MemberAddition { component }
             | Self::MemberChange { component, .. }
-            | Self::BeforeMemberChange { component, .. } => {
+            | Self::BeforeMemberChange(BlockedMemberChange { component, .. }) => {
                 Condition::Members { component: component.clone() }
             }
-            Self::FullMembership
+            Self::KeyRotation { reachable: true, .. }
+            | Self::FullMembership
             | Self::MemberList
             | Self::MemberRemoval { .. }
             | Self::DeadMemberRemoval { .. }
@@ -451,91 +273,92 @@ impl WaitReason {
         }
     }
 
-    /// The text of the reason. With `one_of_many`, it is worded for a line about that node and others that wait in the same way.
+    /// The text that follows "waits for". `one_of_many` is the waiting node if the line also covers other
+    /// nodes that wait for the same reason. The text is then plural and omits that node's name.
     pub fn describe(&self, one_of_many: Option<&NodeName>) -> String {
         let its = if one_of_many.is_some() { "their" } else { "its" };
         let name = |node: &NodeName| {
             if Some(node) == one_of_many { "the same node".to_owned() } else { node.to_string() }
         };
-        match self {
-            Self::Retry { .. } => format!("{its} next retry"),
-            Self::Operator => "an operator to fix the failure".to_owned(),
-            Self::WorkingAgent => "an agent version that starts on the node".to_owned(),
-            Self::DifferentChange { components, .. } => {
-                format!(
-                    "a different change of {}, or `--retry` to try the same one again",
-                    components.join(", ")
-                )
-            }
-            Self::DeclaredRole => "the blueprint to declare the node with its current role".to_owned(),
-            Self::Declaration => "the blueprint to declare the node again".to_owned(),
-            Self::NoReplacement => "the replacement to be cancelled".to_owned(),
-            Self::Site { site } => format!("site `{site}` to be reachable again"),
+        let text = match self {
+            Self::Retry { .. } => &format!("{its} next retry"),
+            Self::Operator => "an operator to fix the failure",
+            Self::WorkingAgent => "an agent version that starts on the node",
+            Self::DifferentChange { components, .. } => &format!(
+                "a different change of {}, or `--retry` to try the same one again",
+                components.join(", ")
+            ),
+            Self::DeclaredRole => "the blueprint to declare the node with its current role",
+            Self::Declaration => "the blueprint to declare the node again",
+            Self::NoReplacement => "the replacement to be cancelled",
+            Self::Site { site } => &format!("site `{site}` to be reachable again"),
             Self::OtherSite { site } => {
-                format!("site `{site}`, which may hold the node's machine, to be reachable again")
+                &format!("site `{site}`, which may hold the node's machine, to be reachable again")
             }
-            Self::Resource { path } => format!("the {} `{}`", path.kind, path.name),
+            Self::Resource { path } => &format!("the {} `{}`", path.kind, path.name),
             Self::ReplacementResource { path } => {
-                format!("the {} `{}`, which the new machine needs", path.kind, path.name)
+                &format!("the {} `{}`, which the new machine needs", path.kind, path.name)
             }
-            Self::ResourceRemoval { path } => format!("{path} to be removed"),
-            Self::ResourceUser { path } => format!("`{path}`, which may still use the resource"),
-            Self::HostRelease { path } => format!("{} to release the host", path.name),
-            Self::MachineAddress => "the address of its machine".to_owned(),
-            Self::MasterAddresses => "the addresses of all masters, which its user data needs".to_owned(),
+            Self::ResourceRemoval { path } => &format!("{path} to be removed"),
+            Self::ResourceUser { path } => &format!("`{path}`, which may still use the resource"),
+            Self::HostRelease { path } => &format!("{} to release the host", path.name),
+            Self::MachineAddress => "the address of its machine",
+            Self::MasterAddresses => "the addresses of all masters, which its user data needs",
             Self::NodeAddresses { missing } => {
-                format!("the addresses of {missing} more nodes, which its config needs")
+                &format!("the addresses of {missing} more nodes, which its config needs")
             }
-            Self::LostMachine => format!("{its} machine to come back"),
+            Self::LostMachine => &format!("{its} machine to come back"),
             Self::MachineListing { seconds } => {
-                format!("{its} provider to list the machine, which may take {seconds} s")
+                &format!("{its} provider to list the machine, which may take {seconds} s")
             }
-            Self::PausedAgent | Self::Agent { .. } => format!("{its} agent to connect"),
-            Self::AgentReconnect => format!("{its} agent to reconnect"),
-            Self::AgentOrTimeout { node } => format!("{} to send another heartbeat or time out", name(node)),
-            Self::Preflight => format!("{its} machine to pass the preflight checks"),
-            Self::AgentProblem => format!("{its} agent to recover from an error"),
-            Self::AgentRestart => format!("{its} agent to restart with the new keys"),
-            Self::AgentBinary => "the new agent binary to be uploaded".to_owned(),
-            Self::Manifest { generation } => format!("{its} agent to apply generation {generation}"),
+            Self::PausedAgent | Self::Agent { .. } => &format!("{its} agent to connect"),
+            Self::AgentReconnect => &format!("{its} agent to reconnect"),
+            Self::AgentOrTimeout { node } => &format!("{} to send another heartbeat or time out", name(node)),
+            Self::Preflight => &format!("{its} machine to pass the preflight checks"),
+            Self::AgentProblem => &format!("{its} agent to recover from an error"),
+            Self::AgentRestart => &format!("{its} agent to restart with the new keys"),
+            Self::AgentBinary => "the new agent binary to be uploaded",
+            Self::Manifest { generation } => &format!("{its} agent to apply generation {generation}"),
             Self::Availability { node, want, workload } => match workload {
-                Some(0) | None => format!("a master to mark the node as {want}"),
-                Some(1) => format!("1 task to stop on {}", name(node)),
-                Some(count) => format!("{count} tasks to stop on {}", name(node)),
+                Some(0) | None => &format!("a master to mark the node as {want}"),
+                Some(1) => &format!("1 task to stop on {}", name(node)),
+                Some(count) => &format!("{count} tasks to stop on {}", name(node)),
             },
             Self::KeyRotation { node, stage, .. } => match stage {
-                RotationStage::Overlap => format!("{node} to trust both the old and the new keys"),
+                RotationStage::Overlap => &format!("{node} to trust both the old and the new keys"),
                 RotationStage::Steady | RotationStage::Reissue => {
-                    format!("{node} to be healthy with a certificate from the new CA")
+                    &format!("{node} to be healthy with a certificate from the new CA")
                 }
             },
-            Self::Bundle { component } => format!("the bundle of {component} to be uploaded"),
-            Self::Checks { .. } => format!("{its} checks to pass"),
-            Self::LocalDependency { component, node } => format!("{component} on {}", name(node)),
-            Self::RemoteDependency { component, on_masters, healthy, total, needed } => format!(
-                "{component} to be healthy on enough nodes ({healthy} of {total} {} are, {needed} needed)",
-                if *on_masters { "masters" } else { "agents" }
-            ),
-            Self::RestoredData { restored, .. } => format!("{restored} to be restored from its backup"),
-            Self::RestoreSnapshot { .. } => format!("{its} snapshot to be uploaded to a master"),
+            Self::Bundle { component } => &format!("the bundle of {component} to be uploaded"),
+            Self::Checks { .. } => &format!("{its} checks to pass"),
+            Self::LocalDependency { component, node } => &format!("{component} on {}", name(node)),
+            Self::RemoteDependency(DependencyHealth { component, on_masters, healthy, total, needed }) => {
+                &format!(
+                    "{component} to be healthy on enough nodes ({healthy} of {total} {} are, {needed} needed)",
+                    if *on_masters { "masters" } else { "agents" }
+                )
+            }
+            Self::RestoredData { restored, .. } => &format!("{restored} to be restored from its backup"),
+            Self::RestoreSnapshot { .. } => &format!("{its} snapshot to be uploaded to a master"),
             Self::RestoreOnNodes { nodes, .. } => {
-                format!("{nodes} to restore the snapshot and become healthy")
+                &format!("{nodes} to restore the snapshot and become healthy")
             }
-            Self::RestoreJoin { nodes, .. } => format!("{nodes} to join the restored component"),
-            Self::RestoreBootstrapNode { .. } => "a master that can bootstrap the component".to_owned(),
+            Self::RestoreJoin { nodes, .. } => &format!("{nodes} to join the restored component"),
+            Self::RestoreBootstrapNode { .. } => "a master that can bootstrap the component",
             Self::RestoreBootstrap { node, .. } => {
-                format!("{node} to bootstrap the component from the backup")
+                &format!("{node} to bootstrap the component from the backup")
             }
-            Self::BootstrapNode { component } => format!("a master to be chosen to bootstrap {component}"),
-            Self::Bootstrap { component, node } => format!("{component} to be bootstrapped on {node}"),
+            Self::BootstrapNode { component } => &format!("a master to be chosen to bootstrap {component}"),
+            Self::Bootstrap { component, node } => &format!("{component} to be bootstrapped on {node}"),
             Self::InitialMembers { component } => {
-                format!("the initial members of {component} to be recorded")
+                &format!("the initial members of {component} to be recorded")
             }
-            Self::MemberAddition { component } => format!("{its} addition to the members of {component}"),
+            Self::MemberAddition { component } => &format!("{its} addition to the members of {component}"),
             Self::MemberChange { executor, change, node, .. } => {
-                format!("{executor} to {} {node}", change.as_str())
+                &format!("{executor} to {} {node}", change.as_str())
             }
-            Self::BeforeMemberChange { condition, change, node, .. } => format!(
+            Self::BeforeMemberChange(BlockedMemberChange { condition, change, node, .. }) => &format!(
                 "{condition}, before {node} {}",
                 match change {
                     MemberChange::Add => "is added",
@@ -543,50 +366,51 @@ impl WaitReason {
                     MemberChange::Remove => "is removed",
                 }
             ),
-            Self::FullMembership => "the master to become a member of every clustered component".to_owned(),
-            Self::MemberList => "the member list to be recorded, since the node may be a member".to_owned(),
-            Self::MemberRemoval { node } => format!("{node} to be removed from all member lists"),
+            Self::FullMembership => "the master to become a member of every clustered component",
+            Self::MemberList => "the member list to be recorded, since the node may be a member",
+            Self::MemberRemoval { node } => &format!("{node} to be removed from all member lists"),
             Self::DeadMemberRemoval { node } => {
-                format!("{} to be removed as a member, since its machine is gone", name(node))
+                &format!("{} to be removed as a member, since its machine is gone", name(node))
             }
             Self::Canary { node, seconds } => {
-                format!("canary {node} to stay healthy with the change for {seconds} s")
+                &format!("canary {node} to stay healthy with the change for {seconds} s")
             }
             Self::FailedCanary { node, failure } => {
-                format!("{node} to be healthy with the same change: it {failure}")
+                &format!("{node} to be healthy with the same change: it {failure}")
             }
-            Self::FinalBake { node, seconds, last } => format!(
+            Self::FinalBake { node, seconds, last } => &format!(
                 "{node} to stay healthy with its change for {seconds} s, because no rollback is possible \
                  after {} changes",
                 name(last)
             ),
-            Self::UpgradeGate { gate } => gate.describe(&name(&gate.node)),
-            Self::OtherNodes => "other nodes of the same role to be healthy after their change".to_owned(),
-            Self::MembershipChange => "the membership change on the masters to finish".to_owned(),
-            Self::LeavingMember { node } => format!("{node} to be removed as a member first"),
-            Self::JoiningMembers { nodes } => format!("{nodes} to become a member first"),
-            Self::HealthyMasters { nodes } => format!("masters to be healthy first: {nodes}"),
-            Self::MasterRollout { nodes } => format!("masters to be updated first: {nodes}"),
+            Self::UpgradeGate { gate } => &gate.describe(&name(&gate.node)),
+            Self::OtherNodes => "other nodes of the same role to be healthy after their change",
+            Self::MembershipChange => "the membership change on the masters to finish",
+            Self::LeavingMember { node } => &format!("{node} to be removed as a member first"),
+            Self::JoiningMembers { nodes } => &format!("{nodes} to become a member first"),
+            Self::HealthyMasters { nodes } => &format!("masters to be healthy first: {nodes}"),
+            Self::MasterRollout { nodes } => &format!("masters to be updated first: {nodes}"),
             Self::MasterRolloutHealth { nodes } => {
-                format!("masters to be healthy with the same change: {nodes}")
+                &format!("masters to be healthy with the same change: {nodes}")
             }
             Self::ZoneCapacity { group, zone } => {
-                format!("another node of {group} in zone {zone} to be available")
+                &format!("another node of {group} in zone {zone} to be available")
             }
             Self::GroupCapacity { group, minimum } => {
-                format!("{minimum} other nodes of {group} to be available")
+                &format!("{minimum} other nodes of {group} to be available")
             }
             Self::PublicCapacity { minimum, serving } => {
-                format!("{minimum} other public agents to be available (currently {serving})")
+                &format!("{minimum} other public agents to be available (currently {serving})")
             }
-            Self::NewNodes { nodes } => format!("new nodes to be ready to take over: {nodes}"),
-            Self::DrainTurn => format!("{its} turn to be drained"),
-            Self::RecoveredComponents => format!("{its} components to be healthy after the change"),
-            Self::RecoveredNode { node } => format!("{node} to be healthy"),
-            Self::RecoveredMasters => "the masters to be healthy".to_owned(),
-            Self::RecoveredAgents => "other agents to be healthy".to_owned(),
-            Self::RecoveryAddress => "its machine to have an address".to_owned(),
-        }
+            Self::NewNodes { nodes } => &format!("new nodes to be ready to take over: {nodes}"),
+            Self::DrainTurn => &format!("{its} turn to be drained"),
+            Self::RecoveredComponents => &format!("{its} components to be healthy after the change"),
+            Self::RecoveredNode { node } => &format!("{node} to be healthy"),
+            Self::RecoveredMasters => "the masters to be healthy",
+            Self::RecoveredAgents => "other agents to be healthy",
+            Self::RecoveryAddress => "its machine to have an address",
+        };
+        text.to_owned()
     }
 }
 
@@ -596,10 +420,29 @@ impl fmt::Display for WaitReason {
     }
 }
 
+/// How many instances of a dependency are healthy on other nodes, and how many must be.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct DependencyHealth {
+    pub component: ComponentName,
+    /// Whether the instances run on masters rather than on agents.
+    pub on_masters: bool,
+    pub healthy: usize,
+    pub total: usize,
+    pub needed: usize,
+}
+
+/// A membership change that cannot begin until `condition` holds.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct BlockedMemberChange {
+    pub component: ComponentName,
+    pub condition: MemberCondition,
+    pub change: MemberChange,
+    pub node: NodeName,
+}
+
 /// A condition that must hold before a membership change starts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
-#[expect(missing_docs, reason = "the message of each variant describes it")]
 pub enum MemberCondition {
     Majority,
     OtherMembers,
@@ -610,14 +453,13 @@ pub enum MemberCondition {
 
 impl fmt::Display for MemberCondition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let text = match self {
-            Self::Majority => "a majority of the members to be healthy".to_owned(),
-            Self::OtherMembers => "every other member to be healthy".to_owned(),
-            Self::MasterRollout => "the rollout on the masters to finish".to_owned(),
-            Self::Executor => "a member that has not just rolled back".to_owned(),
-            Self::UpgradeGate { gate } => gate.describe(gate.node.as_str()),
-        };
-        f.pad(&text)
+        match self {
+            Self::Majority => f.pad("a majority of the members to be healthy"),
+            Self::OtherMembers => f.pad("every other member to be healthy"),
+            Self::MasterRollout => f.pad("the rollout on the masters to finish"),
+            Self::Executor => f.pad("a member that has not just rolled back"),
+            Self::UpgradeGate { gate } => f.pad(&gate.describe(gate.node.as_str())),
+        }
     }
 }
 
@@ -626,9 +468,7 @@ impl fmt::Display for MemberCondition {
 pub struct UpgradeGate {
     /// The master that runs the check.
     pub node: NodeName,
-    /// The component that declares the check.
     pub component: ComponentName,
-    /// The name of the check.
     pub check: String,
     /// The description of the check in the stack.
     pub description: String,
@@ -644,11 +484,8 @@ impl UpgradeGate {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum CanaryFailure {
-    /// The node rolled its components back.
     RolledBack,
-    /// The node rolled its agent back.
     AgentRolledBack,
-    /// The node became unreachable.
     Unreachable,
 }
 

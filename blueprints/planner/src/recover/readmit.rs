@@ -1,6 +1,6 @@
 //! Plans the re-enrollment of nodes with a new keyring: masters one at a time, then agents in batches.
 //!
-//! A node is done when its agent has reported again and has itself verified every component that was healthy before. If a
+//! A node is done when its restarted agent reports that every previously healthy component passes its checks. If a
 //! master does not recover within `timeouts.ready`, no further node is changed.
 
 use std::collections::BTreeSet;
@@ -10,7 +10,7 @@ use castrum_model::resource::PowerState;
 use castrum_model::status::Phase;
 
 use super::OldCaNodes;
-use crate::desired::{Desired, DesiredNode};
+use crate::desired::Desired;
 use crate::draft::{Draft, Wait};
 use crate::observed::{Observed, ObservedNode};
 use crate::plan::{
@@ -36,15 +36,15 @@ pub fn forecast_recover(
     now: Timestamp,
 ) -> Forecast {
     let mut old_ca_nodes = old_ca_nodes.clone();
-    let mut assumed: BTreeSet<NodeName> = desired.nodes.keys().cloned().collect();
-    assumed.retain(|node| !old_ca_nodes.reachable.contains_key(node));
+    let mut assumed_healthy: BTreeSet<NodeName> = desired.nodes.keys().cloned().collect();
+    assumed_healthy.retain(|node| !old_ca_nodes.reachable.contains_key(node));
     let mut rounds = Vec::new();
     loop {
-        let next = plan_assuming(desired, observed, &old_ca_nodes, &assumed, now);
+        let next = plan_assuming(desired, observed, &old_ca_nodes, &assumed_healthy, now);
         let (progress, last) = (next.progress(), next.steps.is_empty());
         for node in next.steps.iter().filter_map(|step| step.action.node()) {
             old_ca_nodes.reachable.remove(&node);
-            assumed.insert(node);
+            assumed_healthy.insert(node);
         }
         rounds.push(next);
         if last {
@@ -57,7 +57,7 @@ fn plan_assuming(
     desired: &Desired,
     observed: &Observed,
     old_ca_nodes: &OldCaNodes,
-    assumed: &BTreeSet<NodeName>,
+    assumed_healthy: &BTreeSet<NodeName>,
     now: Timestamp,
 ) -> Plan {
     let mut draft = Draft::new(desired, observed, now);
@@ -65,7 +65,7 @@ fn plan_assuming(
         let reason = FailureReason::LostKeyring { message: reason.clone() };
         draft.fail_node(node, reason, observed.taken_at, FailureArea::Boot);
     }
-    let mut recovery = Recovery { draft, old_ca_nodes, assumed };
+    let mut recovery = Recovery { draft, old_ca_nodes, assumed_healthy };
     let masters = recovery.masters();
     recovery.agents(masters);
     recovery.draft.finish()
@@ -82,44 +82,39 @@ enum RecoveryState {
 struct Recovery<'a> {
     draft: Draft<'a>,
     old_ca_nodes: &'a OldCaNodes,
-    assumed: &'a BTreeSet<NodeName>,
+    assumed_healthy: &'a BTreeSet<NodeName>,
 }
 
 impl<'a> Recovery<'a> {
     fn masters(&mut self) -> RecoveryState {
-        let (left, mut states) = self.classify(|role| role == Role::Master);
-        let all = states.iter().map(|(_, states)| *states).max().unwrap_or(RecoveryState::Healthy);
-        states.retain(|(_, states)| *states != RecoveryState::Healthy);
-        let mut before = states.first().map(|(node, _)| *node);
-        for (name, node) in &left {
-            match before {
-                None => self.reenroll(name, node),
-                Some(before) => self.wait_for(
-                    name,
-                    WaitReason::RecoveredNode { node: before.clone() },
-                    all != RecoveryState::Stalled,
-                ),
+        let (remaining, states) = self.classify(|role| role == Role::Master);
+        let worst = states.iter().map(|(_, state)| *state).max().unwrap_or(RecoveryState::Healthy);
+        let can_progress = worst != RecoveryState::Stalled;
+        let mut awaited =
+            states.iter().find(|(_, state)| *state != RecoveryState::Healthy).map(|(node, _)| *node);
+        for &name in &remaining {
+            match awaited.cloned() {
+                None => self.reenroll(name),
+                Some(node) => self.wait_for(name, WaitReason::RecoveredNode { node }, can_progress),
             }
-            before = before.or(Some(name));
+            awaited = awaited.or(Some(name));
         }
-        let has_failed =
-            left.first().is_some_and(|(name, _)| self.draft.has_failed_permanently(&step_id(name)));
-        match (left.is_empty(), has_failed) {
-            (true, _) => all,
-            (false, true) => RecoveryState::Stalled,
-            (false, false) => all.max(RecoveryState::Recovering),
+        match remaining.first() {
+            None => worst,
+            Some(next) if self.draft.has_failed_permanently(&step_id(next)) => RecoveryState::Stalled,
+            Some(_) => worst.max(RecoveryState::Recovering),
         }
     }
 
     fn agents(&mut self, masters: RecoveryState) {
-        let (left, states) = self.classify(|role| role != Role::Master);
-        let recovering = states.iter().filter(|(_, states)| *states == RecoveryState::Recovering).count();
+        let (remaining, states) = self.classify(|role| role != Role::Master);
+        let recovering = states.iter().filter(|(_, state)| *state == RecoveryState::Recovering).count();
         let mut free_slots = (self.draft.desired.limits.max_unavailable as usize).saturating_sub(recovering);
-        for (name, node) in &left {
+        for &name in &remaining {
             if masters != RecoveryState::Healthy {
                 self.wait_for(name, WaitReason::RecoveredMasters, masters != RecoveryState::Stalled);
             } else if free_slots > 0 {
-                self.reenroll(name, node);
+                self.reenroll(name);
                 free_slots -= usize::from(!self.draft.has_failed_permanently(&step_id(name)));
             } else {
                 self.wait_for(name, WaitReason::RecoveredAgents, true);
@@ -128,24 +123,19 @@ impl<'a> Recovery<'a> {
     }
 
     /// The nodes that still need to be re-enrolled, and the recovery state of the others.
-    #[expect(
-        clippy::type_complexity,
-        reason = "both lists are built in one pass and destructured by the caller"
-    )]
     fn classify(
         &mut self,
         has_role: impl Fn(Role) -> bool,
-    ) -> (Vec<(&'a NodeName, &'a DesiredNode)>, Vec<(&'a NodeName, RecoveryState)>) {
+    ) -> (Vec<&'a NodeName>, Vec<(&'a NodeName, RecoveryState)>) {
         let (desired, observed) = (self.draft.desired, self.draft.observed);
-        let (mut left, mut states) = (Vec::new(), Vec::new());
+        let (mut remaining, mut states) = (Vec::new(), Vec::new());
         for (name, node) in desired.nodes.iter().filter(|(_, node)| has_role(node.role)) {
             let observation = observed.nodes.get(name);
             let reenrolled = observation.is_some_and(|observation| observation.enrolled_at.is_some());
-            let machine =
-                observed.resources.get(&node.machine).and_then(|observation| observation.machine.as_ref());
+            let machine = observed.machine(&node.machine);
             if self.old_ca_nodes.reachable.contains_key(name) && !reenrolled {
-                left.push((name, node));
-            } else if self.assumed.contains(name) {
+                remaining.push(name);
+            } else if self.assumed_healthy.contains(name) {
                 states.push((name, RecoveryState::Healthy));
             } else if machine.is_some_and(|machine| machine.power == PowerState::On)
                 && !self.old_ca_nodes.unreachable.contains_key(name)
@@ -153,13 +143,15 @@ impl<'a> Recovery<'a> {
                 states.push((name, self.await_health(name, observation)));
             }
         }
-        (left, states)
+        (remaining, states)
     }
 
     fn await_health(&mut self, name: &NodeName, observation: Option<&ObservedNode>) -> RecoveryState {
         let nothing = BTreeSet::new();
-        let before = self.old_ca_nodes.reachable.get(name).unwrap_or(&nothing);
-        let Some(last_seen) = unhealthy_reason(observation, before) else { return RecoveryState::Healthy };
+        let already_unhealthy = self.old_ca_nodes.reachable.get(name).unwrap_or(&nothing);
+        let Some(last_seen) = unhealthy_reason(observation, already_unhealthy) else {
+            return RecoveryState::Healthy;
+        };
         let observed = self.draft.observed;
         let listening = observed.listening_since();
         let since = observation.and_then(|observation| observation.enrolled_at).unwrap_or(listening);
@@ -177,13 +169,8 @@ impl<'a> Recovery<'a> {
         RecoveryState::Recovering
     }
 
-    fn reenroll(&mut self, name: &NodeName, node: &DesiredNode) {
-        let machine = self
-            .draft
-            .observed
-            .resources
-            .get(&node.machine)
-            .and_then(|observation| observation.machine.as_ref());
+    fn reenroll(&mut self, name: &NodeName) {
+        let machine = self.draft.observed.machine(&self.draft.desired.nodes[name].machine);
         let Some(address) = machine.and_then(|machine| machine.public_address.or(machine.address)) else {
             return self.wait_for(name, WaitReason::RecoveryAddress, false);
         };
@@ -208,10 +195,11 @@ fn step_id(name: &NodeName) -> StepId {
 }
 
 /// Why a re-enrolled node is not healthy yet, or `None` if it is.
-fn unhealthy_reason(observation: Option<&ObservedNode>, before: &BTreeSet<ComponentName>) -> Option<String> {
-    let heartbeat =
-        observation.and_then(|observation| Some((observation.enrolled_at, observation.heartbeat.as_ref()?)));
-    let Some((enrolled_at, heartbeat)) = heartbeat else {
+fn unhealthy_reason(
+    observation: Option<&ObservedNode>,
+    already_unhealthy: &BTreeSet<ComponentName>,
+) -> Option<String> {
+    let Some(ObservedNode { enrolled_at, heartbeat: Some(heartbeat), .. }) = observation else {
         return Some("its agent has not connected yet".to_owned());
     };
     if enrolled_at.is_some_and(|at| heartbeat.at < at) {
@@ -221,7 +209,8 @@ fn unhealthy_reason(observation: Option<&ObservedNode>, before: &BTreeSet<Compon
     if let Some(problem) = &status.problem {
         return Some(problem.clone());
     }
-    status.components.iter().filter(|(name, _)| !before.contains(*name)).find_map(|(name, component)| {
+    let mut components = status.components.iter().filter(|(name, _)| !already_unhealthy.contains(*name));
+    components.find_map(|(name, component)| {
         if component.phase != Phase::Healthy {
             return Some(format!("{name} is {}", component.phase));
         }

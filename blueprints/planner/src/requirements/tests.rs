@@ -80,12 +80,12 @@ fn failures_after(change: impl FnOnce(&mut Measurements)) -> Vec<(PreflightCateg
     failures.into_iter().map(|failure| (failure.category, failure.severity, failure.message)).collect()
 }
 
-fn one(
-    subject: PreflightCategory,
+fn single_failure(
+    category: PreflightCategory,
     severity: Severity,
     message: &str,
 ) -> Vec<(PreflightCategory, Severity, String)> {
-    vec![(subject, severity, message.to_owned())]
+    vec![(category, severity, message.to_owned())]
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn machine_that_meets_all_requirements_passes() {
 
 #[test]
 fn each_failure_reports_the_measured_and_the_required_value() {
-    let error = |subject, message| one(subject, Severity::Error, message);
+    let error = |category, message| single_failure(category, Severity::Error, message);
     assert_eq!(
         failures_after(|m| m.millicpus = Some(1499)),
         error(PreflightCategory::Cpus, "the machine has 1.499 CPUs, but its components require 1.5")
@@ -141,7 +141,7 @@ fn directories_on_one_file_system_share_its_space() {
     };
     assert_eq!(
         failures_after(|m| both(m, small(1, 1199), small(1, 1199))),
-        one(
+        single_failure(
             PreflightCategory::Disk,
             Severity::Error,
             "1199 MiB are free for `/opt/castrum/store`, `/var/lib/castrum`, but 1200 MiB are required"
@@ -151,7 +151,7 @@ fn directories_on_one_file_system_share_its_space() {
     let full = DiskMeasurement { device: 2, free_mib: 600, free_inodes: Some(9_999) };
     assert_eq!(
         failures_after(|m| both(m, small(1, 600), full)),
-        one(
+        single_failure(
             PreflightCategory::Inodes,
             Severity::Error,
             "the file system of `/var/lib/castrum` has only 9999 free inodes"
@@ -163,7 +163,7 @@ fn directories_on_one_file_system_share_its_space() {
 fn unmeasurable_requirements_fail() {
     let unknown = Measurements { is_fresh: true, ..Measurements::default() };
     let failures = evaluate_requirements(&requirements(), &unknown);
-    let subjects: BTreeSet<PreflightCategory> = failures.iter().map(|failure| failure.category).collect();
+    let categories: BTreeSet<PreflightCategory> = failures.iter().map(|failure| failure.category).collect();
     // Inodes are measured together with disk space, and peers that are down are not probed.
     let skipped = [
         PreflightCategory::Inodes,
@@ -171,8 +171,8 @@ fn unmeasurable_requirements_fail() {
         PreflightCategory::Mtu,
         PreflightCategory::Clock,
     ];
-    let all = PreflightCategory::ALL.into_iter().filter(|subject| !skipped.contains(subject));
-    assert_eq!(subjects, all.collect());
+    let all = PreflightCategory::ALL.into_iter().filter(|category| !skipped.contains(category));
+    assert_eq!(categories, all.collect());
     assert!(
         failures
             .iter()
@@ -200,19 +200,19 @@ fn conflicting_software_is_an_error_only_before_the_first_install() {
 }
 
 #[test]
-fn a_little_less_memory_is_a_warning() {
+fn memory_slightly_below_the_requirement_is_a_warning() {
     let message = "the machine has 900 MiB of memory, but its components require 1000 MiB";
     assert_eq!(
         failures_after(|m| m.memory_mib = Some(900)),
-        one(PreflightCategory::Memory, Severity::Warning, message)
+        single_failure(PreflightCategory::Memory, Severity::Warning, message)
     );
 }
 
 #[test]
 fn only_ignored_checks_become_warnings() {
     let ignoring = Requirements { ignored: [PreflightCategory::Cpus].into(), ..requirements() };
-    let poor = Measurements { millicpus: Some(1), memory_mib: Some(1), ..sufficient() };
-    let severities: BTreeMap<PreflightCategory, Severity> = evaluate_requirements(&ignoring, &poor)
+    let insufficient = Measurements { millicpus: Some(1), memory_mib: Some(1), ..sufficient() };
+    let severities: BTreeMap<PreflightCategory, Severity> = evaluate_requirements(&ignoring, &insufficient)
         .into_iter()
         .map(|failure| (failure.category, failure.severity))
         .collect();
@@ -245,7 +245,7 @@ fn connectivity_failures_name_the_peer() {
     };
     assert_eq!(
         between(|peer| peer.agent_error = Some("no route".to_owned())),
-        one(
+        single_failure(
             PreflightCategory::Reach,
             Severity::Error,
             "the agent of masters-2 (port 7443/tcp) cannot be reached: no route"
@@ -253,11 +253,15 @@ fn connectivity_failures_name_the_peer() {
     );
     assert_eq!(
         between(|peer| drop(peer.outbound.insert(port(2380), Reachability::Blocked("no answer".to_owned())))),
-        one(PreflightCategory::Reach, Severity::Error, "masters-2 cannot be reached at 2380/tcp (no answer)")
+        single_failure(
+            PreflightCategory::Reach,
+            Severity::Error,
+            "masters-2 cannot be reached at 2380/tcp (no answer)"
+        )
     );
     assert_eq!(
         between(|peer| drop(peer.inbound.insert(port(2379), Reachability::Blocked("no answer".to_owned())))),
-        one(
+        single_failure(
             PreflightCategory::Reach,
             Severity::Error,
             "masters-2 cannot reach this node at 2379/tcp (no answer)"
@@ -265,16 +269,24 @@ fn connectivity_failures_name_the_peer() {
     );
     assert_eq!(
         between(|peer| peer.mtu_outbound = Some(false)),
-        one(PreflightCategory::Mtu, Severity::Error, "packets of 1500 bytes do not pass to masters-2")
+        single_failure(
+            PreflightCategory::Mtu,
+            Severity::Error,
+            "packets of 1500 bytes do not pass to masters-2"
+        )
     );
     assert_eq!(
         between(|peer| peer.mtu_inbound = Some(false)),
-        one(PreflightCategory::Mtu, Severity::Error, "packets of 1500 bytes do not pass from masters-2")
+        single_failure(
+            PreflightCategory::Mtu,
+            Severity::Error,
+            "packets of 1500 bytes do not pass from masters-2"
+        )
     );
 }
 
 #[test]
-fn the_clock_of_this_machine_is_compared_with_those_of_nodes() {
+fn clock_skew_is_blamed_on_the_cli_host_only_if_most_nodes_agree() {
     let report = |ahead_seconds: &[i64]| {
         let mut observed = Observed::default();
         for (at, seconds) in ahead_seconds.iter().enumerate() {
@@ -323,22 +335,34 @@ fn status(node: &NodeName, at: Timestamp) -> NodeStatus {
 }
 
 #[test]
-fn a_clock_that_is_off_by_ten_minutes_is_found_either_way() {
+fn clock_skew_against_a_peer_is_reported_in_both_directions() {
     let clock = |ahead_ms: i64| {
         failures_after(|m| m.peers.get_mut(&other()).expect("it is there").ahead_ms = ahead_ms)
     };
     let ten = 10 * 60 * 1000;
     assert_eq!(
         clock(ten),
-        one(PreflightCategory::Clock, Severity::Error, "the clock is 600 seconds behind that of masters-2")
+        single_failure(
+            PreflightCategory::Clock,
+            Severity::Error,
+            "the clock is 600 seconds behind that of masters-2"
+        )
     );
     assert_eq!(
         clock(-ten),
-        one(PreflightCategory::Clock, Severity::Error, "the clock is 600 seconds ahead of that of masters-2")
+        single_failure(
+            PreflightCategory::Clock,
+            Severity::Error,
+            "the clock is 600 seconds ahead of that of masters-2"
+        )
     );
     assert_eq!(
         clock(4_000),
-        one(PreflightCategory::Clock, Severity::Warning, "the clock is 4 seconds behind that of masters-2")
+        single_failure(
+            PreflightCategory::Clock,
+            Severity::Warning,
+            "the clock is 4 seconds behind that of masters-2"
+        )
     );
     assert_eq!(clock(-2_999), []);
 }
@@ -364,13 +388,13 @@ fn kernel_requirements_round_trip_through_text() {
 }
 
 #[test]
-fn subject_serializes_as_its_name() {
-    for subject in PreflightCategory::ALL {
-        assert_eq!(serde_json::to_value(subject).expect("a word"), subject.as_str());
+fn preflight_category_serializes_as_its_name() {
+    for category in PreflightCategory::ALL {
+        assert_eq!(serde_json::to_value(category).expect("a string"), category.as_str());
     }
 }
 
-mod held_back {
+mod blocked_install {
     //! Tests how preflight results block the agent from installing components.
 
     use std::sync::Arc;
@@ -438,7 +462,7 @@ mod held_back {
         }
     }
 
-    fn measuring(manifest: &Manifest, bare: bool) -> Vec<Action> {
+    fn preflight_actions(manifest: &Manifest, is_fresh: bool) -> Vec<Action> {
         vec![Action::Preflight {
             requirements_digest: manifest
                 .preflight
@@ -446,7 +470,7 @@ mod held_back {
                 .expect("the manifest has preflight requirements")
                 .digest
                 .clone(),
-            is_fresh: bare,
+            is_fresh,
         }]
     }
 
@@ -454,15 +478,16 @@ mod held_back {
     fn nothing_is_installed_before_preflight_has_run() {
         let (manifest, mut facts) = (manifest(), NodeFacts::default());
         let decision = decide(&manifest, &facts, NOW);
-        assert_eq!(decision.actions, measuring(&manifest, true));
+        assert_eq!(decision.actions, preflight_actions(&manifest, true));
         let component = &decision.phases[&manifest.components[0].name];
         assert_eq!(
             (component.phase, component.note.as_deref()),
             (Phase::Waiting, Some("waits for the preflight checks"))
         );
-        let of = manifest.preflight.as_ref().expect("the manifest has preflight requirements").digest.clone();
+        let requirements_digest =
+            manifest.preflight.as_ref().expect("the manifest has preflight requirements").digest.clone();
         facts.preflight = Some(PreflightReport {
-            requirements_digest: of,
+            requirements_digest,
             at: NOW,
             attempt: 1,
             failures: Vec::new(),
@@ -475,11 +500,12 @@ mod held_back {
     #[test]
     fn failed_preflight_blocks_installation_and_is_retried() {
         let manifest = manifest();
-        let poor = report(&manifest, &Measurements { memory_mib: Some(1), ..sufficient() });
-        let [action] = &measuring(&manifest, true)[..] else { unreachable!("one") };
-        let error = poor.summary();
+        let insufficient = report(&manifest, &Measurements { memory_mib: Some(1), ..sufficient() });
+        let [action] = &preflight_actions(&manifest, true)[..] else { unreachable!("one") };
+        let error = insufficient.summary();
         let attempt = Attempt { action: action.clone(), count: 1, last: NOW, error };
-        let facts = NodeFacts { preflight: Some(poor), attempts: vec![attempt], ..NodeFacts::default() };
+        let facts =
+            NodeFacts { preflight: Some(insufficient), attempts: vec![attempt], ..NodeFacts::default() };
         let decision = decide(&manifest, &facts, NOW);
         assert_eq!((decision.actions.len(), decision.wake_at), (0, Some(NOW.plus(1000))));
         let note = decision.phases[&manifest.components[0].name].note.clone().expect("a note");
@@ -488,13 +514,14 @@ mod held_back {
     }
 
     #[test]
-    fn connectivity_failure_with_an_excused_peer_does_not_block() {
+    fn connectivity_failure_with_a_peer_marked_as_failed_does_not_block_installation() {
         let mut manifest = manifest();
         let far = PeerMeasurement { mtu_outbound: Some(false), ..reachable_peer() };
-        let poor = report(&manifest, &Measurements { peers: [(other(), far)].into(), ..sufficient() });
-        let facts = NodeFacts { preflight: Some(poor), ..NodeFacts::default() };
+        let insufficient =
+            report(&manifest, &Measurements { peers: [(other(), far)].into(), ..sufficient() });
+        let facts = NodeFacts { preflight: Some(insufficient), ..NodeFacts::default() };
         assert!(preflight_blocks_install(&manifest, &facts));
-        assert_eq!(decide(&manifest, &facts, NOW).actions, measuring(&manifest, true));
+        assert_eq!(decide(&manifest, &facts, NOW).actions, preflight_actions(&manifest, true));
         manifest.failed_peers.insert(other());
         assert!(!preflight_blocks_install(&manifest, &facts));
         let actions = decide(&manifest, &facts, NOW).actions;
@@ -507,10 +534,13 @@ mod held_back {
         let other =
             PreflightReport { requirements_digest: Digest::of(b"other"), ..report(&manifest, &sufficient()) };
         let mut facts = NodeFacts { preflight: Some(other), ..NodeFacts::default() };
-        assert_eq!(decide(&manifest, &facts, NOW).actions, measuring(&manifest, true));
+        assert_eq!(decide(&manifest, &facts, NOW).actions, preflight_actions(&manifest, true));
         facts.components.insert(manifest.components[0].name.clone(), ComponentFacts::default());
         let actions = decide(&manifest, &facts, NOW).actions;
-        assert!(actions.starts_with(&measuring(&manifest, false)) && actions.len() == 2, "{actions:?}");
+        assert!(
+            actions.starts_with(&preflight_actions(&manifest, false)) && actions.len() == 2,
+            "{actions:?}"
+        );
         facts.preflight =
             Some(report(&manifest, &Measurements { is_fresh: false, memory_mib: Some(1), ..sufficient() }));
         let actions = decide(&manifest, &facts, NOW).actions;

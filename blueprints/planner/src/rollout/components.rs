@@ -3,10 +3,7 @@
 //! A component starts when its dependencies are healthy on the same node and on the masters (a majority for a quorum store).
 //! A started component is not stopped when a dependency fails later.
 
-use std::collections::BTreeSet;
-
-use castrum_config::render::Renderer;
-use castrum_model::names::{ComponentName, Timestamp};
+use castrum_model::names::ComponentName;
 use castrum_model::status::Phase;
 
 use crate::cluster::nodes::{self, ReachableNode};
@@ -31,7 +28,7 @@ pub(super) fn enabled_components<'a>(
             continue;
         }
         let bootstrap_node = desired.state.bootstrap_nodes().get(name);
-        let waits = start_wait_reason(draft, readiness, live, name).or_else(|| match bootstrap_node {
+        let waits_for = start_wait_reason(draft, readiness, live, name).or_else(|| match bootstrap_node {
             _ if !desired.renderer.has_membership(name) || bootstrap_node == Some(live.name) => None,
             None => Some(WaitReason::BootstrapNode { component: name.clone() }),
             Some(_) if readiness.is_bootstrapped(name) => None,
@@ -39,36 +36,29 @@ pub(super) fn enabled_components<'a>(
                 Some(WaitReason::Bootstrap { component: name.clone(), node: bootstrap_node.clone() })
             }
         });
-        match waits {
-            None => enabled.push(name),
-            Some(waits_for) => {
-                let wait = Wait {
-                    subject: Subject::Component { component: name.clone(), node: live.name.clone() },
-                    last_seen: last_seen(&desired.renderer, live, desired.renderer.requires(name)),
-                    waits_for,
-                    since: since(readiness, desired.renderer.requires(name))
-                        .max(live.heartbeat.status.started_at),
-                    node: Some(live.name.clone()),
-                };
-                draft.wait_or_stall(wait, !progress.is_component_stalled(name, live.name));
-            }
-        }
+        let Some(waits_for) = waits_for else {
+            enabled.push(name);
+            continue;
+        };
+        let phase_changes = desired.renderer.requires(name).iter().map(|required| readiness.since(required));
+        let since = phase_changes.fold(live.heartbeat.status.started_at, Ord::max);
+        let subject = Subject::Component { component: name.clone(), node: live.name.clone() };
+        let wait = Wait::new(subject, waits_for, describe_dependencies(draft, live, name), since);
+        draft.wait_or_stall(wait, !progress.is_component_stalled(name, live.name));
     }
     enabled
 }
 
-fn since(readiness: &ClusterReadiness<'_>, requires: &BTreeSet<ComponentName>) -> Timestamp {
-    requires.iter().map(|name| readiness.since(name)).max().unwrap_or_default()
+/// Describes the state of the component's dependencies on this node, or else the node's generation.
+fn describe_dependencies(draft: &Draft<'_>, live: &ReachableNode<'_>, component: &ComponentName) -> String {
+    let renderer = &draft.desired.renderer;
+    let describe = |name| Some(nodes::describe(renderer, name, live.heartbeat.status.components.get(name)?));
+    let descriptions: Vec<_> = renderer.requires(component).iter().filter_map(describe).collect();
+    if descriptions.is_empty() { describe_generation(live) } else { descriptions.join("; ") }
 }
 
-fn last_seen(renderer: &Renderer, live: &ReachableNode<'_>, requires: &BTreeSet<ComponentName>) -> String {
-    let here = requires.iter().filter_map(|name| Some((name, live.heartbeat.status.components.get(name)?)));
-    let descriptions: Vec<_> = here.map(|(name, status)| nodes::describe(renderer, name, status)).collect();
-    if descriptions.is_empty() {
-        format!("{} is at generation {}", live.name, live.heartbeat.status.generation)
-    } else {
-        descriptions.join("; ")
-    }
+pub(super) fn describe_generation(live: &ReachableNode<'_>) -> String {
+    format!("{} is at generation {}", live.name, live.heartbeat.status.generation)
 }
 
 /// Records waits for a node's manifest and unhealthy components, and failures for those that timed out.
@@ -84,42 +74,31 @@ pub(super) fn await_health(
             agent: failed_update.agent.clone(),
             message: failed_update.reason.clone(),
         };
-        let wait = Wait {
-            subject: Subject::AgentUpdate { node: live.name.clone() },
-            waits_for: WaitReason::WorkingAgent,
-            last_seen: reason.to_string(),
-            since: live.heartbeat.at,
-            node: Some(live.name.clone()),
-        };
+        let subject = Subject::AgentUpdate { node: live.name.clone() };
+        let wait = Wait::new(subject, WaitReason::WorkingAgent, reason.to_string(), live.heartbeat.at);
         draft.fail(wait, reason, FailureArea::Platform);
     }
     let already_failed = !rolled_back && await_manifest(draft, live);
-    await_agent(draft, live, already_failed);
-    for name in enabled {
-        let status = live.heartbeat.status.components.get(*name);
+    await_agent_problem(draft, live, already_failed);
+    for &name in enabled {
+        let status = live.heartbeat.status.components.get(name);
         if status.is_some_and(|status| status.phase == Phase::Healthy) {
             continue;
         }
         let since = nodes::waiting_since(live.node_state, name, draft.now);
-        let wait = Wait {
-            subject: Subject::Component { component: (*name).clone(), node: live.name.clone() },
-            waits_for: WaitReason::Checks { component: (*name).clone() },
-            last_seen: status.map_or_else(
-                || "the agent has not started the component yet".to_owned(),
-                |s| nodes::describe(&draft.desired.renderer, name, s),
-            ),
-            since,
-            node: Some(live.name.clone()),
+        let last_seen = match status {
+            Some(status) => nodes::describe(&draft.desired.renderer, name, status),
+            None => format!("the agent has not started {name} yet"),
         };
+        let subject = Subject::Component { component: name.clone(), node: live.name.clone() };
+        let wait =
+            Wait::new(subject, WaitReason::Checks { component: name.clone() }, last_seen.clone(), since);
         let crashing = crash_loop::crashing_since(draft, live.node_state, name);
         if crashing.is_some_and(|since| draft.overdue(since, crash_loop::GRACE_SECONDS))
             || draft.overdue(since, nodes::ready_timeout_seconds(draft.desired, live.heartbeat))
         {
-            let reason = FailureReason::Unhealthy {
-                component: (*name).clone(),
-                node: live.name.clone(),
-                last_seen: wait.last_seen.clone(),
-            };
+            let reason =
+                FailureReason::Unhealthy { component: name.clone(), node: live.name.clone(), last_seen };
             draft.fail(wait, reason, FailureArea::Platform);
         } else {
             draft.wait(wait);
@@ -132,42 +111,32 @@ pub(super) fn await_health(
 fn await_manifest(draft: &mut Draft<'_>, live: &ReachableNode<'_>) -> bool {
     let Some(published) = live.node_state.pending_manifest() else { return false };
     let (status, since) = (&live.heartbeat.status, live.published_at().unwrap_or(draft.now));
-    let wait = Wait {
-        subject: Subject::Agent { node: live.name.clone() },
-        waits_for: WaitReason::Manifest { generation: published.generation },
-        last_seen: format!("the node is at generation {}", status.generation),
+    let (node, generation) = (live.name.clone(), published.generation);
+    let last_seen = format!("the node is at generation {}", status.generation);
+    let wait = Wait::new(
+        Subject::Agent { node: node.clone() },
+        WaitReason::Manifest { generation },
+        last_seen,
         since,
-        node: Some(live.name.clone()),
-    };
+    );
     let overdue = draft.overdue(since, draft.desired.limits.ready_seconds);
     if overdue {
-        let reason = FailureReason::ManifestTimeout {
-            node: live.name.clone(),
-            generation: published.generation,
-            message: status.problem.clone(),
-        };
-        draft.add_failure(wait.subject.clone(), reason, since, FailureArea::Platform);
+        let reason = FailureReason::ManifestTimeout { node, generation, message: status.problem.clone() };
+        draft.fail(wait, reason, FailureArea::Platform);
+    } else {
+        draft.wait(wait);
     }
-    draft.wait_or_stall(wait, !overdue);
     overdue
 }
 
-/// Waits up to the ready timeout for a problem that the agent reports. `already_failed` avoids a second
-/// failure for the same node.
-fn await_agent(draft: &mut Draft<'_>, live: &ReachableNode<'_>, already_failed: bool) {
+/// Waits up to the ready timeout for the agent to recover from a problem that it reports. `already_failed`
+/// avoids a second failure for the same node.
+fn await_agent_problem(draft: &mut Draft<'_>, live: &ReachableNode<'_>, already_failed: bool) {
     let Some(problem) = &live.heartbeat.status.problem else { return };
-    let since = live
-        .node_state
-        .observed
-        .and_then(|observation| observation.problem_since)
-        .unwrap_or(live.heartbeat.at);
-    let wait = Wait {
-        subject: Subject::Agent { node: live.name.clone() },
-        waits_for: WaitReason::AgentProblem,
-        last_seen: problem.clone(),
-        since,
-        node: Some(live.name.clone()),
-    };
+    let since =
+        live.node_state.observed.and_then(|observed| observed.problem_since).unwrap_or(live.heartbeat.at);
+    let subject = Subject::Agent { node: live.name.clone() };
+    let wait = Wait::new(subject, WaitReason::AgentProblem, problem.clone(), since);
     let overdue = draft.overdue(since, draft.desired.limits.ready_seconds);
     if overdue && !already_failed {
         let reason = FailureReason::AgentProblem { node: live.name.clone(), message: problem.clone() };

@@ -6,16 +6,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::availability::DecommissionStep;
-use castrum_model::names::{ComponentName, NodeName, ResourcePath, Role, Timestamp};
+use castrum_model::names::{NodeName, ResourcePath, Role, Timestamp};
 use castrum_model::resource::PowerState;
 use castrum_model::status::Phase;
 
-use crate::cluster::nodes::{NodeState, NodeStates, infer_role, occupant};
+use crate::cluster::members;
+use crate::cluster::nodes::{NodeState, NodeStates, component_status, infer_role, occupant};
 use crate::desired::{Desired, DesiredNode};
 use crate::draft::{Draft, Wait};
 use crate::infra::removal::{remove, was_master};
 use crate::observed::{DecommissionStage, Observed};
-use crate::plan::{Action, NodeList, StepId, StepReason, Subject, WaitReason};
+use crate::plan::{Action, Condition, NodeList, StepId, StepReason, Subject, WaitReason};
 use crate::safety::progress::ProgressAnalysis;
 
 /// A node that is being decommissioned.
@@ -23,7 +24,6 @@ struct DepartingNode<'a> {
     path: &'a ResourcePath,
     node: NodeName,
     created_at: Timestamp,
-    /// Whether the node is already cordoned.
     cordoned: bool,
     /// The role in which the node is serving, or `None` if it is down.
     serves: Option<Role>,
@@ -44,23 +44,24 @@ pub(super) fn plan<'a>(
     let new_nodes = NewNodes::new(draft, node_states, progress);
     let departures = departing_nodes(draft, machines);
     let mut awaited = required_new_nodes(&new_nodes, &departures);
-    let mut free = Vec::new();
+    let mut unblocked = Vec::new();
     for departing in &departures {
         let mut pending = departing.serves.and_then(|role| awaited.get_mut(&role));
         if let Some(pending) = pending.as_deref().filter(|pending| !pending.is_empty() && !departing.cordoned)
         {
             let subject = StepId::Remove { path: departing.path.clone() }.into();
-            if !new_nodes.wait(draft, subject, &departing.node, pending) {
-                draft.stall_waits_for_resource(departing.path);
+            if !new_nodes.wait(draft, subject, pending) {
+                let deletion = Condition::Resource { path: departing.path.clone() };
+                draft.stall_waits(|condition| *condition == deletion);
             }
             continue;
         }
         if let Some(pending) = &mut pending {
             pending.extend(departing.next_occupant);
         }
-        free.push(departing);
+        unblocked.push(departing);
     }
-    decommission_all(draft, &free);
+    decommission_all(draft, &unblocked);
 }
 
 fn departing_nodes<'a>(draft: &mut Draft<'a>, machines: &[&'a ResourcePath]) -> Vec<DepartingNode<'a>> {
@@ -72,10 +73,9 @@ fn departing_nodes<'a>(draft: &mut Draft<'a>, machines: &[&'a ResourcePath]) -> 
         desired.nodes.iter().filter_map(next_occupant).collect();
     let departing = |&path: &&'a ResourcePath| {
         let node: NodeName = path.name.parse().ok()?;
-        let machine = observed.resources.get(path).and_then(|observation| observation.machine.as_ref());
-        let heartbeat = observed.nodes.get(&node).and_then(|observation| observation.heartbeat.as_ref());
-        let heartbeat =
-            heartbeat.filter(|heartbeat| !draft.overdue(heartbeat.at, desired.limits.heartbeat_seconds));
+        let machine = observed.machine(path);
+        let timeout = desired.limits.heartbeat_seconds;
+        let heartbeat = observed.heartbeat(&node).filter(|heartbeat| !draft.overdue(heartbeat.at, timeout));
         let is_on = machine.is_some_and(|machine| machine.power == PowerState::On);
         Some(DepartingNode {
             path,
@@ -95,30 +95,30 @@ fn required_new_nodes<'a>(
     new_nodes: &NewNodes<'_, 'a>,
     departures: &[DepartingNode<'a>],
 ) -> BTreeMap<Role, BTreeSet<&'a NodeName>> {
-    let mut last: BTreeMap<Role, Timestamp> = BTreeMap::new();
+    let mut newest: BTreeMap<Role, Timestamp> = BTreeMap::new();
     for (role, departing) in departures.iter().filter_map(|departing| Some((departing.serves?, departing))) {
-        let last = last.entry(role).or_default();
-        *last = departing.created_at.max(*last);
+        let newest = newest.entry(role).or_default();
+        *newest = departing.created_at.max(*newest);
     }
-    let later: BTreeSet<&NodeName> = departures
-        .iter()
-        .filter(|departing| !departing.cordoned)
-        .filter_map(|departing| departing.next_occupant)
-        .collect();
-    let first = |(role, since)| (role, new_nodes.in_role(role, since).difference(&later).copied().collect());
-    last.into_iter().map(first).collect()
+    let uncordoned = departures.iter().filter(|departing| !departing.cordoned);
+    let successors: BTreeSet<_> = uncordoned.filter_map(|departing| departing.next_occupant).collect();
+    let required =
+        |(role, since)| (role, new_nodes.in_role(role, since).difference(&successors).copied().collect());
+    newest.into_iter().map(required).collect()
 }
 
 fn decommission_all(draft: &mut Draft<'_>, departures: &[&DepartingNode<'_>]) {
     let mut agents = departures.iter().filter(|departing| !was_master(draft, departing.path));
-    let cordoned = agents.all(|departing| departing.cordoned);
-    let mut turns = draft.desired.limits.max_unavailable;
+    let all_cordoned = agents.all(|departing| departing.cordoned);
+    let mut drain_slots = draft.desired.limits.max_unavailable;
     for departing in departures {
-        if departing.cordoned && (!cordoned || turns == 0) {
-            await_turn(draft, departing);
+        if departing.cordoned && (!all_cordoned || drain_slots == 0) {
+            let subject = StepId::Remove { path: departing.path.clone() }.into();
+            let last_seen = "other departing nodes have not finished yet".to_owned();
+            draft.wait(Wait::new(subject, WaitReason::DrainTurn, last_seen, draft.observed.taken_at));
             continue;
         }
-        turns -= u32::from(departing.cordoned);
+        drain_slots -= u32::from(departing.cordoned);
         if has_left(draft, departing.node.as_str()) {
             remove(draft, departing.path, StepReason::Undeclared);
         } else {
@@ -130,19 +130,19 @@ fn decommission_all(draft: &mut Draft<'_>, departures: &[&DepartingNode<'_>]) {
 /// Whether the node has been removed from the platform, or the platform does not track nodes.
 pub(super) fn has_left(draft: &Draft<'_>, node: &str) -> bool {
     let desired = draft.desired;
-    let members = desired.renderer.names().any(|component| desired.renderer.has_availability(component));
-    let known = members && !desired.state.bootstrap_nodes().is_empty();
-    !known || draft.observed.decommissioning.get(node) == Some(&DecommissionStage::Removed)
+    let can_drain = desired.renderer.names().any(|component| desired.renderer.has_availability(component));
+    let is_tracked = can_drain && !desired.state.bootstrap_nodes().is_empty();
+    !is_tracked || draft.observed.decommissioning.get(node) == Some(&DecommissionStage::Removed)
 }
 
-/// Plans the next decommissioning step of a node whose turn has come.
-pub(super) fn decommission(draft: &mut Draft<'_>, node: NodeName, why: StepReason) {
+/// Plans the next decommissioning step of a node: cordon, drain, or forced removal after a drain timeout.
+pub(super) fn decommission(draft: &mut Draft<'_>, node: NodeName, reason: StepReason) {
     let (stage, reason) = match draft.observed.decommissioning.get(&node) {
-        None => (DecommissionStep::Cordon, why),
+        None => (DecommissionStep::Cordon, reason),
         Some(DecommissionStage::DrainTimedOut(workload)) => {
             (DecommissionStep::Force, StepReason::DrainTimeout { workload: *workload })
         }
-        Some(_) => (DecommissionStep::Drain, why),
+        Some(_) => (DecommissionStep::Drain, reason),
     };
     draft.step(Action::Decommission { node, stage }, reason);
 }
@@ -151,39 +151,22 @@ pub(super) fn decommission(draft: &mut Draft<'_>, node: NodeName, why: StepReaso
 /// them. Ignores a decommissioning of an earlier machine with the same name.
 pub(super) fn cancel_decommissions(draft: &mut Draft<'_>, node_states: &NodeStates<'_>) {
     let (desired, observed) = (draft.desired, draft.observed);
-    for (node, since) in
-        desired.state.decommissioned_nodes().filter(|(node, _)| !desired.state.cordons().contains_key(*node))
-    {
-        let Some((node_state, heartbeat)) = node_states.get(node).and_then(|s| Some((s, s.heartbeat?)))
-        else {
-            continue;
-        };
+    for (node, since) in desired.state.decommissioned_nodes() {
+        let Some(node_state) = node_states.get(node) else { continue };
+        let DesiredNode { machine, role, .. } = node_state.node;
         // A node that has not joined yet needs no uncordon.
-        let joined = |name: &ComponentName| {
-            let component = heartbeat.status.components.get(name);
-            component.is_some_and(|it| matches!(it.phase, Phase::Healthy | Phase::Failing))
-        };
-        let observation = observed
-            .resources
-            .get(&node_state.node.machine)
-            .and_then(|observation| observation.machine.as_ref());
-        let same = observation.is_some_and(|machine| machine.created_at <= since);
-        let moves = desired.is_replaced(&node_state.node.machine) || node_state.node.role == Role::Master;
-        if same && !moves && desired.drainable_components(node_state.node.role).any(joined) {
+        let drainable = desired.drainable_components(*role);
+        let mut statuses = drainable.filter_map(|name| component_status(node_state.heartbeat, name));
+        let has_joined = statuses.any(|status| matches!(status.phase, Phase::Healthy | Phase::Failing));
+        let is_same_machine = observed.machine(machine).is_some_and(|machine| machine.created_at <= since);
+        let stays_cordoned = desired.state.cordons().contains_key(node)
+            || desired.is_replaced(machine)
+            || *role == Role::Master;
+        if is_same_machine && has_joined && !stays_cordoned {
             let action = Action::Decommission { node: node.clone(), stage: DecommissionStep::Cancel };
             draft.step(action, StepReason::Redeclared);
         }
     }
-}
-
-fn await_turn(draft: &mut Draft<'_>, departing: &DepartingNode<'_>) {
-    draft.wait(Wait {
-        subject: StepId::Remove { path: departing.path.clone() }.into(),
-        waits_for: WaitReason::DrainTurn,
-        last_seen: "other departing nodes have not finished yet".to_owned(),
-        since: draft.observed.taken_at,
-        node: Some(departing.node.clone()),
-    });
 }
 
 /// Finds the new nodes that departing nodes must wait for.
@@ -202,27 +185,19 @@ impl<'n, 'a> NewNodes<'n, 'a> {
         node_states: &'n NodeStates<'a>,
         progress: &'n ProgressAnalysis<'a>,
     ) -> Self {
-        Self {
-            desired: draft.desired,
-            observed: draft.observed,
-            node_states,
-            progress,
-            progressing: draft.progressing_nodes(),
-        }
+        let Draft { desired, observed, .. } = *draft;
+        Self { desired, observed, node_states, progress, progressing: draft.progressing_nodes() }
     }
 
     /// The nodes of `role` that are not serving yet, and whose machine is missing or was created after
     /// `since`. An older node never counts as new, even if it is unhealthy.
     pub(crate) fn in_role(&self, role: Role, since: Timestamp) -> BTreeSet<&'a NodeName> {
         let is_new = |node_state: &NodeState<'_>| {
-            let machine = self.observed.resources.get(&node_state.node.machine);
-            let created_at = machine
-                .and_then(|observation| observation.machine.as_ref())
-                .map(|machine| machine.created_at);
-            created_at.is_none_or(|created_at| created_at > since && !self.has_served(node_state))
+            let machine = self.observed.machine(&node_state.node.machine);
+            machine.is_none_or(|machine| machine.created_at > since && !self.has_served(node_state))
         };
-        let of_role = self.node_states.iter().filter(|(_, node_state)| node_state.node.next_role == role);
-        let awaited = of_role.filter(|(_, s)| s.node.role != role || is_new(s));
+        let in_role = self.node_states.iter().filter(|(_, node_state)| node_state.node.next_role == role);
+        let awaited = in_role.filter(|(_, state)| state.node.role != role || is_new(state));
         awaited.map(|(name, _)| *name).collect()
     }
 
@@ -231,19 +206,14 @@ impl<'n, 'a> NewNodes<'n, 'a> {
     pub(crate) fn required_before(&self, node: &NodeName) -> Option<BTreeSet<&'a NodeName>> {
         let declared = self.node_states[node].node;
         let role = Some(declared.role).filter(|role| *role != declared.next_role)?;
-        let created_at = self.observed.resources.get(&declared.machine)?.machine.as_ref()?.created_at;
-        let mut awaited = self.in_role(role, created_at);
+        let mut awaited = self.in_role(role, self.observed.machine(&declared.machine)?.created_at);
         awaited.retain(|name| self.node_states[name].node.role == role);
         Some(awaited).filter(|awaited| !awaited.is_empty())
     }
 
     /// Whether all of the node's components were healthy in its last heartbeat.
     fn has_served(&self, node_state: &NodeState<'_>) -> bool {
-        let heartbeat = node_state.observed.and_then(|observation| observation.heartbeat.as_ref());
-        let healthy = |name| {
-            let status = heartbeat.and_then(|heartbeat| heartbeat.status.components.get(name));
-            status.is_some_and(|status| status.phase == Phase::Healthy)
-        };
+        let healthy = |name| members::is_healthy(node_state.last_heartbeat(), name);
         self.desired.role_components[&node_state.node.role].iter().all(healthy)
     }
 
@@ -251,29 +221,23 @@ impl<'n, 'a> NewNodes<'n, 'a> {
     fn can_become_ready(&self, name: &NodeName) -> bool {
         let node_state = &self.node_states[name];
         let mut components = self.desired.role_components[&node_state.node.role].iter();
-        let lost =
+        let is_stuck =
             self.progress.is_stuck(name) || components.any(|c| self.progress.is_component_stalled(c, name));
         let exists = node_state.address.is_some() && node_state.node.role == node_state.node.next_role;
-        !lost && (exists || self.progressing.contains(name))
+        !is_stuck && (exists || self.progressing.contains(name))
     }
 
-    /// Makes `node` wait until the `awaited` nodes are ready. Returns whether that can happen in this run.
+    /// Makes `subject` wait until the `awaited` nodes are ready. Returns whether that can happen in this run.
     pub(crate) fn wait(
         &self,
         draft: &mut Draft<'_>,
         subject: Subject,
-        node: &NodeName,
         awaited: &BTreeSet<&NodeName>,
     ) -> bool {
         let can_progress = awaited.iter().any(|name| self.can_become_ready(name));
-        let wait = Wait {
-            subject,
-            waits_for: WaitReason::NewNodes { nodes: NodeList::new(awaited.iter().copied()) },
-            last_seen: "this node is serving, and the new ones are not yet".to_owned(),
-            since: draft.observed.taken_at,
-            node: Some(node.clone()),
-        };
-        draft.wait_or_stall(wait, can_progress);
+        let waits_for = WaitReason::NewNodes { nodes: NodeList::new(awaited.iter().copied()) };
+        let last_seen = "this node is serving, and the new ones are not yet".to_owned();
+        draft.wait_or_stall(Wait::new(subject, waits_for, last_seen, draft.observed.taken_at), can_progress);
         can_progress
     }
 }

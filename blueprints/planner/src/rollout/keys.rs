@@ -1,11 +1,13 @@
 //! Renews certificates, and advances a key rotation once every node has reached its current stage.
 //!
-//! Signing changes nothing on a node. New certificates and trust roots arrive with the next manifest, which follows the schedule.
+//! Issuing a certificate changes nothing on the node. New certificates and trust roots arrive with the node's next manifest,
+//! which follows the rollout schedule.
 
 use castrum_model::keys::RotationStage;
 use castrum_model::names::{ComponentName, NodeName};
-use castrum_model::status::{CertificateUse, Phase};
+use castrum_model::status::CertificateUse;
 
+use crate::cluster::members;
 use crate::cluster::nodes::{
     NodeState, NodeStates, NodeUpdate, NodeUpdates, ReachableNode, describe_health, has_desired_credentials,
     is_ready, needs_expired_certificate_replaced,
@@ -23,10 +25,7 @@ pub(super) fn interrupts_nothing(
     live: &ReachableNode<'_>,
     differing: &[&ComponentName],
 ) -> bool {
-    let status = &live.heartbeat.status;
-    let serves = |name: &ComponentName| {
-        status.components.get(name).is_some_and(|component| component.phase == Phase::Healthy)
-    };
+    let serves = |name: &ComponentName| members::is_healthy(Some(live.heartbeat), name);
     needs_expired_certificate_replaced(desired, live.name, Some(live.heartbeat))
         && differing.iter().any(|name| !serves(name))
         && !differing.iter().any(|name| desired.renderer.is_quorum(name) && serves(name))
@@ -36,12 +35,13 @@ pub(super) fn interrupts_nothing(
 /// cannot connect.
 pub(crate) fn renew(draft: &mut Draft<'_>, node_states: &NodeStates<'_>) {
     let (keys, now) = (&draft.desired.keys, draft.now);
-    // Components keep their certificates from the lost keyring, which expire earlier.
+    // After `castrum recover`, components still use certificates from the lost keyring. These are due once two
+    // thirds of their lifetime have passed, and only a key rotation can replace them.
     let is_due = |node_state: &NodeState<'_>| {
-        let shown = node_state
-            .heartbeat
-            .and_then(|heartbeat| heartbeat.status.certificates.get(&CertificateUse::Components));
-        shown.is_some_and(|validity| validity.from.plus(validity.until.since(validity.from) / 3 * 2) <= now)
+        let certificates = node_state.heartbeat.map(|heartbeat| &heartbeat.status.certificates);
+        let validity = certificates.and_then(|certificates| certificates.get(&CertificateUse::Components));
+        validity
+            .is_some_and(|validity| validity.from.plus(validity.until.since(validity.from) / 3 * 2) <= now)
     };
     if keys.needs_rotation() && node_states.values().any(is_due) {
         let reason = FailureReason::LostKeyringCertificates;
@@ -67,25 +67,21 @@ pub(super) fn advance_rotation(
         return;
     }
 
-    // Each lagging node already has its own wait. These waits must not keep an otherwise stalled run alive.
+    // Stall the waits below unless other work can progress: each lagging node already has its own wait.
     let (can_progress, mut behind) = (draft.can_progress(), false);
     for (name, node_state) in node_states {
         let Some(last_seen) = lag_reason(desired, name, node_state, updates.get(name)) else { continue };
         behind = true;
-        let unreachable = node_state.heartbeat.is_none();
+        let reachable = node_state.heartbeat.is_some();
         let wait = Wait {
             subject: StepId::AdvanceKeyRotation { from }.into(),
-            waits_for: WaitReason::KeyRotation {
-                node: (*name).clone(),
-                stage: from,
-                reachable: !unreachable,
-            },
+            waits_for: WaitReason::KeyRotation { node: (*name).clone(), stage: from, reachable },
             last_seen,
             since: draft.observed.taken_at,
             node: Some((*name).clone()),
         };
         let failed = updates.get(name).is_some_and(|update| update.failed.is_some());
-        draft.wait_or_stall(wait, can_progress && !failed && (unreachable || !progress.is_stuck(name)));
+        draft.wait_or_stall(wait, can_progress && !failed && (!reachable || !progress.is_stuck(name)));
     }
     if behind {
         return;
@@ -105,23 +101,14 @@ pub(super) fn await_new_keys(draft: &mut Draft<'_>, live: &ReachableNode<'_>) {
         return;
     }
     let since = live.published_at().unwrap_or(draft.now);
-    let wait = Wait {
-        subject: Subject::Keys { node: live.name.clone() },
-        waits_for: WaitReason::AgentRestart,
-        last_seen: live
-            .heartbeat
-            .status
-            .problem
-            .clone()
-            .unwrap_or_else(|| "the agent still uses the previous keys".to_owned()),
-        since,
-        node: Some(live.name.clone()),
-    };
+    let problem = live.heartbeat.status.problem.as_deref();
+    let last_seen = problem.unwrap_or("the agent still uses the previous keys").to_owned();
+    let subject = Subject::Keys { node: live.name.clone() };
+    let wait = Wait::new(subject, WaitReason::AgentRestart, last_seen.clone(), since);
     if !draft.overdue(since, draft.desired.limits.ready_seconds) {
         return draft.wait(wait);
     }
-    let reason = FailureReason::KeysTimeout { last_seen: wait.last_seen.clone() };
-    draft.fail(wait, reason, FailureArea::Platform);
+    draft.fail(wait, FailureReason::KeysTimeout { last_seen }, FailureArea::Platform);
 }
 
 /// Why the node has not reached the current rotation stage, or `None` if it has.
@@ -131,15 +118,17 @@ fn lag_reason(
     node_state: &NodeState<'_>,
     update: Option<&NodeUpdate<'_>>,
 ) -> Option<String> {
-    let known = desired.keys.nodes.get(name);
+    let certificate = desired.keys.nodes.get(name);
     // A node that has no machine and never joined gets the current keys when it is created.
-    if node_state.address.is_none() && node_state.observed.is_none() && known.is_none() {
+    if node_state.address.is_none() && node_state.observed.is_none() && certificate.is_none() {
         return None;
     }
     let Some(heartbeat) = node_state.heartbeat else {
         return Some("its agent is unreachable".to_owned());
     };
-    if desired.keys.stage == RotationStage::Reissue && known.is_some_and(|known| !known.from_current_ca) {
+    if desired.keys.stage == RotationStage::Reissue
+        && certificate.is_some_and(|certificate| !certificate.from_current_ca)
+    {
         return Some("it still has a certificate from the old CA".to_owned());
     }
     let caught_up = update.is_some_and(|update| update.published && !update.is_behind());

@@ -28,29 +28,20 @@ use crate::observed::Observed;
 type CacheKey = (Arc<Renderer>, Arc<BTreeMap<NodeName, DesiredNode>>);
 
 /// The node-specific fields of a manifest, apart from its components.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Default)]
 pub(crate) struct NodeFields {
-    /// The peers whose connectivity failures do not block this node's preflight.
+    /// The peers whose connectivity failures do not fail this node's preflight checks.
     pub(crate) excused: BTreeSet<NodeName>,
-    /// The incarnation of the target machine, once it has reported one.
+    /// Identifies the node's current machine among those that have had its name, once the node has reported it.
     pub(crate) incarnation: Option<String>,
     /// The member operations that the node must execute.
     pub(crate) member_operations: BTreeMap<ComponentName, MemberOperation>,
 }
 
-impl NodeFields {
-    fn matches(&self, manifest: &Manifest) -> bool {
-        let Self { excused, incarnation, member_operations } = self;
-        (&manifest.failed_peers, &manifest.incarnation, &manifest.member_operations)
-            == (excused, incarnation, member_operations)
-    }
-}
-
 /// The rendered components of each node, and the inputs that they were rendered from.
 #[derive(Debug, Default)]
 pub(crate) struct RenderCache {
-    /// Whether to cache at all. A single plan caches nothing, to save memory.
-    caching: bool,
+    is_disabled: bool,
     cache_key: Option<CacheKey>,
     masters: Vec<Peer>,
     addresses: Vec<IpAddr>,
@@ -75,29 +66,30 @@ pub(crate) struct RenderedNode {
     pub(crate) components: Vec<Rendered>,
     /// The manifest, without its generation.
     pub(crate) manifest: Manifest,
-    pub(crate) digest: Digest,
 }
 
 impl RenderCache {
-    /// A cache that keeps rendered manifests for later plans.
-    pub(crate) fn persistent() -> Self {
-        Self { caching: true, ..Self::default() }
+    /// A cache that keeps nothing, to save memory when only one round is planned.
+    pub(crate) fn disabled() -> Self {
+        Self { is_disabled: true, ..Self::default() }
     }
 
     /// Updates the inputs and drops the cached components that depend on a changed one.
     pub(crate) fn update_inputs(
         &mut self,
         desired: &Desired,
-        masters: &[Peer],
         nodes: &[NodeContext<'_>],
         restores: &RestoreProgress,
     ) {
+        let masters = nodes.iter().filter(|node| node.role == Role::Master);
+        let masters: Vec<_> =
+            masters.map(|node| Peer { name: node.name.clone(), address: node.address }).collect();
         let same = |(renderer, known): &CacheKey| {
             Arc::ptr_eq(renderer, &desired.renderer) && *known == desired.nodes
         };
         if !self.cache_key.as_ref().is_some_and(same) || self.masters != masters {
             let cache_key = Some((Arc::clone(&desired.renderer), Arc::clone(&desired.nodes)));
-            *self = Self { caching: self.caching, cache_key, masters: masters.to_vec(), ..Self::default() };
+            *self = Self { is_disabled: self.is_disabled, cache_key, masters, ..Self::default() };
         }
         let mut stale = BTreeSet::new();
         if !self.addresses.iter().copied().eq(nodes.iter().map(|node| node.address)) {
@@ -105,24 +97,28 @@ impl RenderCache {
             stale.extend(desired.renderer.names().filter(|name| desired.renderer.needs_nodes(name)).cloned());
         }
         if self.bootstrap_nodes != *desired.state.bootstrap_nodes() {
-            let other = |name: &&ComponentName| {
+            let changed = |name: &&ComponentName| {
                 self.bootstrap_nodes.get(*name) != desired.state.bootstrap_nodes().get(*name)
             };
-            stale.extend(desired.renderer.names().filter(other).cloned());
+            stale.extend(desired.renderer.names().filter(changed).cloned());
             self.bootstrap_nodes.clone_from(desired.state.bootstrap_nodes());
         }
         if self.member_lists != *desired.state.members() {
-            // The bootstrap config lists the members.
+            // Render these components again, because their bootstrap config lists the members.
             stale.extend(desired.renderer.components_with_member_list().into_iter().cloned());
             self.member_lists.clone_from(desired.state.members());
         }
         if self.restores != *restores {
-            let other = |name: &&ComponentName| self.restores.get(name) != restores.get(name);
-            stale.extend(desired.renderer.names().filter(other).cloned());
+            let changed = |name: &&ComponentName| self.restores.get(name) != restores.get(name);
+            stale.extend(desired.renderer.names().filter(changed).cloned());
             self.restores.clone_from(restores);
         }
-        if !stale.is_empty() {
-            self.nodes.values_mut().for_each(|cached| cached.drop_stale(&stale));
+        let is_stale = |rendered: &Rendered| stale.contains(&rendered.manifest.name);
+        for cached in self.nodes.values_mut().filter(|_| !stale.is_empty()) {
+            if let Some(content) = cached.content.take_if(|content| content.components.iter().any(is_stale)) {
+                cached.reusable.clone_from(&content.components);
+            }
+            cached.reusable.retain(|rendered| !is_stale(rendered));
         }
     }
 
@@ -136,43 +132,28 @@ impl RenderCache {
         node_fields: NodeFields,
     ) -> Result<Arc<RenderedNode>, RenderError> {
         let credentials = desired.keys.credentials(node.name);
-        if !self.caching {
-            let render = |name: &&ComponentName| {
-                rendered(session, name, node, join_mode(desired, &self.masters, node, name), &self.restores)
-            };
-            let rendered = enabled.iter().map(render).collect::<Result<_, _>>()?;
-            return Ok(Arc::new(RenderedNode::new(
-                desired,
-                &self.masters,
-                node,
-                rendered,
-                node_fields,
-                credentials,
-            )));
-        }
-        if !self.nodes.contains_key(node.name) {
-            self.nodes.insert(node.name.clone(), CachedNode::default());
-        }
         let (masters, restores) = (&self.masters, &self.restores);
-        let cached = self.nodes.get_mut(node.name).expect("the entry was just inserted");
-        let other = |content: &Arc<RenderedNode>| content.manifest.credentials != credentials;
-        if cached.address != Some(node.address) || cached.content.as_ref().is_some_and(other) {
+        let mut uncached = CachedNode::default();
+        let cached =
+            if self.is_disabled { &mut uncached } else { self.nodes.entry(node.name.clone()).or_default() };
+        let has_other_keys = |content: &Arc<RenderedNode>| content.manifest.credentials != credentials;
+        if cached.address != Some(node.address) || cached.content.as_ref().is_some_and(has_other_keys) {
             *cached = CachedNode { address: Some(node.address), ..CachedNode::default() };
         }
         if let Some(content) = &cached.content
             && content.manifest.availability == desired_availability(desired, node.name)
             && content.components.iter().map(|rendered| &rendered.manifest.name).eq(enabled.iter().copied())
-            && node_fields.matches(&content.manifest)
+            && content.manifest.failed_peers == node_fields.excused
+            && content.manifest.incarnation == node_fields.incarnation
+            && content.manifest.member_operations == node_fields.member_operations
         {
             return Ok(Arc::clone(content));
         }
-        let known = cached.content.take().map_or_else(Vec::new, |content| content.components.clone());
-        let known: Vec<Rendered> = known.into_iter().chain(cached.reusable.drain(..)).collect();
-        let render = |name: &&ComponentName| {
-            let known = known.iter().find(|rendered| rendered.manifest.name == **name);
-            let render_fresh =
-                || rendered(session, name, node, join_mode(desired, masters, node, name), restores);
-            known.cloned().map_or_else(render_fresh, Ok)
+        let mut reusable = cached.content.take().map_or_else(Vec::new, |content| content.components.clone());
+        reusable.append(&mut cached.reusable);
+        let render = |&name: &&ComponentName| match reusable.iter().find(|old| old.manifest.name == *name) {
+            Some(rendered) => Ok(rendered.clone()),
+            None => render_component(session, name, node, join_mode(desired, masters, node, name), restores),
         };
         let rendered = enabled.iter().map(render).collect::<Result<_, _>>()?;
         let content = Arc::new(RenderedNode::new(desired, masters, node, rendered, node_fields, credentials));
@@ -181,31 +162,18 @@ impl RenderCache {
     }
 }
 
-impl CachedNode {
-    fn drop_stale(&mut self, stale: &BTreeSet<ComponentName>) {
-        let is_stale = |rendered: &Rendered| stale.contains(&rendered.manifest.name);
-        if self.content.as_ref().is_some_and(|content| content.components.iter().any(is_stale)) {
-            let content = self.content.take();
-            self.reusable = content.into_iter().flat_map(|content| content.components.clone()).collect();
-        }
-        self.reusable.retain(|rendered| !is_stale(rendered));
-    }
-}
-
 impl RenderedNode {
     fn new(
         desired: &Desired,
         masters: &[Peer],
         node: &NodeContext<'_>,
-        components: Vec<Rendered>,
+        mut components: Vec<Rendered>,
         node_fields: NodeFields,
         credentials: Option<Arc<Credentials>>,
     ) -> Self {
-        let read = credentials.as_ref().map(|credentials| credentials.component_digest());
-        let components: Vec<Rendered> = match &read {
-            Some(read) => components.into_iter().map(|rendered| with_credentials(rendered, read)).collect(),
-            None => components,
-        };
+        if let Some(digest) = credentials.as_ref().map(|credentials| credentials.component_digest()) {
+            components = components.into_iter().map(|rendered| with_credentials(rendered, &digest)).collect();
+        }
         let manifest = Manifest {
             format_version: MANIFEST_FORMAT,
             cluster: desired.cluster.clone(),
@@ -227,22 +195,20 @@ impl RenderedNode {
             batch_rollback: BTreeMap::new(),
             components: components.iter().map(|rendered| Arc::clone(&rendered.manifest)).collect(),
         };
-        let manifest = manifest.with_digest();
-        let digest = manifest.content.clone();
-        Self { components, manifest, digest }
+        Self { components, manifest: manifest.with_digest() }
     }
 }
 
 /// Renders a component for a node, including its pending restore.
-fn rendered(
+fn render_component(
     session: &mut Session<'_>,
     name: &ComponentName,
     node: &NodeContext<'_>,
-    part: MembershipRole,
+    membership_role: MembershipRole,
     restores: &RestoreProgress,
 ) -> Result<Rendered, RenderError> {
-    let bootstraps = part == MembershipRole::Bootstrap;
-    let rendered = session.render(name, node, part)?;
+    let bootstraps = membership_role == MembershipRole::Bootstrap;
+    let rendered = session.render(name, node, membership_role)?;
     match restores.get(name) {
         // Only the bootstrap node restores a bootstrapped component. The other nodes join it.
         Some(restore) if bootstraps || rendered.manifest.membership.is_none() => {
@@ -254,20 +220,20 @@ fn rendered(
 
 /// Adds the credentials digest to a component that reads the node's certificates, so that it restarts when
 /// they change.
-fn with_credentials(rendered: Rendered, read: &Digest) -> Rendered {
+fn with_credentials(rendered: Rendered, credentials: &Digest) -> Rendered {
     let component = &rendered.manifest;
     let mut texts = component.config.values().chain(&component.unit);
-    if !texts.any(|text| text.contains(PKI_DIR)) || component.credentials.as_ref() == Some(read) {
+    if !texts.any(|text| text.contains(PKI_DIR)) || component.credentials.as_ref() == Some(credentials) {
         return rendered;
     }
     let manifest =
-        ComponentManifest { credentials: Some(read.clone()), ..(**component).clone() }.with_digest();
+        ComponentManifest { credentials: Some(credentials.clone()), ..(**component).clone() }.with_digest();
     let digest = manifest.digest.clone();
     Rendered { manifest: Arc::new(manifest), digest }
 }
 
-/// The node's bake policy. Its timeouts are shorter than the CLI's, so that the node has rolled back before
-/// the CLI stops waiting.
+/// The policy by which a node keeps or rolls back a change. Its timeouts are shorter than the CLI's, so that
+/// the node has rolled back before the CLI stops waiting.
 fn bake_policy(limits: &Limits) -> BakePolicy {
     BakePolicy {
         ready_timeout: (limits.ready_seconds - limits.ready_seconds / 10).max(1),
@@ -278,7 +244,6 @@ fn bake_policy(limits: &Limits) -> BakePolicy {
     }
 }
 
-/// Whether the node should be active, cordoned or drained.
 fn desired_availability(desired: &Desired, node: &NodeName) -> Availability {
     let pinned = desired.state.cordons().get(node);
     pinned.map_or(Availability::Active, |pinned| pinned.desired)
@@ -294,10 +259,11 @@ fn join_mode(
     match desired.state.bootstrap_nodes().get(name) {
         Some(bootstrap_node) if bootstrap_node != node.name => {
             let peer = masters.iter().find(|peer| peer.name == *bootstrap_node).cloned();
-            let member_address =
-                || members::find_member(desired, bootstrap_node).map(|member| member.address);
-            let left = || Some(Peer { name: bootstrap_node.clone(), address: member_address()? });
-            peer.or_else(left).map_or(MembershipRole::None, MembershipRole::Join)
+            let former_master = || {
+                let address = members::find_member(desired, bootstrap_node)?.address;
+                Some(Peer { name: bootstrap_node.clone(), address })
+            };
+            peer.or_else(former_master).map_or(MembershipRole::None, MembershipRole::Join)
         }
         Some(_) => MembershipRole::Bootstrap,
         None => MembershipRole::None,
@@ -316,37 +282,36 @@ pub(super) fn context<'a>(
     Some(NodeContext { name, role, address, group: node.group.as_str(), labels: &node.labels })
 }
 
-pub(super) fn masters(desired: &Desired, node_states: &NodeStates<'_>) -> Vec<Peer> {
-    let masters = node_states.iter().filter(|(_, s)| s.node.role == Role::Master);
-    let counted = masters.filter(|(name, s)| members::is_listed_to_peers(desired, name, s.node));
-    let contexts = counted.filter_map(|(name, s)| context(desired, name, s));
-    contexts.map(|node| Peer { name: node.name.clone(), address: node.address }).collect()
+/// The template contexts of the nodes that appear in the configuration of other nodes.
+pub(super) fn listed_nodes<'a>(desired: &Desired, node_states: &NodeStates<'a>) -> Vec<NodeContext<'a>> {
+    let listed =
+        node_states.iter().filter(|(name, state)| members::is_listed_to_peers(desired, name, state.node));
+    listed.filter_map(|(name, state)| context(desired, name, state)).collect()
 }
 
-/// Renders the desired manifests of the nodes selected by `which`, limited to the components that they last
+/// Renders the desired manifests of the nodes selected by `is_selected`, limited to the components that they last
 /// reported. Skips nodes that never reported or have no address.
 pub(crate) fn desired_manifests(
     desired: &Desired,
     observed: &Observed,
-    which: impl Fn(&NodeName) -> bool,
+    is_selected: impl Fn(&NodeName) -> bool,
 ) -> Result<BTreeMap<NodeName, Manifest>, RenderError> {
     let desired = &*desired.adjusted_to(observed);
     let node_states = enrollment::plan(&mut Draft::new(desired, observed, observed.taken_at));
-    let counted = node_states.iter().filter(|(name, s)| members::is_listed_to_peers(desired, name, s.node));
-    let contexts: Vec<NodeContext<'_>> = counted.filter_map(|(name, s)| context(desired, name, s)).collect();
-    let mut cache = RenderCache::default();
-    cache.update_inputs(desired, &masters(desired, &node_states), &contexts, &RestoreProgress::default());
+    let contexts = listed_nodes(desired, &node_states);
+    let mut cache = RenderCache::disabled();
+    cache.update_inputs(desired, &contexts, &RestoreProgress::default());
     let cluster = ClusterContext::new(&contexts).with_member_lists(desired.state.members());
     let mut session = desired.renderer.session(&cluster);
-    let mut all = BTreeMap::new();
-    for (name, node_state) in node_states.iter().filter(|(name, _)| which(name)) {
-        let last = node_state.observed.and_then(|observation| observation.heartbeat.as_ref());
-        let Some((node, last)) = context(desired, name, node_state).zip(last) else { continue };
+    let mut manifests = BTreeMap::new();
+    for (name, node_state) in node_states.iter().filter(|(name, _)| is_selected(name)) {
+        let Some(node) = context(desired, name, node_state) else { continue };
+        let Some(last) = node_state.last_heartbeat() else { continue };
         let components = desired.role_components[&node_state.node.role].iter();
-        let runs: Vec<&ComponentName> =
+        let reported: Vec<&ComponentName> =
             components.filter(|name| last.status.components.contains_key(*name)).collect();
-        let content = cache.content(desired, &mut session, &node, &runs, NodeFields::default())?;
-        all.insert((*name).clone(), content.manifest.clone());
+        let content = cache.content(desired, &mut session, &node, &reported, NodeFields::default())?;
+        manifests.insert((*name).clone(), content.manifest.clone());
     }
-    Ok(all)
+    Ok(manifests)
 }

@@ -12,10 +12,7 @@ mod publish;
 mod replacement;
 mod schedule;
 
-use std::collections::BTreeMap;
-
-use castrum_config::render::{ClusterContext, NodeContext, RenderError, Rendered};
-use castrum_model::manifest::MemberOperation;
+use castrum_config::render::{ClusterContext, RenderError, Rendered};
 use castrum_model::names::{ComponentName, Digest, NodeName, ResourcePath, Role};
 
 use crate::cluster::members;
@@ -30,7 +27,7 @@ use crate::safety::preflight;
 use crate::safety::progress::ProgressAnalysis;
 use crate::{membership, restore};
 use components::{await_health, enabled_components};
-use manifests::{NodeFields, RenderCache, RenderedNode, context, masters};
+use manifests::{NodeFields, RenderCache, RenderedNode, context, listed_nodes};
 use publish::{has_stale_disruptive_manifest, publish, revoke_manifest};
 use schedule::schedule_updates;
 
@@ -42,17 +39,16 @@ pub(crate) fn plan<'a>(
     cache: &mut RenderCache,
 ) -> Result<(), RenderError> {
     let desired = draft.desired;
-    let masters = masters(desired, node_states);
-    let expected = node_states.values().filter(|s| s.node.role == Role::Master).count();
-    if masters.len() < expected && !members::has_all_member_lists(desired)
+    let contexts = listed_nodes(desired, node_states);
+    let masters = contexts.iter().filter(|node| node.role == Role::Master).count();
+    let expected = nodes::masters(node_states).count();
+    if masters < expected && !members::has_all_member_lists(desired)
         || bootstrap::replace_bootstrap_nodes(draft, node_states)
     {
         return Ok(());
     }
-    let counted = node_states.iter().filter(|(name, s)| members::is_listed_to_peers(desired, name, s.node));
-    let contexts: Vec<NodeContext<'_>> = counted.filter_map(|(name, s)| context(desired, name, s)).collect();
     let readiness = ClusterReadiness::new(draft, node_states, uploads);
-    cache.update_inputs(desired, &masters, &contexts, &readiness.restores);
+    cache.update_inputs(desired, &contexts, &readiness.restores);
     let cluster = ClusterContext::new(&contexts).with_member_lists(desired.state.members());
     let mut session = desired.renderer.session(&cluster);
     let progress = ProgressAnalysis::new(draft, node_states, &readiness);
@@ -62,42 +58,38 @@ pub(crate) fn plan<'a>(
     let mut reachable_nodes = Vec::new();
     let mut updates = NodeUpdates::new();
     for (name, node_state) in
-        node_states.iter().filter(|(name, s)| !replacement::is_removed_master(desired, name, s))
+        node_states.iter().filter(|(name, state)| !replacement::is_removed_master(desired, name, state))
     {
         let Some(node) = context(desired, name, node_state).filter(|_| node_state.address.is_some()) else {
             continue;
         };
-        let Some(heartbeat) = node_state.heartbeat else {
-            if has_stale_disruptive_manifest(desired, node_state) {
-                let content = cache.content(desired, &mut session, &node, &[], NodeFields::default())?;
-                revoke_manifest(draft, node_state, &content.manifest);
-            } else if let Some(enabled) = nodes::last_enabled_components(draft, node_state) {
-                let fields = node_fields(
-                    draft,
-                    node_state,
-                    session.member_operations(desired.state.members(), &node)?,
-                );
-                let content = cache.content(desired, &mut session, &node, &enabled, fields)?;
-                updates.insert(name, node_update(desired, &readiness, name, node_state, &enabled, &content));
-            }
+        if has_stale_disruptive_manifest(desired, node_state) {
+            let content = cache.content(desired, &mut session, &node, &[], NodeFields::default())?;
+            revoke_manifest(draft, node_state, &content.manifest);
+            continue;
+        }
+        let live = node_state.heartbeat.map(|heartbeat| ReachableNode { name, node_state, heartbeat });
+        let enabled = live.as_ref().map(|live| enabled_components(draft, &readiness, &progress, live));
+        let Some(enabled) = enabled.or_else(|| nodes::last_enabled_components(draft, node_state)) else {
             continue;
         };
-        let live = ReachableNode { name, node_state, heartbeat };
-        let enabled = enabled_components(draft, &readiness, &progress, &live);
-        let fields =
-            node_fields(draft, node_state, session.member_operations(desired.state.members(), &node)?);
+        let fields = NodeFields {
+            excused: preflight::excused_peers(draft, node_state),
+            incarnation: node_state.last_heartbeat().map(|heartbeat| heartbeat.status.incarnation.clone()),
+            member_operations: session.member_operations(desired.state.members(), &node)?,
+        };
         let content = cache.content(desired, &mut session, &node, &enabled, fields)?;
         updates.insert(name, node_update(desired, &readiness, name, node_state, &enabled, &content));
-        reachable_nodes.push((live, enabled, content));
+        reachable_nodes.extend(live.map(|live| (live, enabled, content)));
     }
     restore::plan(draft, node_states, &progress, &readiness.restores, &updates);
     let members_change = membership::plan(draft, node_states, &progress, &readiness);
     replacement::plan(draft, node_states, &progress, &updates);
     decommission::plan(draft, node_states, &progress, to_decommission);
     decommission::cancel_decommissions(draft, node_states);
-    let schedule_decisions = schedule_updates(draft, node_states, &progress, &updates, members_change);
+    let schedule = schedule_updates(draft, node_states, &progress, &updates, members_change);
     for (live, enabled, content) in &reachable_nodes {
-        publish(draft, live, content, &updates[live.name], &schedule_decisions, &readiness);
+        publish(draft, live, content, &updates[live.name], &schedule, &readiness);
         await_health(draft, live, enabled, updates[live.name].failed.is_some());
         availability::await_availability(draft, live);
         if updates[live.name].published {
@@ -106,16 +98,6 @@ pub(crate) fn plan<'a>(
     }
     keys::advance_rotation(draft, node_states, &progress, &updates);
     Ok(())
-}
-
-fn node_fields(
-    draft: &Draft<'_>,
-    node_state: &NodeState<'_>,
-    member_operations: BTreeMap<ComponentName, MemberOperation>,
-) -> NodeFields {
-    let last = node_state.observed.and_then(|observation| observation.heartbeat.as_ref());
-    let incarnation = last.map(|heartbeat| heartbeat.status.incarnation.clone());
-    NodeFields { excused: preflight::excused_peers(draft, node_state), incarnation, member_operations }
 }
 
 fn node_update<'a>(
@@ -128,8 +110,8 @@ fn node_update<'a>(
 ) -> NodeUpdate<'a> {
     let status = node_state.heartbeat.map(|heartbeat| &heartbeat.status);
     let differs = |(_, rendered): &(&&ComponentName, &Rendered)| {
-        let known = status.and_then(|status| status.components.get(&rendered.manifest.name));
-        known.is_some_and(|known| known.applied != rendered.digest)
+        let reported = status.and_then(|status| status.components.get(&rendered.manifest.name));
+        reported.is_some_and(|reported| reported.applied != rendered.digest)
     };
     let differing = enabled.iter().zip(&content.components).filter(differs).map(|(name, _)| *name).collect();
     let rollback = nodes::active_rollback(desired, name, node_state);
@@ -138,12 +120,12 @@ fn node_update<'a>(
     };
     let failed = rollback.filter(|rolled_back| rolled_back.at_fault().any(is_desired));
     let is_retry = rollback.is_none() && nodes::is_retry_pending(desired, name, node_state);
-    let published = nodes::latest_content(node_state) == Some(&content.digest) && !is_retry;
+    let published = nodes::latest_content(node_state) == Some(&content.manifest.content) && !is_retry;
     let complete = enabled.len() == desired.role_components[&node_state.node.role].len();
     let agent = match node_state.heartbeat.filter(|heartbeat| nodes::runs_other_agent(desired, heartbeat)) {
         None => AgentChange::None,
         Some(_) if readiness.blobs.contains(&desired.agent.digest) => AgentChange::Due,
         Some(_) => AgentChange::NotUploaded,
     };
-    NodeUpdate { content: content.digest.clone(), differing, agent, published, complete, failed }
+    NodeUpdate { content: content.manifest.content.clone(), differing, agent, published, complete, failed }
 }

@@ -1,7 +1,7 @@
 //! Publishes a node's next manifest, or records what the change waits for.
 //!
-//! A master that becomes unreachable during its turn would apply its change whenever it returns, even if other masters are down
-//! by then. So its pending manifest is revoked, and it gets the change again in a later turn.
+//! A master that becomes unreachable during its update would apply its change whenever it returns, even if other masters are down
+//! by then. So its pending manifest is revoked, and it gets the change again when the schedule allows.
 
 use std::sync::Arc;
 
@@ -9,6 +9,7 @@ use castrum_model::manifest::{ComponentManifest, Manifest, MemberOperation};
 use castrum_model::names::{ComponentName, Role};
 use castrum_model::status::{NodeStatus, RolledBack};
 
+use super::components::describe_generation;
 use super::manifests::RenderedNode;
 use super::schedule::masters::with_irreversible_components;
 use super::schedule::{Schedule, ScheduleHold};
@@ -27,39 +28,40 @@ pub(super) fn publish(
     live: &ReachableNode<'_>,
     content: &RenderedNode,
     update: &NodeUpdate<'_>,
-    turns: &Schedule<'_>,
+    schedule: &Schedule<'_>,
     readiness: &ClusterReadiness<'_>,
 ) {
-    let refused = turns.refused.get(live.name);
-    let nothing_yet = nodes::latest_content(live.node_state).is_none() && content.components.is_empty();
+    let hold = schedule.holds.get(live.name);
+    let has_nothing_to_start =
+        nodes::latest_content(live.node_state).is_none() && content.components.is_empty();
     if let Some(rollback) = update.failed {
         return report_rollback(draft, live, rollback);
     }
-    if let Some(batch_rollback) = turns.batch_rollbacks.get(live.name) {
-        if let Some(refusal) = refused {
-            return await_turn(draft, live, refusal, update);
+    if let Some(batch_rollback) = schedule.batch_rollbacks.get(live.name) {
+        if let Some(hold) = hold {
+            return await_turn(draft, live, hold, update);
         }
         let manifest = Manifest { batch_rollback: batch_rollback.to.clone(), ..content.manifest.clone() };
         let reason = StepReason::BatchRollback { cause: batch_rollback.cause.clone() };
-        return add_publish_step(draft, live, manifest.with_digest(), reason);
+        return add_publish_step(draft, live.node_state, manifest.with_digest(), reason);
     }
     let reported = &live.heartbeat.status.components;
     let restore_due =
         content.components.iter().any(|r| restore::is_due(&r.manifest, reported.get(&r.manifest.name)));
-    let closed = |name: &&ComponentName| match draft.desired.state.bootstrap_nodes().get(*name) {
+    let awaits_restore = |name: &&ComponentName| match draft.desired.state.bootstrap_nodes().get(*name) {
         // Without a bootstrap node, the manifest keeps the node in its current membership, so another restore
         // can go first.
         None if restore_due => false,
         bootstrap_node => readiness.restores.is_closed_to(name, bootstrap_node == Some(live.name)),
     };
-    // The restore pass records the wait for the bootstrap node.
-    if update.published || nothing_yet || update.differing.iter().any(closed) {
+    // Return without a wait: if a restore is awaited, the restore pass records the wait.
+    if update.published || has_nothing_to_start || update.differing.iter().any(awaits_restore) {
         return;
     }
     if update.agent == AgentChange::NotUploaded {
         return await_upload(draft, live, WaitReason::AgentBinary, readiness);
     }
-    // Do not publish a bundle that cannot be downloaded: the node would use up a turn and stay unhealthy.
+    // Do not publish a bundle that cannot be downloaded: the node would stay unhealthy and block the rollout.
     let bundle = |name: &ComponentName| draft.desired.renderer.bundle(name);
     let is_missing =
         |name: &&&ComponentName| bundle(name).is_some_and(|b| !readiness.blobs.contains(&b.digest));
@@ -68,21 +70,22 @@ pub(super) fn publish(
     }
     let restores = restore_due || restore::rejoins(draft.desired, &update.differing);
     let expired = keys::interrupts_nothing(draft.desired, live, &update.differing);
-    if let Some(refusal) = refused.filter(|_| !restores && !expired) {
+    if let Some(hold) = hold.filter(|_| !restores && !expired) {
         return match non_disruptive_update(live, &content.manifest) {
-            Some((manifest, reason)) => add_publish_step(draft, live, manifest, reason),
-            None => await_turn(draft, live, refusal, update),
+            Some((manifest, reason)) => add_publish_step(draft, live.node_state, manifest, reason),
+            None => await_turn(draft, live, hold, update),
         };
     }
     let mut manifest =
         with_irreversible_components(draft.observed, draft.desired, live.name, &content.manifest);
     if let Some(policy) = manifest.bake.as_mut().filter(|_| live.node_state.node.role != Role::Master) {
         // A manifest that changes no component keeps the node in its current batch.
-        let own = live.heartbeat.status.rollback_target.as_ref().map(|way| &way.batch);
-        policy.batch = if update.differing.is_empty() { own } else { turns.batch.as_ref() }.cloned();
+        let current_batch = live.heartbeat.status.rollback_target.as_ref().map(|target| &target.batch);
+        policy.batch =
+            if update.differing.is_empty() { current_batch } else { schedule.batch.as_ref() }.cloned();
     }
     let reason = if restores { StepReason::Restore } else { reason(draft, live, &manifest, update) };
-    add_publish_step(draft, live, manifest, reason);
+    add_publish_step(draft, live.node_state, manifest, reason);
 }
 
 /// Why a manifest is published to the node.
@@ -93,18 +96,18 @@ fn reason(
     update: &NodeUpdate<'_>,
 ) -> StepReason {
     let status = &live.heartbeat.status;
-    let available = availability::availability_change(status, manifest);
-    let other_keys = !nodes::has_desired_credentials(draft.desired, live.name, status);
+    let availability = availability::availability_change(status, manifest);
+    let keys_change = !nodes::has_desired_credentials(draft.desired, live.name, status);
     let starts_components =
         manifest.components.iter().any(|component| !status.components.contains_key(&component.name));
-    match (update.agent != AgentChange::None, update.differing.is_empty(), available) {
+    match (update.agent != AgentChange::None, update.differing.is_empty(), availability) {
         (false, true, None) if let Some(operation) = manifest.member_operations.values().next() => {
             operation_reason(operation)
         }
         (true, true, _) => StepReason::AgentChanged,
         (true, false, _) => StepReason::AgentAndComponentsChanged,
-        (false, false, _) if other_keys => StepReason::KeysChangedWithRestart,
-        (false, true, _) if other_keys => StepReason::KeysChanged,
+        (false, false, _) if keys_change => StepReason::KeysChangedWithRestart,
+        (false, true, _) if keys_change => StepReason::KeysChanged,
         (false, false, _) => StepReason::ComponentsChanged,
         (false, true, Some(want)) => StepReason::Availability { want },
         (false, true, None) if starts_components => StepReason::ComponentsStarted,
@@ -112,8 +115,13 @@ fn reason(
     }
 }
 
-fn add_publish_step(draft: &mut Draft<'_>, live: &ReachableNode<'_>, manifest: Manifest, reason: StepReason) {
-    let generation = nodes::next_generation(live.node_state);
+fn add_publish_step(
+    draft: &mut Draft<'_>,
+    node_state: &NodeState<'_>,
+    manifest: Manifest,
+    reason: StepReason,
+) {
+    let generation = nodes::next_generation(node_state);
     let content = manifest.content.clone();
     let manifest = Arc::new(Manifest { generation, ..manifest });
     draft.step(Action::Publish { manifest, content }, reason);
@@ -125,84 +133,53 @@ fn await_upload(
     waits_for: WaitReason,
     readiness: &ClusterReadiness<'_>,
 ) {
-    let wait = Wait {
-        subject: Subject::Change { node: live.name.clone() },
-        waits_for,
-        last_seen: format!("{} is at generation {}", live.name, live.heartbeat.status.generation),
-        since: draft.observed.taken_at,
-        node: Some(live.name.clone()),
-    };
+    let subject = Subject::Change { node: live.name.clone() };
+    let wait = Wait::new(subject, waits_for, describe_generation(live), draft.observed.taken_at);
     draft.wait_or_stall(wait, !readiness.uploads_stalled);
 }
 
 /// Records the failure of a node that rolled back its change. The same change is not retried automatically.
 fn report_rollback(draft: &mut Draft<'_>, live: &ReachableNode<'_>, rollback: &RolledBack) {
     let at_fault = rollback.at_fault().map(|(name, _)| name.clone()).collect();
-    let wait = Wait {
-        subject: Subject::Change { node: live.name.clone() },
-        waits_for: WaitReason::DifferentChange { components: at_fault, generation: rollback.generation },
-        last_seen: rollback.reason.to_string(),
-        since: live.heartbeat.to_local_time(rollback.at),
-        node: Some(live.name.clone()),
-    };
+    let waits_for = WaitReason::DifferentChange { components: at_fault, generation: rollback.generation };
+    let (message, since) = (rollback.reason.to_string(), live.heartbeat.to_local_time(rollback.at));
+    let wait = Wait::new(Subject::Change { node: live.name.clone() }, waits_for, message.clone(), since);
     let components = rollback.components.keys().cloned().collect();
-    draft.fail(
-        wait,
-        FailureReason::RolledBack { components, message: rollback.reason.to_string() },
-        FailureArea::Health,
-    );
+    draft.fail(wait, FailureReason::RolledBack { components, message }, FailureArea::Health);
 }
 
-fn await_turn(
-    draft: &mut Draft<'_>,
-    live: &ReachableNode<'_>,
-    refusal: &ScheduleHold,
-    update: &NodeUpdate<'_>,
-) {
-    if let Some(at) = refusal.wake {
+fn await_turn(draft: &mut Draft<'_>, live: &ReachableNode<'_>, hold: &ScheduleHold, update: &NodeUpdate<'_>) {
+    if let Some(at) = hold.wake {
         draft.wake(at);
     }
-    if !refusal.can_progress && refusal.waits_for.condition() == Condition::Turn {
+    if !hold.can_progress && hold.waits_for.condition() == Condition::Turn {
         let differing = update.differing.iter().map(|name| (*name).clone()).collect();
         draft.defer(DeferredChange { node: live.name.clone(), differing });
     }
-    let at = || format!("{} is at generation {}", live.name, live.heartbeat.status.generation);
-    let wait = Wait {
-        subject: Subject::Change { node: live.name.clone() },
-        waits_for: refusal.waits_for.clone(),
-        last_seen: refusal.last_seen.clone().unwrap_or_else(at),
-        since: refusal.failing_since.unwrap_or(draft.observed.taken_at),
-        node: Some(live.name.clone()),
-    };
-    if let (Some(since), false) = (refusal.failing_since, refusal.can_progress) {
-        if let WaitReason::FailedCanary { node, .. } = &refusal.waits_for {
-            // Many nodes wait for the same canary, so report it only once.
-            let reason = FailureReason::UnreachableAfterChange;
-            draft.add_failure_once(
-                Subject::Change { node: node.clone() },
-                reason,
-                since,
-                FailureArea::Health,
-            );
-        } else {
-            let reason = FailureReason::Blocked {
-                waits_for: wait.waits_for.clone(),
-                last_seen: wait.last_seen.clone(),
-            };
-            draft.add_failure(wait.subject.clone(), reason, since, FailureArea::Health);
-        }
+    let last_seen = hold.last_seen.clone().unwrap_or_else(|| describe_generation(live));
+    let since = hold.failing_since.unwrap_or(draft.observed.taken_at);
+    let subject = Subject::Change { node: live.name.clone() };
+    let wait = Wait::new(subject, hold.waits_for.clone(), last_seen.clone(), since);
+    if hold.can_progress || hold.failing_since.is_none() {
+        draft.wait_or_stall(wait, hold.can_progress);
+    } else if let WaitReason::FailedCanary { node, .. } = &hold.waits_for {
+        // Many nodes wait for the same canary, so report it only once.
+        let canary = Subject::Change { node: node.clone() };
+        draft.add_failure_once(canary, FailureReason::UnreachableAfterChange, since, FailureArea::Health);
+        draft.stall(wait);
+    } else {
+        let reason = FailureReason::Blocked { waits_for: hold.waits_for.clone(), last_seen };
+        draft.fail(wait, reason, FailureArea::Health);
     }
-    draft.wait_or_stall(wait, refusal.can_progress);
 }
 
-/// The reason for publishing a manifest that contains `operation`.
 fn operation_reason(operation: &MemberOperation) -> StepReason {
     StepReason::MemberOperation { change: operation.kind, node: operation.node.clone() }
 }
 
-/// A master's current manifest plus the additions that must not wait for its turn, because the turn may
-/// depend on them: member operations, and newly enabled components whose dependencies are unchanged. Also
-/// withdraws an unfinished operation that was reassigned.
+/// The manifest for a master that must wait for its turn: its current one, plus member operations and new
+/// components whose dependencies are unchanged. The masters ahead of it may need these to become healthy.
+/// Also withdraws an unfinished operation that was reassigned. `None` if there is nothing to publish.
 fn non_disruptive_update(live: &ReachableNode<'_>, target: &Manifest) -> Option<(Manifest, StepReason)> {
     let current = live.node_state.observed?.manifest.as_ref().filter(|current| !current.is_placeholder())?;
     let done = |(name, operation): (&ComponentName, &MemberOperation)| {
@@ -232,12 +209,10 @@ fn independent_new_components(current: &Manifest, target: &Manifest) -> Vec<Arc<
     }
     let find_current =
         |name: &ComponentName| current.components.iter().find(|component| component.name == *name);
-    let stays = |other: &&Arc<ComponentManifest>| {
-        find_current(&other.name).is_none_or(|find_current| find_current.digest == other.digest)
-    };
     let has_unchanged_dependencies = |component: &&Arc<ComponentManifest>| {
-        let below = target.with_dependencies(&component.name);
-        target.components.iter().filter(|other| below.contains(&other.name)).all(|other| stays(&other))
+        let names = target.with_dependencies(&component.name);
+        let mut dependencies = target.components.iter().filter(|other| names.contains(&other.name));
+        dependencies.all(|next| find_current(&next.name).is_none_or(|running| running.digest == next.digest))
     };
     let new = target.components.iter().filter(|component| find_current(&component.name).is_none());
     new.filter(has_unchanged_dependencies).cloned().collect()
@@ -247,16 +222,15 @@ fn independent_new_components(current: &Manifest, target: &Manifest) -> Vec<Arc<
 pub(super) fn has_stale_disruptive_manifest(desired: &Desired, node_state: &NodeState<'_>) -> bool {
     let unreachable =
         node_state.node.role == Role::Master && node_state.failed && node_state.heartbeat.is_none();
-    let observation = node_state.observed.filter(|_| unreachable && desired.state.restores().is_empty());
-    let Some((observation, last, awaited)) = observation.and_then(|observation| {
-        Some((observation, observation.heartbeat.as_ref()?, observation.pending_manifest()?))
-    }) else {
+    if !unreachable || !desired.state.restores().is_empty() {
+        return false;
+    }
+    let Some(observation) = node_state.observed else { return false };
+    let Some((last, pending)) = observation.heartbeat.as_ref().zip(observation.pending_manifest()) else {
         return false;
     };
     let status = &last.status;
-    let rolled_back =
-        status.rolled_back.as_ref().is_some_and(|rollback| rollback.generation >= awaited.generation);
-    if rolled_back {
+    if status.rolled_back.as_ref().is_some_and(|rollback| rollback.generation >= pending.generation) {
         return false;
     }
     let renderer = &desired.renderer;
@@ -272,23 +246,15 @@ fn is_interrupted(
     manifest: Option<&Manifest>,
     name: &ComponentName,
 ) -> bool {
-    let Some(runs) = status.components.get(name) else { return false };
-    let target = |manifest: &Manifest| {
-        let target = manifest.components.iter().find(|component| component.name == *name);
-        target.is_none_or(|target| target.digest != runs.applied)
-    };
+    let Some(running) = status.components.get(name) else { return false };
+    let changes =
+        |manifest: &Manifest| manifest.component(name).is_none_or(|target| target.digest != running.applied);
     let requires = desired.renderer.requires(name);
-    manifest.is_none_or(target)
+    manifest.is_none_or(changes)
         || requires.iter().any(|required| is_interrupted(desired, status, manifest, required))
 }
 
 /// Revokes a master's unapplied manifest. `next` can be any valid manifest for the node.
 pub(super) fn revoke_manifest(draft: &mut Draft<'_>, node_state: &NodeState<'_>, next: &Manifest) {
-    let published = node_state.observed.and_then(|observation| observation.published.as_ref());
-    let generation = published.map_or(0, |published| published.generation) + 1;
-    let manifest = Manifest { generation, ..next.clone().into_placeholder() };
-    let content = manifest.content.clone();
-    let reason = StepReason::ManifestRevoked;
-    let action = Action::Publish { manifest: Arc::new(manifest), content };
-    draft.step(action, reason);
+    add_publish_step(draft, node_state, next.clone().into_placeholder(), StepReason::ManifestRevoked);
 }

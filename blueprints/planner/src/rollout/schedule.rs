@@ -10,25 +10,23 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::manifest::Batch;
 use castrum_model::names::{ComponentName, NodeName, ResourcePath, Role, Timestamp};
-use castrum_model::status::Phase;
 
-use super::replacement::{Replacements, is_replacement_stalled};
-use crate::cluster::nodes::{NodeState, NodeStates, NodeUpdate, NodeUpdates};
+use super::replacement::is_replacement_stalled;
+use crate::cluster::nodes::{self, NodeState, NodeStates, NodeUpdate, NodeUpdates, describe_health};
 use crate::desired::Desired;
 use crate::draft::Draft;
 use crate::infra::resources::unobserved_reason;
-use crate::plan::WaitReason;
+use crate::plan::{NodeList, WaitReason};
 use crate::safety::progress::ProgressAnalysis;
 use agents::batches::BatchRollback;
 
 /// Why the schedule does not change a node in this round.
 #[derive(Debug, Clone)]
 pub(crate) struct ScheduleHold {
-    /// The condition that the node waits for.
     pub(crate) waits_for: WaitReason,
-    /// The last observation of that condition, if it concerns another node.
+    /// The last observation of the awaited condition, if it concerns another node.
     pub(crate) last_seen: Option<String>,
-    /// Whether the condition can still be met in this run.
+    /// Whether the awaited condition can still be met in this run.
     pub(crate) can_progress: bool,
     /// The latest time to plan again.
     pub(crate) wake: Option<Timestamp>,
@@ -42,11 +40,16 @@ impl ScheduleHold {
     }
 }
 
+pub(super) type Holds<'a> = BTreeMap<&'a NodeName, ScheduleHold>;
+
+/// The result of a scheduling rule: `Ok` if the node may be changed now.
+type Admission = Result<(), Box<ScheduleHold>>;
+
 /// The scheduling decisions of one round.
 #[derive(Default)]
 pub(crate) struct Schedule<'a> {
     /// The nodes that must wait. All others may be changed now.
-    pub(crate) refused: BTreeMap<&'a NodeName, ScheduleHold>,
+    pub(crate) holds: Holds<'a>,
     /// The batch of the agents that are changed in this round.
     pub(crate) batch: Option<Batch>,
     /// The nodes that must roll back with their batch.
@@ -64,21 +67,10 @@ pub(super) fn schedule_updates<'n, 'a: 'n>(
     if !updates.values().any(|update| update.is_due() || update.failed.is_some()) {
         return Schedule::default();
     }
-    let mut refused = BTreeMap::new();
+    let mut holds = BTreeMap::new();
     let context = ScheduleContext::new(draft, node_states, progress, updates);
-    masters::schedule(&context, members_change, &mut refused);
-    agents::schedule(&context, refused)
-}
-
-/// Schedules the agents whose replacement has not begun. Returns those that must wait.
-pub(super) fn schedule_replacements<'n, 'a: 'n>(
-    draft: &Draft<'a>,
-    node_states: &'n NodeStates<'n>,
-    progress: &'n ProgressAnalysis<'n>,
-    updates: &'n NodeUpdates<'n>,
-    replaced: &Replacements<'n>,
-) -> BTreeMap<&'n NodeName, ScheduleHold> {
-    agents::schedule_replacements(&ScheduleContext::new(draft, node_states, progress, updates), replaced)
+    masters::schedule(&context, members_change, &mut holds);
+    agents::schedule(&context, holds)
 }
 
 /// The nodes whose machine is being decommissioned for replacement or is already gone. Their last heartbeat
@@ -91,14 +83,13 @@ fn departing_nodes<'a>(draft: &Draft<'a>) -> BTreeSet<&'a NodeName> {
     let gone = |machine: &ResourcePath| {
         !observed.resources.contains_key(machine) && unobserved_reason(draft, machine).is_none()
     };
-    let all = desired.nodes.iter();
-    all.filter(|(name, node)| leaves(name, &node.machine) || gone(&node.machine))
-        .map(|(name, _)| name)
-        .collect()
+    let departing =
+        desired.nodes.iter().filter(|(name, node)| leaves(name, &node.machine) || gone(&node.machine));
+    departing.map(|(name, _)| name).collect()
 }
 
 /// The inputs of the scheduling decisions.
-struct ScheduleContext<'a> {
+pub(super) struct ScheduleContext<'a> {
     desired: &'a Desired,
     node_states: &'a NodeStates<'a>,
     progress: &'a ProgressAnalysis<'a>,
@@ -113,7 +104,7 @@ struct ScheduleContext<'a> {
 }
 
 impl<'a> ScheduleContext<'a> {
-    fn new<'b: 'a>(
+    pub(super) fn new<'b: 'a>(
         draft: &Draft<'b>,
         node_states: &'a NodeStates<'a>,
         progress: &'a ProgressAnalysis<'a>,
@@ -127,12 +118,35 @@ impl<'a> ScheduleContext<'a> {
         Self { desired, node_states, progress, updates, now, listening, departing, stalled_replacements }
     }
 
-    fn nodes(
+    fn masters(&self) -> impl Iterator<Item = (&'a NodeName, &'a NodeState<'a>)> {
+        nodes::masters(self.node_states)
+    }
+
+    fn agents(&self) -> impl Iterator<Item = (&'a NodeName, &'a NodeState<'a>)> {
+        let agents = self.node_states.iter().filter(|(_, state)| state.node.role != Role::Master);
+        agents.map(|(name, state)| (*name, state))
+    }
+
+    fn agent_names(&self, matches: impl Fn(&NodeName, &NodeState<'_>) -> bool) -> BTreeSet<&'a NodeName> {
+        self.agents().filter(|(name, state)| matches(name, state)).map(|(name, _)| name).collect()
+    }
+
+    /// Admits a change only if `awaited` is empty.
+    fn wait_for(
         &self,
-        has_role: impl Fn(Role) -> bool,
-    ) -> impl Iterator<Item = (&'a NodeName, &'a NodeState<'a>)> {
-        let nodes = self.node_states.iter().filter(move |(_, node_state)| has_role(node_state.node.role));
-        nodes.map(|(name, node_state)| (*name, node_state))
+        awaited: impl Iterator<Item = (&'a NodeName, &'a NodeState<'a>)>,
+        reason: impl FnOnce(NodeList) -> WaitReason,
+    ) -> Admission {
+        let names: Vec<_> = awaited.map(|(name, _)| name).collect();
+        if names.is_empty() {
+            return Ok(());
+        }
+        Err(ScheduleHold::new(reason(NodeList::new(names.iter().copied())), self.any_can_progress(names)))
+    }
+
+    /// Describes a node's health, or returns `None` if the node is unreachable.
+    fn describe_health(&self, node: &NodeName) -> Option<String> {
+        Some(describe_health(&self.desired.renderer, self.node_states[node].heartbeat?))
     }
 
     /// Whether an unavailable node can serve again in this run, on its current or its new machine.
@@ -153,23 +167,22 @@ impl<'a> ScheduleContext<'a> {
         all.map(|(name, update)| (*name, update))
     }
 
-    /// Whether a component may be in use although its checks have not passed yet, as after an agent restart.
-    fn may_serve(&self, node: &NodeName, name: &ComponentName) -> bool {
-        let status =
-            self.node_states[node].heartbeat.and_then(|heartbeat| heartbeat.status.components.get(name));
-        status.is_some_and(|status| status.phase == Phase::Settling) && !self.progress.is_stuck(node)
-    }
-
-    /// Whether `name` is `below` or depends on it, directly or transitively.
-    fn depends_on(&self, name: &ComponentName, below: &ComponentName) -> bool {
+    /// Whether `name` is `dependency` or depends on it, directly or transitively.
+    fn depends_on(&self, name: &ComponentName, dependency: &ComponentName) -> bool {
         let renderer = &self.desired.renderer;
-        name == below || renderer.requires(name).iter().any(|required| self.depends_on(required, below))
+        name == dependency
+            || renderer.requires(name).iter().any(|required| self.depends_on(required, dependency))
     }
 
-    /// The components of `role` that a change of `differing` interrupts.
-    fn interrupted(&self, role: Role, differing: &[&ComponentName]) -> Vec<&'a ComponentName> {
-        let components = self.desired.role_components[&role].iter();
+    /// The components of a master that a change of `differing` interrupts.
+    fn interrupted(&self, differing: &[&ComponentName]) -> Vec<&'a ComponentName> {
+        let components = self.desired.role_components[&Role::Master].iter();
         components.filter(|name| differing.iter().any(|changed| self.depends_on(name, changed))).collect()
+    }
+
+    /// When a node will have been healthy long enough (the bake time) for its change to count as good.
+    fn bake_end(&self, healthy_since: Timestamp) -> Timestamp {
+        healthy_since.plus(u64::from(self.desired.limits.min_ready_seconds) * 1000)
     }
 
     /// Whether any of these nodes can still become ready in this run.

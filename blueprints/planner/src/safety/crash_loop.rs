@@ -3,14 +3,15 @@
 //! The node agent detects the crash loop. The planner adds what only it knows: a unit may crash because a dependency or a
 //! quorum of its peers is not up yet.
 
-use castrum_model::names::{ComponentName, Role, Timestamp};
+use castrum_model::names::{ComponentName, Timestamp};
 use castrum_model::status::Phase;
 
 use crate::cluster::nodes::{NodeState, waiting_since};
 use crate::draft::Draft;
 use crate::observed::ObservedNode;
 
-/// How long a crash loop must last in this run with all dependencies up. Longer than an agent takes to see that a loop has ended.
+/// How long a component must keep crashing, with all of its dependencies up, before it counts as failed. This
+/// is longer than the node agent takes to notice that the crashes have stopped.
 pub(crate) const GRACE_SECONDS: u32 = 20;
 
 /// Since when `name`, or a component that it requires on the same node, has been in a crash loop that waiting will not fix.
@@ -19,7 +20,7 @@ pub(crate) fn crashing_since(
     node_state: &NodeState<'_>,
     name: &ComponentName,
 ) -> Option<Timestamp> {
-    // A new manifest may contain the fix.
+    // Report no crash loop while a new manifest is on its way: it may contain the fix.
     if node_state.publishing || node_state.pending_manifest().is_some() {
         return None;
     }
@@ -60,9 +61,9 @@ fn on_most_masters(
     draft: &Draft<'_>,
     since: impl Fn(&ObservedNode) -> Option<Timestamp>,
 ) -> Option<Timestamp> {
-    let masters: Vec<_> = draft.desired.nodes.iter().filter(|(_, node)| node.role == Role::Master).collect();
+    let masters = || draft.desired.masters();
     let mut times: Vec<_> =
-        masters.iter().filter_map(|(name, _)| since(draft.observed.nodes.get(*name)?)).collect();
+        masters().filter_map(|(name, _)| since(draft.observed.nodes.get(name)?)).collect();
     times.sort();
-    times.get(masters.len() / 2).copied()
+    times.get(masters().count() / 2).copied()
 }

@@ -2,7 +2,7 @@
 //! rollout schedule.
 //!
 //! Steps of one round can run in any order, so each round is checked at its worst point, with all of its
-//! disruptions at once. Deferred changes ([`DeferredChange`]) are checked as if they were applied. A rule
+//! disruptions at once. Changes that the run will not reach are checked as if they were applied. A rule
 //! that the cluster is too small to keep gives a [`DisruptionWarning`]. A rule that the plan would break
 //! gives a [`Violation`], and the plan is refused. Nodes that are already down are not a violation by
 //! themselves.
@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::change::Change;
 use crate::desired::Desired;
 use crate::observed::Observed;
-use crate::plan::{Action, DeferredChange, Forecast, NodeList, Plan};
+use crate::plan::{Action, Forecast, NodeList, Plan};
 use capacity::ClusterCapacity;
 use rules::RuleChecker;
 
@@ -62,16 +62,13 @@ pub enum AvailabilityRule {
 /// A disruption that cannot be avoided because the cluster is too small.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DisruptionWarning {
-    /// The rule that cannot be kept.
     pub rule: AvailabilityRule,
-    /// The explanation, in one sentence.
     pub text: String,
 }
 
 /// A point in the plan that would break a rule, although the cluster is large enough to keep it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Violation {
-    /// The rule that would be broken.
     pub rule: AvailabilityRule,
     /// The 1-based round of the forecast, or `None` for a deferred change.
     pub round: Option<usize>,
@@ -83,24 +80,15 @@ pub struct Violation {
     pub taken_down: BTreeSet<NodeName>,
     /// A description of the resulting state.
     pub consequence: String,
-    /// How to avoid the violation.
     pub hint: String,
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let number = |many: bool| if many { "are" } else { "is" };
         if !self.already_down.is_empty() {
-            write!(
-                f,
-                "{} {} already down",
-                NodeList::new(&self.already_down),
-                number(self.already_down.len() > 1)
-            )?;
-            if let Some(why) = &self.down_reason {
-                write!(f, " ({why})")?;
-            }
-            f.write_str("; ")?;
+            let verb = if self.already_down.len() > 1 { "are" } else { "is" };
+            let reason = self.down_reason.as_ref().map_or_else(String::new, |reason| format!(" ({reason})"));
+            write!(f, "{} {verb} already down{reason}; ", NodeList::new(&self.already_down))?;
         }
         write!(f, "with {} taken down", NodeList::new(&self.taken_down))?;
         match (self.already_down.is_empty(), self.taken_down.len() > 1) {
@@ -113,7 +101,6 @@ impl fmt::Display for Violation {
 }
 
 impl DisruptionReport {
-    /// Whether the plan has no violations.
     pub fn is_safe(&self) -> bool {
         self.violations.is_empty()
     }
@@ -129,31 +116,23 @@ pub fn check_disruption(
     now: Timestamp,
 ) -> DisruptionReport {
     let (declared, desired) = (desired, &*desired.adjusted_to(observed));
-    let live = changes.iter().filter(|change| change.class <= ChangeClass::Reload);
-    // A change of what has no process of its own restarts nothing.
+    let live_changes = changes.iter().filter(|change| change.class <= ChangeClass::Reload);
+    // Changing a component that has no process restarts nothing.
     let without_process = desired.renderer.names().filter(|name| !desired.renderer.has_process(name));
-    let live: BTreeSet<&ComponentName> =
-        live.map(|change| &change.component).chain(without_process).collect();
+    let without_restart = live_changes.map(|change| &change.component).chain(without_process).collect();
     let mut capacity = ClusterCapacity::new(declared, desired, observed, now);
     let mut rules = RuleChecker::new(desired, &capacity);
-    rules.note_restores();
-    let dependents = Dependents::new(desired);
-    for (at, round) in forecast.rounds.iter().enumerate() {
-        let disruption = dependents.round_disruption(&capacity, round, &live);
-        rules.check(&capacity, &disruption, Some(at + 1));
+    let impact = ChangeImpact::new(desired, without_restart);
+    for (index, round) in forecast.rounds.iter().enumerate() {
+        rules.check(&capacity, &impact.round_disruption(&capacity, round), Some(index + 1));
         capacity.complete_round(round);
     }
-    let left = forecast.rounds.last().map_or(&[][..], |round| &round.deferred);
-    for deferred in left {
-        rules.check(&capacity, &dependents.deferred_disruption(deferred, &live), None);
+    for deferred in forecast.rounds.last().into_iter().flat_map(|round| &round.deferred) {
+        let mut disruption = Disruption::default();
+        disruption.interrupt(&deferred.node, impact.interrupted(&deferred.differing));
+        rules.check(&capacity, &disruption, None);
     }
     rules.finish()
-}
-
-/// The member that the pending operation removes, if any.
-fn removed_member(member_list: &MemberList) -> Option<&NodeName> {
-    let pending = member_list.change.as_ref()?;
-    (pending.kind == MemberChange::Remove).then_some(&pending.node)
 }
 
 /// Everything that the rollout takes down at one point in the plan.
@@ -167,75 +146,73 @@ struct Disruption<'a> {
     restored: BTreeSet<&'a ComponentName>,
 }
 
-/// Maps each component to itself and all of its transitive dependents.
-struct Dependents<'a>(BTreeMap<&'a ComponentName, BTreeSet<&'a ComponentName>>);
+impl<'a> Disruption<'a> {
+    fn interrupt(&mut self, node: &'a NodeName, components: BTreeSet<&'a ComponentName>) {
+        if !components.is_empty() {
+            self.changed.insert(node, components);
+        }
+    }
+}
 
-impl<'a> Dependents<'a> {
-    fn new(desired: &'a Desired) -> Self {
+/// Finds the components that a change interrupts.
+struct ChangeImpact<'a> {
+    /// Maps each component to itself and all of its transitive dependents.
+    dependents: BTreeMap<&'a ComponentName, BTreeSet<&'a ComponentName>>,
+    /// The components whose change needs no restart.
+    without_restart: BTreeSet<&'a ComponentName>,
+}
+
+impl<'a> ChangeImpact<'a> {
+    fn new(desired: &'a Desired, without_restart: BTreeSet<&'a ComponentName>) -> Self {
         let renderer = &desired.renderer;
         let mut names: Vec<&ComponentName> = renderer.names().collect();
         names.sort_by_key(|name| std::cmp::Reverse(renderer.wave(name)));
         let mut dependents: BTreeMap<_, BTreeSet<&ComponentName>> = BTreeMap::new();
         for name in names {
-            let above: BTreeSet<_> =
+            let affected: BTreeSet<_> =
                 dependents.get(name).into_iter().flatten().copied().chain([name]).collect();
             for required in renderer.requires(name) {
-                dependents.entry(required).or_default().extend(&above);
+                dependents.entry(required).or_default().extend(&affected);
             }
-            dependents.insert(name, above);
+            dependents.insert(name, affected);
         }
-        Self(dependents)
+        Self { dependents, without_restart }
     }
 
-    /// The components that are interrupted when `differing` change.
+    fn with_dependents(&self, name: &'a ComponentName) -> impl Iterator<Item = &'a ComponentName> {
+        self.dependents.get(name).into_iter().flatten().copied().chain([name])
+    }
+
+    /// The components that are interrupted when the `changed` ones change.
     fn interrupted(
         &self,
-        differing: impl IntoIterator<Item = &'a ComponentName>,
-        live: &BTreeSet<&ComponentName>,
+        changed: impl IntoIterator<Item = &'a ComponentName>,
     ) -> BTreeSet<&'a ComponentName> {
-        let restarted = differing.into_iter().filter(|name| !live.contains(name));
-        restarted.flat_map(|name| self.0.get(name).into_iter().flatten().copied().chain([name])).collect()
+        let restarted = changed.into_iter().filter(|name| !self.without_restart.contains(name));
+        restarted.flat_map(|name| self.with_dependents(name)).collect()
     }
 
-    fn round_disruption(
-        &self,
-        capacity: &ClusterCapacity<'a>,
-        round: &'a Plan,
-        live: &BTreeSet<&ComponentName>,
-    ) -> Disruption<'a> {
+    fn round_disruption(&self, capacity: &ClusterCapacity<'a>, round: &'a Plan) -> Disruption<'a> {
         let mut disruption = Disruption::default();
         for step in &round.steps {
             match &step.action {
                 Action::Publish { manifest, .. } if !manifest.is_placeholder() => {
-                    let restored: BTreeSet<_> = capacity.restored(manifest).collect();
-                    disruption.restored.extend(self.interrupted(restored.iter().copied(), &BTreeSet::new()));
-                    let mut interrupted = self.interrupted(capacity.differing(manifest), live);
-                    interrupted.extend(self.interrupted(restored.iter().copied(), live));
-                    if !interrupted.is_empty() {
-                        disruption.changed.insert(&manifest.node, interrupted);
-                    }
+                    let restored = || capacity.restored(manifest);
+                    disruption.restored.extend(restored().flat_map(|name| self.with_dependents(name)));
+                    let changed = capacity.differing(manifest).chain(restored());
+                    disruption.interrupt(&manifest.node, self.interrupted(changed));
                 }
-                Action::SetMembers { member_list, .. } => {
-                    if let Some(node) = removed_member(member_list).filter(|node| capacity.is_declared(node))
-                    {
-                        disruption.changed.entry(node).or_default().extend(capacity.components_on(node));
-                    }
+                Action::SetMembers { member_list: MemberList { change: Some(change), .. }, .. }
+                    if change.kind == MemberChange::Remove && capacity.is_declared(&change.node) =>
+                {
+                    let node = &change.node;
+                    disruption.changed.entry(node).or_default().extend(capacity.components_on(node));
                 }
                 Action::Remove { path } => disruption.removed.extend(capacity.node_on(path)),
                 _ => {}
             }
         }
         disruption
-    }
-
-    fn deferred_disruption(
-        &self,
-        deferred: &'a DeferredChange,
-        live: &BTreeSet<&ComponentName>,
-    ) -> Disruption<'a> {
-        let interrupted = self.interrupted(&deferred.differing, live);
-        let changed = if interrupted.is_empty() { None } else { Some((&deferred.node, interrupted)) };
-        Disruption { changed: changed.into_iter().collect(), ..Disruption::default() }
     }
 }
 

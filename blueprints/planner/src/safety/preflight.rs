@@ -26,28 +26,26 @@ pub(crate) fn evaluate(draft: &mut Draft<'_>, node_states: &NodeStates<'_>) {
         .iter()
         .filter_map(|(name, node_state)| Some((*name, blocking_report(draft, node_state)?)))
         .collect();
-    let conclusive: BTreeSet<&NodeName> = blocked
-        .iter()
-        .filter(|(name, report)| is_conclusive(draft, &node_states[*name], report))
-        .map(|(name, _)| *name)
-        .collect();
-    for (name, report) in blocked.iter().filter(|(name, _)| conclusive.contains(*name)) {
+    let mut conclusive = blocked.clone();
+    conclusive.retain(|name, report| is_conclusive(draft, &node_states[*name], report));
+    for (name, report) in &conclusive {
         if let Some(failure) = report.errors().find(|failure| failure.peer.is_none()) {
             fail_node(draft, node_states, name, reason(report, failure));
         }
     }
     // The first node to report appears in the most failures, so wait for all reports before blaming any node.
-    let still_checking = blocked.keys().any(|name| !conclusive.contains(name) && !draft.is_node_failed(name));
+    let still_checking =
+        blocked.keys().any(|name| !conclusive.contains_key(name) && !draft.is_node_failed(name));
     while let Some((name, failure)) =
         likeliest_culprit(draft, node_states, &blocked).filter(|_| !still_checking)
     {
         let is_unexcused = |failure: &&PreflightFailure| {
             failure.peer.as_ref().is_none_or(|peer| !draft.is_node_failed(peer))
         };
-        let own =
+        let own_reason =
             blocked.get(name).and_then(|report| Some(reason(report, report.errors().find(is_unexcused)?)));
-        let reason =
-            own.unwrap_or_else(|| FailureReason::Preflight { failure: Box::new(failure.clone()), others: 0 });
+        let reason = own_reason
+            .unwrap_or_else(|| FailureReason::Preflight { failure: Box::new(failure.clone()), others: 0 });
         fail_node(draft, node_states, name, reason);
     }
     for (name, report) in blocked {
@@ -80,13 +78,13 @@ fn blocking_report<'a>(draft: &Draft<'_>, node_state: &NodeState<'a>) -> Option<
     (report.blocks_install && report.requirements_digest == required.digest).then_some(report)
 }
 
-/// The peers whose connectivity failures do not block this node.
+/// The peers whose connectivity failures do not fail this node's preflight checks.
 pub(crate) fn excused_peers(draft: &Draft<'_>, node_state: &NodeState<'_>) -> BTreeSet<NodeName> {
-    let heartbeat = node_state.heartbeat.or_else(|| node_state.observed?.heartbeat.as_ref());
+    let heartbeat = node_state.heartbeat.or_else(|| node_state.last_heartbeat());
     let Some(report) = heartbeat.and_then(|heartbeat| heartbeat.status.preflight.as_ref()) else {
         return BTreeSet::new();
     };
-    // An excused peer stays excused, because a node that has proceeded does not check again.
+    // Once the node has begun to install, it does not repeat its checks, so the same peers stay excused.
     let excused = |peer: &&NodeName| !report.blocks_install || draft.is_node_failed(peer);
     report.error_peers().filter(excused).cloned().collect()
 }
@@ -98,7 +96,7 @@ fn likeliest_culprit<'a>(
     node_states: &NodeStates<'a>,
     blocked: &BTreeMap<&'a NodeName, &'a PreflightReport>,
 ) -> Option<(&'a NodeName, &'a PreflightFailure)> {
-    let mut complaints: BTreeMap<&NodeName, (BTreeSet<&NodeName>, &PreflightFailure)> = BTreeMap::new();
+    let mut failed_links: BTreeMap<&NodeName, (BTreeSet<&NodeName>, &PreflightFailure)> = BTreeMap::new();
     for (name, report) in blocked {
         for failure in report.errors() {
             let Some((peer, _)) = failure.peer.as_ref().and_then(|peer| node_states.get_key_value(peer))
@@ -109,11 +107,11 @@ fn likeliest_culprit<'a>(
                 continue;
             }
             for (one, other) in [(*name, *peer), (*peer, *name)] {
-                complaints.entry(one).or_insert_with(|| (BTreeSet::new(), failure)).0.insert(other);
+                failed_links.entry(one).or_insert_with(|| (BTreeSet::new(), failure)).0.insert(other);
             }
         }
     }
-    let candidates = complaints.into_iter().filter(|(name, _)| blocked.contains_key(name));
+    let candidates = failed_links.into_iter().filter(|(name, _)| blocked.contains_key(name));
     let worst = candidates
         .max_by_key(|(name, (others, _))| (others.len(), node_states[name].node.role != Role::Master, *name));
     worst.map(|(name, (_, failure))| (name, failure))

@@ -6,12 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::membership::MemberList;
-use castrum_model::names::{ComponentName, NodeName, Role};
-use castrum_model::status::Phase;
+use castrum_model::names::{ComponentName, NodeName, Timestamp};
 
 use super::crash_loop;
 use crate::cluster::nodes::{
-    NodeState, NodeStates, active_rollback, failed_agent_update, has_publish_failed, is_enabled,
+    NodeState, NodeStates, active_rollback, failed_agent_update, has_publish_failed, is_enabled, masters,
     ready_timeout_seconds, waiting_since,
 };
 use crate::cluster::readiness::ClusterReadiness;
@@ -48,13 +47,12 @@ impl<'a> ProgressAnalysis<'a> {
             stuck.then_some(*name)
         };
         let mut analysis = Self { stuck: node_states.iter().filter_map(stuck).collect(), ..Self::default() };
-        let stuck = analysis.stuck.iter().map(|node| (*node).clone());
-        analysis.members_stuck = is_membership_stuck(draft, node_states, stuck);
+        analysis.members_stuck = is_membership_stuck(draft, node_states, &analysis.stuck);
         if analysis.members_stuck {
             let is_gone = |(_, node_state): &(&&NodeName, &NodeState<'_>)| {
                 !draft.observed.resources.contains_key(&node_state.node.machine)
             };
-            // A member without a machine only gets a new one after it is removed, which can no longer happen.
+            // Members without a machine are stuck too: they get a new one only after being removed.
             let members =
                 node_states.iter().filter(|(name, _)| members::find_member(draft.desired, name).is_some());
             analysis.stuck.extend(members.filter(is_gone).map(|(name, _)| *name));
@@ -70,9 +68,10 @@ impl<'a> ProgressAnalysis<'a> {
         let mut names: Vec<&'a ComponentName> = renderer.names().collect();
         names.sort_by_key(|name| (renderer.wave(name), *name));
         for name in names {
-            let instances = node_states.iter().filter(|(_, s)| renderer.roles(name).contains(&s.node.role));
-            let stalled =
-                instances.filter(|(node, s)| analysis.cannot_become_ready(draft, readiness, node, s, name));
+            let instances =
+                node_states.iter().filter(|(_, state)| renderer.roles(name).contains(&state.node.role));
+            let stalled = instances
+                .filter(|(node, state)| analysis.cannot_become_ready(draft, readiness, node, state, name));
             let stalled: BTreeSet<&NodeName> = stalled.map(|(node, _)| *node).collect();
             analysis.stalled_components.insert(name, stalled);
             analysis.propagate_bootstrap_stall(draft, node_states, readiness, name);
@@ -93,18 +92,6 @@ impl<'a> ProgressAnalysis<'a> {
     /// Whether the node cannot become ready in this run.
     pub(crate) fn is_stuck(&self, node: &NodeName) -> bool {
         self.stuck.contains(node)
-    }
-
-    /// Whether the bootstrap node of a restore can do nothing more in this run.
-    fn is_bootstrap_node_lost(
-        &self,
-        draft: &Draft<'a>,
-        node_states: &NodeStates<'a>,
-        name: &ComponentName,
-        bootstrap_node: &NodeName,
-    ) -> bool {
-        let away = |node_state| restores::is_excluded(draft, node_state, name);
-        self.is_stuck(bootstrap_node) || node_states.get(bootstrap_node).is_none_or(away)
     }
 
     fn cannot_become_ready(
@@ -130,10 +117,10 @@ impl<'a> ProgressAnalysis<'a> {
             return true;
         }
         renderer.requires(name).iter().any(|required| {
-            let here = renderer.roles(required).contains(&node_state.node.role);
+            let is_local = renderer.roles(required).contains(&node_state.node.role);
             let quorum = renderer.is_quorum(required);
-            (here && self.is_component_stalled(required, node))
-                || ((!here || quorum) && !self.can_suffice(readiness, required, quorum))
+            (is_local && self.is_component_stalled(required, node))
+                || ((!is_local || quorum) && !self.can_suffice(readiness, required, quorum))
         })
     }
 
@@ -157,19 +144,21 @@ impl<'a> ProgressAnalysis<'a> {
         if !desired.renderer.has_membership(name) || (readiness.is_bootstrapped(name) && !restored) {
             return;
         }
-        let runs_component = |s: &NodeState<'_>| desired.renderer.roles(name).contains(&s.node.role);
+        let runs_component = |state: &NodeState<'_>| desired.renderer.roles(name).contains(&state.node.role);
         let lost = match desired.state.bootstrap_nodes().get(name) {
             Some(bootstrap_node) => {
-                self.is_component_stalled(name, bootstrap_node)
-                    || (restored && self.is_bootstrap_node_lost(draft, node_states, name, bootstrap_node))
+                let is_excluded = |node_state| restores::is_excluded(draft, node_state, name);
+                let is_lost = || {
+                    self.is_stuck(bootstrap_node) || node_states.get(bootstrap_node).is_none_or(is_excluded)
+                };
+                self.is_component_stalled(name, bootstrap_node) || (restored && is_lost())
             }
-            None => node_states
-                .iter()
-                .filter(|(_, s)| s.node.role == Role::Master && runs_component(s))
+            None => masters(node_states)
+                .filter(|(_, state)| runs_component(state))
                 .all(|(node, _)| self.is_component_stalled(name, node)),
         };
         if lost {
-            let all = node_states.iter().filter(|(_, s)| runs_component(s)).map(|(node, _)| *node);
+            let all = node_states.iter().filter(|(_, state)| runs_component(state)).map(|(node, _)| *node);
             self.stalled_components.insert(name, all.collect());
         }
     }
@@ -177,63 +166,58 @@ impl<'a> ProgressAnalysis<'a> {
 
 fn is_overdue(draft: &Draft<'_>, node_state: &NodeState<'_>, name: &ComponentName) -> bool {
     let Some(heartbeat) = node_state.heartbeat else { return false };
-    if !is_enabled(node_state, name)
-        || heartbeat.status.components.get(name).is_some_and(|status| status.phase == Phase::Healthy)
-    {
+    if !is_enabled(node_state, name) || members::is_healthy(Some(heartbeat), name) {
         return false;
     }
-    let limit = u64::from(ready_timeout_seconds(draft.desired, heartbeat)) * 1000;
-    let grace = u64::from(crash_loop::GRACE_SECONDS) * 1000;
-    waiting_since(node_state, name, draft.now).plus(limit) <= draft.now
-        || crash_loop::crashing_since(draft, node_state, name)
-            .is_some_and(|since| since.plus(grace) <= draft.now)
+    let crashing_since = || crash_loop::crashing_since(draft, node_state, name);
+    has_elapsed(
+        draft,
+        waiting_since(node_state, name, draft.now),
+        ready_timeout_seconds(draft.desired, heartbeat),
+    ) || crashing_since().is_some_and(|since| has_elapsed(draft, since, crash_loop::GRACE_SECONDS))
+}
+
+/// Like [`Draft::overdue`], but does not schedule a planning round.
+fn has_elapsed(draft: &Draft<'_>, since: Timestamp, seconds: u32) -> bool {
+    since.plus(u64::from(seconds) * 1000) <= draft.now
 }
 
 /// Whether the node should have applied its manifest by now.
 fn manifest_is_overdue(draft: &Draft<'_>, node_state: &NodeState<'_>) -> bool {
     let Some(observation) = node_state.heartbeat.and(node_state.observed) else { return false };
-    let limit = u64::from(draft.desired.limits.ready_seconds) * 1000;
-    observation.pending_manifest().is_some()
-        && observation.published_at.unwrap_or(draft.now).plus(limit) <= draft.now
+    let since = observation.published_at.unwrap_or(draft.now);
+    observation.pending_manifest().is_some() && has_elapsed(draft, since, draft.desired.limits.ready_seconds)
 }
 
 /// Whether membership can no longer change in this run: a member is stuck, the majority is gone, an operation
 /// or an upgrade gate timed out, or the member list could not be recorded.
-fn is_membership_stuck(
-    draft: &Draft<'_>,
-    node_states: &NodeStates<'_>,
-    mut stuck: impl Iterator<Item = NodeName>,
-) -> bool {
+fn is_membership_stuck(draft: &Draft<'_>, node_states: &NodeStates<'_>, stuck: &BTreeSet<&NodeName>) -> bool {
     let desired = draft.desired;
+    let step_failed = |name: &ComponentName, serial| {
+        draft.has_failed_permanently(&members::member_list_step_id(name, serial))
+    };
     if !members::has_all_member_lists(desired) {
-        let has_failed = |name: &ComponentName| {
-            draft.has_failed_permanently(&members::member_list_step_id(
-                name,
-                members::first_serial(desired, name),
-            ))
-        };
+        let has_failed = |name: &ComponentName| step_failed(name, members::first_serial(desired, name));
         return desired.renderer.components_with_member_list().into_iter().any(has_failed);
     }
     let (present, all) = members::count_present_members(desired, draft.observed);
-    let timeout_ms = u64::from(desired.limits.ready_seconds) * 1000;
+    let is_late = |since| has_elapsed(draft, since, desired.limits.ready_seconds);
     let has_timed_out = |name: &ComponentName, member_list: &MemberList| {
         let executor =
             member_list.change.as_ref().and_then(|pending| node_states.get_key_value(&pending.executor));
         let status = executor.and_then(|(_, executor)| executor.heartbeat?.status.components.get(name));
         let since = members::operation_requested_at(draft, executor, name, member_list);
-        status.is_none_or(|status| status.last_member_operation != Some(member_list.serial))
-            && since.plus(timeout_ms) <= draft.now
+        status.is_none_or(|status| status.last_member_operation != Some(member_list.serial)) && is_late(since)
     };
     let gate_timed_out = |name| {
         let unmet = members::unmet_upgrade_gate(draft, node_states, name, None);
-        unmet.is_some_and(|unmet| unmet.since.plus(timeout_ms) <= draft.now)
+        unmet.is_some_and(|unmet| is_late(unmet.since))
     };
     let is_stalled = |(name, member_list): (&ComponentName, &MemberList)| {
-        has_timed_out(name, member_list)
-            || draft.has_failed_permanently(&members::member_list_step_id(name, member_list.serial + 1))
+        has_timed_out(name, member_list) || step_failed(name, member_list.serial + 1)
     };
     present <= all / 2
-        || stuck.any(|node| members::find_member(desired, &node).is_some())
+        || stuck.iter().any(|node| members::find_member(desired, node).is_some())
         || desired.renderer.components_with_member_list().into_iter().any(gate_timed_out)
         || desired.state.members().iter().any(is_stalled)
 }

@@ -76,9 +76,9 @@ impl Archive {
         assert!(status.success());
     }
 
-    async fn resolve(&self, order: &ArtifactSpec) -> Result<Vec<LockedPackage>, ArtifactError> {
-        let orders = BTreeMap::from([(component("app"), order.clone())]);
-        Ok(resolve(&self.apt, &self.fixture.cache, &orders, ListFreshness::Cached)
+    async fn resolve(&self, spec: &ArtifactSpec) -> Result<Vec<LockedPackage>, ArtifactError> {
+        let specs = BTreeMap::from([(component("app"), spec.clone())]);
+        Ok(resolve(&self.apt, &self.fixture.cache, &specs, ListFreshness::Cached)
             .await?
             .remove(&component("app"))
             .unwrap())
@@ -132,17 +132,17 @@ async fn packages_are_pinned_fetched_and_cached() {
 }
 
 #[tokio::test]
-async fn conflicting_components_are_solved_separately() {
+async fn components_with_conflicting_packages_are_resolved_separately() {
     let archive = Archive::new(&[
         ("light", "1", "Conflicts: full\nDepends: shared\n"),
         ("full", "1", "Depends: shared\n"),
         ("shared", "1", ""),
     ]);
-    let orders = BTreeMap::from([
+    let specs = BTreeMap::from([
         (component("one"), deb_spec(&["light"], &[])),
         (component("two"), deb_spec(&["full"], &[])),
     ]);
-    let pinned = resolve(&archive.apt, &archive.fixture.cache, &orders, ListFreshness::Cached).await.unwrap();
+    let pinned = resolve(&archive.apt, &archive.fixture.cache, &specs, ListFreshness::Cached).await.unwrap();
     assert_eq!(describe(&pinned[&component("one")]), ["light 1 all", "shared 1 all"]);
     assert_eq!(describe(&pinned[&component("two")]), ["full 1 all", "shared 1 all"]);
     let error = archive.resolve(&deb_spec(&["light", "full"], &[])).await.unwrap_err();

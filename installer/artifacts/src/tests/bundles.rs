@@ -40,11 +40,11 @@ fn program() -> Vec<TarEntry> {
 #[tokio::test]
 async fn a_bundle_holds_the_files_of_all_packages_in_order() {
     let fixture = TestCache::new();
-    let mut order = deb_spec(&["app"], &[]);
-    if let Source::Deb(deb) = &mut order.source {
+    let mut spec = deb_spec(&["app"], &[]);
+    if let Source::Deb(deb) = &mut spec.source {
         deb.links.insert("usr/sbin/app".into(), "multi".into());
     }
-    let blob = fixture.bundle_debs(&order, &[("app", program()), ("libz", library())]).await.unwrap();
+    let blob = fixture.bundle_debs(&spec, &[("app", program()), ("libz", library())]).await.unwrap();
     let expected = "\
 0755 etc/
 0644 etc/app.conf: a = 1
@@ -69,11 +69,11 @@ usr/sbin/multi = usr/sbin/again
 #[tokio::test]
 async fn bundles_are_reproducible_and_cached() {
     let (one, other) = (TestCache::new(), TestCache::new());
-    let order = deb_spec(&["app"], &[]);
+    let spec = deb_spec(&["app"], &[]);
     let mut shuffled: Vec<_> = program().into_iter().map(|member| TarEntry { mtime: 5, ..member }).collect();
     shuffled.swap(2, 8);
-    let first = one.bundle_debs(&order, &[("app", program())]).await.unwrap();
-    let second = other.bundle_debs(&order, &[("app", shuffled)]).await.unwrap();
+    let first = one.bundle_debs(&spec, &[("app", program())]).await.unwrap();
+    let second = other.bundle_debs(&spec, &[("app", shuffled)]).await.unwrap();
     assert_eq!(first, second);
     let text = std::fs::read(one.cache.blob_path(&first.digest)).unwrap();
     assert_eq!((Digest::of(&text), text.len() as u64), (first.digest.clone(), first.size));
@@ -81,22 +81,22 @@ async fn bundles_are_reproducible_and_cached() {
     // The package is deleted, so only the bundle cache can satisfy the next call.
     let package = one.add_package("app", &deb_of(&program()));
     std::fs::remove_file(one.cache.blob_path(&package.sha256)).unwrap();
-    let again = bundle(&one.cache, &component("app"), &order, std::slice::from_ref(&package), &|_| ()).await;
+    let again = bundle(&one.cache, &component("app"), &spec, std::slice::from_ref(&package), &|_| ()).await;
     assert_eq!(again.unwrap(), first);
     std::fs::remove_file(one.cache.blob_path(&first.digest)).unwrap();
-    let gone = bundle(&one.cache, &component("app"), &order, &[package], &|_| ()).await;
+    let gone = bundle(&one.cache, &component("app"), &spec, &[package], &|_| ()).await;
     assert!(matches!(gone, Err(ArtifactError::NotFetched { name }) if name == "app"));
 }
 
 #[tokio::test]
 async fn keep_and_drop_filter_bundle_paths() {
     let fixture = TestCache::new();
-    let mut order = deb_spec(&["app"], &[]);
-    if let Source::Deb(deb) = &mut order.source {
+    let mut spec = deb_spec(&["app"], &[]);
+    if let Source::Deb(deb) = &mut spec.source {
         deb.keep = names(&["usr/sbin", "usr/lib/*/libz*"]);
         deb.drop = names(&["usr/sbin/again"]);
     }
-    let blob = fixture.bundle_debs(&order, &[("app", program()), ("libz", library())]).await.unwrap();
+    let blob = fixture.bundle_debs(&spec, &[("app", program()), ("libz", library())]).await.unwrap();
     let expected = "\
 0755 usr/
 0755 usr/lib/
@@ -107,10 +107,10 @@ usr/lib/x86/libz.so.1 -> libz.so.1.2
 0755 usr/sbin/
 0755 usr/sbin/multi: program";
     assert_eq!(fixture.listing(&blob).join("\n"), expected);
-    if let Source::Deb(deb) = &mut order.source {
+    if let Source::Deb(deb) = &mut spec.source {
         deb.keep = names(&["opt"]);
     }
-    let empty = fixture.bundle_debs(&order, &[("app", program())]).await;
+    let empty = fixture.bundle_debs(&spec, &[("app", program())]).await;
     assert!(matches!(empty, Err(ArtifactError::Empty { component }) if component == "app"));
 }
 
@@ -124,11 +124,11 @@ async fn invalid_declared_symlinks_are_rejected() {
         ("usr/sbin/multi/x", "../again", "not a directory"),
     ] {
         let fixture = TestCache::new();
-        let mut order = deb_spec(&["app"], &[]);
-        if let Source::Deb(deb) = &mut order.source {
+        let mut spec = deb_spec(&["app"], &[]);
+        if let Source::Deb(deb) = &mut spec.source {
             deb.links.insert(path.into(), target.into());
         }
-        let error = fixture.bundle_debs(&order, &[("app", program())]).await.unwrap_err().to_string();
+        let error = fixture.bundle_debs(&spec, &[("app", program())]).await.unwrap_err().to_string();
         assert!(error.contains(why), "{path} -> {target}: {error}");
     }
 }
@@ -139,12 +139,12 @@ async fn unpacked(archive: &[u8], strip: u32) -> Vec<String> {
     std::fs::write(&path, archive).unwrap();
     let url = format!("file://{}", path.display());
     let source = Source::Tarball(TarballSource { url, sha256: Digest::of(archive), strip });
-    let order = ArtifactSpec { source, provided: names(&[]), content: String::new(), release: None };
-    let orders = BTreeMap::from([(component("tool"), order)]);
+    let spec = ArtifactSpec { source, provided: names(&[]), content: String::new(), release: None };
+    let specs = BTreeMap::from([(component("tool"), spec)]);
     let apt = crate::Apt::default();
-    fetch(&apt, &fixture.cache, &orders, &BTreeMap::new(), &|_| ()).await.unwrap();
+    fetch(&apt, &fixture.cache, &specs, &BTreeMap::new(), &|_| ()).await.unwrap();
     let blob =
-        bundle(&fixture.cache, &component("tool"), &orders[&component("tool")], &[], &|_| ()).await.unwrap();
+        bundle(&fixture.cache, &component("tool"), &specs[&component("tool")], &[], &|_| ()).await.unwrap();
     fixture.listing(&blob)
 }
 
@@ -166,11 +166,11 @@ async fn plain_gzip_xz_and_zstd_tarballs_are_unpacked() {
 }
 
 #[tokio::test]
-async fn a_file_of_the_stack_becomes_a_bundle() {
+async fn file_source_in_the_stack_directory_is_bundled() {
     let fixture = TestCache::new();
     let file = FileSource { path: "hello.sh".into(), target: "bin/hello".into(), executable: true };
     let content = "#!/bin/sh\n".to_owned();
-    let order = ArtifactSpec { source: Source::File(file), provided: names(&[]), content, release: None };
-    let blob = bundle(&fixture.cache, &component("hello"), &order, &[], &|_| ()).await.unwrap();
+    let spec = ArtifactSpec { source: Source::File(file), provided: names(&[]), content, release: None };
+    let blob = bundle(&fixture.cache, &component("hello"), &spec, &[], &|_| ()).await.unwrap();
     assert_eq!(fixture.listing(&blob), ["0755 bin/", "0755 bin/hello: #!/bin/sh\n"]);
 }

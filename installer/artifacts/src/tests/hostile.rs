@@ -55,7 +55,7 @@ async fn unsafe_tar_entries_are_rejected_with_their_path() {
 }
 
 #[tokio::test]
-async fn nothing_is_written_through_a_link() {
+async fn package_entry_below_a_symlink_is_rejected() {
     let members =
         [link("usr/data", "/var/lib"), directory("var/lib"), file("var/lib/y", ""), file("usr/data/x", "")];
     assert_eq!(rejection_message(&members).await, "packages `app` and `app` conflict at `usr/data/x`");
@@ -72,14 +72,14 @@ async fn symlink_loops_are_omitted() {
 #[tokio::test]
 async fn file_conflict_error_names_both_packages() {
     let fixture = TestCache::new();
-    let order = deb_spec(&["a"], &[]);
+    let spec = deb_spec(&["a"], &[]);
     let one = vec![file("etc/x", "one"), file("etc/same", "same")];
     let other = vec![file("etc/same", "same"), file("etc/x", "two")];
-    let error = fixture.bundle_debs(&order, &[("a", one.clone()), ("b", other)]).await.unwrap_err();
+    let error = fixture.bundle_debs(&spec, &[("a", one.clone()), ("b", other)]).await.unwrap_err();
     assert_eq!(error.to_string(), "packages `a` and `b` conflict at `etc/x`");
     assert!(error.hint().unwrap().contains("`drop`"));
     let mode = vec![TarEntry { mode: 0o600, ..file("etc/x", "one") }];
-    assert!(fixture.bundle_debs(&order, &[("a", one), ("b", mode)]).await.is_err());
+    assert!(fixture.bundle_debs(&spec, &[("a", one), ("b", mode)]).await.is_err());
 }
 
 async fn corrupt(bytes: &[u8]) -> String {
@@ -96,24 +96,24 @@ async fn corrupt(bytes: &[u8]) -> String {
 
 #[tokio::test]
 async fn corrupt_packages_are_rejected() {
-    let whole = deb_of(&[file("usr/big", &"x".repeat(100_000)), file("usr/y", "y")]);
+    let intact = deb_of(&[file("usr/big", &"x".repeat(100_000)), file("usr/y", "y")]);
     assert!(corrupt(b"not a package").await.starts_with("app: dpkg-deb: error:"));
-    assert!(corrupt(&whole[..60_000]).await.starts_with("app: "));
-    assert!(corrupt(&whole[..100]).await.starts_with("app: "));
+    assert!(corrupt(&intact[..60_000]).await.starts_with("app: "));
+    assert!(corrupt(&intact[..100]).await.starts_with("app: "));
     assert!(corrupt(b"").await.starts_with("app: "));
 }
 
 #[tokio::test]
 async fn corrupt_tarballs_are_rejected() {
-    let whole = tar_of(&[file("big", &"x".repeat(100_000))]);
-    let compressed = zstd::encode_all(whole.as_slice(), 1).unwrap();
-    for bytes in [&whole[..5_000], &compressed[..compressed.len() / 2], b"", b"\x1f\x8bnot gzip", b"text"] {
+    let intact = tar_of(&[file("big", &"x".repeat(100_000))]);
+    let compressed = zstd::encode_all(intact.as_slice(), 1).unwrap();
+    for bytes in [&intact[..5_000], &compressed[..compressed.len() / 2], b"", b"\x1f\x8bnot gzip", b"text"] {
         let fixture = TestCache::new();
         fixture.add_package("tool", bytes);
         let url = "https://downloads.test/tool.tar".to_owned();
         let source = Source::Tarball(TarballSource { url, sha256: Digest::of(bytes), strip: 0 });
-        let order = ArtifactSpec { source, provided: names(&[]), content: String::new(), release: None };
-        let result = bundle(&fixture.cache, &component("tool"), &order, &[], &|_| ()).await;
+        let spec = ArtifactSpec { source, provided: names(&[]), content: String::new(), release: None };
+        let result = bundle(&fixture.cache, &component("tool"), &spec, &[], &|_| ()).await;
         assert!(
             matches!(&result, Err(ArtifactError::Corrupt { package, .. }) if package == "tool.tar"),
             "{result:?}"

@@ -36,9 +36,9 @@ fn large_tarball_spec(dir: &Path) -> BTreeMap<ComponentName, ArtifactSpec> {
 
 async fn fetch_and_bundle(dir: &Path) {
     let cache = Cache::open(dir.join("cache")).unwrap();
-    let orders = large_tarball_spec(dir);
-    fetch(&Apt::default(), &cache, &orders, &BTreeMap::new(), &|_| ()).await.unwrap();
-    bundle_all(&cache, &orders, &BTreeMap::new(), &|_| ()).await.unwrap();
+    let specs = large_tarball_spec(dir);
+    fetch(&Apt::default(), &cache, &specs, &BTreeMap::new(), &|_| ()).await.unwrap();
+    bundle_all(&cache, &specs, &BTreeMap::new(), &|_| ()).await.unwrap();
 }
 
 /// The child process of `sigkill_leaves_no_partial_blob`. Does nothing in a normal test run.
@@ -86,12 +86,12 @@ async fn sigkill_leaves_no_partial_blob() {
 #[tokio::test]
 async fn dropping_the_bundle_future_cancels_and_cleans_up() {
     let fixture = TestCache::new();
-    let orders = large_tarball_spec(fixture.dir.path());
-    fetch(&Apt::default(), &fixture.cache, &orders, &BTreeMap::new(), &|_| ()).await.unwrap();
+    let specs = large_tarball_spec(fixture.dir.path());
+    fetch(&Apt::default(), &fixture.cache, &specs, &BTreeMap::new(), &|_| ()).await.unwrap();
     let (name, begun) = (component("large"), AtomicBool::new(false));
     let listener = |_| begun.store(true, Ordering::Relaxed);
     {
-        let mut work = Box::pin(bundle(&fixture.cache, &name, &orders[&name], &[], &listener));
+        let mut work = Box::pin(bundle(&fixture.cache, &name, &specs[&name], &[], &listener));
         while !begun.load(Ordering::Relaxed) {
             let finished = tokio::time::timeout(Duration::from_millis(1), &mut work).await;
             assert!(finished.is_err(), "bundling finished before it reported progress");

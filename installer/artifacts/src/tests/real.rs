@@ -37,24 +37,24 @@ const BASE: [&str; 18] = [
 
 async fn build_all(
     fixture: &TestCache,
-    orders: &Specs,
+    specs: &Specs,
 ) -> Result<(Locked, BTreeMap<ComponentName, Blob>), ArtifactError> {
     let apt = Apt::default();
-    let locked = resolve(&apt, &fixture.cache, orders, ListFreshness::Cached).await?;
-    fetch(&apt, &fixture.cache, orders, &locked, &|_| ()).await?;
-    let blobs = bundle_all(&fixture.cache, orders, &locked, &|_| ()).await?;
+    let locked = resolve(&apt, &fixture.cache, specs, ListFreshness::Cached).await?;
+    fetch(&apt, &fixture.cache, specs, &locked, &|_| ()).await?;
+    let blobs = bundle_all(&fixture.cache, specs, &locked, &|_| ()).await?;
     Ok((locked, blobs))
 }
 
 #[tokio::test]
 async fn real_packages_become_bundles() {
     let fixture = TestCache::new();
-    let orders: Specs = [
+    let specs: Specs = [
         (component("busybox"), deb_spec(&["busybox-static"], &[])),
         (component("etcd"), deb_spec(&["etcd-server"], &["libc6", "adduser", "init-system-helpers"])),
     ]
     .into();
-    let (locked, blobs) = match build_all(&fixture, &orders).await {
+    let (locked, blobs) = match build_all(&fixture, &specs).await {
         Err(ArtifactError::NoPackageLists | ArtifactError::Offline { .. } | ArtifactError::Spawn { .. }) => {
             eprintln!("skipped: this machine has no usable package archive");
             return;
@@ -77,10 +77,10 @@ async fn real_packages_become_bundles() {
         let output = Command::new(dir.join("usr/bin").join(name)).arg(argument).output().unwrap();
         assert!(String::from_utf8_lossy(&output.stdout).contains(expected), "{name}: {output:?}");
     }
-    let (again, same) = build_all(&fixture, &orders).await.unwrap();
+    let (again, same) = build_all(&fixture, &specs).await.unwrap();
     assert_eq!((again, same), (locked, blobs));
     let other = TestCache::new();
-    assert_eq!(build_all(&other, &orders).await.unwrap().1, build_all(&fixture, &orders).await.unwrap().1);
+    assert_eq!(build_all(&other, &specs).await.unwrap().1, build_all(&fixture, &specs).await.unwrap().1);
 }
 
 /// The artifact specs of the built-in `swarm` stack.
@@ -101,7 +101,7 @@ fn swarm_stack_specs() -> Specs {
     artifact_specs(&Stack::read(&files).unwrap(), &files, &StackConfig::default()).unwrap()
 }
 
-/// Prints timings and sizes. Run with `cargo test -p castrum artifacts -- --ignored --nocapture`.
+/// Prints timings and sizes. Run with `cargo test -p castrum-artifacts -- --ignored --nocapture`.
 #[tokio::test]
 #[ignore = "benchmark; downloads 250 MB"]
 async fn benchmark_resolve_fetch_and_bundle() {
@@ -113,36 +113,36 @@ async fn benchmark_resolve_fetch_and_bundle() {
         ("node-exporter", &["prometheus-node-exporter"]),
         ("caddy", &["caddy"]),
     ];
-    let whole =
+    let unfiltered =
         components.iter().map(|(name, packages)| (component(name), deb_spec(packages, &BASE))).collect();
-    for (label, orders) in [("whole packages", whole), ("the shipped stack", swarm_stack_specs())] {
+    for (label, specs) in [("whole packages", unfiltered), ("the shipped stack", swarm_stack_specs())] {
         eprintln!("{label}:");
-        measure(&orders).await;
+        measure(&specs).await;
     }
 }
 
-async fn measure(orders: &Specs) {
+async fn measure(specs: &Specs) {
     let (fixture, apt, clock) = (TestCache::new(), Apt::default(), Instant::now());
-    let locked = resolve(&apt, &fixture.cache, orders, ListFreshness::Cached).await.unwrap();
+    let locked = resolve(&apt, &fixture.cache, specs, ListFreshness::Cached).await.unwrap();
     eprintln!("  resolve: {:.2?}", clock.elapsed());
     let clock = Instant::now();
-    fetch(&apt, &fixture.cache, orders, &locked, &|_| ()).await.unwrap();
+    fetch(&apt, &fixture.cache, specs, &locked, &|_| ()).await.unwrap();
     eprintln!("  fetch, cold: {:.2?}", clock.elapsed());
-    for (name, order) in orders {
+    for (name, spec) in specs {
         let packages = &locked[name];
         let clock = Instant::now();
-        let blob = bundle(&fixture.cache, name, order, packages, &|_| ()).await.unwrap();
+        let blob = bundle(&fixture.cache, name, spec, packages, &|_| ()).await.unwrap();
         let elapsed = clock.elapsed();
         let size: u64 = packages.iter().map(|package| package.size).sum();
         let (count, size, bundled) = (packages.len(), size >> 10, blob.size >> 10);
         eprintln!("  {name}: {count} packages of {size} KiB, bundle of {bundled} KiB, {elapsed:.2?}");
     }
     let clock = Instant::now();
-    build_all(&fixture, orders).await.unwrap();
+    build_all(&fixture, specs).await.unwrap();
     eprintln!("  again, warm: {:.2?}", clock.elapsed());
     let clock = Instant::now();
-    fetch(&apt, &fixture.cache, orders, &locked, &|_| ()).await.unwrap();
-    bundle_all(&fixture.cache, orders, &locked, &|_| ()).await.unwrap();
+    fetch(&apt, &fixture.cache, specs, &locked, &|_| ()).await.unwrap();
+    bundle_all(&fixture.cache, specs, &locked, &|_| ()).await.unwrap();
     eprintln!("  again, warm, from the lock file: {:.2?}", clock.elapsed());
     let status = fs::read_to_string("/proc/self/status").unwrap();
     eprintln!("  {}", status.lines().find(|line| line.starts_with("VmHWM")).unwrap());

@@ -54,14 +54,12 @@ impl Suites {
         fs::write(dir.join("Release"), release).unwrap();
     }
 
-    async fn pinned(&self, order: &ArtifactSpec, lists: ListFreshness) -> Result<Vec<String>, ArtifactError> {
-        let orders = BTreeMap::from([(component("app"), order.clone())]);
-        let pinned = resolve(&self.apt, &self.fixture.cache, &orders, lists).await?;
-        let apt = self
-            .apt
-            .for_release(&self.fixture.cache, order.release.as_deref(), ListFreshness::Cached)
-            .await?;
-        fetch(&apt, &self.fixture.cache, &orders, &pinned, &|_| ()).await?;
+    async fn pinned(&self, spec: &ArtifactSpec, lists: ListFreshness) -> Result<Vec<String>, ArtifactError> {
+        let specs = BTreeMap::from([(component("app"), spec.clone())]);
+        let pinned = resolve(&self.apt, &self.fixture.cache, &specs, lists).await?;
+        let apt =
+            self.apt.for_release(&self.fixture.cache, spec.release.as_deref(), ListFreshness::Cached).await?;
+        fetch(&apt, &self.fixture.cache, &specs, &pinned, &|_| ()).await?;
         let packages = &pinned[&component("app")];
         let here = packages.iter().all(|package| self.fixture.cache.blob(&package.sha256).is_some());
         assert!(here, "{packages:?}");
@@ -79,14 +77,14 @@ fn spec_for_release(release: Option<&str>) -> ArtifactSpec {
 }
 
 #[tokio::test]
-async fn non_native_packages_come_from_the_selected_release() {
+async fn packages_not_listed_as_native_come_from_the_selected_debian_release() {
     let suites = Suites::new();
     suites.publish("bookworm", &[("app", "1"), ("tool", "1")]);
     suites.publish("trixie", &[("app", "2"), ("tool", "2"), ("more", "2")]);
     suites.apt.update(&suites.fixture.cache).await.unwrap();
     let pinned = |release, lists| {
-        let (order, suites) = (spec_for_release(release), &suites);
-        async move { suites.pinned(&order, lists).await }
+        let (spec, suites) = (spec_for_release(release), &suites);
+        async move { suites.pinned(&spec, lists).await }
     };
     assert_eq!(pinned(None, ListFreshness::Cached).await.unwrap(), ["app 1", "tool 1"]);
     assert_eq!(pinned(Some("bookworm"), ListFreshness::Cached).await.unwrap(), ["app 1", "tool 1"]);
@@ -105,8 +103,8 @@ async fn binaries_that_need_a_newer_glibc_are_rejected() {
     let bundle = |needs: &str| {
         let bytes = super::super::elf::tests::minimal_elf(needs);
         let program = TarEntry { bytes, ..file("usr/bin/app", "") };
-        let (order, fixture) = (deb_spec(&["app"], &[]), &fixture);
-        async move { fixture.bundle_debs(&order, &[("app", vec![program])]).await }
+        let (spec, fixture) = (deb_spec(&["app"], &[]), &fixture);
+        async move { fixture.bundle_debs(&spec, &[("app", vec![program])]).await }
     };
     assert!(bundle("GLIBC_2.36").await.is_ok());
     let error = bundle("GLIBC_2.38").await.unwrap_err();

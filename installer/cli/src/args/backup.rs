@@ -13,7 +13,6 @@ pub struct Backup {
     /// The subcommand. Without one, a backup is created.
     #[command(subcommand)]
     pub command: Option<BackupCommand>,
-    /// Options for creating a backup.
     #[command(flatten)]
     pub create: BackupCreate,
 }
@@ -21,7 +20,6 @@ pub struct Backup {
 /// Arguments of `castrum backup` without a subcommand.
 #[derive(Debug, Args)]
 pub struct BackupCreate {
-    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
     /// Directory to store the backup in (default: next to the cluster state)
@@ -47,7 +45,6 @@ pub enum BackupCommand {
 /// Arguments of `castrum backup list`.
 #[derive(Debug, Args)]
 pub struct BackupList {
-    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
     /// Directory that contains the backups (default: next to the cluster state)
@@ -60,7 +57,6 @@ pub struct BackupList {
 pub struct BackupVerify {
     /// Backups to verify (default: the newest of each component)
     pub names: Vec<String>,
-    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
     /// Directory that contains the backups (default: next to the cluster state)
@@ -74,7 +70,6 @@ pub struct Restore {
     /// Names or file paths of the backups, one per component
     #[arg(required = true, value_name = "BACKUP")]
     pub backups: Vec<PathBuf>,
-    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
     /// Directory that contains the backups (default: next to the cluster state)
@@ -89,7 +84,6 @@ pub struct Restore {
 }
 
 impl Backup {
-    /// Returns the path of the blueprint file.
     pub fn file(&self) -> &Path {
         match &self.command {
             None => &self.create.blueprint.file,

@@ -9,7 +9,8 @@ use clap::parser::ValueSource;
 
 use super::{Cli, Command, Format, Node, Plan, Timeline};
 
-/// Checks the command line only. Environment variables and preferences apply to all commands, so they are exempt.
+/// Fails if the command would ignore one of its arguments. Values from environment variables and the preferences
+/// file are exempt, because they apply to all commands.
 pub fn reject_ignored(cli: &Cli, matches: &ArgMatches) -> Result<(), Error> {
     let given = |matches: &ArgMatches, id| matches.value_source(id) == Some(ValueSource::CommandLine);
     let reject = |text: &str, hint: &str| Err(Error::new(ErrorClass::Usage, text).hint(hint));
@@ -35,12 +36,10 @@ pub fn reject_ignored(cli: &Cli, matches: &ArgMatches) -> Result<(), Error> {
         }
         Command::Scale(args) => {
             let mut seen = BTreeSet::new();
-            match args.groups.iter().find(|(group, _)| !seen.insert(group)) {
-                Some((group, _)) => {
-                    reject(&format!("group `{group}` is given twice"), "give each group once")
-                }
-                None => Ok(()),
-            }
+            let Some((group, _)) = args.groups.iter().find(|(group, _)| !seen.insert(group)) else {
+                return Ok(());
+            };
+            reject(&format!("group `{group}` is given twice"), "give each group once")
         }
         _ => Ok(()),
     }

@@ -13,7 +13,6 @@ pub struct Keys {
     /// The subcommand. Without one, the keys are listed.
     #[command(subcommand)]
     pub command: Option<KeysCommand>,
-    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
 }
@@ -22,29 +21,17 @@ pub struct Keys {
 #[derive(Debug, Subcommand)]
 pub enum KeysCommand {
     /// Replace all keys with new ones while the cluster keeps running
-    Rotate(KeysRotate),
+    Rotate(KeysChange),
     /// Re-encrypt the keyring with a new passphrase or key, which future backups also use
     ///
     /// The new passphrase is read from `CASTRUM_KEYRING_NEW_PASSPHRASE`, or from the file named by
     /// `CASTRUM_KEYRING_NEW_PASSPHRASE_FILE`. If neither is set, a new key is generated.
-    Reseal(KeysReseal),
+    Reseal(KeysChange),
 }
 
-/// Arguments of `castrum keys rotate`.
+/// Arguments of `castrum keys rotate` and `castrum keys reseal`.
 #[derive(Debug, Args)]
-pub struct KeysRotate {
-    /// The blueprint file.
-    #[command(flatten)]
-    pub blueprint: BlueprintOption,
-    /// Skip the confirmation prompt
-    #[arg(short, long, visible_alias = "auto-approve")]
-    pub yes: bool,
-}
-
-/// Arguments of `castrum keys reseal`.
-#[derive(Debug, Args)]
-pub struct KeysReseal {
-    /// The blueprint file.
+pub struct KeysChange {
     #[command(flatten)]
     pub blueprint: BlueprintOption,
     /// Skip the confirmation prompt
@@ -53,12 +40,10 @@ pub struct KeysReseal {
 }
 
 impl Keys {
-    /// Returns the path of the blueprint file.
     pub fn file(&self) -> &std::path::Path {
         match &self.command {
             None => &self.blueprint.file,
-            Some(KeysCommand::Rotate(args)) => &args.blueprint.file,
-            Some(KeysCommand::Reseal(args)) => &args.blueprint.file,
+            Some(KeysCommand::Rotate(args) | KeysCommand::Reseal(args)) => &args.blueprint.file,
         }
     }
 }
@@ -75,7 +60,6 @@ pub struct AdminCert {
     /// Lifetime, such as 30m or 8h; at most 24h, because a certificate cannot be revoked
     #[arg(long, value_name = "DURATION", default_value = "8h", value_parser = parse_ttl)]
     pub ttl: u32,
-    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
 }

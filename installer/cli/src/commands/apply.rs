@@ -1,32 +1,30 @@
-//! `castrum plan`, `apply` and `scale`.
+//! Commands that preview or change the whole cluster: `plan`, `apply`, `scale`, `upgrade`, `rollback` and `destroy`.
 
-use castrum_engine::ops::{self, ApplyOptions, ApplyResult, Context, Error, Resize, SavedPlan};
+use castrum_engine::ops::{
+    self, ApplyOptions, ApplyResult, Context, Error, Resize, SavedPlan, UpgradeTarget,
+};
+use serde_json::json;
 
 use super::{block_on, load};
 use crate::args::{self, Format, Global};
 use crate::exit;
-use crate::output::{note, note_opts, opts, print, print_json};
+use crate::output::{note, note_opts, opts, print, print_json, print_lines};
 use crate::terminal::Terminal;
-use crate::view::ClusterView;
 use crate::view::approval::blocked_removals_text;
-use crate::view::changes::Changes;
+use crate::view::changes::{Changes, upgrade_json, upgrade_text};
 use crate::view::plan::{plan_json, plan_text};
-use crate::view::run_summary::{RunSummary, finish_text};
+use crate::view::run_summary::{RunSummary, destroyed_text, finish_text};
+use crate::view::style::json_line;
+use crate::view::{ClusterView, document};
 
-/// `castrum plan`.
 pub async fn plan(args: &args::Plan, global: &Global) -> Result<u8, Error> {
     let context = load(&args.blueprint.file)?;
     let plan = ops::plan(&context, &Terminal::new(global), args.retry).await?;
-    let changes = Changes { components: &plan.changes, machines: &plan.machines };
+    let changes = Changes::of(&plan);
+    let opts = opts(global, plan.now);
     match global.output {
-        Format::Table => print(&plan_text(
-            &plan.forecast,
-            changes,
-            &plan.disruption,
-            &plan.observed,
-            &opts(global, plan.now),
-        )),
-        format => print_json(&plan_json(&plan.forecast, changes, &plan.disruption, &plan.observed), format),
+        Format::Table => print(&plan_text(&plan.forecast, changes, &plan.observed, &opts)),
+        format => print_json(&plan_json(&plan.forecast, changes, &plan.observed), format),
     }
     note(&blocked_removals_text(&plan.blocked_removals));
     plan.check()?;
@@ -49,7 +47,6 @@ pub fn apply(args: &args::Apply, global: &Global) -> Result<u8, Error> {
     })
 }
 
-/// `castrum scale`.
 pub async fn scale(args: &args::Scale, global: &Global) -> Result<u8, Error> {
     let resize = Resize::new(&Context::load(&args.blueprint.file)?, &args.groups.iter().cloned().collect())?;
     note(&resize.context.warnings);
@@ -57,19 +54,60 @@ pub async fn scale(args: &args::Scale, global: &Global) -> Result<u8, Error> {
     Ok(summarize(&resize.context, &result, global))
 }
 
+pub async fn upgrade(args: &args::Upgrade, global: &Global) -> Result<u8, Error> {
+    let context = load(&args.blueprint.file)?;
+    let (terminal, target) = (Terminal::approving(global, args.yes), target(args.images, &args.components));
+    if !args.preview.check {
+        if let Some(result) = ops::upgrade(&context, &terminal, target).await? {
+            return Ok(summarize(&context, &result, global));
+        }
+        if global.output != Format::Table {
+            // Print a single line, because an upgrade that has work to do also prints one event per line.
+            print_lines(&json_line(&document("upgrade", json!({ "changed": false }))), global.output);
+        }
+        return Ok(exit::SUCCESS);
+    }
+    let (pins, plan) = ops::check_upgrade(&context, &terminal, target).await?;
+    let changes = Changes::of(&plan);
+    match global.output {
+        Format::Table => print(&upgrade_text(&pins, changes, &opts(global, plan.now))),
+        format => print_json(&upgrade_json(&pins, changes), format),
+    }
+    plan.check()?;
+    Ok(if args.preview.detailed_exitcode && !pins.is_empty() { exit::DIFFERENCES } else { exit::SUCCESS })
+}
+
+pub async fn rollback(args: &args::Rollback, global: &Global) -> Result<u8, Error> {
+    let context = load(&args.blueprint.file)?;
+    let (terminal, target) = (Terminal::approving(global, args.yes), target(args.images, &args.components));
+    Ok(summarize(&context, &ops::rollback(&context, &terminal, target).await?, global))
+}
+
+fn target(images: bool, components: &[String]) -> UpgradeTarget<'_> {
+    if images { UpgradeTarget::Images } else { UpgradeTarget::Packages(components) }
+}
+
+pub async fn destroy(args: &args::Destroy, global: &Global) -> Result<u8, Error> {
+    let context = Context::load(&args.blueprint.file)?;
+    let Some(run) = ops::destroy(&context, &Terminal::approving(global, args.yes)).await? else {
+        note("nothing to destroy: no cluster was created from this blueprint\n");
+        return Ok(exit::SUCCESS);
+    };
+    if global.output == Format::Table {
+        let opts = note_opts(global, run.ended_at);
+        note(&destroyed_text(&run.outcome.plan, &context.blueprint.name, run.code(), &opts));
+    }
+    Ok(run.code())
+}
+
 /// Prints the summary of an applied change and returns the exit code.
 pub fn summarize(context: &Context, result: &ApplyResult, global: &Global) -> u8 {
     let ApplyResult { run, desired, lock, events } = result;
     if global.output == Format::Table {
-        let world = ClusterView {
-            desired,
-            observed: &run.outcome.observed,
-            plan: &run.outcome.plan,
-            lock,
-            stack: &context.stack,
-        };
+        let (observed, plan) = (&run.outcome.observed, &run.outcome.plan);
+        let cluster = ClusterView { desired, observed, plan, lock, stack: &context.stack };
         let blueprint = context.project.blueprint_path().display().to_string();
-        let finish = RunSummary { world, events, blueprint: &blueprint, code: run.code() };
+        let finish = RunSummary { cluster, events, blueprint: &blueprint, code: run.code() };
         note(&finish_text(&finish, &note_opts(global, run.ended_at)));
     }
     run.code()

@@ -13,7 +13,6 @@ use crate::output::{note, opts, print, print_json};
 use crate::terminal::Terminal;
 use crate::view::backup::{backups_json, backups_text};
 
-/// `castrum backup`.
 pub async fn backup(args: &args::Backup, global: &Global) -> Result<u8, Error> {
     match &args.command {
         None => run_interruptible(Box::pin(create(&args.create, global))).await,
@@ -59,14 +58,10 @@ fn show(list: &BackupList, global: &Global) {
     }
 }
 
-/// `castrum restore`.
 pub async fn restore(args: &args::Restore, global: &Global) -> Result<u8, Error> {
     let context = load(&args.blueprint.file)?;
-    let options = RestoreOptions {
-        backups: args.backups.clone(),
-        from: args.from.clone(),
-        from_cluster: args.from_cluster.clone(),
-    };
-    let result = ops::restore(&context, &Terminal::approving(global, args.yes), &options).await?;
+    let (backups, from) = (args.backups.clone(), args.from.clone());
+    let options = RestoreOptions { backups, from, from_cluster: args.from_cluster.clone() };
+    let result = Box::pin(ops::restore(&context, &Terminal::approving(global, args.yes), &options)).await?;
     Ok(summarize(&context, &result, global))
 }

@@ -1,7 +1,7 @@
 //! `castrum explain`: describes blueprint fields.
 
-use castrum_config::document::explain::{Explanation, UnknownField};
-use castrum_config::document::{explain as document, schema};
+use castrum_config::document::explain::{Explanation, explain};
+use castrum_config::document::schema;
 use castrum_engine::ops::{Error, ErrorClass};
 use serde_json::{Value, json};
 
@@ -9,15 +9,13 @@ use crate::args::{self, Format, Global};
 use crate::exit;
 use crate::output::{print, print_json};
 
-/// `castrum explain`.
 pub fn run(args: &args::Explain, global: &Global) -> Result<u8, Error> {
     if let Some(subject) = &args.subject {
         let usage = Error::new(ErrorClass::Usage, format!("unexpected argument `{subject}`"));
-        return Err(
-            usage.hint("give one field, or run `castrum explain wait NODE` to see what blocks a node")
-        );
+        let hint = "give one field, or run `castrum explain wait NODE` to see what blocks a node";
+        return Err(usage.hint(hint));
     }
-    let explanation = explain(args.path.as_deref()).map_err(|error| {
+    let explanation = explain(args.path.as_deref().unwrap_or_default()).map_err(|error| {
         let usage = Error::from_error(ErrorClass::Usage, &error);
         if error.hint.is_empty() { usage } else { usage.hint(error.hint.clone()) }
     })?;
@@ -26,11 +24,6 @@ pub fn run(args: &args::Explain, global: &Global) -> Result<u8, Error> {
         format => print_json(&to_json(&explanation), format),
     }
     Ok(exit::SUCCESS)
-}
-
-/// Explains the field at `path`, or the whole blueprint.
-fn explain(path: Option<&str>) -> Result<Explanation, UnknownField> {
-    document::explain(path.unwrap_or_default())
 }
 
 /// Converts an explanation to JSON. The explanation of the whole blueprint includes the schema.
@@ -48,15 +41,15 @@ mod tests {
 
     #[test]
     fn explains_field_as_text_and_json() {
-        let count = explain(Some("groups.masters.count")).expect("a field");
+        let count = explain("groups.masters.count").expect("a field");
         assert!(count.render().contains("The number of nodes."));
         assert_eq!(to_json(&count)["field"]["path"], "groups.NAME.count");
-        assert!(to_json(&explain(None).expect("all"))["schema"]["properties"]["groups"].is_object());
+        assert!(to_json(&explain("").expect("all"))["schema"]["properties"]["groups"].is_object());
     }
 
     #[test]
     fn an_unknown_field_comes_with_a_hint() {
-        let error = explain(Some("groups.cuont")).expect_err("no field");
+        let error = explain("groups.cuont").expect_err("no field");
         assert_eq!(error.to_string(), "a blueprint has no field `groups.cuont`");
         assert_eq!(error.hint, "did you mean `count`?");
     }

@@ -8,12 +8,8 @@ use castrum_model::names::{ClusterName, SiteName};
 use crate::output::{note, print};
 use crate::{args, exit};
 
-/// `castrum init`.
 pub fn run(args: &args::Init) -> Result<u8, Error> {
-    let name: ClusterName =
-        args.name.parse().map_err(|error| Error::from_error(ErrorClass::Usage, &error))?;
-    let text =
-        template(&name, &args.provider).map_err(|error| Error::from_error(ErrorClass::Usage, &error))?;
+    let text = template(&super::parse(&args.name)?, &args.provider)?;
     if args.file == Path::new("-") {
         print(&text);
         return Ok(exit::SUCCESS);
@@ -28,16 +24,11 @@ pub fn run(args: &args::Init) -> Result<u8, Error> {
     Ok(exit::SUCCESS)
 }
 
-/// A provider name that is not syntactically valid.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not a valid provider name")]
-struct InvalidProviderName(String);
-
 /// Returns a starter blueprint for the cluster `name` on `provider`.
-fn template(name: &ClusterName, provider: &str) -> Result<String, InvalidProviderName> {
-    // Provider names follow the same rule as site names.
+fn template(name: &ClusterName, provider: &str) -> Result<String, Error> {
+    // Validate the provider name as a site name, because both follow the same rule.
     if provider.parse::<SiteName>().is_err() {
-        return Err(InvalidProviderName(provider.to_owned()));
+        return Err(Error::new(ErrorClass::Usage, format!("`{provider}` is not a valid provider name")));
     }
     let groups = if provider == "ssh" { EXISTING_HOST_GROUPS } else { PROVISIONED_GROUPS };
     let site = match provider {
@@ -143,7 +134,6 @@ groups:
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::fmt::canonical;
     use crate::commands::validate::tests::validate;
 
     #[test]
@@ -153,7 +143,12 @@ mod tests {
             let text = template(&name, provider).expect("a blueprint");
             let verdict = validate("cluster.yaml", text.as_bytes());
             assert_eq!(verdict.findings.list, [], "{provider}");
-            assert!(!canonical("cluster.yaml", text.as_bytes()).expect("a layout").changed, "{provider}");
+            let document = castrum_config::document::read("cluster.yaml", text.as_bytes());
+            assert_eq!(
+                castrum_config::document::fmt::format(&document).expect("valid YAML"),
+                text,
+                "{provider}"
+            );
             assert!(!text.contains('@') && text.contains("name: first\n"), "{text}");
             let blueprint = verdict.blueprint.expect("a blueprint");
             assert!(blueprint.sites.values().all(|site| site.provider == provider));

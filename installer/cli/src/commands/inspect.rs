@@ -6,64 +6,60 @@ use castrum_engine::ops::{self, Context, Error, ErrorClass, Inspection, Watcher}
 use castrum_model::names::NodeName;
 use castrum_planner::lock::Lock;
 use castrum_planner::observed::Observed;
+use castrum_planner::plan::Plan;
+use serde_json::json;
 
 use super::parse;
-use crate::args::{self, Format, Global, GraphFormat};
+use crate::args::{self, Format, Global};
 use crate::exit;
 use crate::output::{note, opts, print, print_json};
 use crate::terminal::Terminal;
 use crate::view::ClusterView;
-use crate::view::condition::WaitCondition;
+use crate::view::condition::{WaitCondition, WaitOutcome};
 use crate::view::explain_wait::{WaitQuery, is_about, waits_json, waits_text};
 use crate::view::get::{Filter, ListKind, get_json, get_text};
-use crate::view::graph::{self, graph_text};
-use crate::view::preflight::{is_clear, preflight_json, preflight_text};
+use crate::view::graph::{GraphFormat, graph_text};
+use crate::view::preflight::{Preflight, preflight_json, preflight_text};
 use crate::view::status::{node_json, node_text, status_json, status_text};
 
-/// `castrum status`.
 pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
     let context = Context::load(&args.blueprint.file)?;
-    let lock = context.existing_lock()?;
-    let cluster = ops::inspect(&context, &Terminal::new(global), Some(lock)).await?;
-    ops::warn_without_keyring(&context, &Terminal::new(global), &cluster.preview.observed)?;
-    let (world, now) = (world(&context, &cluster), cluster.preview.clock.now());
+    let inspection = inspect_existing(&context, global).await?;
+    let (cluster, now) = (view(&context, &inspection), inspection.preview.clock.now());
     match (&args.node, global.output) {
-        (None, Format::Table) => print(&status_text(&world, &opts(global, now))),
-        (None, format) => print_json(&status_json(&world, now), format),
+        (None, Format::Table) => print(&status_text(&cluster, &opts(global, now))),
+        (None, format) => print_json(&status_json(&cluster, now), format),
         (Some(name), format) => {
             let node: NodeName = parse(name)?;
-            let unknown =
-                || Error::new(ErrorClass::Usage, format!("the blueprint declares no node `{node}`"));
+            let unknown = || undeclared("node", node.as_str());
             match format {
-                Format::Table => print(&node_text(&world, &node, &opts(global, now)).ok_or_else(unknown)?),
-                format => print_json(&node_json(&world, &node, now).ok_or_else(unknown)?, format),
+                Format::Table => print(&node_text(&cluster, &node, &opts(global, now)).ok_or_else(unknown)?),
+                format => print_json(&node_json(&cluster, &node, now).ok_or_else(unknown)?, format),
             }
         }
     }
     Ok(exit::SUCCESS)
 }
 
-/// `castrum preflight`.
 pub async fn preflight(args: &args::Preflight, global: &Global) -> Result<u8, Error> {
     let context = Context::load(&args.blueprint.file)?;
     let lock = context.lock()?;
     let node: Option<NodeName> = args.node.as_deref().map(parse).transpose()?;
-    let cluster = ops::inspect(&context, &Terminal::new(global), lock).await?;
-    if let Some(node) = node.as_ref().filter(|node| !cluster.preview.desired.nodes.contains_key(*node)) {
-        let error = Error::new(ErrorClass::Usage, format!("the blueprint declares no node `{node}`"));
-        return Err(error.hint("use `-f` to specify the blueprint file"));
+    let inspection = ops::inspect(&context, &Terminal::new(global), lock).await?;
+    if let Some(node) = node.as_ref().filter(|node| !inspection.preview.desired.nodes.contains_key(*node)) {
+        return Err(undeclared("node", node.as_str()).hint("use `-f` to specify the blueprint file"));
     }
-    ops::warn_without_keyring(&context, &Terminal::new(global), &cluster.preview.observed)?;
-    let failures = cluster.preview.site_preflight().await;
-    let (world, now, node) = (world(&context, &cluster), cluster.preview.clock.now(), node.as_ref());
+    ops::warn_without_keyring(&context, &Terminal::new(global), &inspection.preview.observed)?;
+    let failures = inspection.preview.site_preflight().await;
+    let now = inspection.preview.clock.now();
+    let preflight = Preflight::new(view(&context, &inspection), &failures, node.as_ref(), now);
     match global.output {
-        Format::Table => print(&preflight_text(&world, &failures, node, &opts(global, now))),
-        format => print_json(&preflight_json(&world, &failures, node, now), format),
+        Format::Table => print(&preflight_text(&preflight, &opts(global, now))),
+        format => print_json(&preflight_json(&preflight), format),
     }
-    Ok(if is_clear(&world, &failures, node) { exit::SUCCESS } else { ErrorClass::Preflight.code() })
+    Ok(if preflight.is_clear() { exit::SUCCESS } else { ErrorClass::Preflight.code() })
 }
 
-/// `castrum get`.
 pub async fn get(args: &args::Get, global: &Global) -> Result<u8, Error> {
     let kind: ListKind = parse(&args.kind)?;
     let role = args.role.as_deref().map(parse).transpose()?;
@@ -73,11 +69,11 @@ pub async fn get(args: &args::Get, global: &Global) -> Result<u8, Error> {
     let context = Context::load(&args.blueprint.file)?;
     let lock = context.lock()?;
     check_filter(&filter, &context, lock.as_ref())?;
-    let cluster = ops::inspect(&context, &Terminal::new(global), lock).await?;
-    let (world, now) = (world(&context, &cluster), cluster.preview.clock.now());
+    let inspection = ops::inspect(&context, &Terminal::new(global), lock).await?;
+    let (cluster, now) = (view(&context, &inspection), inspection.preview.clock.now());
     match global.output {
-        Format::Table => print(&get_text(kind, &world, &filter, &opts(global, now))),
-        format => print_json(&get_json(kind, &world, &filter, now), format),
+        Format::Table => print(&get_text(kind, &cluster, &filter, &opts(global, now))),
+        format => print_json(&get_json(kind, &cluster, &filter, now), format),
     }
     Ok(exit::SUCCESS)
 }
@@ -85,83 +81,73 @@ pub async fn get(args: &args::Get, global: &Global) -> Result<u8, Error> {
 /// Rejects a misspelled group or site, which would otherwise give an empty list.
 fn check_filter(filter: &Filter, context: &Context, lock: Option<&Lock>) -> Result<(), Error> {
     let blueprint = &context.blueprint;
-    let unknown = |kind: &str, name: &str| {
-        let error = Error::new(ErrorClass::Usage, format!("the blueprint declares no {kind} `{name}`"));
-        Err(error.hint(format!("use a name from `{kind}s` in the blueprint")))
-    };
+    let unknown =
+        |kind, name| Err(undeclared(kind, name).hint(format!("use a name from `{kind}s` in the blueprint")));
     if let Some(group) = filter.group.as_ref().filter(|group| !blueprint.groups.contains_key(*group)) {
         return unknown("group", group.as_str());
     }
+    let is_known = |site| {
+        blueprint.sites.contains_key(site) || lock.is_some_and(|lock| lock.pins.sites.contains_key(site))
+    };
     match &filter.site {
-        Some(site)
-            if !blueprint.sites.contains_key(site)
-                && lock.is_none_or(|lock| !lock.pins.sites.contains_key(site)) =>
-        {
-            unknown("site", site.as_str())
-        }
+        Some(site) if !is_known(site) => unknown("site", site.as_str()),
         _ => Ok(()),
     }
 }
 
-/// `castrum graph`.
 pub async fn graph(args: &args::Graph, global: &Global) -> Result<u8, Error> {
     let context = Context::load(&args.blueprint.file)?;
     let (_, desired) = context.resolve(context.lock()?).await?;
-    let as_data = (global.output != Format::Table).then_some(GraphFormat::Json);
-    let format = match args.format.or(as_data).unwrap_or(GraphFormat::Dot) {
-        GraphFormat::Dot => graph::GraphFormat::Dot,
-        GraphFormat::Mermaid => graph::GraphFormat::Mermaid,
-        GraphFormat::Svg => graph::GraphFormat::Svg,
-        GraphFormat::Json => graph::GraphFormat::Json,
-    };
-    let text = graph_text(&desired, &context.stack, format);
+    let default = if global.output == Format::Table { GraphFormat::Dot } else { GraphFormat::Json };
+    let text = graph_text(&desired, &context.stack, args.format.unwrap_or(default));
     if args.format.is_none() && global.output == Format::Yaml {
-        print_json(
-            &serde_json::from_str(&text).map_err(|error| Error::from_error(ErrorClass::Other, &error))?,
-            Format::Yaml,
-        );
+        let json =
+            serde_json::from_str(&text).map_err(|error| Error::from_error(ErrorClass::Other, &error))?;
+        print_json(&json, Format::Yaml);
     } else {
         print(&text);
     }
     Ok(exit::SUCCESS)
 }
 
-/// `castrum explain wait`.
 pub async fn explain_waits(args: &args::Explain, global: &Global) -> Result<u8, Error> {
     let context = Context::load(&args.blueprint.file)?;
-    let lock = context.existing_lock()?;
-    let cluster = ops::inspect(&context, &Terminal::new(global), Some(lock)).await?;
-    ops::warn_without_keyring(&context, &Terminal::new(global), &cluster.preview.observed)?;
-    let (world, now, subject) =
-        (world(&context, &cluster), cluster.preview.clock.now(), args.subject.as_deref());
-    if let Some(subject) = subject.filter(|subject| !is_known_subject(&world, subject)) {
-        let error = Error::new(
-            ErrorClass::Usage,
-            format!("`{subject}` is not a node, a component or a blocked step"),
-        );
-        return Err(error.hint("use `-f` to specify the blueprint file"));
+    let inspection = inspect_existing(&context, global).await?;
+    let (cluster, now, subject) =
+        (view(&context, &inspection), inspection.preview.clock.now(), args.subject.as_deref());
+    if let Some(subject) = subject.filter(|subject| !is_known_subject(&cluster, subject)) {
+        let message = format!("`{subject}` is not a node, a component or a blocked step");
+        return Err(Error::new(ErrorClass::Usage, message).hint("use `-f` to specify the blueprint file"));
     }
     let blueprint = args.blueprint.file.display().to_string();
-    let question = WaitQuery { about: subject, blueprint: &blueprint, run: cluster.is_running };
+    let query = WaitQuery { about: subject, blueprint: &blueprint, run: inspection.is_running };
     match global.output {
-        Format::Table => print(&waits_text(&world, question, &opts(global, now))),
-        format => print_json(&waits_json(&world, question, now), format),
+        Format::Table => print(&waits_text(&cluster, query, &opts(global, now))),
+        format => print_json(&waits_json(&cluster, query, now), format),
     }
     Ok(exit::SUCCESS)
 }
 
-fn is_known_subject(world: &ClusterView<'_>, subject: &str) -> bool {
-    world.desired.nodes.keys().any(|node| node.as_str() == subject)
-        || world.desired.renderer.names().any(|name| name.as_str() == subject)
-        || world.plan.blocked.iter().any(|blocked| is_about(subject, &blocked.subject, blocked.node.as_ref()))
-        || world
-            .plan
-            .steps
-            .iter()
-            .any(|step| is_about(subject, &step.id.clone().into(), step.action.node().as_ref()))
+fn is_known_subject(cluster: &ClusterView<'_>, subject: &str) -> bool {
+    let Plan { blocked, steps, .. } = cluster.plan;
+    cluster.desired.nodes.keys().any(|node| node.as_str() == subject)
+        || cluster.desired.renderer.names().any(|name| name.as_str() == subject)
+        || blocked.iter().any(|blocked| is_about(subject, &blocked.subject, blocked.node.as_ref()))
+        || steps.iter().any(|step| is_about(subject, &step.id.clone().into(), step.action.node().as_ref()))
 }
 
-/// `castrum wait-for`.
+/// Observes a cluster that must have a lock file, and warns if its keyring is missing.
+async fn inspect_existing(context: &Context, global: &Global) -> Result<Inspection, Error> {
+    let terminal = Terminal::new(global);
+    let inspection = ops::inspect(context, &terminal, Some(context.existing_lock()?)).await?;
+    ops::warn_without_keyring(context, &terminal, &inspection.preview.observed)?;
+    Ok(inspection)
+}
+
+fn undeclared(kind: &str, name: &str) -> Error {
+    Error::new(ErrorClass::Usage, format!("the blueprint declares no {kind} `{name}`"))
+}
+
 pub async fn wait_for(args: &args::WaitFor, global: &Global) -> Result<u8, Error> {
     let condition: WaitCondition = parse(&args.condition)?;
     let context = Context::load(&args.blueprint.file)?;
@@ -170,31 +156,25 @@ pub async fn wait_for(args: &args::WaitFor, global: &Global) -> Result<u8, Error
     condition.check(desired).map_err(|error| Error::from_error(ErrorClass::Usage, &error))?;
     let (mut last_message, mut awaited) = (String::new(), "the first observation of the cluster".to_owned());
     let is_met = |observed: &Observed, now| {
-        let evaluation = condition.evaluate(desired, observed, now);
-        let text = format!(
-            "{condition}: waiting for {}; last observed: {}\n",
-            evaluation.awaited, evaluation.last_seen
-        );
-        if !evaluation.met && text != last_message {
+        let WaitOutcome { met, awaited: pending, last_seen } = condition.evaluate(desired, observed, now);
+        let text = format!("{condition}: waiting for {pending}; last observed: {last_seen}\n");
+        if !met && text != last_message {
             note(&text);
-            (last_message, awaited) = (text, evaluation.awaited);
+            (last_message, awaited) = (text, pending);
         }
-        evaluation.met
+        met
     };
     if !watcher.until(is_met).await {
         let text = format!("condition `{condition}` was not met within {} s", args.timeout);
         return Err(Error::new(ErrorClass::TimedOut, text).hint(format!("still waiting for {awaited}")));
     }
     if global.output != Format::Table {
-        print_json(
-            &serde_json::json!({ "format_version": 1, "condition": args.condition, "met": true }),
-            global.output,
-        );
+        print_json(&json!({ "format_version": 1, "condition": args.condition, "met": true }), global.output);
     }
     Ok(exit::SUCCESS)
 }
 
-fn world<'a>(context: &'a Context, cluster: &'a Inspection) -> ClusterView<'a> {
-    let Inspection { preview, plan, lock, .. } = cluster;
+fn view<'a>(context: &'a Context, inspection: &'a Inspection) -> ClusterView<'a> {
+    let Inspection { preview, plan, lock, .. } = inspection;
     ClusterView { desired: &preview.desired, observed: &preview.observed, plan, lock, stack: &context.stack }
 }

@@ -14,7 +14,6 @@ use crate::terminal::Terminal;
 use crate::view::events::{EventFilter, event_line, events_ndjson, events_text};
 use crate::view::timeline::{timeline, timeline_json, timeline_svg, timeline_text};
 
-/// `castrum events`.
 pub async fn events(args: &args::Events, global: &Global) -> Result<u8, Error> {
     let terminal = Terminal::new(global);
     let project = ops::journal_project(&args.blueprint.file, &terminal)?;
@@ -28,10 +27,10 @@ pub async fn events(args: &args::Events, global: &Global) -> Result<u8, Error> {
     if !args.follow {
         return Ok(exit::SUCCESS);
     }
+    // Also follow runs that start later.
+    filter.run = None;
     let changed = JournalWatch::new(&project)?;
     loop {
-        // Also follow runs that start later.
-        filter.run = None;
         changed.wait().await;
         let newer = ops::read_events(&project, &terminal)?;
         let new_events = newer.get(events.len()..).unwrap_or_default();
@@ -39,10 +38,8 @@ pub async fn events(args: &args::Events, global: &Global) -> Result<u8, Error> {
         let started = started.map_or(Timestamp(0), |event| event.at);
         match global.output {
             Format::Table => {
-                let lines = new_events.iter().filter(|event| filter.matches(event));
-                let lines: Vec<String> =
-                    lines.filter_map(|event| event_line(event, started, &opts(global, event.at))).collect();
-                for line in lines {
+                let shown = new_events.iter().filter(|event| filter.matches(event));
+                for line in shown.filter_map(|event| event_line(event, started, &opts(global, event.at))) {
                     print(&format!("{line}\n"));
                 }
             }
@@ -63,7 +60,6 @@ fn show(events: &[Event], filter: &EventFilter, global: &Global) {
     }
 }
 
-/// `castrum timeline`.
 pub fn show_timeline(args: &args::Timeline, global: &Global) -> Result<u8, Error> {
     let context = Context::load(&args.blueprint.file)?;
     let run = ops::find_run(ops::read_events(&context.project, &Terminal::new(global))?, args.run.as_deref());

@@ -11,8 +11,8 @@ use crate::exit;
 use crate::output::{note, opts, print, print_json};
 use crate::terminal::Terminal;
 use crate::view::keys::{KeysView, keys_json, keys_text};
+use crate::view::{FORMAT_VERSION, document};
 
-/// `castrum keys`.
 pub async fn keys(args: &args::Keys, global: &Global) -> Result<u8, Error> {
     match &args.command {
         None => list(&Context::load(args.file())?, global).await,
@@ -23,23 +23,19 @@ pub async fn keys(args: &args::Keys, global: &Global) -> Result<u8, Error> {
         }
         Some(args::KeysCommand::Reseal(reseal)) => {
             ops::reseal_keyring(&Context::load(args.file())?, &Terminal::approving(global, reseal.yes))?;
-            note("re-encrypted the keyring\n");
+            match global.output {
+                Format::Table => note("re-encrypted the keyring\n"),
+                format => print_json(&document("reseal", json!({ "changed": true })), format),
+            }
             Ok(exit::SUCCESS)
         }
     }
 }
 
 async fn list(context: &Context, global: &Global) -> Result<u8, Error> {
-    let KeyList { preview, keyring, authorities: facts } =
-        ops::list_keys(context, &Terminal::new(global)).await?;
+    let KeyList { preview, keyring, authorities } = ops::list_keys(context, &Terminal::new(global)).await?;
     let (keys, observed, now) = (&preview.desired.keys, &preview.observed, preview.clock.now());
-    let view = KeysView {
-        keys,
-        facts: &facts,
-        rotation_started: keyring.rotation_started_at(),
-        keyring: &keyring,
-        observed,
-    };
+    let view = KeysView { keys, authorities: &authorities, keyring: &keyring, observed };
     match global.output {
         Format::Table => print(&keys_text(&view, &opts(global, now))),
         format => print_json(&keys_json(&view, now), format),
@@ -47,12 +43,13 @@ async fn list(context: &Context, global: &Global) -> Result<u8, Error> {
     Ok(exit::SUCCESS)
 }
 
-/// `castrum admin-cert`.
 pub async fn admin_cert(args: &args::AdminCert, global: &Global) -> Result<u8, Error> {
     let options = AdminCertOptions { user: &args.user, ttl: args.ttl, directory: &args.out };
     let issued = ops::issue_admin_cert(&Context::load(&args.blueprint.file)?, options).await?;
     if global.output != Format::Table {
-        print_json(&json!(issued), global.output);
+        let mut json = json!(issued);
+        json["format_version"] = FORMAT_VERSION.into();
+        print_json(&json, global.output);
         return Ok(exit::SUCCESS);
     }
     let AdminCert { user, expires, certificate, key, ca, routers, .. } = issued;

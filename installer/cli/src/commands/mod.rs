@@ -2,7 +2,6 @@
 
 mod apply;
 mod backup;
-mod destroy;
 mod explain;
 mod fmt;
 mod init;
@@ -12,7 +11,6 @@ mod keys;
 mod node;
 mod provider;
 mod repair;
-mod upgrade;
 mod validate;
 
 use std::path::Path;
@@ -48,9 +46,9 @@ pub fn run(cli: &Cli) -> Result<u8, Error> {
         Command::Plan(args) => block_on(&args.blueprint.file, apply::plan(args, global)),
         Command::Apply(args) => apply::apply(args, global),
         Command::Scale(args) => block_on(&args.blueprint.file, apply::scale(args, global)),
-        Command::Upgrade(args) => block_on(&args.blueprint.file, upgrade::upgrade(args, global)),
-        Command::Rollback(args) => block_on(&args.blueprint.file, upgrade::rollback(args, global)),
-        Command::Destroy(args) => block_on(&args.blueprint.file, destroy::run(args, global)),
+        Command::Upgrade(args) => block_on(&args.blueprint.file, apply::upgrade(args, global)),
+        Command::Rollback(args) => block_on(&args.blueprint.file, apply::rollback(args, global)),
+        Command::Destroy(args) => block_on(&args.blueprint.file, apply::destroy(args, global)),
         Command::Unlock(args) => repair::unlock(args),
         Command::Forget(args) => block_on(&args.blueprint.file, async { repair::forget(args, global) }),
         Command::Recover(args) => block_on(&args.blueprint.file, repair::recover(args, global)),

@@ -1,6 +1,6 @@
 //! `castrum node`: shell, logs, cordon, drain and replacement of one node.
 
-use std::io::IsTerminal as _;
+use std::io::{ErrorKind, IsTerminal as _};
 use std::path::Path;
 
 use castrum_engine::fleet::shell;
@@ -22,14 +22,9 @@ use crate::terminal::Terminal;
 /// Runs a `node` subcommand.
 pub async fn run(args: &Node, global: &Global) -> Result<u8, Error> {
     let file = args.file();
-    let options = |node: &str, availability, reason: Option<&String>| {
-        Ok::<_, Error>(AvailabilityOptions {
-            node: parse(node)?,
-            want: availability,
-            reason: reason.cloned(),
-            timeout: None,
-            force: false,
-        })
+    let options = |node: &str, want, reason: &Option<String>| {
+        let reason = reason.clone();
+        parse(node).map(|node| AvailabilityOptions { node, want, reason, timeout: None, force: false })
     };
     match args {
         Node::Ssh { node, command, .. } => ssh(&Context::load(file)?, node, command).await,
@@ -39,18 +34,18 @@ pub async fn run(args: &Node, global: &Global) -> Result<u8, Error> {
             ssh(&context, node, &[line]).await
         }
         Node::Cordon(args) => {
-            let options = options(&args.node, Availability::Cordoned, args.reason.as_ref())?;
+            let options = options(&args.node, Availability::Cordoned, &args.reason)?;
             set_availability(file, &options, Terminal::new(global)).await
         }
         Node::Drain(args) => {
-            let options = options(&args.cordon.node, Availability::Drained, args.cordon.reason.as_ref())?;
+            let options = options(&args.cordon.node, Availability::Drained, &args.cordon.reason)?;
             let options = AvailabilityOptions { timeout: args.timeout, force: args.force, ..options };
             set_availability(file, &options, Terminal::approving(global, args.yes)).await
         }
         Node::Uncordon { node, .. } => {
-            set_availability(file, &options(node, Availability::Active, None)?, Terminal::new(global)).await
+            set_availability(file, &options(node, Availability::Active, &None)?, Terminal::new(global)).await
         }
-        Node::Replace(args) => replace(args, global).await,
+        Node::Replace(args) => Box::pin(replace(args, global)).await,
     }
 }
 
@@ -71,9 +66,8 @@ async fn ssh(context: &Context, node: &str, words: &[String]) -> Result<u8, Erro
 }
 
 fn exit_code(status: Result<ExitStatus, shell::ShellError>) -> Result<u8, Error> {
-    // The reader of our output has exited, as in `castrum node logs NODE | head`.
-    if matches!(&status, Err(shell::ShellError::Terminal(error)) if error.kind() == std::io::ErrorKind::BrokenPipe)
-    {
+    // Treat a broken pipe as success: the reader has exited, as in `castrum node logs NODE | head`.
+    if matches!(&status, Err(shell::ShellError::Terminal(error)) if error.kind() == ErrorKind::BrokenPipe) {
         return Ok(exit::SUCCESS);
     }
     match status.map_err(|error| Error::from_error(ErrorClass::Other, &error))? {
@@ -91,11 +85,11 @@ async fn replace(args: &args::Replace, global: &Global) -> Result<u8, Error> {
     if !args.cancel {
         return Ok(summarize(&context, &ops::replace_node(&context, &terminal, &node).await?, global));
     }
-    let pinned = ops::cancel_replacement(&context, &terminal, &node).await?;
+    let cancelled = ops::cancel_replacement(&context, &terminal, &node).await?;
     match global.output {
-        Format::Table if pinned => note(&format!("Cancelled the replacement of {node}.\n")),
+        Format::Table if cancelled => note(&format!("Cancelled the replacement of {node}.\n")),
         Format::Table => note(&format!("{node} has no pending replacement.\n")),
-        format => print_json(&json!({ "format_version": 1, "node": node, "cancelled": pinned }), format),
+        format => print_json(&json!({ "format_version": 1, "node": node, "cancelled": cancelled }), format),
     }
     Ok(exit::SUCCESS)
 }
@@ -136,8 +130,6 @@ fn availability_text(file: &Path, options: &AvailabilityOptions, outcome: &Outco
     let resume = format!(
         "hint: the request is saved in the lock file; run the same command or `castrum apply {file}` to continue\n"
     );
-    format!(
-        "{node} is not {availability} yet: {reason}\n{resume}{}",
-        if availability.is_active() { "" } else { &undo }
-    )
+    let undo = if availability.is_active() { "" } else { &undo };
+    format!("{node} is not {availability} yet: {reason}\n{resume}{undo}")
 }

@@ -14,7 +14,6 @@ use crate::output::{note, opts, print, print_json};
 use crate::terminal::Terminal;
 use crate::view::provider::{listed_json, listed_text, verdict_text};
 
-/// `castrum provider list`.
 pub async fn list(global: &Global) -> Result<u8, Error> {
     let providers = ops::list_providers().await?;
     match global.output {
@@ -24,7 +23,6 @@ pub async fn list(global: &Global) -> Result<u8, Error> {
     Ok(exit::SUCCESS)
 }
 
-/// `castrum provider check`.
 pub async fn check(args: &args::ProviderCheck, global: &Global) -> Result<u8, Error> {
     let options = ProviderCheckOptions {
         name: &args.name,
@@ -50,15 +48,14 @@ pub async fn check(args: &args::ProviderCheck, global: &Global) -> Result<u8, Er
     Ok(if failed { ErrorClass::Other.code() } else { exit::SUCCESS })
 }
 
-fn settings(given: &[String]) -> Result<BTreeMap<String, Value>, Error> {
-    let mut settings = BTreeMap::new();
-    for text in given {
-        let Some((key, value)) = text.split_once('=').filter(|(key, _)| !key.is_empty()) else {
-            return Err(Error::new(ErrorClass::Usage, format!("invalid setting `{text}`"))
-                .hint("use the form `KEY=VALUE`"));
-        };
-        let value = serde_json::from_str(value).unwrap_or_else(|_| value.into());
-        settings.insert(key.to_owned(), value);
-    }
-    Ok(settings)
+/// Parses `KEY=VALUE` arguments. A value that is not valid JSON is a string.
+fn settings(arguments: &[String]) -> Result<BTreeMap<String, Value>, Error> {
+    let parse = |text: &String| match text.split_once('=').filter(|(key, _)| !key.is_empty()) {
+        Some((key, value)) => {
+            Ok((key.to_owned(), serde_json::from_str(value).unwrap_or_else(|_| value.into())))
+        }
+        None => Err(Error::new(ErrorClass::Usage, format!("invalid setting `{text}`"))
+            .hint("use the form `KEY=VALUE`")),
+    };
+    arguments.iter().map(parse).collect()
 }

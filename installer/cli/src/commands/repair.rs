@@ -10,7 +10,6 @@ use crate::output::{note, note_opts};
 use crate::terminal::Terminal;
 use crate::view::recover::recovered_text;
 
-/// `castrum recover`.
 pub async fn recover(args: &args::Recover, global: &Global) -> Result<u8, Error> {
     let context = load(&args.blueprint.file)?;
     let terminal =
@@ -18,24 +17,18 @@ pub async fn recover(args: &args::Recover, global: &Global) -> Result<u8, Error>
     let Some(run) = ops::recover(&context, &terminal).await? else { return Ok(exit::SUCCESS) };
     if global.output == Format::Table {
         let blueprint = args.blueprint.file.display().to_string();
-        note(&recovered_text(
-            &run.outcome.plan,
-            &blueprint,
-            run.failure.is_none(),
-            &note_opts(global, run.ended_at),
-        ));
+        let opts = note_opts(global, run.ended_at);
+        note(&recovered_text(&run.outcome.plan, &blueprint, run.failure.is_none(), &opts));
     }
     Ok(run.code())
 }
 
-/// `castrum forget`.
 pub fn forget(args: &args::Forget, global: &Global) -> Result<u8, Error> {
     ops::forget(&Context::load(&args.blueprint.file)?, &Terminal::approving(global, args.yes), &args.name)?;
     note(&format!("`{}` is no longer tracked.\n", args.name));
     Ok(exit::SUCCESS)
 }
 
-/// `castrum unlock`.
 pub fn unlock(args: &args::Unlock) -> Result<u8, Error> {
     let lease = ops::unlock(&Context::load(&args.blueprint.file)?, &args.id)?;
     note(&format!("released the lease: {}\n", describe_lease(&lease)));

@@ -1,19 +1,16 @@
 //! `castrum validate`: reports all errors and warnings in a blueprint.
 
-use std::fmt::Write as _;
-
 use castrum_config::blueprint::Blueprint;
 use castrum_config::document::Findings;
 use castrum_engine::ops::{Context, Error, ErrorClass};
 use castrum_model::diagnostic::Severity;
 use castrum_model::names::Role;
-use serde_json::Value;
 
 use crate::args::{self, Format, Global};
 use crate::exit;
 use crate::output::{note, print_json};
+use crate::view::style::counted;
 
-/// `castrum validate`.
 pub fn run(args: &args::Blueprint, global: &Global) -> Result<u8, Error> {
     let report = match Context::validate(&args.file) {
         Ok(context) => ValidationReport { blueprint: Some(context.blueprint), findings: context.findings },
@@ -24,9 +21,9 @@ pub fn run(args: &args::Blueprint, global: &Global) -> Result<u8, Error> {
     };
     match global.output {
         Format::Table => note(&report.render()),
-        format => print_json(&report.to_json(), format),
+        format => print_json(&report.findings.to_json(), format),
     }
-    Ok(if report.is_valid() { exit::SUCCESS } else { ErrorClass::InvalidBlueprint.code() })
+    Ok(if report.blueprint.is_some() { exit::SUCCESS } else { ErrorClass::InvalidBlueprint.code() })
 }
 
 /// The result of validating a blueprint.
@@ -34,50 +31,29 @@ pub fn run(args: &args::Blueprint, global: &Global) -> Result<u8, Error> {
 pub struct ValidationReport {
     /// The blueprint, if it is valid.
     pub blueprint: Option<Blueprint>,
-    /// All errors and warnings.
     pub findings: Findings,
 }
 
 impl ValidationReport {
-    /// Whether the blueprint can be used.
-    fn is_valid(&self) -> bool {
-        self.blueprint.is_some()
-    }
-
     /// Renders the findings and a summary line as text.
     fn render(&self) -> String {
-        let mut out = self.findings.render();
-        let Some(blueprint) = &self.blueprint else {
-            let _ = writeln!(out, "{}", self.findings);
-            return out;
-        };
-        let _ = write!(out, "`{}` is a valid blueprint: {}", self.findings.file, node_summary(blueprint));
-        if self.findings.count(Severity::Warning) > 0 {
-            let _ = write!(out, "; {}", self.findings.summary());
-        }
-        out.push('\n');
-        out
-    }
-
-    /// Renders the findings as JSON.
-    fn to_json(&self) -> Value {
-        self.findings.to_json()
+        let Self { blueprint, findings } = self;
+        let details = findings.render();
+        let Some(blueprint) = blueprint else { return format!("{details}{findings}\n") };
+        let has_warnings = findings.count(Severity::Warning) > 0;
+        let warnings = if has_warnings { format!("; {}", findings.summary()) } else { String::new() };
+        format!("{details}`{}` is a valid blueprint: {}{warnings}\n", findings.file, node_summary(blueprint))
     }
 }
 
 fn node_summary(blueprint: &Blueprint) -> String {
-    let count_role = |role: Role| {
-        let groups = blueprint.groups.values().filter(move |group| group.role == role);
-        groups.map(|group| u64::from(group.count)).sum::<u64>()
+    let nodes = |role: Role, noun| {
+        let groups = blueprint.groups.values().filter(|group| group.role == role);
+        counted(groups.map(|group| group.count as usize).sum(), noun)
     };
-    let plural = |count: u64, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
-    let sites = plural(blueprint.sites.len() as u64, "site");
-    format!(
-        "{}, {} and {} in {sites}",
-        plural(count_role(Role::Master), "master"),
-        plural(count_role(Role::Agent), "agent"),
-        plural(count_role(Role::PublicAgent), "public agent"),
-    )
+    let (masters, agents) = (nodes(Role::Master, "master"), nodes(Role::Agent, "agent"));
+    let public_agents = nodes(Role::PublicAgent, "public agent");
+    format!("{masters}, {agents} and {public_agents} in {}", counted(blueprint.sites.len(), "site"))
 }
 
 #[cfg(test)]
@@ -110,7 +86,7 @@ pub(super) mod tests {
         let report = validate("cluster.yaml", GOOD.as_bytes());
         let line = "`cluster.yaml` is a valid blueprint: 3 masters, 1 agent and 1 public agent in 1 site\n";
         assert_eq!(report.render(), line);
-        assert_eq!(report.to_json()["valid"], true);
+        assert_eq!(report.findings.to_json()["valid"], true);
     }
 
     #[test]
@@ -118,7 +94,7 @@ pub(super) mod tests {
         let text =
             "apiVersion: castrum/v1\nname: a\nsites: {s: {provider: sim}}\ngroups: {m: {role: master}}\n";
         let report = validate("cluster.yaml", text.as_bytes());
-        assert!(report.is_valid());
+        assert!(report.blueprint.is_some());
         assert!(report.render().ends_with("in 1 site; 2 warnings\n"), "{}", report.render());
     }
 
@@ -126,11 +102,11 @@ pub(super) mod tests {
     fn all_findings_are_reported_together() {
         let report =
             validate("cluster.yaml", GOOD.replace("count", "cuont").replace("name", "nmae").as_bytes());
-        assert!(!report.is_valid());
+        assert!(report.blueprint.is_none());
         let text = report.render();
         assert_eq!(text.matches("did you mean `count`?").count(), 3, "{text}");
         assert!(text.contains("did you mean `name`?"), "{text}");
-        assert_eq!(report.to_json()["valid"], false);
+        assert_eq!(report.findings.to_json()["valid"], false);
     }
 
     #[test]

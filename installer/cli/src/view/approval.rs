@@ -8,15 +8,17 @@ use castrum_model::names::{NodeName, ResourcePath};
 use castrum_planner::lock::Lock;
 use castrum_planner::observed::Observed;
 
+use super::style::comma_list;
+
 /// Lists the resources that `destroy` will delete, and the sites that could not be listed.
 pub fn inventory_text(inventory: &Observed, lock: &Lock) -> String {
     let mut lines = vec![match inventory.resources.len() {
         0 => format!("No resources of the cluster `{}` were found.", lock.pins.cluster_name),
         count => format!("Resources of the cluster `{}` to delete ({count}):", lock.pins.cluster_name),
     }];
-    lines.extend(
-        inventory.resources.iter().map(|(path, resource)| format!("  {path}  {}", clean(&resource.id))),
-    );
+    for (path, resource) in &inventory.resources {
+        lines.push(format!("  {path}  {}", clean(&resource.id)));
+    }
     for (name, site) in &lock.pins.sites {
         lines.extend(site.identity.iter().map(|identity| format!("Site `{name}`: {}", clean(identity))));
     }
@@ -48,25 +50,20 @@ pub fn rotation_text(nodes: usize, unreachable: &[NodeName]) -> String {
     if unreachable.is_empty() {
         return text;
     }
-    let names: Vec<&str> = unreachable.iter().map(NodeName::as_str).collect();
-    format!(
-        "{text}note: the rotation will wait after the first stage for these unreachable nodes: {}\n",
-        names.join(", ")
-    )
+    let names = comma_list(unreachable);
+    format!("{text}note: the rotation will wait after the first stage for these unreachable nodes: {names}\n")
 }
 
 /// Explains the effects of encrypting the keyring with `next`.
 pub fn reencrypt_text(next: &Unlock) -> String {
-    let with = match next {
-        Unlock::Passphrase(_) => {
-            "the new passphrase; set CASTRUM_KEYRING_PASSPHRASE to it afterwards".to_owned()
-        }
+    let secret = match next {
+        Unlock::Passphrase(_) => "the new passphrase; set CASTRUM_KEYRING_PASSPHRASE to it afterwards",
         Unlock::KeyFile(path) => {
-            format!("a new key in `{}`; do not set a passphrase afterwards", path.display())
+            &format!("a new key in `{}`; do not set a passphrase afterwards", path.display())
         }
     };
     format!(
-        "The keyring and future backups will be encrypted with {with}.\nExisting backups and copies of the \
+        "The keyring and future backups will be encrypted with {secret}.\nExisting backups and copies of the \
          keyring are unchanged and still need the current key or passphrase.\n"
     )
 }

@@ -5,19 +5,18 @@ use castrum_engine::text::{clean, utc};
 use castrum_planner::backup::Backup;
 use serde_json::{Value, json};
 
-use super::style::{Tone, bytes, safe};
+use super::style::{Tone, bytes, comma_list};
 use super::table::{Table, cell, toned};
-use super::{FORMAT_VERSION, Opts};
+use super::{Opts, document};
 
-/// Renders the backup list as a table.
 pub fn backups_text(listed: &[BackupEntry], store: &str, opts: &Opts) -> String {
     if listed.is_empty() {
         return format!("there is no backup in `{}`\n", clean(store));
     }
     let mut table = Table::new(&["NAME", "TAKEN", "CONTENTS", "SIZE", "VERIFIED", "NODE", "VERSION"])
         .optional_columns(&["VERSION", "NODE", "TAKEN"]);
-    for BackupEntry { name, metadata: about } in listed {
-        match about {
+    for BackupEntry { name, metadata } in listed {
+        match metadata {
             Ok(backup) => table.row([
                 cell(name),
                 cell(utc(backup.taken_at)),
@@ -40,19 +39,13 @@ pub fn backups_text(listed: &[BackupEntry], store: &str, opts: &Opts) -> String 
 /// Summarizes a backup's contents, omitting the hash.
 pub(super) fn contents_summary(backup: &Backup) -> String {
     let entries = backup.content.iter().filter(|(key, _)| *key != "hash");
-    entries.map(|(key, value)| format!("{key} {value}")).collect::<Vec<_>>().join(", ")
+    comma_list(entries.map(|(key, value)| format!("{key} {value}")))
 }
 
-/// Returns the backup list as JSON.
 pub fn backups_json(listed: &[BackupEntry], store: &str) -> Value {
-    let items = listed.iter().map(|BackupEntry { name, metadata: about }| match about {
+    let items = listed.iter().map(|BackupEntry { name, metadata }| match metadata {
         Ok(backup) => json!(backup),
         Err(error) => json!({ "name": name, "error": error.to_string() }),
     });
-    safe(json!({
-        "format_version": FORMAT_VERSION,
-        "kind": "backups",
-        "store": store,
-        "items": items.collect::<Vec<_>>(),
-    }))
+    document("backups", json!({ "store": store, "items": items.collect::<Vec<_>>() }))
 }

@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 
 use castrum_engine::text::clean;
-use castrum_model::names::{NodeName, Timestamp};
-use castrum_planner::plan::{Blocked, PlanFailure};
+use castrum_model::names::Timestamp;
+use castrum_planner::plan::{Blocked, PlanFailure, Subject};
 
-use super::Opts;
 use super::names::ranges;
-use super::style::{Text, Tone, age, paint, wrap};
+use super::style::{Text, Tone, age};
 
 /// A group of waits that differ only in the node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,16 +19,19 @@ pub(crate) struct WaitGroup {
     /// The last observation of the longest wait.
     pub(crate) last_seen: String,
     pub(crate) count: usize,
+    /// Whether the waits cannot end in this run.
     pub(crate) stalled: bool,
+    /// The subject with its verb, such as `change of masters-1 waits` or `nodes agents-1, agents-2 wait`.
+    subject_and_verb: String,
 }
 
 /// Groups similar waits and sorts the groups, longest wait first.
 pub(crate) fn group_waits(blocked: &[Blocked], max_names: usize) -> Vec<WaitGroup> {
     let mut groups: BTreeMap<(bool, String, String), Vec<&Blocked>> = BTreeMap::new();
-    for one in blocked {
-        // Waits share a line if they read the same without their node.
-        let key = (one.stalled, subject(one, ""), one.waits_for.describe(one.node.as_ref()));
-        groups.entry(key).or_default().push(one);
+    for wait in blocked {
+        // Waits share a line if their text differs only in the node name.
+        let key = (wait.stalled, subject(wait, ""), wait.waits_for.describe(wait.node.as_ref()));
+        groups.entry(key).or_default().push(wait);
     }
     let mut waits: Vec<WaitGroup> = groups.values().map(|all| merge_waits(all, max_names)).collect();
     waits.sort_by(|a, b| (a.stalled, a.since, &a.subject).cmp(&(b.stalled, b.since, &b.subject)));
@@ -37,8 +39,8 @@ pub(crate) fn group_waits(blocked: &[Blocked], max_names: usize) -> Vec<WaitGrou
 }
 
 fn merge_waits(all: &[&Blocked], max_names: usize) -> WaitGroup {
-    let longest = all.iter().min_by_key(|one| one.since).expect("a group has a member");
-    let names = ranges(all.iter().filter_map(|one| one.node.as_ref()).map(NodeName::as_str), max_names);
+    let longest = all.iter().min_by_key(|wait| wait.since).expect("a group has a member");
+    let names = ranges(all.iter().filter_map(|wait| wait.node.as_ref()), max_names);
     let many = all.len() > 1;
     let last_seen = match &longest.node {
         Some(node) if many && !longest.last_seen.contains(node.as_str()) => {
@@ -47,8 +49,15 @@ fn merge_waits(all: &[&Blocked], max_names: usize) -> WaitGroup {
         _ => clean(&longest.last_seen),
     };
 
+    let subject = clean(&subject(longest, &names));
+    let subject_and_verb = if many {
+        format!("{} wait", clean(&plural_subject(longest, &names)))
+    } else {
+        format!("{subject} waits")
+    };
     WaitGroup {
-        subject: clean(&subject(longest, &names)),
+        subject,
+        subject_and_verb,
         waits_for: clean(&longest.waits_for.describe(longest.node.as_ref().filter(|_| many))),
         since: longest.since,
         last_seen,
@@ -62,29 +71,48 @@ fn subject(blocked: &Blocked, nodes: &str) -> String {
     if blocked.node.is_some() { blocked.subject.describe(nodes) } else { blocked.subject.to_string() }
 }
 
+/// The subject of a wait that several `nodes` share, in the plural.
+fn plural_subject(blocked: &Blocked, nodes: &str) -> String {
+    match &blocked.subject {
+        other if other.node().is_none() => subject(blocked, nodes),
+        Subject::Step { .. } => format!("steps to {}", subject(blocked, nodes)),
+        Subject::Resource { .. } => format!("machines {nodes}"),
+        Subject::AgentUpdate { .. } => format!("agent updates on {nodes}"),
+        Subject::Preflight { .. } => format!("preflight checks of {nodes}"),
+        Subject::Component { component, .. } => format!("{component} instances on {nodes}"),
+        Subject::Change { .. } => format!("changes to {nodes}"),
+        Subject::Replacement { .. } => format!("replacements of {nodes}"),
+        Subject::Workload { .. } => format!("workloads on {nodes}"),
+        Subject::Keys { .. } => format!("keys of {nodes}"),
+        _ => format!("nodes {nodes}"),
+    }
+}
+
 impl WaitGroup {
-    /// Formats `X waits for Y since T, last observed: Z`.
+    /// Formats `X waits for Y (T so far), last observed: Z`.
     pub(crate) fn sentence(&self, now: Timestamp) -> String {
-        let long = now.since(self.since) >= 1000;
-        let since =
-            age(self.since, now).filter(|_| long).map_or(String::new(), |age| format!(" since {age}"));
-        let observation = if self.last_seen.is_empty() {
-            String::new()
-        } else {
-            format!(", last observed: {}", self.last_seen)
-        };
-        let verb = if self.count > 1 { "wait" } else { "waits" };
-        format!("{} {verb} for {}{since}{observation}", self.subject, self.waits_for)
+        let Self { subject_and_verb, waits_for, last_seen, .. } = self;
+        let elapsed = age(self.since, now).filter(|_| now.since(self.since) >= 1000);
+        let elapsed = elapsed.map_or(String::new(), |age| format!(" ({age} so far)"));
+        let label = if last_seen.is_empty() { "" } else { ", last observed: " };
+        format!("{subject_and_verb} for {waits_for}{elapsed}{label}{last_seen}")
+    }
+}
+
+/// Writes a section with the first `limit` wait groups, if there are any.
+pub(crate) fn wait_section(text: &mut Text, title: &str, blocked: &[Blocked], limit: usize) {
+    if !blocked.is_empty() {
+        text.heading(title);
+        wait_lines(text, blocked, limit);
     }
 }
 
 /// Writes the first `limit` wait groups and a count of the rest.
-pub(crate) fn wait_lines(text: &mut Text, blocked: &[Blocked], limit: usize, opts: &Opts) {
-    let (waits, limit) = (group_waits(blocked, opts.limit(4)), opts.limit(limit));
+pub(crate) fn wait_lines(text: &mut Text, blocked: &[Blocked], limit: usize) {
+    let (waits, limit) = (group_waits(blocked, text.opts.limit(4)), text.opts.limit(limit));
     for wait in waits.iter().take(limit) {
         let tone = if wait.stalled { Tone::Dim } else { Tone::Warn };
-        let line = wrap(&format!("  . {}", wait.sentence(opts.now)), opts.width, 4);
-        text.line(&paint(opts.color, tone, &line));
+        text.styled(tone, 4, &format!("  . {}", wait.sentence(text.opts.now)));
     }
     let rest: usize = waits.iter().skip(limit).map(|wait| wait.count).sum();
     if rest > 0 {
@@ -92,27 +120,26 @@ pub(crate) fn wait_lines(text: &mut Text, blocked: &[Blocked], limit: usize, opt
     }
 }
 
-/// Writes the first `limit` failures and a count of the rest.
-pub(crate) fn failure_lines(text: &mut Text, failures: &[PlanFailure], limit: usize, opts: &Opts) {
-    let limit = opts.limit(limit);
-    for one in failures.iter().take(limit) {
-        text.line(&paint(
-            opts.color,
-            Tone::Bad,
-            &wrap(&format!("  ! {}", failure_sentence(one, opts)), opts.width, 4),
-        ));
+/// Writes a section with the first `limit` failures, if there are any. Each is followed by its `hint`, if it has one.
+pub(crate) fn failure_section(
+    text: &mut Text,
+    failures: &[PlanFailure],
+    limit: usize,
+    hint: impl Fn(&PlanFailure) -> Option<String>,
+) {
+    if !failures.is_empty() {
+        text.heading("Marked as failed");
+    }
+    let limit = text.opts.limit(limit);
+    for failure in failures.iter().take(limit) {
+        let (subject, reason) = (clean(&failure.subject.to_string()), clean(&failure.reason.to_string()));
+        let when = age(failure.since, text.opts.now).map_or(String::new(), |age| format!(" ({age} ago)"));
+        text.styled(Tone::Bad, 4, &format!("  ! {subject} is marked as failed{when}: {reason}"));
+        if let Some(hint) = hint(failure) {
+            text.wrapped(10, &format!("    hint: {hint}"));
+        }
     }
     if failures.len() > limit {
         text.line(&format!("  ! and {} more", failures.len() - limit));
     }
-}
-
-/// Formats `X is marked as failed since T: reason`.
-pub(crate) fn failure_sentence(failure: &PlanFailure, opts: &Opts) -> String {
-    let since = age(failure.since, opts.now).map_or(String::new(), |age| format!(" since {age}"));
-    format!(
-        "{} is marked as failed{since}: {}",
-        clean(&failure.subject.to_string()),
-        clean(&failure.reason.to_string())
-    )
 }

@@ -1,132 +1,121 @@
-//! Configuration changes with their disruption class, and the version changes of an upgrade.
+//! Configuration changes and their impact (such as a restart), the result of the disruption check, and the version
+//! changes of an upgrade.
 
 use castrum_config::stack::{ChangeClass, Reversibility};
-use castrum_engine::ops::PinChanges;
-use castrum_engine::text::{change_class, clean, difference_sentence};
+use castrum_engine::ops::{PinChanges, PlanReport};
+use castrum_engine::text::{change_class, clean, difference_sentence, violation_sentence};
 use castrum_model::names::NodeName;
 use castrum_planner::change::{Change, Difference, MachineChange};
-use castrum_planner::safety::DisruptionReport;
+use castrum_planner::safety::{DisruptionReport, Violation};
 use serde_json::{Value, json};
 
-use super::disruption::{disruption_json, disruption_lines};
 use super::names::ranges;
-use super::style::{Text, Tone, paint, safe, wrap};
-use super::{FORMAT_VERSION, Opts};
+use super::style::{Text, Tone};
+use super::{Opts, document};
 
 /// The maximum number of node name ranges shown per line.
 const MAX_SHOWN: usize = 6;
 
-/// Differences between the desired and the last applied configuration.
-#[derive(Debug, Clone, Copy, Default)]
+/// Differences between the desired and the last applied configuration, and the disruption that applying them causes.
+#[derive(Debug, Clone, Copy)]
 pub struct Changes<'a> {
-    /// The component changes.
     pub components: &'a [Change],
-    /// The machine changes.
     pub machines: &'a [MachineChange],
+    pub disruption: &'a DisruptionReport,
 }
 
-/// Writes a section that lists the changes, if there are any.
-pub(crate) fn change_lines(text: &mut Text, changes: Changes<'_>, opts: &Opts) {
-    let Changes { components, machines } = changes;
+impl<'a> Changes<'a> {
+    pub fn of(plan: &'a PlanReport) -> Self {
+        Self { components: &plan.changes, machines: &plan.machines, disruption: &plan.disruption }
+    }
+
+    pub(crate) fn write(self, text: &mut Text) {
+        change_lines(text, self.components, self.machines);
+        disruption_lines(text, self.disruption);
+    }
+
+    /// Adds the changes and the disruption report to the JSON object `fields`.
+    pub(crate) fn add_to(self, mut fields: Value) -> Value {
+        fields["changes"] = json!(self.components);
+        fields["machines"] = json!(self.machines);
+        fields["disruption"] = disruption_json(self.disruption);
+        fields
+    }
+}
+
+fn change_lines(text: &mut Text, components: &[Change], machines: &[MachineChange]) {
     if components.is_empty() && machines.is_empty() {
         return;
     }
-    text.heading(opts.color, "Changes and their impact");
+    text.heading("Changes and their impact");
     for change in machines {
         let subject = format!("machines of {}", change.group);
-        subject_change_lines(
-            text,
-            &subject,
-            &change.nodes,
-            change.class,
-            Reversibility::Reversible,
-            &change.differences,
-            opts,
-        );
+        impact_line(text, &subject, &change.nodes, change.class, Reversibility::Reversible);
+        difference_lines(text, &change.differences);
     }
     for change in components {
         let (subject, nodes) = (change.component.as_str(), change.nodes.values().flatten());
-        subject_change_lines(
-            text,
-            subject,
-            nodes,
-            change.class,
-            change.reversibility,
-            &change.differences,
-            opts,
-        );
+        impact_line(text, subject, nodes, change.class, change.reversibility);
+        difference_lines(text, &change.differences);
     }
 }
 
 /// Renders the pending component changes that a requested operation would also apply. Empty if there are
 /// none.
 pub fn accompanying_changes_text(components: &[Change], opts: &Opts) -> String {
-    let mut text = Text(String::new());
-    change_lines(&mut text, Changes { components, machines: &[] }, opts);
-    text.0
+    let mut text = Text::new(opts);
+    change_lines(&mut text, components, &[]);
+    text.out
 }
 
-fn subject_change_lines<'a>(
+fn impact_line<'a>(
     text: &mut Text,
     subject: &str,
     nodes: impl IntoIterator<Item = &'a NodeName>,
-    worst: ChangeClass,
+    class: ChangeClass,
     reversibility: Reversibility,
-    differences: &[Difference],
-    opts: &Opts,
 ) {
-    let (sign, tone) = if worst == ChangeClass::Forbidden { ('!', Tone::Bad) } else { ('~', Tone::Warn) };
-    let mut nodes = nodes.into_iter().map(NodeName::as_str).peekable();
-    let target = match nodes.peek() {
-        None => format!("{subject} on all its nodes"),
-        Some(_) => format!("{subject} on {}", ranges(nodes, opts.limit(MAX_SHOWN))),
-    };
-    let line = format!("  {sign} {target}: {}", change_class(worst, reversibility));
-    text.line(&paint(opts.color, tone, &wrap(&line, opts.width, 4)));
+    let (sign, tone) = if class == ChangeClass::Forbidden { ('!', Tone::Bad) } else { ('~', Tone::Warn) };
+    let names = ranges(nodes, text.opts.limit(MAX_SHOWN));
+    let names = if names.is_empty() { "all its nodes" } else { &names };
+    text.styled(tone, 4, &format!("  {sign} {subject} on {names}: {}", change_class(class, reversibility)));
+}
+
+fn difference_lines(text: &mut Text, differences: &[Difference]) {
     for difference in differences {
-        text.line(&wrap(&format!("      {}", difference_sentence(difference)), opts.width, 8));
+        text.wrapped(8, &format!("      {}", difference_sentence(difference)));
         if let Some(hint) = &difference.hint {
-            text.line(&wrap(&format!("      hint: {}", clean(hint)), opts.width, 8));
+            text.wrapped(8, &format!("      hint: {}", clean(hint)));
         }
     }
 }
 
-/// Renders the available upgrades and their impact as text.
-pub fn upgrade_text(
-    pin_changes: &PinChanges,
-    changes: Changes<'_>,
-    disruption: &DisruptionReport,
-    opts: &Opts,
-) -> String {
-    let mut text = Text::default();
+pub fn upgrade_text(pin_changes: &PinChanges, changes: Changes<'_>, opts: &Opts) -> String {
     if pin_changes.is_empty() {
-        text.line("All pinned versions are up to date.");
-        return text.0;
+        return "All pinned versions are up to date.\n".to_owned();
     }
-    text.heading(opts.color, "Available upgrades");
+    let mut text = Text::new(opts);
+    text.heading("Available upgrades");
     for (component, packages) in &pin_changes.packages {
         for (package, (from, to)) in packages {
             let version = |version: &Option<String>| version.as_deref().map_or("none".to_owned(), clean);
             let line = format!("  {component}: {} {} -> {}", clean(package), version(from), version(to));
-            text.line(&wrap(&line, opts.width, 4));
+            text.wrapped(4, &line);
         }
     }
     for (site, (from, to)) in &pin_changes.images {
-        let line = format!("  image of the site {site}: {} -> {}", clean(from), clean(to));
-        text.line(&wrap(&line, opts.width, 4));
+        text.wrapped(4, &format!("  image of the site {site}: {} -> {}", clean(from), clean(to)));
     }
     if !pin_changes.replaced.is_empty() {
-        let nodes = ranges(pin_changes.replaced.iter().map(NodeName::as_str), opts.limit(MAX_SHOWN));
+        let nodes = ranges(&pin_changes.replaced, opts.limit(MAX_SHOWN));
         let line = format!("  machines to replace for this, masters first and one at a time: {nodes}");
-        text.line(&wrap(&line, opts.width, 4));
+        text.wrapped(4, &line);
     }
-    change_lines(&mut text, changes, opts);
-    disruption_lines(&mut text, disruption, opts);
-    text.0
+    changes.write(&mut text);
+    text.out
 }
 
-/// Returns the available upgrades and their impact as JSON.
-pub fn upgrade_json(pin_changes: &PinChanges, changes: Changes<'_>, disruption: &DisruptionReport) -> Value {
+pub fn upgrade_json(pin_changes: &PinChanges, changes: Changes<'_>) -> Value {
     let packages = pin_changes.packages.iter().flat_map(|(component, packages)| {
         packages.iter().map(move |(package, (from, to))| {
             json!({ "component": component, "package": package, "from": from, "to": to })
@@ -134,14 +123,41 @@ pub fn upgrade_json(pin_changes: &PinChanges, changes: Changes<'_>, disruption: 
     });
     let images =
         pin_changes.images.iter().map(|(site, (from, to))| json!({ "site": site, "from": from, "to": to }));
-    safe(json!({
-        "format_version": FORMAT_VERSION,
-        "kind": "upgrade",
+    let fields = json!({
         "packages": packages.collect::<Vec<_>>(),
         "images": images.collect::<Vec<_>>(),
         "replaced": pin_changes.replaced,
-        "changes": changes.components,
-        "machines": changes.machines,
-        "disruption": disruption_json(disruption),
-    }))
+    });
+    document("upgrade", changes.add_to(fields))
+}
+
+/// Writes one section for disruption warnings and one for violations. Empty sections are omitted.
+fn disruption_lines(text: &mut Text, report: &DisruptionReport) {
+    if !report.warnings.is_empty() {
+        text.heading("Interrupted, because there is no redundancy");
+        for warning in &report.warnings {
+            text.styled(Tone::Warn, 4, &format!("  ~ {}", clean(&warning.text)));
+        }
+    }
+    if !report.violations.is_empty() {
+        text.heading("Refused by the disruption check");
+        for violation in &report.violations {
+            text.styled(Tone::Bad, 4, &format!("  ! {}", violation_sentence(violation)));
+            text.wrapped(8, &format!("      hint: {}", clean(&violation.hint)));
+        }
+    }
+}
+
+fn disruption_json(report: &DisruptionReport) -> Value {
+    let violation = |violation: &Violation| {
+        let mut value = json!(violation);
+        value["message"] = json!(violation.to_string());
+        value
+    };
+    json!({
+        "safe": report.is_safe(),
+        "points_checked": report.points_checked,
+        "warnings": report.warnings,
+        "violations": report.violations.iter().map(violation).collect::<Vec<_>>(),
+    })
 }

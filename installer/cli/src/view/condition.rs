@@ -12,7 +12,7 @@ use castrum_planner::observed::{Heartbeat, Observed};
 
 use super::health::worst_check;
 use super::names::ranges;
-use super::style::age;
+use super::style::{age, comma_list};
 
 /// A condition that `castrum wait-for` accepts.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,34 +34,18 @@ pub enum WaitCondition {
 /// The reason why a `wait-for` condition is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WaitConditionError {
-    /// The text matches no condition syntax.
     #[error(
         "unknown condition `{text}`; expected `healthy`, `quorum`, `node/NAME`, `node/NAME/healthy`, \
          `component/NAME` or `role/ROLE`"
     )]
-    Syntax {
-        /// The input text.
-        text: String,
-    },
-    /// The condition contains an invalid name.
+    Syntax { text: String },
     #[error("the condition contains an invalid name")]
     Name(#[from] NameError),
-    /// The role is unknown.
     #[error("unknown role `{text}`; expected `master`, `agent` or `public-agent`")]
-    Role {
-        /// The input text.
-        text: String,
-    },
+    Role { text: String },
     /// The cluster has no such node, component or role, so the wait would never end.
     #[error("this cluster has no {kind} `{name}`; it has {available}")]
-    Absent {
-        /// The kind of object: a node, a component or a role.
-        kind: &'static str,
-        /// Its name.
-        name: String,
-        /// The names that exist.
-        available: String,
-    },
+    Absent { kind: &'static str, name: String, available: String },
 }
 
 impl FromStr for WaitCondition {
@@ -83,6 +67,7 @@ impl FromStr for WaitCondition {
     }
 }
 
+/// Sanitizes and truncates user input for an error message.
 fn short(text: &str) -> String {
     clean(text).chars().take(80).collect()
 }
@@ -103,7 +88,6 @@ impl fmt::Display for WaitCondition {
 /// The result of evaluating a `wait-for` condition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WaitOutcome {
-    /// Whether the condition is met.
     pub met: bool,
     /// A description of the condition, with the progress if it is not met.
     pub awaited: String,
@@ -119,21 +103,13 @@ impl WaitCondition {
         };
         match self {
             Self::Node(node) | Self::NodeHealthy(node) if !desired.nodes.contains_key(node) => {
-                absent("node", node.as_str(), ranges(desired.nodes.keys().map(NodeName::as_str), 6))
+                absent("node", node.as_str(), ranges(desired.nodes.keys(), 6))
             }
             Self::Component(name) if !deployed_components(desired).contains(name) => {
-                let available: Vec<_> =
-                    deployed_components(desired).into_iter().map(ComponentName::as_str).collect();
-                absent("component", name.as_str(), available.join(", "))
+                absent("component", name.as_str(), comma_list(deployed_components(desired)))
             }
-            Self::Role(role) if !desired.nodes.values().any(|node| node.role == *role) => {
-                let available =
-                    Role::ALL.into_iter().filter(|role| desired.nodes.values().any(|n| n.role == *role));
-                absent(
-                    "node of role",
-                    role.as_str(),
-                    available.map(Role::as_str).collect::<Vec<_>>().join(", "),
-                )
+            Self::Role(role) if !roles(desired).contains(role) => {
+                absent("node of role", role.as_str(), comma_list(roles(desired)))
             }
             _ => Ok(()),
         }
@@ -142,26 +118,34 @@ impl WaitCondition {
     /// Evaluates the condition against the observed state.
     pub fn evaluate(&self, desired: &Desired, observed: &Observed, now: Timestamp) -> WaitOutcome {
         let evaluator = Evaluator { desired, observed, now };
+        let nodes = || desired.nodes.iter();
+        let node_problem = |(name, node)| (name, evaluator.node_problem(name, node));
         match self {
-            Self::Healthy => evaluator.all_of(desired.nodes.iter(), "every node to be healthy"),
-            Self::Role(role) => evaluator.all_of(
-                desired.nodes.iter().filter(|(_, node)| node.role == *role),
-                &format!("every {role} to be healthy"),
-            ),
-            Self::NodeHealthy(name) => {
-                evaluator.all_of(desired.nodes.get_key_value(name), &format!("{name} to be healthy"))
+            Self::Healthy => outcome(nodes().map(node_problem), "every node to be healthy"),
+            Self::Role(role) => {
+                let nodes = nodes().filter(|(_, node)| node.role == *role);
+                outcome(nodes.map(node_problem), &format!("every {role} to be healthy"))
             }
-            Self::Node(name) => evaluator.node_reachable(name),
+            Self::NodeHealthy(name) => {
+                outcome(desired.nodes.get_key_value(name).map(node_problem), &format!("{name} to be healthy"))
+            }
+            Self::Node(name) => outcome(
+                [(name, evaluator.unreachable_reason(name))],
+                &format!("the agent of {name} to report"),
+            ),
             Self::Component(name) => evaluator.component(name),
             Self::Quorum => evaluator.quorum(),
         }
     }
 }
 
+fn roles(desired: &Desired) -> BTreeSet<Role> {
+    desired.nodes.values().map(|node| node.role).collect()
+}
+
 /// Returns the components that at least one declared node runs.
 fn deployed_components(desired: &Desired) -> BTreeSet<&ComponentName> {
-    let roles: BTreeSet<Role> = desired.nodes.values().map(|node| node.role).collect();
-    roles.iter().filter_map(|role| desired.role_components.get(role)).flatten().collect()
+    roles(desired).iter().filter_map(|role| desired.role_components.get(role)).flatten().collect()
 }
 
 /// Evaluates conditions against one observation of the cluster.
@@ -173,7 +157,7 @@ struct Evaluator<'a> {
 
 impl Evaluator<'_> {
     fn recent_heartbeat(&self, name: &NodeName) -> Option<&Heartbeat> {
-        let heartbeat = self.observed.nodes.get(name)?.heartbeat.as_ref()?;
+        let heartbeat = self.observed.heartbeat(name)?;
         let timeout_ms = u64::from(self.desired.limits.heartbeat_seconds) * 1000;
         (self.now.since(heartbeat.at) < timeout_ms).then_some(heartbeat)
     }
@@ -183,14 +167,14 @@ impl Evaluator<'_> {
         if self.recent_heartbeat(name).is_some() {
             return None;
         }
-        let last = self.observed.nodes.get(name).and_then(|node| node.heartbeat.as_ref());
+        let last = self.observed.heartbeat(name);
         Some(match last.and_then(|heartbeat| age(heartbeat.at, self.now)) {
             Some(age) => format!("{name} last reported {age} ago"),
             None => format!("{name} has never reported"),
         })
     }
 
-    /// Returns why a node is not running its latest manifest. Its health then describes the previous release.
+    /// Returns why a node is not running its latest manifest. Such a node reports the health of its previous release.
     fn outdated_reason(&self, name: &NodeName) -> Option<String> {
         self.observed.nodes.get(name)?.pending_manifest()?;
         Some(match &self.recent_heartbeat(name)?.status.rolled_back {
@@ -217,100 +201,62 @@ impl Evaluator<'_> {
     }
 
     fn node_problem(&self, name: &NodeName, node: &DesiredNode) -> Option<String> {
-        if let Some(unreachable_reason) = self.unreachable_reason(name) {
-            return Some(unreachable_reason);
-        }
         let problem = self.recent_heartbeat(name).and_then(|heartbeat| heartbeat.status.problem.as_ref());
-        let mut components = self.desired.role_components.get(&node.role).into_iter().flatten();
-        let reason = components.find_map(|component| self.unhealthy(name, component));
-        reason
+        self.unreachable_reason(name)
+            .or_else(|| {
+                self.components(node.role).iter().find_map(|component| self.unhealthy(name, component))
+            })
             .or_else(|| self.outdated_reason(name))
             .or_else(|| problem.map(|problem| format!("{name}: {problem}")))
     }
 
-    fn all_of<'n>(
-        &self,
-        nodes: impl IntoIterator<Item = (&'n NodeName, &'n DesiredNode)>,
-        description: &str,
-    ) -> WaitOutcome {
-        let (mut total, mut missing, mut first) = (0, Vec::new(), None);
-        for (name, node) in nodes {
-            total += 1;
-            if let Some(reason) = self.node_problem(name, node) {
-                missing.push(name.as_str());
-                first = first.or(Some(reason));
-            }
-        }
-        verdict(total, &missing, first, description)
-    }
-
-    fn node_reachable(&self, name: &NodeName) -> WaitOutcome {
-        let unreachable_reason = self.unreachable_reason(name);
-        let missing = if unreachable_reason.is_some() { vec![name.as_str()] } else { Vec::new() };
-        verdict(1, &missing, unreachable_reason, &format!("the agent of {name} to report"))
+    fn components(&self, role: Role) -> &[ComponentName] {
+        self.desired.role_components.get(&role).map_or(&[], Vec::as_slice)
     }
 
     fn component(&self, component: &ComponentName) -> WaitOutcome {
-        let hosts = self.desired.nodes.iter().filter(|(_, node)| {
-            self.desired
-                .role_components
-                .get(&node.role)
-                .is_some_and(|components| components.contains(component))
-        });
-        let (mut total, mut missing, mut first) = (0, Vec::new(), None);
-        for (name, _) in hosts {
-            total += 1;
-            if let Some(reason) = self.unhealthy(name, component).or_else(|| self.outdated_reason(name)) {
-                missing.push(name.as_str());
-                first = first.or(Some(reason));
-            }
-        }
-        verdict(total, &missing, first, &format!("{component} to be healthy on every node that runs it"))
+        let hosts =
+            self.desired.nodes.iter().filter(|(_, node)| self.components(node.role).contains(component));
+        let problem = |name| self.unhealthy(name, component).or_else(|| self.outdated_reason(name));
+        let awaited = format!("{component} to be healthy on every node that runs it");
+        outcome(hosts.map(|(name, _)| (name, problem(name))), &awaited)
     }
 
     fn quorum(&self) -> WaitOutcome {
-        let masters: Vec<_> = self
-            .desired
-            .nodes
-            .iter()
-            .filter(|(_, node)| node.role == Role::Master)
-            .map(|(name, _)| name)
-            .collect();
-        let needed = masters.len() / 2 + 1;
-        let components = self.desired.role_components.get(&Role::Master).into_iter().flatten();
-        for component in components.filter(|name| self.desired.renderer.is_quorum(name)) {
+        let masters: Vec<_> = self.desired.masters().map(|(name, _)| name).collect();
+        let total = masters.len();
+        let needed = total / 2 + 1;
+        for component in
+            self.components(Role::Master).iter().filter(|name| self.desired.renderer.is_quorum(name))
+        {
             let reasons: Vec<_> = masters.iter().filter_map(|name| self.unhealthy(name, component)).collect();
-            let healthy = masters.len() - reasons.len();
+            let healthy = total - reasons.len();
             if healthy < needed {
-                return WaitOutcome {
-                    met: false,
-                    awaited: format!(
-                        "{component} to be healthy on {needed} of {} masters; it is healthy on {healthy}",
-                        masters.len()
-                    ),
-                    last_seen: clean(reasons.first().map_or("", String::as_str)),
-                };
+                let awaited = format!(
+                    "{component} to be healthy on {needed} of {total} masters; it is healthy on {healthy}"
+                );
+                let last_seen = clean(reasons.first().map_or("", String::as_str));
+                return WaitOutcome { met: false, awaited, last_seen };
             }
         }
-        let met = !masters.is_empty();
-        WaitOutcome {
-            met,
-            awaited: "a majority of the masters".to_owned(),
-            last_seen: format!("{} declared", masters.len()),
-        }
+        let awaited = "a majority of the masters".to_owned();
+        WaitOutcome { met: total > 0, awaited, last_seen: format!("{total} declared") }
     }
 }
 
-fn verdict(total: usize, missing: &[&str], first: Option<String>, description: &str) -> WaitOutcome {
-    if missing.is_empty() {
-        let met = total > 0;
-        let last_seen = if met { format!("{total} of {total}") } else { "no matching node".to_owned() };
-        return WaitOutcome { met, awaited: description.to_owned(), last_seen };
-    }
-    let (done, names) = (total - missing.len(), ranges(missing.iter().copied(), 4));
-    WaitOutcome {
-        met: false,
-        awaited: format!("{description}; {done} of {total} ready, pending: {names}"),
-        last_seen: clean(&first.unwrap_or_default()),
-    }
+/// Combines the results of all nodes. Each node comes with the reason why it does not meet the condition, if any.
+fn outcome<'a>(
+    nodes: impl IntoIterator<Item = (&'a NodeName, Option<String>)>,
+    awaited: &str,
+) -> WaitOutcome {
+    let nodes: Vec<_> = nodes.into_iter().collect();
+    let total = nodes.len();
+    let pending: Vec<_> = nodes.into_iter().filter_map(|(name, reason)| Some((name, reason?))).collect();
+    let Some((_, first_reason)) = pending.first() else {
+        let last_seen = if total > 0 { format!("{total} of {total}") } else { "no matching node".to_owned() };
+        return WaitOutcome { met: total > 0, awaited: awaited.to_owned(), last_seen };
+    };
+    let (ready, names) = (total - pending.len(), ranges(pending.iter().map(|(name, _)| *name), 4));
+    let awaited = format!("{awaited}; {ready} of {total} ready, pending: {names}");
+    WaitOutcome { met: false, awaited, last_seen: clean(first_reason) }
 }

@@ -1,14 +1,15 @@
 //! Journal events, as text lines or as newline-delimited JSON.
 
+use std::collections::BTreeMap;
+
 use castrum_engine::text::{clean, utc};
 use castrum_model::names::{NodeName, Timestamp};
-use castrum_model::status::Phase;
 use castrum_planner::event::{Event, EventKind};
 use castrum_planner::plan::Progress;
-use serde_json::Value;
 
 use super::Opts;
 use super::blocked::group_waits;
+use super::health::phase_tone;
 use super::style::{Text, Tone, counted, duration, json_line, paint, wrap};
 
 /// Selects journal events. The default filter matches all events.
@@ -18,22 +19,13 @@ pub struct EventFilter {
     pub run: Option<String>,
     /// Only events about this node.
     pub node: Option<NodeName>,
-    /// Only events of this kind, as named in the journal, such as `step-done`.
-    pub kind: Option<String>,
 }
 
 impl EventFilter {
-    /// Whether `event` is to be shown.
     pub fn matches(&self, event: &Event) -> bool {
         self.run.as_ref().is_none_or(|run| *run == event.run)
-            && self.kind.as_ref().is_none_or(|kind| *kind == kind_of(&event.kind))
             && self.node.as_ref().is_none_or(|node| concerns(&event.kind, node))
     }
-}
-
-fn kind_of(kind: &EventKind) -> String {
-    let value = serde_json::to_value(kind).unwrap_or_default();
-    value.get("event").and_then(Value::as_str).unwrap_or_default().to_owned()
 }
 
 fn concerns(kind: &EventKind, node: &NodeName) -> bool {
@@ -68,11 +60,13 @@ pub fn event_line(event: &Event, started: Timestamp, opts: &Opts) -> Option<Stri
 fn sentence(kind: &EventKind, at: Timestamp) -> Option<(Tone, String)> {
     let (tone, text) = match kind {
         EventKind::StepProgress { .. } => return None,
-        EventKind::RunStarted { command: verb, cluster } => {
-            (Tone::Bold, format!("{verb} of cluster {cluster} started"))
+        EventKind::RunStarted { command, cluster } => {
+            (Tone::Bold, format!("{command} of cluster {cluster} started"))
         }
         EventKind::Refreshed { resources, reachable, unobserved } => {
-            (Tone::Dim, observation_summary(*resources, *reachable, *unobserved))
+            let (resources, nodes) = (counted(*resources, "resource"), counted(*reachable, "node"));
+            let rest = (*unobserved > 0).then(|| format!(", {unobserved} could not be observed"));
+            (Tone::Dim, format!("observed: {resources}, {nodes} reachable{}", rest.unwrap_or_default()))
         }
         EventKind::StepStarted { id, reason } => (Tone::Dim, format!("> {id}: {reason}")),
         EventKind::StepDone { id, outcome } => (Tone::Plain, format!("done {id}: {outcome}")),
@@ -93,7 +87,7 @@ fn sentence(kind: &EventKind, at: Timestamp) -> Option<(Tone, String)> {
         EventKind::NodeReachable { node } => (Tone::Good, format!("{node} is reachable")),
         EventKind::ComponentPhase { node, component, phase, note } => {
             let note = note.as_ref().map_or(String::new(), |note| format!(": {note}"));
-            (phase_tone(*phase), format!("{component} on {node} is {phase}{note}"))
+            (phase_tone(*phase, Tone::Dim), format!("{component} on {node} is {phase}{note}"))
         }
         EventKind::Waiting { blocked } => (Tone::Warn, waiting(blocked, at)),
         EventKind::MarkedFailed { failure } => {
@@ -101,29 +95,11 @@ fn sentence(kind: &EventKind, at: Timestamp) -> Option<(Tone, String)> {
         }
         EventKind::Notice { text } => (Tone::Plain, format!("note: {text}")),
         EventKind::Interrupted => (Tone::Warn, "interrupted: waiting for running steps to finish".to_owned()),
-        EventKind::RunFinished { progress, failures: failure, code } => {
-            (Tone::Bold, finished(*progress, failure.len(), *code))
+        EventKind::RunFinished { progress, failures, code } => {
+            (Tone::Bold, finished(*progress, failures.len(), *code))
         }
     };
     Some((tone, clean(&text)))
-}
-
-fn observation_summary(resources: usize, reachable: usize, unobserved: usize) -> String {
-    let unobserved =
-        if unobserved == 0 { String::new() } else { format!(", {unobserved} could not be observed") };
-    format!(
-        "observed: {}, {} reachable{unobserved}",
-        counted(resources, "resource"),
-        counted(reachable, "node")
-    )
-}
-
-fn phase_tone(phase: Phase) -> Tone {
-    match phase {
-        Phase::Healthy => Tone::Good,
-        Phase::Failing => Tone::Bad,
-        _ => Tone::Dim,
-    }
 }
 
 fn waiting(blocked: &[castrum_planner::plan::Blocked], at: Timestamp) -> String {
@@ -135,19 +111,19 @@ fn waiting(blocked: &[castrum_planner::plan::Blocked], at: Timestamp) -> String 
 }
 
 fn finished(progress: Option<Progress>, failures: usize, code: u8) -> String {
-    let word = match progress {
+    let outcome = match progress {
         Some(Progress::Converged) => "nothing is left to do".to_owned(),
         Some(Progress::Partial) => format!("{} marked as failed", counted(failures, "item")),
         Some(Progress::Pending) => "some work is still pending".to_owned(),
         None => "the run was stopped".to_owned(),
     };
-    format!("finished with exit code {code}: {word}")
+    format!("finished with exit code {code}: {outcome}")
 }
 
 /// Renders events as text, with a heading per run and times relative to the run's start.
 pub fn events_text(events: &[Event], filter: &EventFilter, opts: &Opts) -> String {
-    let mut text = Text::default();
-    let mut starts: std::collections::BTreeMap<&str, Timestamp> = std::collections::BTreeMap::new();
+    let mut text = Text::new(opts);
+    let mut starts: BTreeMap<&str, Timestamp> = BTreeMap::new();
     for event in events {
         starts.entry(&event.run).or_insert(event.at);
     }
@@ -156,12 +132,12 @@ pub fn events_text(events: &[Event], filter: &EventFilter, opts: &Opts) -> Strin
         let started = starts.get(event.run.as_str()).copied().unwrap_or(event.at);
         let Some(line) = event_line(event, started, opts) else { continue };
         if run != Some(&event.run) {
-            text.heading(opts.color, &format!("Run {} at {}", clean(&event.run), utc(started)));
+            text.heading(&format!("Run {} at {}", clean(&event.run), utc(started)));
             run = Some(&event.run);
         }
         text.line(&line);
     }
-    text.0
+    text.out
 }
 
 /// Renders events as newline-delimited JSON, as in the journal.

@@ -1,14 +1,14 @@
 //! `castrum explain wait`: the condition, last observation, next check and hint of each blocked item.
 
 use castrum_engine::text::clean;
-use castrum_model::names::{NodeName, Timestamp};
+use castrum_model::names::{NodeName, ResourcePath, Timestamp};
 use castrum_planner::explain::WaitExplanation;
 use castrum_planner::plan::{Blocked, Subject, WithText};
 use serde_json::{Value, json};
 
 use super::logs::{log_of, log_sections};
-use super::style::{Text, Tone, age, counted, paint, safe, wrap};
-use super::{ClusterView, FORMAT_VERSION, Opts};
+use super::style::{Text, Tone, age, counted, paint};
+use super::{ClusterView, Opts, document};
 
 /// The maximum number of waits shown on a terminal.
 const MAX_SHOWN: usize = 20;
@@ -24,13 +24,14 @@ pub struct WaitQuery<'a> {
     pub run: bool,
 }
 
-/// Whether the argument of `explain wait` selects a subject: by its node, component or resource, or by its full name as displayed.
+/// Whether `about`, the argument of `explain wait`, names the subject's node, component or resource, or equals the
+/// subject's displayed text.
 pub fn is_about(about: &str, subject: &Subject, node: Option<&NodeName>) -> bool {
+    let names_resource =
+        |path: &ResourcePath| [path.site.as_str(), path.kind.as_str(), &path.name].contains(&about);
     node.or(subject.node().as_ref()).is_some_and(|node| node.as_str() == about)
         || subject.component().is_some_and(|component| component.as_str() == about)
-        || subject
-            .resource()
-            .is_some_and(|path| [path.site.as_str(), path.kind.as_str(), &path.name].contains(&about))
+        || subject.resource().is_some_and(names_resource)
         || subject.to_string() == about
 }
 
@@ -40,8 +41,8 @@ impl WaitQuery<'_> {
     }
 
     /// Counts the planned steps that match the query.
-    fn steps(&self, world: &ClusterView<'_>) -> usize {
-        let steps = world.plan.steps.iter();
+    fn steps(&self, cluster: &ClusterView<'_>) -> usize {
+        let steps = cluster.plan.steps.iter();
         steps.filter(|step| self.matches(&step.id.clone().into(), step.action.node().as_ref())).count()
     }
 
@@ -51,70 +52,73 @@ impl WaitQuery<'_> {
     }
 }
 
-fn matching_waits<'a>(world: &ClusterView<'a>, query: WaitQuery<'_>) -> Vec<(&'a Blocked, WaitExplanation)> {
+fn matching_waits<'a>(
+    cluster: &ClusterView<'a>,
+    query: WaitQuery<'_>,
+) -> Vec<(&'a Blocked, WaitExplanation)> {
     let matches = |blocked: &&Blocked| query.matches(&blocked.subject, blocked.node.as_ref());
-    let mut waits: Vec<_> = world.plan.blocked.iter().filter(matches).collect();
+    let mut waits: Vec<_> = cluster.plan.blocked.iter().filter(matches).collect();
     waits.sort_by_cached_key(|blocked| (blocked.stalled, blocked.since, blocked.subject.to_string()));
-    waits.into_iter().map(|blocked| (blocked, blocked.explain(world.desired, world.observed))).collect()
+    waits.into_iter().map(|blocked| (blocked, blocked.explain(cluster.desired, cluster.observed))).collect()
 }
 
-/// Renders the details of each wait as text.
-pub fn waits_text(world: &ClusterView<'_>, query: WaitQuery<'_>, opts: &Opts) -> String {
-    let (waits, steps) = (matching_waits(world, query), query.steps(world));
-    let mut text = Text::default();
+pub fn waits_text(cluster: &ClusterView<'_>, query: WaitQuery<'_>, opts: &Opts) -> String {
+    let (waits, steps) = (matching_waits(cluster, query), query.steps(cluster));
+    let mut text = Text::new(opts);
     if !waits.is_empty() {
-        text.line(&format!("{} of cluster {}", counted(waits.len(), "wait"), world.desired.name));
+        text.line(&format!("{} of cluster {}", counted(waits.len(), "wait"), cluster.desired.name));
     } else if query.run || steps == 0 {
         let scope = query.about.map_or_else(String::new, |about| format!(" for `{}`", clean(about)));
         text.line(&format!("No waits{scope}."));
     }
-    for (blocked, outlook) in waits.iter().take(opts.limit(MAX_SHOWN)) {
-        wait_details(&mut text, blocked, outlook, query, opts);
+    for (blocked, explanation) in waits.iter().take(opts.limit(MAX_SHOWN)) {
+        wait_details(&mut text, blocked, explanation, query);
     }
     if waits.len() > opts.limit(MAX_SHOWN) {
         let rest = counted(waits.len() - MAX_SHOWN, "more wait");
         text.line(&format!("\nand {rest}; `castrum explain wait NODE` shows those of one node"));
     }
-    log_sections(&mut text, world, waits.iter().map(|(blocked, _)| *blocked), opts);
+    log_sections(&mut text, cluster, waits.iter().map(|(blocked, _)| *blocked));
     if steps > 0 && !query.run {
         let (steps, blueprint) = (counted(steps, "step"), clean(query.blueprint));
         let line =
             format!("{steps} left and no run in progress; run `castrum apply {blueprint}` to continue");
-        text.line(&wrap(&line, opts.width, 0));
+        text.wrapped(0, &line);
     }
-    text.0
+    text.out
 }
 
-fn wait_details(
-    text: &mut Text,
-    blocked: &Blocked,
-    outlook: &WaitExplanation,
-    query: WaitQuery<'_>,
-    opts: &Opts,
-) {
+fn wait_details(text: &mut Text, blocked: &Blocked, explanation: &WaitExplanation, query: WaitQuery<'_>) {
     let tone = if blocked.stalled { Tone::Bad } else { Tone::Warn };
-    text.heading(opts.color, &clean(&blocked.subject.to_string()));
-    let mut line = |head: &str, body: &str| {
-        text.line(&wrap(&format!("  {head:<11}{body}"), opts.width, 13));
-    };
-    line("waits for", &paint(opts.color, tone, &clean(&blocked.waits_for.to_string())));
-    line("since", &ago(outlook.since, opts.now));
-    let seen_at = outlook.last_seen_at.map_or_else(String::new, |at| format!(" ({})", ago(at, opts.now)));
+    text.heading(&clean(&blocked.subject.to_string()));
+    let Opts { color, now, .. } = text.opts;
+    let mut line = |label: &str, value: &str| text.wrapped(13, &format!("  {label:<11}{value}"));
+    line("waits for", &paint(color, tone, &clean(&blocked.waits_for.to_string())));
+    line("since", &ago(explanation.since, now));
+    let seen_at = explanation.last_seen_at.map_or_else(String::new, |at| format!(" ({})", ago(at, now)));
     line("observed", &format!("{}{seen_at}", clean(&blocked.last_seen)));
-    line("next check", &next(blocked, outlook, query, opts.now));
-    if let Some(seconds) = outlook.timeout_seconds {
+    line("next check", &next_check(blocked, explanation, query, now));
+    if let Some(seconds) = explanation.timeout_seconds {
         let long = age(Timestamp(1), Timestamp(1 + u64::from(seconds) * 1000)).unwrap_or_default();
         line("times out", &format!("when a run has waited for {long}"));
     }
-    line("unblocks", &clean(&outlook.unblocks));
-    if let Some(command) = &outlook.command {
+    line("needs", &clean(&explanation.unblocks));
+    if let Some(command) = &explanation.command {
         line("see", &clean(&format!("castrum {command} -f {}", query.blueprint)));
     }
 }
 
-fn next(blocked: &Blocked, outlook: &WaitExplanation, query: WaitQuery<'_>, now: Timestamp) -> String {
-    match outlook.next_check {
-        Some(at) => format!("{} at the latest", ahead(at, now)),
+fn next_check(
+    blocked: &Blocked,
+    explanation: &WaitExplanation,
+    query: WaitQuery<'_>,
+    now: Timestamp,
+) -> String {
+    match explanation.next_check {
+        Some(at) => match age(now, at) {
+            Some(delay) if at > now => format!("in {delay} at the latest"),
+            _ => "now".to_owned(),
+        },
         None if query.needs_apply(blocked) => {
             "none: no run is in progress; run `castrum apply` to continue".to_owned()
         }
@@ -128,35 +132,23 @@ fn ago(at: Timestamp, now: Timestamp) -> String {
     age(at, now).map_or_else(|| "not known".to_owned(), |age| format!("{age} ago"))
 }
 
-fn ahead(at: Timestamp, now: Timestamp) -> String {
-    if at <= now {
-        return "now".to_owned();
-    }
-    age(now, at).map_or_else(|| "now".to_owned(), |age| format!("in {age}"))
-}
-
-/// Returns the details of each wait as JSON.
-pub fn waits_json(world: &ClusterView<'_>, query: WaitQuery<'_>, now: Timestamp) -> Value {
-    let waits: Vec<Value> = matching_waits(world, query)
-        .into_iter()
-        .map(|(blocked, outlook)| {
-            json!({
-                "subject": WithText::new(&blocked.subject), "node": blocked.node, "condition": blocked.condition,
-                "waits_for": WithText::new(&blocked.waits_for), "since": outlook.since,
-                "last_seen": blocked.last_seen, "last_seen_at": outlook.last_seen_at,
-                "next_check": outlook.next_check, "timeout_seconds": outlook.timeout_seconds,
-                "stalled": blocked.stalled, "needs_apply": query.needs_apply(blocked),
-                "unblocks": outlook.unblocks, "command": outlook.command, "log": log_of(world, blocked),
-            })
+pub fn waits_json(cluster: &ClusterView<'_>, query: WaitQuery<'_>, now: Timestamp) -> Value {
+    let wait = |(blocked, explanation): (&Blocked, WaitExplanation)| {
+        json!({
+            "subject": WithText::new(&blocked.subject), "node": blocked.node, "condition": blocked.condition,
+            "waits_for": WithText::new(&blocked.waits_for), "since": explanation.since,
+            "last_seen": blocked.last_seen, "last_seen_at": explanation.last_seen_at,
+            "next_check": explanation.next_check, "timeout_seconds": explanation.timeout_seconds,
+            "stalled": blocked.stalled, "needs_apply": query.needs_apply(blocked),
+            "unblocks": explanation.unblocks, "command": explanation.command, "log": log_of(cluster, blocked),
         })
-        .collect();
-    safe(json!({
-        "format_version": FORMAT_VERSION,
-        "kind": "waits",
-        "cluster": { "id": world.desired.cluster, "name": world.desired.name },
+    };
+    let fields = json!({
+        "cluster": { "id": cluster.desired.cluster, "name": cluster.desired.name },
         "now": now,
         "run": query.run,
-        "steps": query.steps(world),
-        "waits": waits,
-    }))
+        "steps": query.steps(cluster),
+        "waits": matching_waits(cluster, query).into_iter().map(wait).collect::<Value>(),
+    });
+    document("waits", fields)
 }

@@ -11,18 +11,18 @@ use castrum_model::names::{GroupName, NodeName, ResourceKind, Role, SiteName};
 use castrum_planner::desired::Desired;
 use serde_json::json;
 
-use super::FORMAT_VERSION;
+use super::document;
 use super::names::ranges;
-use super::style::{counted, json_text, safe};
+use super::style::{comma_list, counted, json_text, xml};
 
 /// The output format of `castrum graph`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum GraphFormat {
-    /// Graphviz.
+    /// Graphviz DOT.
     Dot,
     /// Mermaid.
     Mermaid,
-    /// A standalone SVG image.
+    /// An SVG image.
     Svg,
     /// JSON.
     Json,
@@ -60,7 +60,7 @@ pub fn graph_text(desired: &Desired, stack: &Stack, format: GraphFormat) -> Stri
         GraphFormat::Dot => dot(&graph, desired),
         GraphFormat::Mermaid => mermaid(&graph),
         GraphFormat::Svg => svg::draw(&graph, desired.name.as_str()),
-        GraphFormat::Json => data(&graph),
+        GraphFormat::Json => to_json(&graph),
     }
 }
 
@@ -88,8 +88,13 @@ impl Graph {
         for (group, members) in &groups {
             graph.group(group, members, desired);
         }
-        for (group, members) in &groups {
-            graph.user_data(group, members, &groups);
+        // A node's user data contains the addresses of all masters, so its machine depends on theirs.
+        for (group, _) in
+            groups.iter().filter(|(_, members)| members.role != Role::Master && members.user_data)
+        {
+            for (masters, _) in groups.iter().filter(|(_, members)| members.role == Role::Master) {
+                graph.edge(&format!("machines/{group}"), &format!("machines/{masters}"));
+            }
         }
         graph.components(stack, &groups);
         graph
@@ -107,7 +112,7 @@ impl Graph {
     }
 
     fn group(&mut self, group: &GroupName, members: &Members<'_>, desired: &Desired) {
-        let names = ranges(members.names.iter().map(|name| name.as_str()), 3);
+        let names = ranges(members.names.iter().copied(), 3);
         let (machines, nodes) = (format!("machines/{group}"), format!("nodes/{group}"));
         let layer = MACHINES + u32::from(members.role != Role::Master);
         let detail = format!("{} in {}", counted(members.names.len(), "machine"), members.site);
@@ -123,27 +128,11 @@ impl Graph {
         }
     }
 
-    /// Adds edges to the master machines, because user data contains the addresses of all masters.
-    fn user_data(
-        &mut self,
-        group: &GroupName,
-        members: &Members<'_>,
-        groups: &BTreeMap<&GroupName, Members<'_>>,
-    ) {
-        if members.role == Role::Master || !members.user_data {
-            return;
-        }
-        for (masters, _) in groups.iter().filter(|(_, members)| members.role == Role::Master) {
-            self.edge(&format!("machines/{group}"), &format!("machines/{masters}"));
-        }
-    }
-
     fn components(&mut self, stack: &Stack, groups: &BTreeMap<&GroupName, Members<'_>>) {
         for (name, component) in &stack.components {
             let wave = stack.waves.get(name).copied().unwrap_or(1);
-            let roles: Vec<_> = component.roles.iter().map(|role| role.as_str()).collect();
             let quorum = if component.quorum { ", quorum" } else { "" };
-            let detail = format!("wave {wave}{quorum}: {}", roles.join(", "));
+            let detail = format!("wave {wave}{quorum}: {}", comma_list(&component.roles));
             self.vertex(&format!("component/{name}"), "component", name.to_string(), detail, NODES + wave);
         }
         for (name, component) in &stack.components {
@@ -152,12 +141,8 @@ impl Graph {
                 self.edge(&id, &format!("component/{required}"));
             }
             // Skip the edge to a node group if a required component already implies it.
-            let implied = |role: &Role| {
-                component
-                    .requires
-                    .iter()
-                    .any(|r| stack.components.get(r).is_some_and(|r| r.roles.contains(role)))
-            };
+            let required = || component.requires.iter().filter_map(|name| stack.components.get(name));
+            let implied = |role: &Role| required().any(|required| required.roles.contains(role));
             for (group, members) in groups {
                 if component.roles.contains(&members.role) && !implied(&members.role) {
                     self.edge(&id, &format!("nodes/{group}"));
@@ -174,22 +159,6 @@ impl Graph {
         }
         layers
     }
-}
-
-/// Escapes `text` for XML.
-pub(super) fn xml(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for char in clean(text).chars() {
-        match char {
-            '&' => out.push_str("&amp;"),
-            '<' => out.push_str("&lt;"),
-            '>' => out.push_str("&gt;"),
-            '"' => out.push_str("&quot;"),
-            '\'' => out.push_str("&#39;"),
-            _ => out.push(char),
-        }
-    }
-    out
 }
 
 fn quoted(text: &str) -> String {
@@ -209,8 +178,8 @@ fn dot(graph: &Graph, desired: &Desired) -> String {
                 "nodes" => "box3d",
                 _ => "box",
             };
-            let label = quoted(&format!("{}\u{1f}{}", vertex.label, vertex.detail).replace('\u{1f}', "  "))
-                .replace("  ", "\\n");
+            // `quoted` would remove a line break, so two spaces stand in for it.
+            let label = quoted(&format!("{}  {}", vertex.label, vertex.detail)).replace("  ", "\\n");
             let _ = writeln!(out, "    {} [label={label}, shape={shape}];", quoted(&vertex.id));
         }
         out.push_str("  }\n");
@@ -236,13 +205,12 @@ fn mermaid(graph: &Graph) -> String {
     out
 }
 
-fn data(graph: &Graph) -> String {
+fn to_json(graph: &Graph) -> String {
     let vertex = |vertex: &Vertex| json!({ "id": vertex.id, "kind": vertex.kind, "label": vertex.label, "detail": vertex.detail, "layer": vertex.layer });
     let edge = |(from, to): &(usize, usize)| json!({ "from": graph.vertices[*from].id, "needs": graph.vertices[*to].id });
-    json_text(&safe(json!({
-        "format_version": FORMAT_VERSION,
-        "kind": "graph",
+    let fields = json!({
         "vertices": graph.vertices.iter().map(vertex).collect::<Vec<_>>(),
         "edges": graph.edges.iter().map(edge).collect::<Vec<_>>(),
-    })))
+    });
+    json_text(&document("graph", fields))
 }

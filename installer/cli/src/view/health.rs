@@ -1,5 +1,6 @@
 //! Collects the health of each node and component for the other views.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
@@ -17,23 +18,26 @@ use serde_json::{Value, json};
 
 use super::ClusterView;
 use super::names::natural;
+use super::style::{Tone, age, comma_list};
 
 /// The desired and observed state of one node, as the views need it.
 #[derive(Debug)]
 pub(crate) struct NodeSummary<'a> {
     pub(crate) name: &'a NodeName,
-    pub(crate) node: &'a DesiredNode,
+    pub(crate) desired: &'a DesiredNode,
     pub(crate) machine: Option<&'a ObservedMachine>,
     /// The machine's state as one word, such as `on`, `off`, `paused` or `absent`.
     pub(crate) power: &'static str,
     pub(crate) agent: AgentReachability,
+    pub(crate) heartbeat_at: Option<Timestamp>,
     pub(crate) status: Option<&'a NodeStatus>,
     /// The latest manifest generation that a master has published for the node.
     pub(crate) published: Option<u64>,
     pub(crate) components: &'a [ComponentName],
+    /// How many of `components` are healthy.
     pub(crate) healthy: usize,
     pub(crate) problem: Option<Problem>,
-    /// The cordon or drain that an operator has requested.
+    /// The cordon or drain that an operator has requested, as recorded in the lock file.
     pub(crate) pinned: Option<&'a PinnedAvailability>,
     /// The validity period of each of the node's certificates.
     pub(crate) certificates: BTreeMap<CertificateUse, Validity>,
@@ -42,27 +46,19 @@ pub(crate) struct NodeSummary<'a> {
 /// Whether a node's agent is reachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AgentReachability {
-    /// The agent sent a recent heartbeat at this time.
-    Reachable(Timestamp),
-    /// The last heartbeat, at this time, is older than the heartbeat timeout.
-    Unreachable(Timestamp),
-    /// The agent has never reported.
+    Reachable,
+    /// The last heartbeat is older than the heartbeat timeout.
+    Unreachable,
+    /// The node agent has never reported.
     Never,
 }
 
 impl AgentReachability {
-    pub(crate) fn word(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
-            Self::Reachable(_) => "reachable",
-            Self::Unreachable(_) => "unreachable",
+            Self::Reachable => "reachable",
+            Self::Unreachable => "unreachable",
             Self::Never => "never",
-        }
-    }
-
-    pub(crate) fn at(self) -> Option<Timestamp> {
-        match self {
-            Self::Reachable(at) | Self::Unreachable(at) => Some(at),
-            Self::Never => None,
         }
     }
 }
@@ -80,12 +76,19 @@ impl NodeSummary<'_> {
         self.machine.and_then(|machine| machine.public_address.or(machine.address))
     }
 
-    pub(crate) fn address_text(&self) -> String {
-        self.address().map_or_else(String::new, |address| address.to_string())
+    /// Returns the milliseconds since `at`, a timestamp from the node's clock. `None` if the node has never reported.
+    /// The node's clock is used up to the last heartbeat, and the local clock from then on.
+    pub(crate) fn age_ms(&self, at: Timestamp, now: Timestamp) -> Option<u64> {
+        Some(self.status?.at.since(at) + now.since(self.heartbeat_at?))
+    }
+
+    /// Formats [`Self::age_ms`].
+    pub(crate) fn age_text(&self, at: Timestamp, now: Timestamp) -> Option<String> {
+        age(now, now.plus(self.age_ms(at, now)?))
     }
 
     pub(crate) fn is_healthy(&self) -> bool {
-        matches!(self.agent, AgentReachability::Reachable(_))
+        self.agent == AgentReachability::Reachable
             && self.healthy == self.components.len()
             && self.problem.is_none()
     }
@@ -117,7 +120,7 @@ impl NodeSummary<'_> {
         let reached =
             reported.map_or(want.is_active(), |reported| reported.desired == want && reported.reached);
         // Masters never run workloads, and the state of a node that has never reported is unknown.
-        let known = self.node.role != Role::Master && (self.status.is_some() || self.pinned.is_some());
+        let known = self.desired.role != Role::Master && (self.status.is_some() || self.pinned.is_some());
         let state = known.then(|| self.availability_text().unwrap_or_else(|| want.to_string()));
         json!({
             "desired": want,
@@ -130,33 +133,31 @@ impl NodeSummary<'_> {
         })
     }
 
-    /// Returns the status that the node reports for a component.
     pub(crate) fn component(&self, name: &ComponentName) -> Option<&ComponentStatus> {
         self.status.and_then(|status| status.components.get(name))
     }
 }
 
-/// Plan failures and waits, indexed by node.
+/// The first failure and the longest wait of each node.
 struct ByNode<'a> {
     failures: BTreeMap<NodeName, &'a PlanFailure>,
     waits: BTreeMap<&'a str, &'a Blocked>,
 }
 
 impl<'a> ByNode<'a> {
-    fn new(world: &ClusterView<'a>) -> Self {
+    fn new(cluster: &ClusterView<'a>) -> Self {
         let mut failures = BTreeMap::new();
-        for one in &world.plan.failures {
-            if let Some(node) = one.subject.node() {
-                failures.entry(node).or_insert(one);
+        for failure in &cluster.plan.failures {
+            if let Some(node) = failure.subject.node() {
+                failures.entry(node).or_insert(failure);
             }
         }
         let mut waits: BTreeMap<&str, &Blocked> = BTreeMap::new();
-        for one in &world.plan.blocked {
-            if let Some(node) = &one.node {
-                let longest = waits.entry(node.as_str()).or_insert(one);
-                if one.since < longest.since {
-                    *longest = one;
-                }
+        for wait in &cluster.plan.blocked {
+            let Some(node) = &wait.node else { continue };
+            let longest = waits.entry(node.as_str()).or_insert(wait);
+            if wait.since < longest.since {
+                *longest = wait;
             }
         }
         Self { failures, waits }
@@ -164,81 +165,70 @@ impl<'a> ByNode<'a> {
 }
 
 /// Returns every declared node, sorted by role and then naturally (`x-2` before `x-10`).
-pub(crate) fn nodes<'a>(world: &ClusterView<'a>, now: Timestamp) -> Vec<NodeSummary<'a>> {
-    let by_node = ByNode::new(world);
-    let mut nodes: Vec<_> =
-        world.desired.nodes.iter().map(|(name, node)| facts(world, &by_node, name, node, now)).collect();
-    nodes.sort_by(|a, b| {
-        (a.node.role, natural(a.name.as_str())).cmp(&(b.node.role, natural(b.name.as_str())))
-    });
+pub(crate) fn nodes<'a>(cluster: &ClusterView<'a>, now: Timestamp) -> Vec<NodeSummary<'a>> {
+    let by_node = ByNode::new(cluster);
+    let nodes =
+        cluster.desired.nodes.iter().map(|(name, node)| summarize(cluster, &by_node, name, node, now));
+    let mut nodes: Vec<_> = nodes.collect();
+    nodes.sort_by_key(|summary| (summary.desired.role, natural(summary.name.as_str())));
     nodes
 }
 
-/// One node, if it is declared.
-pub(crate) fn node<'a>(world: &ClusterView<'a>, name: &NodeName, now: Timestamp) -> Option<NodeSummary<'a>> {
-    let (name, node) = world.desired.nodes.get_key_value(name)?;
-    Some(facts(world, &ByNode::new(world), name, node, now))
-}
-
-fn facts<'a>(
-    world: &ClusterView<'a>,
+fn summarize<'a>(
+    cluster: &ClusterView<'a>,
     by_node: &ByNode<'a>,
     name: &'a NodeName,
     node: &'a DesiredNode,
     now: Timestamp,
 ) -> NodeSummary<'a> {
-    let observed = world.observed.nodes.get(name);
+    let observed = cluster.observed.nodes.get(name);
     let heartbeat = observed.and_then(|observed| observed.heartbeat.as_ref());
-    let timeout_ms = u64::from(world.desired.limits.heartbeat_seconds) * 1000;
-    let agent = match heartbeat {
-        Some(heartbeat) if now.since(heartbeat.at) >= timeout_ms => {
-            AgentReachability::Unreachable(heartbeat.at)
-        }
-        Some(heartbeat) => AgentReachability::Reachable(heartbeat.at),
+    let timeout_ms = u64::from(cluster.desired.limits.heartbeat_seconds) * 1000;
+    let heartbeat_at = heartbeat.map(|heartbeat| heartbeat.at);
+    let agent = match heartbeat_at {
+        Some(at) if now.since(at) >= timeout_ms => AgentReachability::Unreachable,
+        Some(_) => AgentReachability::Reachable,
         None => AgentReachability::Never,
     };
+    let published = observed.and_then(|observed| observed.published.as_ref());
     let status = heartbeat.map(|heartbeat| &*heartbeat.status);
-    let components = world.desired.role_components.get(&node.role).map_or(&[][..], Vec::as_slice);
+    let components = cluster.desired.role_components.get(&node.role).map_or(&[][..], Vec::as_slice);
     let phase = |name: &ComponentName| status.and_then(|s| s.components.get(name)).map(|c| c.phase);
     let healthy = components.iter().filter(|name| phase(name) == Some(Phase::Healthy)).count();
-    let machine = world.observed.resources.get(&node.machine).and_then(|observed| observed.machine.as_ref());
-    let mut facts = NodeSummary {
+    let machine = cluster.observed.machine(&node.machine);
+    let mut summary = NodeSummary {
         name,
-        node,
+        desired: node,
         machine,
-        power: power(world, node),
+        power: power(cluster, node),
         agent,
+        heartbeat_at,
         status,
-        published: observed
-            .and_then(|observed| observed.published.as_ref())
-            .map(|published| published.generation),
+        published: published.map(|published| published.generation),
         components,
         healthy,
         problem: None,
-        pinned: world.desired.state.cordons().get(name),
+        pinned: cluster.desired.state.cordons().get(name),
         certificates: match status {
             Some(status) => status.certificates.clone(),
-            None => machine.and_then(|_| issued_certificate(world, name)).into_iter().collect(),
+            None => machine.and_then(|_| issued_certificate(cluster, name)).into_iter().collect(),
         },
     };
-    facts.problem = problem(&facts, by_node);
-    facts
+    summary.problem = problem(&summary, by_node);
+    summary
 }
 
-/// Returns the agent certificate's validity from the keyring. An agent with an expired certificate cannot
-/// connect to report it.
-fn issued_certificate(world: &ClusterView<'_>, name: &NodeName) -> Option<(CertificateUse, Validity)> {
-    let keys = world.desired.keys.nodes.get(name)?;
+/// Returns the validity of the node's certificate from the keyring, because a node with an expired
+/// certificate cannot connect to report it.
+fn issued_certificate(cluster: &ClusterView<'_>, name: &NodeName) -> Option<(CertificateUse, Validity)> {
+    let keys = cluster.desired.keys.nodes.get(name)?;
     Some((CertificateUse::Agent, Validity { from: keys.issued, until: keys.expires }))
 }
 
-fn power(world: &ClusterView<'_>, node: &DesiredNode) -> &'static str {
+fn power(cluster: &ClusterView<'_>, node: &DesiredNode) -> &'static str {
     let path = &node.machine;
-    let Some(observed) = world.observed.resources.get(path) else {
-        let hides = |unobserved: &castrum_model::resource::UnobservedSite| {
-            unobserved.site == path.site && unobserved.kind.is_none_or(|kind| kind == path.kind)
-        };
-        return if world.observed.unobserved.iter().any(hides) { "unobserved" } else { "absent" };
+    let Some(observed) = cluster.observed.resources.get(path) else {
+        return if cluster.observed.observation_failure(path).is_some() { "unobserved" } else { "absent" };
     };
     match observed.machine.as_ref().map(|machine| machine.power) {
         Some(PowerState::On) if observed.ready => "on",
@@ -251,79 +241,64 @@ fn power(world: &ClusterView<'_>, node: &DesiredNode) -> &'static str {
 
 /// Returns the most severe problem, in this order: plan failure, agent error, machine state, failing
 /// component, wait.
-fn problem(facts: &NodeSummary<'_>, by_node: &ByNode<'_>) -> Option<Problem> {
+fn problem(summary: &NodeSummary<'_>, by_node: &ByNode<'_>) -> Option<Problem> {
     let error = |text: String| Some(Problem { text: clean(&text), is_error: true });
-    if let Some(failure) = by_node.failures.get(facts.name) {
+    if let Some(failure) = by_node.failures.get(summary.name) {
         return error(failure.reason.to_string());
     }
-    if let Some(problem) = facts.status.and_then(|status| status.problem.as_ref()) {
+    if let Some(problem) = summary.status.and_then(|status| status.problem.as_ref()) {
         return error(problem.clone());
     }
-    if let Some(failed_update) = facts.status.and_then(|status| status.failed_agent_update.as_ref()) {
-        return error(format!(
-            "the update to agent {} failed: {}",
-            failed_update.agent.short(),
-            failed_update.reason
-        ));
+    if let Some(update) = summary.status.and_then(|status| status.failed_agent_update.as_ref()) {
+        return error(format!("the update to agent {} failed: {}", update.agent.short(), update.reason));
     }
-    if !matches!(facts.power, "on" | "creating") {
-        return error(format!("its machine is {}", facts.power));
+    if !matches!(summary.power, "on" | "creating") {
+        return error(format!("its machine is {}", summary.power));
     }
-    if let Some(text) = worst_component(facts) {
+    if let Some(text) = worst_component(summary) {
         return Some(text);
     }
-    if let AgentReachability::Unreachable(_) = facts.agent {
+    if summary.agent == AgentReachability::Unreachable {
         return error("its agent is unreachable".to_owned());
     }
-    let wait = by_node.waits.get(facts.name.as_str()).filter(|_| facts.healthy < facts.components.len())?;
+    let wait =
+        by_node.waits.get(summary.name.as_str()).filter(|_| summary.healthy < summary.components.len())?;
     Some(Problem { text: clean(&format!("{} waits for {}", wait.subject, wait.waits_for)), is_error: false })
 }
 
-fn worst_component(facts: &NodeSummary<'_>) -> Option<Problem> {
-    let status = facts.status?;
+fn worst_component(summary: &NodeSummary<'_>) -> Option<Problem> {
+    let status = summary.status?;
     let unhealthy = status.components.iter().filter(|(_, component)| component.phase != Phase::Healthy);
     let (name, component) = unhealthy.max_by_key(|(name, component)| {
-        (component.phase == Phase::Failing, component.phase, std::cmp::Reverse((*name).clone()))
+        (component.phase == Phase::Failing, component.phase, Reverse(*name))
     })?;
-    let text = match (worst_check(component), &component.note) {
+    let detail = match (worst_check(component), &component.note) {
         // The check output comes first, because the end of the text may be truncated.
         (Some((check, result)), _) if !result.output.is_empty() => {
-            format!("{name} {}: {} (check {check} is {})", component.phase, result.output, result.verdict)
+            format!(": {} (check {check} is {})", result.output, result.verdict)
         }
-        (Some((check, result)), _) => {
-            format!("{name} {}: check {check} is {}", component.phase, result.verdict)
-        }
-        (None, Some(note)) => format!("{name} {}: {note}", component.phase),
-        (None, None) => format!("{name} {}", component.phase),
+        (Some((check, result)), _) => format!(": check {check} is {}", result.verdict),
+        (None, Some(note)) => format!(": {note}"),
+        (None, None) => String::new(),
     };
-    Some(Problem { text: clean(&text), is_error: component.phase == Phase::Failing })
+    let text = clean(&format!("{name} {}{detail}", component.phase));
+    Some(Problem { text, is_error: component.phase == Phase::Failing })
 }
 
 /// Returns the component's most severe check that is not ok.
 pub(crate) fn worst_check(component: &ComponentStatus) -> Option<(&String, &CheckResult)> {
     let unhealthy = component.checks.iter().filter(|(_, result)| result.verdict != Verdict::Ok);
-    unhealthy.max_by_key(|(name, result)| {
-        (result.verdict == Verdict::Critical, result.verdict, std::cmp::Reverse((*name).clone()))
-    })
+    unhealthy
+        .max_by_key(|(name, result)| (result.verdict == Verdict::Critical, result.verdict, Reverse(*name)))
 }
 
-/// Counts the nodes of each component by phase.
-pub(crate) fn component_counts<'a>(
-    nodes: &[NodeSummary<'a>],
-) -> BTreeMap<&'a ComponentName, ComponentCounts> {
-    let mut component_counts: BTreeMap<&ComponentName, ComponentCounts> = BTreeMap::new();
-    for facts in nodes {
-        for name in facts.components {
-            let counts = component_counts.entry(name).or_default();
-            counts.total += 1;
-            match facts.component(name) {
-                None => counts.missing += 1,
-                Some(component) if component.phase == Phase::Healthy => counts.healthy += 1,
-                Some(component) => *counts.others.entry(component.phase).or_default() += 1,
-            }
-        }
+/// Returns the tone of a phase, or `in_progress` if the component is neither healthy nor failing.
+pub(crate) fn phase_tone(phase: Phase, in_progress: Tone) -> Tone {
+    match phase {
+        Phase::Healthy => Tone::Good,
+        Phase::Failing => Tone::Bad,
+        _ => in_progress,
     }
-    component_counts
 }
 
 /// The node counts of one component, by phase.
@@ -336,16 +311,28 @@ pub(crate) struct ComponentCounts {
 }
 
 impl ComponentCounts {
+    pub(crate) fn new(name: &ComponentName, nodes: &[NodeSummary<'_>]) -> Self {
+        let mut counts = Self::default();
+        for summary in nodes.iter().filter(|summary| summary.components.contains(name)) {
+            counts.total += 1;
+            match summary.component(name).map(|component| component.phase) {
+                None => counts.missing += 1,
+                Some(Phase::Healthy) => counts.healthy += 1,
+                Some(phase) => *counts.others.entry(phase).or_default() += 1,
+            }
+        }
+        counts
+    }
     /// Summarizes the nodes on which the component is not healthy.
     pub(crate) fn unhealthy_summary(&self) -> String {
         let others = self.others.iter().rev().map(|(phase, count)| format!("{count} {phase}"));
         let missing = (self.missing > 0).then(|| format!("{} not installed yet", self.missing));
-        others.chain(missing).collect::<Vec<_>>().join(", ")
+        comma_list(others.chain(missing))
     }
 }
 
-/// Returns a component's pinned version: that of the package named after it, or else of its first listed
-/// package.
+/// Returns a component's pinned version. For Debian packages, this is the version of the package named after the
+/// component, or else of the first pinned package that the stack lists for the component.
 pub(crate) fn version(name: &ComponentName, stack: &Stack, lock: &Lock) -> Option<String> {
     let locked = lock.pins.components.get(name)?;
     match stack.components.get(name)?.source.as_ref()? {

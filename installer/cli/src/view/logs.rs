@@ -7,8 +7,8 @@ use castrum_model::names::{ComponentName, NodeName};
 use castrum_planner::plan::{Blocked, Condition};
 use serde::Serialize;
 
+use super::ClusterView;
 use super::style::Text;
-use super::{ClusterView, Opts};
 
 /// The end of the journal of one component on one node.
 #[derive(Debug, Serialize)]
@@ -19,9 +19,9 @@ pub(crate) struct Log<'a> {
 }
 
 /// The log that explains a wait: that of a crashed component, or of the component that made a node roll back.
-pub(crate) fn log_of<'a>(world: &ClusterView<'a>, blocked: &'a Blocked) -> Option<Log<'a>> {
+pub(crate) fn log_of<'a>(cluster: &ClusterView<'a>, blocked: &'a Blocked) -> Option<Log<'a>> {
     let node = blocked.node.as_ref()?;
-    let status = &world.observed.nodes.get(node)?.heartbeat.as_ref()?.status;
+    let status = &cluster.observed.heartbeat(node)?.status;
     let (component, lines) = match &blocked.condition {
         Condition::Checks { component } => (component, &status.components.get(component)?.log),
         Condition::RolledBack { .. } => {
@@ -33,25 +33,24 @@ pub(crate) fn log_of<'a>(world: &ClusterView<'a>, blocked: &'a Blocked) -> Optio
     (!lines.is_empty()).then_some(Log { node, component, lines })
 }
 
-/// One log for each component: a component that crashes on many nodes usually does so for one reason.
+/// Returns one log per component, because a component that crashes on many nodes usually has one cause.
 pub(crate) fn logs<'a>(
-    world: &ClusterView<'a>,
+    cluster: &ClusterView<'a>,
     waits: impl IntoIterator<Item = &'a Blocked>,
 ) -> Vec<Log<'a>> {
     let mut components = BTreeSet::new();
-    let all = waits.into_iter().filter_map(|blocked| log_of(world, blocked));
+    let all = waits.into_iter().filter_map(|blocked| log_of(cluster, blocked));
     all.filter(|log| components.insert(log.component)).collect()
 }
 
 /// Adds a section for each of the [`logs`].
 pub(crate) fn log_sections<'a>(
     text: &mut Text,
-    world: &ClusterView<'a>,
+    cluster: &ClusterView<'a>,
     waits: impl IntoIterator<Item = &'a Blocked>,
-    opts: &Opts,
 ) {
-    for log in logs(world, waits) {
-        text.heading(opts.color, &format!("Last log lines of {} on {}", log.component, log.node));
+    for log in logs(cluster, waits) {
+        text.heading(&format!("Last log lines of {} on {}", log.component, log.node));
         for line in log.lines {
             text.line(&format!("  | {}", clean(line)));
         }

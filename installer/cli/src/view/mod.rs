@@ -8,7 +8,6 @@ pub mod backup;
 mod blocked;
 pub mod changes;
 pub mod condition;
-pub mod disruption;
 pub mod events;
 pub mod explain_wait;
 pub mod get;
@@ -37,22 +36,26 @@ use castrum_planner::desired::Desired;
 use castrum_planner::lock::Lock;
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::Plan;
+use serde_json::Value;
 
 /// The format version of all JSON output.
 pub const FORMAT_VERSION: u32 = 1;
 
+/// Adds `format_version` and `kind` to the JSON object `fields`, and removes terminal control characters from it.
+pub(crate) fn document(kind: &str, mut fields: Value) -> Value {
+    fields["format_version"] = FORMAT_VERSION.into();
+    fields["kind"] = kind.into();
+    style::safe(fields)
+}
+
 /// The cluster state that views render.
 #[derive(Debug, Clone, Copy)]
 pub struct ClusterView<'a> {
-    /// The desired state.
     pub desired: &'a Desired,
-    /// The observed state.
     pub observed: &'a Observed,
     /// The plan that leads from the observed to the desired state.
     pub plan: &'a Plan,
-    /// The lock file.
     pub lock: &'a Lock,
-    /// The stack definition.
     pub stack: &'a Stack,
 }
 
@@ -61,9 +64,7 @@ pub struct ClusterView<'a> {
 pub struct Opts {
     /// The width in columns. 0 means unlimited.
     pub width: usize,
-    /// Whether to use colour.
     pub color: bool,
-    /// The current time.
     pub now: Timestamp,
 }
 

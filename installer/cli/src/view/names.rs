@@ -1,5 +1,7 @@
 //! Sorts node names naturally and abbreviates them to ranges, such as `agents-1..agents-48`.
 
+use std::borrow::Borrow;
+
 /// Splits a name into group and number, so that `agents-2` sorts before `agents-10`.
 pub(crate) fn natural(name: &str) -> (&str, u64) {
     match name.rsplit_once('-') {
@@ -9,8 +11,11 @@ pub(crate) fn natural(name: &str) -> (&str, u64) {
 }
 
 /// Abbreviates consecutive names to ranges. Names beyond `max_ranges` ranges are only counted.
-pub(crate) fn ranges<'a>(names: impl IntoIterator<Item = &'a str>, max_ranges: usize) -> String {
-    let mut sorted: Vec<_> = names.into_iter().collect();
+pub(crate) fn ranges<'a>(
+    names: impl IntoIterator<Item = &'a (impl Borrow<str> + ?Sized + 'a)>,
+    max_ranges: usize,
+) -> String {
+    let mut sorted: Vec<&str> = names.into_iter().map(Borrow::borrow).collect();
     sorted.sort_unstable_by_key(|name| natural(name));
     sorted.dedup();
     let mut runs: Vec<(&str, &str, usize)> = Vec::new();
@@ -24,15 +29,15 @@ pub(crate) fn ranges<'a>(names: impl IntoIterator<Item = &'a str>, max_ranges: u
             _ => runs.push((name, name, 1)),
         }
     }
-    let words = runs.iter().take(max_ranges).map(|(first, last, count)| match count {
+    let parts = runs.iter().take(max_ranges).map(|(first, last, count)| match count {
         1 => (*first).to_owned(),
         2 => format!("{first}, {last}"),
         _ => format!("{first}..{last}"),
     });
-    let mut words: Vec<String> = words.collect();
+    let mut parts: Vec<String> = parts.collect();
     let rest: usize = runs.iter().skip(max_ranges).map(|(_, _, count)| count).sum();
     if rest > 0 {
-        words.push(format!("and {rest} more"));
+        parts.push(format!("and {rest} more"));
     }
-    words.join(", ")
+    parts.join(", ")
 }

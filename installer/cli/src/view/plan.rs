@@ -11,110 +11,111 @@ use castrum_model::manifest::Manifest;
 use castrum_model::names::{ComponentName, Digest, NodeName};
 use castrum_model::resource::ResourceSpec;
 use castrum_planner::clocks::check_clock_skew;
-use castrum_planner::observed::{Observed, ObservedNode};
+use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Action, EnsureStep, Forecast, Plan, Progress, Step, StepReason, WithText};
-use castrum_planner::safety::DisruptionReport;
 use serde_json::{Value, json};
 
-use super::blocked::{failure_lines, wait_lines};
-use super::changes::{Changes, change_lines};
-use super::disruption::{disruption_json, disruption_lines};
+use super::blocked::{failure_section, wait_lines, wait_section};
+use super::changes::Changes;
 use super::names::ranges;
 use super::preflight::clock_lines;
-use super::style::{Text, Tone, bytes, counted, paint, safe, wrap};
-use super::{FORMAT_VERSION, Opts};
+use super::style::{Text, Tone, bytes, comma_list, counted};
+use super::{Opts, document};
 
 /// The maximum number of wait groups and failures shown per round.
 const MAX_SHOWN: usize = 8;
 
 /// Renders the previewed rounds, the changes and the disruption report as text.
-pub fn plan_text(
-    forecast: &Forecast,
-    changes: Changes<'_>,
-    disruption: &DisruptionReport,
-    observed: &Observed,
-    opts: &Opts,
-) -> String {
-    let mut text = Text::default();
-    let mut nodes = NodeTracker::new(observed);
-    let mut totals = Totals::default();
+pub fn plan_text(forecast: &Forecast, changes: Changes<'_>, observed: &Observed, opts: &Opts) -> String {
+    let mut text = Text::new(opts);
+    let mut tracker = Tracker::new(observed);
     let with_steps = forecast.rounds.iter().filter(|round| !round.steps.is_empty());
     for (at, round) in with_steps.enumerate() {
-        text.heading(opts.color, &format!("Round {}", at + 1));
-        for line in lines(round, &mut nodes, &mut totals) {
-            line.write(&mut text, opts);
+        text.heading(&format!("Round {}", at + 1));
+        for line in lines(round, &mut tracker) {
+            line.write(&mut text);
         }
         if at == 0 {
-            wait_lines(&mut text, &round.blocked, MAX_SHOWN, opts);
+            wait_lines(&mut text, &round.blocked, MAX_SHOWN);
         }
     }
-    change_lines(&mut text, changes, opts);
-    disruption_lines(&mut text, disruption, opts);
-    unobserved_lines(&mut text, observed, opts);
-    clock_lines(&mut text, &check_clock_skew(observed, false), MAX_SHOWN, opts);
-    left_over(&mut text, forecast, opts);
-    if !text.0.is_empty() {
-        text.line("");
+    changes.write(&mut text);
+    unobserved_lines(&mut text, observed);
+    clock_lines(&mut text, &check_clock_skew(observed, false), MAX_SHOWN);
+    if let Some(last) = forecast.rounds.last() {
+        failure_section(&mut text, &last.failures, MAX_SHOWN, |_| None);
+        if last.steps.is_empty() {
+            wait_section(&mut text, "Still waiting after that", &last.blocked, MAX_SHOWN);
+        }
     }
-    text.line(&wrap(&totals.summary(forecast), opts.width, 0));
-    text.0
+    text.separate();
+    text.wrapped(0, &tracker.totals.summary(forecast));
+    text.out
 }
 
-/// Writes the failures and waits that remain after the last round.
-fn left_over(text: &mut Text, forecast: &Forecast, opts: &Opts) {
-    let Some(last) = forecast.rounds.last() else { return };
-    if !last.failures.is_empty() {
-        text.heading(opts.color, "Marked as failed");
-        failure_lines(text, &last.failures, MAX_SHOWN, opts);
-    }
-    if last.steps.is_empty() && !last.blocked.is_empty() {
-        text.heading(opts.color, "Still waiting after that");
-        wait_lines(text, &last.blocked, MAX_SHOWN, opts);
-    }
-}
-
-fn unobserved_lines(text: &mut Text, observed: &Observed, opts: &Opts) {
+fn unobserved_lines(text: &mut Text, observed: &Observed) {
     if observed.unobserved.is_empty() {
         return;
     }
-    text.heading(opts.color, "Not observed, so left unchanged");
-    for unobserved in observed.unobserved.iter().take(opts.limit(MAX_SHOWN)) {
+    text.heading("Not observed, so left unchanged");
+    for unobserved in observed.unobserved.iter().take(text.opts.limit(MAX_SHOWN)) {
         let scope =
             unobserved.kind.map_or_else(|| "all resources".to_owned(), |kind| format!("every {kind}"));
         let line = format!("  ? site {}, {scope}: {}", unobserved.site, clean(&unobserved.reason));
-        text.line(&paint(opts.color, Tone::Bad, &wrap(&line, opts.width, 4)));
+        text.styled(Tone::Bad, 4, &line);
     }
 }
 
-/// Tracks each node's started components, agent version and availability across the previewed rounds.
-struct NodeTracker {
+/// Tracks each node's started components, agent version and availability across the previewed rounds, and
+/// counts the steps.
+#[derive(Default)]
+struct Tracker {
     components: BTreeMap<NodeName, BTreeSet<ComponentName>>,
     agents: BTreeMap<NodeName, Digest>,
     availability: BTreeMap<NodeName, Availability>,
+    totals: Totals,
 }
 
-impl NodeTracker {
+impl Tracker {
     fn new(observed: &Observed) -> Self {
-        let started = observed.nodes.iter().map(|(name, node)| {
-            let running = node.heartbeat.iter().flat_map(|heartbeat| heartbeat.status.components.keys());
-            (name.clone(), node.enabled.iter().chain(running).cloned().collect())
-        });
-        let agent = |(name, node): (&NodeName, &ObservedNode)| {
-            Some((name.clone(), node.heartbeat.as_ref()?.status.agent.clone()?))
-        };
-        let available = |(name, node): (&NodeName, &ObservedNode)| {
-            Some((name.clone(), node.heartbeat.as_ref()?.status.availability.as_ref()?.desired))
-        };
-        Self {
-            components: started.collect(),
-            agents: observed.nodes.iter().filter_map(agent).collect(),
-            availability: observed.nodes.iter().filter_map(available).collect(),
+        let mut tracker = Self::default();
+        for (name, node) in &observed.nodes {
+            let status = node.heartbeat.as_ref().map(|heartbeat| &heartbeat.status);
+            let running = status.iter().flat_map(|status| status.components.keys());
+            tracker.components.insert(name.clone(), node.enabled.iter().chain(running).cloned().collect());
+            let Some(status) = status else { continue };
+            tracker.agents.extend(status.agent.iter().map(|agent| (name.clone(), agent.clone())));
+            tracker
+                .availability
+                .extend(status.availability.iter().map(|state| (name.clone(), state.desired)));
         }
+        tracker
     }
 
     /// Returns the node's current agent digest if the manifest specifies a different one.
     fn agent_before(&self, manifest: &Manifest) -> Option<&Digest> {
         self.agents.get(&manifest.node).filter(|agent| **agent != manifest.agent.digest)
+    }
+
+    /// Records a published manifest, and returns the sign and kind of its most significant change.
+    fn publish(&mut self, manifest: &Manifest) -> (char, LineKind) {
+        let (node, agent, availability) = (&manifest.node, &manifest.agent.digest, manifest.availability);
+        let agent_change =
+            self.agent_before(manifest).map(|before| format!("{} -> {}", before.short(), agent.short()));
+        self.agents.insert(node.clone(), agent.clone());
+        let running = self.components.entry(node.clone()).or_default();
+        let names = manifest.components.iter().map(|component| component.name.clone());
+        let started: Vec<ComponentName> = names.filter(|name| running.insert(name.clone())).collect();
+        self.totals.started += started.len();
+        let previous = self.availability.insert(node.clone(), availability).unwrap_or_default();
+        let kind = match agent_change {
+            Some(change) => LineKind::Agent(change),
+            None if !started.is_empty() => return ('+', LineKind::Start(started)),
+            None if availability != previous => return ('~', LineKind::Available(availability)),
+            None => LineKind::Change,
+        };
+        self.totals.reconfigured.insert(node.clone());
+        ('~', kind)
     }
 }
 
@@ -160,35 +161,36 @@ struct Totals {
     bytes: u64,
 }
 
-fn lines(round: &Plan, nodes: &mut NodeTracker, totals: &mut Totals) -> Vec<Line> {
+fn lines(round: &Plan, tracker: &mut Tracker) -> Vec<Line> {
     let mut order: Vec<Line> = Vec::new();
     let mut indexes: BTreeMap<(char, LineKind, String), usize> = BTreeMap::new();
     for step in &round.steps {
-        let (sign, kind, subject) = describe(step, nodes, totals);
-        // Omit the reason if the line already states it: started components or a new agent.
+        let (sign, kind, subject) = describe(step, tracker);
+        // Omit the reason if the line already states it: started components, a new agent, or a cordon or drain.
         let reason = match &kind {
             LineKind::Start(_) => String::new(),
+            LineKind::Available(_) if matches!(step.reason, StepReason::Availability { .. }) => String::new(),
             LineKind::Agent(_) if step.reason == StepReason::AgentChanged => String::new(),
             _ => clean(&step.reason.describe(step.action.node().as_ref())),
         };
-        let key = (sign, kind, reason);
-        if let Some(at) = indexes.get(&key) {
-            order[*at].subjects.push(subject);
-            continue;
-        }
-        indexes.insert(key.clone(), order.len());
-        order.push(Line { sign, kind: key.1, subjects: vec![subject], reason: key.2 });
+        let at = *indexes.entry((sign, kind.clone(), reason.clone())).or_insert_with(|| {
+            order.push(Line { sign, kind, subjects: Vec::new(), reason });
+            order.len() - 1
+        });
+        order[at].subjects.push(subject);
     }
     order
 }
 
-fn describe(step: &Step, nodes: &mut NodeTracker, totals: &mut Totals) -> (char, LineKind, String) {
+/// Returns the step's sign (`+`, `-` or `~`), its kind and the name of its node, component or resource. Also records
+/// the step in `tracker`.
+fn describe(step: &Step, tracker: &mut Tracker) -> (char, LineKind, String) {
+    let totals = &mut tracker.totals;
     match &step.action {
         Action::Ensure(ensure) => {
             let count = if ensure.create { &mut totals.created } else { &mut totals.changed };
             *count += 1;
-            let (summary, subject) = resource(ensure);
-            (if ensure.create { '+' } else { '~' }, summary, subject)
+            (if ensure.create { '+' } else { '~' }, resource_kind(ensure), clean(&ensure.path.name))
         }
         Action::Remove { path } => {
             totals.removed += 1;
@@ -224,177 +226,128 @@ fn describe(step: &Step, nodes: &mut NodeTracker, totals: &mut Totals) -> (char,
         Action::Renew { node, .. } => ('~', LineKind::Renew, node.to_string()),
         Action::AdvanceKeyRotation { from } => ('~', LineKind::RotateKeys(*from), "the keys".to_owned()),
         Action::EndReplacement { node } => ('~', LineKind::EndReplacement, node.to_string()),
-        Action::Decommission { node, stage: DecommissionStep::Cancel } => {
-            ('~', LineKind::Decommission(DecommissionStep::Cancel), node.to_string())
-        }
-        Action::Decommission { node, stage: leave } => {
-            ('-', LineKind::Decommission(*leave), node.to_string())
+        Action::Decommission { node, stage } => {
+            let sign = if *stage == DecommissionStep::Cancel { '~' } else { '-' };
+            (sign, LineKind::Decommission(*stage), node.to_string())
         }
         Action::Publish { manifest, .. } => {
-            let other_agent = nodes
-                .agent_before(manifest)
-                .map(|before| format!("{} -> {}", before.short(), manifest.agent.digest.short()));
-            nodes.agents.insert(manifest.node.clone(), manifest.agent.digest.clone());
-            let running = nodes.components.entry(manifest.node.clone()).or_default();
-            let names = manifest.components.iter().map(|component| component.name.clone());
-            let new: Vec<ComponentName> = names.filter(|name| running.insert(name.clone())).collect();
-            totals.started += new.len();
-            let want = manifest.availability;
-            let before = nodes.availability.insert(manifest.node.clone(), want).unwrap_or_default();
-            if let Some(change) = other_agent {
-                totals.reconfigured.insert(manifest.node.clone());
-                return ('~', LineKind::Agent(change), manifest.node.to_string());
-            }
-            if new.is_empty() && want != before {
-                return ('~', LineKind::Available(want), manifest.node.to_string());
-            }
-            if new.is_empty() {
-                totals.reconfigured.insert(manifest.node.clone());
-                return ('~', LineKind::Change, manifest.node.to_string());
-            }
-            ('+', LineKind::Start(new), manifest.node.to_string())
+            let (sign, kind) = tracker.publish(manifest);
+            (sign, kind, manifest.node.to_string())
         }
     }
 }
 
-fn resource(ensure: &EnsureStep) -> (LineKind, String) {
-    let (path, name) = (&ensure.path, clean(&ensure.path.name));
-    match &ensure.spec {
-        ResourceSpec::Machine(spec) if spec.existing.is_some() => {
-            (LineKind::Machine(format!("in {} ({}, existing host)", path.site, spec.role)), name)
-        }
-        ResourceSpec::Machine(spec) => {
-            let size = spec.size;
-            let memory = bytes(size.memory_mib.saturating_mul(1 << 20));
-            let disks = if spec.disks.is_empty() {
-                String::new()
-            } else {
-                format!(" and {}", counted(spec.disks.len(), "additional disk"))
-            };
-            let has = format!(
-                "in {} ({}, {}, {memory} memory, {} GiB disk{disks})",
-                path.site,
-                spec.role,
-                counted(size.cpus as usize, "cpu"),
-                size.disk_gib
-            );
-            (LineKind::Machine(has), name)
-        }
-        _ => (LineKind::Resource(format!("{} in {}", path.kind, path.site)), name),
+fn resource_kind(ensure: &EnsureStep) -> LineKind {
+    let site = &ensure.path.site;
+    let ResourceSpec::Machine(spec) = &ensure.spec else {
+        return LineKind::Resource(format!("{} in {site}", ensure.path.kind));
+    };
+    let (role, size) = (spec.role, spec.size);
+    if spec.existing.is_some() {
+        return LineKind::Machine(format!("in {site} ({role}, existing host)"));
     }
+    let (cpus, memory) = (counted(size.cpus as usize, "cpu"), bytes(size.memory_mib.saturating_mul(1 << 20)));
+    let disks = match spec.disks.len() {
+        0 => String::new(),
+        count => format!(" and {}", counted(count, "additional disk")),
+    };
+    let disk = size.disk_gib;
+    LineKind::Machine(format!("in {site} ({role}, {cpus}, {memory} memory, {disk} GiB disk{disks})"))
 }
 
 impl Line {
     fn sentence(&self, opts: &Opts) -> String {
         let count = self.subjects.len();
-        let names = ranges(self.subjects.iter().map(String::as_str), opts.limit(6));
-        let many = |one: &str| if count == 1 { one.to_owned() } else { counted(count, one) };
+        let names = ranges(&self.subjects, opts.limit(6));
+        let nodes = if count > 1 { format!("{names} ({count} nodes)") } else { names.clone() };
         match &self.kind {
             LineKind::Resource(location) if count == 1 => format!("{location}: {names}"),
             LineKind::Resource(location) => format!("{count} x {location}: {names}"),
-            LineKind::Machine(location) => format!("{} {names} {location}", many("machine")),
-            LineKind::Enroll => format!("agent on {names}{}", plural(count)),
-            LineKind::Readmit => format!("new keys on {names}{}", plural(count)),
+            LineKind::Machine(location) if count == 1 => format!("machine {names} {location}"),
+            LineKind::Machine(location) => format!("{count} machines {names} {location}"),
+            LineKind::Enroll => format!("agent on {nodes}"),
+            LineKind::Readmit => format!("new keys on {nodes}"),
             LineKind::Upload(load) => format!("upload to {names}: {load}"),
             LineKind::Bootstrap(component) => format!("bootstrap {component} on {names}"),
             LineKind::Members(summary) => format!("members of {names}: {summary}"),
             LineKind::EndRestore => format!("end the restore of {names}"),
             LineKind::RestoreAgain => format!("restart the restore of {names} on another bootstrap node"),
-            LineKind::Renew => format!("renew the certificate of {names}{}", plural(count)),
+            LineKind::Renew => format!("renew the certificate of {nodes}"),
             LineKind::RotateKeys(RotationStage::Overlap) => "switch signing to the new keys".to_owned(),
-            LineKind::RotateKeys(RotationStage::Steady | RotationStage::Reissue) => {
-                "stop trusting the old keys".to_owned()
-            }
-            LineKind::Start(components) => {
-                let components: Vec<_> = components.iter().map(ComponentName::as_str).collect();
-                format!("start {} on {names}{}", components.join(", "), plural(count))
-            }
-            LineKind::Agent(change) => format!("agent of {names}{}: {change}", plural(count)),
+            LineKind::RotateKeys(_) => "stop trusting the old keys".to_owned(),
+            LineKind::Start(components) => format!("start {} on {nodes}", comma_list(components)),
+            LineKind::Agent(change) => format!("agent of {nodes}: {change}"),
             LineKind::EndReplacement => format!("re-create {names}"),
-            LineKind::Decommission(DecommissionStep::Cancel) => format!("uncordon {names}"),
-            LineKind::Decommission(DecommissionStep::Cordon) => format!("cordon {names}"),
-            LineKind::Decommission(DecommissionStep::Drain) => {
-                format!("drain and decommission {names}{}", plural(count))
-            }
-            LineKind::Decommission(DecommissionStep::Force) => {
-                format!("decommission {names}{} without draining", plural(count))
-            }
-            LineKind::Available(want) => format!("set {names} to {want}"),
-            LineKind::Change => format!("reconfigure {names}{}", plural(count)),
+            LineKind::Decommission(stage) => match stage {
+                DecommissionStep::Cancel => format!("uncordon {names}"),
+                DecommissionStep::Cordon => format!("cordon {names}"),
+                DecommissionStep::Drain => format!("drain and decommission {nodes}"),
+                DecommissionStep::Force => format!("decommission {nodes} without draining"),
+            },
+            LineKind::Available(Availability::Active) => format!("uncordon {names}"),
+            LineKind::Available(Availability::Cordoned) => format!("cordon {names}"),
+            LineKind::Available(Availability::Drained) => format!("drain {names}"),
+            LineKind::Change => format!("reconfigure {nodes}"),
         }
     }
 
-    fn write(&self, text: &mut Text, opts: &Opts) {
+    fn write(&self, text: &mut Text) {
         let tone = match self.sign {
             '+' => Tone::Good,
             '-' => Tone::Bad,
             _ => Tone::Warn,
         };
         let reason = if self.reason.is_empty() { String::new() } else { format!(" -- {}", self.reason) };
-        let line = wrap(&format!("  {} {}{reason}", self.sign, self.sentence(opts)), opts.width, 4);
-        text.line(&paint(opts.color, tone, &line));
+        text.styled(tone, 4, &format!("  {} {}{reason}", self.sign, self.sentence(&text.opts)));
     }
-}
-
-fn plural(count: usize) -> String {
-    if count > 1 { format!(" ({count} nodes)") } else { String::new() }
 }
 
 impl Totals {
     fn summary(&self, forecast: &Forecast) -> String {
         let rounds = forecast.rounds.iter().filter(|round| !round.steps.is_empty()).count();
         let end = match forecast.progress {
-            Progress::Converged => "Afterwards the cluster matches the blueprint.",
-            Progress::Partial => "Afterwards some failures remain.",
-            Progress::Pending => "Afterwards some work is still waiting.",
+            Progress::Converged => "the cluster matches the blueprint",
+            Progress::Partial if rounds == 0 => "some work is marked as failed",
+            Progress::Partial => "some failures remain",
+            Progress::Pending if rounds == 0 => "some work is waiting",
+            Progress::Pending => "some work is still waiting",
         };
         if rounds == 0 {
-            return match forecast.progress {
-                Progress::Converged => "Nothing to do: the cluster matches the blueprint.".to_owned(),
-                Progress::Partial => "No step is possible now: some work is marked as failed.".to_owned(),
-                Progress::Pending => "No step is possible now: some work is waiting.".to_owned(),
-            };
+            let converged = forecast.progress == Progress::Converged;
+            return format!(
+                "{}: {end}.",
+                if converged { "Nothing to do" } else { "No step is possible now" }
+            );
         }
-        let mut parts = vec![format!(
-            "{} to create, {} to change, {} to remove",
-            counted(self.created, "resource"),
-            self.changed,
-            self.removed
-        )];
-        let mut add = |count: usize, text: String| {
-            if count > 0 {
-                parts.push(text);
-            }
-        };
-        add(self.joined.len(), format!("{} to join over SSH", counted(self.joined.len(), "node")));
-        add(self.readmitted.len(), format!("{} to get new keys", counted(self.readmitted.len(), "node")));
-        add(self.started, format!("{} to start", counted(self.started, "component")));
-        add(self.reconfigured.len(), format!("{} to change", counted(self.reconfigured.len(), "node")));
-        add(usize::from(self.bytes > 0), format!("{} to upload", bytes(self.bytes)));
-        format!("Plan: {}; {}. {end}", parts.join("; "), counted(rounds, "round"))
+        let created = counted(self.created, "resource");
+        let mut parts =
+            vec![format!("{created} to create, {} to change, {} to remove", self.changed, self.removed)];
+        let counts = [
+            (self.joined.len(), "node", "join over SSH"),
+            (self.readmitted.len(), "node", "get new keys"),
+            (self.started, "component", "start"),
+            (self.reconfigured.len(), "node", "change"),
+        ];
+        let counts = counts.into_iter().filter(|(count, ..)| *count > 0);
+        parts.extend(counts.map(|(count, noun, verb)| format!("{} to {verb}", counted(count, noun))));
+        parts.extend((self.bytes > 0).then(|| format!("{} to upload", bytes(self.bytes))));
+        format!("Plan: {}; {}. Afterwards {end}.", parts.join("; "), counted(rounds, "round"))
     }
 }
 
 /// Returns the previewed rounds as JSON. Manifests are identified by node and generation, without their
 /// contents.
-pub fn plan_json(
-    forecast: &Forecast,
-    changes: Changes<'_>,
-    disruption: &DisruptionReport,
-    observed: &Observed,
-) -> Value {
-    let mut nodes = NodeTracker::new(observed);
-    let mut totals = Totals::default();
-    let rounds: Vec<Value> =
-        forecast.rounds.iter().map(|round| round_json(round, &mut nodes, &mut totals)).collect();
-    safe(json!({
-        "format_version": FORMAT_VERSION,
-        "kind": "plan",
+pub fn plan_json(forecast: &Forecast, changes: Changes<'_>, observed: &Observed) -> Value {
+    let mut tracker = Tracker::new(observed);
+    let round_json = |round: &Plan| {
+        let steps: Value = round.steps.iter().map(|step| step_json(step, &mut tracker)).collect();
+        json!({ "steps": steps, "blocked": round.blocked, "failures": round.failures })
+    };
+    let rounds: Value = forecast.rounds.iter().map(round_json).collect();
+    let totals = tracker.totals;
+    let fields = json!({
         "progress": forecast.progress,
         "rounds": rounds,
-        "changes": changes.components,
-        "machines": changes.machines,
-        "disruption": disruption_json(disruption),
         "unobserved": observed.unobserved,
         "clocks": check_clock_skew(observed, false),
         "summary": {
@@ -406,54 +359,49 @@ pub fn plan_json(
             "reconfigure": totals.reconfigured.len(),
             "upload_bytes": totals.bytes,
         },
-    }))
+    });
+    document("plan", changes.add_to(fields))
 }
 
-fn round_json(round: &Plan, nodes: &mut NodeTracker, totals: &mut Totals) -> Value {
-    let steps: Vec<Value> = round.steps.iter().map(|step| step_json(step, nodes, totals)).collect();
-    json!({ "steps": steps, "blocked": round.blocked, "failures": round.failures })
-}
-
-fn step_json(step: &Step, nodes: &mut NodeTracker, totals: &mut Totals) -> Value {
+fn step_json(step: &Step, tracker: &mut Tracker) -> Value {
     let before = match &step.action {
-        Action::Publish { manifest, .. } => nodes.agent_before(manifest).cloned(),
+        Action::Publish { manifest, .. } => tracker.agent_before(manifest).cloned(),
         _ => None,
     };
-    let (sign, kind, _) = describe(step, nodes, totals);
+    let (sign, kind, _) = describe(step, tracker);
     let change = match sign {
         '+' => "add",
         '-' => "remove",
         _ => "change",
     };
-    let detail = match (&step.action, kind) {
-        (Action::Ensure(EnsureStep { path, spec, .. }), _) => json!({ "resource": path, "spec": spec }),
-        (Action::Remove { path }, _) => json!({ "resource": path }),
-        (Action::Enroll { address, .. } | Action::Reenroll { address, .. }, _) => {
+    let detail = match &step.action {
+        Action::Ensure(EnsureStep { path, spec, .. }) => json!({ "resource": path, "spec": spec }),
+        Action::Remove { path } => json!({ "resource": path }),
+        Action::Enroll { address, .. } | Action::Reenroll { address, .. } | Action::Renew { address, .. } => {
             json!({ "address": address })
         }
-        (Action::Upload { blobs, .. }, _) => json!({ "blobs": blobs }),
-        (Action::SetBootstrapNode { component, .. }, _) => json!({ "component": component }),
-        (Action::Renew { address, .. }, _) => json!({ "address": address }),
-        (Action::AdvanceKeyRotation { from }, _) => json!({ "from": from }),
-        (Action::SetMembers { component, member_list }, _) => {
+        Action::Upload { blobs, .. } => json!({ "blobs": blobs }),
+        Action::SetBootstrapNode { component, .. } => json!({ "component": component }),
+        Action::AdvanceKeyRotation { from } => json!({ "from": from }),
+        Action::SetMembers { component, member_list } => {
             json!({ "component": component, "member_list": member_list })
         }
-        (Action::EndRestore { component, id } | Action::RestartRestore { component, id }, _) => {
+        Action::EndRestore { component, id } | Action::RestartRestore { component, id } => {
             json!({ "component": component, "restore": id })
         }
-        (Action::EndReplacement { .. }, _) => json!({}),
-        (Action::Decommission { node, stage: leave }, _) => json!({ "node": node, "stage": leave }),
-        (Action::Publish { manifest, content }, LineKind::Start(new)) => {
-            json!({ "generation": manifest.generation, "content": content, "starts": new })
-        }
-        (Action::Publish { manifest, content }, _) => {
-            let mut detail = json!({ "generation": manifest.generation, "content": content, "starts": [] });
+        Action::EndReplacement { .. } => json!({}),
+        Action::Decommission { node, stage } => json!({ "node": node, "stage": stage }),
+        Action::Publish { manifest, content } => {
+            let starts = if let LineKind::Start(started) = kind { started } else { Vec::new() };
+            let mut detail =
+                json!({ "generation": manifest.generation, "content": content, "starts": starts });
             if let Some(before) = before {
                 detail["agent"] = json!({ "before": before, "after": manifest.agent.digest });
             }
             detail
         }
     };
-    let node = step.action.node();
-    json!({ "id": WithText::new(&step.id), "change": change, "reason": WithText::new(&step.reason), "node": node, "area": step.action.area(), "detail": detail })
+    let (node, area) = (step.action.node(), step.action.area());
+    let (id, reason) = (WithText::new(&step.id), WithText::new(&step.reason));
+    json!({ "id": id, "change": change, "reason": reason, "node": node, "area": area, "detail": detail })
 }

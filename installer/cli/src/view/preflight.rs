@@ -9,97 +9,96 @@ use castrum_planner::clocks::check_clock_skew;
 use serde_json::{Value, json};
 
 use super::health::{AgentReachability, NodeSummary, nodes};
-use super::style::{Text, Tone, age, counted, paint, safe, wrap};
+use super::style::{Text, Tone, counted};
 use super::table::{Table, cell, toned};
-use super::{ClusterView, FORMAT_VERSION, Opts};
+use super::{ClusterView, Opts, document};
 
-/// Whether preflight passes: no failure blocks installation, and every node of an existing cluster was
-/// measured.
-pub fn is_clear(world: &ClusterView<'_>, failures: &[SiteFailure], about: Option<&NodeName>) -> bool {
-    let all = selected_nodes(world, about, Timestamp(0));
-    let has_clock_error =
-        clock_failures(world, about).iter().any(|failure| failure.severity == Severity::Error);
-    failures.is_empty()
-        && !has_clock_error
-        && !all.iter().any(|facts| report(world, facts).is_some_and(|report| report.blocks_install))
-        && !all.iter().any(|facts| unmeasured(world, facts).is_some())
+/// The preflight results of the sites and of the selected nodes.
+pub struct Preflight<'a> {
+    cluster: ClusterView<'a>,
+    sites: &'a [SiteFailure],
+    nodes: Vec<NodeSummary<'a>>,
+    clocks: Vec<PreflightFailure>,
+}
+
+impl<'a> Preflight<'a> {
+    /// Collects the results of the node `only`, or of all nodes.
+    pub fn new(
+        cluster: ClusterView<'a>,
+        sites: &'a [SiteFailure],
+        only: Option<&NodeName>,
+        now: Timestamp,
+    ) -> Self {
+        let mut nodes = nodes(&cluster, now);
+        nodes.retain(|node| only.is_none_or(|only| only == node.name));
+        let mut requests = cluster.desired.preflight.values();
+        let ignored =
+            requests.any(|request| request.requirements.ignored.contains(&PreflightCategory::Clock));
+        let mut clocks = check_clock_skew(cluster.observed, ignored);
+        clocks.retain(|failure| only.is_none() || failure.peer.is_none() || failure.peer.as_ref() == only);
+        Self { cluster, sites, nodes, clocks }
+    }
+
+    /// Whether preflight passes: no failure blocks installation, and every node of an existing cluster has
+    /// reported its preflight results.
+    pub fn is_clear(&self) -> bool {
+        let passes = |node| !is_blocked(&self.cluster, node) && unmeasured(&self.cluster, node).is_none();
+        self.sites.is_empty()
+            && self.clocks.iter().all(|failure| failure.severity != Severity::Error)
+            && self.nodes.iter().all(passes)
+    }
+}
+
+fn is_blocked(cluster: &ClusterView<'_>, node: &NodeSummary<'_>) -> bool {
+    report(cluster, node).is_some_and(|report| report.blocks_install)
 }
 
 /// Returns why a node has no preflight report, and a hint. Returns `None` if it has one, if the cluster does
 /// not exist yet, or if the node already runs a healthy component.
-fn unmeasured(world: &ClusterView<'_>, facts: &NodeSummary<'_>) -> Option<(String, String)> {
-    let observed = world.observed;
+fn unmeasured(cluster: &ClusterView<'_>, node: &NodeSummary<'_>) -> Option<(String, String)> {
+    let observed = cluster.observed;
     let exists =
         !observed.unobserved.is_empty() || observed.resources.values().any(|seen| seen.machine.is_some());
-    if !exists || report(world, facts).is_some() || facts.healthy > 0 {
+    if !exists || report(cluster, node).is_some() || node.healthy > 0 {
         return None;
     }
-    let why = match (facts.power, facts.agent) {
+    let why = match (node.power, node.agent) {
         ("absent", _) => {
-            return Some((
-                "it has no machine yet".to_owned(),
-                "`castrum apply` creates the machine".to_owned(),
-            ));
+            let hint = "`castrum apply` creates the machine".to_owned();
+            return Some(("it has no machine yet".to_owned(), hint));
         }
         ("on", AgentReachability::Never) => {
-            "its agent has never reported and may be unable to reach the masters (port 7443/tcp)".to_owned()
+            "its agent has never reported and may be unable to reach the masters (port 7443/tcp)"
         }
-        ("on", AgentReachability::Unreachable(_)) => "its agent is unreachable".to_owned(),
-        ("on", AgentReachability::Reachable(_)) => "its agent has not measured the machine yet".to_owned(),
-        ("creating", _) => "its machine is being created".to_owned(),
-        (power, _) => format!("its machine is {power}"),
+        ("on", AgentReachability::Unreachable) => "its agent is unreachable",
+        ("on", AgentReachability::Reachable) => "its agent has not measured the machine yet",
+        ("creating", _) => "its machine is being created",
+        (power, _) => &format!("its machine is {power}"),
     };
-    Some((why, format!("run `castrum explain wait {}` for details", facts.name)))
-}
-
-fn selected_nodes<'a>(
-    world: &ClusterView<'a>,
-    about: Option<&NodeName>,
-    now: Timestamp,
-) -> Vec<NodeSummary<'a>> {
-    let mut all = nodes(world, now);
-    all.retain(|facts| about.is_none_or(|about| about == facts.name));
-    all
+    Some((why.to_owned(), format!("run `castrum explain wait {}` for details", node.name)))
 }
 
 /// Returns the node's latest preflight report if it is for the current requirements.
-fn report<'a>(world: &ClusterView<'_>, facts: &NodeSummary<'a>) -> Option<&'a PreflightReport> {
-    let request = world.desired.preflight.get(&facts.node.role)?;
-    facts.status?.preflight.as_ref().filter(|report| report.requirements_digest == request.digest)
-}
-
-/// Returns the clock skew failures that concern the selected nodes.
-fn clock_failures(world: &ClusterView<'_>, about: Option<&NodeName>) -> Vec<PreflightFailure> {
-    let ignored = world
-        .desired
-        .preflight
-        .values()
-        .any(|request| request.requirements.ignored.contains(&PreflightCategory::Clock));
-    let mut all = check_clock_skew(world.observed, ignored);
-    all.retain(|failure| about.is_none() || failure.peer.is_none() || failure.peer.as_ref() == about);
-    all
+fn report<'a>(cluster: &ClusterView<'_>, node: &NodeSummary<'a>) -> Option<&'a PreflightReport> {
+    let request = cluster.desired.preflight.get(&node.desired.role)?;
+    node.status?.preflight.as_ref().filter(|report| report.requirements_digest == request.digest)
 }
 
 /// Writes a section with the first `limit` clock skew failures.
-pub(super) fn clock_lines(text: &mut Text, clocks: &[PreflightFailure], limit: usize, opts: &Opts) {
+pub(super) fn clock_lines(text: &mut Text, clocks: &[PreflightFailure], limit: usize) {
     if clocks.is_empty() {
         return;
     }
-    let limit = opts.limit(limit);
-    text.heading(opts.color, "Clocks");
+    let limit = text.opts.limit(limit);
+    text.heading("Clocks");
     for failure in clocks.iter().take(limit) {
         let prefix = failure.peer.as_ref().map_or_else(String::new, |node| format!("{node}: "));
         let tone = if failure.severity == Severity::Error { Tone::Bad } else { Tone::Warn };
-        message_with_hint(
-            text,
-            tone,
-            &format!("{prefix}{}: {}", failure.severity.as_str(), failure.message),
-            &failure.hint,
-            opts,
-        );
+        let message = format!("{prefix}{}: {}", failure.severity.as_str(), failure.message);
+        message_with_hint(text, tone, &message, &failure.hint);
     }
-    if let Some(more) = clocks.len().checked_sub(limit).filter(|more| *more > 0) {
-        text.line(&format!("    and {more} more"));
+    if clocks.len() > limit {
+        text.line(&format!("    and {} more", clocks.len() - limit));
     }
 }
 
@@ -112,121 +111,93 @@ fn state(report: Option<&PreflightReport>) -> (Tone, &'static str) {
     }
 }
 
-/// Renders the preflight results of sites and nodes as text.
-pub fn preflight_text(
-    world: &ClusterView<'_>,
-    failures: &[SiteFailure],
-    about: Option<&NodeName>,
-    opts: &Opts,
-) -> String {
-    let all = selected_nodes(world, about, opts.now);
-    let mut text = Text::default();
-    let blocked =
-        all.iter().filter(|facts| report(world, facts).is_some_and(|report| report.blocks_install)).count();
-    text.line(&format!(
-        "Preflight of cluster {}: {blocked} of {} blocked",
-        world.desired.name,
-        counted(all.len(), "node")
-    ));
-    if !failures.is_empty() {
-        text.heading(opts.color, "Sites");
-        for failure in failures {
+pub fn preflight_text(preflight: &Preflight<'_>, opts: &Opts) -> String {
+    let Preflight { cluster, sites, nodes: all, clocks } = preflight;
+    let mut text = Text::new(opts);
+    let blocked = all.iter().filter(|node| is_blocked(cluster, node)).count();
+    let total = counted(all.len(), "node");
+    text.line(&format!("Preflight of cluster {}: {blocked} of {total} blocked", cluster.desired.name));
+    if !sites.is_empty() {
+        text.heading("Sites");
+        for failure in *sites {
             let message = format!("site {}: {}", failure.site, failure.message);
-            message_with_hint(
-                &mut text,
-                Tone::Bad,
-                &message,
-                failure.hint.as_deref().unwrap_or_default(),
-                opts,
-            );
+            message_with_hint(&mut text, Tone::Bad, &message, failure.hint.as_deref().unwrap_or_default());
         }
     }
-    clock_lines(&mut text, &clock_failures(world, about), all.len() + 1, opts);
-    text.heading(opts.color, "Nodes");
-    text.0.push_str(&table(world, &all, opts));
-    for facts in &all {
-        node_section(&mut text, world, facts, opts);
+    clock_lines(&mut text, clocks, all.len() + 1);
+    text.heading("Nodes");
+    text.out.push_str(&table(cluster, all, opts));
+    for node in all {
+        node_section(&mut text, cluster, node);
     }
-    text.0
+    text.out
 }
 
 /// Writes one node's preflight failures, or the reason why it was not measured.
-fn node_section(text: &mut Text, world: &ClusterView<'_>, facts: &NodeSummary<'_>, opts: &Opts) {
+fn node_section(text: &mut Text, cluster: &ClusterView<'_>, node: &NodeSummary<'_>) {
     let (failures, unmeasured) =
-        (report(world, facts).map_or(&[][..], |report| &report.failures), unmeasured(world, facts));
+        (report(cluster, node).map_or(&[][..], |report| &report.failures), unmeasured(cluster, node));
     if !failures.is_empty() || unmeasured.is_some() {
-        text.heading(opts.color, facts.name.as_str());
+        text.heading(node.name.as_str());
     }
     if let Some((why, hint)) = &unmeasured {
-        message_with_hint(text, Tone::Bad, &format!("not measured: {why}"), hint, opts);
+        message_with_hint(text, Tone::Bad, &format!("not measured: {why}"), hint);
     }
-    for PreflightFailure { category: subject, severity, message, hint, .. } in failures {
+    for PreflightFailure { category, severity, message, hint, .. } in failures {
         let tone = if *severity == Severity::Error { Tone::Bad } else { Tone::Warn };
-        let message = format!("{} ({subject}): {message}", severity.as_str());
-        message_with_hint(text, tone, &message, hint, opts);
+        let message = format!("{} ({category}): {message}", severity.as_str());
+        message_with_hint(text, tone, &message, hint);
     }
 }
 
-fn message_with_hint(text: &mut Text, tone: Tone, message: &str, hint: &str, opts: &Opts) {
-    text.line(&paint(opts.color, tone, &wrap(&format!("  ! {}", clean(message)), opts.width, 4)));
+fn message_with_hint(text: &mut Text, tone: Tone, message: &str, hint: &str) {
+    text.styled(tone, 4, &format!("  ! {}", clean(message)));
     if !hint.is_empty() {
-        text.line(&wrap(&format!("    hint: {}", clean(hint)), opts.width, 10));
+        text.wrapped(10, &format!("    hint: {}", clean(hint)));
     }
 }
 
-fn table(world: &ClusterView<'_>, all: &[NodeSummary<'_>], opts: &Opts) -> String {
+fn table(cluster: &ClusterView<'_>, all: &[NodeSummary<'_>], opts: &Opts) -> String {
     let mut table = Table::new(&["NODE", "ROLE", "STATE", "MEASURED", "ERRORS", "WARNINGS"]);
-    for facts in all {
-        let report = report(world, facts);
+    for node in all {
+        let report = report(cluster, node);
         let (tone, message) = state(report);
         let errors = report.map_or(0, |report| report.errors().count());
         let failures = report.map_or(0, |report| report.failures.len());
-        let measured =
-            report.zip(facts.status).zip(facts.agent.at()).map(|((report, status), received_at)| {
-                // The timestamps in a report come from the node's own clock.
-                let ms = status.at.since(report.at) + opts.now.since(received_at);
-                age(opts.now, opts.now.plus(ms)).map_or_else(String::new, |age| format!("{age} ago"))
-            });
+        let measured = report.and_then(|report| node.age_text(report.at, opts.now));
         table.row([
-            cell(facts.name.as_str()),
-            cell(facts.node.role.as_str()),
+            cell(node.name.as_str()),
+            cell(node.desired.role.as_str()),
             toned(tone, message),
-            cell(measured.unwrap_or_default()),
+            cell(measured.map_or_else(String::new, |age| format!("{age} ago"))),
             cell(errors.to_string()),
             cell((failures - errors).to_string()),
         ]);
     }
-    if table.is_empty() { "  none is declared\n".to_owned() } else { table.render(opts) }
+    table.render_or("  none is declared", opts)
 }
 
-/// Returns the preflight results of sites and nodes as JSON.
-pub fn preflight_json(
-    world: &ClusterView<'_>,
-    failures: &[SiteFailure],
-    about: Option<&NodeName>,
-    now: Timestamp,
-) -> Value {
-    let all = selected_nodes(world, about, now);
-    let node = |facts: &NodeSummary<'_>| {
-        let report = report(world, facts);
+pub fn preflight_json(preflight: &Preflight<'_>) -> Value {
+    let Preflight { cluster, sites, nodes: all, clocks } = preflight;
+    let node = |node: &NodeSummary<'_>| {
+        let report = report(cluster, node);
         json!({
-            "name": facts.name,
-            "role": facts.node.role,
+            "name": node.name,
+            "role": node.desired.role,
             "state": state(report).1,
-            "blocked": report.is_some_and(|report| report.blocks_install),
+            "blocked": is_blocked(cluster, node),
             "attempts": report.map(|report| report.attempt),
             "failures": report.map_or(&[][..], |report| &report.failures),
-            "unmeasured": unmeasured(world, facts).map(|(why, hint)| json!({ "message": why, "hint": hint })),
+            "unmeasured": unmeasured(cluster, node).map(|(why, hint)| json!({ "message": why, "hint": hint })),
         })
     };
     let site = |failure: &SiteFailure| json!({ "site": failure.site, "message": failure.message, "hint": failure.hint });
-    safe(json!({
-        "format_version": FORMAT_VERSION,
-        "kind": "preflight",
-        "cluster": { "id": world.desired.cluster, "name": world.desired.name },
-        "clear": is_clear(world, failures, about),
-        "clocks": clock_failures(world, about),
-        "sites": failures.iter().map(site).collect::<Vec<_>>(),
+    let fields = json!({
+        "cluster": { "id": cluster.desired.cluster, "name": cluster.desired.name },
+        "clear": preflight.is_clear(),
+        "clocks": clocks,
+        "sites": sites.iter().map(site).collect::<Vec<_>>(),
         "nodes": all.iter().map(node).collect::<Vec<_>>(),
-    }))
+    });
+    document("preflight", fields)
 }

@@ -1,9 +1,9 @@
 //! Shows a run while it happens: live on a terminal, as plain lines in a log, or as JSON lines.
 //!
 //! On a terminal, `indicatif` redraws a block of status lines below the scrolling events. The cursor is never hidden, so a
-//! killed process leaves the terminal usable. A log gets the same status at each heartbeat.
+//! killed process leaves the terminal usable. A log gets the same status at each periodic `Waiting` event.
 //!
-//! Transfer rates are not left to `indicatif`: they use event time, which is simulated on `sim`, and also appear in logs.
+//! Castrum computes transfer rates instead of `indicatif`, because they use event time, which is simulated on `sim`, and also appear in logs.
 
 mod state;
 
@@ -11,7 +11,6 @@ use std::io::Write;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use castrum_engine::events::Listener;
-use castrum_engine::text::clean;
 use castrum_model::names::Timestamp;
 use castrum_model::status::Phase;
 use castrum_planner::event::{Event, EventKind};
@@ -29,7 +28,6 @@ const VERBOSE_NODE_LIMIT: usize = 60;
 pub struct ScreenOpts {
     /// Where the status lines are redrawn. With a hidden target, the screen writes a plain log.
     pub target: ProgressDrawTarget,
-    /// Whether to use colour.
     pub color: bool,
     /// Returns the terminal width. Called for every redraw, because the window can be resized.
     pub width: Arc<dyn Fn() -> usize + Send + Sync>,
@@ -43,43 +41,31 @@ pub struct HumanScreen(Arc<Mutex<Inner>>);
 
 struct Inner {
     out: Box<dyn Write + Send>,
-    /// Draws the status lines, which are its message.
+    /// The `indicatif` bar that draws the status lines. They are set as its message.
     bar: ProgressBar,
     color: bool,
     width: Arc<dyn Fn() -> usize + Send + Sync>,
     /// The terminal width at the last redraw.
     drawn_width: usize,
-    nodes: usize,
     state: State,
 }
 
 impl HumanScreen {
-    /// A screen that writes to `out`.
     pub fn new(out: Box<dyn Write + Send>, opts: ScreenOpts) -> Self {
         let ScreenOpts { target, color, width, nodes } = opts;
         let style = ProgressStyle::with_template("{msg}").expect("the template is valid");
         let bar = ProgressBar::with_draw_target(None, target).with_style(style);
-        let inner = Inner { out, bar, color, width, drawn_width: 0, nodes, state: State::new(nodes) };
+        let inner = Inner { out, bar, color, width, drawn_width: 0, state: State::new(nodes) };
         Self(Arc::new(Mutex::new(inner)))
     }
 
     /// Redraws the status lines with the current time.
     pub fn tick(&self, now: Timestamp) {
         let mut inner = self.inner();
-        if !inner.bar.is_hidden() && inner.state.is_running() {
+        if !inner.bar.is_hidden() && inner.state.running {
             inner.state.advance_to(now);
             inner.show("");
         }
-    }
-
-    /// Prints `text` above the status lines.
-    pub fn line(&self, text: &str) {
-        let mut lines = String::new();
-        for line in text.lines() {
-            lines.push_str(&clean(line));
-            lines.push('\n');
-        }
-        self.inner().show(&lines);
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
@@ -91,10 +77,12 @@ impl Listener for HumanScreen {
     fn on_event(&mut self, event: &Event) {
         let mut inner = self.inner();
         inner.state.record(event);
-        let opts = inner.line_opts(event.at);
+        // Log lines are not wrapped.
+        let width = if inner.bar.is_hidden() { 0 } else { (inner.width)() };
+        let opts = Opts { width, color: inner.color, now: event.at };
         let mut lines = String::new();
         if inner.should_print(&event.kind)
-            && let Some(line) = event_line(event, inner.state.started(), &opts)
+            && let Some(line) = event_line(event, inner.state.started, &opts)
         {
             lines.push_str(&line);
             lines.push('\n');
@@ -109,15 +97,9 @@ impl Listener for HumanScreen {
 }
 
 impl Inner {
-    fn line_opts(&self, now: Timestamp) -> Opts {
-        // Log lines are not wrapped.
-        let width = if self.bar.is_hidden() { 0 } else { (self.width)() };
-        Opts { width, color: self.color, now }
-    }
-
     /// Whether an event gets its own line.
     fn should_print(&self, kind: &EventKind) -> bool {
-        let few = self.nodes <= VERBOSE_NODE_LIMIT;
+        let few = self.state.nodes <= VERBOSE_NODE_LIMIT;
         match kind {
             EventKind::RunStarted { .. }
             | EventKind::NodeRefused { .. }
@@ -125,7 +107,7 @@ impl Inner {
             | EventKind::Notice { .. }
             | EventKind::Interrupted
             | EventKind::RunFinished { .. } => true,
-            EventKind::StepFailed { .. } => self.state.should_print_failure(),
+            EventKind::StepFailed { .. } => self.state.print_failure,
             EventKind::StepDone { .. } | EventKind::NodeReachable { .. } => few,
             EventKind::ComponentPhase { phase, .. } => {
                 *phase == Phase::Failing || few && *phase == Phase::Healthy
@@ -143,14 +125,14 @@ impl Inner {
         let mut text = String::new();
         if !self.bar.is_hidden() {
             let width = (self.width)().max(1);
-            // A narrowed terminal has rewrapped the status, but `indicatif` erases only as many rows as it drew.
+            // Erase the rows that a narrowed terminal added; `indicatif` erases only those it drew.
             let rows = self.bar.message().lines().count();
             let extra = (rows * self.drawn_width).div_ceil(width).saturating_sub(rows);
             if extra > 0 {
                 text = format!("\u{1b}[{extra}A\u{1b}[J");
             }
             self.drawn_width = width;
-            let status = if self.state.is_running() { self.state.status_lines(width) } else { Vec::new() };
+            let status = if self.state.running { self.state.status_lines(width) } else { Vec::new() };
             let status = status.iter().map(|(tone, line)| paint(self.color, *tone, &fit(line, width)));
             self.bar.set_message(status.collect::<Vec<_>>().join("\n"));
         }
@@ -163,20 +145,11 @@ impl Inner {
 }
 
 /// Prints a run's events as newline-delimited JSON.
-pub struct JsonScreen {
-    out: Box<dyn Write + Send>,
-}
+pub struct JsonScreen<W>(pub W);
 
-impl JsonScreen {
-    /// A screen that writes to `out`.
-    pub fn new(out: Box<dyn Write + Send>) -> Self {
-        Self { out }
-    }
-}
-
-impl Listener for JsonScreen {
+impl<W: Write + Send> Listener for JsonScreen<W> {
     fn on_event(&mut self, event: &Event) {
         let line = json_line(event);
-        let _ = self.out.write_all(line.as_bytes()).and_then(|()| self.out.flush());
+        let _ = self.0.write_all(line.as_bytes()).and_then(|()| self.0.flush());
     }
 }

@@ -8,11 +8,10 @@ use castrum_model::resource::Capabilities;
 use castrum_provider::conformance::{CheckReport, Verdict};
 use serde_json::{Value, json};
 
-use super::style::{Tone, counted, paint};
+use super::style::{Tone, comma_list, counted, paint};
 use super::table::{Table, cell, toned};
 use super::{FORMAT_VERSION, Opts};
 
-/// Renders the provider list as a table.
 pub fn listed_text(listed: &[ProviderInfo], opts: &Opts) -> String {
     let mut table = Table::new(&["PROVIDER", "LOCATION", "VERSION", "CAPABILITIES"]);
     for provider in listed {
@@ -21,7 +20,8 @@ pub fn listed_text(listed: &[ProviderInfo], opts: &Opts) -> String {
             Err(failure) => toned(Tone::Warn, failure.to_string()),
         };
         let version = provider.version.as_deref().unwrap_or_default();
-        table.row([cell(&provider.name), cell(location(provider)), cell(version), capabilities]);
+        let location = provider.path.as_ref().map_or("built in".into(), |path| path.to_string_lossy());
+        table.row([cell(&provider.name), cell(location), cell(version), capabilities]);
     }
     table.render(opts)
 }
@@ -29,35 +29,31 @@ pub fn listed_text(listed: &[ProviderInfo], opts: &Opts) -> String {
 fn capabilities_text(capabilities: &Capabilities) -> String {
     let kinds = capabilities.kinds.iter().map(|kind| kind.as_str());
     let more = [("user data", capabilities.user_data), ("power", capabilities.power)];
-    kinds.chain(more.into_iter().filter_map(|(word, has)| has.then_some(word))).collect::<Vec<_>>().join(", ")
+    comma_list(kinds.chain(more.into_iter().filter_map(|(name, has)| has.then_some(name))))
 }
 
-/// Returns the provider list as JSON.
 pub fn listed_json(listed: &[ProviderInfo]) -> Value {
-    let providers: Vec<Value> = listed
-        .iter()
-        .map(|provider| {
-            json!({
-                "name": provider.name,
-                "path": provider.path,
-                "version": provider.version,
-                "capabilities": provider.capabilities.as_ref().ok(),
-                "failure": provider.capabilities.as_ref().err(),
-            })
+    let provider = |provider: &ProviderInfo| {
+        json!({
+            "name": provider.name,
+            "path": provider.path,
+            "version": provider.version,
+            "capabilities": provider.capabilities.as_ref().ok(),
+            "failure": provider.capabilities.as_ref().err(),
         })
-        .collect();
-    json!({ "format_version": FORMAT_VERSION, "providers": providers })
+    };
+    json!({ "format_version": FORMAT_VERSION, "providers": listed.iter().map(provider).collect::<Value>() })
 }
 
 /// Formats one conformance check, followed by the reason if it failed or was skipped.
 pub fn checked_line(outcome: &CheckReport, opts: &Opts) -> String {
-    let (word, tone, reason) = match &outcome.verdict {
+    let (label, tone, reason) = match &outcome.verdict {
         Verdict::Ok => ("ok", Tone::Good, None),
         Verdict::Failed(reason) => ("failed", Tone::Bad, Some(reason)),
         Verdict::Skipped(reason) => ("skipped", Tone::Dim, Some(reason)),
     };
-    let word = paint(opts.color, tone, &format!("{word:<8}"));
-    let mut line = format!("{word} {:<18} {}\n", outcome.check.name(), outcome.check.must());
+    let label = paint(opts.color, tone, &format!("{label:<8}"));
+    let mut line = format!("{label} {:<18} {}\n", outcome.check.name(), outcome.check.must());
     if let Some(reason) = reason {
         let _ = writeln!(line, "{:28}{}", "", clean(reason));
     }
@@ -71,16 +67,9 @@ pub fn verdict_text(name: &str, outcomes: &[CheckReport]) -> String {
     let failed = count(|verdict| matches!(verdict, Verdict::Failed(_)));
     let skipped = count(|verdict| matches!(verdict, Verdict::Skipped(_)));
     let ok = count(|verdict| *verdict == Verdict::Ok);
-    let judged = if failed > 0 {
-        "does not conform to the provider contract"
-    } else {
-        "conforms to the provider contract"
-    };
-    format!("`{name}` {judged}: {} ok, {failed} failed, {skipped} skipped\n", counted(ok, "check"))
-}
-
-fn location(provider: &ProviderInfo) -> String {
-    provider.path.as_ref().map_or_else(|| "built in".to_owned(), |path| path.display().to_string())
+    let verb = if failed > 0 { "does not conform" } else { "conforms" };
+    let ok = counted(ok, "check");
+    format!("`{name}` {verb} to the provider contract: {ok} ok, {failed} failed, {skipped} skipped\n")
 }
 
 #[cfg(test)]

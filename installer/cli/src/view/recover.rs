@@ -5,34 +5,33 @@ use castrum_planner::plan::Plan;
 use castrum_planner::recover::{Confidence, Finding};
 use serde_json::{Value, json};
 
-use super::blocked::failure_lines;
-use super::style::{Text, Tone, counted, paint, safe, wrap};
+use super::blocked::failure_section;
+use super::style::{Text, Tone, comma_list, counted};
 use super::table::{Table, cell, toned};
-use super::{FORMAT_VERSION, Opts};
+use super::{Opts, document};
 
 /// The maximum number of failures shown.
 const MAX_SHOWN: usize = 8;
 
-/// Renders the discovered resources as text.
 pub fn findings_text(findings: &[Finding], opts: &Opts) -> String {
     let mut table = Table::new(&["RESOURCE", "MATCH", "EVIDENCE"]);
     for finding in findings {
         let confidence = toned(tone(finding.confidence), finding.confidence.as_str());
         table.row([cell(finding.resource.to_string()), confidence, cell(&finding.evidence)]);
     }
-    let mut text = Text(table.render(opts));
+    let mut text = Text { out: table.render(opts), opts: *opts };
     let ambiguous = |finding: &&Finding| finding.confidence == Confidence::Ambiguous;
     if findings.iter().any(|finding| ambiguous(&finding)) {
-        text.heading(opts.color, "Ambiguous");
+        text.heading("Ambiguous");
     }
     for finding in findings.iter().filter(ambiguous) {
         let hint = finding.hint.as_deref().unwrap_or_default();
         let line = format!("  ? {}: {}; {}", finding.resource, clean(&finding.evidence), clean(hint));
-        text.line(&paint(opts.color, Tone::Bad, &wrap(&line, opts.width, 4)));
+        text.styled(Tone::Bad, 4, &line);
     }
     text.line("");
-    text.line(&wrap(&summary(findings), opts.width, 0));
-    text.0
+    text.wrapped(0, &summary(findings));
+    text.out
 }
 
 fn tone(confidence: Confidence) -> Tone {
@@ -44,40 +43,27 @@ fn tone(confidence: Confidence) -> Tone {
 }
 
 fn summary(findings: &[Finding]) -> String {
-    let mut parts = Vec::new();
-    for confidence in [
-        Confidence::Certain,
-        Confidence::Likely,
-        Confidence::Ambiguous,
-        Confidence::Missing,
-        Confidence::Unobserved,
-        Confidence::Surplus,
-    ] {
-        let count = findings.iter().filter(|finding| finding.confidence == confidence).count();
-        if count > 0 {
-            parts.push(format!("{count} {}", confidence.as_str()));
-        }
-    }
-    format!("{}: {}.", counted(findings.len(), "resource"), parts.join(", "))
+    use Confidence::{Ambiguous, Certain, Likely, Missing, Surplus, Unobserved};
+    let parts =
+        [Certain, Likely, Ambiguous, Missing, Unobserved, Surplus].into_iter().filter_map(|confidence| {
+            let count = findings.iter().filter(|finding| finding.confidence == confidence).count();
+            (count > 0).then(|| format!("{count} {}", confidence.as_str()))
+        });
+    format!("{}: {}.", counted(findings.len(), "resource"), comma_list(parts))
 }
 
-/// Returns the discovered resources as JSON.
 pub fn findings_json(findings: &[Finding], keyring: bool) -> Value {
-    safe(json!({
-        "format_version": FORMAT_VERSION,
-        "kind": "recover",
+    let fields = json!({
         "keyring": if keyring { "present" } else { "missing" },
         "findings": findings,
-    }))
+    });
+    document("recover", fields)
 }
 
 /// Renders the result of distributing the new keyring to the nodes.
 pub fn recovered_text(plan: &Plan, blueprint: &str, done: bool, opts: &Opts) -> String {
-    let mut text = Text::default();
-    if !plan.failures.is_empty() {
-        text.heading(opts.color, "Marked as failed");
-        failure_lines(&mut text, &plan.failures, MAX_SHOWN, opts);
-    }
+    let mut text = Text::new(opts);
+    failure_section(&mut text, &plan.failures, MAX_SHOWN, |_| None);
     let end = if done {
         format!(
             "Every node now trusts the new keyring. Keep a copy of it. `castrum apply {blueprint}` works \
@@ -89,6 +75,6 @@ pub fn recovered_text(plan: &Plan, blueprint: &str, done: bool, opts: &Opts) -> 
             "Some nodes still trust the lost keyring; run `castrum recover {blueprint}` again to update them."
         )
     };
-    text.line(&wrap(&end, opts.width, 0));
-    text.0
+    text.wrapped(0, &end);
+    text.out
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use castrum_engine::ops::RestorePreview;
 use castrum_engine::text::{clean, utc};
-use castrum_model::names::{ComponentName, NodeName, Timestamp};
+use castrum_model::names::{ComponentName, Timestamp};
 use castrum_planner::backup::Backup;
 
 use super::backup::contents_summary;
@@ -13,19 +13,16 @@ use super::style::duration;
 
 /// Describes which data is lost, which services stop and for how long, and which keep running.
 pub fn restore_text(view: &RestorePreview<'_>, now: Timestamp) -> String {
-    let describe = |about: &&Backup| {
-        let Backup { name, component, taken_at, .. } = about;
+    let describe = |backup: &&Backup| {
+        let Backup { name, component, taken_at, .. } = backup;
         let (at, age, contents) =
-            (utc(*taken_at), duration(now.since(*taken_at)), clean(&contents_summary(about)));
+            (utc(*taken_at), duration(now.since(*taken_at)), clean(&contents_summary(backup)));
         let impact = if view.lost == view.masters {
             format!("  lost:    data written to {component} since then\n")
         } else if view.bootstrapped.contains(component) {
             rebootstrap_impact(component)
         } else {
-            in_place_impact(
-                component,
-                &ranges(view.masters.difference(&view.lost).map(NodeName::as_str), usize::MAX),
-            )
+            in_place_impact(component, &ranges(view.masters.difference(&view.lost), usize::MAX))
         };
         format!("`{}` rolls {component} back by {age}, to {at} ({contents}).\n{impact}\n", clean(name))
     };
@@ -55,7 +52,7 @@ fn lost_masters_text(view: &RestorePreview<'_>) -> String {
     if view.lost.is_empty() {
         return String::new();
     }
-    let lost = ranges(view.lost.iter().map(NodeName::as_str), usize::MAX);
+    let lost = ranges(&view.lost, usize::MAX);
     if view.lost != view.masters {
         return format!(
             "The machines of {lost} are lost. Replacements are created and added after the restore.\n\n"
@@ -77,7 +74,7 @@ fn removals_text(view: &RestorePreview<'_>) -> String {
     if view.removed.is_empty() {
         return String::new();
     }
-    let removed = ranges(view.removed.iter().map(String::as_str), usize::MAX);
+    let removed = ranges(&view.removed, usize::MAX);
     format!("No longer declared, and removed with all data on their disks: {removed}.\n\n")
 }
 

@@ -4,12 +4,12 @@ use castrum_model::names::{ClusterName, NodeName};
 use castrum_planner::event::{Event, EventKind};
 use castrum_planner::plan::{FailureArea, FailureReason, Plan, PlanFailure, StepReason};
 
-use super::blocked::{failure_sentence, wait_lines};
+use super::blocked::{failure_section, wait_section};
 use super::health::{NodeSummary, nodes};
 use super::logs::log_sections;
 use super::names::ranges;
 use super::status::{components_table, nodes_table};
-use super::style::{Text, Tone, counted, paint, shell_word, wrap};
+use super::style::{Text, Tone, counted, shell_word};
 use super::timeline::{Detail, bars, critical_lines, headline, timeline};
 use super::{ClusterView, Opts};
 
@@ -17,12 +17,10 @@ use super::{ClusterView, Opts};
 #[derive(Debug, Clone, Copy)]
 pub struct RunSummary<'a> {
     /// The last observed state of the cluster.
-    pub world: ClusterView<'a>,
-    /// The run's events.
+    pub cluster: ClusterView<'a>,
     pub events: &'a [Event],
     /// The blueprint path as the user typed it.
     pub blueprint: &'a str,
-    /// The exit code.
     pub code: u8,
 }
 
@@ -33,94 +31,68 @@ const MAX_SHOWN: usize = 8;
 
 /// Renders the summary at the end of an `apply`.
 pub fn finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
-    let world = &finish.world;
-    let all = nodes(world, opts.now);
-    let mut text = Text::default();
-    text.heading(opts.color, "Nodes");
-    text.0.push_str(&nodes_table(&all, opts));
-    text.heading(opts.color, "Components");
-    text.0.push_str(&components_table(world, &all, opts));
-    if let Some(timeline) = timeline(finish.events, Some(world.stack)) {
-        text.heading(opts.color, "Timeline");
+    let cluster = &finish.cluster;
+    let all = nodes(cluster, opts.now);
+    let mut text = Text::new(opts);
+    text.heading("Nodes");
+    text.out.push_str(&nodes_table(&all, opts));
+    text.heading("Components");
+    text.out.push_str(&components_table(cluster, &all, opts));
+    if let Some(timeline) = timeline(finish.events, Some(cluster.stack)) {
+        text.heading("Timeline");
         text.line(&headline(&timeline, opts));
-        text.0.push_str(&bars(&timeline, Detail::Nodes, opts));
+        text.out.push_str(&bars(&timeline, Detail::Nodes, opts));
         text.line("");
-        text.0.push_str(&critical_lines(&timeline, opts));
+        text.out.push_str(&critical_lines(&timeline, opts));
     }
-    failure_section(&mut text, &world.plan.failures, Some(finish.blueprint), opts);
-    batch_rollback_line(&mut text, finish.events, opts);
-    let waiting: Vec<_> = world.plan.blocked.iter().filter(|blocked| !blocked.stalled).cloned().collect();
-    if !waiting.is_empty() {
-        text.heading(opts.color, "Still waiting");
-        wait_lines(&mut text, &waiting, MAX_SHOWN, opts);
-    }
-    log_sections(&mut text, world, &world.plan.blocked, opts);
-    text.heading(opts.color, "Next steps");
-    let next = next(finish, &all);
+    let hint = |failure: &PlanFailure| Some(hint(failure, Some(finish.blueprint)));
+    failure_section(&mut text, &cluster.plan.failures, MAX_SHOWN, hint);
+    batch_rollback_line(&mut text, finish.events);
+    let waiting: Vec<_> = cluster.plan.blocked.iter().filter(|blocked| !blocked.stalled).cloned().collect();
+    wait_section(&mut text, "Still waiting", &waiting, MAX_SHOWN);
+    log_sections(&mut text, cluster, &cluster.plan.blocked);
+    text.heading("Next steps");
+    let next = next_commands(finish, &all);
     let longest = next.iter().map(|(command, _)| command.len()).max().unwrap_or(0);
     for (command, purpose) in next {
         text.line(&format!("  {command:<longest$}  {purpose}"));
     }
-    verdict(&mut text, world, finish.code, opts);
-    text.0
+    verdict(&mut text, cluster, finish.code);
+    text.out
 }
 
-fn verdict(text: &mut Text, world: &ClusterView<'_>, code: u8, opts: &Opts) {
+fn verdict(text: &mut Text, cluster: &ClusterView<'_>, code: u8) {
     let tone = if code == 0 { Tone::Good } else { Tone::Bad };
     let ended =
-        format!("Cluster {} ({}): {}.", world.desired.name, world.desired.cluster, exit_meaning(code));
+        format!("Cluster {} ({}): {}.", cluster.desired.name, cluster.desired.cluster, exit_meaning(code));
     let ended = if code == 0 { ended } else { format!("{ended} Exit code {code}.") };
     text.line("");
-    text.line(&paint(opts.color, tone, &wrap(&ended, opts.width, 2)));
+    text.styled(tone, 2, &ended);
 }
 
-fn failure_section(text: &mut Text, failures: &[PlanFailure], blueprint: Option<&str>, opts: &Opts) {
-    if failures.is_empty() {
-        return;
-    }
-    text.heading(opts.color, "Marked as failed");
-    for one in failures.iter().take(opts.limit(MAX_SHOWN)) {
-        let line = wrap(&format!("  ! {}", failure_sentence(one, opts)), opts.width, 4);
-        text.line(&paint(opts.color, Tone::Bad, &line));
-        text.line(&wrap(&format!("    hint: {}", hint(one, blueprint)), opts.width, 10));
-    }
-    if failures.len() > opts.limit(MAX_SHOWN) {
-        text.line(&format!("  ! and {} more", failures.len() - MAX_SHOWN));
-    }
-}
-
-/// Lists the healthy nodes that were rolled back with their batch.
-fn batch_rollback_line(text: &mut Text, events: &[Event], opts: &Opts) {
+/// Lists the healthy nodes that were rolled back because another node of their rollout batch failed.
+fn batch_rollback_line(text: &mut Text, events: &[Event]) {
     let rolled_back = events.iter().filter_map(|event| match &event.kind {
         EventKind::StepStarted { id, reason: StepReason::BatchRollback { .. } } => id.node(),
         _ => None,
     });
     let rolled_back: Vec<NodeName> = rolled_back.collect();
     if !rolled_back.is_empty() {
-        let line = format!(
-            "  also rolled back, as part of the same batch: {}",
-            ranges(rolled_back.iter().map(NodeName::as_str), opts.limit(MAX_SHOWN))
-        );
-        text.line(&wrap(&line, opts.width, 4));
+        let names = ranges(&rolled_back, text.opts.limit(MAX_SHOWN));
+        text.wrapped(4, &format!("  also rolled back, as part of the same batch: {names}"));
     }
 }
 
-/// Returns the suggested fix for a failure.
+/// Returns the suggested fix for a failure. `blueprint` is `None` for `destroy`.
 fn hint(failure: &PlanFailure, blueprint: Option<&str>) -> String {
     let option = blueprint.map_or(String::new(), option);
     let Some(node) = failure.subject.node() else {
-        return match failure.area {
-            FailureArea::Infrastructure => {
-                "fix the provider error above, then run the same command again".to_owned()
-            }
-            FailureArea::Safety => {
-                "fix the resource at the provider or in the blueprint, then run the same command again"
-                    .to_owned()
-            }
-            FailureArea::Preflight | FailureArea::Boot | FailureArea::Health | FailureArea::Platform => {
-                "fix the error above, then run the same command again".to_owned()
-            }
+        let fix = match failure.area {
+            FailureArea::Infrastructure => "the provider error above",
+            FailureArea::Safety => "the resource at the provider or in the blueprint",
+            _ => "the error above",
         };
+        return format!("fix {fix}, then run the same command again");
     };
     if blueprint.is_none() {
         return format!("fix the provider error for {node}, then run `destroy` again");
@@ -146,12 +118,8 @@ fn hint(failure: &PlanFailure, blueprint: Option<&str>) -> String {
                 .to_owned()
         }
         FailureArea::Platform => {
-            let component =
-                failure.subject.component().map(|component| format!(" {component}"));
-            format!(
-                "read `castrum node logs {node}{}{option}`; then apply again",
-                component.unwrap_or_default()
-            )
+            let component = failure.subject.component().map_or(String::new(), |name| format!(" {name}"));
+            format!("read `castrum node logs {node}{component}{option}`; then apply again")
         }
     }
 }
@@ -166,24 +134,23 @@ fn argument(blueprint: &str) -> String {
     if blueprint == DEFAULT_BLUEPRINT { String::new() } else { format!(" {}", shell_word(blueprint)) }
 }
 
-fn next(finish: &RunSummary<'_>, all: &[NodeSummary<'_>]) -> Vec<(String, &'static str)> {
+/// Returns the commands to suggest, each with its purpose.
+fn next_commands(finish: &RunSummary<'_>, all: &[NodeSummary<'_>]) -> Vec<(String, &'static str)> {
     let (argument, option) = (argument(finish.blueprint), option(finish.blueprint));
     let mut next = Vec::new();
-    let unhealthy = all.iter().find(|facts| !facts.is_healthy());
+    let unhealthy = all.iter().find(|node| !node.is_healthy());
     if finish.code != 0 {
-        if let Some(facts) = unhealthy {
-            next.push((
-                format!("castrum status{argument} --node {}", facts.name),
-                "show the checks of an unhealthy node",
-            ));
-            next.push((format!("castrum node logs {}{option}", facts.name), "show its logs"));
+        if let Some(node) = unhealthy {
+            let status = format!("castrum status{argument} --node {}", node.name);
+            next.push((status, "show the checks of an unhealthy node"));
+            next.push((format!("castrum node logs {}{option}", node.name), "show its logs"));
         }
         next.push((format!("castrum apply{argument}"), "resume; completed steps are not repeated"));
     }
     next.push((format!("castrum status{argument}"), "show the cluster's status"));
     if finish.code == 0 {
-        if let Some(facts) = all.first() {
-            next.push((format!("castrum node ssh {}{option}", facts.name), "log in to a node"));
+        if let Some(node) = all.first() {
+            next.push((format!("castrum node ssh {}{option}", node.name), "log in to a node"));
         }
         next.push((format!("castrum get checks{option}"), "list all health checks"));
         next.push((format!("castrum timeline{argument} --svg boot.svg"), "draw the timeline as SVG"));
@@ -194,28 +161,23 @@ fn next(finish: &RunSummary<'_>, all: &[NodeSummary<'_>]) -> Vec<(String, &'stat
 
 /// Renders the summary at the end of a `destroy`.
 pub fn destroyed_text(plan: &Plan, cluster: &ClusterName, code: u8, opts: &Opts) -> String {
-    let mut text = Text::default();
-    failure_section(&mut text, &plan.failures, None, opts);
-    if !plan.blocked.is_empty() {
-        text.heading(opts.color, "Not removed yet");
-        wait_lines(&mut text, &plan.blocked, MAX_SHOWN, opts);
-    }
-    if !text.0.is_empty() {
-        text.line("");
-    }
+    let mut text = Text::new(opts);
+    failure_section(&mut text, &plan.failures, MAX_SHOWN, |failure| Some(hint(failure, None)));
+    wait_section(&mut text, "Not removed yet", &plan.blocked, MAX_SHOWN);
+    text.separate();
     let left = plan.steps.len() + plan.failures.len() + plan.blocked.len();
-    let (tone, word) = if code == 0 {
+    let (tone, result) = if code == 0 {
         (Tone::Good, format!("Cluster {cluster}: all resources are deleted."))
     } else {
         let left = if left > 0 { format!("; {} left", counted(left, "item")) } else { String::new() };
         (Tone::Bad, format!("Cluster {cluster}: {}{left}. Exit code {code}.", exit_meaning(code)))
     };
-    text.line(&paint(opts.color, tone, &wrap(&word, opts.width, 2)));
-    text.0
+    text.styled(tone, 2, &result);
+    text.out
 }
 
-/// What an exit code means. A code's meaning is never reused.
-pub fn exit_meaning(code: u8) -> &'static str {
+/// Describes an exit code.
+fn exit_meaning(code: u8) -> &'static str {
     match code {
         0 => "done, and everything is healthy",
         1 => "the command failed",

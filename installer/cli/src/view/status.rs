@@ -10,13 +10,13 @@ use castrum_model::trust::{Expiry, Validity};
 use castrum_planner::plan::Progress;
 use serde_json::{Value, json};
 
-use super::blocked::{failure_lines, group_waits, wait_lines};
-use super::health::{AgentReachability, ComponentCounts, NodeSummary, component_counts, nodes, version};
+use super::blocked::{failure_section, group_waits, wait_section};
+use super::health::{AgentReachability, ComponentCounts, NodeSummary, nodes, version};
 use super::logs::{log_sections, logs};
 use super::names::ranges;
-use super::style::{Text, Tone, age, counted, duration, paint, safe, wrap};
+use super::style::{Text, Tone, age, counted, duration, paint};
 use super::table::{Cell, Table, cell, toned};
-use super::{ClusterView, FORMAT_VERSION, Opts};
+use super::{ClusterView, Opts, document};
 
 pub(super) use node::{all_checks, description};
 pub use node::{node_json, node_text};
@@ -27,127 +27,102 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// The maximum number of wait groups and failures shown.
 const MAX_SHOWN: usize = 12;
 
-/// Renders the cluster status as text.
-pub fn status_text(world: &ClusterView<'_>, opts: &Opts) -> String {
-    let all = nodes(world, opts.now);
-    let mut text = Text::default();
-    text.line(&headline(world, &all, opts));
-    text.heading(opts.color, "Nodes");
-    text.0.push_str(&nodes_table(&all, opts));
-    text.heading(opts.color, "Components");
-    text.0.push_str(&components_table(world, &all, opts));
-    certificates(&mut text, &all, opts);
-    problem_sections(&mut text, world, opts);
-    text.0
-}
-
-/// Writes the sections for unobserved sites, failures and waits.
-pub(super) fn problem_sections(text: &mut Text, world: &ClusterView<'_>, opts: &Opts) {
-    if !world.observed.unobserved.is_empty() {
-        text.heading(opts.color, "Not observed");
-        for unobserved in world.observed.unobserved.iter().take(opts.limit(MAX_SHOWN)) {
+pub fn status_text(cluster: &ClusterView<'_>, opts: &Opts) -> String {
+    let all = nodes(cluster, opts.now);
+    let mut text = Text::new(opts);
+    text.line(&headline(cluster, &all, opts));
+    text.heading("Nodes");
+    text.out.push_str(&nodes_table(&all, opts));
+    text.heading("Components");
+    text.out.push_str(&components_table(cluster, &all, opts));
+    certificates(&mut text, &all);
+    if !cluster.observed.unobserved.is_empty() {
+        text.heading("Not observed");
+        for unobserved in cluster.observed.unobserved.iter().take(text.opts.limit(MAX_SHOWN)) {
             let scope = unobserved.kind.map_or_else(String::new, |kind| format!(", every {kind}"));
             let reason = castrum_engine::text::clean(&unobserved.reason);
-            text.line(&wrap(&format!("  ? site {}{scope}: {reason}", unobserved.site), opts.width, 4));
+            text.wrapped(4, &format!("  ? site {}{scope}: {reason}", unobserved.site));
         }
     }
-    if !world.plan.failures.is_empty() {
-        text.heading(opts.color, "Marked as failed");
-        failure_lines(text, &world.plan.failures, MAX_SHOWN, opts);
-    }
-    if !world.plan.blocked.is_empty() {
-        text.heading(opts.color, "Waiting");
-        wait_lines(text, &world.plan.blocked, MAX_SHOWN, opts);
-    }
-    log_sections(text, world, &world.plan.blocked, opts);
+    failure_section(&mut text, &cluster.plan.failures, MAX_SHOWN, |_| None);
+    wait_section(&mut text, "Waiting", &cluster.plan.blocked, MAX_SHOWN);
+    log_sections(&mut text, cluster, &cluster.plan.blocked);
+    text.out
 }
 
-fn headline(world: &ClusterView<'_>, all: &[NodeSummary<'_>], opts: &Opts) -> String {
-    let healthy = all.iter().filter(|facts| facts.is_healthy()).count();
-    let (tone, progress) = match world.plan.progress() {
+fn headline(cluster: &ClusterView<'_>, all: &[NodeSummary<'_>], opts: &Opts) -> String {
+    let healthy = all.iter().filter(|node| node.is_healthy()).count();
+    let is_absent = cluster.observed.resources.is_empty() && cluster.observed.unobserved.is_empty();
+    let (tone, progress) = match cluster.plan.progress() {
         Progress::Converged => (Tone::Good, "up to date"),
         Progress::Partial => (Tone::Bad, "partially applied, with failures"),
+        Progress::Pending if is_absent => (Tone::Warn, "destroyed or not created yet"),
         Progress::Pending => (Tone::Warn, "changes pending"),
     };
     let nodes = format!("{healthy} of {} healthy", counted(all.len(), "node"));
     let observed_ago =
-        age(world.observed.taken_at, opts.now).map_or(String::new(), |age| format!("; observed {age} ago"));
-    let steps = match world.plan.steps.len() {
+        age(cluster.observed.taken_at, opts.now).map_or(String::new(), |age| format!("; observed {age} ago"));
+    let steps = match cluster.plan.steps.len() {
         0 => String::new(),
         count => format!("; {} pending", counted(count, "step")),
     };
     let progress = paint(opts.color, tone, progress);
-    format!(
-        "Cluster {} ({}): {progress}; {nodes}{steps}{observed_ago}",
-        world.desired.name, world.desired.cluster
-    )
+    let (name, id) = (&cluster.desired.name, &cluster.desired.cluster);
+    format!("Cluster {name} ({id}): {progress}; {nodes}{steps}{observed_ago}")
 }
 
-/// The table of nodes.
 pub(super) fn nodes_table(all: &[NodeSummary<'_>], opts: &Opts) -> String {
     let heads = ["NODE", "ROLE", "SITE/ADDRESS", "MACHINE", "AGENT", "GEN", "CERT", "HEALTHY", "PROBLEM"];
     let spare = ["SITE/ADDRESS", "ROLE", "GEN", "CERT", "MACHINE", "AGENT"];
     let mut table = Table::new(&heads).optional_columns(&spare);
-    if all.is_empty() {
-        return "  none is declared\n".to_owned();
-    }
     if all.len() <= opts.limit(MAX_NODE_ROWS) {
-        for facts in all {
-            table.row(row(facts, opts));
+        for node in all {
+            table.row(row(node, opts));
         }
-        return table.render(opts);
+        return table.render_or("  none is declared", opts);
     }
     let (healthy, unhealthy): (Vec<_>, Vec<_>) =
-        all.iter().partition(|facts| facts.is_healthy() && facts.availability_text().is_none());
-    for group in healthy.chunk_by(|a, b| a.node.group == b.node.group) {
+        all.iter().partition(|node| node.is_healthy() && node.availability_text().is_none());
+    for group in healthy.chunk_by(|a, b| a.desired.group == b.desired.group) {
         table.row(healthy_group_row(group));
     }
-    for facts in unhealthy.iter().take(MAX_NODE_ROWS) {
-        table.row(row(facts, opts));
+    for node in unhealthy.iter().take(MAX_NODE_ROWS) {
+        table.row(row(node, opts));
     }
     let mut text = table.render(opts);
     if unhealthy.len() > MAX_NODE_ROWS {
-        let _ = writeln!(
-            text,
-            "and {} more that are not healthy; `castrum get nodes` lists all",
-            unhealthy.len() - MAX_NODE_ROWS
-        );
+        let rest = unhealthy.len() - MAX_NODE_ROWS;
+        let _ = writeln!(text, "and {rest} more that are not healthy; `castrum get nodes` lists all");
     }
     text
 }
 
-fn row(facts: &NodeSummary<'_>, opts: &Opts) -> Vec<Cell> {
-    let site = &facts.node.machine.site;
-    let location = match facts.address() {
-        Some(address) => format!("{site}/{address}"),
-        None => site.to_string(),
-    };
-    let power = if matches!(facts.power, "on") { Tone::Plain } else { Tone::Warn };
-    let tone = if facts.is_healthy() { Tone::Good } else { Tone::Warn };
-    let problem = match &facts.problem {
-        None => match facts.availability_text() {
-            None => cell("-"),
-            Some(text) => toned(Tone::Warn, text),
-        },
+fn row(node: &NodeSummary<'_>, opts: &Opts) -> Vec<Cell> {
+    let site = &node.desired.machine.site;
+    let location = node.address().map_or_else(|| site.to_string(), |address| format!("{site}/{address}"));
+    let power = if matches!(node.power, "on") { Tone::Plain } else { Tone::Warn };
+    let tone = if node.is_healthy() { Tone::Good } else { Tone::Warn };
+    let problem = match &node.problem {
+        None => node.availability_text().map_or_else(|| cell("-"), |text| toned(Tone::Warn, text)),
         Some(problem) => toned(if problem.is_error { Tone::Bad } else { Tone::Warn }, &problem.text),
     };
     vec![
-        cell(facts.name.as_str()),
-        cell(facts.node.role.as_str()),
+        cell(node.name.as_str()),
+        cell(node.desired.role.as_str()),
         cell(location),
-        toned(power, facts.power),
-        agent_cell(facts.agent, opts),
-        cell(generation(facts)),
-        certificate_cell(facts, opts.now),
-        toned(tone, format!("{}/{}", facts.healthy, facts.components.len())),
+        toned(power, node.power),
+        agent_cell(node, opts),
+        cell(generation(node)),
+        validity_cell(node.first_to_expire().map(|(_, validity)| validity), opts.now),
+        toned(tone, format!("{}/{}", node.healthy, node.components.len())),
         problem,
     ]
 }
 
 /// Formats the node's current generation, and the published one if it is newer.
-pub(super) fn generation(facts: &NodeSummary<'_>) -> String {
-    let current = facts.status.map(|status| status.generation);
-    match (current, facts.published) {
+pub(super) fn generation(node: &NodeSummary<'_>) -> String {
+    let current = node.status.map(|status| status.generation);
+    match (current, node.published) {
         (Some(current), Some(published)) if published > current => format!("{current}>{published}"),
         (Some(current), _) => current.to_string(),
         (None, Some(published)) => format!("->{published}"),
@@ -155,15 +130,13 @@ pub(super) fn generation(facts: &NodeSummary<'_>) -> String {
     }
 }
 
-/// Shows the remaining validity of the certificate that expires first.
-fn certificate_cell(facts: &NodeSummary<'_>, now: Timestamp) -> Cell {
-    match facts.first_to_expire() {
-        Some((_, validity)) => toned(expiry_tone(validity, now), remaining_validity(validity, now)),
-        None => cell(""),
-    }
+/// Shows a certificate's remaining validity, coloured by how soon it expires.
+pub(super) fn validity_cell(validity: Option<Validity>, now: Timestamp) -> Cell {
+    let Some(validity) = validity else { return cell("") };
+    toned(expiry_tone(validity, now), remaining_validity(validity, now))
 }
 
-pub(super) fn expiry_tone(validity: Validity, now: Timestamp) -> Tone {
+fn expiry_tone(validity: Validity, now: Timestamp) -> Tone {
     match validity.expiry(now) {
         Expiry::Valid => Tone::Plain,
         Expiry::ExpiringSoon => Tone::Warn,
@@ -182,61 +155,57 @@ pub(super) fn remaining_validity(validity: Validity, now: Timestamp) -> String {
 }
 
 /// Writes a section for certificates that expire soon or have expired.
-fn certificates(text: &mut Text, all: &[NodeSummary<'_>], opts: &Opts) {
-    let soon = |facts: &&NodeSummary<'_>| {
-        facts.first_to_expire().is_some_and(|(_, validity)| validity.expiry(opts.now) != Expiry::Valid)
-    };
-    let soon: Vec<_> = all.iter().filter(soon).collect();
+fn certificates(text: &mut Text, all: &[NodeSummary<'_>]) {
+    let opts = text.opts;
+    let soon = all.iter().filter_map(|node| {
+        let (usage, validity) = node.first_to_expire()?;
+        (validity.expiry(opts.now) != Expiry::Valid).then_some((node, usage, validity))
+    });
+    let soon: Vec<_> = soon.collect();
     if soon.is_empty() {
         return;
     }
-    text.heading(opts.color, "Certificates");
-    for facts in soon.iter().take(opts.limit(MAX_SHOWN)) {
-        let Some((usage, validity)) = facts.first_to_expire() else { continue };
+    text.heading("Certificates");
+    for &(node, usage, validity) in soon.iter().take(opts.limit(MAX_SHOWN)) {
         let how = match validity.expiry(opts.now) {
             Expiry::Expired => "has expired".to_owned(),
-            Expiry::ExpiringSoon | Expiry::Valid => {
-                format!("expires in {}", remaining_validity(validity, opts.now))
-            }
+            _ => format!("expires in {}", remaining_validity(validity, opts.now)),
         };
-        let line = format!("  ! {}: the certificate for {} {how}", facts.name, usage.as_str());
-        text.line(&paint(opts.color, expiry_tone(validity, opts.now), &wrap(&line, opts.width, 4)));
+        let line = format!("  ! {}: the certificate for {} {how}", node.name, usage.as_str());
+        text.styled(expiry_tone(validity, opts.now), 4, &line);
     }
     if soon.len() > opts.limit(MAX_SHOWN) {
         text.line(&format!("  ! and on {}", counted(soon.len() - MAX_SHOWN, "more node")));
     }
-    let authority = soon.iter().filter_map(|facts| facts.first_to_expire());
     // After a keyring recovery, components keep using certificates from the lost keyring.
-    let until =
-        |facts: &NodeSummary<'_>, usage| facts.certificates.get(&usage).map(|validity| validity.until);
-    let uses_lost_keyring = |facts: &NodeSummary<'_>| {
-        let both = until(facts, CertificateUse::Components).zip(until(facts, CertificateUse::Agent));
+    let until = |node: &NodeSummary<'_>, usage| node.certificates.get(&usage).map(|validity| validity.until);
+    let uses_lost_keyring = |node: &NodeSummary<'_>| {
+        let both = until(node, CertificateUse::Components).zip(until(node, CertificateUse::Agent));
         both.is_some_and(|(components, agent)| components < agent)
     };
-    let hint = if soon.iter().any(|facts| uses_lost_keyring(facts)) {
+    let hint = if soon.iter().any(|(node, ..)| uses_lost_keyring(node)) {
         "  run `castrum keys rotate` to replace the certificates from the lost keyring"
-    } else if authority.into_iter().any(|(usage, _)| usage == CertificateUse::Authority) {
+    } else if soon.iter().any(|(_, usage, _)| *usage == CertificateUse::Authority) {
         "  run `castrum keys rotate` to replace the expiring CA"
     } else {
         "  run `castrum apply` to renew node certificates, including expired ones"
     };
-    text.line(&wrap(hint, opts.width, 2));
+    text.wrapped(2, hint);
 }
 
-fn agent_cell(agent: AgentReachability, opts: &Opts) -> Cell {
-    let tone = if matches!(agent, AgentReachability::Reachable(_)) { Tone::Plain } else { Tone::Warn };
-    match agent.at().and_then(|at| age(at, opts.now)) {
-        Some(age) => toned(tone, format!("{} {age}", agent.word())),
-        None => toned(tone, agent.word()),
-    }
+fn agent_cell(node: &NodeSummary<'_>, opts: &Opts) -> Cell {
+    let tone = if node.agent == AgentReachability::Reachable { Tone::Plain } else { Tone::Warn };
+    let age =
+        node.heartbeat_at.and_then(|at| age(at, opts.now)).map_or(String::new(), |age| format!(" {age}"));
+    toned(tone, format!("{}{age}", node.agent.as_str()))
 }
 
 fn healthy_group_row(group: &[&NodeSummary<'_>]) -> Vec<Cell> {
     let first = group[0];
     vec![
-        cell(ranges(group.iter().map(|facts| facts.name.as_str()), 2)),
-        cell(first.node.role.as_str()),
-        cell(first.node.machine.site.as_str()),
+        cell(ranges(group.iter().map(|node| node.name.as_str()), 2)),
+        cell(first.desired.role.as_str()),
+        cell(first.desired.machine.site.as_str()),
         cell("on"),
         cell("reachable"),
         cell(""),
@@ -246,125 +215,111 @@ fn healthy_group_row(group: &[&NodeSummary<'_>]) -> Vec<Cell> {
     ]
 }
 
-/// The table of components.
-pub(super) fn components_table(world: &ClusterView<'_>, all: &[NodeSummary<'_>], opts: &Opts) -> String {
-    let all_counts = component_counts(all);
+pub(super) fn components_table(cluster: &ClusterView<'_>, all: &[NodeSummary<'_>], opts: &Opts) -> String {
     let heads = ["COMPONENT", "CATEGORY", "WAVE", "HEALTHY", "VERSION", "OTHER NODES"];
     let mut table = Table::new(&heads).optional_columns(&["CATEGORY", "VERSION", "WAVE"]);
-    for name in in_order(world) {
-        let none = ComponentCounts::default();
-        let counts = all_counts.get(name).unwrap_or(&none);
+    for name in in_order(cluster) {
+        let counts = ComponentCounts::new(name, all);
         let tone = if counts.healthy == counts.total { Tone::Good } else { Tone::Warn };
         table.row([
             cell(name.as_str()),
-            cell(category(world, name)),
-            cell(wave(world, name).to_string()),
+            cell(category(cluster, name)),
+            cell(wave(cluster, name).to_string()),
             toned(tone, format!("{}/{}", counts.healthy, counts.total)),
-            cell(version(name, world.stack, world.lock).unwrap_or_default()),
+            cell(version(name, cluster.stack, cluster.lock).unwrap_or_default()),
             cell(counts.unhealthy_summary()),
         ]);
     }
-    if table.is_empty() { "  the stack has none\n".to_owned() } else { table.render(opts) }
+    table.render_or("  the stack has no components", opts)
 }
 
 /// The components in boot order.
-pub(super) fn in_order<'a>(world: &ClusterView<'a>) -> Vec<&'a ComponentName> {
-    let mut names: Vec<_> = world.stack.components.keys().collect();
-    names.sort_by_key(|name| (wave(world, name), *name));
+pub(super) fn in_order<'a>(cluster: &ClusterView<'a>) -> Vec<&'a ComponentName> {
+    let mut names: Vec<_> = cluster.stack.components.keys().collect();
+    names.sort_by_key(|name| (wave(cluster, name), *name));
     names
 }
 
-pub(super) fn wave(world: &ClusterView<'_>, name: &ComponentName) -> u32 {
-    world.stack.waves.get(name).copied().unwrap_or(0)
+/// The component's position in the start order. Components of one wave start together.
+pub(super) fn wave(cluster: &ClusterView<'_>, name: &ComponentName) -> u32 {
+    cluster.stack.waves.get(name).copied().unwrap_or(0)
 }
 
 /// Returns the name of a component's category.
-pub(super) fn category(world: &ClusterView<'_>, name: &ComponentName) -> String {
-    let category = world.stack.components.get(name).map(|component| component.category);
+pub(super) fn category(cluster: &ClusterView<'_>, name: &ComponentName) -> String {
+    let category = cluster.stack.components.get(name).map(|component| component.category);
     let written = category.and_then(|category| serde_json::to_value(category).ok());
     written.as_ref().and_then(Value::as_str).unwrap_or_default().to_owned()
 }
 
-/// Returns the cluster status as JSON.
-pub fn status_json(world: &ClusterView<'_>, now: Timestamp) -> Value {
-    let all = nodes(world, now);
-    let waits: Vec<Value> = group_waits(&world.plan.blocked, usize::MAX)
-        .into_iter()
-        .map(|wait| {
-            json!({
-                "subject": wait.subject, "waits_for": wait.waits_for, "since": wait.since,
-                "last_seen": wait.last_seen, "count": wait.count, "stalled": wait.stalled,
-            })
+pub fn status_json(cluster: &ClusterView<'_>, now: Timestamp) -> Value {
+    let all = nodes(cluster, now);
+    let waits = group_waits(&cluster.plan.blocked, usize::MAX).into_iter().map(|wait| {
+        json!({
+            "subject": wait.subject, "waits_for": wait.waits_for, "since": wait.since,
+            "last_seen": wait.last_seen, "count": wait.count, "stalled": wait.stalled,
         })
-        .collect();
-    safe(json!({
-        "format_version": FORMAT_VERSION,
-        "kind": "status",
-        "cluster": { "id": world.desired.cluster, "name": world.desired.name },
-        "progress": world.plan.progress(),
+    });
+    let fields = json!({
+        "cluster": { "id": cluster.desired.cluster, "name": cluster.desired.name },
+        "progress": cluster.plan.progress(),
         "now": now,
-        "taken_at": world.observed.taken_at,
-        "nodes": all.iter().map(|facts| node_fields(facts, now)).collect::<Vec<_>>(),
-        "components": components_json(world, &all),
-        "steps": world.plan.steps.len(),
-        "failures": world.plan.failures,
-        "waits": waits,
-        "logs": logs(world, &world.plan.blocked),
-        "unobserved": world.observed.unobserved,
-    }))
+        "taken_at": cluster.observed.taken_at,
+        "nodes": all.iter().map(|node| node_fields(node, now)).collect::<Vec<_>>(),
+        "components": components_json(cluster, &all),
+        "steps": cluster.plan.steps.len(),
+        "failures": cluster.plan.failures,
+        "waits": waits.collect::<Value>(),
+        "logs": logs(cluster, &cluster.plan.blocked),
+        "unobserved": cluster.observed.unobserved,
+    });
+    document("status", fields)
 }
 
 /// Returns one node's row as JSON.
-pub(super) fn node_fields(facts: &NodeSummary<'_>, now: Timestamp) -> Value {
-    let at = facts.agent.at();
+pub(super) fn node_fields(node: &NodeSummary<'_>, now: Timestamp) -> Value {
+    let at = node.heartbeat_at;
     json!({
-        "name": facts.name,
-        "role": facts.node.role,
-        "group": facts.node.group,
-        "site": facts.node.machine.site,
-        "address": facts.address(),
-        "machine": facts.power,
-        "agent": { "state": facts.agent.word(), "heartbeat_at": at, "age_ms": at.map(|at| now.since(at)) },
-        "generation": facts.status.map(|status| status.generation),
-        "published": facts.published,
-        "components": { "healthy": facts.healthy, "total": facts.components.len() },
-        "healthy": facts.is_healthy(),
-        "certificates": certificates_json(facts, now),
-        "availability": facts.availability_json(),
-        "problem": facts.problem.as_ref().map(|problem| &problem.text),
+        "name": node.name,
+        "role": node.desired.role,
+        "group": node.desired.group,
+        "site": node.desired.machine.site,
+        "address": node.address(),
+        "machine": node.power,
+        "agent": { "state": node.agent.as_str(), "heartbeat_at": at, "age_ms": at.map(|at| now.since(at)) },
+        "generation": node.status.map(|status| status.generation),
+        "published": node.published,
+        "components": { "healthy": node.healthy, "total": node.components.len() },
+        "healthy": node.is_healthy(),
+        "certificates": certificates_json(node, now),
+        "availability": node.availability_json(),
+        "problem": node.problem.as_ref().map(|problem| &problem.text),
     })
 }
 
-fn certificates_json(facts: &NodeSummary<'_>, now: Timestamp) -> Value {
-    let fields = facts.certificates.iter().map(|(usage, validity)| {
+fn certificates_json(node: &NodeSummary<'_>, now: Timestamp) -> Value {
+    let fields = node.certificates.iter().map(|(usage, validity)| {
         let expiry = match validity.expiry(now) {
             Expiry::Valid => "valid",
             Expiry::ExpiringSoon => "expiring",
             Expiry::Expired => "expired",
         };
-        (
-            usage.as_str().to_owned(),
-            json!({ "from": validity.from, "until": validity.until, "expiry": expiry }),
-        )
+        (usage.as_str(), json!({ "from": validity.from, "until": validity.until, "expiry": expiry }))
     });
-    Value::Object(fields.collect())
+    fields.collect()
 }
 
-/// Returns the component rows as JSON.
-pub(super) fn components_json(world: &ClusterView<'_>, all: &[NodeSummary<'_>]) -> Vec<Value> {
-    let all_counts = component_counts(all);
+pub(super) fn components_json(cluster: &ClusterView<'_>, all: &[NodeSummary<'_>]) -> Vec<Value> {
     let fields = |name: &&ComponentName| {
-        let none = ComponentCounts::default();
-        let counts = all_counts.get(name).unwrap_or(&none);
-        let phases: serde_json::Map<String, Value> =
-            counts.others.iter().map(|(phase, count)| (phase.as_str().to_owned(), json!(count))).collect();
+        let counts = ComponentCounts::new(name, all);
+        let phases: Value = counts.others.iter().map(|(phase, count)| (phase.as_str(), *count)).collect();
         json!({
             "name": name,
-            "category": category(world, name),
-            "wave": wave(world, name),
-            "version": version(name, world.stack, world.lock),
+            "category": category(cluster, name),
+            "wave": wave(cluster, name),
+            "version": version(name, cluster.stack, cluster.lock),
             "nodes": { "total": counts.total, "healthy": counts.healthy, "missing": counts.missing, "others": phases },
         })
     };
-    in_order(world).iter().map(fields).collect()
+    in_order(cluster).iter().map(fields).collect()
 }

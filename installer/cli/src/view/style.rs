@@ -10,6 +10,8 @@ use serde::Serialize;
 use serde_json::Value;
 use unicode_width::UnicodeWidthStr as _;
 
+use super::Opts;
+
 /// The style of a piece of text. The text must also be clear without colour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tone {
@@ -37,7 +39,7 @@ pub(crate) fn paint(color: bool, tone: Tone, text: &str) -> String {
     format!("\u{1b}[{code}m{text}\u{1b}[0m")
 }
 
-/// `text` shortened to `width` columns by dropping whole words, marked with `…`. A width of 0 keeps everything.
+/// Shortens `text` to `width` columns by dropping whole words, marked with `…`. A width of 0 keeps everything.
 pub(crate) fn fit(text: &str, width: usize) -> String {
     if width == 0 || text.width() <= width {
         return text.to_owned();
@@ -64,7 +66,7 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// `text` in lines of at most `width` columns; all but the first begin with `indent` spaces.
+/// Wraps `text` into lines of at most `width` columns; all but the first begin with `indent` spaces.
 /// A word that is longer than a line overflows it.
 pub(crate) fn wrap(text: &str, width: usize, indent: usize) -> String {
     let max_width = width.max(indent + 20);
@@ -125,13 +127,34 @@ pub fn bytes(count: u64) -> String {
     format!("{}.{} {}", rest / 1024, rest % 1024 * 10 / 1024, UNITS[unit])
 }
 
-/// `3 nodes`, `1 node`.
-pub(crate) fn counted(count: usize, one: &str) -> String {
-    match (count, one.strip_suffix('y')) {
-        (1, _) => format!("1 {one}"),
+/// Formats a count with the singular or plural of `noun`: `1 node`, `3 nodes`.
+pub(crate) fn counted(count: usize, noun: &str) -> String {
+    match (count, noun.strip_suffix('y')) {
+        (1, _) => format!("1 {noun}"),
         (_, Some(stem)) => format!("{count} {stem}ies"),
-        (_, None) => format!("{count} {one}s"),
+        (_, None) => format!("{count} {noun}s"),
     }
+}
+
+/// Joins `items` with commas.
+pub(crate) fn comma_list(items: impl IntoIterator<Item = impl ToString>) -> String {
+    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
+}
+
+/// Escapes `text` for XML.
+pub(crate) fn xml(text: &str) -> String {
+    let entities = [('&', "&amp;"), ('<', "&lt;"), ('>', "&gt;"), ('"', "&quot;"), ('\'', "&#39;")];
+    entities.iter().fold(clean(text), |text, (char, entity)| text.replace(*char, entity))
+}
+
+/// Returns the start of an SVG image, up to and including its style sheet.
+pub(crate) fn svg_header(width: u64, height: u64, title: &str, description: &str, style: &str) -> String {
+    let (title, description) = (xml(title), xml(description));
+    format!(
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{height}\" viewBox=\"0 0 {width} {height}\" \
+         role=\"img\" aria-labelledby=\"title desc\">\n<title id=\"title\">{title}</title>\n<desc id=\"desc\">{description}</desc>\n\
+         <style>{style}</style>\n"
+    )
 }
 
 /// Quotes `word` for the shell if necessary.
@@ -149,27 +172,19 @@ pub(crate) fn safe(value: Value) -> Value {
     match value {
         Value::String(text) => Value::String(clean(&text)),
         Value::Array(items) => items.into_iter().map(safe).collect(),
-        Value::Object(fields) => fields
-            .into_iter()
-            .map(|(key, value)| (clean(&key), safe(value)))
-            .collect::<serde_json::Map<_, _>>()
-            .into(),
+        Value::Object(fields) => fields.into_iter().map(|(key, value)| (clean(&key), safe(value))).collect(),
         other => other,
     }
 }
 
 /// Serializes indented JSON with terminal control characters escaped.
 pub fn json_text(value: &Value) -> String {
-    let mut text = escaped(&serde_json::to_string_pretty(value).unwrap_or_default());
-    text.push('\n');
-    text
+    escaped(&serde_json::to_string_pretty(value).unwrap_or_default()) + "\n"
 }
 
 /// Serializes single-line JSON with terminal control characters escaped.
 pub fn json_line(value: &impl Serialize) -> String {
-    let mut text = escaped(&serde_json::to_string(value).unwrap_or_default());
-    text.push('\n');
-    text
+    escaped(&serde_json::to_string(value).unwrap_or_default()) + "\n"
 }
 
 /// Escapes terminal control characters. In JSON they occur only inside strings, so the value is unchanged.
@@ -192,22 +207,44 @@ pub fn yaml(value: &Value) -> String {
     serde_saphyr::to_string(&safe(value.clone())).unwrap_or_else(|_| json_text(value))
 }
 
-/// A line-oriented text buffer.
-#[derive(Debug, Default)]
-pub(crate) struct Text(pub(crate) String);
+/// A text buffer that wraps and colours lines according to its options.
+#[derive(Debug)]
+pub(crate) struct Text {
+    pub(crate) out: String,
+    pub(crate) opts: Opts,
+}
 
 impl Text {
-    /// Adds a line.
-    pub(crate) fn line(&mut self, line: &str) {
-        self.0.push_str(line);
-        self.0.push('\n');
+    pub(crate) fn new(opts: &Opts) -> Self {
+        Self { out: String::new(), opts: *opts }
     }
 
-    /// Adds a heading, preceded by an empty line unless the buffer is empty.
-    pub(crate) fn heading(&mut self, color: bool, text: &str) {
-        if !self.0.is_empty() {
-            self.0.push('\n');
+    /// Adds a line without wrapping it.
+    pub(crate) fn line(&mut self, line: &str) {
+        self.out.push_str(line);
+        self.out.push('\n');
+    }
+
+    /// Adds a line, wrapped to the width. Continuation lines begin with `indent` spaces.
+    pub(crate) fn wrapped(&mut self, indent: usize, line: &str) {
+        self.styled(Tone::Plain, indent, line);
+    }
+
+    /// Like [`Self::wrapped`], in the colour of `tone`.
+    pub(crate) fn styled(&mut self, tone: Tone, indent: usize, line: &str) {
+        self.line(&paint(self.opts.color, tone, &wrap(line, self.opts.width, indent)));
+    }
+
+    /// Adds an empty line, unless the buffer is empty.
+    pub(crate) fn separate(&mut self) {
+        if !self.out.is_empty() {
+            self.out.push('\n');
         }
-        self.line(&paint(color, Tone::Bold, text));
+    }
+
+    /// Starts a section with a bold heading.
+    pub(crate) fn heading(&mut self, title: &str) {
+        self.separate();
+        self.line(&paint(self.opts.color, Tone::Bold, title));
     }
 }

@@ -8,7 +8,6 @@ use comfy_table::{ColumnConstraint, presets};
 use super::Opts;
 use super::style::{Tone, paint};
 
-/// A table cell.
 #[derive(Debug, Clone)]
 pub(crate) struct Cell {
     text: String,
@@ -53,8 +52,9 @@ impl Table {
         self.rows.push(cells.into());
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.rows.is_empty()
+    /// Renders the table, or the line `placeholder` if the table has no rows.
+    pub(crate) fn render_or(&self, placeholder: &str, opts: &Opts) -> String {
+        if self.rows.is_empty() { format!("{placeholder}\n") } else { self.render(opts) }
     }
 
     pub(crate) fn render(&self, opts: &Opts) -> String {

@@ -7,6 +7,8 @@ mod spans;
 mod svg;
 mod text;
 
+use std::collections::BTreeMap;
+
 use castrum_config::stack::Stack;
 use castrum_model::names::Timestamp;
 use castrum_model::status::Phase;
@@ -14,8 +16,8 @@ use castrum_planner::event::Event;
 use castrum_planner::plan::StepId;
 use serde_json::{Value, json};
 
-use super::FORMAT_VERSION;
-use super::style::safe;
+use super::document;
+use super::names::natural;
 
 pub use svg::timeline_svg;
 pub use text::timeline_text;
@@ -66,9 +68,9 @@ pub(super) enum Kind {
     Machine,
     /// The boot of a machine, until its agent's first heartbeat.
     Boot,
-    /// Another step.
+    /// Any step other than the creation of a machine.
     Step,
-    /// A component, until it was healthy.
+    /// The start of a component, until the component was healthy.
     Component,
 }
 
@@ -84,22 +86,13 @@ impl Kind {
 }
 
 /// The outcome of a span.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
 pub(super) enum SpanOutcome {
     Done,
     Failed,
     /// The span was unfinished when the run ended.
     Open,
-}
-
-impl SpanOutcome {
-    fn as_str(self) -> &'static str {
-        match self {
-            Self::Done => "done",
-            Self::Failed => "failed",
-            Self::Open => "open",
-        }
-    }
 }
 
 /// One span on the critical path.
@@ -121,13 +114,30 @@ impl Timeline {
         (lane, &lane.spans[link.span])
     }
 
-    /// The lanes of nodes.
-    pub(super) fn nodes(&self) -> impl Iterator<Item = (usize, &Lane)> {
-        self.lanes.iter().enumerate().filter(|(_, lane)| !lane.name.is_empty())
+    /// The lanes of nodes, without the cluster-wide lane.
+    pub(super) fn nodes(&self) -> impl Iterator<Item = &Lane> {
+        self.lanes.iter().filter(|lane| !lane.name.is_empty())
+    }
+
+    pub(super) fn groups(&self) -> BTreeMap<&str, Vec<&Lane>> {
+        let mut groups: BTreeMap<&str, Vec<&Lane>> = BTreeMap::new();
+        for lane in self.nodes() {
+            groups.entry(natural(&lane.name).0).or_default().push(lane);
+        }
+        groups
     }
 }
 
 impl Lane {
+    /// Returns one lane with the spans of all `lanes`.
+    pub(super) fn merged(name: String, lanes: &[&Lane]) -> Self {
+        Self { name, spans: lanes.iter().flat_map(|lane| lane.spans.iter().cloned()).collect() }
+    }
+
+    /// Returns ` on NODE`, or an empty string for the cluster-wide lane.
+    pub(super) fn location(&self) -> String {
+        if self.name.is_empty() { String::new() } else { format!(" on {}", self.name) }
+    }
     /// The components, in the order in which they began, each with all its spans.
     pub(super) fn components(&self) -> Vec<(&str, Vec<&Span>)> {
         let mut all: Vec<(&str, Vec<&Span>)> = Vec::new();
@@ -156,10 +166,10 @@ impl Lane {
             (None, None) => span.label == later.label,
             (step, other) => step == other,
         };
-        let overcome = |later: &Span| {
+        let is_successful_retry = |later: &Span| {
             later.outcome == SpanOutcome::Done && later.start >= span.end && same_purpose(later)
         };
-        span.outcome == SpanOutcome::Failed && !self.spans.iter().any(overcome)
+        span.outcome == SpanOutcome::Failed && !self.spans.iter().any(is_successful_retry)
     }
 
     /// Whether any span is unfinished or failed.
@@ -171,6 +181,13 @@ impl Lane {
 impl Span {
     pub(super) fn length(&self) -> u64 {
         self.end.since(self.start)
+    }
+
+    /// The start and end of each phase before the component became healthy.
+    pub(super) fn startup_phases(&self) -> impl Iterator<Item = (Phase, Timestamp, Timestamp)> {
+        let ends = self.phases.iter().skip(1).map(|(_, at)| *at).chain([self.end]);
+        let phases = self.phases.iter().zip(ends).map(|(&(phase, from), to)| (phase, from, to));
+        phases.filter(|(phase, ..)| *phase != Phase::Healthy)
     }
 }
 
@@ -185,16 +202,14 @@ pub fn timeline(events: &[Event], stack: Option<&Stack>) -> Option<Timeline> {
 /// Returns a timeline as JSON. Times are milliseconds since the start of the run.
 pub fn timeline_json(timeline: &Timeline) -> Value {
     let span = |span: &Span| {
-        let phases = span
-            .phases
-            .iter()
-            .map(|(phase, at)| json!({ "phase": phase, "at_ms": at.since(timeline.started) }));
+        let offset = |at: Timestamp| at.since(timeline.started);
+        let phases = span.phases.iter().map(|(phase, at)| json!({ "phase": phase, "at_ms": offset(*at) }));
         json!({
             "kind": span.kind.as_str(),
             "label": span.label,
             "start_ms": span.start.since(timeline.started),
             "end_ms": span.end.since(timeline.started),
-            "state": span.outcome.as_str(),
+            "state": span.outcome,
             "phases": phases.collect::<Vec<_>>(),
         })
     };
@@ -207,9 +222,7 @@ pub fn timeline_json(timeline: &Timeline) -> Value {
         let node = if lane.name.is_empty() { None } else { Some(&lane.name) };
         json!({ "node": node, "kind": span.kind.as_str(), "label": span.label, "idle_ms": link.idle, "duration_ms": span.length() })
     };
-    safe(json!({
-        "format_version": FORMAT_VERSION,
-        "kind": "timeline",
+    let fields = json!({
         "run": timeline.run,
         "command": timeline.verb,
         "started": timeline.started,
@@ -218,5 +231,6 @@ pub fn timeline_json(timeline: &Timeline) -> Value {
         "code": timeline.code,
         "lanes": timeline.lanes.iter().map(lane).collect::<Vec<_>>(),
         "critical": timeline.critical.iter().map(link).collect::<Vec<_>>(),
-    }))
+    });
+    document("timeline", fields)
 }

@@ -35,7 +35,7 @@ fn checkouts_share_one_lock_file_keyring_and_journal() {
     ben.run(&["status"]).assert(1, &["does not exist yet"]);
     ada.run(&APPLY).assert(0, &["everything is healthy"]);
 
-    // Ben has the blueprint and nothing else.
+    // The second user, Ben, has only the blueprint: no lock file and no keyring.
     assert!(ben.run(&["status"]).assert(0, &[]).out.contains("5 of 5 nodes healthy"));
     ben.run(&["plan", "--detailed-exitcode"]).assert(0, &[]);
     assert!(!ben.path("castrum.lock").exists(), "a plan writes nothing");
@@ -125,20 +125,43 @@ fn assert_paused_run_is_fenced(lease: u32, how: &str, rule: &str) {
     assert_eq!(steps_begun(&ada), begun, "{how} {rule}: the resumed run started a step");
     assert_eq!(ada.lock(), lock, "{how} {rule}: the resumed run wrote its lock file");
     assert_eq!(s3.lease_json()["token"], 2);
-    // Ada's lock file is now out of date, but still usable.
+    // The lock file of the first user, Ada, is now out of date, but still usable.
     assert_eq!(ada.run(&["plan", "--detailed-exitcode"]).code, 2);
     assert_ne!(ada.lock(), ben.lock());
 }
 
 #[test]
-fn run_paused_beyond_its_lease_writes_nothing_more() {
+fn run_suspended_until_its_lease_expires_writes_no_more_state() {
     assert_paused_run_is_fenced(4, "after", "part=lock/&skip=2");
 }
 
 #[test]
 fn lock_file_write_delayed_past_a_lease_takeover_is_rejected() {
-    // The third version of the lock file pins a bootstrap node.
+    // Delay the third lock file update, which records a bootstrap node.
     assert_paused_run_is_fenced(15, "before", "part=lease.json&new=lock&skip=2");
+}
+
+#[test]
+fn recover_exits_12_after_losing_the_lease() {
+    let s3 = S3Emulator::start();
+    let team = Team::with_emulator(s3.port, 4);
+    let ada = team.checkout("ada");
+    // Create the cluster with local state, so that deleting one file loses its keyring.
+    let blueprint = fs::read_to_string(ada.path("cluster.yaml")).expect("read");
+    fs::write(ada.path("cluster.yaml"), blueprint.replace("\nstate:", "\n# state:")).expect("written");
+    ada.run(&APPLY).assert(0, &[]);
+    fs::remove_file(ada.path(".castrum/keyring")).expect("removed");
+    fs::write(ada.path("cluster.yaml"), blueprint).expect("written");
+
+    // Pause `recover` for longer than its lease, just after it has stored the new keyring.
+    s3.control("rule?times=1&do=after&part=lease.json&new=keyring");
+    let recover = ada.spawn(&["recover", "--yes"]);
+    s3.wait_for_held_request();
+    recover.signal(Signal::STOP);
+    s3.control("open");
+    std::thread::sleep(Duration::from_secs(4));
+    recover.signal(Signal::CONT);
+    recover.wait().assert(12, &["failed to renew the lease"]);
 }
 
 #[test]
@@ -208,7 +231,7 @@ fn diverged_lock_file_is_refused_and_outdated_one_is_updated() {
     ben.run(&APPLY).assert(0, &[]);
     assert_eq!(ben.lock(), newest);
 
-    // A lock file that was never uploaded, and a lock file of another cluster.
+    // Test two conflicts: a lock file that was never uploaded, and a lock file of another cluster.
     let mut other: serde_json::Value = serde_json::from_str(&newest).expect("JSON");
     other["state"]["bootstrap_nodes"]["swarm"] = "masters-9".into();
     let cases = [

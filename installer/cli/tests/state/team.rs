@@ -126,7 +126,7 @@ impl CommandOutput {
     #[track_caller]
     pub fn assert(self, code: i32, expected: &[&str]) -> Self {
         assert_eq!(self.code, code, "{}", self.err);
-        let missing: Vec<_> = expected.iter().filter(|word| !self.err.contains(**word)).collect();
+        let missing: Vec<_> = expected.iter().filter(|text| !self.err.contains(**text)).collect();
         assert!(missing.is_empty(), "{missing:?} are not in:\n{}", self.err);
         self
     }

@@ -44,7 +44,6 @@ impl<W: Write> BackupWriter<W> {
         Ok(Self { path: path.to_owned(), output })
     }
 
-    /// Appends bytes of the snapshot.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), BackupError> {
         self.output.write_all(bytes).map_err(BackupError::file(&self.path))
     }
@@ -57,7 +56,7 @@ impl<W: Write> BackupWriter<W> {
 
 /// A backup whose header has been authenticated.
 pub(super) struct BackupReader<R> {
-    pub(super) metadata: Backup,
+    metadata: Backup,
     path: PathBuf,
     snapshot: Plaintext<BufReader<R>>,
 }
@@ -94,11 +93,19 @@ impl<R: Read> BackupReader<R> {
 pub type Decryption = JoinHandle<Result<(), BackupError>>;
 
 impl BackupReader<File> {
-    /// Streams the snapshot from a background thread, which checks the whole file even if the receiver is dropped.
-    pub(super) fn stream(self) -> (mpsc::Receiver<Bytes>, Decryption) {
+    /// Streams the snapshot from a background thread, which checks the whole file even if the receiver is dropped. Fails
+    /// unless the file's authenticated header equals `expected`.
+    pub(super) fn stream(
+        self,
+        expected: &Backup,
+    ) -> Result<(mpsc::Receiver<Bytes>, Decryption), BackupError> {
+        if self.metadata != *expected {
+            let reason = "the file header describes a different backup".to_owned();
+            return Err(BackupError::Mismatch { name: expected.name.clone(), reason });
+        }
         let (sender, receiver) = mpsc::channel(4);
         let send = move |chunk: &[u8]| drop(sender.blocking_send(Bytes::copy_from_slice(chunk)));
-        (receiver, tokio::task::spawn_blocking(move || self.read_all(send).map(drop)))
+        Ok((receiver, tokio::task::spawn_blocking(move || self.read_all(send).map(drop))))
     }
 }
 

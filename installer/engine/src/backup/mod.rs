@@ -1,4 +1,4 @@
-//! Backups of quorum stores such as etcd, stored outside the cluster.
+//! Backups of replicated stores such as etcd, stored outside the cluster.
 //!
 //! ```text
 //! healthy master ──snapshot──▶ encrypted temp file ──▶ test restore on a master ──▶ backup store
@@ -20,53 +20,34 @@ use std::path::Path;
 use std::slice;
 
 use castrum_config::stack::ScriptKind;
-use castrum_model::names::{ComponentName, NodeName, Timestamp};
+use castrum_model::names::{ComponentName, Timestamp};
 use castrum_planner::backup::{Backup, healthy_masters, masters, running_version, script};
 use castrum_planner::desired::Desired;
 use castrum_planner::lock::Lock;
 use castrum_planner::observed::Observed;
-use castrum_transport::Session;
 
 pub use error::BackupError;
 use file::{BackupReader, Checksum};
 pub use file::{BackupWriter, authenticate};
-use script::{ScriptRunner, SnapshotHeader, SnapshotPart};
+use script::{ScriptRunner, SnapshotHeader};
 pub use snapshots::Snapshots;
 pub use store::{BackupEntry, BackupStore};
 
+use crate::fleet::RealFleet;
 use crate::keyring::{KeyringFile, Unlock};
 use crate::reconcile::reach;
-use castrum_provider::{Failure, NodeEndpoint};
 
-/// Opens SSH sessions to nodes.
-#[async_trait::async_trait]
-pub trait SshAccess: Sync {
-    /// Logs in to a node.
-    async fn session(&self, reach: &NodeEndpoint) -> Result<Session, Failure>;
-}
-
-/// The context for creating and verifying backups.
-pub struct BackupContext<'a> {
-    /// The desired state of the cluster.
-    pub desired: &'a Desired,
-    /// The observed state of the cluster.
-    pub observed: &'a Observed,
-    /// The lock file, for the pinned versions.
-    pub lock: &'a Lock,
-    /// SSH access to the masters.
-    pub fleet: &'a dyn SshAccess,
+/// An observed cluster whose backups can be created and verified.
+pub(crate) struct BackupContext<'a> {
+    pub desired: Desired,
+    pub observed: Observed,
+    pub lock: Lock,
+    pub fleet: RealFleet,
     /// Backups are encrypted with the same key as this keyring.
-    pub keyring: &'a KeyringFile,
-    /// The backup store.
+    pub keyring: KeyringFile,
     pub store: &'a BackupStore,
     /// Receives progress messages.
-    pub progress: &'a (dyn Fn(String) + Sync),
-}
-
-/// An SSH session to the master that runs the backup scripts.
-struct MasterSession<'a> {
-    node: &'a NodeName,
-    session: Session,
+    pub progress: Box<dyn Fn(String) + Sync + 'a>,
 }
 
 impl BackupContext<'_> {
@@ -86,16 +67,16 @@ impl BackupContext<'_> {
             cluster: self.desired.cluster.clone(),
             cluster_name: self.desired.name.clone(),
             component: component.clone(),
-            version: running_version(self.desired, self.observed, &self.lock.pins, component, master.node),
+            version: running_version(&self.desired, &self.observed, &self.lock.pins, component, master.node),
             node: master.node.clone(),
-            members: masters(self.desired).cloned().collect(),
+            members: masters(&self.desired).cloned().collect(),
             taken_at: now,
             size: header.size,
             sha256: header.sha256,
             content: header.content,
             verified: verify,
         };
-        let metadata = self.receive(component, &master, path, draft.as_file(), describe).await?;
+        let metadata = self.receive(&master, path, draft.as_file(), describe).await?;
         if verify {
             let file = File::open(path).map_err(BackupError::file(path))?;
             self.test_restore(&metadata, &master, slice::from_ref(self.keyring.unlock()), path, file).await?;
@@ -114,65 +95,46 @@ impl BackupContext<'_> {
     }
 
     /// Connects to the first reachable master on which the component is healthy.
-    async fn connect_to_master(&self, component: &ComponentName) -> Result<MasterSession<'_>, BackupError> {
+    async fn connect_to_master<'s>(
+        &'s self,
+        component: &'s ComponentName,
+    ) -> Result<ScriptRunner<'s>, BackupError> {
+        let Self { desired, observed, .. } = self;
         let mut last_error = BackupError::NoMaster { component: component.clone() };
-        for node in healthy_masters(self.desired, self.observed, component) {
-            let declared = &self.desired.nodes[node];
-            let Some(reach) = reach(node, declared, self.desired, self.observed) else { continue };
-            match self.fleet.session(&reach).await {
-                Ok(session) => return Ok(MasterSession { node, session }),
+        for node in healthy_masters(desired, observed, component) {
+            let Some(endpoint) = reach(node, &desired.nodes[node], desired, observed) else { continue };
+            match self.fleet.session(&endpoint).await {
+                Ok(session) => return Ok(ScriptRunner { session, node, component }),
                 Err(failure) => {
-                    last_error = BackupError::Node { node: node.clone(), failure: Box::new(failure) }
+                    last_error = BackupError::Node { node: node.clone(), failure: failure.into() }
                 }
             }
         }
         Err(last_error)
     }
 
-    fn script(
-        &self,
-        component: &ComponentName,
-        kind: ScriptKind,
-        node: &NodeName,
-    ) -> Result<String, BackupError> {
-        let script = script(self.desired, self.observed, node, component, kind)?;
-        script.ok_or_else(|| BackupError::NoMaster { component: component.clone() })
+    fn script(&self, master: &ScriptRunner<'_>, kind: ScriptKind) -> Result<String, BackupError> {
+        let script = script(&self.desired, &self.observed, master.node, master.component, kind)?;
+        script.ok_or_else(|| BackupError::NoMaster { component: master.component.clone() })
     }
 
     /// Streams a snapshot into an encrypted file, and checks its size and digest against the header.
     async fn receive(
         &self,
-        component: &ComponentName,
-        master: &MasterSession<'_>,
+        master: &ScriptRunner<'_>,
         path: &Path,
         file: &File,
         describe: impl Fn(SnapshotHeader) -> Backup,
     ) -> Result<Backup, BackupError> {
-        let script = self.script(component, ScriptKind::Snapshot, master.node)?;
-        let runner = ScriptRunner { session: &master.session, node: master.node, component };
-        let (mut started, mut checksum) = (None, Checksum::new());
-        let sink = |received: SnapshotPart<'_>| -> Result<(), BackupError> {
-            match received {
-                SnapshotPart::Header(header) => {
-                    let metadata = describe(header);
-                    started = Some((BackupWriter::new(self.keyring, &metadata, path, file)?, metadata));
-                }
-                SnapshotPart::Bytes(bytes) => {
-                    checksum.update(bytes);
-                    if let Some((writer, _)) = &mut started {
-                        writer.write(bytes)?;
-                    }
-                }
-            }
-            Ok(())
-        };
-        runner.snapshot(&script, sink).await?;
-        let invalid_output =
-            |why: String| BackupError::InvalidOutput { node: master.node.clone(), reason: why };
-        let (writer, metadata) =
-            started.ok_or_else(|| invalid_output("the snapshot header is missing".to_owned()))?;
+        let (header, mut output) = master.snapshot(&self.script(master, ScriptKind::Snapshot)?).await?;
+        let (metadata, mut checksum) = (describe(header), Checksum::new());
+        let mut writer = BackupWriter::new(&self.keyring, &metadata, path, file)?;
+        while let Some(bytes) = output.next().await? {
+            checksum.update(&bytes);
+            writer.write(&bytes)?;
+        }
         writer.finish()?;
-        checksum.compare(&metadata).map_err(invalid_output)?;
+        checksum.compare(&metadata).map_err(|reason| master.invalid_output(reason))?;
         Ok(metadata)
     }
 
@@ -180,25 +142,19 @@ impl BackupContext<'_> {
     async fn test_restore(
         &self,
         metadata: &Backup,
-        master: &MasterSession<'_>,
+        master: &ScriptRunner<'_>,
         unlocks: &[Unlock],
         path: &Path,
         file: File,
     ) -> Result<(), BackupError> {
         (self.progress)(format!("{}: verifying {} on {}", metadata.component, metadata.name, master.node));
-        let script = self.script(&metadata.component, ScriptKind::Verify, master.node)?;
-        let differs = |why: String| BackupError::Mismatch { name: metadata.name.clone(), reason: why };
-        let reader = BackupReader::new(unlocks, path, file)?;
-        if reader.metadata != *metadata {
-            return Err(differs("the file header describes a different backup".to_owned()));
-        }
-        let (chunks, decryption) = reader.stream();
-        let runner =
-            ScriptRunner { session: &master.session, node: master.node, component: &metadata.component };
-        let found = runner.verify(&script, chunks).await;
+        let script = self.script(master, ScriptKind::Verify)?;
+        let (chunks, decryption) = BackupReader::new(unlocks, path, file)?.stream(metadata)?;
+        let found = master.verify(&script, chunks).await;
         // A damaged file also makes the script fail, so report the damage first.
         decryption.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))?;
-        metadata.describe_mismatch(&found?).map_or(Ok(()), |why| Err(differs(why)))
+        let mismatch = metadata.describe_mismatch(&found?);
+        mismatch.map_or(Ok(()), |reason| Err(BackupError::Mismatch { name: metadata.name.clone(), reason }))
     }
 }
 

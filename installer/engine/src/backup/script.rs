@@ -13,12 +13,13 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use castrum_model::names::{ComponentName, Digest, NodeName};
 use castrum_planner::backup::SnapshotSummary;
-use castrum_transport::{Chunk, ExitStatus, Session, Stdin, Streaming, quote};
+use castrum_transport::{Chunk, Session, SshError, Stdin, Streaming, quote};
 use serde::Deserialize;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::BackupError;
+use crate::text::clean;
 
 /// How long a script may print nothing. Scripts are quiet while they copy or restore, which is slow for large
 /// stores.
@@ -40,11 +41,8 @@ const SEND_SNAPSHOT: &str = "; printf '{\"size\":%s,\"sha256\":\"%s\",\"content\
 
 /// Runs the scripts of one component on one master.
 pub struct ScriptRunner<'a> {
-    /// The session.
-    pub session: &'a Session,
-    /// The node.
+    pub session: Session,
     pub node: &'a NodeName,
-    /// The component.
     pub component: &'a ComponentName,
 }
 
@@ -54,122 +52,113 @@ pub struct ScriptRunner<'a> {
 pub struct SnapshotHeader {
     /// The size of the snapshot in bytes.
     pub size: u64,
-    /// The digest of the snapshot.
     pub sha256: Digest,
-    /// The component's summary of the snapshot's content.
+    /// The summary that the snapshot script printed. A test restore must produce the same summary.
     pub content: SnapshotSummary,
 }
 
+/// The output of a running script.
+pub struct ScriptOutput<'a> {
+    runner: &'a ScriptRunner<'a>,
+    script_name: &'static str,
+    streaming: Streaming,
+    /// Stdout that was received together with the snapshot header and not returned yet.
+    unread: Option<Bytes>,
+    stderr_tail: Vec<u8>,
+}
+
+impl ScriptOutput<'_> {
+    /// Returns the next chunk of stdout, or `None` at the end. Fails if the script exits with an error.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, BackupError> {
+        if let Some(bytes) = self.unread.take() {
+            return Ok(Some(bytes));
+        }
+        let ScriptRunner { node, component, .. } = *self.runner;
+        let timed_out = |_| BackupError::IdleTimeout { node: node.clone(), seconds: IDLE_TIMEOUT.as_secs() };
+        loop {
+            let chunk = timeout(IDLE_TIMEOUT, self.streaming.next()).await.map_err(timed_out)?;
+            match chunk.map_err(|source| self.runner.session_error(source))? {
+                None => return Ok(None),
+                Some(Chunk::Stdout(bytes)) => return Ok(Some(bytes)),
+                Some(Chunk::Stderr(bytes)) => {
+                    self.stderr_tail.extend_from_slice(&bytes);
+                    self.stderr_tail.drain(..self.stderr_tail.len().saturating_sub(STDERR_TAIL_BYTES));
+                }
+                Some(Chunk::Exit(status)) if status.is_success() => {}
+                Some(Chunk::Exit(status)) => {
+                    let stderr = String::from_utf8_lossy(&self.stderr_tail);
+                    let last_line = stderr.lines().map(str::trim).rfind(|line| !line.is_empty());
+                    let stderr = format!("{} ({status})", clean(last_line.unwrap_or("no output")));
+                    let (script_name, component, node) = (self.script_name, component.clone(), node.clone());
+                    return Err(BackupError::Script { script_name, component, node, stderr });
+                }
+            }
+        }
+    }
+}
+
 impl ScriptRunner<'_> {
+    /// Starts `script` with its stdout redirected to the file `.content`. The shell commands `after` run next.
     async fn start(
         &self,
+        script_name: &'static str,
         script: &str,
         after: &str,
         stdin: impl Into<Stdin>,
-    ) -> Result<Streaming, BackupError> {
-        let failed = |source| BackupError::Session { node: self.node.clone(), source: Box::new(source) };
+    ) -> Result<ScriptOutput<'_>, BackupError> {
+        let failed = |source| self.session_error(source);
         let script = quote(script).map_err(failed)?;
         let full_script = format!("{SCRIPT_PROLOGUE}sh -euc {script} >.content{after}");
         let command = self.session.as_root(&full_script).map_err(failed)?;
-        self.session.exec_streaming(&command, stdin).await.map_err(failed)
+        let streaming = self.session.exec_streaming(&command, stdin).await.map_err(failed)?;
+        Ok(ScriptOutput { runner: self, script_name, streaming, unread: None, stderr_tail: Vec::new() })
     }
 
-    async fn next(&self, streaming: &mut Streaming) -> Result<Option<Chunk>, BackupError> {
-        let timed_out =
-            |_| BackupError::IdleTimeout { node: self.node.clone(), seconds: IDLE_TIMEOUT.as_secs() };
-        let chunk = timeout(IDLE_TIMEOUT, streaming.next()).await.map_err(timed_out)?;
-        chunk.map_err(|source| BackupError::Session { node: self.node.clone(), source: Box::new(source) })
+    fn session_error(&self, source: SshError) -> BackupError {
+        BackupError::Session { node: self.node.clone(), source: Box::new(source) }
     }
 
-    fn check_exit(
-        &self,
-        script_name: &'static str,
-        status: &ExitStatus,
-        stderr: &[u8],
-    ) -> Result<(), BackupError> {
-        if status.is_success() {
-            return Ok(());
-        }
-        let stderr = String::from_utf8_lossy(stderr);
-        let stderr = stderr.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or("no output");
-        let stderr = format!("{} ({status})", crate::text::clean(stderr.trim()));
-        let (component, node) = (self.component.clone(), self.node.clone());
-        Err(BackupError::Script { script_name, component, node, stderr })
-    }
-
-    fn invalid_output(&self, reason: impl Into<String>) -> BackupError {
+    pub fn invalid_output(&self, reason: impl Into<String>) -> BackupError {
         BackupError::InvalidOutput { node: self.node.clone(), reason: reason.into() }
     }
 
-    /// Runs the snapshot script. Passes the header to `sink`, then the bytes. The caller must check the bytes
+    /// Runs the snapshot script. Returns the header and the stream of the snapshot's bytes, which the caller must check
     /// against the header.
-    pub async fn snapshot(
-        &self,
-        script: &str,
-        mut sink: impl FnMut(SnapshotPart<'_>) -> Result<(), BackupError>,
-    ) -> Result<(), BackupError> {
-        let mut streaming = self.start(script, SEND_SNAPSHOT, ()).await?;
-        let (mut head, mut header_received, mut stderr) = (BytesMut::new(), false, Vec::new());
-        while let Some(chunk) = self.next(&mut streaming).await? {
-            match chunk {
-                Chunk::Stdout(bytes) if header_received => sink(SnapshotPart::Bytes(&bytes))?,
-                Chunk::Stdout(bytes) => {
-                    head.extend_from_slice(&bytes);
-                    let Some(end) = head.iter().position(|byte| *byte == b'\n') else {
-                        if head.len() > MAX_JSON_BYTES {
-                            return Err(self.invalid_output("the snapshot header is missing"));
-                        }
-                        continue;
-                    };
-                    let line = head.split_to(end + 1);
-                    sink(SnapshotPart::Header(self.parse(&line)?))?;
-                    header_received = true;
-                    sink(SnapshotPart::Bytes(&head))?;
-                }
-                Chunk::Stderr(bytes) => append_tail(&mut stderr, &bytes),
-                Chunk::Exit(status) => self.check_exit("snapshot", &status, &stderr)?,
+    pub async fn snapshot(&self, script: &str) -> Result<(SnapshotHeader, ScriptOutput<'_>), BackupError> {
+        let mut output = self.start("snapshot", script, SEND_SNAPSHOT, ()).await?;
+        let mut received = BytesMut::new();
+        while received.len() <= MAX_JSON_BYTES
+            && let Some(bytes) = output.next().await?
+        {
+            received.extend_from_slice(&bytes);
+            if let Some(end) = received.iter().position(|byte| *byte == b'\n') {
+                let header = self.parse(&received.split_to(end + 1))?;
+                output.unread = Some(received.freeze());
+                return Ok((header, output));
             }
         }
-        if header_received { Ok(()) } else { Err(self.invalid_output("the snapshot header is missing")) }
+        Err(self.invalid_output("the snapshot header is missing"))
     }
 
-    /// Runs the verify script on the snapshot streamed from `chunks`. Returns the script's summary of the
-    /// content.
+    /// Runs the verify script on the snapshot streamed from `chunks`. Returns the script's summary of the content.
     pub async fn verify(
         &self,
         script: &str,
         chunks: mpsc::Receiver<Bytes>,
     ) -> Result<SnapshotSummary, BackupError> {
-        let mut streaming = self.start(script, "; cat .content", Stdin::pieces(chunks)).await?;
-        let (mut found, mut stderr) = (Vec::new(), Vec::new());
-        while let Some(chunk) = self.next(&mut streaming).await? {
-            match chunk {
-                Chunk::Stdout(bytes) if found.len() < MAX_JSON_BYTES => found.extend_from_slice(&bytes),
-                Chunk::Stdout(_) => {
-                    return Err(self.invalid_output("the output of the verify script is too long"));
-                }
-                Chunk::Stderr(bytes) => append_tail(&mut stderr, &bytes),
-                Chunk::Exit(status) => self.check_exit("verify", &status, &stderr)?,
+        let mut output = self.start("verify", script, "; cat .content", Stdin::pieces(chunks)).await?;
+        let mut summary = Vec::new();
+        while let Some(bytes) = output.next().await? {
+            if summary.len() >= MAX_JSON_BYTES {
+                return Err(self.invalid_output("the output of the verify script is too long"));
             }
+            summary.extend_from_slice(&bytes);
         }
-        self.parse(&found)
+        self.parse(&summary)
     }
 
     fn parse<T: serde::de::DeserializeOwned>(&self, line: &[u8]) -> Result<T, BackupError> {
         serde_json::from_slice(line)
             .map_err(|error| self.invalid_output(format!("failed to parse the script's output: {error}")))
     }
-}
-
-/// One part of a streamed snapshot.
-pub enum SnapshotPart<'a> {
-    /// The header, which arrives first.
-    Header(SnapshotHeader),
-    /// A chunk of the snapshot.
-    Bytes(&'a [u8]),
-}
-
-fn append_tail(stderr: &mut Vec<u8>, more: &[u8]) {
-    stderr.extend_from_slice(more);
-    stderr.drain(..stderr.len().saturating_sub(STDERR_TAIL_BYTES));
 }

@@ -5,13 +5,13 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, BufRead as _, BufReader, Read as _, Seek as _, Write as _};
+use std::io::{self, Read as _, Seek as _, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use castrum_artifacts::atomic;
+use castrum_artifacts::{atomic, digest_of};
 use castrum_planner::backup::{Backup, is_backup_name};
 use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
@@ -21,7 +21,6 @@ use super::BackupError;
 use super::file::read_metadata;
 use crate::state::{Project, RemoteState};
 
-/// The extension of backup files.
 const EXTENSION: &str = ".castrum-backup";
 /// The prefix and suffix of temporary files.
 const TEMP_AFFIXES: (&str, &str) = (".castrum-backup-", ".new");
@@ -31,7 +30,6 @@ const PART_SIZE: usize = 1 << 20;
 /// The location where backups are stored.
 #[derive(Debug, Clone)]
 pub enum BackupStore {
-    /// A local directory.
     Directory(PathBuf),
     /// The project's state backend, and a local directory for temporary files.
     Remote(Arc<RemoteState>, PathBuf),
@@ -40,7 +38,6 @@ pub enum BackupStore {
 /// One entry in the listing of a backup store.
 #[derive(Debug)]
 pub struct BackupEntry {
-    /// The name of the backup.
     pub name: String,
     /// The backup's metadata. It is not authenticated until the backup is decrypted.
     pub metadata: Result<Backup, BackupError>,
@@ -60,7 +57,7 @@ impl BackupStore {
     pub fn for_project(project: &Project, explicit_dir: Option<&Path>) -> Self {
         match (explicit_dir, project.remote()) {
             (Some(dir), _) => Self::Directory(dir.to_owned()),
-            (None, Some(shared)) => Self::Remote(Arc::clone(shared), project.backup_dir()),
+            (None, Some(remote)) => Self::Remote(Arc::clone(remote), project.backup_dir()),
             (None, None) => Self::Directory(project.backup_dir()),
         }
     }
@@ -69,19 +66,17 @@ impl BackupStore {
     pub fn name(&self) -> String {
         match self {
             Self::Directory(dir) => dir.display().to_string(),
-            Self::Remote(shared, _) => format!("{}/backup", shared.name()),
+            Self::Remote(remote, _) => format!("{}/backup", remote.name()),
         }
     }
 
-    fn dir(&self) -> &Path {
-        match self {
-            Self::Directory(dir) | Self::Remote(_, dir) => dir,
-        }
+    fn missing(&self, name: &str) -> BackupError {
+        BackupError::Missing { name: name.to_owned(), store: self.name() }
     }
 
     /// Creates a temporary file for a new backup. First removes temporary files left by crashed runs.
     pub fn create_temp_file(&self) -> Result<NamedTempFile, BackupError> {
-        let dir = self.dir();
+        let (Self::Directory(dir) | Self::Remote(_, dir)) = self;
         let create = || -> io::Result<NamedTempFile> {
             DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
             remove_stale_temp_files(dir)?;
@@ -100,9 +95,9 @@ impl BackupStore {
                 let path = dir.join(format!("{}{EXTENSION}", metadata.name));
                 atomic::persist_new(draft, &path).map_err(BackupError::file(&path))
             }
-            Self::Remote(shared, _) => {
-                remove_unfinished(shared)?;
-                upload(shared, metadata, draft.path())
+            Self::Remote(remote, _) => {
+                remove_unfinished(remote)?;
+                upload(remote, metadata, draft.path())
             }
         }
     }
@@ -119,7 +114,7 @@ impl BackupStore {
             Err(BackupError::Missing { .. }) => false,
             Err(error) => return Err(error),
         };
-        if exists && self.open(&metadata.name).is_ok_and(|(_, stored)| files_equal(stored, &source)) {
+        if exists && self.open(&metadata.name).is_ok_and(|(_, stored)| files_equal(stored, &mut source)) {
             return Ok(());
         }
         let mut draft = self.create_temp_file()?;
@@ -133,27 +128,24 @@ impl BackupStore {
 
     /// Lists all backups, sorted by name. An unreadable backup is listed with its error.
     pub fn list(&self) -> Result<Vec<BackupEntry>, BackupError> {
-        let names: BTreeSet<String> = match self {
-            Self::Directory(dir) => files(dir)?,
-            Self::Remote(shared, _) => {
-                names(shared)?.into_iter().filter(|(_, complete)| *complete).map(|(name, _)| name).collect()
-            }
+        let names = match self {
+            Self::Directory(dir) => names_in_directory(dir)?,
+            Self::Remote(remote, _) => complete_names(&remote.objects("backup")?),
         };
         Ok(names.into_iter().map(|name| BackupEntry { metadata: self.metadata(&name), name }).collect())
     }
 
-    /// Reads the metadata of a backup.
     pub fn metadata(&self, name: &str) -> Result<Backup, BackupError> {
         match self {
             Self::Directory(_) => self.open(name).and_then(|(path, file)| read_metadata(&path, file)),
-            Self::Remote(shared, _) => Ok(self.read_index(shared, name)?.metadata),
+            Self::Remote(remote, _) => Ok(self.read_index(remote, name)?.metadata),
         }
     }
 
     /// Opens the encrypted file of a backup, and returns a path for messages with it. A backup in a bucket is
     /// downloaded to an anonymous temporary file.
     pub fn open(&self, name: &str) -> Result<(PathBuf, File), BackupError> {
-        let missing = || BackupError::Missing { name: name.to_owned(), store: self.name() };
+        let missing = || self.missing(name);
         if !is_backup_name(name) {
             return Err(missing());
         }
@@ -166,16 +158,12 @@ impl BackupStore {
                     Err(source) => Err(BackupError::File { path, source }),
                 }
             }
-            Self::Remote(shared, dir) => {
-                let parts = self.read_index(shared, name)?.parts;
-                let mut file = DirBuilder::new()
-                    .recursive(true)
-                    .mode(0o700)
-                    .create(dir)
-                    .and_then(|()| tempfile::tempfile_in(dir))
-                    .map_err(BackupError::file(dir))?;
+            Self::Remote(remote, dir) => {
+                let parts = self.read_index(remote, name)?.parts;
+                DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(BackupError::file(dir))?;
+                let mut file = tempfile::tempfile_in(dir).map_err(BackupError::file(dir))?;
                 for number in 0..parts {
-                    let bytes = shared.read_object(&part_key(name, number))?.ok_or_else(missing)?;
+                    let bytes = remote.read_object(&part_key(name, number))?.ok_or_else(missing)?;
                     file.write_all(&bytes).map_err(BackupError::file(dir))?;
                 }
                 file.rewind().map_err(BackupError::file(dir))?;
@@ -184,24 +172,22 @@ impl BackupStore {
         }
     }
 
-    /// Removes a backup.
     pub fn remove(&self, name: &str) -> Result<(), BackupError> {
         match self {
             Self::Directory(dir) => {
                 let path = dir.join(format!("{name}{EXTENSION}"));
                 fs::remove_file(&path).map_err(|source| BackupError::File { path, source })
             }
-            Self::Remote(shared, _) => {
+            Self::Remote(remote, _) => {
                 // Remove the index first, so that a partly deleted backup is never listed.
-                shared.remove_object(&index_key(name))?;
-                Ok(remove_unfinished(shared)?)
+                remote.remove_object(&index_key(name))?;
+                remove_unfinished(remote)
             }
         }
     }
 
-    fn read_index(&self, shared: &RemoteState, name: &str) -> Result<BackupIndex, BackupError> {
-        let missing = || BackupError::Missing { name: name.to_owned(), store: self.name() };
-        let bytes = shared.read_object(&index_key(name))?.ok_or_else(missing)?;
+    fn read_index(&self, remote: &RemoteState, name: &str) -> Result<BackupIndex, BackupError> {
+        let bytes = remote.read_object(&index_key(name))?.ok_or_else(|| self.missing(name))?;
         serde_json::from_slice(&bytes)
             .map_err(|source| BackupError::InvalidMetadata { name: name.to_owned(), source })
     }
@@ -216,29 +202,13 @@ fn part_key(name: &str, number: usize) -> String {
 }
 
 /// Whether both files have the same content. A read error counts as a difference.
-fn files_equal(stored: File, source: &File) -> bool {
-    let compare = || -> io::Result<bool> {
-        let (mut one, mut other) = (BufReader::new(stored), BufReader::new(source));
-        one.rewind()?;
-        other.rewind()?;
-        loop {
-            let (left, right) = (one.fill_buf()?, other.fill_buf()?);
-            let both = left.len().min(right.len());
-            if left[..both] != right[..both] || left.is_empty() != right.is_empty() {
-                return Ok(false);
-            }
-            if both == 0 {
-                return Ok(true);
-            }
-            one.consume(both);
-            other.consume(both);
-        }
-    };
-    compare().unwrap_or(false)
+fn files_equal(mut stored: File, source: &mut File) -> bool {
+    let digest = |file: &mut File| file.rewind().and_then(|()| digest_of(file)).ok();
+    digest(&mut stored).is_some_and(|stored| Some(stored) == digest(source))
 }
 
 /// Lists the backup names in a directory. A missing directory counts as empty.
-fn files(dir: &Path) -> Result<BTreeSet<String>, BackupError> {
+fn names_in_directory(dir: &Path) -> Result<BTreeSet<String>, BackupError> {
     let entries = match fs::read_dir(dir) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
@@ -248,32 +218,31 @@ fn files(dir: &Path) -> Result<BTreeSet<String>, BackupError> {
     Ok(entries.flatten().filter_map(name).filter(|name| is_backup_name(name)).collect())
 }
 
-/// Lists the names under `backup/`, each with whether its index object exists.
-fn names(shared: &RemoteState) -> Result<Vec<(String, bool)>, BackupError> {
-    let objects = shared.objects("backup")?;
-    let parts = |object: &String| {
-        let (name, object) = object.strip_prefix("backup/")?.split_once('/')?;
-        Some((name.to_owned(), object == "index"))
-    };
-    let mut names = std::collections::BTreeMap::<String, bool>::new();
-    for (name, complete) in objects.iter().filter_map(parts) {
-        *names.entry(name).or_default() |= complete;
-    }
-    Ok(names.into_iter().collect())
+/// The names of the backups whose index is among `objects`.
+fn complete_names(objects: &[String]) -> BTreeSet<String> {
+    let parts = objects.iter().filter_map(|object| split_key(object));
+    parts.filter(|(_, part)| *part == "index").map(|(name, _)| name.to_owned()).collect()
+}
+
+/// Splits the object name `backup/NAME/PART` into `NAME` and `PART`.
+fn split_key(object: &str) -> Option<(&str, &str)> {
+    object.strip_prefix("backup/")?.split_once('/')
 }
 
 /// Removes the parts of incomplete backups. The caller holds the lease, so no other run is still uploading
 /// them.
-fn remove_unfinished(shared: &RemoteState) -> Result<(), BackupError> {
-    for (name, _) in names(shared)?.into_iter().filter(|(_, complete)| !complete) {
-        for object in shared.objects(&format!("backup/{name}"))? {
-            shared.remove_object(&object)?;
+fn remove_unfinished(remote: &RemoteState) -> Result<(), BackupError> {
+    let objects = remote.objects("backup")?;
+    let complete = complete_names(&objects);
+    for object in &objects {
+        if split_key(object).is_some_and(|(name, _)| !complete.contains(name)) {
+            remote.remove_object(object)?;
         }
     }
     Ok(())
 }
 
-fn upload(shared: &RemoteState, metadata: &Backup, path: &Path) -> Result<(), BackupError> {
+fn upload(remote: &RemoteState, metadata: &Backup, path: &Path) -> Result<(), BackupError> {
     let source = File::open(path).map_err(BackupError::file(path))?;
     let mut parts = 0;
     loop {
@@ -282,12 +251,12 @@ fn upload(shared: &RemoteState, metadata: &Backup, path: &Path) -> Result<(), Ba
         if bytes.is_empty() {
             break;
         }
-        shared.write_object(&part_key(&metadata.name, parts), &Bytes::from(bytes))?;
+        remote.write_object(&part_key(&metadata.name, parts), &Bytes::from(bytes))?;
         parts += 1;
     }
     let text = serde_json::to_vec(&BackupIndex { format_version: 1, parts, metadata: metadata.clone() });
     let text = text.map_err(|source| BackupError::InvalidMetadata { name: metadata.name.clone(), source })?;
-    Ok(shared.write_object(&index_key(&metadata.name), &Bytes::from(text))?)
+    Ok(remote.write_object(&index_key(&metadata.name), &Bytes::from(text))?)
 }
 
 /// Removes the temporary files of exited processes. A running process holds a lock on its file.
@@ -326,22 +295,22 @@ mod tests {
     fn backup_in_bucket_is_listed_only_after_its_index_is_written() {
         let (dir, store) = (tempfile::tempdir().expect("a directory"), Arc::new(InMemory::new()));
         let bucket = Arc::new(Bucket::from_store(store, "mem://state".to_owned(), "a"));
-        let shared = Arc::new(RemoteState::new(bucket, 30_000).expect("a thread"));
-        let backups = BackupStore::Remote(Arc::clone(&shared), dir.path().to_owned());
+        let remote = Arc::new(RemoteState::new(bucket, 30_000).expect("a thread"));
+        let backups = BackupStore::Remote(Arc::clone(&remote), dir.path().to_owned());
         let bytes: Vec<u8> = (0..=250_u8).cycle().take(PART_SIZE * 2 + 7).collect();
         assert!(put(&backups, "etcd-1", &bytes).is_err(), "nothing is written without the lease");
         let holder = LockHolder { run: "r".to_owned(), pid: 1, verb: "backup".to_owned() };
-        shared.acquire_lease(&holder, &|_| {}).expect("the lease");
+        remote.acquire_lease(&holder, &|_| {}).expect("the lease");
         put(&backups, "etcd-1", &bytes).expect("kept");
-        assert_eq!(shared.objects("backup").expect("a list").len(), 4);
+        assert_eq!(remote.objects("backup").expect("a list").len(), 4);
         let mut read = Vec::new();
         backups.open("etcd-1").expect("there").1.read_to_end(&mut read).expect("read");
         assert!(read == bytes, "the downloaded backup equals the uploaded one");
         assert_eq!(backups.metadata("etcd-1").expect("the metadata"), sample_metadata("etcd-1", &bytes));
 
-        shared
-            .write_object("write a part of an interrupted upload", &Bytes::from_static(b"half"))
-            .expect("a run that died");
+        remote
+            .write_object("backup/etcd-2/00000000", &Bytes::from_static(b"half"))
+            .expect("write a part of an interrupted upload");
         let names =
             || backups.list().expect("a list").into_iter().map(|listed| listed.name).collect::<Vec<_>>();
         assert_eq!(names(), ["etcd-1"], "an incomplete backup is not listed");
@@ -350,7 +319,7 @@ mod tests {
         assert_eq!(names(), ["etcd-1", "etcd-3"]);
         backups.remove("etcd-1").expect("removed");
         assert_eq!(
-            shared.objects("backup").expect("a list"),
+            remote.objects("backup").expect("a list"),
             ["backup/etcd-3/00000000", "backup/etcd-3/index"]
         );
     }

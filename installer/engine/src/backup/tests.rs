@@ -106,7 +106,7 @@ fn snapshots_of_any_size_round_trip() {
             sample_metadata("etcd-1", &bytes)
         );
         let leaks = length > 100 && file.windows(16).any(|window| window == &bytes[40..56]);
-        assert!(!leaks, "{length}: the snapshot is not encrypted");
+        assert!(!leaks, "the backup of {length} bytes contains plaintext");
         assert!(fixture.decrypt(&[&file[..], b"x"].concat()).is_err(), "{length}: trailing data");
     }
 }
@@ -144,7 +144,7 @@ fn chunks_cannot_be_moved_dropped_repeated_or_taken_from_another_file() {
 }
 
 #[test]
-fn the_metadata_is_bound_to_the_content() {
+fn a_backup_whose_metadata_was_edited_is_refused() {
     let fixture = Fixture::new();
     let file = encrypt(&fixture.keyring, b"data");
     let encoded = |name| STANDARD.encode(serde_json::to_vec(&sample_metadata(name, b"data")).unwrap());
@@ -172,7 +172,7 @@ fn wrong_key_file_kind_and_version_give_distinct_errors() {
 }
 
 #[test]
-fn backups_from_before_a_reseal_need_the_key_or_passphrase_of_that_time() {
+fn backups_taken_before_a_key_or_passphrase_change_need_the_old_key_or_passphrase() {
     let mut fixture = Fixture::new();
     let passphrase = |text: &str| Unlock::Passphrase(Passphrase::new(text.into()).unwrap());
     let mut backups = vec![encrypt(&fixture.keyring, b"data")];

@@ -5,6 +5,7 @@
 //! connection.
 
 use std::collections::BTreeSet;
+use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
@@ -21,7 +22,7 @@ use castrum_model::wire::{JoinDecision, PublishResponse, WatchResponse, WireErro
 use http_body_util::{BodyExt as _, Full};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper::header::{CONTENT_TYPE, HOST};
-use hyper::{Method, Request, StatusCode};
+use hyper::{Method, Request};
 use hyper_util::rt::TokioIo;
 use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::pem::PemObject as _;
@@ -37,9 +38,9 @@ use super::error::MasterApiError;
 /// The timeout for establishing a TLS session. It allows for a slow SSH tunnel.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Manifests may have to go through a slow tunnel.
+/// The timeout for publishing manifests, which may have to go through a slow tunnel.
 const PUBLISH_TIMEOUT: Duration = Duration::from_mins(1);
-/// The master waits for workloads to stop and retries, so this call is slow.
+/// The timeout of a decommission call, during which the master waits for workloads to stop and retries.
 const DECOMMISSION_TIMEOUT: Duration = Duration::from_secs(45);
 /// How long a master holds a watch request open when nothing changes. A dead connection is then detected
 /// before any node's heartbeat times out.
@@ -61,7 +62,6 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 /// Opens connections to one master's API port.
 #[async_trait]
 pub trait Dial: Send + Sync {
-    /// Opens a new connection.
     async fn dial(&self) -> io::Result<Box<dyn Stream>>;
 }
 
@@ -85,9 +85,9 @@ pub struct ClientTls(Arc<RwLock<Arc<ClientConfig>>>);
 impl ClientTls {
     /// Builds the configuration from the client certificate, its key and the cluster CA, all in PEM.
     pub fn from_pem(certificate: &str, key: &str, ca: &str) -> Result<Self, MasterApiError> {
-        let certificates = |what, pem: &str| {
+        let certificates = |credential, pem: &str| {
             let all = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>();
-            all.map_err(|source| MasterApiError::Pem { credential: what, source })
+            all.map_err(|source| MasterApiError::Pem { credential, source })
         };
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes());
         let key = key.map_err(|source| MasterApiError::Pem { credential: "client key", source })?;
@@ -124,12 +124,6 @@ pub struct MasterClient {
     pool: Mutex<Vec<SendRequest<Full<Bytes>>>>,
 }
 
-impl std::fmt::Debug for MasterClient {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("MasterClient").field("node", &self.node).finish_non_exhaustive()
-    }
-}
-
 /// One API request and its timeout.
 struct Call {
     method: Method,
@@ -147,11 +141,10 @@ impl MasterClient {
 
     /// Sets the timeout for establishing a TLS session. The default is 10 seconds.
     #[must_use]
-    pub fn with_connect_timeout(self, connect: Duration) -> Self {
-        Self { connect_timeout: connect, ..self }
+    pub fn with_connect_timeout(self, connect_timeout: Duration) -> Self {
+        Self { connect_timeout, ..self }
     }
 
-    /// The name of the master.
     pub fn node(&self) -> &NodeName {
         &self.node
     }
@@ -165,46 +158,29 @@ impl MasterClient {
 
     /// Sends manifests to the master. The response lists the rejected ones.
     pub async fn publish(&self, manifests: &[SignedManifest]) -> Result<PublishResponse, MasterApiError> {
-        let mut answer = PublishResponse::default();
-        for batch in batches(manifests).map_err(|source| self.serialize_error(source))? {
-            let call = Call {
-                method: Method::PUT,
-                path: "/v1/manifests".to_owned(),
-                body: Some(batch),
-                timeout: PUBLISH_TIMEOUT,
-            };
-            let part: PublishResponse = self.parse_response(&self.call(&call).await?)?;
-            answer.refused.extend(part.refused);
+        let mut response = PublishResponse::default();
+        for batch in batches(manifests).map_err(|source| self.invalid_request(source))? {
+            let part: PublishResponse =
+                self.parse_response(&self.put("/v1/manifests", batch, PUBLISH_TIMEOUT).await?)?;
+            response.refused.extend(part.refused);
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Sends the master the decisions on pending join requests.
     pub async fn decide_joins(&self, decisions: &[JoinDecision]) -> Result<(), MasterApiError> {
-        let body = serde_json::to_vec(decisions).map_err(|source| self.serialize_error(source))?.into();
-        let call = Call {
-            method: Method::PUT,
-            path: "/v1/joins".to_owned(),
-            body: Some(body),
-            timeout: CALL_TIMEOUT,
-        };
-        self.call(&call).await.map(drop)
+        let body = serde_json::to_vec(decisions).map_err(|source| self.invalid_request(source))?.into();
+        self.put("/v1/joins", body, CALL_TIMEOUT).await.map(drop)
     }
 
-    /// Requests a decommission step for a node, and returns what remains of the node.
+    /// Requests a decommission step for a node, and returns how many of its memberships and workloads remain.
     pub async fn decommission(
         &self,
         node: &NodeName,
-        leave: DecommissionStep,
+        step: DecommissionStep,
     ) -> Result<DecommissionProgress, MasterApiError> {
-        let body = serde_json::to_vec(&leave).map_err(|source| self.serialize_error(source))?.into();
-        let call = Call {
-            method: Method::PUT,
-            path: format!("/v1/leave/{node}"),
-            body: Some(body),
-            timeout: DECOMMISSION_TIMEOUT,
-        };
-        self.parse_response(&self.call(&call).await?)
+        let body = serde_json::to_vec(&step).map_err(|source| self.invalid_request(source))?.into();
+        self.parse_response(&self.put(&format!("/v1/leave/{node}"), body, DECOMMISSION_TIMEOUT).await?)
     }
 
     /// Fetches the manifest that the master stores for a node.
@@ -227,19 +203,23 @@ impl MasterClient {
         self.parse_response(&self.call(&call).await?)
     }
 
+    async fn put(&self, path: &str, body: Bytes, timeout: Duration) -> Result<Bytes, MasterApiError> {
+        self.call(&Call { method: Method::PUT, path: path.to_owned(), body: Some(body), timeout }).await
+    }
+
     /// Performs a call and returns the body of a successful response.
     async fn call(&self, call: &Call) -> Result<Bytes, MasterApiError> {
         let timed_out = |_| {
-            // The other pooled connections may be dead too.
+            // Drop the other pooled connections, because they may be dead too.
             self.pool().clear();
             MasterApiError::TimedOut { node: self.node.clone(), after: call.timeout }
         };
-        let pool = self.pool().pop().filter(SendRequest::is_ready);
+        let pooled = self.pool().pop().filter(SendRequest::is_ready);
         let attempt = async {
-            if let Some(sender) = pool {
+            if let Some(sender) = pooled {
                 match self.send_request(sender, call).await {
                     Err(MasterApiError::ConnectionLost { .. }) => {}
-                    answered => return answered,
+                    result => return result,
                 }
             }
             self.send_request(self.connect().await?, call).await
@@ -249,15 +229,11 @@ impl MasterClient {
 
     async fn connect(&self) -> Result<SendRequest<Full<Bytes>>, MasterApiError> {
         let node = || self.node.clone();
-        let server = ServerName::try_from(node_dns(&self.node));
-        let server = server
-            .map_err(|source| MasterApiError::InvalidRequest { node: node(), source: source.into() })?;
+        let server =
+            ServerName::try_from(node_dns(&self.node)).map_err(|source| self.invalid_request(source))?;
         let connected = async {
-            let stream = self
-                .dial
-                .dial()
-                .await
-                .map_err(|source| MasterApiError::Unreachable { node: node(), source })?;
+            let stream = self.dial.dial().await;
+            let stream = stream.map_err(|source| MasterApiError::Unreachable { node: node(), source })?;
             let session = TlsConnector::from(self.tls.config()).connect(server, stream).await;
             session.map_err(|source| MasterApiError::from_handshake(&self.node, source))
         };
@@ -283,15 +259,12 @@ impl MasterClient {
             request = request.header(CONTENT_TYPE, "application/json");
         }
         let request = request.body(Full::new(call.body.clone().unwrap_or_default()));
-        let request = request.map_err(|source| MasterApiError::InvalidRequest {
-            node: self.node.clone(),
-            source: source.into(),
-        })?;
-        let broke = |source| MasterApiError::from_connection(&self.node, source);
-        let (head, mut incoming) = sender.send_request(request).await.map_err(broke)?.into_parts();
+        let request = request.map_err(|source| self.invalid_request(source))?;
+        let connection_error = |source| MasterApiError::from_connection(&self.node, source);
+        let (head, mut incoming) = sender.send_request(request).await.map_err(connection_error)?.into_parts();
         let mut body = BytesMut::new();
         while let Some(frame) = incoming.frame().await {
-            let frame = frame.map_err(broke)?;
+            let frame = frame.map_err(connection_error)?;
             let Some(data) = frame.data_ref() else { continue };
             if body.len() + data.len() > MAX_RESPONSE_BYTES {
                 return Err(MasterApiError::TooLarge { node: self.node.clone(), cap: MAX_RESPONSE_BYTES });
@@ -302,17 +275,12 @@ impl MasterClient {
         if pool.len() < POOL_SIZE {
             pool.push(sender);
         }
-        drop(pool);
-        self.check_status(head.status, body.freeze())
-    }
-
-    fn check_status(&self, status: StatusCode, body: Bytes) -> Result<Bytes, MasterApiError> {
-        if status.is_success() {
-            return Ok(body);
+        if head.status.is_success() {
+            return Ok(body.freeze());
         }
         let message = serde_json::from_slice(&body).map(|message: WireError| message.error);
         let error = message.unwrap_or_else(|_| "(no details)".to_owned());
-        Err(MasterApiError::Refused { node: self.node.clone(), status: status.as_u16(), error })
+        Err(MasterApiError::Refused { node: self.node.clone(), status: head.status.as_u16(), error })
     }
 
     fn parse_response<T: DeserializeOwned>(&self, body: &[u8]) -> Result<T, MasterApiError> {
@@ -320,7 +288,7 @@ impl MasterClient {
             .map_err(|source| MasterApiError::InvalidResponse { node: self.node.clone(), source })
     }
 
-    fn serialize_error(&self, source: serde_json::Error) -> MasterApiError {
+    fn invalid_request(&self, source: impl Error + Send + Sync + 'static) -> MasterApiError {
         MasterApiError::InvalidRequest { node: self.node.clone(), source: source.into() }
     }
 
@@ -331,22 +299,22 @@ impl MasterClient {
 
 /// Splits `items` into JSON arrays of about [`BATCH_BYTES`] bytes each.
 fn batches<T: Serialize>(items: &[T]) -> Result<Vec<Bytes>, serde_json::Error> {
-    let mut done = Vec::new();
-    let mut open = Vec::new();
+    let mut batches = Vec::new();
+    let mut batch = Vec::new();
     for item in items {
         let text = serde_json::to_vec(item)?;
-        if !open.is_empty() && open.len() + text.len() > BATCH_BYTES {
-            open.push(b']');
-            done.push(Bytes::from(std::mem::take(&mut open)));
+        if !batch.is_empty() && batch.len() + text.len() > BATCH_BYTES {
+            batch.push(b']');
+            batches.push(Bytes::from(std::mem::take(&mut batch)));
         }
-        open.push(if open.is_empty() { b'[' } else { b',' });
-        open.extend_from_slice(&text);
+        batch.push(if batch.is_empty() { b'[' } else { b',' });
+        batch.extend_from_slice(&text);
     }
-    if !open.is_empty() {
-        open.push(b']');
-        done.push(Bytes::from(open));
+    if !batch.is_empty() {
+        batch.push(b']');
+        batches.push(Bytes::from(batch));
     }
-    Ok(done)
+    Ok(batches)
 }
 
 #[cfg(test)]

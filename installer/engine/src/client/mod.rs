@@ -3,5 +3,5 @@
 mod error;
 mod master;
 
-pub use error::{MasterApiError, MasterApiErrorKind};
+pub use error::MasterApiError;
 pub use master::{ClientTls, Dial, DirectDialer, MasterClient, Stream};

@@ -20,10 +20,10 @@ use castrum_transport::{Limits, Session, Stdin};
 
 use super::FleetShared;
 use super::login::classify;
-use crate::keyring::trust::BootConfigParams;
+use crate::keyring::EnrollmentRecord;
 use crate::text::denied;
 
-pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_mins(1);
+const COMMAND_TIMEOUT: Duration = Duration::from_mins(1);
 const UPLOAD_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Restarts the agent. If it has been crashing since an earlier enrollment and still does, prints the end of its journal.
@@ -45,12 +45,8 @@ for _ in $(seq $seconds); do
 done"#;
 
 pub(super) async fn enroll(shared: &FleetShared, enrollment: &Enrollment) -> Result<(), Failure> {
-    let session = shared.session(&enrollment.endpoint).await?;
-    let node = EnrollSession { shared, enrollment, session };
-    let installed = node.inspect().await?;
-    if installed.agent != enrollment.agent.digest.as_str() {
-        node.upload_agent().await?;
-    }
+    let node = EnrollSession::open(shared, enrollment).await?;
+    let installed = node.install_agent().await?;
     node.configure(&installed).await?;
     if installed.certificate.is_none() {
         node.admit("").await?;
@@ -64,24 +60,27 @@ pub(super) async fn enroll(shared: &FleetShared, enrollment: &Enrollment) -> Res
 pub(super) struct EnrollSession<'a> {
     pub(super) shared: &'a FleetShared,
     pub(super) enrollment: &'a Enrollment,
-    pub(super) session: Session,
+    session: Session,
 }
 
-/// The Castrum files that already exist on a machine.
+/// The credentials that already exist on a machine.
 pub(super) struct InstalledFiles {
-    pub(super) agent: String,
     /// The digest of the certificate file.
     certificate: Option<String>,
-    token: bool,
+    has_token: bool,
 }
 
-impl EnrollSession<'_> {
-    pub(super) async fn run_as_root(
-        &self,
-        script: &str,
-        stdin: impl Into<Stdin>,
-        deadline: Duration,
-    ) -> Result<Vec<u8>, Failure> {
+impl<'a> EnrollSession<'a> {
+    pub(super) async fn open(shared: &'a FleetShared, enrollment: &'a Enrollment) -> Result<Self, Failure> {
+        Ok(Self { shared, enrollment, session: shared.session(&enrollment.endpoint).await? })
+    }
+
+    /// Runs `script` as root, and returns its standard output.
+    pub(super) async fn run(&self, script: &str, stdin: impl Into<Stdin>) -> Result<Vec<u8>, Failure> {
+        self.run_within(COMMAND_TIMEOUT, script, stdin.into()).await
+    }
+
+    async fn run_within(&self, deadline: Duration, script: &str, stdin: Stdin) -> Result<Vec<u8>, Failure> {
         let booting = self.enrollment.endpoint.existing.is_none();
         let failed = |error| classify(&error, booting);
         let command = self.session.as_root(script).map_err(failed)?;
@@ -90,25 +89,23 @@ impl EnrollSession<'_> {
         Ok(output.stdout.to_vec())
     }
 
-    pub(super) async fn inspect(&self) -> Result<InstalledFiles, Failure> {
+    /// Uploads the agent binary unless the machine already has it, and reports the existing credentials.
+    pub(super) async fn install_agent(&self) -> Result<InstalledFiles, Failure> {
         let script = format!(
             "sha256sum {AGENT_FILE} 2>/dev/null | cut -c1-64; echo; \
              test -s {PKI_DIR}/node.crt && echo certificate $(sha256sum {PKI_DIR}/node.crt | cut -c1-64); test -s {TOKEN_FILE} && echo token; true"
         );
-        let answer = self.run_as_root(&script, "", COMMAND_TIMEOUT).await?;
-        let text = String::from_utf8_lossy(&answer);
-        let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty()).peekable();
-        let agent = lines.next_if(|line| line.len() == 64).unwrap_or_default().to_owned();
-        let rest: Vec<&str> = lines.collect();
-        let certificate = rest.iter().find_map(|line| line.strip_prefix("certificate "));
-        Ok(InstalledFiles {
-            agent,
-            certificate: certificate.map(str::to_owned),
-            token: rest.contains(&"token"),
-        })
+        let output = self.run(&script, "").await?;
+        let text = String::from_utf8_lossy(&output);
+        let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+        if lines.first() != Some(&self.enrollment.agent.digest.as_str()) {
+            self.upload_agent().await?;
+        }
+        let certificate = lines.iter().find_map(|line| line.strip_prefix("certificate ")).map(str::to_owned);
+        Ok(InstalledFiles { certificate, has_token: lines.contains(&"token") })
     }
 
-    pub(super) async fn upload_agent(&self) -> Result<(), Failure> {
+    async fn upload_agent(&self) -> Result<(), Failure> {
         let digest = &self.enrollment.agent.digest;
         let path = self.shared.blobs.blob_path(digest);
         let file = tokio::fs::File::open(&path).await.map_err(|error| {
@@ -120,17 +117,17 @@ impl EnrollSession<'_> {
              chmod 755 {AGENT_FILE}.new; mv -f {AGENT_FILE}.new {AGENT_FILE}",
             dir = AGENT_FILE.rsplit_once('/').map_or("/", |(dir, _)| dir),
         );
-        self.run_as_root(&script, Stdin::reader(file), UPLOAD_TIMEOUT).await.map(drop)
+        self.run_within(UPLOAD_TIMEOUT, &script, Stdin::reader(file)).await.map(drop)
     }
 
     /// Writes the agent's boot config and systemd unit. An existing host has no user data, so it also gets
     /// its join token here.
     async fn configure(&self, installed: &InstalledFiles) -> Result<(), Failure> {
-        let Enrollment { endpoint: reach, masters, agent } = self.enrollment;
-        let node = &reach.peer.name;
+        let endpoint = &self.enrollment.endpoint;
+        let node = &endpoint.peer.name;
         let trust = &self.shared.trust;
-        if installed.certificate.is_none() && !installed.token {
-            if reach.existing.is_none() {
+        if installed.certificate.is_none() && !installed.has_token {
+            if endpoint.existing.is_none() {
                 let message =
                     format!("{node} has lost its join token, and no certificate has been issued to it");
                 return Err(Failure::new(FailureClass::Denied, message).with_hint(
@@ -142,52 +139,50 @@ impl EnrollSession<'_> {
                 self.write_file(TOKEN_FILE, 600, token.expose().as_str()).await?;
             }
         }
-        let enrolment = trust.enrollment(node).map_err(|error| denied(&error))?;
-        let enrolment = enrolment.ok_or_else(|| {
+        let record = trust.enrollment(node).map_err(|error| denied(&error))?;
+        let record = record.ok_or_else(|| {
             Failure::new(FailureClass::Denied, format!("the keyring has no entry for {node}"))
                 .with_hint("if it joined with a keyring that was lost, run `castrum recover`")
         })?;
-        let boot = trust.boot_config(BootConfigParams {
-            cluster: &self.shared.cluster,
-            node,
-            role: reach.role,
-            enrollment: &enrolment,
-            masters: masters.clone(),
-            agent: &agent.digest,
-        });
-        self.write_file(BOOT_FILE, 600, &boot.to_text()).await?;
+        self.write_file(BOOT_FILE, 600, &self.boot_config(&record)).await?;
         self.write_file(AGENT_UNIT_FILE, 644, AGENT_UNIT).await
     }
 
+    /// The text of the agent's boot config file.
+    pub(super) fn boot_config(&self, record: &EnrollmentRecord) -> String {
+        let Enrollment { endpoint, masters, agent } = self.enrollment;
+        let FleetShared { trust, cluster, .. } = self.shared;
+        trust
+            .boot_config(cluster, &endpoint.peer.name, endpoint.role, record, masters.clone(), &agent.digest)
+            .to_text()
+    }
+
+    /// Replaces a file atomically. `mode` is passed to `chmod` as written, so 600 means octal 0600.
     pub(super) async fn write_file(&self, path: &str, mode: u32, text: &str) -> Result<(), Failure> {
         let dir = path.rsplit_once('/').map_or("/", |(dir, _)| dir);
         let script = format!(
             "set -e; umask 077; mkdir -p {dir}; cat > {path}.new; chmod {mode} {path}.new; mv -f {path}.new {path}"
         );
-        self.run_as_root(&script, text, COMMAND_TIMEOUT).await.map(drop)
+        self.run(&script, text).await.map(drop)
     }
 
     /// Approves the agent's join request and installs the certificate. `extra_args` go before the agent's
     /// subcommand.
     pub(super) async fn admit(&self, extra_args: &str) -> Result<(), Failure> {
-        let Enrollment { endpoint: reach, .. } = self.enrollment;
-        let answer =
-            self.run_as_root(&format!("{AGENT_FILE} {extra_args}join prepare"), "", COMMAND_TIMEOUT).await?;
-        let request: JoinRequest = serde_json::from_slice(&answer).map_err(|error| {
+        let endpoint = &self.enrollment.endpoint;
+        let (node, address) = (&endpoint.peer.name, endpoint.peer.address);
+        let output = self.run(&format!("{AGENT_FILE} {extra_args}join prepare"), "").await?;
+        let request: JoinRequest = serde_json::from_slice(&output).map_err(|error| {
             Failure::new(FailureClass::Invalid, format!("failed to parse the agent's join request: {error}"))
         })?;
-        if request.statement.node != reach.peer.name {
-            let message = format!(
-                "the machine for {} identifies itself as {}",
-                reach.peer.name, request.statement.node
-            );
+        if request.statement.node != *node {
+            let message = format!("the machine for {node} identifies itself as {}", request.statement.node);
             return Err(Failure::new(FailureClass::NotOwned, message));
         }
-        let admitted = self.shared.trust.admit(&request, reach.role, reach.peer.address);
+        let admitted = self.shared.trust.admit(&request, endpoint.role, address);
         let certificate = admitted.map_err(|error| denied(&error))?;
-        self.run_as_root(&format!("{AGENT_FILE} {extra_args}join accept"), certificate, COMMAND_TIMEOUT)
-            .await?;
-        let _ = self.shared.updates_sender.send(FleetEvent::Admitted(reach.peer.name.clone()));
+        self.run(&format!("{AGENT_FILE} {extra_args}join accept"), certificate).await?;
+        let _ = self.shared.updates_sender.send(FleetEvent::Admitted(node.clone()));
         Ok(())
     }
 
@@ -202,11 +197,11 @@ impl EnrollSession<'_> {
         if installed.certificate.as_deref() == Some(Digest::of(newest.as_bytes()).as_str()) {
             return Ok(());
         }
-        self.run_as_root(&format!("{AGENT_FILE} join renew"), newest, COMMAND_TIMEOUT).await.map(drop)
+        self.run(&format!("{AGENT_FILE} join renew"), newest).await.map(drop)
     }
 
     async fn start(&self) -> Result<(), Failure> {
-        let output = self.run_as_root(START_AGENT, "", COMMAND_TIMEOUT).await?;
+        let output = self.run(START_AGENT, "").await?;
         let log = String::from_utf8_lossy(&output);
         if log.trim().is_empty() {
             return Ok(());

@@ -1,7 +1,6 @@
 //! Reads the identity of machines over SSH with the user's own login. `recover` uses this when the keyring is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use castrum_model::boot::{BOOT_FILE, BootConfig, LOGIN_USER};
@@ -11,12 +10,13 @@ use castrum_model::status::{NodeStatus, Phase};
 use castrum_planner::recover::{ProbeResult, ReportedIdentity};
 use castrum_provider::NodeEndpoint;
 use castrum_provider_ssh::SshOptions;
-use castrum_transport::{Auth, HostKeyPolicy, Limits, RouteRequest, Session, SshError, parse_public_key};
+use castrum_transport::{Auth, Limits, RouteRequest, Session, SshError};
 use futures_util::future::join_all;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 
-use crate::fleet::RecoveredNode;
+use super::RecoveredNode;
+use super::login::pinned_to;
 use crate::keyring::trust::{Trust, is_signed};
 use crate::text::chain;
 
@@ -26,7 +26,6 @@ const MAX_OUTPUT_BYTES: usize = 8 << 20;
 
 /// The credentials and settings for identifying machines.
 pub struct IdentifyOptions<'a> {
-    /// The cluster.
     pub cluster: &'a ClusterId,
     /// The user's SSH configuration and identities.
     pub ssh: &'a SshOptions,
@@ -39,7 +38,6 @@ pub struct IdentifyOptions<'a> {
 /// The results of identifying machines.
 #[derive(Default)]
 pub struct IdentifyResults {
-    /// The result for each machine.
     pub answers: BTreeMap<ResourcePath, ProbeResult>,
     /// The open SSH sessions, by the node name in the machine's labels.
     pub sessions: BTreeMap<NodeName, Session>,
@@ -61,13 +59,13 @@ pub async fn identify_all(
     options: &IdentifyOptions<'_>,
     machines: &BTreeMap<ResourcePath, NodeEndpoint>,
 ) -> IdentifyResults {
-    let queries = machines
-        .iter()
-        .map(|(path, reach)| async move { (path, reach, read_identity(options, path, reach).await) });
+    let queries = machines.iter().map(|(path, endpoint)| async move {
+        (path, endpoint, read_identity(options, path, endpoint).await)
+    });
     let mut results = IdentifyResults::default();
-    for (path, reach, one) in join_all(queries).await {
-        let answer = match one {
-            Ok((session, output)) => results.record(options, reach, session, &output),
+    for (path, endpoint, identity) in join_all(queries).await {
+        let result = match identity {
+            Ok((session, output)) => results.record(options, endpoint, session, &output),
             Err(SshError::HostKeyUnknown { found, line, .. }) => {
                 results.unknown_host_keys.insert(path.clone(), line);
                 ProbeResult::UnknownHostKey(found)
@@ -75,7 +73,7 @@ pub async fn identify_all(
             Err(error @ SshError::HostKeyMismatch { .. }) => ProbeResult::HostKeyMismatch(error.to_string()),
             Err(error) => ProbeResult::Unreachable(chain(&error)),
         };
-        results.answers.insert(path.clone(), answer);
+        results.answers.insert(path.clone(), result);
     }
     results
 }
@@ -84,9 +82,9 @@ pub async fn identify_all(
 async fn read_identity(
     options: &IdentifyOptions<'_>,
     path: &ResourcePath,
-    reach: &NodeEndpoint,
+    endpoint: &NodeEndpoint,
 ) -> Result<(Session, String), SshError> {
-    let session = open(options, path, reach).await?;
+    let session = open(options, path, endpoint).await?;
     let script = format!(
         "for file in {BOOT_FILE} {STATE_DIR}/state.json /run/castrum/status.json; do cat $file 2>/dev/null; echo; done"
     );
@@ -99,24 +97,23 @@ async fn read_identity(
 async fn open(
     options: &IdentifyOptions<'_>,
     path: &ResourcePath,
-    reach: &NodeEndpoint,
+    endpoint: &NodeEndpoint,
 ) -> Result<Session, SshError> {
-    if let Some(machine) = &reach.existing {
+    if let Some(machine) = &endpoint.existing {
         return Session::open(&options.ssh.route(machine)?, CONNECT_TIMEOUT).await;
     }
     let keyring = options.trust.and_then(|trust| trust.keyring().ok());
-    let own = keyring.as_ref().and_then(|keyring| keyring.ssh_keys().ok()).unwrap_or_default();
-    let auth = own.into_iter().fold(options.ssh.auth.clone(), Auth::with_key);
-    let joined = keyring.as_ref().and_then(|keyring| keyring.enrollment(&reach.peer.name)?.key.clone());
-    let pinned = joined.map(|key| key.host_keys).unwrap_or_default();
-    let lines: BTreeSet<&String> = pinned.iter().chain(options.accepted.get(path)).collect();
-    let keys: Vec<_> = lines.into_iter().filter_map(|line| parse_public_key(line).ok()).collect();
+    let login_keys = keyring.as_ref().and_then(|keyring| keyring.ssh_keys().ok()).unwrap_or_default();
+    let auth = login_keys.into_iter().fold(options.ssh.auth.clone(), Auth::with_key);
+    let joined = keyring.as_ref().and_then(|keyring| keyring.enrolled_key(&endpoint.peer.name));
+    let mut host_keys = joined.map(|key| key.host_keys.clone()).unwrap_or_default();
+    host_keys.extend(options.accepted.get(path).cloned());
     let route = options.ssh.config.route(&RouteRequest {
-        name: reach.address.to_string(),
+        name: endpoint.address.to_string(),
         port: None,
         user: Some(LOGIN_USER.to_owned()),
         auth,
-        policy: (!keys.is_empty()).then_some(HostKeyPolicy::Pinned(keys)),
+        policy: pinned_to(&host_keys),
     })?;
     Session::open(&route, CONNECT_TIMEOUT).await
 }
@@ -125,7 +122,7 @@ impl IdentifyResults {
     fn record(
         &mut self,
         options: &IdentifyOptions<'_>,
-        reach: &NodeEndpoint,
+        endpoint: &NodeEndpoint,
         session: Session,
         output: &str,
     ) -> ProbeResult {
@@ -138,25 +135,28 @@ impl IdentifyResults {
         let boot: BootConfig = match serde_json::from_str(boot) {
             Ok(boot) => boot,
             Err(error) => {
-                return ProbeResult::Unreachable(format!("failed to parse its boot config: {error}"));
+                return ProbeResult::Unreachable(format!(
+                    "failed to parse the machine's boot config: {error}"
+                ));
             }
         };
-        let stored = serde_json::from_str::<StoredNodeState>(node_state)
-            .ok()
-            .and_then(|node_state| node_state.manifest);
-        let manifest = stored.filter(|stored| is_authentic_manifest(stored, &boot, reach, options));
+        let stored =
+            serde_json::from_str::<StoredNodeState>(node_state).ok().and_then(|state| state.manifest);
+        let manifest = stored.filter(|stored| is_authentic_manifest(stored, &boot, endpoint, options));
         let identity = ReportedIdentity {
             cluster: boot.cluster.clone(),
             node: boot.node.clone(),
             generation: manifest.as_ref().map_or(0, |manifest| manifest.generation),
             authority: fingerprint(&boot.ca),
             former: boot.former_cas.iter().filter_map(|pem| fingerprint(pem)).collect(),
-            unhealthy: unhealthy_components(status),
+            unhealthy: serde_json::from_str(status)
+                .map(|status| unhealthy_components(&status))
+                .unwrap_or_default(),
         };
         for pem in boot.former_cas.iter().chain([&boot.ca]) {
             self.authorities.extend(fingerprint(pem).map(|digest| (digest, pem.clone())));
         }
-        let name = &reach.peer.name;
+        let name = &endpoint.peer.name;
         self.node_states.insert(name.clone(), RecoveredNode { incarnation: boot.incarnation, manifest });
         self.sessions.insert(name.clone(), session);
         ProbeResult::Identified(identity)
@@ -174,35 +174,32 @@ struct StoredNodeState {
 fn is_authentic_manifest(
     signed: &SignedManifest,
     boot: &BootConfig,
-    reach: &NodeEndpoint,
+    endpoint: &NodeEndpoint,
     options: &IdentifyOptions<'_>,
 ) -> bool {
-    let Ok(inside) = signed.header() else { return false };
-    let ours = options.trust.map(Trust::verify_keys).unwrap_or_default();
+    let Ok(header) = signed.header() else { return false };
+    let own_keys = options.trust.map(Trust::verify_keys).unwrap_or_default();
     let node_keys = boot.verify_keys.iter().chain([&boot.verify_key]);
-    is_signed(signed, ours.iter().chain(node_keys))
-        && inside.cluster == *options.cluster
-        && inside.node == reach.peer.name
-        && inside.role == reach.role
+    is_signed(signed, own_keys.iter().chain(node_keys))
+        && header.cluster == *options.cluster
+        && header.node == endpoint.peer.name
+        && header.role == endpoint.role
 }
 
-fn unhealthy_components(status: &str) -> BTreeSet<ComponentName> {
-    let Ok(status) = serde_json::from_str::<NodeStatus>(status) else { return BTreeSet::new() };
-    let unhealthy_components =
-        status.components.into_iter().filter(|(_, component)| component.phase != Phase::Healthy);
-    unhealthy_components.map(|(name, _)| name).collect()
+fn unhealthy_components(status: &NodeStatus) -> BTreeSet<ComponentName> {
+    let unhealthy = status.components.iter().filter(|(_, component)| component.phase != Phase::Healthy);
+    unhealthy.map(|(name, _)| name.clone()).collect()
 }
 
 /// Builds the identity of a machine whose agent is reachable. Such an agent already trusts our keyring, so no
 /// SSH login is needed.
-pub fn identity_from_status(status: &Arc<NodeStatus>, authority: Option<&Digest>) -> ProbeResult {
-    let failing = status.components.iter().filter(|(_, component)| component.phase != Phase::Healthy);
+pub fn identity_from_status(status: &NodeStatus, authority: Option<&Digest>) -> ProbeResult {
     ProbeResult::Identified(ReportedIdentity {
         cluster: status.cluster.clone(),
         node: status.node.clone(),
         generation: status.generation,
         authority: authority.cloned(),
         former: BTreeSet::new(),
-        unhealthy: failing.map(|(name, _)| name.clone()).collect(),
+        unhealthy: unhealthy_components(status),
     })
 }

@@ -25,49 +25,49 @@ use crate::client::{DirectDialer, MasterClient};
 use crate::text::{chain, denied};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Short, because a running agent responds immediately.
+/// The timeout for fetching host keys. Short, because a running node agent responds immediately.
 const HOST_KEYS_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl FleetShared {
     /// Returns an SSH session to a node, reusing an open one if possible.
-    pub(super) async fn session(&self, reach: &NodeEndpoint) -> Result<Session, Failure> {
-        let node = &reach.peer.name;
+    pub(super) async fn session(&self, endpoint: &NodeEndpoint) -> Result<Session, Failure> {
+        let node = &endpoint.peer.name;
         if let Some(session) = self.sessions.lock().await.get(node).filter(|session| !session.is_closed()) {
             return Ok(session.clone());
         }
-        let session = self.open(reach).await?;
+        let session = self.open(endpoint).await?;
         self.sessions.lock().await.insert(node.clone(), session.clone());
         Ok(session)
     }
 
-    async fn open(&self, reach: &NodeEndpoint) -> Result<Session, Failure> {
-        if let Some(machine) = &reach.existing {
+    async fn open(&self, endpoint: &NodeEndpoint) -> Result<Session, Failure> {
+        if let Some(machine) = &endpoint.existing {
             let route = self.ssh.route(machine).map_err(|error| classify(&error, false))?;
             return Session::open(&route, CONNECT_TIMEOUT).await.map_err(|error| classify(&error, false));
         }
-        let host_key_policy = self.host_key_policy(&reach.peer.name);
+        let host_key_policy = self.host_key_policy(&endpoint.peer.name);
         let joined = matches!(host_key_policy, Ok(HostKeyPolicy::Pinned(_)));
-        let failed = match host_key_policy {
-            Ok(keys) => match self.connect(reach, self.route(reach, keys)?).await {
+        let failure = match host_key_policy {
+            Ok(keys) => match self.connect(endpoint, self.route(endpoint, keys)?).await {
                 Err(error) if error.kind() == SshErrorKind::HostKey && !joined => classify(&error, true),
                 opened => return opened.map_err(|error| classify(&error, true)),
             },
             Err(error) => error,
         };
-        // Another copy of the keyring may have approved the machine. Its agent then has a certificate from
-        // our CA and can report its host keys.
-        let Some(keys) = self.fetch_host_keys(reach).await else { return Err(failed) };
-        self.connect(reach, self.route(reach, keys)?).await.map_err(|error| classify(&error, true))
+        // Retry with the host keys that the node agent reports over TLS. It has a certificate from our CA if
+        // another copy of the keyring has approved the machine.
+        let Some(keys) = self.fetch_host_keys(endpoint).await else { return Err(failure) };
+        self.connect(endpoint, self.route(endpoint, keys)?).await.map_err(|error| classify(&error, true))
     }
 
     /// Connects directly. If a node with only a private address is unreachable, tries each master as a jump
     /// host.
-    async fn connect(&self, reach: &NodeEndpoint, direct: Route) -> Result<Session, SshError> {
+    async fn connect(&self, endpoint: &NodeEndpoint, direct: Route) -> Result<Session, SshError> {
         let opened = Session::open(&direct, CONNECT_TIMEOUT).await;
         let needs_jump_host = |error: &SshError| {
             matches!(error, SshError::Unreachable { .. } | SshError::TimedOut { .. })
-                && reach.role == Role::Agent
-                && reach.address == reach.peer.address
+                && endpoint.role == Role::Agent
+                && endpoint.address == endpoint.peer.address
         };
         if !opened.as_ref().is_err_and(needs_jump_host) {
             return opened;
@@ -75,10 +75,10 @@ impl FleetShared {
         for master in self.masters() {
             // Use only masters with pinned host keys, because an impostor jump host would carry the whole
             // connection.
-            let Ok(known @ HostKeyPolicy::Pinned(_)) = self.host_key_policy(&master.peer.name) else {
+            let Ok(pinned @ HostKeyPolicy::Pinned(_)) = self.host_key_policy(&master.peer.name) else {
                 continue;
             };
-            let Ok(jump) = self.hop(master.address, known) else { continue };
+            let Ok(jump) = self.hop(master.address, pinned) else { continue };
             match Session::open(&direct.clone().through(jump), CONNECT_TIMEOUT).await {
                 Ok(session) => return Ok(session),
                 Err(error) => {
@@ -89,8 +89,8 @@ impl FleetShared {
         opened
     }
 
-    fn route(&self, reach: &NodeEndpoint, host_keys: HostKeyPolicy) -> Result<Route, Failure> {
-        let Hop { target, auth, policy } = self.hop(reach.address, host_keys)?;
+    fn route(&self, endpoint: &NodeEndpoint, host_keys: HostKeyPolicy) -> Result<Route, Failure> {
+        let Hop { target, auth, policy } = self.hop(endpoint.address, host_keys)?;
         Ok(Route::direct(target, auth, policy))
     }
 
@@ -106,8 +106,8 @@ impl FleetShared {
     /// Returns the host keys pinned when the node joined. Before that, accepts keys that the node
     /// authenticates with its join token.
     fn host_key_policy(&self, node: &NodeName) -> Result<HostKeyPolicy, Failure> {
-        let known = self.trust.enrollment(node).map_err(|error| denied(&error))?;
-        let pinned = known.and_then(|known| known.key).map(|key| key.host_keys).unwrap_or_default();
+        let record = self.trust.enrollment(node).map_err(|error| denied(&error))?;
+        let pinned = record.and_then(|record| record.key).map(|key| key.host_keys).unwrap_or_default();
         if let Some(pinned) = pinned_to(&pinned) {
             return Ok(pinned);
         }
@@ -116,19 +116,20 @@ impl FleetShared {
     }
 
     /// Fetches the host keys from the node's agent over mutual TLS.
-    async fn fetch_host_keys(&self, reach: &NodeEndpoint) -> Option<HostKeyPolicy> {
-        let dialer = Arc::new(DirectDialer(SocketAddr::new(reach.address, AGENT_PORT)));
-        let client = MasterClient::new(reach.peer.name.clone(), dialer, self.tls.clone())
+    async fn fetch_host_keys(&self, endpoint: &NodeEndpoint) -> Option<HostKeyPolicy> {
+        let dialer = Arc::new(DirectDialer(SocketAddr::new(endpoint.address, AGENT_PORT)));
+        let client = MasterClient::new(endpoint.peer.name.clone(), dialer, self.tls.clone())
             .with_connect_timeout(HOST_KEYS_TIMEOUT);
         let response = client.host_keys().await;
         if let Err(error) = &response {
-            tracing::debug!(node = %reach.peer.name, error = chain(error), "failed to fetch host keys from the agent");
+            tracing::debug!(node = %endpoint.peer.name, error = chain(error), "failed to fetch host keys from the agent");
         }
         pinned_to(&response.ok()?)
     }
 }
 
-fn pinned_to(lines: &BTreeSet<String>) -> Option<HostKeyPolicy> {
+/// Pins the host keys in `lines` (`TYPE BASE64`). Returns `None` if there is no valid key.
+pub(super) fn pinned_to(lines: &BTreeSet<String>) -> Option<HostKeyPolicy> {
     let keys: Vec<_> = lines.iter().filter_map(|line| parse_public_key(line).ok()).collect();
     (!keys.is_empty()).then_some(HostKeyPolicy::Pinned(keys))
 }
@@ -152,9 +153,5 @@ pub(super) fn classify(error: &SshError, booting: bool) -> Failure {
         }
         SshErrorKind::Local => FailureClass::Invalid,
     };
-    let failure = Failure::new(class, chain(error));
-    match error.hint() {
-        Some(hint) => failure.with_hint(hint),
-        None => failure,
-    }
+    Failure { hint: error.hint(), ..Failure::new(class, chain(error)) }
 }

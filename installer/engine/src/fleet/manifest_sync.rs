@@ -5,14 +5,13 @@
 //! plan counts it as in progress.
 
 use std::collections::BTreeMap;
-use std::sync::PoisonError;
 
 use castrum_model::names::NodeName;
 use futures_util::{StreamExt as _, stream};
 use tokio::time::sleep;
 
-use super::FleetShared;
 use super::connection::{self, MasterHandle, PUBLISH_TIMEOUT};
+use super::{FleetShared, lock};
 use crate::text::chain;
 
 /// The maximum number of concurrent manifest fetches.
@@ -24,7 +23,6 @@ pub enum ManifestSyncScope {
     Nothing,
     /// Only the node that the run targets.
     Node(NodeName),
-    /// All nodes.
     All,
 }
 
@@ -69,8 +67,8 @@ pub(super) async fn sync_manifests(
     handles: Vec<MasterHandle>,
     scope: &ManifestSyncScope,
 ) {
-    let masters: Vec<&NodeName> = handles.iter().map(|handle| handle.client().node()).collect();
-    let mut stuck = shared.distribution.lock().unwrap_or_else(PoisonError::into_inner).stuck(&masters);
+    let masters: Vec<&NodeName> = handles.iter().map(|handle| handle.client.node()).collect();
+    let mut stuck = lock(&shared.distribution).stuck(&masters);
     match scope {
         ManifestSyncScope::Nothing => return,
         ManifestSyncScope::Node(only) => stuck.retain(|(node, ..)| node == only),
@@ -79,7 +77,7 @@ pub(super) async fn sync_manifests(
     let fetches = stream::iter(stuck).map(|(node, generation, holder)| {
         let handle = handles[holder].clone();
         async move {
-            let fetched = handle.client().manifest(&node).await;
+            let fetched = handle.client.manifest(&node).await;
             let fetched = fetched.inspect_err(
                 |error| tracing::warn!(%node, error = chain(error), "failed to fetch the node's manifest"),
             );

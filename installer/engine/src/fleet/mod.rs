@@ -3,7 +3,6 @@
 
 mod admit;
 mod connection;
-mod decommission;
 mod enroll;
 pub mod identify;
 mod login;
@@ -13,22 +12,22 @@ pub mod shell;
 mod upload;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
 use castrum_artifacts::Cache;
 use castrum_model::availability::{DecommissionProgress, DecommissionStep};
 use castrum_model::manifest::{Blob, SignedManifest};
 use castrum_model::names::{ClusterId, NodeName, Role};
-use castrum_provider::{Enrollment, Failure, Fleet, FleetEvent, NodeEndpoint, Publication};
+use castrum_provider::{Enrollment, Failure, FailureClass, Fleet, FleetEvent, NodeEndpoint, Publication};
 use castrum_provider_ssh::SshOptions;
 use castrum_transport::Session;
 use tokio::sync::{Mutex as AsyncMutex, mpsc};
 
-use crate::backup::{Snapshots, SshAccess};
+use crate::backup::Snapshots;
 use crate::client::ClientTls;
 use crate::keyring::trust::Trust;
-use crate::text::denied;
+use crate::text::{chain, denied};
 use connection::{MasterConnection, MasterHandle};
 use manifest_sync::ManifestDistribution;
 pub use manifest_sync::ManifestSyncScope;
@@ -62,9 +61,7 @@ struct FleetShared {
 
 /// Options of [`RealFleet::new`].
 pub struct FleetOptions {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The cluster's keyring.
     pub trust: Arc<Trust>,
     /// The local cache of bundles.
     pub blobs: Cache,
@@ -72,7 +69,6 @@ pub struct FleetOptions {
     pub snapshots: Snapshots,
     /// The user's SSH configuration and identities, for existing hosts.
     pub ssh: SshOptions,
-    /// The TLS configuration of this run.
     pub tls: ClientTls,
     /// The nodes whose manifests are synced between masters after connecting.
     pub manifest_sync_scope: ManifestSyncScope,
@@ -81,7 +77,7 @@ pub struct FleetOptions {
 impl RealFleet {
     /// Creates a fleet without connecting to any node.
     pub fn new(options: FleetOptions) -> Self {
-        let (updates_sender, news) = mpsc::unbounded_channel();
+        let (updates_sender, updates_receiver) = mpsc::unbounded_channel();
         let FleetOptions { cluster, trust, blobs, snapshots, ssh, tls, manifest_sync_scope } = options;
         let shared = FleetShared {
             cluster,
@@ -90,32 +86,29 @@ impl RealFleet {
             snapshots,
             ssh,
             tls,
-            latest: Mutex::new(BTreeMap::new()),
+            latest: Mutex::default(),
             distribution: Mutex::default(),
-            sessions: AsyncMutex::new(BTreeMap::new()),
-            endpoints: Mutex::new(BTreeMap::new()),
-            recovered: Mutex::new(BTreeMap::new()),
+            sessions: AsyncMutex::default(),
+            endpoints: Mutex::default(),
+            recovered: Mutex::default(),
             updates_sender,
         };
         Self {
             shared: Arc::new(shared),
             manifest_sync_scope,
             connections: Mutex::default(),
-            updates_receiver: AsyncMutex::new(news),
+            updates_receiver: AsyncMutex::new(updates_receiver),
         }
     }
 
-    /// Returns handles to the masters that are currently reachable.
     fn reachable_masters(&self) -> Vec<MasterHandle> {
-        let connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
-        connections.values().filter_map(MasterConnection::handle).collect()
+        lock(&self.connections).values().filter_map(MasterConnection::handle).collect()
     }
 
     /// Reconnects to `node` without waiting for the backoff. Called once its agent is running.
     fn reconnect_now(&self, node: &NodeName) {
-        let connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(contact) = connections.get(node) {
-            contact.retry_now();
+        if let Some(connection) = lock(&self.connections).get(node) {
+            connection.retry_now.notify_one();
         }
     }
 
@@ -126,46 +119,40 @@ impl RealFleet {
         recovered: BTreeMap<NodeName, RecoveredNode>,
     ) {
         self.shared.sessions.lock().await.extend(sessions);
-        self.shared.recovered.lock().unwrap_or_else(PoisonError::into_inner).extend(recovered);
+        lock(&self.shared.recovered).extend(recovered);
     }
 
     /// Records the addresses of nodes without connecting to them.
     pub fn remember(&self, nodes: &[NodeEndpoint]) {
-        for reach in nodes {
-            self.shared.remember(reach);
-        }
+        lock(&self.shared.endpoints).extend(nodes.iter().map(|node| (node.peer.name.clone(), node.clone())));
     }
-}
 
-#[async_trait]
-impl SshAccess for RealFleet {
-    async fn session(&self, reach: &NodeEndpoint) -> Result<Session, Failure> {
-        self.shared.session(reach).await
+    /// Opens an SSH session to a node.
+    pub async fn session(&self, endpoint: &NodeEndpoint) -> Result<Session, Failure> {
+        self.shared.session(endpoint).await
     }
 }
 
 #[async_trait]
 impl Fleet for RealFleet {
     fn set_endpoints(&self, nodes: Vec<NodeEndpoint>) {
-        let mut connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
-        for reach in nodes {
-            self.shared.remember(&reach);
-            let name = reach.peer.name.clone();
-            if reach.role == Role::Master
-                && connections.get(&name).is_none_or(|contact| *contact.reach() != reach)
+        self.remember(&nodes);
+        let mut connections = lock(&self.connections);
+        for endpoint in nodes {
+            let name = endpoint.peer.name.clone();
+            if endpoint.role == Role::Master
+                && connections.get(&name).is_none_or(|connection| connection.endpoint != endpoint)
             {
-                connections.insert(name, MasterConnection::spawn(Arc::clone(&self.shared), reach));
+                connections.insert(name, MasterConnection::spawn(Arc::clone(&self.shared), endpoint));
             }
         }
     }
 
     async fn wait_for_first_contact(&self) {
-        let tries: Vec<_> = {
-            let connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
-            connections.values().map(MasterConnection::attempted).collect()
-        };
-        for tried in tries {
-            tried.await;
+        let attempts: Vec<_> =
+            lock(&self.connections).values().map(|connection| connection.attempted.clone()).collect();
+        for mut attempted in attempts {
+            let _ = attempted.wait_for(|attempted| *attempted).await;
         }
         manifest_sync::sync_manifests(&self.shared, self.reachable_masters(), &self.manifest_sync_scope)
             .await;
@@ -200,41 +187,42 @@ impl Fleet for RealFleet {
     async fn decommission(
         &self,
         node: &NodeName,
-        leave: DecommissionStep,
+        step: DecommissionStep,
     ) -> Result<DecommissionProgress, Failure> {
-        decommission::leave(self.reachable_masters(), node, leave).await
+        let mut reason = "no master is reachable yet".to_owned();
+        for master in self.reachable_masters() {
+            match master.client.decommission(node, step).await {
+                Ok(progress) => return Ok(progress),
+                Err(error) => reason = chain(&error),
+            }
+        }
+        let message = format!("failed to decommission {node} through any master: {reason}");
+        Err(Failure::new(FailureClass::Transient, message))
     }
 
     async fn next_events(&self) -> Vec<FleetEvent> {
-        let mut news = self.updates_receiver.lock().await;
-        let mut all = Vec::new();
-        match news.recv().await {
-            Some(first) => all.push(first),
-            // The sender lives as long as this fleet.
-            None => std::future::pending().await,
-        }
-        while let Ok(next) = news.try_recv() {
-            all.push(next);
-        }
-        all
+        let mut updates_receiver = self.updates_receiver.lock().await;
+        // The sender lives as long as this fleet, so the channel is never closed.
+        let Some(first) = updates_receiver.recv().await else { return std::future::pending().await };
+        std::iter::once(first).chain(std::iter::from_fn(|| updates_receiver.try_recv().ok())).collect()
     }
 }
 
 impl FleetShared {
-    fn remember(&self, reach: &NodeEndpoint) {
-        let mut endpoints = self.endpoints.lock().unwrap_or_else(PoisonError::into_inner);
-        endpoints.insert(reach.peer.name.clone(), reach.clone());
-    }
-
-    /// The masters that accept the keyring's SSH key, which excludes existing hosts.
+    /// The masters that accept the keyring's SSH key. Masters on existing hosts do not.
     fn masters(&self) -> Vec<NodeEndpoint> {
-        let endpoints = self.endpoints.lock().unwrap_or_else(PoisonError::into_inner);
-        let masters =
-            endpoints.values().filter(|reach| reach.role == Role::Master && reach.existing.is_none());
+        let endpoints = lock(&self.endpoints);
+        let masters = endpoints
+            .values()
+            .filter(|endpoint| endpoint.role == Role::Master && endpoint.existing.is_none());
         masters.cloned().collect()
     }
 
     fn endpoint_of(&self, node: &NodeName) -> Option<NodeEndpoint> {
-        self.endpoints.lock().unwrap_or_else(PoisonError::into_inner).get(node).cloned()
+        lock(&self.endpoints).get(node).cloned()
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

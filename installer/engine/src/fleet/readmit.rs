@@ -10,16 +10,14 @@
 //! node.
 
 use std::collections::BTreeMap;
-use std::sync::PoisonError;
 
 use castrum_model::boot::{AGENT_FILE, BOOT_FILE, LOGIN_USER, REENROLL_DIR, ResignedManifests, TOKEN_FILE};
 use castrum_model::manifest::SignedManifest;
 use castrum_model::names::{NodeName, Role};
 use castrum_provider::{Enrollment, Failure, FailureClass};
 
-use super::FleetShared;
-use super::enroll::{COMMAND_TIMEOUT, EnrollSession};
-use crate::keyring::trust::BootConfigParams;
+use super::enroll::EnrollSession;
+use super::{FleetShared, lock};
 use crate::text::denied;
 
 /// The incarnation and manifest found on a node during recovery.
@@ -27,51 +25,34 @@ use crate::text::denied;
 pub struct RecoveredNode {
     /// The incarnation that the node joined with.
     pub incarnation: u64,
-    /// The node's current manifest.
     pub manifest: Option<SignedManifest>,
 }
 
 pub(super) async fn readmit(shared: &FleetShared, enrollment: &Enrollment) -> Result<(), Failure> {
-    let all = shared.recovered.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let all = lock(&shared.recovered).clone();
     let name = &enrollment.endpoint.peer.name;
     let recovered = all
         .get(name)
         .ok_or_else(|| Failure::new(FailureClass::Invalid, format!("no state was recovered from {name}")))?;
-    let session = shared.session(&enrollment.endpoint).await?;
-    let node = EnrollSession { shared, enrollment, session };
-    if node.inspect().await?.agent != enrollment.agent.digest.as_str() {
-        node.upload_agent().await?;
-    }
+    let node = EnrollSession::open(shared, enrollment).await?;
+    node.install_agent().await?;
     stage(&node, recovered.incarnation).await?;
     node.admit(&format!("--root {REENROLL_DIR} ")).await?;
     if enrollment.endpoint.existing.is_none() {
         replace_login_key(&node).await?;
     }
-    switch_identity(&node, handover(&node, recovered, &all)?).await
+    switch_identity(&node, resign_manifests(&node, recovered, &all)?).await
 }
 
 /// Writes the token and boot config for the new identity to a staging root directory.
 async fn stage(node: &EnrollSession<'_>, incarnation: u64) -> Result<(), Failure> {
-    let Enrollment { endpoint: reach, masters, agent } = node.enrollment;
-    let (trust, name) = (&node.shared.trust, &reach.peer.name);
-    let (token, enrolment) = trust.offer_for_recovery(name, incarnation).map_err(|error| denied(&error))?;
-    let boot = trust.boot_config(BootConfigParams {
-        cluster: &node.shared.cluster,
-        node: name,
-        role: reach.role,
-        enrollment: &enrolment,
-        masters: masters.clone(),
-        agent: &agent.digest,
-    });
+    let offered = node.shared.trust.offer_for_recovery(&node.enrollment.endpoint.peer.name, incarnation);
+    let (token, record) = offered.map_err(|error| denied(&error))?;
+    let boot_config = node.boot_config(&record);
     // The join request includes the machine's host keys, which the agent finds through this symlink.
-    node.run_as_root(
-        &format!("mkdir -p {REENROLL_DIR} && ln -sfn /etc {REENROLL_DIR}/etc"),
-        "",
-        COMMAND_TIMEOUT,
-    )
-    .await?;
+    node.run(&format!("mkdir -p {REENROLL_DIR} && ln -sfn /etc {REENROLL_DIR}/etc"), "").await?;
     node.write_file(&format!("{REENROLL_DIR}{TOKEN_FILE}"), 600, token.expose().as_str()).await?;
-    node.write_file(&format!("{REENROLL_DIR}{BOOT_FILE}"), 600, &boot.to_text()).await
+    node.write_file(&format!("{REENROLL_DIR}{BOOT_FILE}"), 600, &boot_config).await
 }
 
 /// Replaces the lost keyring's SSH key with the new one in `authorized_keys`.
@@ -82,12 +63,11 @@ async fn replace_login_key(node: &EnrollSession<'_>) -> Result<(), Failure> {
          chown -R {LOGIN_USER}: $home/.ssh; mv -f $keys.new $keys",
         node.shared.cluster
     );
-    node.run_as_root(&script, format!("{}\n", node.shared.trust.logins().join("\n")), COMMAND_TIMEOUT)
-        .await
-        .map(drop)
+    node.run(&script, format!("{}\n", node.shared.trust.logins().join("\n"))).await.map(drop)
 }
 
-fn handover(
+/// Re-signs the node's own manifest and, for a master, the manifests that it serves to other nodes.
+fn resign_manifests(
     node: &EnrollSession<'_>,
     recovered: &RecoveredNode,
     all: &BTreeMap<NodeName, RecoveredNode>,
@@ -105,14 +85,14 @@ fn handover(
     })
 }
 
-async fn switch_identity(node: &EnrollSession<'_>, handover: ResignedManifests) -> Result<(), Failure> {
-    let text = serde_json::to_string(&handover).map_err(|error| {
-        Failure::new(FailureClass::Invalid, format!("failed to serialize the handover: {error}"))
+async fn switch_identity(node: &EnrollSession<'_>, manifests: ResignedManifests) -> Result<(), Failure> {
+    let text = serde_json::to_string(&manifests).map_err(|error| {
+        Failure::new(FailureClass::Invalid, format!("failed to serialize the re-signed manifests: {error}"))
     })?;
     // Save the whole input before stopping the agent, and restart the agent even if the switch fails.
     let script = format!(
         "umask 077; cat > {REENROLL_DIR}/handover && systemctl stop castrum-agent.service && \
          {{ {AGENT_FILE} join recover < {REENROLL_DIR}/handover; done=$?; systemctl start --no-block castrum-agent.service; exit $done; }}"
     );
-    node.run_as_root(&script, text, COMMAND_TIMEOUT).await.map(drop)
+    node.run(&script, text).await.map(drop)
 }

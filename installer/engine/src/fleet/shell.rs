@@ -5,8 +5,7 @@ mod terminal;
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
 
-use bytes::Bytes;
-use castrum_transport::{Chunk, ExitStatus, Session, ShellInput, SshError, Stdin, Streaming, TerminalSize};
+use castrum_transport::{Chunk, ExitStatus, Session, ShellInput, SshError, Stdin, Streaming};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -15,19 +14,15 @@ use self::terminal::{Input, RawModeGuard, size_of};
 /// An error from a remote shell or command.
 #[derive(Debug, thiserror::Error)]
 pub enum ShellError {
-    /// The session failed.
     #[error("the SSH session to the node failed")]
-    Session(#[source] SshError),
-    /// The local terminal failed.
+    Session(#[from] SshError),
     #[error("failed to use the local terminal")]
-    Terminal(#[source] io::Error),
+    Terminal(#[from] io::Error),
 }
 
 /// The input and output of a local terminal.
 pub struct Terminal {
-    /// The keyboard input.
     pub input: OwnedFd,
-    /// The screen output.
     pub output: OwnedFd,
 }
 
@@ -40,95 +35,66 @@ impl Terminal {
 }
 
 /// Connects `terminal` to a login shell on the node until the shell exits. Puts the terminal in raw mode and
-/// always restores it.
+/// always restores it. `term` is the value of `TERM`.
 pub async fn shell(
     session: &Session,
     terminal: Terminal,
-    kind: Option<&str>,
+    term: Option<&str>,
 ) -> Result<ExitStatus, ShellError> {
-    let size = size_of(&terminal.output).map_err(ShellError::Terminal)?;
-    let started = session.shell(kind.unwrap_or("xterm"), size).await;
-    let (remote, streaming) = started.map_err(ShellError::Session)?;
-    let raw = RawModeGuard::enter(&terminal.input).map_err(ShellError::Terminal)?;
-    let typed = Input::read(terminal.input.try_clone().map_err(ShellError::Terminal)?);
-    let resized = signal(SignalKind::window_change()).map_err(ShellError::Terminal)?;
-    let ends = InputSources { remote, typed: typed.map_err(ShellError::Terminal)?, resized };
-    let result = connect(streaming, ends, terminal.output).await;
-    drop(raw);
-    result
-}
-
-/// The sources of the input that is sent to the node.
-struct InputSources {
-    remote: ShellInput,
-    typed: Input,
-    resized: Signal,
-}
-
-/// Copies both directions concurrently, so that output still flows while the node is not reading input.
-async fn connect(
-    streaming: Streaming,
-    ends: InputSources,
-    output: OwnedFd,
-) -> Result<ExitStatus, ShellError> {
-    let shown = output.try_clone().map_err(ShellError::Terminal)?;
-    let screen = tokio::fs::File::from_std(shown.into());
+    let (remote, streaming) = session.shell(term.unwrap_or("xterm"), size_of(&terminal.output)?).await?;
+    let _raw_mode = RawModeGuard::enter(&terminal.input)?;
+    let input = Input::read(terminal.input.try_clone()?)?;
+    let resized = signal(SignalKind::window_change())?;
+    let screen = || terminal.output.try_clone().map(|output| tokio::fs::File::from_std(output.into()));
+    // Copy both directions concurrently, so that output still flows while the node is not reading input.
     tokio::select! {
-        result = display(streaming, screen) => result,
-        Err(error) = forward_input(ends, &output) => Err(error),
-    }
-}
-
-async fn display(mut streaming: Streaming, mut screen: tokio::fs::File) -> Result<ExitStatus, ShellError> {
-    let mut status = ExitStatus::Code(0);
-    while let Some(chunk) = streaming.next().await.map_err(ShellError::Session)? {
-        match chunk {
-            Chunk::Stdout(bytes) | Chunk::Stderr(bytes) => show(&mut screen, &bytes).await?,
-            Chunk::Exit(code) => status = code,
-        }
-    }
-    Ok(status)
-}
-
-async fn forward_input(mut ends: InputSources, output: &OwnedFd) -> Result<(), ShellError> {
-    loop {
-        let sent = tokio::select! {
-            typed = ends.typed.next() => match typed {
-                Some(bytes) => ends.remote.send(bytes).await,
-                None => return ends.remote.end().await.map_err(ShellError::Session),
-            },
-            Some(()) = ends.resized.recv() => {
-                let size: TerminalSize = size_of(output).map_err(ShellError::Terminal)?;
-                ends.remote.resize(size).await
-            }
-        };
-        sent.map_err(ShellError::Session)?;
+        result = display(streaming, screen()?, screen()?) => result,
+        Err(error) = forward_input(input, resized, &terminal.output, remote) => Err(error),
     }
 }
 
 /// Runs one command on the node with this process's standard input and outputs.
 pub async fn command(session: &Session, command: &str) -> Result<ExitStatus, ShellError> {
-    let input = io::stdin().as_fd().try_clone_to_owned().map_err(ShellError::Terminal)?;
-    let typed = Input::read(input).map_err(ShellError::Terminal)?;
-    let (chunks, _guard) = typed.into_chunks();
-    let started = session.exec_streaming(command, Stdin::pieces(chunks)).await;
-    let mut streaming = started.map_err(ShellError::Session)?;
-    let (mut out, mut err) = (tokio::io::stdout(), tokio::io::stderr());
+    let Input { chunks, stop: _stop } = Input::read(io::stdin().as_fd().try_clone_to_owned()?)?;
+    let streaming = session.exec_streaming(command, Stdin::pieces(chunks)).await?;
+    display(streaming, tokio::io::stdout(), tokio::io::stderr()).await
+}
+
+/// Sends keyboard input, and each new size of `screen`, to the remote shell until the input ends.
+async fn forward_input(
+    mut input: Input,
+    mut resized: Signal,
+    screen: &OwnedFd,
+    remote: ShellInput,
+) -> Result<(), ShellError> {
+    loop {
+        tokio::select! {
+            chunk = input.chunks.recv() => match chunk {
+                Some(bytes) => remote.send(bytes).await?,
+                None => return Ok(remote.end().await?),
+            },
+            Some(()) = resized.recv() => remote.resize(size_of(screen)?).await?,
+        }
+    }
+}
+
+async fn display(
+    mut streaming: Streaming,
+    mut stdout: impl AsyncWrite + Unpin,
+    mut stderr: impl AsyncWrite + Unpin,
+) -> Result<ExitStatus, ShellError> {
     let mut status = ExitStatus::Code(0);
-    while let Some(chunk) = streaming.next().await.map_err(ShellError::Session)? {
+    while let Some(chunk) = streaming.next().await? {
         match chunk {
-            Chunk::Stdout(bytes) => show(&mut out, &bytes).await?,
-            Chunk::Stderr(bytes) => show(&mut err, &bytes).await?,
+            Chunk::Stdout(bytes) => write_and_flush(&mut stdout, &bytes).await?,
+            Chunk::Stderr(bytes) => write_and_flush(&mut stderr, &bytes).await?,
             Chunk::Exit(code) => status = code,
         }
     }
     Ok(status)
 }
 
-async fn show(to: &mut (impl AsyncWrite + Unpin), bytes: &Bytes) -> Result<(), ShellError> {
-    let shown = async {
-        to.write_all(bytes).await?;
-        to.flush().await
-    };
-    shown.await.map_err(ShellError::Terminal)
+async fn write_and_flush(output: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<()> {
+    output.write_all(bytes).await?;
+    output.flush().await
 }

@@ -21,10 +21,10 @@ pub(super) async fn upload_blobs(
     blobs: &[Blob],
     sent: &(dyn Fn(u64) + Send + Sync),
 ) -> Result<(), Failure> {
-    let reach = shared.endpoint_of(node).ok_or_else(|| {
+    let endpoint = shared.endpoint_of(node).ok_or_else(|| {
         Failure::new(FailureClass::NotReady, format!("the address of {node} is not known yet"))
     })?;
-    let session = shared.session(&reach).await?;
+    let session = shared.session(&endpoint).await?;
     for blob in blobs {
         if shared.snapshots.contains(&blob.digest) {
             put_snapshot(shared, &session, blob).await?;
@@ -55,17 +55,14 @@ async fn bundle(shared: &FleetShared, blob: &Blob) -> Result<Stdin, Failure> {
 }
 
 async fn put_snapshot(shared: &FleetShared, session: &Session, blob: &Blob) -> Result<(), Failure> {
-    let failed = |error: &BackupError| {
-        let failure = Failure::new(FailureClass::Invalid, chain(error));
-        match error.hint() {
-            Some(hint) => failure.with_hint(hint),
-            None => failure,
-        }
+    let failed = |error: BackupError| Failure {
+        hint: error.hint(),
+        ..Failure::new(FailureClass::Invalid, chain(&error))
     };
-    let (chunks, decryption) = shared.snapshots.open(&blob.digest).map_err(|error| failed(&error))?;
+    let (chunks, decryption) = shared.snapshots.open(&blob.digest).map_err(failed)?;
     let put = put(session, blob, Stdin::pieces(chunks)).await;
     // A damaged backup also makes the upload fail, so report the decryption error first.
-    let opened = decryption.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()));
-    opened.map_err(|error| failed(&error))?;
+    let decrypted = decryption.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()));
+    decrypted.map_err(failed)?;
     put
 }

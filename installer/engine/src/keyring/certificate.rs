@@ -15,16 +15,16 @@ use rcgen::{
     SerialNumber, SubjectPublicKeyInfo,
 };
 use ring::rand::SecureRandom;
-use ring::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair};
+use ring::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, Ed25519KeyPair};
 use rustls_pki_types::pem::PemObject as _;
-use rustls_pki_types::{CertificateDer, CertificateSigningRequestDer, PrivateKeyDer, PrivatePkcs8KeyDer};
+use rustls_pki_types::{CertificateDer, CertificateSigningRequestDer, PrivatePkcs8KeyDer};
 use zeroize::Zeroizing;
 
+use super::contents::NextKeys;
 use super::secret::Secret;
 use super::{IssueError, Keyring};
 
-const MINUTE: u64 = 60;
-const DAY: u64 = 24 * 60 * MINUTE;
+const DAY: u64 = 24 * 60 * 60;
 /// Certificates are backdated so that a machine with a slow clock can still connect and report the problem.
 const BACKDATED: u64 = DAY;
 const NODE_LIFETIME: u64 = 365 * DAY;
@@ -33,14 +33,12 @@ const CA_LIFETIME: u64 = 3653 * DAY;
 /// The years 2020 to 2200 in Unix seconds. A clock outside this range is wrong, and could overflow X.509
 /// dates.
 const PLAUSIBLE_TIMES: std::ops::Range<u64> = 1_577_836_800..7_258_118_400;
-const MAX_REQUEST: usize = 16 * 1024;
+const MAX_REQUEST_BYTES: usize = 16 * 1024;
 
 /// The identity that a node's certificate asserts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeIdentity {
-    /// The node's name.
     pub node: NodeName,
-    /// The node's role.
     pub role: Role,
     /// The IP addresses to include in the certificate.
     pub addresses: Vec<IpAddr>,
@@ -49,9 +47,7 @@ pub struct NodeIdentity {
 /// A newly issued certificate. Not a secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IssuedCertificate {
-    /// The certificate in DER.
     pub der: Vec<u8>,
-    /// The certificate in PEM.
     pub pem: String,
     /// Its serial number, in hexadecimal.
     pub serial: String,
@@ -59,24 +55,15 @@ pub struct IssuedCertificate {
     pub not_after: u64,
 }
 
-/// A client certificate with its private key, for the CLI or for a user of the admin router.
+/// A client certificate with its private key, for the CLI or for a user of the admin router (the
+/// masters' reverse proxy for administrative APIs).
 pub struct ClientIdentity {
-    /// The certificate.
     pub certificate: IssuedCertificate,
-    key: Secret,
+    /// ECDSA P-256, PKCS #8.
+    pub(super) key: Secret,
 }
 
 impl ClientIdentity {
-    /// The chain for a TLS client.
-    pub fn chain(&self) -> Vec<CertificateDer<'static>> {
-        vec![CertificateDer::from(self.certificate.der.clone())]
-    }
-
-    /// The private key for a TLS client.
-    pub fn private_key(&self) -> PrivateKeyDer<'static> {
-        PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(self.key.bytes().to_vec()))
-    }
-
     /// The private key in PEM, for external tools.
     pub fn private_key_pem(&self) -> Zeroizing<String> {
         Zeroizing::new(pem("PRIVATE KEY", self.key.bytes()))
@@ -85,7 +72,7 @@ impl ClientIdentity {
 
 impl fmt::Debug for ClientIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("InstallerIdentity").field("serial", &self.certificate.serial).finish_non_exhaustive()
+        f.debug_struct("ClientIdentity").field("serial", &self.certificate.serial).finish_non_exhaustive()
     }
 }
 
@@ -94,11 +81,7 @@ impl Keyring {
     pub fn issue_installer(&self, now: u64, rng: &dyn SecureRandom) -> Result<ClientIdentity, IssueError> {
         let mut params = leaf_params("castrum installer");
         params.subject_alt_names = vec![dns(CLI_DNS)?];
-        self.issue_client(
-            params,
-            IssueParams { now, lifetime: CLI_LIFETIME, issuer: IssuerName::Cluster },
-            rng,
-        )
+        self.issue_client(params, IssuerName::Cluster, CLI_LIFETIME, now, rng)
     }
 
     /// Issues a client certificate for `user` that only the admin router accepts. It expires `ttl` seconds after `now`.
@@ -109,25 +92,21 @@ impl Keyring {
         now: u64,
         rng: &dyn SecureRandom,
     ) -> Result<ClientIdentity, IssueError> {
-        self.issue_client(
-            leaf_params(user),
-            IssueParams { now, lifetime: ttl.into(), issuer: IssuerName::Admin },
-            rng,
-        )
+        self.issue_client(leaf_params(user), IssuerName::Admin, ttl.into(), now, rng)
     }
 
     fn issue_client(
         &self,
         mut params: CertificateParams,
-        term: IssueParams,
+        issuer: IssuerName,
+        lifetime: u64,
+        now: u64,
         rng: &dyn SecureRandom,
     ) -> Result<ClientIdentity, IssueError> {
-        let key = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, rng)
-            .map_err(|_| IssueError::Random)?;
-        let key = Secret::from_slice(key.as_ref());
+        let key = generate_p256(rng)?;
         let pair = p256(&key).map_err(IssueError::Sign)?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        let certificate = self.issue(params, &*pair, term, rng)?;
+        let certificate = self.issue(params, &*pair, issuer, lifetime, now, rng)?;
         Ok(ClientIdentity { certificate, key })
     }
 
@@ -151,34 +130,32 @@ impl Keyring {
             identity.addresses.iter().copied().chain([IpAddr::V4(Ipv4Addr::LOCALHOST)]).collect();
         params.subject_alt_names.extend(addresses.into_iter().map(SanType::IpAddress));
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-        // Components accept every client certificate from the cluster CA, so agent nodes must not get one.
-        // Castrum's own API accepts their server certificate instead.
+        // Give only masters client authentication, because components accept any client certificate from the
+        // cluster CA. The node agent API also accepts the other nodes' server certificates.
         if identity.role == Role::Master {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
         }
-        self.issue(
-            params,
-            &key.0,
-            IssueParams { now, lifetime: NODE_LIFETIME, issuer: IssuerName::Cluster },
-            rng,
-        )
+        self.issue(params, &key.0, IssuerName::Cluster, NODE_LIFETIME, now, rng)
     }
 
+    /// Signs a certificate for `key` that is valid for `lifetime` seconds from `now` (Unix seconds).
     fn issue(
         &self,
         mut params: CertificateParams,
         key: &impl PublicKeyData,
-        term: IssueParams,
+        issuer: IssuerName,
+        lifetime: u64,
+        now: u64,
         rng: &dyn SecureRandom,
     ) -> Result<IssuedCertificate, IssueError> {
-        if term.now >= self.contents.ca_not_after {
+        if now >= self.contents.ca_not_after {
             return Err(IssueError::AuthorityExpired(self.contents.ca_not_after));
         }
-        // Some verifiers reject a certificate that outlives its CA, and that would only show up years later.
-        let not_after = (term.now + term.lifetime).min(self.contents.ca_not_after);
-        let serial = set_validity_and_serial(&mut params, term.now, not_after, rng)?;
+        // Cap the expiry at that of the CA, because some verifiers reject a certificate that outlives it.
+        let not_after = (now + lifetime).min(self.contents.ca_not_after);
+        let serial = set_validity_and_serial(&mut params, now, not_after, rng)?;
         let ca_key = p256(&self.contents.ca_key).map_err(IssueError::Authority)?;
-        let issuer = match term.issuer {
+        let issuer = match issuer {
             IssuerName::Cluster => {
                 Issuer::from_ca_cert_der(&self.ca_der(), &*ca_key).map_err(IssueError::Authority)?
             }
@@ -192,14 +169,6 @@ impl Keyring {
         let der = certificate.der().to_vec();
         Ok(IssuedCertificate { pem: pem("CERTIFICATE", &der), der, serial, not_after })
     }
-}
-
-/// Start (Unix seconds), lifetime (seconds) and issuer of a certificate.
-#[derive(Clone, Copy)]
-struct IssueParams {
-    now: u64,
-    lifetime: u64,
-    issuer: IssuerName,
 }
 
 /// The name under which the CA's key signs a certificate.
@@ -217,7 +186,7 @@ pub(super) struct NodeKey(SubjectPublicKeyInfo);
 
 impl NodeKey {
     pub(super) fn from_der(request: &[u8]) -> Result<Self, IssueError> {
-        if request.len() > MAX_REQUEST {
+        if request.len() > MAX_REQUEST_BYTES {
             return Err(IssueError::RequestTooLarge(request.len()));
         }
         let request = CertificateSigningRequestDer::from(request);
@@ -246,27 +215,35 @@ impl NodeKey {
     }
 }
 
-/// The CA's own certificate.
-pub(super) struct Authority {
-    pub(super) der: Vec<u8>,
-    pub(super) not_after: u64,
+impl NextKeys {
+    /// Generates a CA and a manifest signing key. `now` is in Unix seconds.
+    pub(super) fn generate(
+        cluster: &ClusterId,
+        now: u64,
+        rng: &dyn SecureRandom,
+    ) -> Result<Self, IssueError> {
+        let ca_key = generate_p256(rng)?;
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, format!("castrum {cluster} CA"));
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        let ca_not_after = now.saturating_add(CA_LIFETIME);
+        set_validity_and_serial(&mut params, now, ca_not_after, rng)?;
+        let pair = p256(&ca_key).map_err(IssueError::Authority)?;
+        let ca_certificate = params.self_signed(&*pair).map_err(IssueError::Authority)?.der().to_vec();
+        let signing_key = Ed25519KeyPair::generate_pkcs8(rng).map_err(|_| IssueError::Random)?;
+        Ok(Self {
+            ca_key,
+            ca_certificate,
+            ca_not_after,
+            signing_key: Secret::from_slice(signing_key.as_ref()),
+        })
+    }
 }
 
-pub(super) fn create_ca(
-    cluster: &ClusterId,
-    key: &Secret,
-    now: u64,
-    rng: &dyn SecureRandom,
-) -> Result<Authority, IssueError> {
-    let mut params = CertificateParams::default();
-    params.distinguished_name.push(DnType::CommonName, format!("castrum {cluster} CA"));
-    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let not_after = now.saturating_add(CA_LIFETIME);
-    set_validity_and_serial(&mut params, now, not_after, rng)?;
-    let pair = p256(key).map_err(IssueError::Authority)?;
-    let certificate = params.self_signed(&*pair).map_err(IssueError::Authority)?;
-    Ok(Authority { der: certificate.der().to_vec(), not_after })
+fn generate_p256(rng: &dyn SecureRandom) -> Result<Secret, IssueError> {
+    let key = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, rng);
+    key.map(|key| Secret::from_slice(key.as_ref())).map_err(|_| IssueError::Random)
 }
 
 fn leaf_params(name: &str) -> CertificateParams {

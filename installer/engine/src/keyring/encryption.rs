@@ -67,9 +67,7 @@ const MAX_WORK_FACTOR: u8 = 20;
 /// The kind of an encrypted file. One kind is never accepted as the other.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum FileKind {
-    /// The keyring of a cluster.
     Keyring,
-    /// A backup of a component.
     Backup,
 }
 
@@ -162,11 +160,8 @@ impl age::Recipient for Signer<'_> {
     fn wrap_file_key(&self, file_key: &FileKey) -> Result<(Vec<Stanza>, HashSet<String>), EncryptError> {
         let stanza = |tag: &str, args, body| Stanza { tag: tag.to_owned(), args, body };
         let (mut stanzas, labels) = self.key.identity.to_public().wrap_file_key(file_key)?;
-        stanzas.push(stanza(
-            self.kind.tag(),
-            vec![FORMAT_VERSION.to_string(), self.metadata.clone()],
-            Vec::new(),
-        ));
+        let metadata = vec![FORMAT_VERSION.to_string(), self.metadata.clone()];
+        stanzas.push(stanza(self.kind.tag(), metadata, Vec::new()));
         stanzas
             .extend(self.key.wrapped.clone().map(|wrapped| stanza(IDENTITY_TAG, vec![wrapped], Vec::new())));
         let mac = hmac::sign(&self.key.mac_key(), file_key.expose_secret());
@@ -231,12 +226,11 @@ impl<R: BufRead, M: DeserializeOwned> EncryptedFile<R, M> {
         }
     }
 
-    /// The length of the header in bytes.
     pub(super) fn header_len(&self) -> usize {
         self.header.len()
     }
 
-    /// Authenticates the header, and returns the key that fits and the content.
+    /// Authenticates the header, and returns the matching key and the content.
     ///
     /// If none of `unlocks` yields a key, the error is that of the first one.
     pub(crate) fn decrypt(self, unlocks: &[Unlock]) -> Result<(EncryptionKey, Plaintext<R>), KeyringError> {

@@ -1,7 +1,7 @@
 //! Node enrollment: join tokens, and the one key pair that each node joined with.
 //!
 //! ```text
-//! (nothing) ──offer_token──▶ offered ──enrol──▶ enrolled ──enrol, renew: same key──▶ enrolled
+//! (nothing) ──offer_token──▶ offered ─enroll──▶ enrolled ─enroll, renew: same key──▶ enrolled
 //!                              │  ▲                │
 //!                     expired  ▼  │ offer_token    │ another key: refused
 //!                            expired               ▼
@@ -77,12 +77,8 @@ impl Keyring {
     ) -> Result<JoinToken, EnrollError> {
         let record = self.contents.enrollments.get(node);
         if let Some(record) = record.filter(|record| record.incarnation > incarnation) {
-            let current = record.incarnation;
-            return Err(EnrollError::OtherIncarnation {
-                node: node.clone(),
-                requested: incarnation,
-                current,
-            });
+            let (requested, current) = (incarnation, record.incarnation);
+            return Err(EnrollError::OtherIncarnation { node: node.clone(), requested, current });
         }
         let keep = record.is_some_and(|record| {
             record.incarnation == incarnation && (record.key.is_some() || record.token_expires > now)
@@ -107,16 +103,16 @@ impl Keyring {
         let join_key = self.contents.join_key.array().map(Zeroizing::new);
         let join_key = join_key
             .ok_or_else(|| EnrollError::Issue { node: node.clone(), source: IssueError::KeyLength })?;
-        let terms = JoinClaims {
+        let claims = JoinClaims {
             cluster: self.cluster(),
             node,
             incarnation: record.incarnation,
             expires: record.token_expires,
         };
-        Ok(JoinToken::derive(&join_key, &terms))
+        Ok(JoinToken::derive(&join_key, &claims))
     }
 
-    /// Enrolls a node: verifies its proof, binds its token to its key, and issues a certificate for that key.
+    /// Enrolls a node: verifies that it has its join token, binds the token to its key, and issues a certificate for that key.
     ///
     /// The request may be repeated: an enrolled key gets another certificate, even after the token has
     /// expired. Release the certificate only after saving the keyring, as [`super::KeyringFile::update`]
@@ -135,8 +131,8 @@ impl Keyring {
         }
         let record = self.enrollment(node).ok_or_else(|| EnrollError::Unknown(node.clone()))?;
         if record.incarnation != statement.incarnation {
-            let (asked, current) = (statement.incarnation, record.incarnation);
-            return Err(EnrollError::OtherIncarnation { node: node.clone(), requested: asked, current });
+            let (requested, current) = (statement.incarnation, record.incarnation);
+            return Err(EnrollError::OtherIncarnation { node: node.clone(), requested, current });
         }
         request
             .verify(&self.token(node)?)
@@ -168,8 +164,7 @@ impl Keyring {
         rng: &dyn SecureRandom,
     ) -> Result<IssuedCertificate, EnrollError> {
         let node = &identity.node;
-        let record = self.enrollment(node).and_then(|record| record.key.as_ref());
-        let record = record.ok_or_else(|| EnrollError::NotEnrolled(node.clone()))?;
+        let record = self.enrolled_key(node).ok_or_else(|| EnrollError::NotEnrolled(node.clone()))?;
         let failed = |source| EnrollError::Issue { node: node.clone(), source };
         let key = NodeKey::from_spki(&record.public_key).map_err(failed)?;
         if key.fingerprint() != record.spki_sha256 {
@@ -192,8 +187,8 @@ impl Keyring {
     /// machines being created have them in their user data.
     pub(super) fn renew_join_key(&mut self, rng: &dyn SecureRandom) -> Result<(), IssueError> {
         let next = Secret::random(rng)?;
-        let given: Vec<NodeName> = self.contents.enrollments.keys().cloned().collect();
-        for node in given {
+        let nodes: Vec<NodeName> = self.contents.enrollments.keys().cloned().collect();
+        for node in nodes {
             if let Ok(token) = self.token(&node) {
                 self.contents.tokens.insert(node, StoredToken(token));
             }
@@ -214,7 +209,8 @@ impl Keyring {
         let issued = issued.map_err(|source| EnrollError::Issue { node: node.clone(), source })?;
         let authority = Some(Digest::of(&self.contents.ca_certificate));
         if let Some(record) = self.contents.enrollments.get_mut(node) {
-            let before = record.key.take();
+            let previous = record.key.take();
+            let was_renewed = previous.as_ref().is_some_and(|previous| previous.certificate.is_some());
             record.key = Some(EnrolledKey {
                 spki_sha256: key.fingerprint(),
                 serial: issued.serial.clone(),
@@ -222,13 +218,10 @@ impl Keyring {
                 public_key: key.spki(),
                 issued: now,
                 authority,
-                certificate: before
-                    .as_ref()
-                    .and_then(|before| before.certificate.as_ref())
-                    .map(|_| issued.pem.clone()),
-                renewed_after_expiry: before.as_ref().is_some_and(|before| before.not_after <= now),
-                joined: before.as_ref().map_or(now, |before| before.joined),
-                host_keys: before.map(|before| before.host_keys).unwrap_or_default(),
+                certificate: was_renewed.then(|| issued.pem.clone()),
+                renewed_after_expiry: previous.as_ref().is_some_and(|previous| previous.not_after <= now),
+                joined: previous.as_ref().map_or(now, |previous| previous.joined),
+                host_keys: previous.map(|previous| previous.host_keys).unwrap_or_default(),
             });
         }
         Ok(issued)

@@ -2,7 +2,6 @@
 //!
 //! An update holds an exclusive lock from reading to writing, and replaces the file atomically.
 
-use std::any::Any;
 use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,7 +14,7 @@ use zeroize::Zeroizing;
 
 use super::contents::Contents;
 use super::encryption::{EncryptedFile, EncryptionKey, FileKind};
-use super::storage::{LocalFile, Storage};
+use super::storage::Storage;
 use super::{Keyring, KeyringError, Unlock};
 
 /// How long to wait for another writer. An update takes about a second at most.
@@ -40,7 +39,7 @@ impl Metadata {
 
 /// A keyring on disk.
 pub struct KeyringFile {
-    storage: Box<dyn Storage>,
+    storage: Storage,
     cluster: ClusterId,
     unlock: Unlock,
     pub(super) lock_timeout: Duration,
@@ -49,20 +48,19 @@ pub struct KeyringFile {
 impl KeyringFile {
     /// The keyring of `cluster` at `path` (`.castrum/keyring`). Nothing is read yet.
     pub fn new(path: impl Into<PathBuf>, cluster: ClusterId, unlock: Unlock) -> Self {
-        Self::at(Box::new(LocalFile(path.into())), cluster, unlock)
+        Self::at(Storage::File(path.into()), cluster, unlock)
     }
 
     /// The keyring of `cluster` in `storage`. Nothing is read yet.
-    pub fn at(storage: Box<dyn Storage>, cluster: ClusterId, unlock: Unlock) -> Self {
+    pub fn at(storage: Storage, cluster: ClusterId, unlock: Unlock) -> Self {
         Self { storage, cluster, unlock, lock_timeout: LOCK_TIMEOUT }
     }
 
-    /// The location of the keyring.
     pub fn path(&self) -> &Path {
         self.storage.path()
     }
 
-    /// Whether there is such a file, readable or not.
+    /// Whether the keyring exists, even if it cannot be read.
     pub fn exists(&self) -> Result<bool, KeyringError> {
         self.storage.exists()
     }
@@ -72,18 +70,20 @@ impl KeyringFile {
         self.create_replacement(Vec::new(), now, rng)
     }
 
-    /// Creates a replacement for lost keyrings, whose CA certificates are `former_cas`.
+    /// Creates a replacement for lost keyrings, whose CA certificates are `former_cas`. Components keep
+    /// trusting certificates from those CAs.
     pub fn create_replacement(
         &self,
         former_cas: Vec<String>,
         now: u64,
         rng: &dyn SecureRandom,
     ) -> Result<Keyring, KeyringError> {
-        let _lock = self.lock()?;
+        let _lock = self.storage.lock(self.lock_timeout)?;
         if self.exists()? {
             return Err(KeyringError::Exists { path: self.path().to_path_buf() });
         }
-        let keyring = Keyring::generate(self.cluster.clone(), now, rng)?.with_former_cas(former_cas);
+        let mut keyring = Keyring::generate(self.cluster.clone(), now, rng)?;
+        keyring.contents.former_cas = former_cas;
         self.save(&keyring, &self.unlock.initial_key()?)?;
         Ok(keyring)
     }
@@ -100,7 +100,7 @@ impl KeyringFile {
             return self.open();
         }
         match self.create(now, rng) {
-            // Another process was faster.
+            // Open the keyring that another process has just created.
             Err(KeyringError::Exists { .. }) => self.open(),
             other => other,
         }
@@ -112,7 +112,7 @@ impl KeyringFile {
         &self,
         change: impl FnOnce(&mut Keyring) -> Result<T, E>,
     ) -> Result<T, E> {
-        let _lock = self.lock()?;
+        let _lock = self.storage.lock(self.lock_timeout)?;
         let (mut keyring, key) = self.load()?;
         let result = change(&mut keyring)?;
         self.save(&keyring, &key)?;
@@ -121,8 +121,8 @@ impl KeyringFile {
 
     /// Encrypts the keyring with a new key, which `to` protects: a new passphrase or a key file.
     pub fn reseal(&mut self, to: Unlock) -> Result<(), KeyringError> {
-        let _lock = self.lock()?;
-        // A key file keeps its older keys, so a crash between the two writes leaves the keyring readable.
+        let _lock = self.storage.lock(self.lock_timeout)?;
+        // Write the key, then the keyring. A crash in between is safe, because a key file keeps old keys.
         self.save(&self.open()?, &to.new_key()?)?;
         self.unlock = to;
         Ok(())
@@ -173,11 +173,6 @@ impl KeyringFile {
         let bytes =
             encrypt().map_err(|source| KeyringError::Write { path: self.path().to_path_buf(), source })?;
         self.storage.write(&bytes)
-    }
-
-    /// Takes the write lock. It is released when the guard is dropped or the process exits.
-    fn lock(&self) -> Result<Box<dyn Any + Send>, KeyringError> {
-        self.storage.lock(self.lock_timeout)
     }
 }
 

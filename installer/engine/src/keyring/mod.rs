@@ -71,13 +71,6 @@ impl Keyring {
         })
     }
 
-    /// Records the CAs of lost keyrings, so that components keep trusting certificates from those CAs.
-    #[must_use]
-    pub(super) fn with_former_cas(mut self, former_cas: Vec<String>) -> Self {
-        self.contents.former_cas = former_cas;
-        self
-    }
-
     fn from_contents(contents: Contents) -> Result<Self, IssueError> {
         let signer = signer(&contents.signing_key)?;
         // Serde does not check these lengths. Fail now rather than when the first node joins.
@@ -86,7 +79,6 @@ impl Keyring {
         Ok(Self { contents, signer })
     }
 
-    /// The cluster that this keyring belongs to.
     pub fn cluster(&self) -> &ClusterId {
         &self.contents.cluster
     }
@@ -106,7 +98,8 @@ impl Keyring {
         &self.contents.former_cas
     }
 
-    /// Signs `bytes` as a `kind` (`"manifest"`): Ed25519 over [`signing_input`].
+    /// Signs `bytes` with Ed25519. `kind`, such as `"manifest"`, separates signatures by purpose; see
+    /// [`signing_input`].
     pub fn sign(&self, kind: &str, bytes: &[u8]) -> Signature {
         let signature = self.signer.sign(&signing_input(kind, bytes));
         let mut raw = [0; 64];
@@ -139,23 +132,22 @@ impl Keyring {
         PrivateKey::new(pair.into(), format!("castrum-{}", self.contents.cluster)).map_err(IssueError::SshKey)
     }
 
-    /// [`Keyring::ssh_key`] as an OpenSSH private key file, for an `ssh` that Castrum starts.
+    /// [`Keyring::ssh_key`] as an OpenSSH private key file.
     pub fn ssh_key_openssh(&self) -> Result<Zeroizing<String>, IssueError> {
         self.ssh_key()?.to_openssh(LineEnding::LF).map_err(IssueError::SshKey)
-    }
-
-    /// The line for `authorized_keys` on nodes. Not a secret.
-    pub fn ssh_public_line(&self) -> Result<String, IssueError> {
-        self.public_line_of(&self.contents.ssh_seed)
     }
 
     fn public_line_of(&self, seed: &Secret) -> Result<String, IssueError> {
         self.ssh_key_of(seed)?.public_key().to_openssh().map_err(IssueError::SshKey)
     }
 
-    /// Returns the enrollment record of `node`.
     pub fn enrollment(&self, node: &NodeName) -> Option<&EnrollmentRecord> {
         self.contents.enrollments.get(node)
+    }
+
+    /// The key that `node` joined with. `None` if the node has not joined.
+    pub(crate) fn enrolled_key(&self, node: &NodeName) -> Option<&EnrolledKey> {
+        self.enrollment(node)?.key.as_ref()
     }
 
     /// Returns the enrollment records of all nodes that were issued a token, sorted by name.

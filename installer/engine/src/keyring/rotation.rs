@@ -8,40 +8,16 @@
 //!
 //! The key that join tokens are derived from never leaves the keyring, so it is replaced immediately.
 
-use std::collections::BTreeMap;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use castrum_model::keys::{NodeCertificate, PublicKeys, RotationStage};
-use castrum_model::names::{ClusterId, Digest, NodeName, Timestamp};
+use castrum_model::names::{Digest, NodeName, Timestamp};
 use castrum_model::trust::{Validity, VerifyingKey};
 use ring::rand::SecureRandom;
-use ring::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, Ed25519KeyPair};
 
-use super::contents::{NextKeys, Rotation};
+use super::contents::{Contents, NextKeys, Rotation};
 use super::secret::Secret;
 use super::{EnrolledKey, IssueError, Keyring, certificate, signer, verifying_key};
-
-impl NextKeys {
-    /// Generates keys from `rng`. `now` is in Unix seconds.
-    pub(super) fn generate(
-        cluster: &ClusterId,
-        now: u64,
-        rng: &dyn SecureRandom,
-    ) -> Result<Self, IssueError> {
-        let ca_key = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, rng)
-            .map_err(|_| IssueError::Random)?;
-        let ca_key = Secret::from_slice(ca_key.as_ref());
-        let authority = certificate::create_ca(cluster, &ca_key, now, rng)?;
-        let signing_key = Ed25519KeyPair::generate_pkcs8(rng).map_err(|_| IssueError::Random)?;
-        Ok(Self {
-            ca_key,
-            ca_certificate: authority.der,
-            ca_not_after: authority.not_after,
-            signing_key: Secret::from_slice(signing_key.as_ref()),
-        })
-    }
-}
 
 /// The role of a set of keys in a rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,14 +28,13 @@ pub enum KeyUse {
     Next,
     /// The keys are trusted but no longer sign.
     Former,
-    /// The CA belongs to a lost keyring. Only components trust it.
+    /// The CA belongs to a lost keyring. Components such as etcd still trust it, but the node agent does not.
     Lost,
 }
 
 /// Public information about one CA and its associated keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyInfo {
-    /// The role of the keys.
     pub usage: KeyUse,
     /// The sha256 of the CA's certificate.
     pub authority: Digest,
@@ -72,7 +47,6 @@ pub struct KeyInfo {
 }
 
 impl Keyring {
-    /// The current stage of key rotation.
     pub fn stage(&self) -> RotationStage {
         match &self.contents.rotation {
             None => RotationStage::Steady,
@@ -83,10 +57,9 @@ impl Keyring {
 
     /// The start time of the rotation in progress, in Unix seconds.
     pub fn rotation_started_at(&self) -> Option<u64> {
-        match &self.contents.rotation {
-            None => None,
-            Some(Rotation::Overlap { begun, .. } | Rotation::Reissue { begun, .. }) => Some(*begun),
-        }
+        let (Rotation::Overlap { begun, .. } | Rotation::Reissue { begun, .. }) =
+            self.contents.rotation.as_ref()?;
+        Some(*begun)
     }
 
     /// Generates new keys, which do not sign yet. Fails if a rotation is in progress.
@@ -113,10 +86,22 @@ impl Keyring {
         }
         match self.contents.rotation.take() {
             None => {}
-            Some(Rotation::Overlap { begun, next, next_ssh }) => self.activate_keys(begun, next, next_ssh)?,
+            Some(Rotation::Overlap { begun, next, next_ssh }) => {
+                // Activate the new keys, which discards the old CA key and signing key.
+                let former_verify = self.verifying_key();
+                self.signer = signer(&next.signing_key)?;
+                let former_ca = std::mem::replace(&mut self.contents.ca_certificate, next.ca_certificate);
+                self.contents.ca_key = next.ca_key;
+                self.contents.ca_not_after = next.ca_not_after;
+                self.contents.signing_key = next.signing_key;
+                let former_ssh = next_ssh.map(|next| std::mem::replace(&mut self.contents.ssh_seed, next));
+                self.contents.rotation =
+                    Some(Rotation::Reissue { begun, former_ca, former_verify, former_ssh });
+            }
             Some(reissue @ Rotation::Reissue { .. }) => {
-                let left = nodes.into_iter().find(|node| self.uses_old_ca(node));
-                if let Some(node) = left {
+                let uses_old_ca =
+                    |node: &&NodeName| self.enrolled_key(node).is_some_and(|key| !self.is_current(key));
+                if let Some(node) = nodes.into_iter().find(uses_old_ca) {
                     self.contents.rotation = Some(reissue);
                     return Err(IssueError::NotReissued(node.clone()));
                 }
@@ -127,58 +112,28 @@ impl Keyring {
         Ok(())
     }
 
-    /// Activates the new keys and discards the old CA key and signing key.
-    fn activate_keys(
-        &mut self,
-        begun: u64,
-        next: NextKeys,
-        next_ssh: Option<Secret>,
-    ) -> Result<(), IssueError> {
-        let next_signer = signer(&next.signing_key)?;
-        let former_verify = verifying_key(&self.signer);
-        let former_ca = std::mem::replace(&mut self.contents.ca_certificate, next.ca_certificate);
-        self.contents.ca_key = next.ca_key;
-        self.contents.ca_not_after = next.ca_not_after;
-        self.contents.signing_key = next.signing_key;
-        self.signer = next_signer;
-        let former_ssh = next_ssh.map(|next| std::mem::replace(&mut self.contents.ssh_seed, next));
-        self.contents.rotation = Some(Rotation::Reissue { begun, former_ca, former_verify, former_ssh });
-        Ok(())
-    }
-
-    fn uses_old_ca(&self, node: &NodeName) -> bool {
-        let joined = self.enrollment(node).and_then(|record| record.key.as_ref());
-        joined.is_some_and(|joined| !self.is_current(joined))
-    }
-
+    /// Whether the active CA issued the latest certificate of a node.
     fn is_current(&self, joined: &EnrolledKey) -> bool {
         let current = Digest::of(&self.contents.ca_certificate);
         match &joined.authority {
             Some(authority) => *authority == current,
-            // A record without an issuer predates any rotation.
+            // A record without an issuer predates all rotations, so it is current until the CA changes.
             None => self.contents.rotations == 0 && self.stage() != RotationStage::Reissue,
         }
     }
 
     /// Returns the public keys and certificates that nodes must present and trust.
     pub fn keys(&self) -> Result<PublicKeys, IssueError> {
-        let facts = self.key_infos_with_der()?;
-        let with_usage = |usage: &[KeyUse]| -> Vec<&(KeyInfo, Vec<u8>)> {
-            facts.iter().filter(|(info, _)| usage.contains(&info.usage)).collect()
-        };
-        let all = with_usage(&[KeyUse::Active, KeyUse::Next, KeyUse::Former]);
-        let pem = |(_, der): &&(KeyInfo, Vec<u8>)| certificate::pem("CERTIFICATE", der);
+        let trusted = self.key_infos_with_der()?;
         let joined = self.enrollments().filter_map(|(name, record)| Some((name, record.key.as_ref()?)));
-        let nodes: BTreeMap<NodeName, NodeCertificate> =
-            joined.map(|(name, joined)| (name.clone(), self.node_keys(joined))).collect();
         Ok(PublicKeys {
             stage: self.stage(),
             rotated: self.contents.rotations > 0,
-            authorities: all.iter().map(pem).collect(),
-            verify_keys: all.iter().filter_map(|(info, _)| info.verify_key.clone()).collect(),
-            login_keys: all.iter().filter_map(|(info, _)| info.login.clone()).collect(),
+            authorities: trusted.iter().map(|(_, der)| certificate::pem("CERTIFICATE", der)).collect(),
+            verify_keys: trusted.iter().filter_map(|(info, _)| info.verify_key.clone()).collect(),
+            login_keys: trusted.iter().filter_map(|(info, _)| info.login.clone()).collect(),
             former_cas: self.contents.former_cas.clone(),
-            nodes,
+            nodes: joined.map(|(name, joined)| (name.clone(), self.node_keys(joined))).collect(),
         })
     }
 
@@ -197,15 +152,16 @@ impl Keyring {
 
     /// Lists all CAs that are still trusted, starting with the active one.
     pub fn key_infos(&self) -> Result<Vec<KeyInfo>, IssueError> {
-        let mut facts: Vec<KeyInfo> = self.key_infos_with_der()?.into_iter().map(|(info, _)| info).collect();
+        let mut infos: Vec<KeyInfo> = self.key_infos_with_der()?.into_iter().map(|(info, _)| info).collect();
         for pem in &self.contents.former_cas {
             let der = certificate::pem_to_der(pem);
             let (authority, validity) = (Digest::of(&der), Validity::from_der(&der));
-            facts.push(KeyInfo { usage: KeyUse::Lost, authority, validity, verify_key: None, login: None });
+            infos.push(KeyInfo { usage: KeyUse::Lost, authority, validity, verify_key: None, login: None });
         }
-        Ok(facts)
+        Ok(infos)
     }
 
+    /// The active keys, then the next or former ones during a rotation, each with its CA certificate in DER.
     fn key_infos_with_der(&self) -> Result<Vec<(KeyInfo, Vec<u8>)>, IssueError> {
         let info = |usage, der: &Vec<u8>, verify_key: VerifyingKey, ssh: Option<&Secret>| {
             let (authority, validity) = (Digest::of(der), Validity::from_der(der));
@@ -213,22 +169,18 @@ impl Keyring {
             let login = ssh.map(|seed| self.public_line_of(seed)).transpose()?;
             Ok::<_, IssueError>((KeyInfo { usage, authority, validity, verify_key, login }, der.clone()))
         };
-        let mut facts = vec![info(
-            KeyUse::Active,
-            &self.contents.ca_certificate,
-            self.verifying_key(),
-            Some(&self.contents.ssh_seed),
-        )?];
-        match &self.contents.rotation {
+        let Contents { ca_certificate, ssh_seed, rotation, .. } = &self.contents;
+        let mut infos = vec![info(KeyUse::Active, ca_certificate, self.verifying_key(), Some(ssh_seed))?];
+        match rotation {
             None => {}
             Some(Rotation::Overlap { next, next_ssh, .. }) => {
                 let verify = verifying_key(&signer(&next.signing_key)?);
-                facts.push(info(KeyUse::Next, &next.ca_certificate, verify, next_ssh.as_ref())?);
+                infos.push(info(KeyUse::Next, &next.ca_certificate, verify, next_ssh.as_ref())?);
             }
             Some(Rotation::Reissue { former_ca, former_verify, former_ssh, .. }) => {
-                facts.push(info(KeyUse::Former, former_ca, *former_verify, former_ssh.as_ref())?);
+                infos.push(info(KeyUse::Former, former_ca, *former_verify, former_ssh.as_ref())?);
             }
         }
-        Ok(facts)
+        Ok(infos)
     }
 }

@@ -52,10 +52,8 @@ impl Serialize for Secret {
 impl<'de> Deserialize<'de> for Secret {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         let text = Zeroizing::new(String::deserialize(from)?);
-        STANDARD
-            .decode(text.as_bytes())
-            .map(|b| Self(Zeroizing::new(b)))
-            .map_err(|_| D::Error::custom("not base64"))
+        let bytes = STANDARD.decode(text.as_bytes()).map_err(|_| D::Error::custom("not base64"))?;
+        Ok(Self(Zeroizing::new(bytes)))
     }
 }
 

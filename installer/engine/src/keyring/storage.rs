@@ -13,119 +13,99 @@ use castrum_artifacts::atomic;
 use super::KeyringError;
 use crate::state::{Project, RemoteState, StateError, StateFile};
 
-/// Stores the encrypted bytes of a keyring. Writes are atomic.
-pub trait Storage: Send + Sync {
-    /// The location, for messages.
-    fn path(&self) -> &Path;
-
-    /// Whether there is a keyring, readable or not.
-    fn exists(&self) -> Result<bool, KeyringError>;
-
-    /// Reads the encrypted bytes.
-    fn read(&self) -> Result<Vec<u8>, KeyringError>;
-
-    /// Replaces the bytes durably. The caller must hold the lock.
-    fn write(&self, bytes: &[u8]) -> Result<(), KeyringError>;
-
-    /// Excludes other writers until the returned guard is dropped.
-    fn lock(&self, timeout: Duration) -> Result<Box<dyn Any + Send>, KeyringError>;
+/// The location of an encrypted keyring.
+pub enum Storage {
+    /// A local file with mode 0600, locked through `<path>.lock`.
+    File(PathBuf),
+    /// An object in the state bucket, named `path` in messages. No copy is kept on the local disk.
+    Bucket { remote: Arc<RemoteState>, path: PathBuf },
 }
 
 /// Returns the storage of a project's keyring: the state bucket if the blueprint names one, otherwise a local file.
-pub fn storage_of(project: &Project) -> Result<Box<dyn Storage>, StateError> {
+pub fn storage_of(project: &Project) -> Result<Storage, StateError> {
     let path = project.keyring_path();
     Ok(match project.remote() {
         // A keyring that predates the bucket stays local until the first run uploads it.
-        Some(shared) if shared.pinned(StateFile::Keyring)?.is_some() || !path.exists() => {
-            Box::new(BucketObject {
-                shared: Arc::clone(shared),
-                path: format!("{}/keyring", shared.name()).into(),
-            })
+        Some(remote) if remote.pinned(StateFile::Keyring)?.is_some() || !path.exists() => {
+            Storage::Bucket { remote: Arc::clone(remote), path: format!("{}/keyring", remote.name()).into() }
         }
-        _ => Box::new(LocalFile(path)),
+        _ => Storage::File(path),
     })
 }
 
-/// A local file with mode 0600, locked through `<path>.lock`.
-pub(super) struct LocalFile(pub(super) PathBuf);
-
-impl Storage for LocalFile {
-    fn path(&self) -> &Path {
-        &self.0
+impl Storage {
+    /// The location, for messages.
+    pub fn path(&self) -> &Path {
+        let (Self::File(path) | Self::Bucket { path, .. }) = self;
+        path
     }
 
-    fn exists(&self) -> Result<bool, KeyringError> {
-        Ok(!matches!(fs::symlink_metadata(&self.0), Err(error) if error.kind() == io::ErrorKind::NotFound))
-    }
-
-    fn read(&self) -> Result<Vec<u8>, KeyringError> {
-        let path = || self.0.clone();
-        fs::read(&self.0).map_err(|source| match source.kind() {
-            io::ErrorKind::NotFound => KeyringError::Missing { path: path() },
-            _ => KeyringError::Read { path: path(), source },
+    /// Whether the keyring exists, even if it cannot be read.
+    pub fn exists(&self) -> Result<bool, KeyringError> {
+        Ok(match self {
+            Self::File(path) => {
+                !fs::symlink_metadata(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+            }
+            Self::Bucket { remote, .. } => remote.pinned(StateFile::Keyring)?.is_some(),
         })
     }
 
-    fn write(&self, bytes: &[u8]) -> Result<(), KeyringError> {
-        let written = atomic::remove_leftovers(&self.0).and_then(|()| atomic::write(&self.0, bytes, 0o600));
-        written.map_err(|source| KeyringError::Write { path: self.0.clone(), source })
+    /// Reads the encrypted bytes.
+    pub fn read(&self) -> Result<Vec<u8>, KeyringError> {
+        let missing = || KeyringError::Missing { path: self.path().to_owned() };
+        match self {
+            Self::File(path) => fs::read(path).map_err(|source| match source.kind() {
+                io::ErrorKind::NotFound => missing(),
+                _ => KeyringError::Read { path: path.clone(), source },
+            }),
+            Self::Bucket { remote, .. } => {
+                Ok(remote.pinned(StateFile::Keyring)?.ok_or_else(missing)?.to_vec())
+            }
+        }
     }
 
-    fn lock(&self, timeout: Duration) -> Result<Box<dyn Any + Send>, KeyringError> {
-        let path = self.0.with_added_extension("lock");
-        let failed = |source| KeyringError::Write { path: path.clone(), source };
-        DirBuilder::new().recursive(true).mode(0o700).create(atomic::directory_of(&path)).map_err(failed)?;
-        let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&path);
-        let file = file.map_err(failed)?;
+    /// Replaces the bytes atomically and durably. The caller must hold the lock.
+    pub(super) fn write(&self, bytes: &[u8]) -> Result<(), KeyringError> {
+        match self {
+            Self::File(path) => atomic::remove_leftovers(path)
+                .and_then(|()| atomic::write(path, bytes, 0o600))
+                .map_err(|source| KeyringError::Write { path: path.clone(), source }),
+            Self::Bucket { remote, .. } => Ok(remote.pin(StateFile::Keyring, bytes)?),
+        }
+    }
+
+    /// Excludes other writers until the returned guard is dropped or the process exits.
+    pub(super) fn lock(&self, timeout: Duration) -> Result<Box<dyn Any + Send>, KeyringError> {
         let until = Instant::now() + timeout;
-        loop {
-            match file.try_lock() {
-                Ok(()) => return Ok(Box::new(file)),
-                Err(TryLockError::WouldBlock) if Instant::now() >= until => {
-                    return Err(KeyringError::Busy { path });
+        match self {
+            Self::File(path) => Ok(Box::new(lock_file(path.with_added_extension("lock"), until)?)),
+            // The bucket's lease excludes other processes; this lock excludes other threads.
+            Self::Bucket { remote, path } => loop {
+                match Arc::clone(&remote.keyring_lock).try_lock_owned() {
+                    Ok(guard) => return Ok(Box::new(guard)),
+                    Err(_) if Instant::now() >= until => {
+                        return Err(KeyringError::Busy { path: path.clone() });
+                    }
+                    Err(_) => std::thread::sleep(Duration::from_millis(5)),
                 }
-                Err(TryLockError::WouldBlock) => std::thread::sleep(Duration::from_millis(10)),
-                Err(TryLockError::Error(source)) => return Err(failed(source)),
-            }
+            },
         }
     }
 }
 
-/// An object in the state bucket. No copy is kept on the local disk.
-struct BucketObject {
-    shared: Arc<RemoteState>,
-    path: PathBuf,
-}
-
-impl Storage for BucketObject {
-    fn path(&self) -> &Path {
-        &self.path
-    }
-
-    fn exists(&self) -> Result<bool, KeyringError> {
-        Ok(self.shared.pinned(StateFile::Keyring)?.is_some())
-    }
-
-    fn read(&self) -> Result<Vec<u8>, KeyringError> {
-        let bytes = self.shared.pinned(StateFile::Keyring)?;
-        Ok(bytes.ok_or_else(|| KeyringError::Missing { path: self.path.clone() })?.to_vec())
-    }
-
-    fn write(&self, bytes: &[u8]) -> Result<(), KeyringError> {
-        Ok(self.shared.pin(StateFile::Keyring, bytes)?)
-    }
-
-    /// The lease excludes other processes; this lock excludes other threads.
-    fn lock(&self, timeout: Duration) -> Result<Box<dyn Any + Send>, KeyringError> {
-        let until = Instant::now() + timeout;
-        loop {
-            match Arc::clone(&self.shared.keyring_lock).try_lock_owned() {
-                Ok(guard) => return Ok(Box::new(guard)),
-                Err(_) if Instant::now() >= until => {
-                    return Err(KeyringError::Busy { path: self.path.clone() });
-                }
-                Err(_) => std::thread::sleep(Duration::from_millis(5)),
+fn lock_file(path: PathBuf, until: Instant) -> Result<fs::File, KeyringError> {
+    let failed = |source| KeyringError::Write { path: path.clone(), source };
+    DirBuilder::new().recursive(true).mode(0o700).create(atomic::directory_of(&path)).map_err(failed)?;
+    let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&path);
+    let file = file.map_err(failed)?;
+    loop {
+        match file.try_lock() {
+            Ok(()) => return Ok(file),
+            Err(TryLockError::WouldBlock) if Instant::now() >= until => {
+                return Err(KeyringError::Busy { path });
             }
+            Err(TryLockError::WouldBlock) => std::thread::sleep(Duration::from_millis(10)),
+            Err(TryLockError::Error(source)) => return Err(failed(source)),
         }
     }
 }

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -29,10 +28,8 @@ const TOKEN_LIFETIME: u64 = 4 * 3600;
 /// An error from setting up the CLI's TLS identity.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// The keyring cannot be used.
     #[error("failed to use the keyring")]
     Keyring(#[from] KeyringError),
-    /// The certificate and key do not form a valid TLS identity.
     #[error("failed to load this run's client certificate")]
     Client(#[from] MasterApiError),
 }
@@ -50,23 +47,21 @@ pub struct Trust {
 impl Trust {
     /// Opens the keyring. New nodes accept SSH logins with `authorized_keys` in addition to Castrum's key.
     pub fn open(file: KeyringFile, authorized_keys: Vec<String>) -> Result<Self, KeyringError> {
-        let keyring = file.open()?;
-        let keys = RwLock::new(Arc::new(keyring.keys()?));
-        let (rng, tls) = (SystemRandom::new(), OnceLock::new());
-        Ok(Self { file, rng, keys, tls, authorized_keys })
+        let keys = RwLock::new(Arc::new(file.open()?.keys()?));
+        Ok(Self { file, rng: SystemRandom::new(), keys, tls: OnceLock::new(), authorized_keys })
     }
 
-    /// The keyring as it is on disk now.
+    /// Reads and decrypts the current keyring.
     pub fn keyring(&self) -> Result<Keyring, KeyringError> {
         self.file.open()
     }
 
-    /// The certificate of the CA that signs, in PEM.
+    /// The certificate of the active CA, in PEM.
     pub fn ca_pem(&self) -> String {
         self.cached_keys().authorities.first().cloned().unwrap_or_default()
     }
 
-    /// The keys that manifests are checked with, in base64; the first signs.
+    /// The public keys that verify manifests, in base64. The active key comes first.
     pub fn verify_keys(&self) -> Vec<String> {
         self.cached_keys().verify_keys.clone()
     }
@@ -110,7 +105,7 @@ impl Trust {
             if keys.renewal_due(node, Timestamp(now * 1000)).is_some() {
                 keyring.renew(&identity, now, &self.rng)?;
             }
-            let joined = keyring.enrollment(node).and_then(|record| record.key.as_ref());
+            let joined = keyring.enrolled_key(node);
             joined.map(|joined| keyring.node_keys(joined)).ok_or_else(|| EnrollError::Unknown(node.clone()))
         })
     }
@@ -150,17 +145,16 @@ impl Trust {
         self.cached_keys().login_keys.clone()
     }
 
-    /// A client certificate for this run.
+    /// Issues a client certificate for the CLI.
     pub fn identity(&self) -> Result<ClientIdentity, KeyringError> {
         Ok(self.file.open()?.issue_installer(unix_seconds(), &self.rng)?)
     }
 
-    /// Returns the enrollment record of a node.
     pub fn enrollment(&self, node: &NodeName) -> Result<Option<EnrollmentRecord>, KeyringError> {
         Ok(self.file.open()?.enrollment(node).cloned())
     }
 
-    /// The token that a node was given.
+    /// The join token that was issued to a node.
     pub fn token(&self, node: &NodeName) -> Result<JoinToken, EnrollError> {
         self.file.open()?.token(node)
     }
@@ -187,10 +181,7 @@ impl Trust {
                     Some(record) => record.incarnation,
                     None => 1,
                 };
-                let token = keyring.offer_token(node, incarnation, now + TOKEN_LIFETIME, now)?;
-                let enrollment = keyring.enrollment(node).cloned();
-                let enrollment = enrollment.ok_or_else(|| EnrollError::Unknown(node.clone()))?;
-                offered.insert(node.clone(), (token, enrollment));
+                offered.insert(node.clone(), offer_token(keyring, node, incarnation, now)?);
             }
             Ok(offered)
         })
@@ -203,20 +194,15 @@ impl Trust {
         incarnation: u64,
     ) -> Result<(JoinToken, EnrollmentRecord), EnrollError> {
         let now = unix_seconds();
-        self.file.update(|keyring| {
-            let token = keyring.offer_token(node, incarnation, now + TOKEN_LIFETIME, now)?;
-            let enrollment = keyring.enrollment(node).cloned();
-            Ok((token, enrollment.ok_or_else(|| EnrollError::Unknown(node.clone()))?))
-        })
+        self.file.update(|keyring| offer_token(keyring, node, incarnation, now))
     }
 
-    /// Enrolls a node that proves its token. Returns its certificate in PEM after saving the keyring.
+    /// Enrolls a node that proves possession of its join token. Returns its certificate in PEM after saving the keyring.
     pub fn admit(&self, request: &JoinRequest, role: Role, address: IpAddr) -> Result<String, EnrollError> {
         let identity = NodeIdentity { node: request.statement.node.clone(), role, addresses: vec![address] };
         self.file.update(|keyring| Ok(keyring.enroll(request, &identity, unix_seconds(), &self.rng)?.pem))
     }
 
-    /// Signs manifests.
     pub fn sign(&self, publications: &[Publication]) -> Result<Vec<SignedManifest>, KeyringError> {
         let keyring = self.file.open()?;
         let sign = |publication: &Publication| {
@@ -226,7 +212,7 @@ impl Trust {
                 node: manifest.node.clone(),
                 generation: manifest.generation,
                 content: publication.content.clone(),
-                signature: BASE64.encode(keyring.sign("manifest", text.as_bytes()).as_bytes()),
+                signature: manifest_signature(&keyring, &text),
                 manifest: text,
             }
         };
@@ -235,37 +221,46 @@ impl Trust {
 
     /// Verifies and parses a signed manifest. Returns `None` if this keyring did not sign it or this version
     /// cannot parse it.
-    pub fn verify_manifest(&self, existing: &SignedManifest) -> Option<Manifest> {
-        let signed = is_signed(existing, self.verify_keys().iter()) && existing.header().is_ok();
-        signed.then(|| serde_json::from_str(&existing.manifest).ok()).flatten()
+    pub fn verify_manifest(&self, signed: &SignedManifest) -> Option<Manifest> {
+        let is_valid = is_signed(signed, self.verify_keys().iter()) && signed.header().is_ok();
+        is_valid.then(|| serde_json::from_str(&signed.manifest).ok()).flatten()
     }
 
     /// Re-signs existing manifests without changing their bytes.
-    pub fn re_sign(&self, existing: &[SignedManifest]) -> Result<Vec<SignedManifest>, KeyringError> {
+    pub fn re_sign(&self, signed: &[SignedManifest]) -> Result<Vec<SignedManifest>, KeyringError> {
         let keyring = self.file.open()?;
-        let sign = |existing: &SignedManifest| SignedManifest {
-            signature: BASE64.encode(keyring.sign("manifest", existing.manifest.as_bytes()).as_bytes()),
-            ..existing.clone()
+        let sign = |signed: &SignedManifest| SignedManifest {
+            signature: manifest_signature(&keyring, &signed.manifest),
+            ..signed.clone()
         };
-        Ok(existing.iter().map(sign).collect())
+        Ok(signed.iter().map(sign).collect())
     }
 
-    /// Builds the configuration that an agent needs before its first manifest.
-    pub fn boot_config(&self, boot: BootConfigParams<'_>) -> BootConfig {
+    /// Builds the configuration that a node agent needs before its first manifest. `agent` is the digest of the
+    /// agent binary.
+    pub fn boot_config(
+        &self,
+        cluster: &ClusterId,
+        node: &NodeName,
+        role: Role,
+        enrollment: &EnrollmentRecord,
+        masters: Vec<Peer>,
+        agent: &Digest,
+    ) -> BootConfig {
         let keys = self.cached_keys();
         let (mut authorities, mut verify_keys) = (keys.authorities.clone(), keys.verify_keys.clone());
         let take = |all: &mut Vec<String>| if all.is_empty() { String::new() } else { all.remove(0) };
         BootConfig {
             format_version: BootConfig::FORMAT,
-            cluster: boot.cluster.clone(),
-            node: boot.node.clone(),
-            role: boot.role,
-            incarnation: boot.enrollment.incarnation,
-            expires: boot.enrollment.token_expires,
-            masters: boot.masters,
+            cluster: cluster.clone(),
+            node: node.clone(),
+            role,
+            incarnation: enrollment.incarnation,
+            expires: enrollment.token_expires,
+            masters,
             ca: take(&mut authorities),
             verify_key: take(&mut verify_keys),
-            agent: Some(boot.agent.clone()),
+            agent: Some(agent.clone()),
             api_port: BootConfig::PORT,
             former_cas: keys.former_cas.clone(),
             authorities,
@@ -278,39 +273,37 @@ impl Trust {
         node: &NodeName,
         disks: Vec<BootDisk>,
         token: &JoinToken,
-        joins: Option<&BootConfig>,
+        boot_config: Option<&BootConfig>,
     ) -> UserData {
         let mut authorized_keys = self.logins();
         authorized_keys.extend(self.authorized_keys.iter().map(|key| format!("{key}{ACCESS_KEY_SUFFIX}")));
-        UserData::new(user_data(&UserDataInputs { node, authorized_keys, token, disks, boot_config: joins }))
+        UserData::new(user_data(&UserDataInputs { node, authorized_keys, token, disks, boot_config }))
     }
 }
 
-/// The inputs of a [`BootConfig`].
-pub struct BootConfigParams<'a> {
-    /// The cluster.
-    pub cluster: &'a ClusterId,
-    /// The node.
-    pub node: &'a NodeName,
-    /// The node's role.
-    pub role: Role,
-    /// The incarnation and expiry that the join token is bound to.
-    pub enrollment: &'a EnrollmentRecord,
-    /// The masters known so far.
-    pub masters: Vec<Peer>,
-    /// The digest of the agent binary.
-    pub agent: &'a Digest,
+fn offer_token(
+    keyring: &mut Keyring,
+    node: &NodeName,
+    incarnation: u64,
+    now: u64,
+) -> Result<(JoinToken, EnrollmentRecord), EnrollError> {
+    let token = keyring.offer_token(node, incarnation, now + TOKEN_LIFETIME, now)?;
+    Ok((token, keyring.enrollment(node).cloned().ok_or_else(|| EnrollError::Unknown(node.clone()))?))
 }
 
-/// Seconds since 1970 by the system's clock.
+fn manifest_signature(keyring: &Keyring, manifest: &str) -> String {
+    BASE64.encode(keyring.sign("manifest", manifest.as_bytes()).as_bytes())
+}
+
+/// The system time in Unix seconds.
 pub fn unix_seconds() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
+    castrum_provider::now().0 / 1000
 }
 
 /// Whether a manifest was signed by one of these keys, each in base64.
-pub(crate) fn is_signed<'k>(existing: &SignedManifest, by: impl Iterator<Item = &'k String>) -> bool {
-    let Ok(signature) = BASE64.decode(&existing.signature) else { return false };
-    let input = signing_input("manifest", existing.manifest.as_bytes());
-    let mut keys = by.filter_map(|key| BASE64.decode(key).ok());
+pub(crate) fn is_signed<'k>(signed: &SignedManifest, keys: impl Iterator<Item = &'k String>) -> bool {
+    let Ok(signature) = BASE64.decode(&signed.signature) else { return false };
+    let input = signing_input("manifest", signed.manifest.as_bytes());
+    let mut keys = keys.filter_map(|key| BASE64.decode(key).ok());
     keys.any(|key| UnparsedPublicKey::new(&ED25519, key).verify(&input, &signature).is_ok())
 }

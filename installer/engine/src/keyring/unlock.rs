@@ -37,7 +37,7 @@ const BACKUP_PASSPHRASE_VARS: [(&str, &str); 2] =
 /// The size limit for passphrase files and key files, in bytes.
 const MAX_SECRET_FILE: usize = 64 * 1024;
 
-/// A passphrase; it cannot be printed.
+/// A passphrase with a redacted `Debug` output.
 pub struct Passphrase {
     pub(super) text: SecretString,
     /// The key that was last unlocked or created. It saves running scrypt again.
@@ -84,7 +84,6 @@ impl fmt::Debug for Passphrase {
 /// How to open the keyring file.
 #[derive(Debug)]
 pub enum Unlock {
-    /// With a passphrase.
     Passphrase(Passphrase),
     /// With an age identity file, newest key first. The file is created together with the keyring.
     KeyFile(PathBuf),
@@ -101,9 +100,7 @@ impl Unlock {
             return Passphrase::new(passphrase.into_vec()).map(Self::Passphrase);
         }
         if let Some(path) = env(PASSPHRASE_FILE_ENV).map(PathBuf::from) {
-            let text =
-                read_private(&path).map_err(|source| KeyringError::Read { path: path.clone(), source })?;
-            return Passphrase::new(text?.to_vec()).map(Self::Passphrase);
+            return Passphrase::new(read_private(&path)?.to_vec()).map(Self::Passphrase);
         }
         let absolute = |name| env(name).map(PathBuf::from).filter(|path| path.is_absolute());
         let config =
@@ -128,26 +125,28 @@ impl Unlock {
         env: &dyn Fn(&str) -> Option<OsString>,
     ) -> Result<Vec<Self>, KeyringError> {
         let mut unlocks = vec![Self::from_env(cluster, env)?];
-        if BACKUP_PASSPHRASE_VARS.iter().any(|(_, former)| env(former).is_some()) {
+        if BACKUP_PASSPHRASE_VARS.iter().any(|(_, variable)| env(variable).is_some()) {
             unlocks.push(Self::from_other_env(cluster, env, &BACKUP_PASSPHRASE_VARS)?);
         }
-        let without =
-            |name: &str| env(name).filter(|_| BACKUP_PASSPHRASE_VARS.iter().all(|(now, _)| *now != name));
-        unlocks.extend(Self::from_env(cluster, &without).ok());
+        let without_passphrase =
+            |name: &str| env(name).filter(|_| BACKUP_PASSPHRASE_VARS.iter().all(|(from, _)| *from != name));
+        unlocks.extend(Self::from_env(cluster, &without_passphrase).ok());
         Ok(unlocks)
     }
 
+    /// Like [`Self::from_env`], but reads the second variable of each pair in `names` instead of the first.
     fn from_other_env(
         cluster: &ClusterId,
         env: &dyn Fn(&str) -> Option<OsString>,
         names: &[(&str, &str)],
     ) -> Result<Self, KeyringError> {
         Self::from_env(cluster, &|name| {
-            env(names.iter().find(|(now, _)| *now == name).map_or(name, |it| it.1))
+            env(names.iter().find(|(from, _)| *from == name).map_or(name, |(_, to)| to))
         })
     }
 
-    /// The keys that may decrypt the file at `path`, whose header has the passphrase-encrypted key `wrapped` or none.
+    /// The keys that may decrypt the file at `path`. `wrapped` is the passphrase-encrypted key from the file's
+    /// header, if there is one.
     pub(super) fn keys(
         &self,
         wrapped: Option<&str>,
@@ -164,7 +163,7 @@ impl Unlock {
     /// The error for a file at `path` that none of [`Self::keys`] decrypts.
     pub(super) fn mismatch(&self, path: PathBuf) -> KeyringError {
         match self {
-            // The passphrase unlocked the key in the header, so the rest of the header does not belong to that key.
+            // Report tampering: the passphrase unlocked the embedded key, but the file uses another key.
             Self::Passphrase(_) => KeyringError::Altered { path },
             Self::KeyFile(key) => KeyringError::WrongKeyFile { path, key: key.clone() },
         }
@@ -202,20 +201,19 @@ impl Unlock {
 }
 
 fn read_key_file(path: &Path) -> Result<Zeroizing<Vec<u8>>, KeyringError> {
-    read_private(path).map_err(|source| match source.kind() {
-        io::ErrorKind::NotFound => KeyringError::KeyFileMissing { key: path.to_owned() },
-        _ => KeyringError::Read { path: path.to_owned(), source },
-    })?
+    read_private(path).map_err(|error| match error {
+        KeyringError::Read { path, source } if source.kind() == io::ErrorKind::NotFound => {
+            KeyringError::KeyFileMissing { key: path }
+        }
+        other => other,
+    })
 }
 
 /// Parses an age identity file with at least one key. `age::IdentityFile` hides the secrets, which the MAC needs.
 fn parse_keys(path: &Path, text: &[u8]) -> Result<Vec<EncryptionKey>, KeyringError> {
-    let keys: Option<Vec<_>> = str::from_utf8(text).ok().and_then(|text| {
-        text.lines()
-            .filter(|line| !line.is_empty() && !line.starts_with('#'))
-            .map(EncryptionKey::parse)
-            .collect()
-    });
+    let lines = str::from_utf8(text).unwrap_or_default().lines();
+    let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let keys: Option<Vec<_>> = lines.map(EncryptionKey::parse).collect();
     keys.filter(|keys| !keys.is_empty()).ok_or_else(|| KeyringError::KeyFileInvalid { key: path.to_owned() })
 }
 
@@ -229,15 +227,16 @@ fn write_key_file(
     written.map_err(|source| KeyringError::Write { path: path.to_owned(), source })
 }
 
-/// Reads a file that only its owner may access. The inner error reports permissions that are too open.
-fn read_private(path: &Path) -> io::Result<Result<Zeroizing<Vec<u8>>, KeyringError>> {
-    let file = File::open(path)?;
-    let mode = file.metadata()?.permissions().mode() & 0o777;
+/// Reads a file that only its owner may access.
+fn read_private(path: &Path) -> Result<Zeroizing<Vec<u8>>, KeyringError> {
+    let failed = |source| KeyringError::Read { path: path.to_owned(), source };
+    let file = File::open(path).map_err(failed)?;
+    let mode = file.metadata().map_err(failed)?.permissions().mode() & 0o777;
     if mode & 0o077 != 0 {
-        return Ok(Err(KeyringError::Exposed { path: path.to_path_buf(), mode }));
+        return Err(KeyringError::Exposed { path: path.to_path_buf(), mode });
     }
     // Preallocate, because reallocating would leave copies of the secret in memory.
     let mut text = Zeroizing::new(Vec::with_capacity(MAX_SECRET_FILE + 64));
-    file.take(MAX_SECRET_FILE as u64).read_to_end(&mut text)?;
-    Ok(Ok(text))
+    file.take(MAX_SECRET_FILE as u64).read_to_end(&mut text).map_err(failed)?;
+    Ok(text)
 }

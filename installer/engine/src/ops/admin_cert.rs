@@ -3,7 +3,6 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use castrum_model::names::Role;
 use castrum_model::trust::node_dns;
 use castrum_planner::lock::Lock;
 use castrum_planner::observed::Observed;
@@ -11,7 +10,7 @@ use ring::rand::SystemRandom;
 use serde::Serialize;
 
 use super::context::Context;
-use super::error::{Error, ErrorClass};
+use super::error::{Error, ErrorClass, WithClass as _};
 use super::files::write_file;
 use crate::keyring::trust::unix_seconds;
 use crate::reconcile::reach;
@@ -35,20 +34,16 @@ pub struct AdminCertOptions<'a> {
     pub user: &'a str,
     /// The certificate's lifetime in seconds.
     pub ttl: u32,
-    /// The directory for `admin.crt`, `admin.key` and `ca.crt`.
+    /// The output directory for `admin.crt`, `admin.key` and `ca.crt`.
     pub directory: &'a Path,
 }
 
 /// An issued client certificate.
 #[derive(Serialize)]
 pub struct AdminCert {
-    /// The common name.
     pub user: String,
-    /// The serial number.
     pub serial: String,
-    /// The end of the validity period.
     pub expires: jiff::Timestamp,
-    /// The path of the certificate.
     pub certificate: String,
     /// The path of the private key.
     pub key: String,
@@ -62,36 +57,30 @@ pub struct AdminCert {
 pub async fn issue_admin_cert(context: &Context, options: AdminCertOptions<'_>) -> Result<AdminCert, Error> {
     let lock = context.existing_lock()?;
     if !context.has_keyring()? {
-        return Err(Error::new(
-            ErrorClass::Other,
-            "cannot issue a certificate: the cluster's keyring is missing",
-        )
-        .hint("run `castrum apply` to create the cluster, or `castrum recover` if `.castrum/` was lost"));
+        return Err(Error::other("cannot issue a certificate: the cluster's keyring is missing").hint(
+            "run `castrum apply` to create the cluster, or `castrum recover` if `.castrum/` was lost",
+        ));
     }
     let keyring = context.keyring(&lock.pins.cluster_id)?.open()?;
-    let keys = keyring.keys().map_err(|error| Error::from_error(ErrorClass::Other, &error))?;
+    let keys = keyring.keys().with_class(ErrorClass::Other)?;
     if !keys.former_cas.is_empty() {
-        return Err(Error::new(
-            ErrorClass::Refused,
-            "the admin router still uses the CA from before `castrum recover`",
-        )
-        .hint("run `castrum keys rotate`, then repeat this command"));
+        return Err(Error::refused("the admin router still uses the CA from before `castrum recover`")
+            .hint("run `castrum keys rotate`, then repeat this command"));
     }
     let routers = routers(context, &lock).await?;
     let issued = keyring.issue_admin(options.user, options.ttl, unix_seconds(), &SystemRandom::new());
-    let issued = issued.map_err(|error| Error::from_error(ErrorClass::Other, &error))?;
+    let issued = issued.with_class(ErrorClass::Other)?;
     let save = |name: &str, content: &str, mode: u32| {
         let path = options.directory.join(name);
-        let written = write_file(&path, content.as_bytes(), mode);
-        written
-            .map(|()| path.display().to_string())
-            .map_err(|error| error.hint("choose a writable directory with `--out`"))
+        write_file(&path, content.as_bytes(), mode)
+            .map_err(|error| error.hint("choose a writable directory with `--out`"))?;
+        Ok::<_, Error>(path.display().to_string())
     };
     let key = save("admin.key", &issued.private_key_pem(), 0o600)?;
     let certificate = save("admin.crt", &issued.certificate.pem, 0o644)?;
     let ca = save("ca.crt", &keys.authorities.concat(), 0o644)?;
     let expires = jiff::Timestamp::from_second(issued.certificate.not_after.cast_signed());
-    let expires = expires.map_err(|error| Error::from_error(ErrorClass::Other, &error))?;
+    let expires = expires.with_class(ErrorClass::Other)?;
     let (user, serial) = (options.user.to_owned(), issued.certificate.serial.clone());
     Ok(AdminCert { user, serial, expires, certificate, key, ca, routers })
 }
@@ -104,14 +93,11 @@ async fn routers(context: &Context, lock: &Lock) -> Result<Vec<Router>, Error> {
     };
     let (sites, desired) = context.resolve(Some(lock.clone())).await?;
     let observed = Observed { resources: sites.observe().await.resources, ..Observed::default() };
-    let masters = desired.nodes.iter().filter(|(_, node)| node.role == Role::Master);
-    let masters = masters.filter_map(|(name, node)| reach(name, node, &desired, &observed));
+    let masters = desired.masters().filter_map(|(name, node)| reach(name, node, &desired, &observed));
     let routers = masters.map(|master| {
         if master.address == master.peer.address {
-            return Router {
-                url: format!("https://{}", SocketAddr::new(master.address, port)),
-                resolve: None,
-            };
+            let url = format!("https://{}", SocketAddr::new(master.address, port));
+            return Router { url, resolve: None };
         }
         let host = format!("{}:{port}", node_dns(&master.peer.name));
         Router { url: format!("https://{host}"), resolve: Some(format!("{host}:{}", master.address)) }

@@ -2,7 +2,6 @@
 
 use castrum_model::availability::{Availability, PinnedAvailability};
 use castrum_model::names::{NodeName, Role, Timestamp};
-use castrum_planner::change::DeployedVersions;
 use castrum_planner::deployed;
 use castrum_planner::lock::{Lock, StateChange};
 
@@ -10,7 +9,7 @@ use super::context::{Context, lock_with_placeholders};
 use super::environment::run_fleet;
 use super::error::{Error, ErrorClass};
 use super::frontend::{Confirmation, Frontend, Report};
-use super::operation::{Operation, RunResult, classify, unless_forced};
+use super::operation::{Operation, RunResult, classify};
 use super::preview::{Preview, preview};
 use super::safeguards::refuse_without_keyring;
 use crate::fleet::ManifestSyncScope;
@@ -18,9 +17,7 @@ use crate::reconcile::Outcome;
 
 /// The availability to give a node.
 pub struct AvailabilityOptions {
-    /// The node.
     pub node: NodeName,
-    /// Active, cordoned or drained.
     pub want: Availability,
     /// A note that `status` shows later.
     pub reason: Option<String>,
@@ -31,25 +28,24 @@ pub struct AvailabilityOptions {
 }
 
 impl AvailabilityOptions {
-    /// Records this availability in the lock file.
-    fn pin(&self, lock: &mut Lock, now: Timestamp) {
+    fn record(&self, lock: &mut Lock, now: Timestamp) {
         if self.want.is_active() {
             lock.state.apply(StateChange::Uncordon(self.node.clone()));
             return;
         }
-        let pinned = PinnedAvailability {
+        let cordon = PinnedAvailability {
             desired: self.want,
             since: now,
             reason: self.reason.clone(),
             timeout_seconds: self.timeout,
             force: self.force,
         };
-        lock.state.apply(StateChange::Cordon { node: self.node.clone(), cordon: pinned });
+        lock.state.apply(StateChange::Cordon { node: self.node.clone(), cordon });
     }
 
     /// Whether the node reports that it has reached this availability.
     pub fn is_reached(&self, outcome: &Outcome) -> bool {
-        let heartbeat = outcome.observed.nodes.get(&self.node).and_then(|current| current.heartbeat.as_ref());
+        let heartbeat = outcome.observed.heartbeat(&self.node);
         heartbeat.is_some_and(|heartbeat| match &heartbeat.status.availability {
             None => self.want.is_active(),
             Some(reported) => reported.desired == self.want && reported.reached,
@@ -63,18 +59,12 @@ impl AvailabilityOptions {
             return Err(Error::unknown_node(node, desired.nodes.keys()));
         };
         if declared.role == Role::Master {
-            return Err(Error::new(
-                ErrorClass::Refused,
-                format!("{node} is a master, and masters run no workloads"),
-            )
-            .hint("only agents and public agents can be cordoned and drained"));
+            return Err(Error::refused(format!("{node} is a master, and masters run no workloads"))
+                .hint("only agents and public agents can be cordoned and drained"));
         }
         if desired.drainable_components(declared.role).next().is_none() {
-            return Err(Error::new(
-                ErrorClass::Refused,
-                "no component of the stack has workloads that can be moved",
-            )
-            .hint("a component supports cordon and drain by declaring `availability` in the stack"));
+            return Err(Error::refused("no component of the stack has workloads that can be moved")
+                .hint("a component supports cordon and drain by declaring `availability` in the stack"));
         }
         if current.observed.resources.contains_key(&declared.machine) {
             return Ok(());
@@ -90,6 +80,7 @@ pub async fn set_availability(
     frontend: &dyn Frontend,
     options: &AvailabilityOptions,
 ) -> Result<RunResult, Error> {
+    let node = &options.node;
     let verb = match options.want {
         Availability::Active => "node uncordon",
         Availability::Cordoned => "node cordon",
@@ -100,27 +91,32 @@ pub async fn set_availability(
     let mut current = preview(context, frontend, Some(lock.clone())).await?;
     options.check(&current)?;
     refuse_without_keyring(context, &current.observed)?;
-    options.pin(&mut lock, current.clock.now());
+    options.record(&mut lock, current.clock.now());
     let pinned = context.desired(&as_pinned(context, &lock), &current.sites)?;
     let keys = (*current.desired.keys).clone();
-    current.desired = pinned.with_keys(keys).only(options.node.clone());
+    current.desired = pinned.with_keys(keys).only(node.clone());
     let plan = current.report(current.forecast()?);
-    refuse_changes(&deployed::compare(&current.desired, &current.observed, &plan.forecast), &options.node)?;
+    let deployed = deployed::compare(&current.desired, &current.observed, &plan.forecast);
+    // Refuse if the node has other pending changes, because its next manifest would include them.
+    if let Some(component) = deployed.differing_on(node).next() {
+        let text = format!(
+            "`{component}` has an unapplied change on {node}, which this command would also roll out"
+        );
+        return Err(Error::refused(text).hint("run `castrum apply` first, or revert the change"));
+    }
     if plan.has_steps() {
         frontend.report(Report::Plan { plan: &plan, for_approval: false });
         if options.want == Availability::Drained {
-            frontend.confirm(Confirmation::Drain(&options.node))?;
+            frontend.confirm(Confirmation::Drain(node))?;
         }
     }
     context.project.write_lock(&lock)?;
     let trust = context.trust(&lock.pins.cluster_id)?;
-    let fleet =
-        run_fleet(context, &lock, &current.sites, &trust, ManifestSyncScope::Node(options.node.clone()))?;
+    let fleet = run_fleet(context, &lock, &current.sites, &trust, ManifestSyncScope::Node(node.clone()))?;
     let events = operation.start_run(&lock.pins.cluster_id, &current.clock)?;
     let engine = operation.engine(current.sites, fleet, Some(trust), events);
-    let outcome = unless_forced(&engine.cancel, engine.converge(current.desired.clone())).await??;
-    operation.check_lease()?;
-    // The run also converges when nothing can be done, for example because the node is powered off.
+    let outcome = operation.run(&engine, engine.converge(current.desired.clone())).await??;
+    // Check the node's availability itself: a run also converges if the node is powered off.
     let is_pending = !options.is_reached(&outcome) && !options.force;
     let failure = classify(&outcome, &current.desired).or(is_pending.then_some(ErrorClass::Partial));
     Ok(RunResult::finish(&engine, outcome, failure))
@@ -133,13 +129,4 @@ fn as_pinned(context: &Context, lock: &Lock) -> Lock {
     let pinned = lock.pins.components.iter().filter(|(_, component)| component.bundle.is_some());
     assumed.pins.components.extend(pinned.map(|(name, component)| (name.clone(), component.clone())));
     assumed
-}
-
-/// Refuses if the node's next manifest would also apply a pending component change. Pending changes on other
-/// nodes do not matter.
-fn refuse_changes(deployed_versions: &DeployedVersions, node: &NodeName) -> Result<(), Error> {
-    let Some(component) = deployed_versions.differing_on(node).next() else { return Ok(()) };
-    let text =
-        format!("`{component}` has an unapplied change on {node}, which this command would also roll out");
-    Err(Error::new(ErrorClass::Refused, text).hint("run `castrum apply` first, or revert the change"))
 }

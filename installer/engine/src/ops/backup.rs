@@ -1,22 +1,19 @@
-//! Takes, lists and verifies backups of the cluster's quorum stores.
+//! Takes, lists and verifies backups of the cluster's replicated stores, such as etcd.
 
 use std::path::Path;
 
-use castrum_model::names::ComponentName;
 use castrum_planner::backup::{Backup, components_with_backups, surplus};
 use castrum_planner::lock::Lock;
 use castrum_provider::Clock as _;
 
 use super::context::Context;
-use super::environment::{has_real_nodes, real_fleet};
-use super::error::{Error, ErrorClass};
+use super::environment::{is_simulated, real_fleet};
+use super::error::Error;
 use super::frontend::Frontend;
 use super::operation::Operation;
 use super::preview::{Preview, preview};
 use crate::backup::{BackupContext, BackupEntry, BackupStore};
 use crate::clock::SystemClock;
-use crate::fleet::RealFleet;
-use crate::keyring::KeyringFile;
 
 /// Options of [`take_backups`].
 #[derive(Debug, Clone, Copy)]
@@ -25,15 +22,13 @@ pub struct BackupOptions<'a> {
     pub directory: Option<&'a Path>,
     /// How many backups of each component to keep. `None` keeps all.
     pub keep: Option<u32>,
-    /// Test each backup by restoring it next to the running cluster.
+    /// Test each backup by restoring it into a scratch directory on a master.
     pub verify: bool,
 }
 
 /// Backups in one backup store.
 pub struct BackupList {
-    /// The location of the store.
     pub store: String,
-    /// The backups.
     pub backups: Vec<BackupEntry>,
 }
 
@@ -53,10 +48,9 @@ pub async fn take_backups(
     let lock = require_data(context)?;
     let _operation = Operation::begin(context, frontend, "backup")?;
     let store = BackupStore::for_project(&context.project, options.directory);
-    let created =
-        BackupSource::open(context, frontend, lock).await?.back_up_all(&store, options.verify).await?;
+    let created = back_up_all(context, frontend, lock, &store, options.verify).await?;
     if let Some(keep) = options.keep {
-        // The current lock file names the backups that a pending restore still needs.
+        // Reread the lock file, which names the backups that a pending restore still needs.
         remove_surplus(frontend, &context.existing_lock()?, &store, keep)?;
     }
     Ok(BackupList::new(&store, created))
@@ -68,7 +62,7 @@ pub fn list_backups(context: &Context, directory: Option<&Path>) -> Result<Backu
     Ok(BackupList { backups: store.list()?, store: store.name() })
 }
 
-/// Restores the named backups next to the running cluster to test them. Without names, tests the newest of each component.
+/// Test-restores the named backups, by default the newest of each component, into a scratch directory on a master.
 pub async fn verify_backups(
     context: &Context,
     frontend: &dyn Frontend,
@@ -78,99 +72,84 @@ pub async fn verify_backups(
     let lock = require_data(context)?;
     let store = BackupStore::for_project(&context.project, directory);
     let names = if names.is_empty() { newest(&lock, &store)? } else { names.to_vec() };
-    let source = BackupSource::open(context, frontend, lock).await?;
-    let progress = |text: String| frontend.note(&format!("{text}\n"));
+    let cluster = backup_context(context, frontend, lock, &store).await?;
     let mut verified = Vec::new();
     for name in names {
-        verified.push(source.backup_context(&store, &progress).verify(&name).await?);
+        verified.push(cluster.verify(&name).await?);
     }
     Ok(BackupList::new(&store, verified))
 }
 
 /// The newest backup of each component.
 fn newest(lock: &Lock, store: &BackupStore) -> Result<Vec<String>, Error> {
-    let all: Vec<Backup> = store.list()?.into_iter().filter_map(|listed| listed.metadata.ok()).collect();
-    let older: Vec<&str> =
-        surplus(&all, &lock.pins.cluster_id, 1).iter().map(|backup| backup.name.as_str()).collect();
-    let own = all.iter().filter(|backup| backup.cluster == lock.pins.cluster_id);
-    let newest: Vec<String> =
-        own.map(|backup| backup.name.clone()).filter(|name| !older.contains(&name.as_str())).collect();
+    let (all, cluster) = (readable_backups(store)?, &lock.pins.cluster_id);
+    let older = surplus(&all, cluster, 1);
+    let newest = all
+        .iter()
+        .filter(|backup| backup.cluster == *cluster && older.iter().all(|old| old.name != backup.name));
+    let newest: Vec<String> = newest.map(|backup| backup.name.clone()).collect();
     if newest.is_empty() {
         let text = format!("there is no backup of this cluster in `{}`", store.name());
-        return Err(Error::new(ErrorClass::Other, text).hint("create one with `castrum backup`"));
+        return Err(Error::other(text).hint("create one with `castrum backup`"));
     }
     Ok(newest)
 }
 
+/// Removes all but the newest `keep` backups of each component, except those that a pending restore needs.
 fn remove_surplus(frontend: &dyn Frontend, lock: &Lock, store: &BackupStore, keep: u32) -> Result<(), Error> {
-    let all: Vec<Backup> = store.list()?.into_iter().filter_map(|listed| listed.metadata.ok()).collect();
-    let needed =
-        |backup: &&Backup| lock.state.restores().values().any(|restore| restore.backup == backup.name);
-    for backup in
-        surplus(&all, &lock.pins.cluster_id, keep as usize).into_iter().filter(|backup| !needed(backup))
-    {
-        store.remove(&backup.name)?;
-        frontend.note(&format!("removed: {}\n", backup.name));
+    for backup in surplus(&readable_backups(store)?, &lock.pins.cluster_id, keep as usize) {
+        if lock.state.restores().values().all(|restore| restore.backup != backup.name) {
+            store.remove(&backup.name)?;
+            frontend.note(&format!("removed: {}\n", backup.name));
+        }
     }
     Ok(())
+}
+
+fn readable_backups(store: &BackupStore) -> Result<Vec<Backup>, Error> {
+    Ok(store.list()?.into_iter().filter_map(|entry| entry.metadata.ok()).collect())
 }
 
 /// Returns the lock file of a cluster that exists and whose nodes hold data.
 pub(super) fn require_data(context: &Context) -> Result<Lock, Error> {
     let lock = context.existing_lock()?;
-    if !has_real_nodes(context) {
-        return Err(Error::new(ErrorClass::Other, "simulated nodes have no data to back up")
+    if is_simulated(context) {
+        return Err(Error::other("simulated nodes have no data to back up")
             .hint("backup and restore require a cluster with real machines"));
     }
     Ok(lock)
 }
 
-/// An observed cluster, with access to its masters.
-pub(super) struct BackupSource<'a> {
-    frontend: &'a dyn Frontend,
-    preview: Preview,
+/// Backs up every component that supports it.
+pub(super) async fn back_up_all(
+    context: &Context,
+    frontend: &dyn Frontend,
     lock: Lock,
-    fleet: RealFleet,
-    keyring: KeyringFile,
+    store: &BackupStore,
+    verify: bool,
+) -> Result<Vec<Backup>, Error> {
+    let cluster = backup_context(context, frontend, lock, store).await?;
+    let mut created = Vec::new();
+    for component in components_with_backups(&cluster.desired) {
+        created.push(cluster.create(component, SystemClock.now(), verify).await?);
+    }
+    if created.is_empty() {
+        return Err(Error::other("no component of the stack supports backups")
+            .hint("add a `backup` section to a component of the stack"));
+    }
+    Ok(created)
 }
 
-impl<'a> BackupSource<'a> {
-    pub(super) async fn open(
-        context: &Context,
-        frontend: &'a dyn Frontend,
-        lock: Lock,
-    ) -> Result<Self, Error> {
-        let preview = preview(context, frontend, Some(lock.clone())).await?;
-        let fleet = real_fleet(&lock.pins.cluster_id, &context.trust(&lock.pins.cluster_id)?)?;
-        let keyring = context.keyring(&lock.pins.cluster_id)?;
-        Ok(Self { frontend, preview, lock, fleet, keyring })
-    }
-
-    /// Backs up every component that supports it.
-    pub(super) async fn back_up_all(&self, store: &BackupStore, verify: bool) -> Result<Vec<Backup>, Error> {
-        let components: Vec<&ComponentName> = components_with_backups(&self.preview.desired).collect();
-        if components.is_empty() {
-            return Err(Error::new(ErrorClass::Other, "no component of the stack supports backups")
-                .hint("add a `backup` section to a component of the stack"));
-        }
-        let frontend = self.frontend;
-        let progress = |text: String| frontend.note(&format!("{text}\n"));
-        let mut created = Vec::new();
-        for component in components {
-            created.push(
-                self.backup_context(store, &progress).create(component, SystemClock.now(), verify).await?,
-            );
-        }
-        Ok(created)
-    }
-
-    fn backup_context<'s>(
-        &'s self,
-        to: &'s BackupStore,
-        progress: &'s (dyn Fn(String) + Sync),
-    ) -> BackupContext<'s> {
-        let Preview { desired, observed, .. } = &self.preview;
-        let (lock, fleet, keyring) = (&self.lock, &self.fleet, &self.keyring);
-        BackupContext { desired, observed, lock, fleet, keyring, store: to, progress }
-    }
+/// Observes the cluster and prepares SSH access to its masters.
+async fn backup_context<'a>(
+    context: &Context,
+    frontend: &'a dyn Frontend,
+    lock: Lock,
+    store: &'a BackupStore,
+) -> Result<BackupContext<'a>, Error> {
+    let Preview { desired, observed, .. } = preview(context, frontend, Some(lock.clone())).await?;
+    let fleet = real_fleet(&lock.pins.cluster_id, &context.trust(&lock.pins.cluster_id)?)?;
+    let keyring = context.keyring(&lock.pins.cluster_id)?;
+    let progress = Box::new(move |text: String| frontend.note(&format!("{text}\n")));
+    Ok(BackupContext { desired, observed, lock, fleet, keyring, store, progress })
 }

@@ -13,30 +13,25 @@ use castrum_config::{check, stacks};
 use castrum_model::manifest::Blob;
 use castrum_model::names::{ClusterId, ComponentName, Digest};
 use castrum_model::os::{RELEASE, SUITE};
-use castrum_planner::change::{Change, DeployedVersions, MachineDiff, changes};
-use castrum_planner::desired::{Desired, resolve};
-use castrum_planner::lock::{
-    AppliedConfig, AppliedConfigs, Lock, LockedImage, component_configs, machine_configs,
-};
+use castrum_planner::change::{Change, DeployedVersions, changes};
+use castrum_planner::desired::{Desired, renderer, resolve};
+use castrum_planner::lock::{AppliedConfig, AppliedConfigs, Lock, LockedImage, component_configs};
 
-use super::error::{Error, ErrorClass};
+use super::error::{Error, ErrorClass, WithClass as _};
 use super::files::read_blueprint;
 use super::validation;
 use crate::keyring::trust::Trust;
 use crate::keyring::{KeyringFile, Unlock, storage_of};
 use crate::pin::PinError;
 use crate::reconcile::Sites;
-use crate::state::{Project, ReadBlueprintError, is_stream};
+use crate::state::{Project, is_stream};
 
 /// A validated blueprint with its stack and project.
 pub struct Context {
-    /// The project directory and its state.
     pub project: Arc<Project>,
-    /// The blueprint.
     pub blueprint: Blueprint,
-    /// The files of the stack.
-    pub files: StackFiles,
-    /// The stack.
+    /// The stack's files and the scripts of the blueprint's custom checks.
+    files: StackFiles,
     pub stack: Stack,
     /// The blueprint's warnings, rendered as text.
     pub warnings: String,
@@ -55,9 +50,15 @@ impl Context {
                 path.display()
             );
             let hint = "save the blueprint to a file; only `validate` and `fmt` read from a pipe";
-            return Err(Error::new(ErrorClass::Usage, text).hint(hint));
+            return Err(Error::usage(text).hint(hint));
         }
-        let bytes = Project::for_blueprint(path).read_blueprint().map_err(|error| missing(&error, path))?;
+        let bytes = read_blueprint(path).map_err(|error| {
+            if path.exists() {
+                error
+            } else {
+                error.hint("create a blueprint with `castrum init`, or pass another file")
+            }
+        })?;
         Self::from_bytes(path, &bytes)
     }
 
@@ -69,12 +70,17 @@ impl Context {
         Ok(Self { project: Arc::new(project), ..context })
     }
 
-    /// Validates a blueprint, which may be a pipe, and checks that its local lock file belongs to it. Needs no credentials.
+    /// Validates a blueprint, which may be a pipe, checks that its local lock file belongs to it, and renders the
+    /// stack's templates for sample nodes. Needs no credentials.
     pub fn validate(path: &Path) -> Result<Self, Error> {
         let context = Self::validated(path, &read_blueprint(path)?)?;
         if !is_stream(path) {
             Project::for_blueprint(path).for_cluster(&context.blueprint.name)?;
         }
+        let lock = lock_with_placeholders(&context, None);
+        renderer(&context.blueprint, &context.stack, &lock)
+            .and_then(|renderer| renderer.check_templates(&context.blueprint))
+            .with_class(ErrorClass::InvalidBlueprint)?;
         Ok(context)
     }
 
@@ -87,7 +93,7 @@ impl Context {
         let (blueprint, warnings) = (checked.blueprint, checked.warnings.render());
         let mut files = stack_files(&document, &blueprint, &project)?;
         let stack = Stack::read(&files).and_then(|stack| stack.with_checks(&blueprint.checks));
-        let stack = stack.map_err(|error| Error::from_error(ErrorClass::InvalidBlueprint, &error))?;
+        let stack = stack.with_class(ErrorClass::InvalidBlueprint)?;
         files.append(&mut custom_check_scripts(&document, &blueprint, project.dir())?);
         let problems = validation::check(&blueprint, &stack);
         let mut findings = document.findings_with(&problems);
@@ -98,7 +104,9 @@ impl Context {
         }
         let context =
             Self { project: Arc::new(project), blueprint, files, stack, warnings, findings, document };
-        context.try_render()?;
+        // Parse every template now, so that a syntax error is found before anything is created.
+        let lock = lock_with_placeholders(&context, None);
+        renderer(&context.blueprint, &context.stack, &lock).with_class(ErrorClass::InvalidBlueprint)?;
         Ok(context)
     }
 
@@ -111,18 +119,14 @@ impl Context {
     pub fn existing_lock(&self) -> Result<Lock, Error> {
         self.lock()?.ok_or_else(|| {
             let path = self.project.blueprint_path().display().to_string();
-            Error::new(
-                ErrorClass::Other,
-                format!("the cluster of `{path}` does not exist yet: there is no lock file"),
-            )
-            .hint(format!("create it with `castrum apply {path}`"))
+            Error::other(format!("the cluster of `{path}` does not exist yet: there is no lock file"))
+                .hint(format!("create it with `castrum apply {path}`"))
         })
     }
 
-    /// The desired cluster.
     pub(super) fn desired(&self, lock: &Lock, sites: &Sites) -> Result<Desired, Error> {
-        let desired = resolve(&self.blueprint, &self.stack, lock, &sites.capabilities());
-        desired.map_err(|error| Error::from_error(ErrorClass::InvalidBlueprint, &error))
+        resolve(&self.blueprint, &self.stack, lock, &sites.capabilities())
+            .with_class(ErrorClass::InvalidBlueprint)
     }
 
     /// The providers and the desired cluster, with placeholders for anything that `lock` does not pin yet.
@@ -133,15 +137,8 @@ impl Context {
         Ok((sites, desired))
     }
 
-    /// The source of each component's bundle.
     pub(super) fn bundle_sources(&self) -> Result<BTreeMap<ComponentName, ArtifactSpec>, PinError> {
         Ok(artifact_specs(&self.stack, &self.files, &self.blueprint.stack)?)
-    }
-
-    /// Compares the declared machines with the configuration that they were created with.
-    pub(super) fn machine_drift(&self, lock: &Lock, sites: &Sites) -> MachineDiff {
-        let capabilities = sites.capabilities();
-        MachineDiff::new(lock, machine_configs(&self.blueprint, &capabilities), &capabilities)
     }
 
     /// Returns a note for each component that is pinned from a different release than the blueprint names.
@@ -177,7 +174,6 @@ impl Context {
         changes(lock.map_or(&none, |lock| lock.state.applied_components()), &self.stack, configs, deployed)
     }
 
-    /// The keyring file of the cluster.
     pub(super) fn keyring(&self, cluster: &ClusterId) -> Result<KeyringFile, Error> {
         let unlock = Unlock::from_env(cluster, &|name| std::env::var_os(name))?;
         Ok(KeyringFile::at(storage_of(&self.project)?, cluster.clone(), unlock))
@@ -188,7 +184,6 @@ impl Context {
         Ok(Arc::new(Trust::open(self.keyring(cluster)?, self.blueprint.access.authorized_keys.clone())?))
     }
 
-    /// Whether the keyring exists.
     pub(super) fn has_keyring(&self) -> Result<bool, Error> {
         Ok(storage_of(&self.project)?.exists()?)
     }
@@ -196,13 +191,6 @@ impl Context {
     /// Builds an invalid-blueprint error that shows the source position of each problem.
     pub(super) fn invalid(&self, problems: &[Problem]) -> Error {
         Error::invalid(self.document.findings_with(problems))
-    }
-
-    /// Parses every template, so that a syntax error is found before anything is created.
-    fn try_render(&self) -> Result<(), Error> {
-        let lock = lock_with_placeholders(self, None);
-        let renderer = castrum_planner::desired::renderer(&self.blueprint, &self.stack, &lock);
-        renderer.map(drop).map_err(|error| Error::from_error(ErrorClass::InvalidBlueprint, &error))
     }
 }
 
@@ -222,8 +210,8 @@ pub(super) fn lock_with_placeholders(context: &Context, lock: Option<Lock>) -> L
         lock.pins.images.entry(site.clone()).or_insert(image);
     }
     // Ignore missing stack files here; `apply` reports them.
-    for (name, order) in context.bundle_sources().unwrap_or_default() {
-        let (source, locked) = (order.digest(), lock.pins.components.entry(name.clone()).or_default());
+    for (name, spec) in context.bundle_sources().unwrap_or_default() {
+        let (source, locked) = (spec.digest(), lock.pins.components.entry(name.clone()).or_default());
         if locked.bundle.is_none() || locked.source.as_ref() != Some(&source) {
             locked.bundle = Some(placeholder(&format!("{name} of {source}")));
         }
@@ -231,28 +219,27 @@ pub(super) fn lock_with_placeholders(context: &Context, lock: Option<Lock>) -> L
     lock
 }
 
-fn missing(error: &ReadBlueprintError, path: &Path) -> Error {
-    let err = Error::from_error(ErrorClass::InvalidBlueprint, error);
-    if path.exists() { err } else { err.hint("create a blueprint with `castrum init`, or pass another file") }
-}
-
 fn stack_files(document: &Document, blueprint: &Blueprint, project: &Project) -> Result<StackFiles, Error> {
     let name = &blueprint.stack.name;
     let (read, hint) = if name.contains('/') {
         let root = project.dir().join(name);
         let mut files = StackFiles::new();
-        let gathered = read_files_recursively(&root, &root, &mut files).map(|()| files);
-        (gathered.map_err(|error| format!("cannot read the directory `{}`: {error}", root.display())), None)
+        let read = read_files_recursively(&root, &root, &mut files).map(|()| files);
+        (read.map_err(|error| format!("cannot read the directory `{}`: {error}", root.display())), None)
     } else {
         let known = stacks::NAMES.join(", ");
         let hint = format!("use one of {known}, or the path of a directory that contains `stack.yaml`");
         (stacks::files(name).ok_or_else(|| format!("unknown stack `{name}`")), Some(hint))
     };
     read.map_err(|message| {
-        let keys = ["stack", "name"].map(str::to_owned).into();
-        let code = Code::UnknownReference;
-        Error::invalid(document.findings_with(&[Problem { keys, message, code, hint }]))
+        Error::invalid(document.findings_with(&[unknown_reference(&["stack", "name"], message, hint)]))
     })
+}
+
+/// A problem with the blueprint value at the path `keys`, which names something that does not exist.
+pub(super) fn unknown_reference(keys: &[&str], message: String, hint: Option<String>) -> Problem {
+    let keys = keys.iter().map(ToString::to_string).collect();
+    Problem { keys, message, code: Code::UnknownReference, hint }
 }
 
 /// Reads the scripts of the blueprint's custom checks, keyed like stack files.
@@ -263,14 +250,10 @@ fn custom_check_scripts(document: &Document, blueprint: &Blueprint, dir: &Path) 
             Ok(text) => {
                 files.insert(custom_check_file(name), text);
             }
-            Err(message) => problems.push(Problem {
-                keys: ["checks", name, "run"].map(str::to_owned).into(),
-                message,
-                code: Code::UnknownReference,
-                hint: Some(
-                    "use a script that is inside the blueprint's directory and starts with `#!`".to_owned(),
-                ),
-            }),
+            Err(message) => {
+                let hint = "use a script that is inside the blueprint's directory and starts with `#!`";
+                problems.push(unknown_reference(&["checks", name, "run"], message, Some(hint.to_owned())));
+            }
         }
     }
     if problems.is_empty() { Ok(files) } else { Err(Error::invalid(document.findings_with(&problems))) }
@@ -286,8 +269,8 @@ fn read_script(dir: &Path, run: &str) -> Result<String, String> {
     if !path.starts_with(&root) {
         return Err(format!("the script `{run}` is outside the blueprint's directory"));
     }
-    let size = path.metadata().map_err(read_error)?;
-    if !size.is_file() || size.len() > SCRIPT_LIMIT {
+    let metadata = path.metadata().map_err(read_error)?;
+    if !metadata.is_file() || metadata.len() > SCRIPT_LIMIT {
         return Err(format!("`{run}` must be a regular file of at most {} KiB", SCRIPT_LIMIT >> 10));
     }
     let text = std::fs::read_to_string(&path).map_err(read_error)?;

@@ -8,11 +8,11 @@ use super::context::Context;
 use super::environment::clock;
 use super::error::Error;
 use super::frontend::{Confirmation, Frontend, Report};
-use super::operation::{Operation, RunResult, classify_progress, unless_forced};
+use super::operation::{Operation, RunResult, classify_progress};
 use crate::keyring::{Keyring, KeyringError};
 use crate::reconcile::{Engine, Noop};
 
-/// Deletes the cluster after listing its resources and asking for approval. Returns `None` if it was never created.
+/// Deletes the cluster after listing its resources and asking for approval. Returns `None` if the cluster was never created.
 pub async fn destroy(context: &Context, frontend: &dyn Frontend) -> Result<Option<RunResult>, Error> {
     let operation = Operation::begin(context, frontend, "destroy")?;
     let Some(lock) = context.lock()? else { return Ok(None) };
@@ -25,8 +25,7 @@ pub async fn destroy(context: &Context, frontend: &dyn Frontend) -> Result<Optio
     let events = operation.start_run(&lock.pins.cluster_id, &clock)?;
     let sites = sites.removing_only(&inventory.resources.into_keys().collect());
     let engine = operation.engine(sites, Arc::new(Noop), None, events);
-    let outcome = unless_forced(&engine.cancel, engine.destroy()).await?;
-    operation.check_lease()?;
+    let outcome = operation.run(&engine, engine.destroy()).await?;
     let failure = classify_progress(&outcome);
     if failure.is_none() {
         clear_node_state(context, frontend, lock)?;
@@ -48,14 +47,13 @@ fn clear_node_state(context: &Context, frontend: &dyn Frontend, mut lock: Lock) 
             ));
             return Ok(());
         }
-        let all = |keyring: &mut Keyring| {
+        file.update(|keyring: &mut Keyring| {
             let nodes: Vec<_> = keyring.enrollments().map(|(node, _)| node.clone()).collect();
             for node in nodes {
                 keyring.forget(&node);
             }
             Ok::<(), KeyringError>(())
-        };
-        file.update(all)?;
+        })?;
     }
     Ok(())
 }

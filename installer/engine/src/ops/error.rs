@@ -45,7 +45,6 @@ pub enum ErrorClass {
 }
 
 impl ErrorClass {
-    /// The stable number of this class.
     pub fn code(self) -> u8 {
         self as u8
     }
@@ -55,25 +54,38 @@ impl ErrorClass {
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct Error {
-    /// The kind of failure.
     pub class: ErrorClass,
-    /// What failed.
     pub message: String,
     /// The causes, outermost first.
     pub causes: Vec<String>,
-    /// What the user can do.
     pub hints: Vec<String>,
     /// The blueprint's diagnostics, if it is invalid.
     pub findings: Option<Box<Findings>>,
 }
 
 impl Error {
-    /// An error without causes or hints.
     pub fn new(class: ErrorClass, message: impl Into<String>) -> Self {
         Self { class, message: message.into(), causes: Vec::new(), hints: Vec::new(), findings: None }
     }
 
-    /// The error for an invalid blueprint.
+    pub(super) fn other(message: impl Into<String>) -> Self {
+        Self::new(ErrorClass::Other, message)
+    }
+
+    pub(super) fn refused(message: impl Into<String>) -> Self {
+        Self::new(ErrorClass::Refused, message)
+    }
+
+    pub(super) fn usage(message: impl Into<String>) -> Self {
+        Self::new(ErrorClass::Usage, message)
+    }
+
+    /// The error for a site that cannot be observed at the moment.
+    pub(super) fn unreachable_site(message: String) -> Self {
+        Self::new(ErrorClass::Infrastructure, message)
+            .hint("run the command again when the site is reachable")
+    }
+
     pub fn invalid(findings: Findings) -> Self {
         let message = findings.to_string();
         Self { findings: Some(Box::new(findings)), ..Self::new(ErrorClass::InvalidBlueprint, message) }
@@ -85,13 +97,11 @@ impl Error {
         Self { causes: causes.map(ToString::to_string).collect(), ..Self::new(class, error.to_string()) }
     }
 
-    /// Adds a hint.
     #[must_use]
     pub fn hint(self, hint: impl Into<String>) -> Self {
         self.with_hints([hint.into()])
     }
 
-    /// Adds any number of hints.
     #[must_use]
     pub fn with_hints(mut self, hints: impl IntoIterator<Item = String>) -> Self {
         self.hints.extend(hints);
@@ -111,9 +121,23 @@ impl Error {
     }
 }
 
+/// Converts the error of a `Result` into an operation [`Error`].
+pub(super) trait WithClass<T> {
+    fn with_class(self, class: ErrorClass) -> Result<T, Error>;
+}
+
+impl<T, E: std::error::Error> WithClass<T> for Result<T, E> {
+    fn with_class(self, class: ErrorClass) -> Result<T, Error> {
+        self.map_err(|source| Error::from_error(class, &source))
+    }
+}
+
 impl From<KeyringError> for Error {
     fn from(error: KeyringError) -> Self {
-        Self::from_error(ErrorClass::Other, &error).hint(error.hint())
+        match error {
+            KeyringError::State(lost @ StateError::LeaseLost(_)) => lost.into(),
+            _ => Self::from_error(ErrorClass::Other, &error).hint(error.hint()),
+        }
     }
 }
 
@@ -135,9 +159,9 @@ impl From<ProjectError> for Error {
     fn from(error: ProjectError) -> Self {
         match error {
             ProjectError::State(error) => error.into(),
-            ProjectError::Diverged { ref path, backend: ref place } => {
+            ProjectError::Diverged { ref path, ref backend } => {
                 let hint = format!(
-                    "the shared state in `{place}` is authoritative: move `{}` elsewhere to use the shared \
+                    "the shared state in `{backend}` is authoritative: move `{}` elsewhere to use the shared \
                      state, or give this cluster its own prefix in `state.url`",
                     path.display()
                 );
@@ -146,6 +170,8 @@ impl From<ProjectError> for Error {
             ProjectError::OtherCluster { ref locked, .. } => Self::from_error(ErrorClass::Refused, &error)
                 .hint(format!("to manage `{locked}`, set `name: {locked}`; a cluster cannot be renamed"))
                 .hint("to create another cluster, copy only the blueprint to a new directory; if it has a `state.url`, change that too"),
+            ProjectError::Locked { .. } => Self::from_error(ErrorClass::Locked, &error)
+                .hint("wait for the other command to finish; `castrum events --follow` shows its progress"),
             ProjectError::Lock { ref source, .. } => Self::from_error(ErrorClass::Other, &error).hint(source.hint()),
             ProjectError::Write { ref source, .. } if source.kind() == std::io::ErrorKind::StorageFull => {
                 Self::from_error(ErrorClass::Other, &error)

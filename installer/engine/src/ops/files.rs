@@ -5,12 +5,11 @@ use std::path::Path;
 
 use castrum_artifacts::atomic;
 
-use super::error::{Error, ErrorClass};
+use super::error::{Error, ErrorClass, WithClass as _};
 
 /// Reads a blueprint from a file, or from standard input for `-`.
 pub fn read_blueprint(path: &Path) -> Result<Vec<u8>, Error> {
-    crate::state::read_blueprint(path)
-        .map_err(|error| Error::from_error(ErrorClass::InvalidBlueprint, &error))
+    crate::state::read_blueprint(path).with_class(ErrorClass::InvalidBlueprint)
 }
 
 /// Replaces a blueprint atomically. Follows a symbolic link and keeps the file's permissions.
@@ -26,5 +25,5 @@ pub fn write_file(path: &Path, bytes: &[u8], mode: u32) -> Result<(), Error> {
 }
 
 pub(super) fn cannot_write(path: &Path, error: &std::io::Error) -> Error {
-    Error::new(ErrorClass::Other, format!("cannot write `{}`: {error}", path.display()))
+    Error::other(format!("cannot write `{}`: {error}", path.display()))
 }

@@ -43,7 +43,6 @@ pub trait Frontend: Sync {
 pub enum Report<'a> {
     /// The plan that is about to run.
     Plan {
-        /// The plan.
         plan: &'a PlanReport,
         /// Whether the next confirmation is about this plan.
         for_approval: bool,
@@ -52,14 +51,11 @@ pub enum Report<'a> {
     Inventory {
         /// The resources, and the sites that could not be listed.
         observed: &'a Observed,
-        /// The cluster's lock file.
         lock: &'a Lock,
     },
-    /// What `recover` found out about each machine.
+    /// The state in which `recover` found each machine.
     Recovery {
-        /// The findings.
         findings: &'a [Finding],
-        /// Whether a keyring exists.
         has_keyring: bool,
         /// Whether the findings are the operation's whole result, because it is refused or has nothing to do.
         is_final: bool,
@@ -75,15 +71,13 @@ pub enum Report<'a> {
 pub enum Confirmation<'a> {
     /// Run the reported plan.
     Apply,
-    /// Delete the cluster and all its data.
     Destroy(&'a ClusterName),
     /// Stop the workload on a node.
     Drain(&'a NodeName),
-    /// Stop tracking a removed site or host.
+    /// Stop tracking the named site or host, which was removed from the blueprint.
     Forget(&'a str),
     /// Replace all keys.
     RotateKeys {
-        /// The number of nodes.
         nodes: usize,
         /// The unreachable nodes, for which the rotation will wait.
         unreachable: &'a [NodeName],
@@ -92,18 +86,16 @@ pub enum Confirmation<'a> {
     },
     /// Encrypt the keyring with this new secret.
     Reseal(&'a Unlock),
-    /// Create a new keyring and install it on the reported nodes.
+    /// Create a new keyring and make the nodes in the reported plan trust it.
     Recover,
     /// Replace the cluster's data with backups.
     Restore {
-        /// The cluster.
         cluster: &'a ClusterName,
-        /// The effects of the restore.
         preview: &'a RestorePreview<'a>,
         /// Pending changes that are applied together with the restore.
         changes: &'a [Change],
     },
-    /// Create and delete machines with this provider.
+    /// Run the conformance suite, which creates and deletes machines, against the named provider.
     CheckProvider(&'a str),
 }
 
@@ -116,7 +108,6 @@ pub enum Activity<'a> {
     Fetch,
     /// A run of the reconcile loop.
     Run {
-        /// The number of declared nodes.
         nodes: usize,
         /// The run's clock, which is virtual in a simulation.
         clock: &'a Arc<dyn Clock>,

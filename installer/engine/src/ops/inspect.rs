@@ -13,20 +13,18 @@ use tokio::time::{Instant, sleep};
 
 use super::context::{Context, lock_with_placeholders};
 use super::environment::{clock, observer_fleet};
-use super::error::{Error, ErrorClass};
+use super::error::{Error, ErrorClass, WithClass as _};
 use super::frontend::Frontend;
 use super::preview::{Preview, preview};
 use crate::reconcile::Engine;
 
 /// A cluster as observed once.
 pub struct Inspection {
-    /// The desired and the observed cluster.
     pub preview: Preview,
     /// The steps that are due now, with the failures and waits of the last run.
     pub plan: Plan,
     /// The lock file, with placeholders for anything that is not pinned yet.
     pub lock: Lock,
-    /// Whether a run is in progress.
     pub is_running: bool,
 }
 
@@ -38,19 +36,18 @@ pub async fn inspect(
 ) -> Result<Inspection, Error> {
     let mut preview = preview(context, frontend, lock.clone()).await?;
     let lock = lock_with_placeholders(context, lock);
-    // An unreadable journal must not prevent the inspection.
+    // Treat an unreadable journal as empty, so that it does not prevent the inspection.
     let events = context.project.last_events().unwrap_or_default();
     let is_running = context.project.is_run_in_progress(&events);
     preview.observed.failures = failures_from_journal(&events, is_running);
     let plan = plan(&preview.desired, &preview.observed, preview.clock.now());
-    let mut plan = plan.map_err(|error| Error::from_error(ErrorClass::InvalidBlueprint, &error))?;
+    let mut plan = plan.with_class(ErrorClass::InvalidBlueprint)?;
     WaitTracker::from_journal(&events).track(&mut plan);
     Ok(Inspection { preview, plan, lock, is_running })
 }
 
 /// Watches a cluster for a limited time.
 pub struct Watcher {
-    /// The desired cluster.
     pub desired: Desired,
     engine: Engine,
     started: Instant,
@@ -69,11 +66,11 @@ impl Watcher {
         Ok(Self { desired, engine: Engine::observer(sites, fleet, clock, None), started, timeout })
     }
 
-    /// Evaluates `condition` on every new observation. Returns whether it held before the timeout.
+    /// Evaluates `condition` on every new observation. Returns whether the condition became true before the timeout.
     pub async fn until(&self, condition: impl FnMut(&Observed, Timestamp) -> bool) -> bool {
-        let left = u64::try_from(self.timeout.saturating_sub(self.started.elapsed()).as_millis())
-            .unwrap_or(u64::MAX);
-        self.engine.watch(&self.desired, self.engine.clock.now().plus(left), condition).await
+        let remaining = self.timeout.saturating_sub(self.started.elapsed());
+        let deadline = self.engine.clock.now().plus(remaining.as_millis().try_into().unwrap_or(u64::MAX));
+        self.engine.watch(&self.desired, deadline, condition).await
     }
 }
 
@@ -93,8 +90,7 @@ async fn wait_for_lock_file(
             return lock.map_or_else(|| context.existing_lock(), Ok);
         }
         if started.elapsed() >= timeout {
-            let missing = context.existing_lock();
-            return missing.map_err(|err| Error { class: ErrorClass::TimedOut, ..err });
+            return context.existing_lock().map_err(|error| Error { class: ErrorClass::TimedOut, ..error });
         }
         if !std::mem::replace(&mut notified, true) {
             frontend.note("waiting for the cluster to be created\n");

@@ -11,23 +11,20 @@ use rustix::fs::inotify;
 use super::context::Context;
 use super::error::{Error, ErrorClass};
 use super::frontend::Frontend;
-use crate::state::{Project, runs};
+use crate::state::{Project, read_blueprint, runs};
 
 /// Opens the project of a blueprint. If the blueprint is invalid, falls back to the local journal in its
 /// directory.
 pub fn journal_project(file: &Path, frontend: &dyn Frontend) -> Result<Arc<Project>, Error> {
     match Context::load(file) {
         Ok(context) => Ok(context.project),
-        Err(err) if err.class == ErrorClass::InvalidBlueprint => {
-            let project = Project::for_blueprint(file);
-            if project.read_blueprint().is_ok() {
-                frontend.note(
-                    "note: the blueprint is invalid, so this is the local journal from its directory\n",
-                );
+        Err(error) if error.class == ErrorClass::InvalidBlueprint => {
+            if read_blueprint(file).is_ok() {
+                frontend.note("note: the blueprint is invalid; showing the local journal in its directory\n");
             }
-            Ok(Arc::new(project))
+            Ok(Arc::new(Project::for_blueprint(file)))
         }
-        Err(err) => Err(err),
+        Err(error) => Err(error),
     }
 }
 
@@ -44,7 +41,7 @@ pub fn read_events(project: &Project, frontend: &dyn Frontend) -> Result<Vec<Eve
 /// Returns the events of the run `id`. The default is the last `apply` that had steps, or else the last run.
 pub fn find_run(events: Vec<Event>, id: Option<&str>) -> Option<Vec<Event>> {
     let is_apply = |run: &&Vec<Event>| {
-        matches!(&run[0].kind, EventKind::RunStarted { command: verb, .. } if verb == "apply")
+        matches!(&run[0].kind, EventKind::RunStarted { command, .. } if command == "apply")
             && run.iter().any(|event| matches!(event.kind, EventKind::StepStarted { .. }))
     };
     let all = runs(events);
@@ -61,7 +58,6 @@ pub struct JournalWatch(Option<Arc<OwnedFd>>);
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 impl JournalWatch {
-    /// Starts to watch the journal of `project`.
     pub fn new(project: &Project) -> Result<Self, Error> {
         if project.remote().is_some() {
             return Ok(Self(None));
@@ -73,9 +69,7 @@ impl JournalWatch {
             inotify::add_watch(&fd, dir, inotify::WatchFlags::MODIFY | inotify::WatchFlags::CREATE)?;
             Ok(Self(Some(Arc::new(fd))))
         };
-        watch().map_err(|error| {
-            Error::new(ErrorClass::Other, format!("cannot watch `{}`: {error}", path.display()))
-        })
+        watch().map_err(|error| Error::other(format!("cannot watch `{}`: {error}", path.display())))
     }
 
     /// Returns when the journal may have changed.
@@ -86,9 +80,9 @@ impl JournalWatch {
             return;
         };
         let fd = Arc::clone(fd);
-        // The read blocks until something changes; it ends with the process.
+        // Read on a thread: the call blocks until the journal changes, or until the process exits.
         let _ = tokio::task::spawn_blocking(move || rustix::io::read(&fd, &mut [0; 4096])).await;
-        // Several lines are usually written together.
+        // Events come in bursts, so wait briefly for the rest of the burst.
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

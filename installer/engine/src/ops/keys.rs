@@ -1,13 +1,11 @@
 //! Lists and rotates the cluster's keys, and re-encrypts the keyring.
 
-use castrum_model::keys::{PublicKeys, RotationStage};
+use castrum_model::keys::RotationStage;
 use castrum_model::names::NodeName;
-use castrum_planner::change::Change;
-use castrum_planner::lock::Lock;
 
 use super::apply::{ApplyResult, Request, converge};
 use super::context::Context;
-use super::error::{Error, ErrorClass};
+use super::error::Error;
 use super::frontend::{Confirmation, Frontend};
 use super::operation::Operation;
 use super::preview::{Preview, preview};
@@ -18,13 +16,11 @@ use crate::keyring::{KeyInfo, Keyring, KeyringError, Unlock};
 pub struct KeyList {
     /// The cluster, with its public keys and what the nodes report.
     pub preview: Preview,
-    /// The keyring.
     pub keyring: Keyring,
     /// The certificate authorities that are still trusted.
     pub authorities: Vec<KeyInfo>,
 }
 
-/// Lists the keys of the cluster.
 pub async fn list_keys(context: &Context, frontend: &dyn Frontend) -> Result<KeyList, Error> {
     let lock = context.existing_lock()?;
     let preview = preview(context, frontend, Some(lock.clone())).await?;
@@ -37,7 +33,7 @@ pub async fn list_keys(context: &Context, frontend: &dyn Frontend) -> Result<Key
 pub async fn rotate_keys(context: &Context, frontend: &dyn Frontend) -> Result<ApplyResult, Error> {
     let operation = Operation::begin(context, frontend, "keys rotate")?;
     let lock = context.existing_lock()?;
-    let current = preview(context, frontend, Some(lock.clone())).await?;
+    let mut current = preview(context, frontend, Some(lock.clone())).await?;
     refuse_without_keyring(context, &current.observed)?;
     refuse_without_keys(context)?;
     let trust = context.trust(&lock.pins.cluster_id)?;
@@ -45,40 +41,32 @@ pub async fn rotate_keys(context: &Context, frontend: &dyn Frontend) -> Result<A
     if stage != RotationStage::Steady {
         let text = format!("a key rotation is already in progress (stage `{}`)", stage.as_str());
         let blueprint = context.project.blueprint_path().display();
-        return Err(Error::new(ErrorClass::Refused, text)
+        return Err(Error::refused(text)
             .hint(format!("run `castrum apply {blueprint}` to finish it"))
             .hint(format!("run `castrum keys -f {blueprint}` to see its progress")));
     }
     current.refuse_machine_replacements("keys rotate")?;
     current.refuse_scaling("keys rotate")?;
-    let is_reachable =
-        |node: &NodeName| current.observed.nodes.get(node).is_some_and(|current| current.heartbeat.is_some());
-    let unreachable: Vec<_> =
-        current.desired.nodes.keys().filter(|node| !is_reachable(node)).cloned().collect();
-    let nodes = current.desired.nodes.len();
-    let changes = check_rotation(context, &lock, current, trust.preview_rotation()?).await?;
-    frontend.confirm(Confirmation::RotateKeys { nodes, unreachable: &unreachable, changes: &changes })?;
+    current.masters(Some(&lock))?;
+    current.refuse_without_masters(Some(&lock))?;
+    let (declared, observed) = (&current.desired.nodes, &current.observed.nodes);
+    let is_unreachable = |name: &&NodeName| observed.get(*name).is_none_or(|node| node.heartbeat.is_none());
+    let unreachable: Vec<_> = declared.keys().filter(is_unreachable).cloned().collect();
+    let nodes = declared.len();
+    // Run the safety checks with the new keys first, because a rotation that has begun cannot be undone.
+    current.desired = current.desired.with_keys(trust.preview_rotation()?);
+    let plan = current.plan(context, Some(&lock))?;
+    plan.check()?;
+    context.refuse_fixed_settings(Some(&lock), &current)?;
+    preflight(&current).await?;
+    drop(current);
+    frontend.confirm(Confirmation::RotateKeys {
+        nodes,
+        unreachable: &unreachable,
+        changes: &plan.changes,
+    })?;
     trust.begin_rotation()?;
     converge(&operation, Request { approved: true, ..Request::default() }).await
-}
-
-/// Runs the safety checks with the rotated keys, because a started rotation cannot be undone and every later
-/// run continues it. Returns the pending changes that are applied together with the rotation.
-async fn check_rotation(
-    context: &Context,
-    lock: &Lock,
-    current: Preview,
-    rotating: PublicKeys,
-) -> Result<Vec<Change>, Error> {
-    current.masters(Some(lock))?;
-    current.refuse_without_masters(Some(lock))?;
-    let desired = current.desired.clone().with_keys(rotating);
-    let current = Preview { desired, ..current };
-    let plan = current.plan(context, Some(lock))?;
-    plan.check()?;
-    context.refuse_fixed_settings(Some(lock), &current)?;
-    preflight(&current).await?;
-    Ok(plan.changes)
 }
 
 /// Encrypts the keyring and future backups with a new passphrase or key file. No node is contacted.
@@ -87,14 +75,11 @@ pub fn reseal_keyring(context: &Context, frontend: &dyn Frontend) -> Result<(), 
     let lock = context.existing_lock()?;
     refuse_without_keys(context)?;
     if !lock.state.restores().is_empty() {
-        return Err(Error::new(
-            ErrorClass::Refused,
-            "a restore is in progress, and its backup is encrypted with the current key",
-        )
-        .hint(format!(
-            "run `castrum apply {}` to finish the restore first",
-            context.project.blueprint_path().display()
-        )));
+        let blueprint = context.project.blueprint_path().display();
+        let text = "a restore is in progress, and its backup is encrypted with the current key";
+        return Err(
+            Error::refused(text).hint(format!("run `castrum apply {blueprint}` to finish the restore first"))
+        );
     }
     let mut keyring = context.keyring(&lock.pins.cluster_id)?;
     keyring.open()?;
@@ -108,6 +93,5 @@ fn refuse_without_keys(context: &Context) -> Result<(), Error> {
     if context.has_keyring()? {
         return Ok(());
     }
-    Err(Error::new(ErrorClass::Other, "the cluster has no keys yet")
-        .hint("run `castrum apply` to create them"))
+    Err(Error::other("the cluster has no keys yet").hint("run `castrum apply` to create them"))
 }

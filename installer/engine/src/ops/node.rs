@@ -7,9 +7,8 @@ use castrum_provider::FailureClass;
 use castrum_transport::{Session, command_line};
 
 use super::context::Context;
-use super::environment::{has_real_nodes, real_fleet};
-use super::error::{Error, ErrorClass};
-use crate::backup::SshAccess as _;
+use super::environment::{is_simulated, real_fleet};
+use super::error::{Error, ErrorClass, WithClass as _};
 use crate::reconcile::{endpoints, reach};
 
 /// Builds the shell command that prints the last `lines` of a node's log, or of one component's.
@@ -19,25 +18,24 @@ pub fn log_command(
     lines: u32,
     follow: bool,
 ) -> Result<String, Error> {
-    let (unit, lines) = (unit(component, context)?, format!("--lines={lines}"));
-    let mut words = vec!["sudo", "-n", "journalctl", "--no-pager", "--output=short-iso", &lines];
-    words.extend(unit.as_deref());
-    words.extend(follow.then_some("--follow"));
-    command_line(&words).map_err(|error| Error::from_error(ErrorClass::Other, &error))
+    let (unit, lines) =
+        (component.map(|name| unit_argument(context, name)).transpose()?, format!("--lines={lines}"));
+    let mut arguments = vec!["sudo", "-n", "journalctl", "--no-pager", "--output=short-iso", &lines];
+    arguments.extend(unit.as_deref());
+    arguments.extend(follow.then_some("--follow"));
+    command_line(&arguments).with_class(ErrorClass::Other)
 }
 
 /// Returns the `journalctl` unit argument for a component. The name `agent` selects the agent's own log.
-fn unit(component: Option<&str>, context: &Context) -> Result<Option<String>, Error> {
-    let Some(component) = component else { return Ok(None) };
-    let name: ComponentName =
-        component.parse().map_err(|error| Error::from_error(ErrorClass::Usage, &error))?;
+fn unit_argument(context: &Context, component: &str) -> Result<String, Error> {
+    let name: ComponentName = component.parse().with_class(ErrorClass::Usage)?;
     let known = &context.stack.components;
     if component != "agent" && !known.contains_key(&name) {
         let names: Vec<_> = known.keys().map(ComponentName::as_str).collect();
-        return Err(Error::new(ErrorClass::Usage, format!("the stack has no component `{name}`"))
+        return Err(Error::usage(format!("the stack has no component `{name}`"))
             .hint(format!("valid names are agent, {}", names.join(", "))));
     }
-    Ok(Some(format!("--unit=castrum-{name}.service")))
+    Ok(format!("--unit=castrum-{name}.service"))
 }
 
 /// Fails early for a machine that is off or paused. A connection attempt would report a misleading network
@@ -58,20 +56,18 @@ pub async fn node_session(context: &Context, name: &NodeName) -> Result<Session,
     let (sites, desired) = context.resolve(Some(lock.clone())).await?;
     let declared = desired.nodes.get(name).ok_or_else(|| Error::unknown_node(name, desired.nodes.keys()))?;
     let observed = Observed { resources: sites.observe().await.resources, ..Observed::default() };
-    let machine = observed.resources.get(&declared.machine).and_then(|resource| resource.machine.as_ref());
+    let machine = observed.machine(&declared.machine);
     if let Some(machine) = machine {
         require_running(name, machine.power)?;
     }
     let Some(reach) = reach(name, declared, &desired, &observed) else {
-        return Err(Error::new(
-            ErrorClass::Infrastructure,
-            format!("the machine of {name} does not exist or has no address"),
-        )
-        .hint("run `castrum status` to see the cluster's machines"));
+        let text = format!("the machine of {name} does not exist or has no address");
+        return Err(Error::new(ErrorClass::Infrastructure, text)
+            .hint("run `castrum status` to see the cluster's machines"));
     };
-    // The address of a simulated node may belong to an unrelated host on the real network.
-    if !has_real_nodes(context) {
-        return Err(Error::new(ErrorClass::Other, "simulated nodes do not accept SSH logins")
+    // Never connect to a simulated node: its address may belong to an unrelated real host.
+    if is_simulated(context) {
+        return Err(Error::other("simulated nodes do not accept SSH logins")
             .hint(format!("run `castrum status --node {name}` to inspect the node")));
     }
     let trust = context.trust(&lock.pins.cluster_id)?;
@@ -99,9 +95,9 @@ mod tests {
             require_running(&name, PowerState::On).is_ok()
                 && require_running(&name, PowerState::Unknown).is_ok()
         );
-        for (power, word) in [(PowerState::Off, "off"), (PowerState::Paused, "paused")] {
-            let err = require_running(&name, power).expect_err("it does not run");
-            assert_eq!(err.lines(), [format!("the machine of masters-1 is {word}")]);
+        for (power, state) in [(PowerState::Off, "off"), (PowerState::Paused, "paused")] {
+            let error = require_running(&name, power).expect_err("the machine is not running");
+            assert_eq!(error.lines(), [format!("the machine of masters-1 is {state}")]);
         }
     }
 }

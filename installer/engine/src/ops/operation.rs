@@ -19,10 +19,7 @@ use crate::cancel::Cancel;
 use crate::events::{Events, Listener};
 use crate::keyring::trust::{Trust, unix_seconds};
 use crate::reconcile::{Engine, Noop, Outcome, ProjectPort, Sites, TrustedProject};
-use crate::state::{
-    AcquireLeaseError, CommandLock, Journal, Lease, LockHolder, Project, ProjectError, StateError,
-    describe_lease,
-};
+use crate::state::{AcquireLeaseError, CommandLock, Journal, Lease, LockHolder, Project, describe_lease};
 
 /// An operation in progress. It holds the project's file lock and, with remote state, the lease until it is dropped.
 pub(super) struct Operation<'a> {
@@ -30,23 +27,20 @@ pub(super) struct Operation<'a> {
     pub(super) frontend: &'a dyn Frontend,
     /// The command's name in the journal and in the lock.
     verb: &'static str,
-    /// The run id.
-    id: String,
+    run_id: String,
     _guard: CommandLock,
 }
 
 /// How a run of the engine ended.
 pub struct RunResult {
-    /// The last plan and observation.
     pub outcome: Outcome,
     /// Why the run did not reach its goal. `None` on success.
     pub failure: Option<ErrorClass>,
-    /// The time at which the run ended.
     pub ended_at: Timestamp,
 }
 
 impl RunResult {
-    /// The number of the failure's class, or 0 on success.
+    /// The process exit code, which is 0 on success.
     pub fn code(&self) -> u8 {
         self.failure.map_or(0, ErrorClass::code)
     }
@@ -67,17 +61,13 @@ impl<'a> Operation<'a> {
         frontend: &'a dyn Frontend,
         verb: &'static str,
     ) -> Result<Self, Error> {
-        let (project, id) = (&context.project, format!("{:x}-{:x}", unix_seconds(), std::process::id()));
+        let (project, run_id) = (&context.project, format!("{:x}-{:x}", unix_seconds(), std::process::id()));
         project.check_bucket()?;
         project.create_work_dir()?;
-        let holder = LockHolder { run: id.clone(), pid: std::process::id(), verb: verb.to_owned() };
-        let guard = CommandLock::take(&project.work_dir(), &holder).map_err(|error| match error {
-            ProjectError::Locked { .. } => Error::from_error(ErrorClass::Locked, &error)
-                .hint("wait for the other command to finish; `castrum events --follow` shows its progress"),
-            _ => error.into(),
-        })?;
-        let operation = Self { context, frontend, verb, id, _guard: guard };
-        if let Some(shared) = project.remote() {
+        let holder = LockHolder { run: run_id.clone(), pid: std::process::id(), verb: verb.to_owned() };
+        let guard = CommandLock::take(&project.work_dir(), &holder)?;
+        let operation = Self { context, frontend, verb, run_id, _guard: guard };
+        if let Some(remote) = project.remote() {
             let wait = |lease: &Lease| {
                 frontend.note(&format!(
                     "the state is leased by {}; waiting {} s, then taking over the lease unless it is renewed\n",
@@ -85,7 +75,7 @@ impl<'a> Operation<'a> {
                     lease.length_ms / 1000
                 ));
             };
-            shared.acquire_lease(&holder, &wait).map_err(|error| lease_error(&error, project))?;
+            remote.acquire_lease(&holder, &wait).map_err(|error| lease_error(&error, project))?;
             project.sync_with_backend()?;
         }
         Ok(operation)
@@ -99,10 +89,10 @@ impl<'a> Operation<'a> {
         let nodes = self.context.blueprint.groups.values().map(|group| group.count as usize).sum();
         let mut listeners: Vec<Box<dyn Listener>> = vec![Box::new(journal)];
         listeners.extend(self.frontend.listener(Activity::Run { nodes, clock }));
-        if let Some(remote) = project.remote().and_then(|shared| shared.journal_listener()) {
+        if let Some(remote) = project.remote().and_then(|remote| remote.journal_listener()) {
             listeners.push(Box::new(remote));
         }
-        let events = Events::new(&self.id, Arc::clone(clock), listeners);
+        let events = Events::new(&self.run_id, Arc::clone(clock), listeners);
         events.emit(EventKind::RunStarted { command: self.verb.to_owned(), cluster: cluster.clone() });
         Ok(events)
     }
@@ -120,27 +110,26 @@ impl<'a> Operation<'a> {
             Some(trust) => Arc::new(TrustedProject { trust, project: Arc::clone(&self.context.project) }),
             None => Arc::new(Noop),
         };
-        let lease = self.context.project.remote().and_then(|shared| shared.lease_guard());
+        let lease = self.context.project.remote().and_then(|remote| remote.lease_guard());
         let cancel = self.frontend.cancellation().with_lease_guard(lease);
         Engine { clock: clock(&sites), sites, fleet, project, events, cancel }
     }
 
-    /// Fails if the lease was lost during the run.
-    pub(super) fn check_lease(&self) -> Result<(), Error> {
-        let Some(shared) = self.context.project.remote() else { return Ok(()) };
-        match shared.lease_guard() {
-            Some(lease_guard) if !lease_guard.is_held() => {
-                Err(StateError::LeaseLost(shared.loss_reason(&lease_guard)).into())
-            }
-            _ => Ok(()),
+    /// Awaits `work`, which is a loop of `engine`. Fails if the user forces an exit or the lease was lost. The loop itself
+    /// cannot tell a lost lease from a cancellation by the user.
+    pub(super) async fn run<T>(&self, engine: &Engine, work: impl Future<Output = T>) -> Result<T, Error> {
+        let output = unless_forced(&engine.cancel, Box::pin(work)).await?;
+        if let Some(remote) = self.context.project.remote() {
+            remote.require_lease()?;
         }
+        Ok(output)
     }
 }
 
 impl Drop for Operation<'_> {
     fn drop(&mut self) {
-        if let Some(shared) = self.context.project.remote() {
-            shared.release();
+        if let Some(remote) = self.context.project.remote() {
+            remote.release();
         }
     }
 }
@@ -177,17 +166,14 @@ pub(super) fn classify_progress(outcome: &Outcome) -> Option<ErrorClass> {
 
 /// Classifies the outcome of a reconcile loop. `None` means that the cluster converged.
 pub(super) fn classify(outcome: &Outcome, desired: &Desired) -> Option<ErrorClass> {
+    let areas = || outcome.plan.failures.iter().map(|failure| failure.area);
     Some(match outcome.progress {
         None => ErrorClass::Interrupted,
         Some(Progress::Converged) => return None,
-        Some(_) if outcome.plan.failures.iter().any(|failure| failure.area == FailureArea::Preflight) => {
-            ErrorClass::Preflight
-        }
-        Some(_) if outcome.plan.failures.iter().any(|failure| failure.area == FailureArea::Health) => {
-            ErrorClass::Health
-        }
-        Some(_) if usable(outcome, desired) => ErrorClass::Partial,
-        Some(_) => match outcome.plan.failures.iter().map(|failure| failure.area).min() {
+        Some(_) if areas().any(|area| area == FailureArea::Preflight) => ErrorClass::Preflight,
+        Some(_) if areas().any(|area| area == FailureArea::Health) => ErrorClass::Health,
+        Some(_) if is_usable(outcome, desired) => ErrorClass::Partial,
+        Some(_) => match areas().min() {
             Some(FailureArea::Safety) => ErrorClass::Refused,
             Some(FailureArea::Preflight) => ErrorClass::Preflight,
             Some(FailureArea::Infrastructure) => ErrorClass::Infrastructure,
@@ -198,16 +184,13 @@ pub(super) fn classify(outcome: &Outcome, desired: &Desired) -> Option<ErrorClas
 }
 
 /// Whether the cluster is usable despite failures: on a majority of masters, every component is healthy.
-fn usable(outcome: &Outcome, desired: &Desired) -> bool {
-    let masters = || desired.nodes.iter().filter(|(_, node)| node.role == Role::Master);
+fn is_usable(outcome: &Outcome, desired: &Desired) -> bool {
     let components = &desired.role_components[&Role::Master];
     let healthy = |name| {
-        let heartbeat =
-            outcome.observed.nodes.get(name).and_then(|observed_node| observed_node.heartbeat.as_ref());
-        heartbeat.is_some_and(|heartbeat| {
+        outcome.observed.heartbeat(name).is_some_and(|heartbeat| {
             let phase = |component| heartbeat.status.components.get(component).map(|status| status.phase);
             components.iter().all(|component| phase(component) == Some(Phase::Healthy))
         })
     };
-    masters().filter(|(name, _)| healthy(*name)).count() > masters().count() / 2
+    desired.masters().filter(|(name, _)| healthy(*name)).count() > desired.masters().count() / 2
 }

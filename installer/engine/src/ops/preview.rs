@@ -9,7 +9,7 @@ use castrum_planner::change::{Change, DeployedVersions, MachineChange, MachineDi
 use castrum_planner::deployed;
 use castrum_planner::desired::Desired;
 use castrum_planner::forecast::forecast;
-use castrum_planner::lock::{AppliedConfig, Lock};
+use castrum_planner::lock::{AppliedConfig, Lock, machine_configs};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Action, Forecast, Progress};
 use castrum_planner::safety::{DisruptionReport, check_disruption};
@@ -17,7 +17,7 @@ use castrum_provider::{Clock, Failure};
 
 use super::context::{Context, UNPINNED_IMAGE, lock_with_placeholders};
 use super::environment::{clock, observer_fleet};
-use super::error::{Error, ErrorClass};
+use super::error::{Error, ErrorClass, WithClass as _};
 use super::frontend::{Activity, Frontend};
 use super::safeguards::{refuse_forbidden, refuse_violations};
 use crate::keyring::trust::Trust;
@@ -25,15 +25,12 @@ use crate::reconcile::{Engine, Sites};
 
 /// The input of a plan: the desired cluster and a read-only observation of it.
 pub struct Preview {
-    /// The desired cluster.
     pub desired: Desired,
-    /// The desired configuration of each component.
     pub(super) component_configs: BTreeMap<ComponentName, AppliedConfig>,
     /// Differences in machine configuration that a run must record in the lock file.
     pub(super) machine_drift: MachineDiff,
-    /// The same differences, in the form shown to the user.
+    /// `machine_drift` in the form shown to the user.
     pub(super) machines: Vec<MachineChange>,
-    /// The observed cluster.
     pub observed: Observed,
     pub(super) sites: Sites,
     /// The clock, which is virtual in a simulation.
@@ -59,7 +56,9 @@ pub(super) async fn preview_with(
     let exists = lock.is_some();
     let mut lock = lock_with_placeholders(context, lock);
     let sites = context.sites(&lock).await?;
-    let machine_drift = context.machine_drift(&lock, &sites);
+    let capabilities = sites.capabilities();
+    let machine_drift =
+        MachineDiff::new(&lock, machine_configs(&context.blueprint, &capabilities), &capabilities);
     let trust =
         (exists && context.has_keyring()?).then(|| context.trust(&lock.pins.cluster_id)).transpose()?;
     let mut desired = context
@@ -73,7 +72,7 @@ pub(super) async fn preview_with(
             Engine::observer(sites.clone(), fleet, Arc::clone(&clock), frontend.listener(Activity::Observe));
         observe(&engine, &desired).await
     } else {
-        // The cluster was never created, so no labelled resources exist.
+        // Skip the observation: the cluster was never created, so it has no resources.
         Observed { taken_at: clock.now(), ..Observed::default() }
     };
     machine_drift.record(&mut lock.state, &desired, &observed);
@@ -83,14 +82,6 @@ pub(super) async fn preview_with(
 }
 
 impl Preview {
-    /// If `retry` is set, makes nodes retry the changes that they rolled back.
-    pub(super) fn with_retry(self, retry: bool) -> Self {
-        if !retry {
-            return self;
-        }
-        Self { desired: self.desired.with_retries(&self.observed), ..self }
-    }
-
     /// Forecasts a run and checks its safety. `lock` supplies the configuration that was last applied.
     pub(super) fn plan(&self, context: &Context, lock: Option<&Lock>) -> Result<PlanReport, Error> {
         let forecast = self.forecast()?;
@@ -99,20 +90,11 @@ impl Preview {
         let disruption =
             check_disruption(&self.desired, &self.observed, &forecast, &changes, self.clock.now());
         let mut blocked_removals = self.removals();
-        for step in forecast.rounds.iter().flat_map(|round| &round.steps) {
-            if let Action::Remove { path } = &step.action {
-                blocked_removals.remove(path);
-            }
+        for path in removed_paths(&forecast) {
+            blocked_removals.remove(path);
         }
-        let machines = self.machines.clone();
-        Ok(PlanReport {
-            changes,
-            machines,
-            disruption,
-            blocked_removals,
-            deployed_versions,
-            ..self.report(forecast)
-        })
+        let (machines, report) = (self.machines.clone(), self.report(forecast));
+        Ok(PlanReport { changes, machines, disruption, blocked_removals, deployed_versions, ..report })
     }
 
     /// A report that lists only the steps of `forecast`.
@@ -133,12 +115,9 @@ impl Preview {
     pub async fn site_preflight(&self) -> Vec<SiteFailure> {
         let mut failures = Vec::new();
         for (site, provider) in &self.sites.0 {
-            let located = |failure: Failure| SiteFailure {
-                site: site.to_string(),
-                message: failure.message,
-                hint: failure.hint,
-            };
-            failures.extend(provider.preflight(&self.replacements(site)).await.into_iter().map(located));
+            for Failure { message, hint, .. } in provider.preflight(&self.replacements(site)).await {
+                failures.push(SiteFailure { site: site.to_string(), message, hint });
+            }
         }
         failures
     }
@@ -146,11 +125,9 @@ impl Preview {
     /// The existing resources that are no longer declared or will be replaced. A run deletes no others.
     pub(super) fn removals(&self) -> BTreeSet<ResourcePath> {
         let desired = self.desired.adjusted_to(&self.observed);
-        let existing = self.observed.resources.keys();
-        existing
-            .filter(|path| !desired.resources.contains_key(*path) || desired.is_replaced(path))
-            .cloned()
-            .collect()
+        let is_removed =
+            |path: &&ResourcePath| !desired.resources.contains_key(*path) || desired.is_replaced(path);
+        self.observed.resources.keys().filter(is_removed).cloned().collect()
     }
 
     /// The machines that a run will create in `site`, if it also deletes machines.
@@ -166,7 +143,7 @@ impl Preview {
             ResourceSpec::Machine(machine) => Some(machine),
             _ => None,
         });
-        // The image of a new site is only pinned when the run starts.
+        // Skip machines whose image is a placeholder; a new site's image is pinned when the run starts.
         let pinned = |image: &String| image != UNPINNED_IMAGE;
         machines
             .map(|machine| MachineSpec { image: machine.image.clone().filter(pinned), ..(**machine).clone() })
@@ -174,32 +151,34 @@ impl Preview {
     }
 
     pub(super) fn forecast(&self) -> Result<Forecast, Error> {
-        let forecast = forecast(&self.desired, &self.observed, self.clock.now());
-        forecast.map_err(|error| Error::from_error(ErrorClass::InvalidBlueprint, &error))
+        forecast(&self.desired, &self.observed, self.clock.now()).with_class(ErrorClass::InvalidBlueprint)
     }
 }
 
-/// What a run would do, and whether that is safe.
+/// The resources that the steps of `forecast` delete.
+pub(super) fn removed_paths(forecast: &Forecast) -> impl Iterator<Item = &ResourcePath> {
+    forecast.rounds.iter().flat_map(|round| &round.steps).filter_map(|step| match &step.action {
+        Action::Remove { path } => Some(path),
+        _ => None,
+    })
+}
+
+/// The steps that a run would take, and whether they are safe.
 pub struct PlanReport {
-    /// The steps, round by round.
     pub forecast: Forecast,
     /// Changes to components since they were last applied.
     pub changes: Vec<Change>,
     /// Changes to machines since they were created.
     pub machines: Vec<MachineChange>,
-    /// The result of the disruption check.
     pub disruption: DisruptionReport,
-    /// Resources that the run also deletes if their removal becomes unblocked.
+    /// Resources whose deletion has to wait, so `forecast` does not list it. The run deletes them if the wait ends.
     pub blocked_removals: BTreeSet<ResourcePath>,
-    /// The observation that the plan starts from.
     pub observed: Observed,
-    /// The time of the plan.
     pub now: Timestamp,
     pub(super) deployed_versions: DeployedVersions,
 }
 
 impl PlanReport {
-    /// Whether the plan has any step.
     pub fn has_steps(&self) -> bool {
         self.forecast.rounds.iter().any(|round| !round.steps.is_empty())
     }
@@ -220,10 +199,7 @@ impl PlanReport {
 /// A failed preflight check of a site's provider.
 #[derive(Debug, Clone)]
 pub struct SiteFailure {
-    /// The site.
     pub site: String,
-    /// The provider's message.
     pub message: String,
-    /// The provider's hint.
     pub hint: Option<String>,
 }

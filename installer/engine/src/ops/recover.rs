@@ -10,9 +10,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use castrum_model::manifest::Peer;
 use castrum_model::names::{Digest, ResourcePath};
-use castrum_model::resource::{PowerState, ResourceSpec};
+use castrum_model::resource::PowerState;
 use castrum_planner::desired::Desired;
 use castrum_planner::lock::Lock;
 use castrum_planner::observed::Observed;
@@ -25,20 +24,23 @@ use castrum_provider_ssh::SshOptions;
 use ring::rand::SystemRandom;
 
 use super::context::{Context, lock_with_placeholders};
-use super::environment::{pin_local_agent, real_fleet, simulated_fleet, user_login};
-use super::error::{Error, ErrorClass};
+use super::environment::{cache, is_simulated, real_fleet, simulated_fleet};
+use super::error::Error;
 use super::frontend::{Confirmation, Frontend, Report};
-use super::operation::{Operation, RunResult, classify_progress, unless_forced};
+use super::operation::{Operation, RunResult, classify_progress};
 use super::preview::{Preview, preview};
+use super::providers::ssh_options;
 use crate::fleet::identify::{
-    IdentifyOptions, IdentifyResults, fingerprint, identify_all as ask_machines, identity_from_status,
+    IdentifyOptions, IdentifyResults, fingerprint, identify_all, identity_from_status,
 };
 use crate::keyring::trust::{Trust, unix_seconds};
+use crate::pin::pin_agent;
+use crate::reconcile::reach;
 
 /// The state collected while identifying the cluster's machines.
 struct Discovery<'a> {
     context: &'a Context,
-    /// The user's own SSH login, if the machines are reachable over SSH.
+    /// The user's own SSH login. `None` for simulated machines, which have no SSH server.
     login: Option<SshOptions>,
     lock: Lock,
     preview: Preview,
@@ -54,16 +56,17 @@ pub async fn recover(context: &Context, frontend: &dyn Frontend) -> Result<Optio
     let findings = assess(desired, observed, &discovery.responses);
     let to_readmit = old_ca_nodes(desired, observed, &discovery.responses);
     let is_ambiguous = is_refused(desired, &findings);
+    let is_intact = discovery.trust.is_some() && to_readmit.reachable.is_empty();
     frontend.report(Report::Recovery {
         findings: &findings,
         has_keyring: discovery.trust.is_some(),
-        is_final: is_ambiguous || discovery.has_nothing_to_recover(&to_readmit),
+        is_final: is_ambiguous || is_intact,
         now: discovery.preview.clock.now(),
     });
     if is_ambiguous {
-        return Err(refused(&findings));
+        return Err(ambiguity_error(&findings));
     }
-    if discovery.has_nothing_to_recover(&to_readmit) {
+    if is_intact {
         frontend.note("nothing to recover: the keyring exists, and every reachable node trusts it\n");
         return Ok(None);
     }
@@ -76,17 +79,15 @@ pub async fn recover(context: &Context, frontend: &dyn Frontend) -> Result<Optio
     discovery.readmit(frontend, &to_readmit).await.map(Some)
 }
 
-fn refused(findings: &[Finding]) -> Error {
+fn ambiguity_error(findings: &[Finding]) -> Error {
     let ambiguous = findings.iter().filter(|finding| finding.confidence == Confidence::Ambiguous);
-    let mut err = Error::new(
-        ErrorClass::Refused,
-        "recovery is refused because the findings are ambiguous; nothing was changed",
-    );
+    let mut error =
+        Error::refused("recovery is refused because some resources are ambiguous; nothing was changed");
     for finding in ambiguous {
-        err.causes.push(format!("{}: {}", finding.resource, finding.evidence));
-        err.hints.extend(finding.hint.clone());
+        error.causes.push(format!("{}: {}", finding.resource, finding.evidence));
+        error.hints.extend(finding.hint.clone());
     }
-    err
+    error
 }
 
 impl<'a> Discovery<'a> {
@@ -97,7 +98,7 @@ impl<'a> Discovery<'a> {
         let mut discovery = Self {
             responses: ProbeResults { answers: BTreeMap::new(), authority },
             identified: IdentifyResults::default(),
-            login: user_login(context)?,
+            login: (!is_simulated(context)).then(ssh_options).transpose()?,
             context,
             lock,
             preview,
@@ -116,7 +117,7 @@ impl<'a> Discovery<'a> {
     fn record_reachable_nodes(&mut self) {
         let (desired, observed) = (&self.preview.desired, &self.preview.observed);
         for (name, node) in desired.nodes.iter() {
-            let entry = observed.nodes.get(name).and_then(|entry| entry.heartbeat.as_ref());
+            let entry = observed.heartbeat(name);
             let is_on = power(observed, &node.machine) == Some(PowerState::On);
             if let Some(heartbeat) = entry.filter(|_| is_on) {
                 let answer = identity_from_status(&heartbeat.status, self.responses.authority.as_ref());
@@ -128,14 +129,12 @@ impl<'a> Discovery<'a> {
     /// Identifies over SSH every machine that is still unidentified and not known to be off.
     async fn identify_over_ssh(&mut self, accepted: &BTreeMap<ResourcePath, String>) {
         let Some(ssh) = &self.login else { return };
-        let known = |path: &ResourcePath| {
-            matches!(self.responses.answers.get(path), Some(ProbeResult::Identified(_)))
-        };
         let mut machines = endpoints(&self.preview.desired, &self.preview.observed);
-        machines.retain(|path, _| !known(path));
+        machines
+            .retain(|path, _| !matches!(self.responses.answers.get(path), Some(ProbeResult::Identified(_))));
         let trust = self.trust.as_deref();
         let options = IdentifyOptions { cluster: &self.lock.pins.cluster_id, ssh, trust, accepted };
-        let identified = ask_machines(&options, &machines).await;
+        let identified = identify_all(&options, &machines).await;
         self.responses.answers.extend(identified.answers.clone());
         self.identified.sessions.extend(identified.sessions);
         self.identified.node_states.extend(identified.node_states);
@@ -143,29 +142,24 @@ impl<'a> Discovery<'a> {
         self.identified.unknown_host_keys = identified.unknown_host_keys;
     }
 
-    /// Whether there is nothing to recover.
-    fn has_nothing_to_recover(&self, to_readmit: &OldCaNodes) -> bool {
-        self.trust.is_some() && to_readmit.reachable.is_empty()
-    }
-
     /// Refuses to continue with unverified host keys, or to create a keyring that cannot be installed on any
     /// node.
     fn check_access(&self, to_readmit: &OldCaNodes) -> Result<(), Error> {
         if !self.identified.unknown_host_keys.is_empty() {
             let text = "some machines have unknown SSH host keys; nothing was changed";
-            return Err(Error::new(ErrorClass::Refused, text).hint(
+            return Err(Error::refused(text).hint(
                 "compare the fingerprints above with those on the machines, then pass `--accept-host-keys`",
             ));
         }
         if self.login.is_some() && self.trust.is_none() && to_readmit.reachable.is_empty() {
             let text = "SSH login failed on every machine, so a new keyring cannot be installed";
-            return Err(Error::new(ErrorClass::Refused, text)
+            return Err(Error::refused(text)
                 .hint("make a key from `access.authorizedKeys` available in `ssh-agent` or `~/.ssh`"));
         }
         Ok(())
     }
 
-    /// Creates the keyring if necessary, and readmits the nodes that do not trust it yet.
+    /// Creates the keyring if necessary, and re-enrolls the nodes that do not trust it yet.
     async fn readmit(self, frontend: &dyn Frontend, to_readmit: &OldCaNodes) -> Result<RunResult, Error> {
         let operation = Operation::begin(self.context, frontend, "recover")?;
         let Preview { desired, observed, clock, .. } = &self.preview;
@@ -174,10 +168,22 @@ impl<'a> Discovery<'a> {
         frontend.confirm(Confirmation::Recover)?;
         let trust = self.new_keyring()?;
         let events = operation.start_run(&self.lock.pins.cluster_id, clock)?;
-        let (desired, sites) = (self.desired()?, self.preview.sites.clone());
-        let fleet = self.fleet(&trust).await?;
-        let engine = operation.engine(sites, fleet, Some(trust), events);
-        let outcome = unless_forced(&engine.cancel, engine.recover(desired, to_readmit)).await?;
+        // Use the local agent binary, because the agents on the nodes may be too old to switch to a new keyring.
+        let Self { context, mut lock, preview, identified, .. } = self;
+        let cluster = lock.pins.cluster_id.clone();
+        if !is_simulated(context) {
+            pin_agent(&mut lock.pins, &cache()?)?;
+        }
+        let desired = context.desired(&lock_with_placeholders(context, Some(lock)), &preview.sites)?;
+        let fleet: Arc<dyn Fleet> = if let Some(fleet) = simulated_fleet(&preview.sites) {
+            fleet
+        } else {
+            let fleet = real_fleet(&cluster, &trust)?;
+            fleet.adopt_sessions(identified.sessions, identified.node_states).await;
+            Arc::new(fleet)
+        };
+        let engine = operation.engine(preview.sites, fleet, Some(trust), events);
+        let outcome = operation.run(&engine, engine.recover(desired, to_readmit)).await?;
         let failure = classify_progress(&outcome);
         Ok(RunResult::finish(&engine, outcome, failure))
     }
@@ -192,43 +198,19 @@ impl<'a> Discovery<'a> {
         }
         self.context.trust(&self.lock.pins.cluster_id)
     }
-
-    /// Resolves the desired cluster with the local agent binary, because the agents on the nodes may be too
-    /// old to switch identity.
-    fn desired(&self) -> Result<Desired, Error> {
-        let mut lock = self.lock.clone();
-        pin_local_agent(self.context, &mut lock)?;
-        self.context.desired(&lock_with_placeholders(self.context, Some(lock)), &self.preview.sites)
-    }
-
-    async fn fleet(self, trust: &Arc<Trust>) -> Result<Arc<dyn Fleet>, Error> {
-        if let Some(fleet) = simulated_fleet(&self.preview.sites) {
-            return Ok(fleet);
-        }
-        let fleet = real_fleet(&self.lock.pins.cluster_id, trust)?;
-        fleet.adopt_sessions(self.identified.sessions, self.identified.node_states).await;
-        Ok(Arc::new(fleet))
-    }
 }
 
 fn power(observed: &Observed, machine: &ResourcePath) -> Option<PowerState> {
-    Some(observed.resources.get(machine)?.machine.as_ref()?.power)
+    Some(observed.machine(machine)?.power)
 }
 
 /// The SSH endpoints of the machines that may be running.
 fn endpoints(desired: &Desired, observed: &Observed) -> BTreeMap<ResourcePath, NodeEndpoint> {
-    let one = |(name, node): (&castrum_model::names::NodeName, &castrum_planner::desired::DesiredNode)| {
-        let machine = observed.resources.get(&node.machine)?.machine.as_ref()?;
-        let may_answer = matches!(machine.power, PowerState::On | PowerState::Unknown);
-        let peer = Peer { name: name.clone(), address: machine.address.filter(|_| may_answer)? };
-        let existing = match desired.resources.get(&node.machine) {
-            Some(ResourceSpec::Machine(spec)) => spec.existing.clone(),
-            _ => None,
-        };
-        let address = machine.public_address.unwrap_or(peer.address);
-        Some((node.machine.clone(), NodeEndpoint { peer, role: node.role, address, existing }))
-    };
-    desired.nodes.iter().filter_map(one).collect()
+    let may_run = |machine| matches!(power(observed, machine), Some(PowerState::On | PowerState::Unknown));
+    let nodes = desired.nodes.iter().filter(|(_, node)| may_run(&node.machine));
+    nodes
+        .filter_map(|(name, node)| Some((node.machine.clone(), reach(name, node, desired, observed)?)))
+        .collect()
 }
 
 /// The fingerprint of each host key, or the key itself if it cannot be parsed.

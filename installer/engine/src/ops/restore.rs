@@ -1,4 +1,4 @@
-//! Replaces the data of the quorum stores with backups.
+//! Replaces the data of replicated stores, such as etcd, with backups.
 //!
 //! ```text
 //! verify the files ──▶ safety checks ──▶ approval ──▶ copy to the backup store ──▶ record in the lock file ──▶ apply
@@ -15,21 +15,19 @@ use castrum_model::names::{ClusterId, ComponentName, NodeName, ResourceKind, Tim
 use castrum_planner::backup::{
     Backup, RestoreRefusal, abandoned_restores, all_masters_lost, check_restorable, lost_members,
 };
-use castrum_planner::change::Change;
 use castrum_planner::lock::{Lock, PendingRestore, StateChange};
-use castrum_planner::plan::Action;
-use ring::rand::{SecureRandom as _, SystemRandom};
 
 use super::apply::{ApplyResult, Request, converge};
 use super::backup::require_data;
 use super::context::Context;
-use super::error::{Error, ErrorClass};
+use super::error::{Error, ErrorClass, WithClass as _};
 use super::frontend::{Confirmation, Frontend};
 use super::operation::Operation;
-use super::preview::{PlanReport, Preview, preview_with};
+use super::preview::{Preview, preview_with, removed_paths};
 use super::safeguards::{preflight, refuse_forbidden, refuse_violations, refuse_without_keyring};
 use crate::backup::{BackupError, BackupStore, authenticate};
 use crate::reconcile::Engine;
+use crate::state::random_bytes;
 use crate::text::utc;
 
 /// Options of [`restore`].
@@ -45,11 +43,9 @@ pub struct RestoreOptions {
 /// The effects of a restore, for the confirmation prompt.
 #[derive(Debug, Clone, Default)]
 pub struct RestorePreview<'a> {
-    /// The backups.
     pub backups: Vec<&'a Backup>,
-    /// The components with a membership. One master bootstraps each of them from its backup.
+    /// The components that have a member list, such as etcd. One master bootstraps each of them from its backup.
     pub bootstrapped: BTreeSet<ComponentName>,
-    /// The masters.
     pub masters: BTreeSet<NodeName>,
     /// The masters whose machine no longer exists.
     pub lost: BTreeSet<NodeName>,
@@ -67,20 +63,18 @@ pub async fn restore(
     let operation = Operation::begin(context, frontend, "restore")?;
     let pinned = context.existing_lock()?;
     let found = find_all(options, context)?;
-    // Observe thoroughly, because a master whose machine is not observed now is permanently removed from the
+    // Observe with retries, because a master whose machine is not observed now is permanently removed from the
     // membership.
-    let preview = preview_with(context, frontend, Some(pinned.clone()), Engine::observe_for_run).await?;
+    let mut preview = preview_with(context, frontend, Some(pinned.clone()), Engine::observe_for_run).await?;
     let mut lock = pinned.clone();
-    end_superseded_restores(
-        frontend,
-        &mut lock,
-        &found,
-        &abandoned_restores(&preview.desired, &preview.observed),
-    );
-    let from = from_cluster(options)?;
+    let abandoned = abandoned_restores(&preview.desired, &preview.observed);
+    end_superseded_restores(frontend, &mut lock, &found, &abandoned);
+    let from = options.from_cluster.as_deref().map(str::parse::<ClusterId>).transpose();
+    let from = from
+        .with_class(ErrorClass::Usage)
+        .map_err(|error| error.hint("`castrum backup list -o json` shows the cluster IDs"))?;
     for (metadata, _) in &found {
-        check_restorable(metadata, &preview.desired, &lock.pins, from.as_ref())
-            .map_err(|refusal| refused(&refusal))?;
+        check_restorable(metadata, &preview.desired, &lock.pins, from.as_ref())?;
     }
     let (in_progress, new): (Vec<_>, Vec<_>) =
         found.into_iter().partition(|(metadata, _)| lock.state.restores().contains_key(&metadata.component));
@@ -89,30 +83,41 @@ pub async fn restore(
         import_backup(context, &metadata, external_file)?;
     }
     preview.masters(Some(&lock))?;
-    refuse_other_masters(&preview)?;
+    // Refuse undeclared masters, which would keep running the old etcd or swarm after the restore.
+    if preview.desired.adjusted_to(&preview.observed).nodes.len() > preview.desired.nodes.len() {
+        return Err(Error::refused("the masters in the blueprint differ from the existing masters")
+            .hint("run `castrum apply` first, or revert the blueprint change"));
+    }
     preview.refuse_machine_replacements("restore")?;
-    let restore_plan = RestorePlan::new(&new, &lock, &preview)?;
-    let (preview, side_effects) = restore_plan.check_safety(context, &pinned, preview)?;
+    let (mut effects, state_changes) = plan_restores(&new, &lock, &preview)?;
+    // The safety checks cover all pending blueprint changes, because a node receives those together with the restore.
+    for change in &state_changes {
+        preview.desired.apply(change.clone());
+    }
+    let plan = preview.plan(context, Some(&pinned))?;
+    refuse_forbidden(&plan.changes)?;
+    refuse_violations(&plan.disruption).map_err(|error| {
+        error.hint("run `castrum apply` first to apply the pending blueprint changes, or revert them")
+    })?;
+    effects.removed = removed_paths(&plan.forecast)
+        .filter(|path| path.kind == ResourceKind::Machine && !preview.desired.resources.contains_key(*path))
+        .map(|path| path.name.clone())
+        .collect();
     context.refuse_fixed_settings(Some(&lock), &preview)?;
     preflight(&preview).await?;
     refuse_without_keyring(context, &preview.observed)?;
-    // Continuing a restore needs no approval of its own, but its plan does.
+    // Confirm new restores here. If all are only resumed, `converge` asks for approval instead.
     let approved = !new.is_empty();
     if approved {
-        let effects = RestorePreview {
-            backups: new.iter().map(|(metadata, _)| metadata).collect(),
-            bootstrapped: restore_plan.bootstrapped.clone(),
-            masters: lock.state.masters().clone(),
-            lost: restore_plan.lost.clone(),
-            removed: side_effects.removed,
-        };
-        frontend.confirm(Confirmation::Restore {
-            cluster: &lock.pins.cluster_name,
-            preview: &effects,
-            changes: &side_effects.changes,
-        })?;
+        let cluster = &lock.pins.cluster_name;
+        frontend.confirm(Confirmation::Restore { cluster, preview: &effects, changes: &plan.changes })?;
     }
-    restore_plan.begin(context, new)?;
+    for (metadata, external_file) in new {
+        import_backup(context, &metadata, external_file)?;
+    }
+    context
+        .project
+        .update_lock(|lock| state_changes.into_iter().for_each(|change| lock.state.apply(change)))?;
     drop(preview);
     converge(&operation, Request { approved, ..Request::default() }).await
 }
@@ -125,28 +130,15 @@ fn end_superseded_restores(
     abandoned: &BTreeSet<ComponentName>,
 ) {
     for (component, pending) in lock.state.restores().clone() {
-        let other = found.iter().any(|(next, _)| next.component == component && next.name != pending.backup);
-        if other {
-            frontend.note(&format!(
-                "abandoning the unfinished restore of {component} from `{}`\n",
-                pending.backup
-            ));
+        let backup = &pending.backup;
+        let is_superseded = found.iter().any(|(next, _)| next.component == component && next.name != *backup);
+        if is_superseded {
+            frontend.note(&format!("abandoning the unfinished restore of {component} from `{backup}`\n"));
         }
-        if other || abandoned.contains(&component) {
+        if is_superseded || abandoned.contains(&component) {
             lock.state.apply(StateChange::EndRestore { component, id: pending.id });
         }
     }
-}
-
-/// Refuses if undeclared masters exist, because they would keep running the old membership next to the
-/// restored one.
-fn refuse_other_masters(preview: &Preview) -> Result<(), Error> {
-    if preview.desired.adjusted_to(&preview.observed).nodes.len() <= preview.desired.nodes.len() {
-        return Ok(());
-    }
-    let text = "the masters in the blueprint differ from the existing masters";
-    Err(Error::new(ErrorClass::Refused, text)
-        .hint("run `castrum apply` first, or revert the blueprint change"))
 }
 
 /// A backup's metadata, and its file if that is outside the project's backup store.
@@ -155,188 +147,112 @@ type LocatedBackup = (Backup, Option<File>);
 /// Copies an external backup into the project's backup store, where later runs that resume the restore read
 /// it.
 fn import_backup(context: &Context, metadata: &Backup, external_file: Option<File>) -> Result<(), Error> {
-    match external_file {
-        Some(file) => Ok(BackupStore::for_project(&context.project, None).import(metadata, file)?),
-        None => Ok(()),
-    }
+    let Some(file) = external_file else { return Ok(()) };
+    Ok(BackupStore::for_project(&context.project, None).import(metadata, file)?)
 }
 
 /// Locates the requested backups. Fails if two belong to the same component.
 fn find_all(options: &RestoreOptions, context: &Context) -> Result<Vec<LocatedBackup>, Error> {
     if options.from.is_some() && options.backups.iter().all(|backup| is_path(backup)) {
         let text = "`--from` has no effect, because every backup is given as the path of a file";
-        return Err(
-            Error::new(ErrorClass::Usage, text).hint("remove `--from`, or give the names of the backups")
-        );
+        return Err(Error::usage(text).hint("remove `--from`, or give the names of the backups"));
     }
     let mut found: Vec<LocatedBackup> = Vec::new();
     for backup in &options.backups {
         let (metadata, file) = find(backup, options, context)?;
-        if let Some((other, _)) = found.iter().find(|(other, _)| other.component == metadata.component) {
-            let text = format!(
-                "`{}` and `{}` are both backups of {}",
-                other.name, metadata.name, metadata.component
-            );
-            return Err(Error::new(ErrorClass::Usage, text).hint("pass at most one backup per component"));
+        let Backup { name, component, .. } = &metadata;
+        if let Some((other, _)) = found.iter().find(|(other, _)| other.component == *component) {
+            let text = format!("`{}` and `{name}` are both backups of {component}", other.name);
+            return Err(Error::usage(text).hint("pass at most one backup per component"));
         }
         found.push((metadata, file));
     }
     Ok(found)
 }
 
-/// Locates a backup and authenticates the whole file.
+/// Opens a backup given by its file path or by its name in a store, and authenticates the whole file.
 fn find(backup: &Path, options: &RestoreOptions, context: &Context) -> Result<LocatedBackup, Error> {
-    let (path, file) = open_backup(backup, options, context)?;
-    let metadata = authenticate(&path, &file)?;
-    let is_own = options.from.is_none() && !is_path(backup);
-    Ok((metadata, (!is_own).then_some(file)))
-}
-
-/// Opens a backup given by its name in a store or by its file path.
-fn open_backup(backup: &Path, options: &RestoreOptions, context: &Context) -> Result<(PathBuf, File), Error> {
-    if is_path(backup) {
-        let path = backup.to_owned();
-        let file = File::open(&path).map_err(|source| BackupError::File { path: path.clone(), source })?;
-        return Ok((path, file));
-    }
-    let store = BackupStore::for_project(&context.project, options.from.as_deref());
-    Ok(store.open(&backup.to_string_lossy())?)
+    let (path, file) = if is_path(backup) {
+        (backup.to_owned(), File::open(backup).map_err(BackupError::file(backup))?)
+    } else {
+        BackupStore::for_project(&context.project, options.from.as_deref()).open(&backup.to_string_lossy())?
+    };
+    let is_external = options.from.is_some() || is_path(backup);
+    Ok((authenticate(&path, &file)?, is_external.then_some(file)))
 }
 
 fn is_path(backup: &Path) -> bool {
     backup.components().count() > 1 || backup.is_file()
 }
 
-fn from_cluster(options: &RestoreOptions) -> Result<Option<ClusterId>, Error> {
-    let id = options.from_cluster.as_deref().map(str::parse);
-    id.transpose().map_err(|error| {
-        Error::from_error(ErrorClass::Usage, &error)
-            .hint("`castrum backup list -o json` shows the cluster IDs")
-    })
-}
-
-fn refused(refusal: &RestoreRefusal) -> Error {
-    let err = Error::from_error(ErrorClass::Refused, refusal);
-    match refusal {
-        RestoreRefusal::OtherCluster { found, .. } => {
-            err.hint(format!("to restore it anyway, pass `--from-cluster {found}`"))
-        }
-        RestoreRefusal::Newer { .. } => err.hint("upgrade the cluster to that version first"),
-        RestoreRefusal::NoQuorum { component, .. } => err
-            .hint(format!(
-                "also pass a backup of {component}; both are then restored on the remaining masters"
-            ))
-            .hint(
-                "if you have no such backup, delete the remaining masters at their provider; the restore \
+impl From<RestoreRefusal> for Error {
+    fn from(refusal: RestoreRefusal) -> Self {
+        let error = Self::from_error(ErrorClass::Refused, &refusal);
+        match refusal {
+            RestoreRefusal::OtherCluster { found, .. } => {
+                error.hint(format!("to restore it anyway, pass `--from-cluster {found}`"))
+            }
+            RestoreRefusal::Newer { .. } => error.hint("upgrade the cluster to that version first"),
+            RestoreRefusal::NoQuorum { component, .. } => error
+                .hint(format!(
+                    "also pass a backup of {component}; both are then restored on the remaining masters"
+                ))
+                .hint(
+                    "if you have no such backup, delete the remaining masters at their provider; the restore \
                  then re-creates all masters",
-            ),
-        RestoreRefusal::NoMemberList { .. } => err.hint(
-            "bring that machine back, or delete the machines of all masters at their provider; the \
+                ),
+            RestoreRefusal::NoMemberList { .. } => error.hint(
+                "bring that machine back, or delete the machines of all masters at their provider; the \
                  restore then re-creates all masters",
-        ),
-        RestoreRefusal::UndeclaredMember { node, .. } => err.hint(format!(
-            "keep {node} in the blueprint until the restore is complete, or run `castrum apply` first to \
+            ),
+            RestoreRefusal::UndeclaredMember { node, .. } => error.hint(format!(
+                "keep {node} in the blueprint until the restore is complete, or run `castrum apply` first to \
              remove it from the membership"
-        )),
-        RestoreRefusal::UnobservedSite { .. } => err.hint("run the command again when the site is reachable"),
-        RestoreRefusal::Unsupported { .. } => err.hint("use the stack that the backup was taken with"),
-    }
-}
-
-/// Other changes from the blueprint that are applied together with a restore.
-struct SideEffects {
-    /// Nodes that are no longer declared. Their machines are deleted.
-    removed: BTreeSet<String>,
-    /// Pending component changes.
-    changes: Vec<Change>,
-}
-
-/// The state changes that a restore will make.
-struct RestorePlan {
-    /// The components with a membership, which are bootstrapped from their backup.
-    bootstrapped: BTreeSet<ComponentName>,
-    /// The masters whose machine no longer exists.
-    lost: BTreeSet<NodeName>,
-    /// Whether all masters are lost.
-    all_lost: bool,
-    restores: Vec<(ComponentName, PendingRestore)>,
-}
-
-impl RestorePlan {
-    fn new(new: &[LocatedBackup], lock: &Lock, preview: &Preview) -> Result<Self, Error> {
-        let (desired, observed) = (&preview.desired, &preview.observed);
-        let components = new.iter().map(|(metadata, _)| metadata.component.clone()).collect();
-        // A restore in progress may have re-created only some masters, so look for lost masters only at the
-        // start.
-        let begins = lock.state.restores().is_empty() && !new.is_empty();
-        let refuse = |refusal| refused(&refusal);
-        let all_lost = begins && all_masters_lost(desired, observed).map_err(refuse)?;
-        let lost = match (begins, all_lost) {
-            (false, _) => BTreeSet::new(),
-            (_, true) => lock.state.masters().clone(),
-            (_, false) => lost_members(&components, desired, observed).map_err(refuse)?,
-        };
-        let restores = new.iter().map(|(metadata, _)| {
-            let snapshot = Blob { digest: metadata.sha256.clone(), size: metadata.size };
-            let restore =
-                PendingRestore { id: new_id(preview.clock.now())?, backup: metadata.name.clone(), snapshot };
-            Ok((metadata.component.clone(), restore))
-        });
-        let restores = restores.collect::<Result<_, Error>>()?;
-        let renderer = &desired.renderer;
-        let bootstrapped = renderer.names().filter(|name| renderer.has_membership(name)).cloned().collect();
-        Ok(Self { bootstrapped, lost, all_lost, restores })
-    }
-
-    /// The state changes that begin the restores.
-    fn changes(&self) -> impl Iterator<Item = StateChange> {
-        let restores = self.restores.iter().map(|(component, restore)| StateChange::BeginRestore {
-            component: component.clone(),
-            restore: restore.clone(),
-            bootstrap: self.bootstrapped.contains(component),
-            lost: self.lost.clone(),
-        });
-        self.all_lost.then_some(StateChange::BeginEpoch).into_iter().chain(restores)
-    }
-
-    /// Runs the safety checks on the cluster with the restore applied. They cover all pending changes,
-    /// because a node receives those in the same manifest. Returns the updated preview and the side effects.
-    fn check_safety(
-        &self,
-        context: &Context,
-        lock: &Lock,
-        mut preview: Preview,
-    ) -> Result<(Preview, SideEffects), Error> {
-        self.changes().for_each(|change| preview.desired.apply(change));
-        let PlanReport { forecast, changes, disruption, .. } = preview.plan(context, Some(lock))?;
-        refuse_forbidden(&changes)?;
-        refuse_violations(&disruption).map_err(|err| {
-            err.hint("run `castrum apply` first to apply the pending blueprint changes, or revert them")
-        })?;
-        let removed =
-            forecast.rounds.iter().flat_map(|round| &round.steps).filter_map(|step| match &step.action {
-                Action::Remove { path } if path.kind == ResourceKind::Machine => Some(path),
-                _ => None,
-            });
-        let undeclared = removed.filter(|path| !preview.desired.resources.contains_key(*path));
-        let removed = undeclared.map(|path| path.name.clone()).collect();
-        Ok((preview, SideEffects { removed, changes }))
-    }
-
-    /// Records the restores in the lock file. Every later run continues them.
-    fn begin(&self, context: &Context, backups: Vec<LocatedBackup>) -> Result<(), Error> {
-        for (metadata, external_file) in backups {
-            import_backup(context, &metadata, external_file)?;
+            )),
+            RestoreRefusal::UnobservedSite { .. } => {
+                error.hint("run the command again when the site is reachable")
+            }
+            RestoreRefusal::Unsupported { .. } => error.hint("use the stack that the backup was taken with"),
         }
-        Ok(context.project.update_lock(|lock| self.changes().for_each(|change| lock.state.apply(change)))?)
     }
+}
+
+/// Returns the effects of restoring the `new` backups, except `removed`, and the state changes that begin the restores.
+fn plan_restores<'a>(
+    new: &'a [LocatedBackup],
+    lock: &Lock,
+    preview: &Preview,
+) -> Result<(RestorePreview<'a>, Vec<StateChange>), Error> {
+    let Preview { desired, observed, clock, .. } = preview;
+    let backups: Vec<&Backup> = new.iter().map(|(metadata, _)| metadata).collect();
+    let masters = lock.state.masters().clone();
+    let mut changes = Vec::new();
+    // A restore in progress may have re-created only some masters, so look for lost masters only at the start.
+    let lost = if !lock.state.restores().is_empty() || new.is_empty() {
+        BTreeSet::new()
+    } else if all_masters_lost(desired, observed)? {
+        changes.push(StateChange::BeginEpoch);
+        masters.clone()
+    } else {
+        lost_members(&backups.iter().map(|backup| backup.component.clone()).collect(), desired, observed)?
+    };
+    let renderer = &desired.renderer;
+    let bootstrapped: BTreeSet<_> =
+        renderer.names().filter(|name| renderer.has_membership(name)).cloned().collect();
+    for backup in &backups {
+        let snapshot = Blob { digest: backup.sha256.clone(), size: backup.size };
+        changes.push(StateChange::BeginRestore {
+            component: backup.component.clone(),
+            restore: PendingRestore { id: new_id(clock.now())?, backup: backup.name.clone(), snapshot },
+            bootstrap: bootstrapped.contains(&backup.component),
+            lost: lost.clone(),
+        });
+    }
+    Ok((RestorePreview { backups, bootstrapped, masters, lost, removed: BTreeSet::new() }, changes))
 }
 
 /// Generates a restore ID: a readable timestamp and a random suffix. Nodes use the ID in names.
 fn new_id(now: Timestamp) -> Result<String, Error> {
-    let mut random = [0; 4];
-    let drawn = SystemRandom::new().fill(&mut random);
-    drawn.map_err(|_| Error::new(ErrorClass::Other, "failed to generate random bytes"))?;
     let at: String = utc(now).chars().filter(char::is_ascii_alphanumeric).collect();
-    Ok(format!("{at}-{:08x}", u32::from_be_bytes(random)))
+    Ok(format!("{at}-{:08x}", u32::from_be_bytes(random_bytes()?)))
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use castrum_config::stack::{ChangeClass, Reversibility};
-use castrum_model::names::{NodeName, ResourceKind, SiteName};
+use castrum_model::names::{ComponentName, NodeName, ResourceKind, SiteName};
 use castrum_planner::backup::all_masters_lost;
 use castrum_planner::change::{Change, Difference, ShrunkVolume, shrunk_volume};
 use castrum_planner::lock::Lock;
@@ -21,23 +21,19 @@ use crate::keyring::storage_of;
 use crate::reconcile::{Sites, identity_mismatch};
 use crate::text::{difference_sentence, violation_sentence};
 
-/// The site setting that selects the machine image.
 const IMAGE: &str = "image";
-/// The site setting for the address range of the network.
 const CIDR: &str = "cidr";
 /// Delays in milliseconds before each attempt to read a site's identity.
 const IDENTITY_DELAYS_MS: [u64; 5] = [0, 500, 1_500, 4_000, 8_000];
 
-/// Refuses a site whose identity differs from the pinned one, and makes every later observation check it too.
+/// Refuses a site whose identity, such as its cloud account and region, differs from the one in the lock file. Every later
+/// observation repeats this check.
 pub(super) async fn verify_identity(sites: &mut Sites, site: &SiteName, lock: &Lock) -> Result<(), Error> {
     let Some(pinned) = lock.pins.sites.get(site).and_then(|site| site.identity.as_deref()) else {
         return Ok(());
     };
     if let Some(mismatch) = identity_mismatch(pinned, &sites.observe_site(site).await) {
-        return Err(Error::new(
-            ErrorClass::Refused,
-            format!("the identity of the site `{site}` has changed: {mismatch}"),
-        )
+        return Err(Error::refused(format!("the identity of the site `{site}` has changed: {mismatch}"))
         .hint("use the credentials, region or host that the cluster was created with")
         .hint("to move the cluster, declare a second site and move the groups there")
         .hint(format!("if the pinned site no longer exists, remove it from the blueprint and run `castrum forget {site}`")));
@@ -50,8 +46,7 @@ pub(super) async fn verify_identity(sites: &mut Sites, site: &SiteName, lock: &L
 pub(super) async fn pin_identities(sites: &Sites, lock: &mut Lock) -> Result<(), Error> {
     let capabilities = sites.capabilities();
     for (name, site) in &mut lock.pins.sites {
-        if site.identity.is_none() && capabilities.get(name).is_some_and(|capabilities| capabilities.identity)
-        {
+        if site.identity.is_none() && capabilities.get(name).is_some_and(|provider| provider.identity) {
             site.identity = Some(read_identity(sites, name).await?);
         }
     }
@@ -69,11 +64,7 @@ async fn read_identity(sites: &Sites, site: &SiteName) -> Result<String, Error> 
         reason = observation.unobserved.pop().map(|unobserved| unobserved.reason);
     }
     let reason = reason.unwrap_or_else(|| "the provider reported none".to_owned());
-    Err(Error::new(
-        ErrorClass::Infrastructure,
-        format!("cannot read the identity of the site `{site}`: {reason}"),
-    )
-    .hint("run the command again when the site is reachable"))
+    Err(Error::unreachable_site(format!("cannot read the identity of the site `{site}`: {reason}")))
 }
 
 impl Context {
@@ -84,7 +75,7 @@ impl Context {
             shrunk_volume(lock.state.applied_machines(), &preview.desired, &preview.observed)
         {
             let text = format!("the volume `{path}` has {from_gib} GiB and cannot shrink to {to_gib} GiB");
-            return Err(Error::new(ErrorClass::Refused, text)
+            return Err(Error::refused(text)
                 .hint("restore the size in `disks`, or declare a new group with the smaller disk and move the data there"));
         }
         for (name, site) in &self.blueprint.sites {
@@ -96,7 +87,7 @@ impl Context {
                 let text = format!(
                     "`sites.{name}.settings.{CIDR}` has changed, but an existing network keeps its address range"
                 );
-                return Err(Error::new(ErrorClass::Refused, text)
+                return Err(Error::refused(text)
                     .hint("revert the setting, or declare a second site with the new range and move the groups there"));
             }
             let pins_image = preview.sites.0.get(name).is_some_and(|provider| provider.images().is_some());
@@ -108,14 +99,15 @@ impl Context {
                     "`sites.{name}.settings.{IMAGE}` has changed, but the lock file pins the image `{}`",
                     image.id
                 );
-                return Err(Error::new(ErrorClass::Refused, text)
+                return Err(Error::refused(text)
                     .hint("run `castrum upgrade --images` to pin the new image and replace the machines, or revert the setting"));
             }
         }
         Ok(())
     }
 
-    /// Records each site's `image` setting as applied. Only for commands that pin images.
+    /// Copies each site's `image` setting to the lock file, so that `refuse_fixed_settings` accepts it. Only for commands that
+    /// pin images.
     pub(super) fn accept_image_settings(&self, lock: &mut Lock) {
         for (name, site) in &self.blueprint.sites {
             let Some(pinned) = lock.pins.sites.get_mut(name) else { continue };
@@ -130,10 +122,8 @@ impl Preview {
     /// declared ones.
     pub(super) fn masters(&self, lock: Option<&Lock>) -> Result<BTreeSet<NodeName>, Error> {
         let pinned = lock.map(|lock| lock.state.masters().clone()).unwrap_or_default();
-        masters_to_pin(&pinned, &self.desired, &self.observed).map_err(|error| {
-            let hint = error.hint();
-            Error::from_error(ErrorClass::Refused, &error).hint(hint)
-        })
+        masters_to_pin(&pinned, &self.desired, &self.observed)
+            .map_err(|error| Error::from_error(ErrorClass::Refused, &error).hint(error.hint()))
     }
 
     /// Refuses if all masters of a bootstrapped cluster are lost, because new masters would start with no
@@ -145,7 +135,7 @@ impl Preview {
             return Ok(());
         }
         let text = "all masters are lost, and with them the data of the quorum store";
-        Err(Error::new(ErrorClass::Refused, text)
+        Err(Error::refused(text)
             .hint(
                 "run `castrum restore` to create new masters from a backup; `castrum backup list` shows \
                  the available backups",
@@ -160,7 +150,7 @@ impl Preview {
         };
         let text =
             format!("a pending blueprint change would re-create the machines of group {}", change.group);
-        Err(Error::new(ErrorClass::Refused, text).hint(format!(
+        Err(Error::refused(text).hint(format!(
             "run `castrum apply` first, or revert the change; `castrum {verb}` does not replace machines"
         )))
     }
@@ -179,7 +169,7 @@ impl Preview {
             return Ok(());
         };
         let text = format!("the blueprint requires the machine of {} to be {action} first", path.name);
-        Err(Error::new(ErrorClass::Refused, text).hint(format!(
+        Err(Error::refused(text).hint(format!(
             "run `castrum apply` first, or revert the change; `castrum {verb}` does not create or delete machines"
         )))
     }
@@ -187,18 +177,14 @@ impl Preview {
 
 /// Refuses forbidden changes before anything is applied.
 pub(super) fn refuse_forbidden(changes: &[Change]) -> Result<(), Error> {
-    let mut refusal: Option<Error> = None;
+    let mut refusal = Error::refused("the plan contains a forbidden change");
     for change in changes {
         for difference in change.forbidden() {
-            let line = format!("`{}`: {}", change.component, difference_sentence(difference));
-            let refusal = refusal.get_or_insert_with(|| {
-                Error::new(ErrorClass::Refused, "the plan contains a forbidden change")
-            });
-            refusal.causes.push(line);
+            refusal.causes.push(format!("`{}`: {}", change.component, difference_sentence(difference)));
             refusal.hints.extend(difference.hint.clone());
         }
     }
-    refusal.map_or(Ok(()), Err)
+    if refusal.causes.is_empty() { Ok(()) } else { Err(refusal) }
 }
 
 /// Refuses a plan that would cause an avoidable disruption at any point.
@@ -206,8 +192,7 @@ pub(super) fn refuse_violations(report: &DisruptionReport) -> Result<(), Error> 
     if report.is_safe() {
         return Ok(());
     }
-    let text = "the plan is refused because it would cause an avoidable disruption";
-    let mut refusal = Error::new(ErrorClass::Refused, text);
+    let mut refusal = Error::refused("the plan is refused because it would cause an avoidable disruption");
     for violation in &report.violations {
         refusal.causes.push(violation_sentence(violation));
         refusal.hints.push(violation.hint.clone());
@@ -218,29 +203,32 @@ pub(super) fn refuse_violations(report: &DisruptionReport) -> Result<(), Error> 
 /// Refuses irreversible changes that were discovered only after the user approved the plan. `approved` holds
 /// the changes that the user saw.
 pub(super) fn refuse_unapproved_irreversible(approved: &[Change], changes: &[Change]) -> Result<(), Error> {
-    let is_approved = |change: &Change, difference: &Difference| {
-        let known = approved.iter().find(|known| known.component == change.component);
-        known.is_some_and(|known| known.differences.contains(difference))
-    };
-    let mut refusal: Option<Error> = None;
-    for change in changes {
-        let name = &change.component;
-        let irreversible =
-            change.differences.iter().filter(|one| one.reversibility == Reversibility::Irreversible);
-        for difference in irreversible.filter(|difference| !is_approved(change, difference)) {
-            let text = "found an irreversible change that was not in the approved plan; nothing was changed";
-            let refusal = refusal.get_or_insert_with(|| Error::new(ErrorClass::Refused, text));
-            refusal.causes.push(format!("`{name}`: {}", difference_sentence(difference)));
-            refusal.hints.push(format!("run `castrum upgrade {name}`, which shows the change first and creates a backup where possible"));
-        }
+    let approved: Vec<_> = irreversible_differences(approved).collect();
+    let mut refusal =
+        Error::refused("found an irreversible change that was not in the approved plan; nothing was changed");
+    for (name, difference) in irreversible_differences(changes).filter(|found| !approved.contains(found)) {
+        refusal.causes.push(format!("`{name}`: {}", difference_sentence(difference)));
+        refusal.hints.push(format!(
+            "run `castrum upgrade {name}`, which shows the change first and creates a backup where possible"
+        ));
     }
-    refusal.map_or(Ok(()), Err)
+    if refusal.causes.is_empty() { Ok(()) } else { Err(refusal) }
+}
+
+/// The differences in `changes` that cannot be undone, each with its component.
+pub(super) fn irreversible_differences(
+    changes: &[Change],
+) -> impl Iterator<Item = (&ComponentName, &Difference)> {
+    changes
+        .iter()
+        .flat_map(|change| change.differences.iter().map(|difference| (&change.component, difference)))
+        .filter(|(_, difference)| difference.reversibility == Reversibility::Irreversible)
 }
 
 /// Refuses if machines exist but the keyring is missing, because they would not trust a new keyring.
 pub(super) fn refuse_without_keyring(context: &Context, observed: &Observed) -> Result<(), Error> {
     match without_keyring(context, observed)? {
-        Some((text, hint)) => Err(Error::new(ErrorClass::Refused, text).hint(hint)),
+        Some((text, hint)) => Err(Error::refused(text).hint(hint)),
         None => Ok(()),
     }
 }
@@ -257,13 +245,13 @@ pub fn warn_without_keyring(
     Ok(())
 }
 
+/// Returns a message and a hint if the cluster has machines but no keyring.
 fn without_keyring(context: &Context, observed: &Observed) -> Result<Option<(String, String)>, Error> {
     if context.has_keyring()? || !observed.resources.values().any(|resource| resource.machine.is_some()) {
         return Ok(None);
     }
     let keyring = storage_of(&context.project)?;
-    let path = keyring.path();
-    let text = format!("the cluster has machines, but its keyring `{}` is missing", path.display());
+    let text = format!("the cluster has machines, but its keyring `{}` is missing", keyring.path().display());
     let blueprint = context.project.blueprint_path().display();
     Ok(Some((text, format!("restore the keyring, or create a new one with `castrum recover {blueprint}`"))))
 }

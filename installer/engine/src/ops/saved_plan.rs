@@ -1,5 +1,7 @@
 //! Plans saved in a file, which `apply` runs exactly as shown or not at all.
 
+use std::fs::File;
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use castrum_model::names::Digest;
@@ -7,7 +9,7 @@ use castrum_planner::plan::Forecast;
 use serde::{Deserialize, Serialize};
 
 use super::context::Context;
-use super::error::{Error, ErrorClass};
+use super::error::{Error, ErrorClass, WithClass as _};
 use super::files::{read_blueprint, write_file};
 use super::preview::PlanReport;
 use crate::state::{Project, is_stream};
@@ -40,22 +42,20 @@ impl SavedPlan {
             digest: plan_digest(&context.project, &plan.forecast)?,
             retry,
         };
-        let text = serde_json::to_vec_pretty(&saved)
-            .map_err(|error| Error::from_error(ErrorClass::Other, &error))?;
+        let text = serde_json::to_vec_pretty(&saved).with_class(ErrorClass::Other)?;
         write_file(path, &text, 0o600)
     }
 
     /// Reads a saved plan. Returns `None` if `file` holds anything else, such as a blueprint.
     pub fn read(file: &Path) -> Result<Option<Self>, Error> {
-        let is_json = !is_stream(file)
-            && std::fs::File::open(file).is_ok_and(|mut open| {
-                let mut first = [0; 1];
-                std::io::Read::read_exact(&mut open, &mut first).is_ok() && first == *b"{"
-            });
-        if !is_json {
+        let mut first = [0];
+        if is_stream(file)
+            || File::open(file).and_then(|mut file| file.read_exact(&mut first)).is_err()
+            || first != *b"{"
+        {
             return Ok(None);
         }
-        let text = std::fs::read(file).map_err(|error| Error::from_error(ErrorClass::Other, &error))?;
+        let text = std::fs::read(file).with_class(ErrorClass::Other)?;
         let saved = serde_json::from_slice::<Self>(&text).ok();
         Ok(saved.filter(|saved| saved.kind == KIND && saved.format_version == 1))
     }
@@ -65,13 +65,9 @@ impl SavedPlan {
 pub(super) fn plan_digest(project: &Project, forecast: &Forecast) -> Result<Digest, Error> {
     let blueprint = read_blueprint(project.blueprint_path())?;
     let lock = project.read_lock()?;
-    let steps: Vec<_> = forecast
-        .rounds
-        .iter()
-        .map(|round| &round.steps)
-        .map(|steps| steps.iter().map(|step| &step.action).collect::<Vec<_>>())
-        .collect();
-    let all = serde_json::to_vec(&(blueprint, lock, steps))
-        .map_err(|error| Error::from_error(ErrorClass::Other, &error))?;
+    let rounds = forecast.rounds.iter();
+    let steps: Vec<Vec<_>> =
+        rounds.map(|round| round.steps.iter().map(|step| &step.action).collect()).collect();
+    let all = serde_json::to_vec(&(blueprint, lock, steps)).with_class(ErrorClass::Other)?;
     Ok(Digest::of(&all))
 }

@@ -30,8 +30,16 @@ impl Resize {
     pub fn new(context: &Context, counts: &BTreeMap<String, u32>) -> Result<Self, Error> {
         let path = context.project.blueprint_path();
         let before = read_blueprint(path)?;
-        let after = scaled(&read(&path.display().to_string(), &before), counts)
-            .map_err(|error| scale_error(&error))?;
+        let document = read(&path.display().to_string(), &before);
+        let after = scaled(&document, counts).map_err(|error| {
+            let hint = match &error {
+                ScaleError::NoGroup { hint, .. } => hint.clone(),
+                ScaleError::Listed { .. } => {
+                    Some("add or remove entries under `machines` in the blueprint".to_owned())
+                }
+            };
+            Error::from_error(ErrorClass::Usage, &error).with_hints(hint)
+        })?;
         Ok(Self { context: Context::from_bytes(path, after.as_bytes())?, before, after })
     }
 }
@@ -42,14 +50,6 @@ pub async fn scale(resize: &Resize, frontend: &dyn Frontend) -> Result<ApplyResu
     let operation = Operation::begin(context, frontend, "scale")?;
     let edit = (after.as_bytes() != before.as_slice()).then_some(Edit { from: before, to: after });
     converge(&operation, Request { edit, ..Request::default() }).await
-}
-
-fn scale_error(error: &ScaleError) -> Error {
-    let err = Error::from_error(ErrorClass::Usage, error);
-    match error {
-        ScaleError::NoGroup { hint, .. } => hint.iter().fold(err, |err, hint| err.hint(hint.clone())),
-        ScaleError::Listed { .. } => err.hint("add or remove entries under `machines` in the blueprint"),
-    }
 }
 
 /// Drains a node and gives it a new machine.
@@ -78,31 +78,29 @@ pub async fn cancel_replacement(
     let machine = &desired.nodes[node].machine;
     if let Some(unobserved) = observed.unobserved.iter().find(|unobserved| unobserved.site == machine.site) {
         let text = format!("cannot observe the machine of {node}: {}", unobserved.reason);
-        return Err(Error::new(ErrorClass::Infrastructure, text)
-            .hint("run the command again when the site is reachable"));
+        return Err(Error::unreachable_site(text));
     }
-    let refused = |text: String, hint: &str| Err(Error::new(ErrorClass::Refused, text).hint(hint));
+    let finish_hint = "run `castrum apply` to finish the replacement";
     if !observed.resources.contains_key(machine) {
         let text = format!("the machine of {node} was already deleted, or its replacement is being created");
-        return refused(text, "run `castrum apply` to finish the replacement");
+        return Err(Error::refused(text).hint(finish_hint));
     }
-    let pinned = lock.state.is_replaced(node);
-    let started = matches!(lock.state.lifecycles().get(node), Some(NodeLifecycle::Replacing { .. }));
-    if started || (pinned && is_leaving_membership(&lock, desired.nodes[node].role, node)) {
-        return refused(
-            format!("{node} is already being decommissioned"),
-            "run `castrum apply` to finish the replacement",
+    let is_pending = lock.state.is_replaced(node);
+    let has_started = matches!(lock.state.lifecycles().get(node), Some(NodeLifecycle::Replacing { .. }));
+    if has_started || (is_pending && is_leaving_membership(&lock, desired.nodes[node].role, node)) {
+        return Err(Error::refused(format!("{node} is already being decommissioned")).hint(finish_hint));
+    }
+    if is_pending && matches_desired_spec(node, &desired, &observed) == Some(false) {
+        let text = format!("the machine of {node} does not match the current blueprint and pinned image");
+        return Err(
+            Error::refused(text).hint("revert the blueprint change, or run `castrum rollback --images`")
         );
     }
-    if pinned && matches_desired_spec(node, &desired, &observed) == Some(false) {
-        let text = format!("the machine of {node} does not match the current blueprint and pinned image");
-        return refused(text, "revert the blueprint change, or run `castrum rollback --images`");
-    }
-    lock.state.apply(StateChange::CancelReplacement { node: node.clone(), at: observed.taken_at });
-    if pinned {
+    if is_pending {
+        lock.state.apply(StateChange::CancelReplacement { node: node.clone(), at: observed.taken_at });
         context.project.write_lock(&lock)?;
     }
-    Ok(pinned)
+    Ok(is_pending)
 }
 
 /// Whether a master has been removed, or is being removed, from any component's membership.

@@ -4,18 +4,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use castrum_config::blueprint::Site;
-use castrum_config::document::{Code, Problem};
 use castrum_config::overlaps::container_ranges;
-use castrum_model::names::{NodeName, ResourcePath, SiteName};
+use castrum_model::names::{ResourcePath, SiteName};
 use castrum_planner::desired::{conflicting_software, listening_ports};
 use castrum_planner::lock::{Lock, LockedSite, existing_machines, undeclared_hosts};
-use castrum_provider::{Observation, Provider};
+use castrum_provider::Provider;
 use castrum_provider_sim::World;
+use castrum_provider_ssh::ExistingHosts;
 
-use super::context::Context;
-use super::environment::{mixes_environments, needs_real_time};
+use super::context::{Context, unknown_reference};
+use super::environment::is_simulated;
 use super::error::{Error, ErrorClass};
-use super::providers::{self, OpenError, ProviderParams};
+use super::providers::{self, BUILT_IN, OpenError, SIM};
 use super::safeguards::verify_identity;
 use crate::reconcile::Sites;
 
@@ -23,11 +23,12 @@ impl Context {
     /// Opens every site that may contain resources of the cluster. A site that cannot be opened is an error
     /// and is never skipped.
     pub(super) async fn sites(&self, lock: &Lock) -> Result<Sites, Error> {
-        self.refuse_unknown(lock)?;
+        self.refuse_unrecorded_site(lock)?;
         let world = World::new(lock.pins.cluster_id.clone());
         let mut sites = Sites::default();
         for (name, site) in &self.blueprint.sites {
-            if needs_real_time(self, &site.provider) {
+            // Refuse external providers in a simulation, because another process cannot follow virtual time.
+            if is_simulated(self) && !BUILT_IN.contains(&site.provider.as_str()) {
                 let text = format!("sites.{name}: provider `{}` cannot run in simulated time", site.provider);
                 return Err(Error::new(ErrorClass::InvalidBlueprint, text)
                     .hint("a blueprint with a `sim` site cannot also use an external provider executable"));
@@ -53,8 +54,8 @@ impl Context {
         lock: &Lock,
         world: &Arc<World>,
     ) -> Result<Arc<dyn Provider>, Error> {
-        if mixes_environments(self, &pinned.provider) {
-            let provider = &pinned.provider;
+        let provider = &pinned.provider;
+        if is_simulated(self) != (provider == SIM) {
             let text =
                 format!("the site `{name}`, which is no longer declared, uses the provider `{provider}`");
             return Err(moved_site_error(text, name).hint("a cluster cannot mix simulated and real nodes"));
@@ -76,45 +77,31 @@ impl Context {
         world: &Arc<World>,
     ) -> Result<Arc<dyn Provider>, OpenError> {
         let mut settings = site.settings.clone();
-        if site.provider == providers::SIM {
+        if site.provider == SIM {
             // Each command is a separate process, so the simulated world is saved to a file.
             let state_file = self.project.work_dir().join("world.json").display().to_string();
             settings.entry("state".to_owned()).or_insert_with(|| state_file.into());
         }
-        let path = |node: &NodeName| ResourcePath::machine(name, node);
-        let params = ProviderParams {
-            cluster: &lock.pins.cluster_id,
-            site: name,
-            settings: &settings,
+        let pinned_hosts = lock.pins.sites.get(name).into_iter().flat_map(|pinned| pinned.hosts.keys());
+        let hosts = ExistingHosts {
             machines: existing_machines(&self.blueprint, &lock.pins.sites, name),
             former: undeclared_hosts(&self.blueprint, &lock.pins.sites, name),
-            known: lock
-                .pins
-                .sites
-                .get(name)
-                .into_iter()
-                .flat_map(|pinned| pinned.hosts.keys())
-                .map(path)
-                .collect(),
+            enrolled: pinned_hosts.map(|node| ResourcePath::machine(name, node)).collect(),
             listening: listening_ports(&self.blueprint, &self.stack, &lock.pins, name),
             conflicts: conflicting_software(&self.blueprint, &self.stack, &lock.pins, name),
             container_ranges: container_ranges(&self.blueprint, &self.stack),
-            world,
         };
-        Ok(providers::open(&site.provider, params).await?.provider)
+        Ok(providers::open(&site.provider, &lock.pins.cluster_id, name, &settings, hosts, world)
+            .await?
+            .provider)
     }
 
     /// Converts an error from opening a site's provider. An unknown provider is reported at its position in
     /// the blueprint.
     fn open_error(&self, site: &SiteName, error: OpenError) -> Error {
         let OpenError::Missing(missing) = error else { return error.into_error(&format!("site `{site}`: ")) };
-        let problem = Problem {
-            keys: ["sites", site.as_str(), "provider"].map(str::to_owned).into(),
-            message: missing.to_string(),
-            code: Code::UnknownReference,
-            hint: Some(providers::missing_hint()),
-        };
-        self.invalid(&[problem])
+        let keys = ["sites", site.as_str(), "provider"];
+        self.invalid(&[unknown_reference(&keys, missing, Some(providers::missing_hint()))])
     }
 
     /// Refuses a site whose provider or settings now point to a different location, because its existing
@@ -137,17 +124,14 @@ impl Context {
             );
             return Err(moved_site_error(text, name));
         }
-        // Changed settings that still reach the same resources are an ordinary change.
-        let now = observe_provider(name, Arc::clone(provider)).await;
-        if !now.resources.is_empty() || !now.unobserved.is_empty() {
+        // Accept the new settings if they may still reach the cluster's resources.
+        if may_have_resources(name, Arc::clone(provider)).await {
             return Ok(());
         }
         let world = World::new(lock.pins.cluster_id.clone());
         let former = self.open(name, &as_declared(pinned), lock, &world).await;
-        let former =
-            observe_provider(name, former.map_err(|error| error.into_error(&format!("site `{name}`: ")))?)
-                .await;
-        if former.resources.is_empty() && former.unobserved.is_empty() {
+        let former = former.map_err(|error| error.into_error(&format!("site `{name}`: ")))?;
+        if !may_have_resources(name, former).await {
             return Ok(());
         }
         let text = format!(
@@ -161,8 +145,8 @@ impl Context {
     pub(super) fn refuse_renamed(&self, lock: Option<&Lock>) -> Result<(), Error> {
         let Some(lock) = lock else { return Ok(()) };
         let mut new = self.blueprint.sites.iter().filter(|(name, _)| !lock.pins.sites.contains_key(*name));
-        // Sites of existing hosts can be told apart only by their hosts.
-        let shares = |name: &SiteName, pinned: &LockedSite| {
+        // Also compare the hosts, because nothing else distinguishes two sites of existing hosts.
+        let shares_hosts = |name: &SiteName, pinned: &LockedSite| {
             let groups = self.blueprint.groups.values().filter(|group| group.site == *name);
             let mut listed = groups.flat_map(|group| &group.machines);
             pinned.hosts.is_empty()
@@ -171,7 +155,7 @@ impl Context {
         };
         let former = |name: &SiteName, site: &Site| {
             let mut former = lock.pins.former_sites(&self.blueprint);
-            former.find(|(_, pinned)| pinned.matches(site) && shares(name, pinned))
+            former.find(|(_, pinned)| pinned.matches(site) && shares_hosts(name, pinned))
         };
         let Some((new, former)) = new.find_map(|(name, site)| Some((name, former(name, site)?.0))) else {
             return Ok(());
@@ -180,16 +164,15 @@ impl Context {
             "the site `{new}` looks like `{former}` under a new name; renaming a site would re-create all \
              its resources"
         );
-        Err(Error::new(ErrorClass::Refused, text).hint(format!("rename the site back to `{former}`")).hint(
-            format!(
-                "to move the nodes anyway, declare both sites and run `castrum apply`; then remove `{former}`"
-            ),
-        ))
+        let move_hint = format!(
+            "to move the nodes anyway, declare both sites and run `castrum apply`; then remove `{former}`"
+        );
+        Err(Error::refused(text).hint(format!("rename the site back to `{former}`")).hint(move_hint))
     }
 
     /// Refuses a lock file that has machines in a site but not the site's settings. Earlier versions wrote
     /// such lock files.
-    fn refuse_unknown(&self, lock: &Lock) -> Result<(), Error> {
+    fn refuse_unrecorded_site(&self, lock: &Lock) -> Result<(), Error> {
         let known = |site: &&SiteName| {
             self.blueprint.sites.contains_key(*site) || lock.pins.sites.contains_key(*site)
         };
@@ -197,7 +180,7 @@ impl Context {
         let Some(site) = applied.find(|site| !known(site)) else { return Ok(()) };
         let text =
             format!("machines were created in the site `{site}`, which the blueprint no longer declares");
-        Err(Error::new(ErrorClass::Refused, text)
+        Err(Error::refused(text)
             .hint(
                 "declare the site again (it needs no groups) and run `castrum apply`; then you can remove it",
             )
@@ -209,12 +192,14 @@ fn as_declared(pinned: &LockedSite) -> Site {
     Site { provider: pinned.provider.clone(), settings: pinned.settings.clone() }
 }
 
-async fn observe_provider(name: &SiteName, provider: Arc<dyn Provider>) -> Observation {
-    Sites(BTreeMap::from([(name.clone(), provider)])).observe().await
+/// Whether the site has resources of the cluster, or cannot be fully observed.
+async fn may_have_resources(name: &SiteName, provider: Arc<dyn Provider>) -> bool {
+    let observation = Sites(BTreeMap::from([(name.clone(), provider)])).observe().await;
+    !observation.resources.is_empty() || !observation.unobserved.is_empty()
 }
 
 fn moved_site_error(text: String, name: &SiteName) -> Error {
-    Error::new(ErrorClass::Refused, text)
+    Error::refused(text)
         .hint(
             "to move the nodes, restore the site's previous declaration and declare the new location as a \
              site with another name",

@@ -12,14 +12,14 @@ use castrum_planner::lock::{AppliedConfig, Lock, PinRollbackError, roll_back_pin
 
 use super::apply::{ApplyResult, Request, converge};
 use super::context::{Context, lock_with_placeholders};
-use super::environment::{pin_artifacts, pin_newest_packages};
+use super::environment::{cache, is_simulated, pin_artifacts};
 use super::error::{Error, ErrorClass};
 use super::frontend::{Activity, Frontend};
 use super::operation::Operation;
 use super::preview::{PlanReport, Preview, preview};
 use crate::clock::SystemClock;
 use crate::events::Events;
-use crate::pin::pin_newest_images;
+use crate::pin::{pin_newest_images, resolve_newest};
 
 /// What an upgrade or a rollback changes.
 #[derive(Debug, Clone, Copy)]
@@ -46,43 +46,31 @@ pub struct PinChanges {
 type Versions = (Option<String>, Option<String>);
 
 impl PinChanges {
-    /// Compares the pins of two lock files.
     fn between(before: &Lock, after: &Lock) -> Self {
         let versions = |lock: &Lock, name: &ComponentName| -> BTreeMap<String, String> {
             let packages = lock.pins.components.get(name).into_iter().flat_map(|locked| &locked.packages);
             packages.map(|package| (package.name.clone(), package.version.clone())).collect()
         };
-        let moved = after.pins.components.keys().filter_map(|component| {
+        let packages = after.pins.components.keys().filter_map(|component| {
             let (old, new) = (versions(before, component), versions(after, component));
             let names: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
             let differing = names.into_iter().filter(|name| old.get(*name) != new.get(*name));
-            let moved: BTreeMap<_, _> = differing
+            let changed: BTreeMap<_, _> = differing
                 .map(|name| (name.clone(), (old.get(name).cloned(), new.get(name).cloned())))
                 .collect();
-            (!moved.is_empty()).then(|| (component.clone(), moved))
+            (!changed.is_empty()).then(|| (component.clone(), changed))
         });
         let images = after.pins.images.iter().filter_map(|(site, image)| {
             let known = before.pins.images.get(site).filter(|known| known.id != image.id)?;
             Some((site.clone(), (known.id.clone(), image.id.clone())))
         });
-        let replaced = after
-            .state
-            .replaced_nodes()
-            .into_iter()
-            .filter(|node| !before.state.is_replaced(node))
-            .cloned()
-            .collect();
-        Self { packages: moved.collect(), images: images.collect(), replaced }
+        let replaced = after.state.replaced_nodes().into_iter();
+        let replaced = replaced.filter(|node| !before.state.is_replaced(node)).cloned().collect();
+        Self { packages: packages.collect(), images: images.collect(), replaced }
     }
 
-    /// Whether no pin changes.
     pub fn is_empty(&self) -> bool {
         self.packages.is_empty() && self.images.is_empty()
-    }
-
-    /// Whether the packages of `component` change.
-    fn affects(&self, component: &ComponentName) -> bool {
-        self.packages.contains_key(component)
     }
 }
 
@@ -97,7 +85,7 @@ pub async fn check_upgrade(
     let pins = PinChanges::between(&lock, &next);
     let preview = preview(context, frontend, Some(next)).await?;
     let mut plan = preview.plan(context, Some(&lock))?;
-    plan.changes.retain(|change| pins.affects(&change.component));
+    plan.changes.retain(|change| pins.packages.contains_key(&change.component));
     plan.machines.clear();
     Ok((pins, plan))
 }
@@ -134,7 +122,10 @@ async fn pin_newest(
     let mut next = lock.clone();
     match target {
         UpgradeTarget::Packages(names) => {
-            pin_newest_packages(context, &mut next, &chosen(context, names)?, events).await?;
+            let chosen = chosen(context, names)?;
+            if !is_simulated(context) {
+                resolve_newest(context.bundle_sources()?, &mut next.pins, &chosen, &cache()?, events).await?;
+            }
         }
         UpgradeTarget::Images => {
             let changed = pin_newest_images(&context.sites(lock).await?, &mut next.pins).await?;
@@ -153,16 +144,11 @@ fn fetch_events(frontend: &dyn Frontend) -> Events {
 /// Whether all nodes run the pinned versions, so that no interrupted upgrade remains to be finished.
 fn is_fully_rolled_out(context: &Context, lock: &Lock) -> bool {
     let desired = context.component_configs(&lock_with_placeholders(context, Some(lock.clone())));
-    let same = |one: &AppliedConfig, desired: &AppliedConfig| {
-        (&one.bundle, &one.versions) == (&desired.bundle, &desired.versions)
+    let is_current = |(name, applied): (&ComponentName, &Vec<AppliedConfig>)| {
+        let Some(desired) = desired.get(name) else { return true };
+        applied.iter().all(|config| config.bundle == desired.bundle && config.versions == desired.versions)
     };
-    let mut applied = lock
-        .state
-        .applied_components()
-        .iter()
-        .filter_map(|(name, applied)| Some((applied, desired.get(name)?)));
-    lock.state.replaced_nodes().is_empty()
-        && applied.all(|(applied, desired)| applied.iter().all(|one| same(one, desired)))
+    lock.state.replaced_nodes().is_empty() && lock.state.applied_components().iter().all(is_current)
 }
 
 /// Returns to the versions that were pinned before the last upgrade.
@@ -177,16 +163,16 @@ pub async fn rollback(
         UpgradeTarget::Packages(names) => {
             let chosen = chosen(context, names)?;
             let sources =
-                context.bundle_sources()?.into_iter().map(|(name, order)| (name, order.digest())).collect();
+                context.bundle_sources()?.into_iter().map(|(name, spec)| (name, spec.digest())).collect();
             roll_back_pins(&mut next.pins, &chosen, &sources).map_err(|error| rollback_error(&error))?;
         }
         UpgradeTarget::Images => {
-            let back = next.pins.roll_back_images();
-            if back.is_empty() {
+            let sites = next.pins.roll_back_images();
+            if sites.is_empty() {
                 return Err(rollback_error(&PinRollbackError::NoUpgrade));
             }
             context.accept_image_settings(&mut next);
-            replace_machines(context, frontend, &mut next, &back).await?;
+            replace_machines(context, frontend, &mut next, &sites).await?;
         }
     }
     pin_artifacts(context, &mut next, &fetch_events(frontend)).await?;
@@ -207,8 +193,7 @@ async fn replace_machines(
     if let Some(unobserved) = observed.unobserved.iter().find(|unobserved| sites.contains(&unobserved.site)) {
         let text =
             format!("cannot observe the machines of the site `{}`: {}", unobserved.site, unobserved.reason);
-        return Err(Error::new(ErrorClass::Infrastructure, text)
-            .hint("run the command again when the site is reachable"));
+        return Err(Error::unreachable_site(text));
     }
     let nodes = desired.nodes.iter().filter(|(_, node)| sites.contains(&node.machine.site));
     update_replacement_marks(&mut next.state, &desired, &observed, nodes.map(|(name, _)| name));
@@ -235,7 +220,7 @@ fn chosen(context: &Context, named: &[String]) -> Result<BTreeSet<ComponentName>
         let found = context.stack.components.keys().find(|component| component.as_str() == name);
         found.cloned().ok_or_else(|| {
             let all: Vec<&str> = context.stack.components.keys().map(ComponentName::as_str).collect();
-            Error::new(ErrorClass::Usage, format!("the stack has no component `{name}`"))
+            Error::usage(format!("the stack has no component `{name}`"))
                 .hint(format!("its components are {}", all.join(", ")))
         })
     };

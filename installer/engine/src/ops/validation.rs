@@ -51,11 +51,11 @@ pub(super) fn check_arguments(
         return Ok(());
     }
     let lines: Vec<&str> = problems.iter().map(|problem| problem.message.as_str()).collect();
-    let err = Error::new(ErrorClass::InvalidBlueprint, lines.join("; "));
-    Err(problems.into_iter().filter_map(|problem| problem.hint).fold(err, Error::hint))
+    let error = Error::new(ErrorClass::InvalidBlueprint, lines.join("; "));
+    Err(error.with_hints(problems.into_iter().filter_map(|problem| problem.hint)))
 }
 
-/// The problems in one site's settings and, if the provider gave no verdict, the reason.
+/// Returns the problems in one site's settings, and the reason if the provider's own validation could not run.
 fn validate_site(
     provider: &str,
     site: &SiteName,
@@ -91,7 +91,7 @@ fn validate_with_executable(
         let verdict = runtime.block_on(castrum_provider::validate(&executable, site, request));
         verdict.map_err(|failure| failure.message)
     };
-    // The caller may already be inside a runtime, possibly one with simulated time.
+    // Use a new thread, because the caller may be inside a runtime, possibly one with simulated time.
     std::thread::scope(|scope| scope.spawn(validate).join())
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
@@ -103,7 +103,7 @@ impl Context {
         let retained = || desired.nodes.iter().filter(|(name, _)| !desired.state.is_replaced(name));
         let conflicts = desired.container_ranges.iter().filter_map(|range| {
             retained().find_map(|(name, node)| {
-                let address = observed.resources.get(&node.machine)?.machine.as_ref()?.address?;
+                let address = observed.machine(&node.machine)?.address?;
                 range.contains(address).then(|| address_conflict(range, name.as_str(), address))
             })
         });

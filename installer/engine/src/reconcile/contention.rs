@@ -11,7 +11,7 @@ use castrum_provider::FleetEvent;
 
 use super::Run;
 
-/// After this many foreign manifests, this run's observation is probably out of date.
+/// After this many manifests from another run, this run's observation is probably out of date.
 const FOREIGN_MANIFEST_THRESHOLD: usize = 8;
 /// The minimum time between refreshes, because providers may show another run's changes late.
 const MIN_REFRESH_INTERVAL_MS: u64 = 5_000;
@@ -27,9 +27,9 @@ pub(super) struct Contention {
 impl Run<'_> {
     /// Counts manifests that are newer than the known ones, differ in content, and were not published by this
     /// run.
-    pub(super) fn count_foreign_manifests(&mut self, items: &[FleetEvent], observed: &Observed) {
-        let is_foreign = |item: &&FleetEvent| {
-            let FleetEvent::Published(node, published) = item else { return false };
+    pub(super) fn count_foreign_manifests(&mut self, updates: &[FleetEvent], observed: &Observed) {
+        let is_foreign = |update: &&FleetEvent| {
+            let FleetEvent::Published(node, published) = update else { return false };
             let known = observed.nodes.get(node).and_then(|observed_node| observed_node.published.as_ref());
             known.is_some_and(|known| {
                 known.generation < published.generation && known.content != published.content
@@ -37,7 +37,7 @@ impl Run<'_> {
                 .running
                 .contains(&StepId::Publish { node: node.clone(), generation: published.generation })
         };
-        self.contention.foreign_manifests += items.iter().filter(is_foreign).count();
+        self.contention.foreign_manifests += updates.iter().filter(is_foreign).count();
     }
 
     /// Observes the sites again if another run is active and this run has no step in progress.
@@ -54,8 +54,7 @@ impl Run<'_> {
             }
         }
         self.refresh(observed, desired).await;
-        (self.contention.foreign_manifests, self.contention.refreshed_at) =
-            (0, Some(self.engine.clock.now()));
+        self.contention = Contention { foreign_manifests: 0, refreshed_at: Some(self.engine.clock.now()) };
         self.endpoints_changed = true;
     }
 }

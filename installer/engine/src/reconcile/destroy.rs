@@ -12,7 +12,6 @@
 //! remaining resource is reported as a failure with a hint on how to check it.
 
 use std::collections::BTreeMap;
-use std::pin::pin;
 
 use castrum_model::names::{ResourcePath, Timestamp};
 use castrum_planner::destroy::plan_destroy;
@@ -36,24 +35,23 @@ type Removed = BTreeMap<ResourcePath, Timestamp>;
 impl Engine {
     /// Lists the resources of the cluster, after waiting for eventually consistent providers to show recent ones.
     pub async fn inventory(&self) -> Observed {
-        let mut observed = Observed::default();
         self.sleep_until(self.clock.now().plus(self.stale_ms())).await;
-        self.observe_sites(&mut observed, &RUN_OBSERVE_RETRY_DELAYS_MS).await;
-        observed
+        self.observe_resources().await
     }
 
     /// Deletes every resource with the cluster's label. Always terminates, and reports unconfirmed deletions
     /// as failures.
     pub async fn destroy(&self) -> Outcome {
-        let (mut observed, mut removed) = (Observed::default(), Removed::new());
         let consistent_at = self.clock.now().plus(self.stale_ms());
-        self.observe_sites(&mut observed, &RUN_OBSERVE_RETRY_DELAYS_MS).await;
+        let (mut observed, mut removed) = (self.observe_resources().await, Removed::new());
         let mut run = Run::new(self);
         loop {
             let plan = plan_destroy(&observed, self.clock.now());
             run.report(&plan);
             if !self.cancel.is_set() {
-                run.start_removals(&plan);
+                for step in run.claim_new_steps(&plan) {
+                    run.jobs.push(execute::removal(self, &run.rate_limiter, step));
+                }
             }
             if run.jobs.is_empty() {
                 let ended = self.cancel.is_set() || plan.progress() != Progress::Pending;
@@ -62,18 +60,18 @@ impl Engine {
                 }
                 // Refresh while waiting for a retry, because an unobserved resource may be blocking the
                 // deletion.
-                let waits =
+                let refresh_due =
                     plan.steps.is_empty() && self.clock.now().since(observed.taken_at) >= RETRY_DELAY_MS;
-                if ended || waits {
+                if ended || refresh_due {
                     self.observe_sites(&mut observed, &RUN_OBSERVE_RETRY_DELAYS_MS).await;
                     self.fail_lingering_resources(&mut observed, &removed);
                 }
-                let left = plan_destroy(&observed, self.clock.now());
-                if ended && (self.cancel.is_set() || left.progress() != Progress::Pending) {
-                    let progress = (!self.cancel.is_set()).then(|| left.progress());
-                    return Outcome { progress, plan: left, observed };
+                let next_plan = plan_destroy(&observed, self.clock.now());
+                if ended && (self.cancel.is_set() || next_plan.progress() != Progress::Pending) {
+                    let progress = (!self.cancel.is_set()).then(|| next_plan.progress());
+                    return Outcome { progress, plan: next_plan, observed };
                 }
-                if ended || (waits && !left.steps.is_empty()) {
+                if ended || (refresh_due && !next_plan.steps.is_empty()) {
                     continue;
                 }
             }
@@ -92,33 +90,22 @@ impl Engine {
             }
             let retry_at = (now.since(*since) < budget).then(|| now.plus(RETRY_DELAY_MS));
             let message = "the provider reported the resource as deleted, but still lists it".to_owned();
-            observed.record_failure(
-                &StepId::Remove { path: path.clone() },
-                FailedAttempt { message, call: None, retry_at },
-                now,
-            );
+            let attempt = FailedAttempt { message, call: None, retry_at };
+            observed.record_failure(&StepId::Remove { path: path.clone() }, attempt, now);
         }
     }
 }
 
 impl Run<'_> {
-    fn start_removals(&mut self, plan: &Plan) {
-        for step in self.claim_new_steps(plan) {
-            self.jobs.push(execute::removal(self.engine, &self.rate_limiter, &step));
-        }
-    }
-
     async fn wait_for_removals(&mut self, plan: &Plan, observed: &mut Observed, removed: &mut Removed) {
         let engine = self.engine;
         let mut effects = Vec::new();
-        {
-            let mut sleep = pin!(engine.clock.sleep_until(self.wake(plan)));
-            tokio::select! {
-                biased;
-                () = engine.cancel.wait(), if !engine.cancel.is_set() => engine.events.emit(EventKind::Interrupted),
-                Some(ended) = self.jobs.next(), if !self.jobs.is_empty() => effects = self.record_results(ended, observed),
-                () = &mut sleep => {}
-            }
+        let sleep = engine.clock.sleep_until(self.wake(plan));
+        tokio::select! {
+            biased;
+            () = engine.cancel.wait(), if !engine.cancel.is_set() => engine.events.emit(EventKind::Interrupted),
+            Some(results) = self.jobs.next(), if !self.jobs.is_empty() => effects = self.record_results(results, observed),
+            () = sleep => {}
         }
         self.collect_finished(&mut effects, observed);
         for effect in effects {

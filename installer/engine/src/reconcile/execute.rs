@@ -11,7 +11,7 @@ use castrum_model::availability::DecommissionStep;
 use castrum_model::keys::{NodeCertificate, PublicKeys, RotationStage};
 use castrum_model::manifest::{Blob, Peer};
 use castrum_model::names::{NodeName, ResourcePath, Role};
-use castrum_model::resource::ResourceSpec;
+use castrum_model::resource::{ExistingMachine, ResourceSpec};
 use castrum_planner::desired::{Desired, DesiredNode};
 use castrum_planner::event::EventKind;
 use castrum_planner::lock::{ClusterState, StateChange};
@@ -25,18 +25,17 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 
 use super::Engine;
+use super::project::master_peers;
 use super::rate_limit::{LaneKey, RateLimiter};
 
 /// A running job. Manifests are published in one batch, so a job may complete several steps.
 pub(super) type Job<'e> = BoxFuture<'e, Vec<StepResult>>;
 
-/// The result of one step.
 pub(super) struct StepResult {
     pub(super) step: StepId,
     pub(super) result: Result<Effect, StepError>,
 }
 
-/// A step that failed.
 pub(super) struct StepError {
     pub(super) failure: Failure,
     /// Whether the step hit its deadline. Such a step is not retried in this run.
@@ -77,10 +76,13 @@ impl Effect {
     pub(super) fn describe(&self) -> String {
         match self {
             Self::Ensured(resource, change) => {
-                match resource.machine.as_ref().and_then(|machine| machine.address) {
-                    Some(address) => format!("{} at {address}", change_label(*change)),
-                    None => change_label(*change).to_owned(),
-                }
+                let change = match change {
+                    Change::Created => "created",
+                    Change::Changed => "changed",
+                    Change::Unchanged => "unchanged",
+                };
+                let address = resource.machine.as_ref().and_then(|machine| machine.address);
+                address.map_or_else(|| change.to_owned(), |address| format!("{change} at {address}"))
             }
             Self::Removed(_, RemoveOutcome::Removed) => "removed".to_owned(),
             Self::Removed(_, RemoveOutcome::Absent) => "already deleted".to_owned(),
@@ -88,26 +90,18 @@ impl Effect {
             Self::Readmitted(_) => "switched to the new keyring".to_owned(),
             Self::Uploaded(_, blobs) => format!("uploaded {} bundles", blobs.len()),
             Self::Recorded(_, outcome) => outcome.clone(),
-            Self::Renewed(_, node_keys) => {
-                let days = node_keys.expires.since(node_keys.issued) / (24 * 60 * 60 * 1000);
+            Self::Renewed(_, certificate) => {
+                let days = certificate.expires.since(certificate.issued) / (24 * 60 * 60 * 1000);
                 format!("certificate issued for {days} days")
             }
             Self::RotationAdvanced(keys) => format!("key rotation is now in stage `{}`", keys.stage.as_str()),
             Self::Decommissioned(_, DecommissionStage::Cordoned) => "cordoned".to_owned(),
-            Self::Decommissioned(_, DecommissionStage::DrainTimedOut(left)) => {
-                format!("{left} tasks did not stop before the timeout")
+            Self::Decommissioned(_, DecommissionStage::DrainTimedOut(remaining)) => {
+                format!("{remaining} tasks did not stop before the timeout")
             }
             Self::Decommissioned(_, DecommissionStage::Removed) => "drained and removed".to_owned(),
             Self::Published(publication) => format!("{} components", publication.manifest.components.len()),
         }
-    }
-}
-
-fn change_label(change: Change) -> &'static str {
-    match change {
-        Change::Created => "created",
-        Change::Changed => "changed",
-        Change::Unchanged => "unchanged",
     }
 }
 
@@ -134,7 +128,7 @@ pub trait ProjectPort: Send + Sync {
     async fn advance_rotation(&self, from: RotationStage, nodes: &[NodeName]) -> Result<PublicKeys, Failure>;
 }
 
-/// User data by node.
+/// The cloud-init user data for the machine of each node.
 pub type UserDataByNode = BTreeMap<NodeName, UserData>;
 
 /// The time limit of one step. Generous, because a provider may have to build an image.
@@ -144,6 +138,7 @@ const DECOMMISSION_POLL_MS: u64 = 1_000;
 /// The time limit of one deletion, so that a hung call cannot block `destroy`.
 const REMOVE_DEADLINE: Duration = Duration::from_mins(5);
 
+/// Turns steps into jobs. `stored` is the state as written in the lock file.
 pub(super) fn jobs<'e>(
     engine: &'e Engine,
     rate_limiter: &Arc<RateLimiter>,
@@ -165,41 +160,42 @@ pub(super) fn jobs<'e>(
             }
             Action::Remove { path } => remove(engine, Arc::clone(rate_limiter), path, replaced).boxed(),
             Action::Enroll { node, .. } => {
-                with_deadline(STEP_DEADLINE, enroll(engine, node, desired, observed)).boxed()
+                let enrollment = enrollment(&node, desired, observed);
+                timed(async move { engine.fleet.enroll(&enrollment?).await.map(|()| Effect::Enrolled(node)) })
             }
             Action::Reenroll { node, .. } => {
-                with_deadline(STEP_DEADLINE, readmit(engine, node, desired, observed)).boxed()
+                let enrollment = enrollment(&node, desired, observed);
+                timed(
+                    async move { engine.fleet.readmit(&enrollment?).await.map(|()| Effect::Readmitted(node)) },
+                )
             }
-            Action::Upload { node, blobs } => {
-                with_deadline(STEP_DEADLINE, upload(engine, id.clone(), node, blobs)).boxed()
-            }
+            Action::Upload { node, blobs } => timed(upload(engine, id.clone(), node, blobs)),
             Action::SetBootstrapNode { .. }
             | Action::SetMembers { .. }
             | Action::EndRestore { .. }
             | Action::RestartRestore { .. }
             | Action::EndReplacement { .. } => {
                 let change = action.state_change().expect("these actions change the state");
-                with_deadline(STEP_DEADLINE, record(engine, change)).boxed()
+                timed(record(engine, change))
             }
             Action::Renew { node, address } => {
                 let role = desired.nodes.get(&node).map(|node| node.role);
-                with_deadline(STEP_DEADLINE, renew(engine, node, role, address)).boxed()
+                timed(renew(engine, node, role, address))
             }
             Action::AdvanceKeyRotation { from } => {
-                let nodes = desired.nodes.keys().cloned().collect();
-                with_deadline(STEP_DEADLINE, advance_rotation(engine, from, nodes)).boxed()
+                let nodes: Vec<_> = desired.nodes.keys().cloned().collect();
+                timed(async move {
+                    engine.project.advance_rotation(from, &nodes).await.map(Effect::RotationAdvanced)
+                })
             }
             Action::Decommission { node, stage: DecommissionStep::Cancel } => {
-                with_deadline(STEP_DEADLINE, cancel_decommission(engine, node)).boxed()
+                timed(cancel_decommission(engine, node))
             }
-            Action::Decommission { node, stage: leave } => {
+            Action::Decommission { node, stage } => {
                 let drain_timeout_ms = u64::from(desired.limits.drain_seconds) * 1000;
                 let deadline = STEP_DEADLINE + Duration::from_millis(drain_timeout_ms);
-                with_deadline(
-                    deadline,
-                    decommission(engine, node, leave, replaced.is_some(), drain_timeout_ms),
-                )
-                .boxed()
+                let work = decommission(engine, node, stage, replaced.is_some(), drain_timeout_ms);
+                with_deadline(deadline, work).boxed()
             }
             Action::Publish { manifest, content } => {
                 publications.push((id, Publication { manifest, content }));
@@ -214,15 +210,11 @@ pub(super) fn jobs<'e>(
     jobs
 }
 
-pub(super) fn removal<'e>(engine: &'e Engine, rate_limiter: &Arc<RateLimiter>, step: &Step) -> Job<'e> {
-    match &step.action {
-        Action::Remove { path } => {
-            job(step.id.clone(), remove(engine, Arc::clone(rate_limiter), path.clone(), None).boxed())
-        }
-        _ => failed(
-            step.id.clone(),
-            Failure::new(FailureClass::Invalid, "`destroy` can only run deletion steps"),
-        ),
+/// The job for a step of `destroy`.
+pub(super) fn removal<'e>(engine: &'e Engine, rate_limiter: &Arc<RateLimiter>, step: Step) -> Job<'e> {
+    match step.action {
+        Action::Remove { path } => job(step.id, remove(engine, Arc::clone(rate_limiter), path, None)),
+        _ => failed(step.id, Failure::new(FailureClass::Invalid, "`destroy` can only run deletion steps")),
     }
 }
 
@@ -230,16 +222,22 @@ pub(super) fn failed(step: StepId, failure: Failure) -> Job<'static> {
     std::future::ready(vec![StepResult { step, result: Err(failure.into()) }]).boxed()
 }
 
-fn job(step: StepId, work: BoxFuture<'_, Result<Effect, StepError>>) -> Job<'_> {
+fn job<'e>(step: StepId, work: impl Future<Output = Result<Effect, StepError>> + Send + 'e) -> Job<'e> {
     async move { vec![StepResult { step, result: work.await }] }.boxed()
+}
+
+/// Limits `work` to [`STEP_DEADLINE`].
+fn timed<'e>(
+    work: impl Future<Output = Result<Effect, Failure>> + Send + 'e,
+) -> BoxFuture<'e, Result<Effect, StepError>> {
+    with_deadline(STEP_DEADLINE, work).boxed()
 }
 
 async fn with_deadline<T>(
     deadline: Duration,
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, StepError> {
-    let ended = tokio::time::timeout(deadline, work).await;
-    ended.map_or_else(|_| Err(timeout_error(deadline)), |result| result.map_err(StepError::from))
+    Ok(tokio::time::timeout(deadline, work).await.map_err(|_| timeout_error(deadline))??)
 }
 
 fn timeout_error(deadline: Duration) -> StepError {
@@ -256,9 +254,9 @@ async fn call<T, F: Future<Output = Result<T, Failure>>>(
     deadline: Duration,
     call: impl Fn() -> F,
 ) -> Result<T, StepError> {
-    let timed = || async { tokio::time::timeout(deadline, call()).await.map_or(Ok(None), |r| r.map(Some)) };
-    let answer = rate_limiter.send(lane, &*engine.clock, &engine.cancel, timed).await?;
-    answer.ok_or_else(|| timeout_error(deadline))
+    let attempt = || async { tokio::time::timeout(deadline, call()).await.ok().transpose() };
+    let response = rate_limiter.send(lane, &*engine.clock, &engine.cancel, attempt).await?;
+    response.ok_or_else(|| timeout_error(deadline))
 }
 
 async fn ensure(
@@ -308,53 +306,32 @@ pub fn reach(
     desired: &Desired,
     observed: &Observed,
 ) -> Option<NodeEndpoint> {
-    let machine = observed.resources.get(&node.machine)?.machine.as_ref()?;
     let existing = match desired.resources.get(&node.machine) {
         Some(ResourceSpec::Machine(spec)) => spec.existing.clone(),
         _ => desired.undeclared_hosts.get(&node.machine).cloned(),
     };
+    machine_endpoint(name, node.role, observed.resources.get(&node.machine)?, existing)
+}
+
+/// The endpoint of the node `name` on the machine `resource`. `None` until the machine has an address.
+pub(super) fn machine_endpoint(
+    name: &NodeName,
+    role: Role,
+    resource: &ObservedResource,
+    existing: Option<ExistingMachine>,
+) -> Option<NodeEndpoint> {
+    let machine = resource.machine.as_ref()?;
     let peer = Peer { name: name.clone(), address: machine.address? };
-    let address = machine.public_address.or(machine.address)?;
-    Some(NodeEndpoint { peer, role: node.role, address, existing })
+    Some(NodeEndpoint { address: machine.public_address.unwrap_or(peer.address), peer, role, existing })
 }
 
 fn enrollment(name: &NodeName, desired: &Desired, observed: &Observed) -> Result<Enrollment, Failure> {
     let node = desired.nodes.get(name);
-    let Some(reach) = node.and_then(|node| reach(name, node, desired, observed)) else {
+    let Some(endpoint) = node.and_then(|node| reach(name, node, desired, observed)) else {
         let message = format!("the machine of {name} has no address");
         return Err(Failure::new(FailureClass::NotReady, message));
     };
-    let masters = desired.nodes.iter().filter(|(_, node)| node.role == Role::Master);
-    let masters = masters.filter_map(|(name, node)| Some(self::reach(name, node, desired, observed)?.peer));
-    Ok(Enrollment { endpoint: reach, masters: masters.collect(), agent: desired.agent.clone() })
-}
-
-fn enroll<'e>(
-    engine: &'e Engine,
-    name: NodeName,
-    desired: &Desired,
-    observed: &Observed,
-) -> BoxFuture<'e, Result<Effect, Failure>> {
-    let enrollment = enrollment(&name, desired, observed);
-    async move {
-        engine.fleet.enroll(&enrollment?).await?;
-        Ok(Effect::Enrolled(name))
-    }
-    .boxed()
-}
-
-fn readmit<'e>(
-    engine: &'e Engine,
-    name: NodeName,
-    desired: &Desired,
-    observed: &Observed,
-) -> BoxFuture<'e, Result<Effect, Failure>> {
-    let enrollment = enrollment(&name, desired, observed);
-    async move {
-        engine.fleet.readmit(&enrollment?).await?;
-        Ok(Effect::Readmitted(name))
-    }
-    .boxed()
+    Ok(Enrollment { endpoint, masters: master_peers(desired, observed), agent: desired.agent.clone() })
 }
 
 async fn upload(engine: &Engine, id: StepId, node: NodeName, blobs: Vec<Blob>) -> Result<Effect, Failure> {
@@ -412,19 +389,10 @@ async fn renew(
     address: IpAddr,
 ) -> Result<Effect, Failure> {
     let undeclared = || Failure::new(FailureClass::Invalid, format!("{node} is not declared"));
-    let node_keys = engine.project.renew(&node, role.ok_or_else(undeclared)?, address).await?;
-    Ok(Effect::Renewed(node, node_keys))
+    let certificate = engine.project.renew(&node, role.ok_or_else(undeclared)?, address).await?;
+    Ok(Effect::Renewed(node, certificate))
 }
 
-async fn advance_rotation(
-    engine: &Engine,
-    from: RotationStage,
-    nodes: Vec<NodeName>,
-) -> Result<Effect, Failure> {
-    engine.project.advance_rotation(from, &nodes).await.map(Effect::RotationAdvanced)
-}
-
-/// Cancels the decommissioning of a node.
 async fn cancel_decommission(engine: &Engine, node: NodeName) -> Result<Effect, Failure> {
     if engine.fleet.decommission(&node, DecommissionStep::Cancel).await?.members == 0 {
         let message =
@@ -442,7 +410,7 @@ async fn cancel_decommission(engine: &Engine, node: NodeName) -> Result<Effect, 
 async fn decommission(
     engine: &Engine,
     node: NodeName,
-    leave: DecommissionStep,
+    step: DecommissionStep,
     replaced: bool,
     timeout_ms: u64,
 ) -> Result<Effect, Failure> {
@@ -453,42 +421,36 @@ async fn decommission(
         if replaced && !begin_replacement(engine, &node).await? {
             return Ok(Effect::Decommissioned(node, DecommissionStage::Removed));
         }
-        let left = engine.fleet.decommission(&node, leave).await?;
-        if leave == DecommissionStep::Cordon {
+        let remaining = engine.fleet.decommission(&node, step).await?;
+        if step == DecommissionStep::Cordon {
             return Ok(Effect::Decommissioned(node, DecommissionStage::Cordoned));
         }
         let now = engine.clock.now();
-        if left.members == 0 {
+        if remaining.members == 0 {
             return Ok(Effect::Decommissioned(node, DecommissionStage::Removed));
         } else if now.since(started_at) >= timeout_ms {
-            return Ok(Effect::Decommissioned(node, DecommissionStage::DrainTimedOut(left.workload)));
+            return Ok(Effect::Decommissioned(node, DecommissionStage::DrainTimedOut(remaining.workload)));
         } else if engine.cancel.is_set() {
-            let message = format!("interrupted with {} tasks still running", left.workload);
+            let message = format!("interrupted with {} tasks still running", remaining.workload);
             return Err(Failure::new(FailureClass::NotReady, message));
         }
-        tokio::select! {
-            biased;
-            () = engine.cancel.wait() => {}
-            () = engine.clock.sleep_until(now.plus(DECOMMISSION_POLL_MS)) => {}
-        }
+        engine.sleep_until(now.plus(DECOMMISSION_POLL_MS)).await;
     }
 }
 
 async fn publish(engine: &Engine, steps: Vec<(StepId, Publication)>) -> Vec<StepResult> {
     let (ids, publications): (Vec<_>, Vec<_>) = steps.into_iter().unzip();
-    let answer = engine.fleet.publish(&publications).await;
-    let ended = ids.into_iter().zip(publications).map(|(step, publication)| {
-        let result = match &answer {
+    let response = engine.fleet.publish(&publications).await;
+    let results = ids.into_iter().zip(publications).map(|(step, publication)| {
+        let result = match response.as_ref().map(|refused| refused.get(&publication.manifest.node)) {
             Err(failure) => Err(failure.clone().into()),
-            Ok(refused) => match refused.get(&publication.manifest.node) {
-                // Another run published in the meantime. The next plan starts from its manifest.
-                Some(reason) => {
-                    Err(Failure::new(FailureClass::NotReady, format!("refused: {reason}")).into())
-                }
-                None => Ok(Effect::Published(publication)),
-            },
+            // Another run published in the meantime. The next plan starts from that run's manifest.
+            Ok(Some(reason)) => {
+                Err(Failure::new(FailureClass::NotReady, format!("refused: {reason}")).into())
+            }
+            Ok(None) => Ok(Effect::Published(publication)),
         };
         StepResult { step, result }
     });
-    ended.collect()
+    results.collect()
 }

@@ -24,31 +24,30 @@ mod sites;
 mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::pin::pin;
 use std::sync::Arc;
 
 use castrum_config::render::RenderError;
-use castrum_model::manifest::Peer;
 use castrum_model::names::{NodeName, ResourceKind, ResourcePath, Role, Timestamp};
 use castrum_model::wire::ManifestVersion;
 use castrum_planner::desired::{Desired, DesiredNode};
 use castrum_planner::event::EventKind;
 use castrum_planner::history::WaitTracker;
-use castrum_planner::observed::{FailedAttempt as StepFailed, Observed};
+use castrum_planner::lock::ClusterState;
+use castrum_planner::observed::{FailedAttempt, Observed};
 use castrum_planner::plan::{Action, Plan, PlanFailure, Progress, Step, StepId};
 use castrum_planner::planner::Planner;
-use castrum_provider::{Change, Clock, Fleet, FleetEvent, NodeEndpoint, ObservedResource, PowerState};
+use castrum_provider::{
+    Change, Clock, Failure, Fleet, FleetEvent, NodeEndpoint, ObservedResource, PowerState,
+};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::time::Instant;
 
 use crate::cancel::Cancel;
 use crate::events::{Events, Listener};
-use castrum_planner::lock::ClusterState;
 use contention::Contention;
-pub use execute::reach;
 use execute::{Effect, Job, StepError, StepResult};
-pub use execute::{ProjectPort, UserDataByNode};
+pub use execute::{ProjectPort, UserDataByNode, reach};
 pub use noop::Noop;
 pub use project::TrustedProject;
 pub use provider_guard::identity_mismatch;
@@ -60,41 +59,33 @@ pub use sites::Sites;
 pub struct Outcome {
     /// The progress of the cluster. `None` if the run was interrupted.
     pub progress: Option<Progress>,
-    /// The last plan.
     pub plan: Plan,
-    /// The last observation.
     pub observed: Observed,
 }
 
 /// An error that aborts a run.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
-    /// A component cannot be rendered.
     #[error("cannot render the stack")]
     Render(#[from] RenderError),
 }
 
 /// The interfaces through which a run performs all its I/O.
 pub struct Engine {
-    /// The providers.
     pub sites: Sites,
-    /// The nodes.
     pub fleet: Arc<dyn Fleet>,
-    /// The clock.
     pub clock: Arc<dyn Clock>,
     /// Access to join tokens and the lock file.
     pub project: Arc<dyn ProjectPort>,
-    /// The sink for progress events.
     pub events: Events,
-    /// The cancellation token.
     pub cancel: Cancel,
 }
 
 /// Updates that arrive within this window are planned together.
 const DEBOUNCE_MS: u64 = 20;
-/// How long a run without progress continues after the longest configured timeout.
+/// How long a run that makes no progress keeps waiting beyond the longest configured timeout.
 const STALL_MS: u64 = 60_000;
-/// If the wall clock gets ahead of the monotonic clock by more than this, the machine was suspended.
+/// If the wall clock gains more than this on the monotonic clock, the CLI's machine was suspended.
 const SUSPEND_THRESHOLD_MS: u128 = 10_000;
 /// How often a waiting run reports what it is waiting for.
 const HEARTBEAT_MS: u64 = 10_000;
@@ -114,12 +105,12 @@ impl Engine {
     /// Waits for the next fleet updates and applies them. Gives up at `until`.
     async fn receive_updates(&self, observed: &mut Observed, until: Timestamp) {
         let mut reporting: BTreeSet<NodeName> = observed.nodes.keys().cloned().collect();
-        let news = tokio::select! {
+        let updates = tokio::select! {
             biased;
-            news = self.fleet.next_events() => news,
+            updates = self.fleet.next_events() => updates,
             () = self.clock.sleep_until(until) => return,
         };
-        self.apply_updates(observed, news, &mut reporting);
+        self.apply_updates(observed, updates, &mut reporting);
     }
 
     /// Reconciles until the cluster converges, cannot progress, or the run is cancelled.
@@ -127,19 +118,14 @@ impl Engine {
         let mut observed = self.observe_for_run(&desired).await;
         observed.listening_since = Some(self.clock.now());
         let mut run = Run::new(self);
-        run.reporting.extend(
-            observed
-                .nodes
-                .iter()
-                .filter(|(_, current)| current.heartbeat.is_some())
-                .map(|(name, _)| name.clone()),
-        );
+        let reporting = observed.nodes.iter().filter(|(_, node)| node.heartbeat.is_some());
+        run.reporting.extend(reporting.map(|(name, _)| name.clone()));
         let mut planner = Planner::default();
         let mut confirmed = false;
         let (mut last, mut awake) = (self.clock.now(), Instant::now());
         loop {
             let now = self.clock.now();
-            // Time that this machine spent suspended must not count towards heartbeat timeouts.
+            // Detect a suspend of the CLI's machine, which must not count towards heartbeat timeouts.
             let slept = u128::from(now.since(last)) > awake.elapsed().as_millis() + SUSPEND_THRESHOLD_MS;
             observed.listening_since = observed.listening_since.map(|since| if slept { now } else { since });
             (last, awake) = (now, Instant::now());
@@ -167,9 +153,7 @@ impl Engine {
                     (confirmed, run.endpoints_changed) = (true, true);
                     continue;
                 }
-                if plan.steps.is_empty() && (plan.wake_at.is_none() || run.is_stalled(&desired)) {
-                    // No step is running, and either nothing has a deadline or the run has stalled. Waiting
-                    // cannot help.
+                if run.is_stuck(&plan, &desired) {
                     return Ok(Outcome { progress: Some(Progress::Partial), plan, observed });
                 }
             }
@@ -189,16 +173,24 @@ impl Engine {
     ) -> bool {
         let now = self.clock.now();
         let mut progressed = false;
-        for item in updates {
-            match item {
+        for update in updates {
+            match update {
                 FleetEvent::Status(status, age_ms) => {
                     let node = status.node.clone();
-                    let before = observed.nodes.get(&node).and_then(|current| current.heartbeat.clone());
-                    let phases: Vec<_> = status
-                        .components
-                        .iter()
-                        .map(|(name, component)| (name.clone(), component.phase, component.note.clone()))
-                        .collect();
+                    let previous = observed.heartbeat(&node);
+                    let mut phase_changes = Vec::new();
+                    for (name, current) in &status.components {
+                        let known = previous.and_then(|heartbeat| heartbeat.status.components.get(name));
+                        if known.is_none_or(|known| known.phase != current.phase) {
+                            let (node, component, note) = (node.clone(), name.clone(), current.note.clone());
+                            phase_changes.push(EventKind::ComponentPhase {
+                                node,
+                                component,
+                                phase: current.phase,
+                                note,
+                            });
+                        }
+                    }
                     if !observed.record_status(*status, age_ms, now) {
                         continue;
                     }
@@ -206,18 +198,9 @@ impl Engine {
                         progressed = true;
                         self.events.emit(EventKind::NodeReachable { node: node.clone() });
                     }
-                    for (component, phase, note) in phases {
-                        let known =
-                            before.as_ref().and_then(|reporting| reporting.status.components.get(&component));
-                        if known.is_none_or(|known| known.phase != phase) {
-                            progressed = true;
-                            self.events.emit(EventKind::ComponentPhase {
-                                node: node.clone(),
-                                component,
-                                phase,
-                                note,
-                            });
-                        }
+                    for event in phase_changes {
+                        progressed = true;
+                        self.events.emit(event);
                     }
                 }
                 FleetEvent::Published(node, published) => observed.record_published(&node, published, now),
@@ -257,24 +240,19 @@ pub fn endpoints(desired: &Desired, observed: &Observed) -> Vec<NodeEndpoint> {
 fn undeclared_members(desired: &Desired, observed: &Observed) -> Vec<NodeEndpoint> {
     let members: BTreeSet<&NodeName> =
         desired.state.members().values().flat_map(|list| list.members.keys()).collect();
-    let current = |name: &NodeName| {
-        let mut current = observed.resources.values().filter(|current| is_on(current));
-        current
-            .find(|current| current.path.kind == ResourceKind::Machine && current.path.name == name.as_str())
+    let endpoint = |name: &NodeName| {
+        let is_machine =
+            |path: &ResourcePath| path.kind == ResourceKind::Machine && path.name == name.as_str();
+        let resource =
+            observed.resources.values().find(|resource| is_on(resource) && is_machine(&resource.path))?;
+        let existing = desired.undeclared_hosts.get(&resource.path).cloned();
+        execute::machine_endpoint(name, Role::Master, resource, existing)
     };
-    let reach = |name: &NodeName| {
-        let current = current(name)?;
-        let machine = current.machine.as_ref()?;
-        let peer = Peer { name: name.clone(), address: machine.address? };
-        let address = machine.public_address.or(machine.address)?;
-        let existing = desired.undeclared_hosts.get(&current.path).cloned();
-        Some(NodeEndpoint { peer, role: Role::Master, address, existing })
-    };
-    members.into_iter().filter(|name| !desired.nodes.contains_key(*name)).filter_map(reach).collect()
+    members.into_iter().filter(|name| !desired.nodes.contains_key(*name)).filter_map(endpoint).collect()
 }
 
-fn is_on(current: &ObservedResource) -> bool {
-    current.machine.as_ref().is_some_and(|machine| machine.power == PowerState::On)
+fn is_on(resource: &ObservedResource) -> bool {
+    resource.machine.as_ref().is_some_and(|machine| machine.power == PowerState::On)
 }
 
 /// The mutable state of one run.
@@ -283,6 +261,7 @@ struct Run<'e> {
     jobs: FuturesUnordered<Job<'e>>,
     rate_limiter: Arc<RateLimiter>,
     running: BTreeSet<StepId>,
+    /// The nodes that have reported a status.
     reporting: BTreeSet<NodeName>,
     reported_failures: Vec<PlanFailure>,
     waiting: WaitTracker,
@@ -298,40 +277,38 @@ struct Run<'e> {
 
 impl<'e> Run<'e> {
     fn new(engine: &'e Engine) -> Self {
-        let reported_at = engine.clock.now();
-        let (jobs, running, reporting) = (FuturesUnordered::new(), BTreeSet::new(), BTreeSet::new());
-        let (progressed_at, rate_limiter) = (reported_at, Arc::default());
-        let (reported_failures, waiting) = (Vec::new(), WaitTracker::default());
-        let (endpoints_changed, touched, contention) = (true, BTreeMap::new(), Contention::default());
+        let now = engine.clock.now();
         Self {
             engine,
-            jobs,
-            rate_limiter,
-            running,
-            reporting,
-            reported_failures,
-            waiting,
-            reported_at,
-            progressed_at,
-            endpoints_changed,
-            touched,
-            contention,
+            jobs: FuturesUnordered::new(),
+            rate_limiter: Arc::default(),
+            running: BTreeSet::new(),
+            reporting: BTreeSet::new(),
+            reported_failures: Vec::new(),
+            waiting: WaitTracker::default(),
+            reported_at: now,
+            progressed_at: now,
+            endpoints_changed: true,
+            touched: BTreeMap::new(),
+            contention: Contention::default(),
         }
     }
 
     /// Applies queued fleet updates, so that a node that reported during another wait does not count as
     /// unreachable.
     fn catch_up(&mut self, observed: &mut Observed) {
-        while let Some(items) = self.engine.fleet.next_events().now_or_never() {
-            self.apply_updates(items, observed);
+        while let Some(updates) = self.engine.fleet.next_events().now_or_never() {
+            self.apply_updates(updates, observed);
         }
     }
 
-    /// Whether the run has made no progress for longer than the longest timeout.
-    fn is_stalled(&self, desired: &Desired) -> bool {
-        let own = desired.state.cordons().values().filter_map(|pinned| pinned.timeout_seconds);
-        let longest = own.fold(desired.limits.longest_wait_seconds(), u32::max);
-        self.engine.clock.now().since(self.progressed_at) > u64::from(longest) * 1000 + STALL_MS
+    /// Whether waiting cannot help: the plan has no step, and either it has no deadline or the run has made no
+    /// progress for longer than the longest timeout.
+    fn is_stuck(&self, plan: &Plan, desired: &Desired) -> bool {
+        let drain_timeouts = desired.state.cordons().values().filter_map(|cordon| cordon.timeout_seconds);
+        let longest = drain_timeouts.fold(desired.limits.longest_wait_seconds(), u32::max);
+        let idle_ms = self.engine.clock.now().since(self.progressed_at);
+        plan.steps.is_empty() && (plan.wake_at.is_none() || idle_ms > u64::from(longest) * 1000 + STALL_MS)
     }
 
     fn report(&mut self, plan: &Plan) {
@@ -348,39 +325,42 @@ impl<'e> Run<'e> {
         }
     }
 
-    /// Starts the steps that are not running yet. `stored` is the state without the replacements that are
-    /// only inferred.
+    /// Starts the steps that are not running yet. `stored` is the state in the lock file, whereas
+    /// `desired.state` also has the machine replacements that the planner inferred.
     async fn start(&mut self, plan: &Plan, desired: &Desired, stored: &ClusterState, observed: &Observed) {
-        let fresh = self.claim_new_steps(plan);
-        if fresh.is_empty() {
+        let new_steps = self.claim_new_steps(plan);
+        if new_steps.is_empty() {
             return;
         }
-        let user_data = match self.engine.project.user_data(desired, observed, &fresh).await {
-            Ok(user_data) => user_data,
+        let jobs = match self.engine.project.user_data(desired, observed, &new_steps).await {
+            Ok(user_data) => execute::jobs(
+                self.engine,
+                &self.rate_limiter,
+                new_steps,
+                desired,
+                observed,
+                user_data,
+                stored,
+            ),
             Err(failure) => {
-                for step in fresh {
-                    self.jobs.push(execute::failed(step.id.clone(), failure.clone()));
-                }
-                return;
+                new_steps.into_iter().map(|step| execute::failed(step.id, failure.clone())).collect()
             }
         };
-        for job in execute::jobs(self.engine, &self.rate_limiter, fresh, desired, observed, user_data, stored)
-        {
-            self.jobs.push(job);
-        }
+        self.jobs.extend(jobs);
     }
 
+    /// Marks the steps that can start as running, and returns them.
     fn claim_new_steps(&mut self, plan: &Plan) -> Vec<Step> {
-        let mut fresh = Vec::new();
+        let mut new_steps = Vec::new();
         for step in &plan.steps {
             if !self.has_earlier_publish(step) && self.running.insert(step.id.clone()) {
                 self.engine
                     .events
                     .emit(EventKind::StepStarted { id: step.id.clone(), reason: step.reason.clone() });
-                fresh.push(step.clone());
+                new_steps.push(step.clone());
             }
         }
-        fresh
+        new_steps
     }
 
     /// The nodes for which a manifest is being published.
@@ -399,19 +379,15 @@ impl<'e> Run<'e> {
     /// Waits for the first event, then processes everything else that is ready.
     async fn wait(&mut self, plan: &Plan, observed: &mut Observed, desired: &mut Desired) {
         let engine = self.engine;
-        let wake = self.wake(plan);
         let mut effects = Vec::new();
-        {
-            let mut sleep = pin!(engine.clock.sleep_until(wake));
-            let mut updates = pin!(engine.fleet.next_events());
-            // Poll in a fixed order, so that a simulated run is reproducible from its seed.
-            tokio::select! {
-                biased;
-                () = engine.cancel.wait(), if !engine.cancel.is_set() => engine.events.emit(EventKind::Interrupted),
-                Some(ended) = self.jobs.next(), if !self.jobs.is_empty() => effects = self.record_results(ended, observed),
-                items = &mut updates => self.apply_updates(items, observed),
-                () = &mut sleep => {}
-            }
+        let sleep = engine.clock.sleep_until(self.wake(plan));
+        // Poll in a fixed order, so that a simulated run is reproducible from its seed.
+        tokio::select! {
+                        biased;
+                        () = engine.cancel.wait(), if !engine.cancel.is_set() => engine.events.emit(EventKind::Interrupted),
+                        Some(results) = self.jobs.next(), if !self.jobs.is_empty() => effects = self.record_results(results, observed),
+                        updates = engine.fleet.next_events() => self.apply_updates(updates, observed),
+                        () = sleep => {}
         }
         engine.clock.sleep_until(engine.clock.now().plus(DEBOUNCE_MS)).await;
         self.collect_finished(&mut effects, observed);
@@ -421,9 +397,9 @@ impl<'e> Run<'e> {
         self.catch_up(observed);
     }
 
-    fn apply_updates(&mut self, items: Vec<FleetEvent>, observed: &mut Observed) {
-        self.count_foreign_manifests(&items, observed);
-        if self.engine.apply_updates(observed, items, &mut self.reporting) {
+    fn apply_updates(&mut self, updates: Vec<FleetEvent>, observed: &mut Observed) {
+        self.count_foreign_manifests(&updates, observed);
+        if self.engine.apply_updates(observed, updates, &mut self.reporting) {
             self.progressed_at = self.engine.clock.now();
         }
     }
@@ -433,20 +409,20 @@ impl<'e> Run<'e> {
         plan.wake_at.map_or(heartbeat, |at| at.min(heartbeat))
     }
 
-    /// Collects every finished step. Bypasses Tokio's cooperative budget, which would allow only about a
-    /// hundred per plan.
+    /// Collects every finished step. Bypasses Tokio's cooperative budget, which would yield after about a
+    /// hundred steps and force another round of planning.
     fn collect_finished(&mut self, effects: &mut Vec<Effect>, observed: &mut Observed) {
-        while let Some(Some(ended)) = tokio::task::unconstrained(self.jobs.next()).now_or_never() {
-            effects.extend(self.record_results(ended, observed));
+        while let Some(Some(results)) = tokio::task::unconstrained(self.jobs.next()).now_or_never() {
+            effects.extend(self.record_results(results, observed));
         }
     }
 
     /// Reports the results of steps, and returns the effects of those that succeeded.
-    fn record_results(&mut self, ended: Vec<StepResult>, observed: &mut Observed) -> Vec<Effect> {
+    fn record_results(&mut self, results: Vec<StepResult>, observed: &mut Observed) -> Vec<Effect> {
         let now = self.engine.clock.now();
         self.progressed_at = now;
         let mut effects = Vec::new();
-        for StepResult { step, result } in ended {
+        for StepResult { step, result } in results {
             self.running.remove(&step);
             match result {
                 Ok(effect) => {
@@ -456,19 +432,21 @@ impl<'e> Run<'e> {
                     self.touched.extend(effect.resource().map(|path| (path.clone(), now)));
                     effects.push(effect);
                 }
-                Err(failed) => self.failed(step, &failed, observed, now),
+                Err(error) => self.record_failure(step, error, observed, now),
             }
         }
         effects
     }
 
-    fn failed(&self, id: StepId, failed: &StepError, observed: &mut Observed, now: Timestamp) {
-        let StepError { failure, timed_out } = failed;
-        let times = observed.failure_count(&id, failure.operation.as_deref());
-        let retry_at = retry::retry_at(failure, times, now).filter(|_| !timed_out);
-        let (message, hint) = (failure.message.clone(), failure.hint.clone());
-        let at = failure.operation.clone();
-        observed.record_failure(&id, StepFailed { message: message.clone(), call: at, retry_at }, now);
+    fn record_failure(&self, id: StepId, error: StepError, observed: &mut Observed, now: Timestamp) {
+        let times = observed.failure_count(&id, error.failure.operation.as_deref());
+        let retry_at = retry::retry_at(&error.failure, times, now).filter(|_| !error.timed_out);
+        let Failure { message, hint, operation, .. } = error.failure;
+        observed.record_failure(
+            &id,
+            FailedAttempt { message: message.clone(), call: operation, retry_at },
+            now,
+        );
         self.engine.events.emit(EventKind::StepFailed { id, message, hint, retry_at });
     }
 }
@@ -476,20 +454,19 @@ impl<'e> Run<'e> {
 /// Applies the effect of a step to the observed and desired state.
 fn apply(effect: Effect, observed: &mut Observed, desired: &mut Desired, now: Timestamp) {
     match effect {
-        Effect::Ensured(current, change) => {
-            if let (Change::Created, Ok(node)) = (change, current.path.name.parse())
-                && current.machine.is_some()
+        Effect::Ensured(resource, change) => {
+            if resource.machine.is_some()
+                && let Ok(node) = resource.path.name.parse::<NodeName>()
             {
-                observed.record_recreation(&node);
-                forget_former_keys(desired, &[node].into());
+                if change == Change::Created {
+                    observed.record_recreation(&node);
+                    forget_former_keys(desired, &[node.clone()].into());
+                }
+                if change != Change::Unchanged && !observed.resources.get(&resource.path).is_some_and(is_on) {
+                    observed.record_power_on(&node, now);
+                }
             }
-            let was_on = observed.resources.get(&current.path).is_some_and(is_on);
-            if let (false, true, Ok(node)) = (was_on, change != Change::Unchanged, current.path.name.parse())
-                && current.machine.is_some()
-            {
-                observed.record_power_on(&node, now);
-            }
-            observed.record_resource(*current);
+            observed.record_resource(*resource);
         }
         Effect::Removed(path, _) => observed.record_deletion(&path),
         Effect::Enrolled(node) | Effect::Readmitted(node) => {
@@ -499,8 +476,8 @@ fn apply(effect: Effect, observed: &mut Observed, desired: &mut Desired, now: Ti
             observed.record_upload(&node, blobs.into_iter().map(|blob| blob.digest));
         }
         Effect::Recorded(change, _) => desired.apply(change),
-        Effect::Renewed(node, node_keys) => {
-            let keys = desired.keys.with_certificate(&node, node_keys);
+        Effect::Renewed(node, certificate) => {
+            let keys = desired.keys.with_certificate(&node, certificate);
             *desired = desired.clone().with_keys(keys);
         }
         Effect::RotationAdvanced(keys) => *desired = desired.clone().with_keys(keys),

@@ -1,6 +1,6 @@
 //! Observes sites, which may be unreachable or eventually consistent.
 //!
-//! A member without a machine is removed from its cluster. If a provider's listings can lag, a missing machine is therefore
+//! A member of etcd or the swarm is removed if its machine is missing. If a provider's listings can lag, a missing machine is therefore
 //! confirmed by a second observation after the lag has passed.
 
 use std::collections::BTreeSet;
@@ -34,12 +34,18 @@ impl Engine {
     /// Like [`Self::observe`], but retries longer and confirms missing machines, because a run acts on the
     /// result.
     pub async fn observe_for_run(&self, desired: &Desired) -> Observed {
-        let mut observed = Observed::default();
-        self.observe_sites(&mut observed, &RUN_OBSERVE_RETRY_DELAYS_MS).await;
+        let mut observed = self.observe_resources().await;
         if self.wait_for_listings(&members_without_machine(desired, &observed)).await {
             self.observe_sites(&mut observed, &RUN_OBSERVE_RETRY_DELAYS_MS).await;
         }
         self.query_masters(observed, desired).await
+    }
+
+    /// Observes only the sites, retrying as long as a run does.
+    pub(super) async fn observe_resources(&self) -> Observed {
+        let mut observed = Observed::default();
+        self.observe_sites(&mut observed, &RUN_OBSERVE_RETRY_DELAYS_MS).await;
+        observed
     }
 
     async fn query_masters(&self, mut observed: Observed, desired: &Desired) -> Observed {
@@ -56,8 +62,8 @@ impl Engine {
         let started_at = self.clock.now();
         let mut observation = self.sites.observe().await;
         for pause in pauses.iter().copied() {
-            let long = self.clock.now().since(started_at) >= OBSERVE_RETRY_BUDGET_MS;
-            if observation.unobserved.is_empty() || self.cancel.is_set() || long {
+            let out_of_time = self.clock.now().since(started_at) >= OBSERVE_RETRY_BUDGET_MS;
+            if observation.unobserved.is_empty() || self.cancel.is_set() || out_of_time {
                 break;
             }
             self.clock.sleep_until(self.clock.now().plus(pause)).await;
@@ -67,15 +73,15 @@ impl Engine {
         observed.resources = observation.resources;
         observed.unobserved = observation.unobserved;
         let (resources, unobserved) = (observed.resources.len(), observed.unobserved.len());
-        let reporting = observed.nodes.values().filter(|node| node.heartbeat.is_some()).count();
-        self.events.emit(EventKind::Refreshed { resources, reachable: reporting, unobserved });
+        let reachable = observed.nodes.values().filter(|node| node.heartbeat.is_some()).count();
+        self.events.emit(EventKind::Refreshed { resources, reachable, unobserved });
     }
 
     /// Waits for eventually consistent providers to list the machines of members. Returns whether to observe
     /// again.
-    async fn wait_for_listings(&self, missed: &BTreeSet<NodeName>) -> bool {
+    async fn wait_for_listings(&self, missing: &BTreeSet<NodeName>) -> bool {
         let (since, stale_ms) = (self.clock.now(), self.stale_ms());
-        if missed.is_empty() || stale_ms == 0 {
+        if missing.is_empty() || stale_ms == 0 {
             return false;
         }
         let wait = |node: &NodeName| Blocked {
@@ -87,7 +93,7 @@ impl Engine {
             node: Some(node.clone()),
             stalled: false,
         };
-        self.events.emit(EventKind::Waiting { blocked: missed.iter().map(wait).collect() });
+        self.events.emit(EventKind::Waiting { blocked: missing.iter().map(wait).collect() });
         self.sleep_until(since.plus(stale_ms)).await;
         !self.cancel.is_set()
     }
@@ -97,6 +103,7 @@ impl Engine {
         self.sites.capabilities().values().map(|capabilities| capabilities.stale_ms).max().unwrap_or(0)
     }
 
+    /// Sleeps until `at`, or until the run is cancelled.
     pub(super) async fn sleep_until(&self, at: Timestamp) {
         if at > self.clock.now() {
             tokio::select! {
@@ -121,7 +128,7 @@ impl Run<'_> {
     /// Observes the sites, but keeps this run's view of resources that it changed too recently for the
     /// provider to list.
     async fn observe_sites(&mut self, observed: &mut Observed) {
-        let (started_at, mut left) = (self.engine.clock.now(), std::mem::take(&mut observed.resources));
+        let (started_at, mut previous) = (self.engine.clock.now(), std::mem::take(&mut observed.resources));
         self.engine.observe_sites(observed, &RUN_OBSERVE_RETRY_DELAYS_MS).await;
         let sites = &self.engine.sites;
         let stale_ms = |path: &ResourcePath| {
@@ -129,7 +136,7 @@ impl Run<'_> {
         };
         self.touched.retain(|path, at| started_at.since(*at) < stale_ms(path));
         for path in self.touched.keys() {
-            match left.remove(path) {
+            match previous.remove(path) {
                 Some(resource) => observed.record_resource(resource),
                 None => observed.record_deletion(path),
             }

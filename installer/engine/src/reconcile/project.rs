@@ -17,15 +17,13 @@ use castrum_planner::plan::{Action, EnsureStep, Step};
 use castrum_provider::Failure;
 
 use super::{ProjectPort, UserDataByNode};
-use crate::keyring::trust::{BootConfigParams, Trust};
+use crate::keyring::trust::Trust;
 use crate::state::Project;
 use crate::text::denied;
 
 /// A project with its open keyring.
 pub struct TrustedProject {
-    /// The cluster's keyring.
     pub trust: Arc<Trust>,
-    /// The project that holds the lock file.
     pub project: Arc<Project>,
 }
 
@@ -37,6 +35,7 @@ impl ProjectPort for TrustedProject {
         observed: &Observed,
         steps: &[Step],
     ) -> Result<UserDataByNode, Failure> {
+        // For each machine that may be created: whether its user data includes the boot config.
         let mut creates = BTreeMap::new();
         for step in steps {
             if let Action::Ensure(EnsureStep { create, joins, path, .. }) = &step.action
@@ -57,21 +56,14 @@ impl ProjectPort for TrustedProject {
         }
         let names: Vec<NodeName> = creates.keys().cloned().collect();
         let offered = self.trust.offer(&names).map_err(|error| denied(&error))?;
-        let (masters, agent) = (masters(desired, observed), agent(desired, observed));
+        let (masters, agent) = (master_peers(desired, observed), agent(desired, observed));
         let user_data = offered.iter().map(|(node, (token, enrollment))| {
-            let boot = BootConfigParams {
-                cluster: &desired.cluster,
-                node,
-                role: desired.nodes[node].role,
-                enrollment,
-                masters: masters.clone(),
-                agent,
-            };
-            let config = creates[node].then(|| self.trust.boot_config(boot));
-            (
-                node.clone(),
-                self.trust.user_data(node, disks_of(node, desired, observed), token, config.as_ref()),
-            )
+            let role = desired.nodes[node].role;
+            let config = creates[node].then(|| {
+                self.trust.boot_config(&desired.cluster, node, role, enrollment, masters.clone(), agent)
+            });
+            let disks = disks_of(node, desired, observed);
+            (node.clone(), self.trust.user_data(node, disks, token, config.as_ref()))
         });
         Ok(user_data.collect())
     }
@@ -107,23 +99,21 @@ fn is_lost(resource: Option<&ObservedResource>) -> bool {
     resource.is_some_and(|resource| !resource.ready && resource.spec.is_none())
 }
 
-fn masters(desired: &Desired, observed: &Observed) -> Vec<Peer> {
-    let masters = desired.nodes.iter().filter(|(_, node)| node.role == Role::Master);
-    let address = |path| observed.resources.get(path)?.machine.as_ref()?.address;
-    masters
+/// The declared masters that have an address.
+pub(super) fn master_peers(desired: &Desired, observed: &Observed) -> Vec<Peer> {
+    let address = |path| observed.machine(path)?.address;
+    desired
+        .masters()
         .filter_map(|(name, node)| Some(Peer { name: name.clone(), address: address(&node.machine)? }))
         .collect()
 }
 
-/// Chooses the agent binary for a new machine. Masters serve unauthenticated peers only the agent that they
-/// run, which may not be the desired one yet.
+/// Chooses the node agent binary for a new machine. Before it joins, a machine can download only the binary
+/// that a master runs, which may not be the desired one yet.
 fn agent<'a>(desired: &'a Desired, observed: &'a Observed) -> &'a Digest {
-    let masters = desired.nodes.iter().filter(|(_, node)| node.role == Role::Master);
-    let heartbeats = masters.filter_map(|(name, _)| observed.nodes.get(name)?.heartbeat.as_ref());
-    downloadable_agent(
-        &desired.agent.digest,
-        heartbeats.filter_map(|heartbeats| heartbeats.status.agent.as_ref()),
-    )
+    let heartbeats = desired.masters().filter_map(|(name, _)| observed.heartbeat(name));
+    let running = heartbeats.filter_map(|heartbeat| heartbeat.status.agent.as_ref());
+    downloadable_agent(&desired.agent.digest, running)
 }
 
 fn downloadable_agent<'a>(desired: &'a Digest, running: impl Iterator<Item = &'a Digest>) -> &'a Digest {
@@ -141,10 +131,10 @@ mod tests {
     #[test]
     fn new_machine_uses_an_agent_that_a_master_serves() {
         let [old, new] = [b"old", b"new"].map(|binary| Digest::of(binary));
-        for (running, begins) in
+        for (running, expected) in
             [(vec![], &new), (vec![&old, &old], &old), (vec![&old, &new], &new), (vec![&new], &new)]
         {
-            assert_eq!(downloadable_agent(&new, running.into_iter()), begins);
+            assert_eq!(downloadable_agent(&new, running.into_iter()), expected);
         }
     }
 
@@ -152,7 +142,7 @@ mod tests {
     fn machine_is_lost_only_if_unlabelled_and_not_ready() {
         let path: ResourcePath = "here/machine/masters-1".parse().expect("a path");
         let spec = Some(Digest::of(b"spec"));
-        let traces = ObservedResource {
+        let remnants = ObservedResource {
             id: path.to_string(),
             path,
             spec: None,
@@ -160,9 +150,9 @@ mod tests {
             note: None,
             machine: None,
         };
-        assert!(is_lost(Some(&traces)));
-        let incomplete = ObservedResource { spec: spec.clone(), ..traces.clone() };
-        let complete = ObservedResource { spec, ready: true, ..traces };
+        assert!(is_lost(Some(&remnants)));
+        let incomplete = ObservedResource { spec: spec.clone(), ..remnants.clone() };
+        let complete = ObservedResource { spec, ready: true, ..remnants };
         assert!(![None, Some(&incomplete), Some(&complete)].into_iter().any(is_lost));
     }
 }

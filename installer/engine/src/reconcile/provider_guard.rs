@@ -1,4 +1,5 @@
-//! A provider wrapper that keeps a command within the pinned site and the removals that the user was shown.
+//! A provider wrapper that enforces two safety checks: a site must have the identity (such as the cloud
+//! account) that the lock file pins, and only deletions that the user was shown may run.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -38,8 +38,9 @@ const PROBE_AFTER: u32 = 64;
 /// The retry-after time to assume if the provider gives none.
 const DEFAULT_RETRY_AFTER_MS: u64 = 250;
 /// A call fails after being throttled this many times.
-const TRIES: u32 = 8;
+const MAX_TRIES: u32 = 8;
 
+/// The rate limiter for the calls with one [`LaneKey`].
 struct Lane {
     /// Queues callers in FIFO order.
     turn: tokio::sync::Mutex<()>,
@@ -50,6 +51,7 @@ struct Lane {
 struct LaneState {
     /// The milliseconds between two calls. 0 means that no limit is known.
     spacing: u64,
+    /// The earliest time for the next regular call.
     next: Timestamp,
     /// The remaining and total calls of the current burst, while no limit is known.
     burst: (u32, u32),
@@ -65,6 +67,7 @@ struct LaneState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Permit {
     epoch: u32,
+    /// Whether this is an extra call that tests for a higher limit.
     probe: bool,
 }
 
@@ -77,7 +80,10 @@ impl RateLimiter {
         cancel: &Cancel,
         call: impl Fn() -> F,
     ) -> Result<T, Failure> {
-        let lane = self.lane(key, clock.now());
+        let lane = {
+            let mut lanes = self.lanes.lock().unwrap_or_else(PoisonError::into_inner);
+            Arc::clone(lanes.entry(key).or_insert_with(|| Arc::new(Lane::new(clock.now()))))
+        };
         let mut tries = 0;
         loop {
             let Some(permit) = lane.acquire(clock, cancel).await else {
@@ -88,7 +94,7 @@ impl RateLimiter {
             match call().await {
                 Err(failure) if failure.class == FailureClass::Throttled => {
                     lane.state().throttled(permit, failure.retry_after_ms, clock.now());
-                    if tries >= TRIES {
+                    if tries >= MAX_TRIES {
                         return Err(failure);
                     }
                 }
@@ -99,24 +105,11 @@ impl RateLimiter {
             }
         }
     }
-
-    fn lane(&self, key: LaneKey, now: Timestamp) -> Arc<Lane> {
-        let mut lanes = self.lanes.lock().unwrap_or_else(PoisonError::into_inner);
-        Arc::clone(lanes.entry(key).or_insert_with(|| Arc::new(Lane::new(now))))
-    }
 }
 
 impl Lane {
     fn new(now: Timestamp) -> Self {
-        let state = LaneState {
-            spacing: 0,
-            next: now,
-            burst: (BURST, BURST),
-            epoch: 0,
-            accepted: 0,
-            sent_at: Timestamp(0),
-        };
-        Self { turn: tokio::sync::Mutex::default(), state: Mutex::new(state) }
+        Self { turn: tokio::sync::Mutex::default(), state: Mutex::new(LaneState::new(now)) }
     }
 
     fn state(&self) -> MutexGuard<'_, LaneState> {
@@ -144,6 +137,10 @@ impl Lane {
 }
 
 impl LaneState {
+    fn new(now: Timestamp) -> Self {
+        Self { spacing: 0, next: now, burst: (BURST, BURST), epoch: 0, accepted: 0, sent_at: Timestamp(0) }
+    }
+
     /// Returns a permit, or the time at which to try again.
     fn acquire(&mut self, now: Timestamp) -> Result<Permit, Timestamp> {
         // Probe right after a regular call, so that the probe does not use the next call's capacity.
@@ -173,7 +170,7 @@ impl LaneState {
     }
 
     fn throttled(&mut self, permit: Permit, retry_after: Option<u64>, now: Timestamp) {
-        // Calls sent together with the first throttled one carry no new information.
+        // Ignore throttled probes, and calls that were sent before the spacing last changed.
         if permit.epoch != self.epoch || permit.probe {
             return;
         }
@@ -200,14 +197,7 @@ mod tests {
     use super::*;
 
     fn state() -> LaneState {
-        LaneState {
-            spacing: 0,
-            next: Timestamp(0),
-            burst: (BURST, BURST),
-            epoch: 0,
-            accepted: 0,
-            sent_at: Timestamp(0),
-        }
+        LaneState::new(Timestamp(0))
     }
 
     #[test]

@@ -1,19 +1,15 @@
 //! The recovery loop, which only installs a new keyring on nodes that still trust a lost one.
 
 use castrum_planner::desired::Desired;
-use castrum_planner::observed::Observed;
 use castrum_planner::plan::Progress;
-use castrum_planner::recover::OldCaNodes;
-use castrum_planner::recover::plan_recover;
+use castrum_planner::recover::{OldCaNodes, plan_recover};
 
-use super::observe::RUN_OBSERVE_RETRY_DELAYS_MS;
 use super::{Engine, Outcome, Run, endpoints};
 
 impl Engine {
     /// Re-enrolls `to_readmit` until all are healthy, the run cannot progress, or it is cancelled.
     pub async fn recover(&self, mut desired: Desired, to_readmit: &OldCaNodes) -> Outcome {
-        let mut observed = Observed::default();
-        self.observe_sites(&mut observed, &RUN_OBSERVE_RETRY_DELAYS_MS).await;
+        let mut observed = self.observe_resources().await;
         observed.listening_since = Some(self.clock.now());
         let mut run = Run::new(self);
         self.fleet.set_endpoints(endpoints(&desired, &observed));
@@ -24,14 +20,11 @@ impl Engine {
                 run.start(&plan, &desired, &desired.state, &observed).await;
             }
             if run.jobs.is_empty() {
-                let progress = plan.progress();
-                if self.cancel.is_set() {
-                    return Outcome { progress: None, plan, observed };
+                if self.cancel.is_set() || plan.progress() != Progress::Pending {
+                    let progress = (!self.cancel.is_set()).then(|| plan.progress());
+                    return Outcome { progress, plan, observed };
                 }
-                if progress != Progress::Pending {
-                    return Outcome { progress: Some(progress), plan, observed };
-                }
-                if plan.steps.is_empty() && (plan.wake_at.is_none() || run.is_stalled(&desired)) {
+                if run.is_stuck(&plan, &desired) {
                     return Outcome { progress: Some(Progress::Partial), plan, observed };
                 }
             }

@@ -9,12 +9,12 @@ pub(super) fn retry_at(failure: &Failure, times: u32, now: Timestamp) -> Option<
     if !failure.class.is_retryable() {
         return None;
     }
-    let (first, most) = match failure.class {
+    let (initial_ms, max_ms) = match failure.class {
         FailureClass::Throttled => (1_000, 30_000),
         FailureClass::NotReady => (250, 1_000),
         _ => (250, 10_000),
     };
-    let backoff = (first << times.min(8)).min(most);
+    let backoff = (initial_ms << times.min(8)).min(max_ms);
     Some(now.plus(failure.retry_after_ms.unwrap_or(0).max(backoff)))
 }
 

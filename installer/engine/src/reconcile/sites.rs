@@ -15,21 +15,19 @@ use futures_util::future::join_all;
 pub struct Sites(pub BTreeMap<SiteName, Arc<dyn Provider>>);
 
 impl Sites {
-    /// The capabilities of each site's provider.
     pub fn capabilities(&self) -> BTreeMap<SiteName, Capabilities> {
         self.0.iter().map(|(name, provider)| (name.clone(), provider.capabilities())).collect()
     }
 
-    /// The provider of a resource's site.
     pub fn provider_for(&self, path: &ResourcePath) -> Option<&Arc<dyn Provider>> {
         self.0.get(&path.site)
     }
 
     /// The sites whose listings may still omit resources that existed before the run started.
     pub fn possibly_stale(&self, observed: &Observed) -> BTreeSet<SiteName> {
-        let lasted = observed.taken_at.since(observed.listening_since.unwrap_or(observed.taken_at));
-        let late = self.0.iter().filter(|(_, provider)| provider.capabilities().stale_ms > lasted);
-        late.map(|(site, _)| site.clone()).collect()
+        let elapsed_ms = observed.taken_at.since(observed.listening_since.unwrap_or(observed.taken_at));
+        let stale = self.0.iter().filter(|(_, provider)| provider.capabilities().stale_ms > elapsed_ms);
+        stale.map(|(site, _)| site.clone()).collect()
     }
 
     /// Observes one site, including its identity. An unknown site has no resources.
@@ -40,7 +38,6 @@ impl Sites {
         }
     }
 
-    /// Observes all sites concurrently.
     pub async fn observe(&self) -> Observation {
         let mut combined = Observation::default();
         for observation in
@@ -54,7 +51,7 @@ impl Sites {
     }
 }
 
-/// A site that takes longer counts as unobserved, so that a hung provider does not block the others.
+/// A site whose provider takes longer to list its resources counts as unobserved, so that a hung provider does not block the others.
 const OBSERVE_TIMEOUT: Duration = Duration::from_mins(2);
 
 async fn observe_with_timeout(site: &SiteName, provider: &dyn Provider) -> Observation {

@@ -1,7 +1,7 @@
 //! Watches a cluster that another command may still be creating. Receives node updates, and refreshes the
 //! sites to find new machines.
 
-use castrum_model::names::{NodeName, Role, Timestamp};
+use castrum_model::names::{NodeName, Timestamp};
 use castrum_planner::desired::Desired;
 use castrum_planner::observed::Observed;
 
@@ -40,7 +40,7 @@ impl Engine {
                 self.receive_updates(&mut observed, deadline.min(refresh_at).min(now.plus(REFRESH_MS))).await;
                 continue;
             }
-            // A hung provider must not delay the caller past the deadline.
+            // Race the refresh against the deadline, so that a hung provider cannot delay the caller.
             let all_masters_found = tokio::select! {
                 biased;
                 all_masters_found = self.refresh(&mut observed, desired) => all_masters_found,
@@ -54,11 +54,10 @@ impl Engine {
     /// found.
     async fn refresh(&self, observed: &mut Observed, desired: &Desired) -> bool {
         self.observe_sites(observed, &[]).await;
-        let reached = endpoints(&desired.adjusted_to(observed), observed);
-        let is_found = |name: &NodeName| reached.iter().any(|reach| reach.peer.name == *name);
-        let mut masters = desired.nodes.iter().filter(|(_, node)| node.role == Role::Master);
-        let all_masters_found = masters.all(|(name, _)| is_found(name));
-        self.fleet.set_endpoints(reached);
+        let found = endpoints(&desired.adjusted_to(observed), observed);
+        let is_found = |name: &NodeName| found.iter().any(|endpoint| endpoint.peer.name == *name);
+        let all_masters_found = desired.masters().all(|(name, _)| is_found(name));
+        self.fleet.set_endpoints(found);
         all_masters_found
     }
 }

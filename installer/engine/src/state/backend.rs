@@ -6,21 +6,13 @@
 use async_trait::async_trait;
 use bytes::Bytes;
 
-/// The backend's identifier for one version of an object.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct ObjectVersion {
-    /// The entity tag, which most stores use for conditional writes.
-    pub etag: Option<String>,
-    /// The generation number, which Google Cloud Storage uses instead.
-    pub generation: Option<String>,
-}
+/// Identifies one version of an object: by entity tag in most stores, by generation number in Google Cloud Storage.
+pub type ObjectVersion = object_store::UpdateVersion;
 
 /// An object read from the backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredObject {
-    /// Its bytes.
     pub bytes: Bytes,
-    /// The version that was read.
     pub version: ObjectVersion,
 }
 
@@ -38,36 +30,20 @@ pub enum WriteCondition {
 pub enum BackendError {
     /// The precondition failed, so nothing was written.
     #[error("`{name}` was changed by another process")]
-    Conflict {
-        /// The object.
-        name: String,
-    },
+    Conflict { name: String },
     /// The request failed or timed out. It may still have taken effect.
     #[error("cannot reach the state backend `{backend}`: {cause}")]
     Unreachable {
-        /// The name of the backend.
         backend: String,
         /// A short description that contains no secrets.
         cause: String,
     },
     /// The credentials are insufficient, or the bucket does not exist.
     #[error("cannot access the state backend `{backend}`: {cause}")]
-    Refused {
-        /// The name of the backend.
-        backend: String,
-        /// A short description.
-        cause: String,
-    },
+    Refused { backend: String, cause: String },
     /// An object is missing or has unexpected content.
     #[error("`{name}` in `{backend}` cannot be used: {cause}")]
-    Corrupt {
-        /// The name of the backend.
-        backend: String,
-        /// The object.
-        name: String,
-        /// The problem with the object.
-        cause: String,
-    },
+    Corrupt { backend: String, name: String, cause: String },
 }
 
 impl BackendError {

@@ -10,7 +10,6 @@ use castrum_config::document::BYTES_LIMIT;
 #[derive(Debug, thiserror::Error)]
 #[error("the blueprint `{}` cannot be read", path.display())]
 pub struct ReadBlueprintError {
-    /// The path of the blueprint.
     pub path: PathBuf,
     source: io::Error,
 }

@@ -22,12 +22,11 @@ use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
 use object_store::path::Path;
 use object_store::{
     BackoffConfig, ClientOptions, Error, ObjectStore, ObjectStoreExt as _, PutMode, PutOptions, RetryConfig,
-    UpdateVersion,
 };
 
 use super::backend::{BackendError, ObjectVersion, StateBackend, StoredObject, WriteCondition};
+use crate::text::chain;
 
-/// The timeout of one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A prefix in a bucket.
@@ -85,7 +84,7 @@ impl StateBackend for Bucket {
             Err(error) if is_absent(&error) => return Ok(None),
             Err(error) => return Err(self.failed(name, &error)),
         };
-        let version = ObjectVersion { etag: got.meta.e_tag.clone(), generation: got.meta.version.clone() };
+        let version = ObjectVersion { e_tag: got.meta.e_tag.clone(), version: got.meta.version.clone() };
         let bytes = got.bytes().await.map_err(|error| self.failed(name, &error))?;
         Ok(Some(StoredObject { bytes, version }))
     }
@@ -98,28 +97,21 @@ impl StateBackend for Bucket {
     ) -> Result<ObjectVersion, BackendError> {
         let mode = match when {
             WriteCondition::Absent => PutMode::Create,
-            WriteCondition::Matches(ObjectVersion { etag: tag, generation: number }) => {
-                PutMode::Update(UpdateVersion { e_tag: tag, version: number })
-            }
+            WriteCondition::Matches(version) => PutMode::Update(version),
         };
         let put = self.store.put_opts(&self.path(name), bytes.into(), PutOptions::from(mode)).await;
-        let put = put.map_err(|error| self.failed(name, &error))?;
-        Ok(ObjectVersion { etag: put.e_tag, generation: put.version })
+        put.map(ObjectVersion::from).map_err(|error| self.failed(name, &error))
     }
 
     async fn list(&self, prefix: &str) -> Result<Vec<String>, BackendError> {
-        let all: Vec<_> = self
-            .store
-            .list(Some(&self.path(prefix)))
-            .try_collect()
-            .await
-            .map_err(|error| self.failed(prefix, &error))?;
-        let below = |path: &Path| -> Option<String> {
+        let listed = self.store.list(Some(&self.path(prefix))).try_collect().await;
+        let all: Vec<_> = listed.map_err(|error| self.failed(prefix, &error))?;
+        let relative_name = |path: &Path| -> Option<String> {
             let parts: Vec<_> =
                 path.prefix_match(&self.prefix)?.map(|part| part.as_ref().to_owned()).collect();
             Some(parts.join("/"))
         };
-        let mut names: Vec<String> = all.iter().filter_map(|meta| below(&meta.location)).collect();
+        let mut names: Vec<String> = all.iter().filter_map(|meta| relative_name(&meta.location)).collect();
         names.sort();
         Ok(names)
     }
@@ -133,9 +125,9 @@ impl StateBackend for Bucket {
 }
 
 fn build(state: &StateBackendConfig) -> Result<Arc<dyn ObjectStore>, Error> {
-    let in_the_clear = state.endpoint.as_deref().is_some_and(|endpoint| endpoint.starts_with("http://"));
+    let is_http = state.endpoint.as_deref().is_some_and(|endpoint| endpoint.starts_with("http://"));
     let client = ClientOptions::new()
-        .with_allow_http(in_the_clear)
+        .with_allow_http(is_http)
         .with_connect_timeout(REQUEST_TIMEOUT)
         .with_timeout(REQUEST_TIMEOUT);
     let backoff = BackoffConfig {
@@ -176,21 +168,9 @@ fn build(state: &StateBackendConfig) -> Result<Arc<dyn ObjectStore>, Error> {
 
 /// Whether the error means a missing object rather than a missing bucket.
 fn is_absent(error: &Error) -> bool {
-    let message = error_text(error);
+    let message = chain(error);
     let bucket = ["NoSuchBucket", "ContainerNotFound", "bucket does not exist"];
     matches!(error, Error::NotFound { .. }) && !bucket.iter().any(|text| message.contains(text))
-}
-
-/// Concatenates an error and its sources. Only for matching; the text may contain secrets and must never be
-/// printed.
-fn error_text(error: &Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        text.push_str(&cause.to_string());
-        source = cause.source();
-    }
-    text
 }
 
 /// Maps an error to a fixed description that is safe to print.
@@ -204,19 +184,17 @@ fn describe_error(error: &Error) -> &'static str {
         }
         _ => {}
     }
-    let mut source = error.source();
-    while let Some(cause) = source {
-        if let Some(http) = cause.downcast_ref::<HttpError>() {
-            return match http.kind() {
-                HttpErrorKind::Connect => "connection failed",
-                HttpErrorKind::Timeout => "the request timed out",
-                HttpErrorKind::Request | HttpErrorKind::Interrupted => "the connection was lost",
-                _ => "unexpected response",
-            };
-        }
-        source = cause.source();
+    let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
+    if let Some(http) = causes.find_map(|cause| cause.downcast_ref::<HttpError>()) {
+        return match http.kind() {
+            HttpErrorKind::Connect => "connection failed",
+            HttpErrorKind::Timeout => "the request timed out",
+            HttpErrorKind::Request | HttpErrorKind::Interrupted => "the connection was lost",
+            _ => "unexpected response",
+        };
     }
-    let text = error_text(error);
+    // This text may contain secrets, so it is only matched and never printed.
+    let text = chain(error);
     let known = [
         ("status code: 5", "server error"),
         ("status code: 429", "too many requests"),
@@ -227,5 +205,5 @@ fn describe_error(error: &Error) -> &'static str {
         ("169.254.169.254", "no credentials were found in the environment"),
         ("Missing", "a required setting is missing from the environment"),
     ];
-    known.iter().find(|(part, _)| text.contains(part)).map_or("unexpected response", |(_, words)| words)
+    known.iter().find(|(part, _)| text.contains(part)).map_or("unexpected response", |(_, cause)| cause)
 }

@@ -1,7 +1,7 @@
 //! An advisory file lock that lets one command at a time change a cluster. The kernel releases it when the process exits.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
-use std::io::{Read as _, Seek as _, Write as _};
+use std::io::Write as _;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
@@ -17,11 +17,9 @@ pub struct CommandLock {
 /// The command that holds a lock or lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockHolder {
-    /// The run's id.
     pub run: String,
-    /// The process ID.
     pub pid: u32,
-    /// The command.
+    /// The subcommand, such as `apply`.
     pub verb: String,
 }
 
@@ -31,20 +29,13 @@ impl CommandLock {
         let path = work_dir.join("guard");
         let write = |source| ProjectError::Write { path: path.clone(), source };
         fs::create_dir_all(work_dir).map_err(write)?;
-        let mut file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .open(&path)
-            .map_err(write)?;
+        let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
+        let mut file = file.map_err(write)?;
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
-                let mut text = String::new();
-                let _ = file.read_to_string(&mut text);
-                let holder = serde_json::from_str::<LockHolder>(&text).map_or_else(
-                    |_| "unknown process".to_owned(),
+                let holder = read_holder(&path).map_or_else(
+                    || "unknown process".to_owned(),
                     |other| format!("`castrum {}`, process {}, run {}", other.verb, other.pid, other.run),
                 );
                 return Err(ProjectError::Locked { holder });
@@ -52,19 +43,22 @@ impl CommandLock {
             Err(TryLockError::Error(source)) => return Err(write(source)),
         }
         let text = serde_json::to_vec(holder).unwrap_or_default();
-        file.set_len(0).and_then(|()| file.rewind()).and_then(|()| file.write_all(&text)).map_err(write)?;
+        file.set_len(0).and_then(|()| file.write_all(&text)).map_err(write)?;
         Ok(Self { _file: file })
     }
 
     /// Whether the run `run` holds the lock in `work_dir`.
     pub fn is_held_by(work_dir: &Path, run: &str) -> bool {
         let path = work_dir.join("guard");
-        let named = fs::read(&path).ok().and_then(|text| serde_json::from_slice::<LockHolder>(&text).ok());
         // The file still names a holder after its process exits, so check the lock too.
-        named.is_some_and(|holder| holder.run == run)
+        read_holder(&path).is_some_and(|holder| holder.run == run)
             && File::open(&path)
                 .is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
     }
+}
+
+fn read_holder(path: &Path) -> Option<LockHolder> {
+    serde_json::from_slice(&fs::read(path).ok()?).ok()
 }
 
 #[cfg(test)]

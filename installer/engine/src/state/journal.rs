@@ -1,8 +1,8 @@
-//! The journal: every event of every run, as JSON Lines. It serves users and `timeline`, and is never the
-//! source of truth.
+//! The journal: every event of every run, as JSON Lines. It is a history for commands such as `events`
+//! and `timeline`. No run depends on it.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, BufRead as _, BufReader, Read as _, Seek as _, SeekFrom, Write as _};
+use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
@@ -39,7 +39,7 @@ impl Listener for Journal {
     fn on_event(&mut self, event: &Event) {
         let Ok(line) = serde_json::to_vec(event) else { return };
         let partial_line = self.partial_line;
-        // A full disk must not abort the run.
+        // Only log a write error, because a full disk must not abort the run.
         if let Err(error) = append(&mut self.file, &mut self.partial_line, &line)
             && !partial_line
         {
@@ -59,21 +59,19 @@ fn append(to: &mut impl io::Write, partial_line: &mut bool, line: &[u8]) -> io::
 
 /// Reads the journal. Returns the events and the number of lines that could not be parsed.
 pub fn read_journal(path: &Path) -> io::Result<(Vec<Event>, usize)> {
-    let file = match File::open(path) {
-        Ok(file) => file,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((Vec::new(), 0)),
-        Err(error) => return Err(error),
-    };
-    let lines: io::Result<Vec<Vec<u8>>> = BufReader::new(file).split(b'\n').collect();
-    Ok(read_lines(lines?))
+    match std::fs::read(path) {
+        Ok(bytes) => Ok(parse_journal(&bytes)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok((Vec::new(), 0)),
+        Err(error) => Err(error),
+    }
 }
 
 /// Parses journal lines. Returns the events and the number of skipped lines.
-pub fn read_lines(lines: Vec<Vec<u8>>) -> (Vec<Event>, usize) {
+pub fn parse_journal(bytes: &[u8]) -> (Vec<Event>, usize) {
     let (mut events, mut skipped) = (Vec::new(), 0);
-    // A failed write may leave an empty line.
-    for line in lines.into_iter().filter(|line| !line.is_empty()) {
-        match serde_json::from_slice(&line) {
+    // Skip empty lines, which a failed write may leave.
+    for line in bytes.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
+        match serde_json::from_slice(line) {
             Ok(event) => events.push(event),
             Err(_) => skipped += 1,
         }

@@ -26,7 +26,6 @@ use serde::{Deserialize, Serialize};
 
 use super::LockHolder;
 
-/// The format version of [`LeaseRecord`].
 pub const LEASE_FORMAT: u32 = 1;
 
 /// A reading of this machine's monotonic clock, in milliseconds. It is meaningless on other machines.
@@ -34,7 +33,6 @@ pub const LEASE_FORMAT: u32 = 1;
 pub struct MonotonicTime(pub u64);
 
 impl MonotonicTime {
-    /// Adds `ms` milliseconds.
     #[must_use]
     pub fn plus(self, ms: u64) -> Self {
         Self(self.0.saturating_add(ms))
@@ -67,7 +65,6 @@ pub struct Lease {
     pub id: String,
     /// The holder, as `user@host`.
     pub who: String,
-    /// Run, process and command.
     pub holder: LockHolder,
     /// The lease duration in milliseconds.
     pub length_ms: u64,
@@ -98,17 +95,12 @@ pub enum StateFile {
 }
 
 impl StateFile {
-    /// The prefix of this file's objects.
-    pub fn prefix(self) -> &'static str {
-        match self {
-            Self::Lock => "lock",
-            Self::Keyring => "keyring",
-        }
-    }
-
-    /// The name of the object with this digest.
+    /// The name of the object that holds the version of this file with `digest`.
     pub fn object(self, digest: &Digest) -> String {
-        format!("{}/{}", self.prefix(), digest.as_str())
+        match self {
+            Self::Lock => format!("lock/{}", digest.as_str()),
+            Self::Keyring => format!("keyring/{}", digest.as_str()),
+        }
     }
 }
 
@@ -170,13 +162,7 @@ impl LeaseRecord {
     }
 }
 
-impl Default for LeaseRecord {
-    fn default() -> Self {
-        Self::new()
-    }
-}
-
-/// A waiter's conclusion about the lease.
+/// The state of the lease, as judged by a command that is waiting to acquire it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaseVerdict {
     /// The lease is free. It may be acquired with a CAS on the observed version.
@@ -199,23 +185,21 @@ pub struct LeaseWatcher {
 
 impl LeaseWatcher {
     /// Processes a record whose response arrived at `answered`.
-    pub fn observe(&mut self, head: &LeaseRecord, answered: MonotonicTime) -> LeaseVerdict {
-        let Some(lease) = &head.lease else { return LeaseVerdict::Free };
-        match self.first {
-            Some((count, since)) if count == head.count => {
-                let over = since.plus(lease.length_ms);
-                if answered >= over { LeaseVerdict::Expired } else { LeaseVerdict::Unsure(over) }
-            }
-            Some(_) => LeaseVerdict::Alive,
-            None => {
-                self.first = Some((head.count, answered));
-                LeaseVerdict::Unsure(answered.plus(lease.length_ms))
-            }
+    pub fn observe(&mut self, record: &LeaseRecord, answered: MonotonicTime) -> LeaseVerdict {
+        let Some(lease) = &record.lease else { return LeaseVerdict::Free };
+        let (count, since) = *self.first.get_or_insert((record.count, answered));
+        let expiry = since.plus(lease.length_ms);
+        if count != record.count {
+            LeaseVerdict::Alive
+        } else if answered >= expiry {
+            LeaseVerdict::Expired
+        } else {
+            LeaseVerdict::Unsure(expiry)
         }
     }
 }
 
-/// The period during which a holder may act, by its own clock.
+/// The period during which the lease holder may change the cluster, by its own clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaseTerm {
     length_ms: u64,
@@ -242,11 +226,6 @@ impl LeaseTerm {
     /// When the holder must stop starting new work.
     pub fn ends_at(&self) -> MonotonicTime {
         self.renewed.plus(self.length_ms - self.length_ms / 6)
-    }
-
-    /// Whether the term is still valid at `now`.
-    pub fn is_valid(&self, now: MonotonicTime) -> bool {
-        now < self.ends_at()
     }
 }
 

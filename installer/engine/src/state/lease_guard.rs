@@ -17,35 +17,18 @@ pub fn monotonic_now() -> MonotonicTime {
 /// The reason why a lease was lost.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LeaseLost {
-    /// Another process took over the lease.
     #[error(
         "the lease on `{backend}` was taken over by {by}; this run has stopped and will write nothing more"
     )]
-    TakenOver {
-        /// The name of the state backend.
-        backend: String,
-        /// The new holder.
-        by: String,
-    },
+    TakenOver { backend: String, by: String },
     /// A user broke the lease with `castrum unlock`, and it is now free.
     #[error(
         "the lease on `{backend}` was broken by {by} with `castrum unlock`; this run has stopped and will \
          write nothing more"
     )]
-    Broken {
-        /// The name of the state backend.
-        backend: String,
-        /// The user who broke the lease.
-        by: String,
-    },
-    /// The lease could not be renewed before its deadline.
+    Broken { backend: String, by: String },
     #[error("failed to renew the lease on `{backend}` in time ({cause}); this run has stopped")]
-    Expired {
-        /// The name of the state backend.
-        backend: String,
-        /// The last renewal error.
-        cause: String,
-    },
+    Expired { backend: String, cause: String },
 }
 
 /// Tracks the validity of a lease that this process acquired.
@@ -56,7 +39,6 @@ pub struct LeaseGuard {
 }
 
 impl LeaseGuard {
-    /// Creates the guard for a newly acquired lease.
     pub fn new(term: LeaseTerm) -> Self {
         Self { ends: AtomicU64::new(term.ends_at().0), lost: watch::Sender::new(None) }
     }

@@ -13,8 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::backend::{BackendError, ObjectVersion, StateBackend, StoredObject, WriteCondition};
 use super::lease::{
-    LEASE_FORMAT, Lease, LeaseEnd, LeaseRecord, LeaseTerm, LeaseVerdict, LeaseWatcher, MonotonicTime,
-    StateFile,
+    LEASE_FORMAT, Lease, LeaseEnd, LeaseRecord, LeaseTerm, LeaseVerdict, LeaseWatcher, StateFile,
 };
 use super::lease_guard::{LeaseGuard, LeaseLost, monotonic_now};
 use crate::clock::SystemClock;
@@ -31,20 +30,16 @@ const TICK: Duration = Duration::from_millis(200);
 pub enum RenewerRequest {
     /// Makes the digest the current version of the file.
     Pin(StateFile, Digest, oneshot::Sender<Result<(), LeaseLost>>),
-    /// Releases the lease.
     Release(oneshot::Sender<()>),
 }
 
 /// An error from acquiring the lease.
 #[derive(Debug, thiserror::Error)]
 pub enum AcquireLeaseError {
-    /// A running command holds the lease.
     #[error("another command is changing this cluster: {}", describe_lease(.0))]
     Held(Box<Lease>),
-    /// The backend ignores write preconditions.
     #[error("`{0}` ignores conditional writes, so it cannot prevent concurrent commands")]
     NoConditionalWrites(String),
-    /// The backend failed.
     #[error(transparent)]
     Backend(#[from] BackendError),
 }
@@ -86,13 +81,8 @@ fn parse(backend: &dyn StateBackend, bytes: &[u8]) -> Result<LeaseRecord, Backen
     serde_json::from_value(value).map_err(|_| corrupt("it is not a valid lease record"))
 }
 
-fn text(head: &LeaseRecord) -> Bytes {
-    Bytes::from(serde_json::to_vec_pretty(head).unwrap_or_default())
-}
-
 /// The outcome of a conditional write.
 enum WriteOutcome {
-    /// The write succeeded.
     Done(ObjectVersion),
     /// Another process wrote this record instead.
     Superseded(LeaseRecord),
@@ -106,7 +96,7 @@ async fn write(
     next: &LeaseRecord,
     expected: Option<&ObjectVersion>,
 ) -> WriteOutcome {
-    let bytes = text(next);
+    let bytes = Bytes::from(serde_json::to_vec_pretty(next).unwrap_or_default());
     let when = expected.map_or(WriteCondition::Absent, |version| WriteCondition::Matches(version.clone()));
     let error = match backend.write(LEASE_OBJECT, bytes.clone(), when).await {
         Ok(version) => return WriteOutcome::Done(version),
@@ -118,7 +108,7 @@ async fn write(
             WriteOutcome::Unknown(error)
         }
         Ok(Some(stored)) => match parse(backend, &stored.bytes) {
-            Ok(head) => WriteOutcome::Superseded(head),
+            Ok(record) => WriteOutcome::Superseded(record),
             Err(error) => WriteOutcome::Unknown(error),
         },
         Ok(None) => WriteOutcome::Superseded(LeaseRecord::new()),
@@ -128,26 +118,21 @@ async fn write(
 
 /// Checks that the backend rejects writes whose precondition fails.
 async fn probe(backend: &dyn StateBackend) -> Result<(), AcquireLeaseError> {
+    let is_conflict = |written: Result<ObjectVersion, BackendError>| match written {
+        Ok(_) => Ok(false),
+        Err(BackendError::Conflict { .. }) => Ok(true),
+        Err(error) => Err(error),
+    };
     let unsupported = || AcquireLeaseError::NoConditionalWrites(backend.name());
     let create = || backend.write(PROBE, Bytes::from_static(b"castrum\n"), WriteCondition::Absent);
-    match create().await {
-        Err(BackendError::Conflict { .. }) => {}
-        Ok(_) => match create().await {
-            Err(BackendError::Conflict { .. }) => {}
-            Ok(_) => return Err(unsupported()),
-            Err(error) => return Err(error.into()),
-        },
-        Err(error) => return Err(error.into()),
+    // The first write succeeds if the object does not exist yet.
+    if !is_conflict(create().await)? && !is_conflict(create().await)? {
+        return Err(unsupported());
     }
-    let never = ObjectVersion {
-        etag: Some("\"00000000000000000000000000000000\"".into()),
-        generation: Some("1".into()),
-    };
-    match backend.write(PROBE, Bytes::from_static(b"unconditional\n"), WriteCondition::Matches(never)).await {
-        Err(BackendError::Conflict { .. }) => Ok(()),
-        Ok(_) => Err(unsupported()),
-        Err(error) => Err(error.into()),
-    }
+    let e_tag = Some("\"00000000000000000000000000000000\"".into());
+    let wrong_version = WriteCondition::Matches(ObjectVersion { e_tag, version: Some("1".into()) });
+    let overwrite = backend.write(PROBE, Bytes::from_static(b"unconditional\n"), wrong_version).await;
+    if is_conflict(overwrite)? { Ok(()) } else { Err(unsupported()) }
 }
 
 /// Acquires the lease: immediately if it is free, or after its full duration if the holder does not renew it.
@@ -160,9 +145,9 @@ pub async fn acquire(
     probe(&*backend).await?;
     let (mut watch, mut notified) = (LeaseWatcher::default(), false);
     loop {
-        let (head, version) = read_record(&*backend).await?;
+        let (record, version) = read_record(&*backend).await?;
         let answered = monotonic_now();
-        match (watch.observe(&head, answered), &head.lease) {
+        match (watch.observe(&record, answered), &record.lease) {
             (LeaseVerdict::Alive, Some(lease)) => {
                 return Err(AcquireLeaseError::Held(Box::new(lease.clone())));
             }
@@ -176,10 +161,14 @@ pub async fn acquire(
             }
             _ => {}
         }
-        let next = head.taken(&lease);
+        let next = record.taken(&lease);
         let sent = monotonic_now();
         match write(&*backend, &next, version.as_ref()).await {
-            WriteOutcome::Done(version) => return Ok(LeaseRenewer::new(backend, next, version, sent)),
+            WriteOutcome::Done(version) => {
+                let term = LeaseTerm::new(next.lease.as_ref().map_or(0, |lease| lease.length_ms), sent);
+                let guard = Arc::new(LeaseGuard::new(term));
+                return Ok(LeaseRenewer { backend, record: next, version, term, guard });
+            }
             // Another process acquired the lease first. Watch its lease from now on.
             WriteOutcome::Superseded(_) => {}
             WriteOutcome::Unknown(error) => return Err(error.into()),
@@ -189,13 +178,13 @@ pub async fn acquire(
 
 /// Breaks the lease with this id; `None` if there is no such lease.
 pub async fn unlock(backend: &dyn StateBackend, id: &str, who: &str) -> Result<Option<Lease>, BackendError> {
-    let (head, version) = read_record(backend).await?;
-    let Some(lease) = head.lease.clone().filter(|lease| lease.id == id) else { return Ok(None) };
+    let (record, version) = read_record(backend).await?;
+    let Some(lease) = record.lease.clone().filter(|lease| lease.id == id) else { return Ok(None) };
     let ended = LeaseEnd { who: who.to_owned(), broken: true };
-    match write(backend, &head.free(ended), version.as_ref()).await {
+    match write(backend, &record.free(ended), version.as_ref()).await {
         WriteOutcome::Done(_) => Ok(Some(lease)),
         // The same holder renewed the lease in the meantime, so retry.
-        WriteOutcome::Superseded(head) if head.lease.as_ref().is_some_and(|lease| lease.id == id) => {
+        WriteOutcome::Superseded(record) if record.lease.as_ref().is_some_and(|lease| lease.id == id) => {
             Box::pin(unlock(backend, id, who)).await
         }
         WriteOutcome::Superseded(_) => Ok(None),
@@ -206,34 +195,14 @@ pub async fn unlock(backend: &dyn StateBackend, id: &str, who: &str) -> Result<O
 /// Holds a lease and renews it in the background.
 pub struct LeaseRenewer {
     backend: Arc<dyn StateBackend>,
-    head: LeaseRecord,
+    /// The record that this process wrote last.
+    pub record: LeaseRecord,
     version: ObjectVersion,
     term: LeaseTerm,
-    guard: Arc<LeaseGuard>,
+    pub guard: Arc<LeaseGuard>,
 }
 
 impl LeaseRenewer {
-    fn new(
-        backend: Arc<dyn StateBackend>,
-        head: LeaseRecord,
-        version: ObjectVersion,
-        sent: MonotonicTime,
-    ) -> Self {
-        let length = head.lease.as_ref().map_or(0, |lease| lease.length_ms);
-        let term = LeaseTerm::new(length, sent);
-        Self { backend, head, version, term, guard: Arc::new(LeaseGuard::new(term)) }
-    }
-
-    /// The guard that tells other tasks whether the lease is still held.
-    pub fn guard(&self) -> Arc<LeaseGuard> {
-        Arc::clone(&self.guard)
-    }
-
-    /// The record as of the acquisition.
-    pub fn head(&self) -> &LeaseRecord {
-        &self.head
-    }
-
     /// Renews the lease and serves requests until the lease is released.
     pub async fn run(mut self, mut requests: mpsc::Receiver<RenewerRequest>) {
         let mut lost = None;
@@ -241,7 +210,7 @@ impl LeaseRenewer {
             tokio::select! {
                 request = requests.recv() => match request {
                     Some(RenewerRequest::Pin(file, digest, answer)) => {
-                        let next = self.head.renewed(SystemClock.now()).pinning(file, digest);
+                        let next = self.record.renewed(SystemClock.now()).pinning(file, digest);
                         let ended = match lost.clone() { None => self.swap(next).await, Some(lost) => Err(lost) };
                         lost = ended.clone().err();
                         let _ = answer.send(ended);
@@ -249,8 +218,8 @@ impl LeaseRenewer {
                     Some(RenewerRequest::Release(answer)) => {
                         if lost.is_none() {
                             // Ignore errors, because an unreleased lease expires on its own.
-                            let who = self.head.lease.as_ref().map(|lease| lease.who.clone()).unwrap_or_default();
-                            let _ = self.swap(self.head.free(LeaseEnd { who, broken: false })).await;
+                            let who = self.record.lease.as_ref().map(|lease| lease.who.clone()).unwrap_or_default();
+                            let _ = self.swap(self.record.free(LeaseEnd { who, broken: false })).await;
                         }
                         let _ = answer.send(());
                         return;
@@ -259,7 +228,7 @@ impl LeaseRenewer {
                 },
                 () = tokio::time::sleep(TICK), if lost.is_none() => {
                     if monotonic_now() >= self.term.renew_at() {
-                        let next = self.head.renewed(SystemClock.now());
+                        let next = self.record.renewed(SystemClock.now());
                         lost = self.swap(next).await.err();
                     }
                 }
@@ -282,10 +251,10 @@ impl LeaseRenewer {
                     // Count from the first attempt, because that may be the one that succeeded.
                     self.term = self.term.renewed(sent);
                     self.guard.renewed(self.term);
-                    (self.head, self.version) = (next, version);
+                    (self.record, self.version) = (next, version);
                     return Ok(());
                 }
-                Ok(WriteOutcome::Superseded(head)) => return Err(self.lose(self.loss_reason(&head))),
+                Ok(WriteOutcome::Superseded(record)) => return Err(self.lose(self.loss_reason(&record))),
                 Ok(WriteOutcome::Unknown(error)) => cause = error.to_string(),
                 Err(_) => "the request timed out".clone_into(&mut cause),
             }
@@ -295,19 +264,18 @@ impl LeaseRenewer {
 
     /// Marks the lease as lost after its term has ended. Reads the current holder only for the error message.
     async fn expire(&self, cause: String) -> LeaseLost {
-        let late = LeaseLost::Expired { backend: self.backend.name(), cause };
         let reason = match tokio::time::timeout(Duration::from_secs(5), read_record(&*self.backend)).await {
-            Ok(Ok((head, _))) if head.token != self.head.token || head.lease.is_none() => {
-                self.loss_reason(&head)
+            Ok(Ok((record, _))) if record.token != self.record.token || record.lease.is_none() => {
+                self.loss_reason(&record)
             }
-            _ => late,
+            _ => LeaseLost::Expired { backend: self.backend.name(), cause },
         };
         self.lose(reason)
     }
 
-    fn loss_reason(&self, head: &LeaseRecord) -> LeaseLost {
+    fn loss_reason(&self, record: &LeaseRecord) -> LeaseLost {
         let backend = self.backend.name();
-        match (&head.lease, &head.ended) {
+        match (&record.lease, &record.ended) {
             (Some(lease), _) => LeaseLost::TakenOver { backend, by: describe_lease(lease) },
             (None, Some(LeaseEnd { who, broken: true })) => LeaseLost::Broken { backend, by: clean(who) },
             (None, ended) => {

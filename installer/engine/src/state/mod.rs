@@ -16,7 +16,6 @@ mod journal;
 mod lease;
 mod lease_guard;
 mod lease_renewal;
-mod lock_history;
 mod remote;
 mod remote_journal;
 #[cfg(test)]
@@ -45,84 +44,43 @@ pub use lease::Lease;
 pub(crate) use lease::StateFile;
 pub use lease_guard::{LeaseGuard, LeaseLost};
 pub use lease_renewal::{AcquireLeaseError, describe_lease};
-use lock_history::{LockFileChoice, choose_lock_file};
 pub use remote::RemoteState;
 
 /// An error from reading or writing a project's state.
 #[derive(Debug, thiserror::Error)]
 pub enum ProjectError {
-    /// A file cannot be read.
     #[error("cannot read `{}`", path.display())]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        source: io::Error,
-    },
-    /// A file cannot be written.
+    Read { path: PathBuf, source: io::Error },
     #[error("cannot write `{}`", path.display())]
-    Write {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        source: io::Error,
-    },
-    /// The lock file is invalid.
+    Write { path: PathBuf, source: io::Error },
     #[error("cannot use the lock file `{}`", path.display())]
-    Lock {
-        /// The lock file.
-        path: PathBuf,
-        /// The cause.
-        source: LockError,
-    },
-    /// The lock file belongs to another cluster than the blueprint.
+    Lock { path: PathBuf, source: LockError },
     #[error("the lock file `{}` belongs to the cluster `{locked}`, but the blueprint declares `{declared}`", path.display())]
     OtherCluster {
         /// The lock file, in the project directory or in the state bucket.
         path: PathBuf,
-        /// The name in the lock file.
         locked: ClusterName,
-        /// The name in the blueprint.
         declared: ClusterName,
     },
-    /// Another command holds the lock.
     #[error("another command is changing this cluster: {holder}")]
-    Locked {
-        /// A description of the other command.
-        holder: String,
-    },
-    /// The system's random number generator failed.
+    Locked { holder: String },
     #[error("failed to generate random bytes")]
     Random,
-    /// The state backend failed.
     #[error(transparent)]
     State(#[from] StateError),
-    /// The local lock file and the one in the state backend have diverged.
     #[error("`{}` has diverged from the lock file in `{backend}`", path.display())]
-    Diverged {
-        /// The local lock file.
-        path: PathBuf,
-        /// The name of the state backend.
-        backend: String,
-    },
+    Diverged { path: PathBuf, backend: String },
 }
 
 /// An error from the remote state.
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
-    /// The backend failed.
     #[error(transparent)]
     Backend(#[from] BackendError),
-    /// This command lost its lease.
     #[error(transparent)]
     LeaseLost(#[from] LeaseLost),
-    /// A write was attempted without the lease.
     #[error("cannot write to `{backend}` without holding its lease")]
-    NoLease {
-        /// The name of the state backend.
-        backend: String,
-    },
-    /// The I/O thread for the backend could not be started.
+    NoLease { backend: String },
     #[error("failed to start the thread for the state backend")]
     Thread(#[source] io::Error),
 }
@@ -140,6 +98,13 @@ impl StateError {
     }
 }
 
+/// Draws bytes from the system's secure random number generator.
+pub(crate) fn random_bytes<const N: usize>() -> Result<[u8; N], ProjectError> {
+    let mut bytes = [0; N];
+    SystemRandom::new().fill(&mut bytes).map_err(|_| ProjectError::Random)?;
+    Ok(bytes)
+}
+
 /// A project: a blueprint and the state that belongs to it.
 #[derive(Debug)]
 pub struct Project {
@@ -154,10 +119,7 @@ pub struct Project {
 impl Project {
     /// Creates the project for a blueprint file. All other files are in the blueprint's directory.
     pub fn for_blueprint(blueprint: &Path) -> Self {
-        let dir = match blueprint.parent() {
-            Some(parent) if !parent.as_os_str().is_empty() => parent.to_owned(),
-            _ => PathBuf::from("."),
-        };
+        let dir = atomic::directory_of(blueprint).to_owned();
         Self { blueprint: blueprint.to_owned(), dir, writing: Mutex::new(()), remote: None, name: None }
     }
 
@@ -167,7 +129,7 @@ impl Project {
         let project = Self { name: Some(name.clone()), ..self };
         match project.local_lock() {
             Err(error @ ProjectError::OtherCluster { .. }) => Err(error),
-            // Commands that need the lock file report other errors when they read it.
+            // Ignore other errors here. Commands that need the lock file report them when they read it.
             _ => Ok(project),
         }
     }
@@ -175,7 +137,7 @@ impl Project {
     /// Fails if the state bucket is unreachable or holds the lock file of another cluster.
     pub fn check_bucket(&self) -> Result<(), ProjectError> {
         match self.remote.as_ref().map(|remote| self.lock_in_bucket(remote)) {
-            // A damaged lock file must not prevent `unlock` or `events`.
+            // Ignore a damaged lock file, so that `unlock` and `events` still work.
             None | Some(Ok(_) | Err(ProjectError::Lock { .. })) => Ok(()),
             Some(Err(error)) => Err(error),
         }
@@ -195,61 +157,52 @@ impl Project {
         self.remote.as_ref()
     }
 
-    /// The blueprint's path.
     pub fn blueprint_path(&self) -> &Path {
         &self.blueprint
     }
 
-    /// The project directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The blueprint's bytes; one byte more than the limit if it is too large.
-    pub fn read_blueprint(&self) -> Result<Vec<u8>, ReadBlueprintError> {
-        read_blueprint(&self.blueprint)
-    }
-
-    /// The directory for local backups.
     pub fn backup_dir(&self) -> PathBuf {
         self.work_dir().join("backups")
     }
 
-    /// The path of the lock file: `castrum.lock`, or `NAME.lock` beside a blueprint that is not `cluster.yaml`.
+    /// The blueprint's file name without its extension. `None` for `cluster` and `castrum`, which use the default paths.
+    fn custom_stem(&self) -> Option<&str> {
+        self.blueprint.file_stem()?.to_str().filter(|stem| !matches!(*stem, "cluster" | "castrum"))
+    }
+
+    /// The path of the lock file: `castrum.lock` for `cluster.yaml`, or `NAME.castrum.lock` for `NAME.yaml`.
     pub fn lock_path(&self) -> PathBuf {
-        match self.blueprint.file_stem().and_then(|stem| stem.to_str()) {
-            None | Some("cluster" | "castrum") => self.dir.join("castrum.lock"),
-            Some(stem) => self.dir.join(format!("{stem}.castrum.lock")),
-        }
+        let prefix = self.custom_stem().map(|stem| format!("{stem}.")).unwrap_or_default();
+        self.dir.join(format!("{prefix}castrum.lock"))
     }
 
     /// The directory for files that stay out of version control. Each blueprint in a directory has its own.
     pub fn work_dir(&self) -> PathBuf {
-        let dir = self.dir.join(".castrum");
-        match self.blueprint.file_stem().and_then(|stem| stem.to_str()) {
-            None | Some("cluster" | "castrum") => dir,
-            Some(stem) => dir.join(stem),
-        }
+        let mut dir = self.dir.join(".castrum");
+        dir.extend(self.custom_stem());
+        dir
     }
 
-    /// The keyring's path.
     pub fn keyring_path(&self) -> PathBuf {
         self.work_dir().join("keyring")
     }
 
-    /// The journal's path.
     pub fn journal_path(&self) -> PathBuf {
         self.work_dir().join("journal.jsonl")
     }
 
-    /// Synchronizes with the state backend: uploads a lock file and keyring that predate it, and updates the
+    /// Uploads the local lock file and keyring if the state backend has none yet, and updates the
     /// local lock file. Requires the lease.
     pub fn sync_with_backend(&self) -> Result<(), ProjectError> {
         let Some(remote) = &self.remote else { return Ok(()) };
-        match self.compare_lock_files(remote)? {
-            LockFileChoice::None | LockFileChoice::Both(_) => {}
-            LockFileChoice::Local(lock) | LockFileChoice::Remote(lock) => self.write_lock(&lock)?,
-            LockFileChoice::Diverged => return Err(self.diverged_error(remote)),
+        if self.local_lock()? != self.lock_in_bucket(remote)?
+            && let Some(lock) = self.read_lock()?
+        {
+            self.write_lock(&lock)?;
         }
         let path = self.keyring_path();
         if path.exists() && remote.pinned(StateFile::Keyring)?.is_none() {
@@ -261,18 +214,18 @@ impl Project {
 
     /// Every event of the journal, and how many lines of it cannot be read.
     pub fn events(&self) -> Result<(Vec<Event>, usize), ProjectError> {
-        self.events_of(false)
+        self.read_events(false)
     }
 
     /// The events of the last run, possibly preceded by those of earlier runs.
     pub fn last_events(&self) -> Result<Vec<Event>, ProjectError> {
-        Ok(self.events_of(true)?.0)
+        Ok(self.read_events(true)?.0)
     }
 
-    fn events_of(&self, last: bool) -> Result<(Vec<Event>, usize), ProjectError> {
+    fn read_events(&self, last_run_only: bool) -> Result<(Vec<Event>, usize), ProjectError> {
         if let Some(remote) = &self.remote {
             self.check_bucket()?;
-            return Ok(journal::read_lines(remote.journal(last)?));
+            return Ok(journal::parse_journal(&remote.journal(last_run_only)?));
         }
         let path = self.journal_path();
         read_journal(&path).map_err(|source| ProjectError::Read { path, source })
@@ -287,21 +240,28 @@ impl Project {
             return false;
         }
         // The lease of a killed process remains until it is taken over, so check its expiry.
-        let holds = |lease: &Lease| lease.holder.run == *run && lease.expires_at > SystemClock.now();
-        let elsewhere = || self.remote.as_ref()?.lease().ok()?.filter(holds);
+        let is_live = |lease: &Lease| lease.holder.run == *run && lease.expires_at > SystemClock.now();
+        let elsewhere = || self.remote.as_ref()?.lease().ok()?.filter(is_live);
         CommandLock::is_held_by(&self.work_dir(), run) || elsewhere().is_some()
     }
 
     /// Reads the authoritative lock file. Returns `None` if there is none.
+    ///
+    /// With remote state, the bucket's copy wins if the local copy is missing, equal, or an earlier version from the
+    /// bucket (a stale checkout). The local copy wins only if the bucket has none yet. Any other difference is an error.
     pub fn read_lock(&self) -> Result<Option<Lock>, ProjectError> {
-        let Some(remote) = &self.remote else { return self.local_lock() };
-        match self.compare_lock_files(remote)? {
-            LockFileChoice::None => Ok(None),
-            LockFileChoice::Local(lock) | LockFileChoice::Both(lock) | LockFileChoice::Remote(lock) => {
-                Ok(Some(lock))
+        let local = self.local_lock()?;
+        let Some(remote) = &self.remote else { return Ok(local) };
+        let Some(stored) = self.lock_in_bucket(remote)? else { return Ok(local) };
+        if let Some(local) = local.filter(|local| *local != stored) {
+            let digest = Digest::of(local.to_text().as_bytes());
+            if local.pins.cluster_id != stored.pins.cluster_id
+                || !remote.was_pinned(StateFile::Lock, &digest)?
+            {
+                return Err(ProjectError::Diverged { path: self.lock_path(), backend: remote.name() });
             }
-            LockFileChoice::Diverged => Err(self.diverged_error(remote)),
         }
+        Ok(Some(stored))
     }
 
     fn parse_lock(&self, text: &str, path: PathBuf) -> Result<Lock, ProjectError> {
@@ -319,16 +279,6 @@ impl Project {
         let Some(bytes) = remote.pinned(StateFile::Lock)? else { return Ok(None) };
         let path = PathBuf::from(format!("{}/lock", remote.name()));
         self.parse_lock(&String::from_utf8_lossy(&bytes), path).map(Some)
-    }
-
-    fn compare_lock_files(&self, remote: &RemoteState) -> Result<LockFileChoice, ProjectError> {
-        choose_lock_file(self.local_lock()?, self.lock_in_bucket(remote)?, |local| {
-            Ok(remote.was_pinned(StateFile::Lock, &Digest::of(local.to_text().as_bytes()))?)
-        })
-    }
-
-    fn diverged_error(&self, remote: &RemoteState) -> ProjectError {
-        ProjectError::Diverged { path: self.lock_path(), backend: remote.name() }
     }
 
     fn local_lock(&self) -> Result<Option<Lock>, ProjectError> {
@@ -368,9 +318,7 @@ impl Project {
         if let Some(lock) = self.read_lock()? {
             return Ok(lock);
         }
-        let mut bytes = [0; 6];
-        SystemRandom::new().fill(&mut bytes).map_err(|_| ProjectError::Random)?;
-        Ok(Lock::new(ClusterId::from_bytes(bytes), name.clone()))
+        Ok(Lock::new(ClusterId::from_bytes(random_bytes()?), name.clone()))
     }
 
     /// Creates the work directory with mode 0700, and excludes it from version control.

@@ -20,7 +20,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use castrum_model::names::Digest;
 use castrum_provider::Clock as _;
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{mpsc, oneshot};
 
 use super::backend::{BackendError, StateBackend, WriteCondition};
@@ -28,7 +28,7 @@ use super::lease::{Lease, LeaseRecord, StateFile};
 use super::lease_guard::{LeaseGuard, LeaseLost};
 use super::lease_renewal::{self, AcquireLeaseError, RenewerRequest};
 use super::remote_journal::{self, JournalChunks, JournalMessage, RemoteJournal};
-use super::{LockHolder, StateError};
+use super::{LockHolder, StateError, random_bytes};
 use crate::clock::SystemClock;
 
 /// How long to wait for the journal to be flushed and the lease to be released at the end of a run.
@@ -38,7 +38,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The state of one cluster in a state backend.
 pub struct RemoteState {
-    pub(super) backend: Arc<dyn StateBackend>,
+    backend: Arc<dyn StateBackend>,
     length_ms: u64,
     runtime: Option<Runtime>,
     active_lease: Mutex<Option<ActiveLease>>,
@@ -55,7 +55,7 @@ struct ActiveLease {
     requests: mpsc::Sender<RenewerRequest>,
     entries: mpsc::UnboundedSender<JournalMessage>,
     /// The current lease record, which only this command can change.
-    head: LeaseRecord,
+    record: LeaseRecord,
 }
 
 impl RemoteState {
@@ -100,37 +100,30 @@ impl RemoteState {
             }
         };
         let renewer = self.block(lease_renewal::acquire(Arc::clone(&self.backend), lease, wait))?;
-        let (lease_guard, head) = (renewer.guard(), renewer.head().clone());
+        let (lease_guard, record) = (Arc::clone(&renewer.guard), renewer.record.clone());
         let (requests, request_receiver) = mpsc::channel(1);
         let (entries, written) = mpsc::unbounded_channel();
-        let name = format!("{:08}-{}", head.token, holder.run);
-        if let Some(runtime) = &self.runtime {
-            runtime.spawn(renewer.run(request_receiver));
-            runtime.spawn(remote_journal::write(
-                Arc::clone(&self.backend),
-                Arc::clone(&lease_guard),
-                name,
-                written,
-            ));
-        }
-        *lock(&self.active_lease) = Some(ActiveLease { lease_guard, requests, entries, head });
+        let name = format!("{:08}-{}", record.token, holder.run);
+        let journal_writer =
+            remote_journal::write(Arc::clone(&self.backend), Arc::clone(&lease_guard), name, written);
+        self.runtime().spawn(renewer.run(request_receiver));
+        self.runtime().spawn(journal_writer);
+        *lock(&self.active_lease) = Some(ActiveLease { lease_guard, requests, entries, record });
         Ok(())
     }
 
     /// Flushes the journal and releases the lease. Does nothing without a lease.
     pub fn release(&self) {
         let Some(ActiveLease { requests, entries, .. }) = lock(&self.active_lease).take() else { return };
-        self.block(async {
-            let shutdown = async {
-                let (end, ended) = oneshot::channel();
-                let _ = entries.send(JournalMessage::End(end));
-                let _ = ended.await;
-                let (answer, released) = oneshot::channel();
-                let _ = requests.send(RenewerRequest::Release(answer)).await;
-                let _ = released.await;
-            };
-            let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, shutdown).await;
-        });
+        let shutdown = async {
+            let (answer, flushed) = oneshot::channel();
+            let _ = entries.send(JournalMessage::End(answer));
+            let _ = flushed.await;
+            let (answer, released) = oneshot::channel();
+            let _ = requests.send(RenewerRequest::Release(answer)).await;
+            let _ = released.await;
+        };
+        let _ = self.block(async { tokio::time::timeout(SHUTDOWN_TIMEOUT, shutdown).await });
     }
 
     /// Breaks the lease `id`; `None` if there is no such lease.
@@ -140,50 +133,47 @@ impl RemoteState {
 
     /// Reads the current lease from the backend.
     pub fn lease(&self) -> Result<Option<Lease>, StateError> {
-        Ok(self.block(lease_renewal::read_record(&*self.backend))?.0.lease)
+        Ok(self.read_record()?.lease)
+    }
+
+    fn read_record(&self) -> Result<LeaseRecord, StateError> {
+        Ok(self.block(lease_renewal::read_record(&*self.backend))?.0)
     }
 
     /// The guard of the lease that this process acquired.
     pub fn lease_guard(&self) -> Option<Arc<LeaseGuard>> {
-        lock(&self.active_lease).as_ref().map(|held| Arc::clone(&held.lease_guard))
+        lock(&self.active_lease).as_ref().map(|active| Arc::clone(&active.lease_guard))
     }
 
     /// A listener that writes the journal of this run.
     pub fn journal_listener(&self) -> Option<RemoteJournal> {
-        lock(&self.active_lease).as_ref().map(|held| RemoteJournal(held.entries.clone()))
+        lock(&self.active_lease).as_ref().map(|active| RemoteJournal(active.entries.clone()))
     }
 
-    /// The lines of all runs' journals, or of the `last` one, oldest first.
-    pub fn journal(&self, last: bool) -> Result<Vec<Vec<u8>>, StateError> {
-        Ok(self.block(async {
-            let mut chunks = self.chunks.lock().await;
-            chunks.refresh(&*self.backend, last).await?;
-            Ok::<_, BackendError>(chunks.lines().map(<[u8]>::to_vec).collect())
-        })?)
+    /// The journal of all runs, or of only the last one, as JSON Lines, oldest first.
+    pub fn journal(&self, last_run_only: bool) -> Result<Vec<u8>, StateError> {
+        Ok(self.block(async { self.chunks.lock().await.read(&*self.backend, last_run_only).await })?)
     }
 
     /// Reads the current content of `file`. Returns `None` if it was never uploaded.
     pub fn pinned(&self, file: StateFile) -> Result<Option<Bytes>, StateError> {
-        let held = lock(&self.active_lease).as_ref().map(|held| held.head.pin(file).cloned());
-        let pin = || -> Result<Option<Digest>, StateError> {
-            match &held {
-                Some(pin) => Ok(pin.clone()),
-                None => Ok(self.block(lease_renewal::read_record(&*self.backend))?.0.pin(file).cloned()),
-            }
+        // Use the known digest while holding the lease, because no other process can change it.
+        let known = lock(&self.active_lease).as_ref().map(|active| active.record.pin(file).cloned());
+        let current_digest = || match &known {
+            Some(digest) => Ok(digest.clone()),
+            None => self.read_record().map(|record| record.pin(file).cloned()),
         };
-        let Some(first) = pin()? else { return Ok(None) };
+        let Some(first) = current_digest()? else { return Ok(None) };
         if let Some(bytes) = self.object(file, &first)? {
             return Ok(Some(bytes));
         }
-        // The file was replaced between the two reads.
-        let Some(digest) = pin()? else { return Ok(None) };
+        // The holder may have replaced the file after its digest was read, so read the digest again.
+        let Some(digest) = current_digest()? else { return Ok(None) };
         match (self.object(file, &digest)?, file) {
             (Some(bytes), _) => Ok(Some(bytes)),
-            // A user who lost the key deletes the keyring object, as with a local keyring.
+            // A missing keyring object is not corruption: a user who has lost its key deletes it.
             (None, StateFile::Keyring) => Ok(None),
-            (None, StateFile::Lock) => {
-                Err(self.corrupt_error(file.object(&digest), "the object is missing").into())
-            }
+            (None, StateFile::Lock) => Err(self.corrupt_error(file.object(&digest), "the object is missing")),
         }
     }
 
@@ -197,28 +187,27 @@ impl RemoteState {
     pub fn pin(&self, file: StateFile, bytes: &[u8]) -> Result<(), StateError> {
         let digest = Digest::of(bytes);
         let (lease_guard, requests, before) = match &*lock(&self.active_lease) {
-            Some(held) => {
-                (Arc::clone(&held.lease_guard), held.requests.clone(), held.head.pin(file).cloned())
+            Some(active) => {
+                (Arc::clone(&active.lease_guard), active.requests.clone(), active.record.pin(file).cloned())
             }
             None => return Err(StateError::NoLease { backend: self.name() }),
         };
         if before.as_ref() == Some(&digest) {
             return Ok(());
         }
-        if !lease_guard.is_held() {
-            return Err(StateError::LeaseLost(self.loss_reason(&lease_guard)));
-        }
+        self.require_lease()?;
         let bytes = Bytes::copy_from_slice(bytes);
         let put = self.block(self.put(file, &digest, bytes, &lease_guard, &requests));
-        if put.is_err() && !lease_guard.is_held() {
-            return Err(StateError::LeaseLost(self.loss_reason(&lease_guard)));
+        if put.is_err() {
+            // If the lease was lost, report that instead of the failed write.
+            self.require_lease()?;
         }
         put?;
-        if let Some(held) = &mut *lock(&self.active_lease) {
-            held.head = held.head.clone().pinning(file, digest);
+        if let Some(active) = &mut *lock(&self.active_lease) {
+            active.record = active.record.clone().pinning(file, digest);
         }
         if let (StateFile::Keyring, Some(before)) = (file, before) {
-            // Old lock files are kept as history. An old keyring is only a liability.
+            // Old lock files are kept as history. Old keyrings are deleted, because they contain secrets.
             let name = file.object(&before);
             lock(&self.cache).remove(&name);
             if let Err(error) = self.block(self.backend.remove(&name)) {
@@ -251,10 +240,7 @@ impl RemoteState {
         lock(&self.cache).insert(name, bytes);
         let (answer, answered) = oneshot::channel();
         let _ = requests.send(RenewerRequest::Pin(file, digest.clone(), answer)).await;
-        match answered.await {
-            Ok(ended) => Ok(ended?),
-            Err(_) => Err(StateError::NoLease { backend: self.name() }),
-        }
+        Ok(answered.await.map_err(|_| StateError::NoLease { backend: self.name() })??)
     }
 
     fn object(&self, file: StateFile, digest: &Digest) -> Result<Option<Bytes>, StateError> {
@@ -264,34 +250,38 @@ impl RemoteState {
         }
         let Some(stored) = self.block(self.backend.read(&name))? else { return Ok(None) };
         if Digest::of(&stored.bytes) != *digest {
-            return Err(self.corrupt_error(name, "its content does not match its digest").into());
+            return Err(self.corrupt_error(name, "its content does not match its digest"));
         }
         lock(&self.cache).insert(name, stored.bytes.clone());
         Ok(Some(stored.bytes))
     }
 
-    fn corrupt_error(&self, name: String, cause: &str) -> BackendError {
-        BackendError::Corrupt { backend: self.name(), name, cause: cause.to_owned() }
+    fn corrupt_error(&self, name: String, cause: &str) -> StateError {
+        BackendError::Corrupt { backend: self.name(), name, cause: cause.to_owned() }.into()
     }
 
-    /// Returns why the lease was lost, waiting briefly for the renewer to find out.
-    pub fn loss_reason(&self, lease_guard: &LeaseGuard) -> LeaseLost {
+    /// Fails unless this process holds the lease. If the lease was lost, waits briefly for the renewer to learn the reason.
+    pub fn require_lease(&self) -> Result<(), StateError> {
+        let guard = self.lease_guard().ok_or_else(|| StateError::NoLease { backend: self.name() })?;
+        if guard.is_held() {
+            return Ok(());
+        }
+        let _ = self.block(async { tokio::time::timeout(SHUTDOWN_TIMEOUT, guard.wait()).await });
         let expired =
             || LeaseLost::Expired { backend: self.name(), cause: "the request timed out".to_owned() };
-        self.block(async {
-            let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, lease_guard.wait()).await;
-            lease_guard.lost().unwrap_or_else(expired)
-        })
+        Err(guard.lost().unwrap_or_else(expired).into())
+    }
+
+    fn runtime(&self) -> &Handle {
+        self.runtime.as_ref().expect("the runtime is taken only on drop").handle()
     }
 
     /// Runs `work` on the backend's runtime and blocks until it finishes.
-    pub(super) fn block<T: Send>(&self, work: impl Future<Output = T> + Send) -> T {
-        let handle = self.runtime.as_ref().map(Runtime::handle).expect("the runtime is taken only on drop");
+    fn block<T: Send>(&self, work: impl Future<Output = T> + Send) -> T {
+        let handle = self.runtime();
         // Use a new thread, because `block_on` panics on a thread that drives another runtime.
-        std::thread::scope(|scope| match scope.spawn(|| handle.block_on(work)).join() {
-            Ok(done) => done,
-            Err(panic) => std::panic::resume_unwind(panic),
-        })
+        std::thread::scope(|scope| scope.spawn(|| handle.block_on(work)).join())
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 }
 
@@ -324,12 +314,9 @@ fn user_at_host() -> String {
 
 /// Returns six random hex digits, which distinguish leases with the same fencing token.
 fn random_suffix() -> String {
-    let mut bytes = [0; 4];
     // Fall back to the time. Mutual exclusion comes from the backend, not from this suffix.
-    if ring::rand::SecureRandom::fill(&ring::rand::SystemRandom::new(), &mut bytes).is_err() {
-        bytes.copy_from_slice(&SystemClock.now().0.to_le_bytes()[..4]);
-    }
-    format!("{:06x}", u32::from_le_bytes(bytes) & 0x00ff_ffff)
+    let number = random_bytes().map_or_else(|_| SystemClock.now().0, u64::from_le_bytes);
+    format!("{:06x}", number & 0x00ff_ffff)
 }
 
 /// Other objects in the bucket, such as backups. Writing and removing them requires the lease.
@@ -346,29 +333,18 @@ impl RemoteState {
 
     /// Creates an object. Fails if it exists with different content.
     pub fn write_object(&self, name: &str, bytes: &Bytes) -> Result<(), StateError> {
-        self.need_lease()?;
+        self.require_lease()?;
         match self.block(self.backend.write(name, bytes.clone(), WriteCondition::Absent)) {
             Ok(_) => Ok(()),
             // An earlier attempt may have succeeded although its response was lost.
-            Err(error @ BackendError::Conflict { .. }) => match self.read_object(name)? {
-                Some(existing) if existing == *bytes => Ok(()),
-                _ => Err(error.into()),
-            },
+            Err(BackendError::Conflict { .. }) if self.read_object(name)?.as_ref() == Some(bytes) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }
 
     /// Deletes an object. Succeeds if it does not exist.
     pub fn remove_object(&self, name: &str) -> Result<(), StateError> {
-        self.need_lease()?;
+        self.require_lease()?;
         Ok(self.block(self.backend.remove(name))?)
-    }
-
-    fn need_lease(&self) -> Result<(), StateError> {
-        match self.lease_guard() {
-            Some(lease_guard) if lease_guard.is_held() => Ok(()),
-            Some(lease_guard) => Err(StateError::LeaseLost(self.loss_reason(&lease_guard))),
-            None => Err(StateError::NoLease { backend: self.name() }),
-        }
     }
 }

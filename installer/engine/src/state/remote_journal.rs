@@ -4,6 +4,7 @@
 //! them every few seconds. A failed write is retried with the next chunk and never blocks the run; the local journal is complete.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +19,6 @@ use crate::events::Listener;
 
 /// How long events are buffered before a chunk is written.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(3);
-/// The maximum number of concurrent chunk reads.
 const MAX_CONCURRENT_READS: usize = 16;
 
 /// A message to the journal writer task.
@@ -36,7 +36,7 @@ impl Listener for RemoteJournal {
     fn on_event(&mut self, event: &Event) {
         let Ok(mut line) = serde_json::to_vec(event) else { return };
         line.push(b'\n');
-        // Sending fails only while the process is exiting.
+        // Ignore a send error, which occurs only while the process is exiting.
         let _ = self.0.send(JournalMessage::Line(line));
     }
 }
@@ -50,7 +50,7 @@ pub async fn write(
 ) {
     let (mut lines, mut chunk, mut number, mut warned) = (Vec::new(), Vec::new(), 1_u32, false);
     loop {
-        let ended = gather(&mut entries, &mut lines).await;
+        let flow = gather(&mut entries, &mut lines).await;
         if chunk.is_empty() {
             std::mem::swap(&mut chunk, &mut lines);
         }
@@ -70,36 +70,32 @@ pub async fn write(
                 }
             }
         }
-        match ended {
-            Gathered::More => {}
-            Gathered::End(answer) => {
-                if !chunk.is_empty() {
-                    tracing::warn!("the end of this run's journal was saved only locally, in `.castrum/`");
-                }
-                let _ = answer.send(());
-                return;
+        if let ControlFlow::Break(answer) = flow {
+            let Some(answer) = answer else { return };
+            if !chunk.is_empty() {
+                tracing::warn!("the end of this run's journal was saved only locally, in `.castrum/`");
             }
-            Gathered::Closed => return,
+            let _ = answer.send(());
+            return;
         }
     }
 }
 
-enum Gathered {
-    More,
-    End(oneshot::Sender<()>),
-    Closed,
-}
-
-async fn gather(entries: &mut mpsc::UnboundedReceiver<JournalMessage>, lines: &mut Vec<u8>) -> Gathered {
+/// Appends events to `lines` until the next flush is due. Breaks when the run ends, with the sender that confirms the
+/// final flush, or with `None` if the channel was closed.
+async fn gather(
+    entries: &mut mpsc::UnboundedReceiver<JournalMessage>,
+    lines: &mut Vec<u8>,
+) -> ControlFlow<Option<oneshot::Sender<()>>> {
     let mut pause = std::pin::pin!(tokio::time::sleep(FLUSH_INTERVAL));
     loop {
         tokio::select! {
             entry = entries.recv() => match entry {
                 Some(JournalMessage::Line(line)) => lines.extend(line),
-                Some(JournalMessage::End(answer)) => return Gathered::End(answer),
-                None => return Gathered::Closed,
+                Some(JournalMessage::End(answer)) => return ControlFlow::Break(Some(answer)),
+                None => return ControlFlow::Break(None),
             },
-            () = &mut pause => return Gathered::More,
+            () = &mut pause => return ControlFlow::Continue(()),
         }
     }
 }
@@ -109,11 +105,15 @@ async fn gather(entries: &mut mpsc::UnboundedReceiver<JournalMessage>, lines: &m
 pub struct JournalChunks(BTreeMap<String, Bytes>);
 
 impl JournalChunks {
-    /// Reads the chunks that are not cached yet, for all runs or only the `last` one.
-    pub async fn refresh(&mut self, backend: &dyn StateBackend, last: bool) -> Result<(), BackendError> {
+    /// Downloads the missing chunks of all runs, or of only the last one. Returns all cached chunks joined, oldest first.
+    pub async fn read(
+        &mut self,
+        backend: &dyn StateBackend,
+        last_run_only: bool,
+    ) -> Result<Vec<u8>, BackendError> {
         let mut names = backend.list("journal").await?;
         let run = |name: &str| name.rsplit_once('/').map(|(run, _)| run.to_owned());
-        if let Some(newest) = names.iter().max().filter(|_| last).and_then(|name| run(name)) {
+        if let Some(newest) = names.iter().max().filter(|_| last_run_only).and_then(|name| run(name)) {
             names.retain(|name| run(name).as_ref() == Some(&newest));
         }
         let new = names.into_iter().filter(|name| !self.0.contains_key(name));
@@ -124,11 +124,6 @@ impl JournalChunks {
         let read: Vec<_> =
             futures_util::stream::iter(new.map(read)).buffered(MAX_CONCURRENT_READS).try_collect().await?;
         self.0.extend(read);
-        Ok(())
-    }
-
-    /// All lines, oldest first.
-    pub fn lines(&self) -> impl Iterator<Item = &[u8]> {
-        self.0.values().flat_map(|chunk| chunk.split(|byte| *byte == b'\n')).filter(|line| !line.is_empty())
+        Ok(self.0.values().map(Bytes::as_ref).collect::<Vec<&[u8]>>().join(&b'\n'))
     }
 }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use castrum_planner::lock::StateChange;
 use object_store::memory::InMemory;
 
 use super::lease::StateFile;
@@ -28,9 +29,10 @@ impl FlakyBackend {
         })
     }
 
-    fn answer<T>(&self, answer: Result<T, BackendError>) -> Result<T, BackendError> {
-        let cut = BackendError::Unreachable { backend: self.inner.name(), cause: "cut off".to_owned() };
-        if self.disconnected.load(Ordering::Relaxed) { Err(cut) } else { answer }
+    fn check_connection(&self) -> Result<(), BackendError> {
+        let error =
+            BackendError::Unreachable { backend: self.inner.name(), cause: "disconnected".to_owned() };
+        if self.disconnected.load(Ordering::Relaxed) { Err(error) } else { Ok(()) }
     }
 }
 
@@ -41,7 +43,8 @@ impl StateBackend for FlakyBackend {
     }
 
     async fn read(&self, name: &str) -> Result<Option<StoredObject>, BackendError> {
-        self.answer(self.inner.read(name).await)
+        self.check_connection()?;
+        self.inner.read(name).await
     }
 
     async fn write(
@@ -50,22 +53,22 @@ impl StateBackend for FlakyBackend {
         bytes: Bytes,
         when: WriteCondition,
     ) -> Result<ObjectVersion, BackendError> {
-        if self.disconnected.load(Ordering::Relaxed) {
-            return self.answer(Ok(ObjectVersion::default()));
-        }
+        self.check_connection()?;
         self.inner.write(name, bytes, when).await
     }
 
     async fn list(&self, prefix: &str) -> Result<Vec<String>, BackendError> {
-        self.answer(self.inner.list(prefix).await)
+        self.check_connection()?;
+        self.inner.list(prefix).await
     }
 
     async fn remove(&self, name: &str) -> Result<(), BackendError> {
-        self.answer(self.inner.remove(name).await)
+        self.check_connection()?;
+        self.inner.remove(name).await
     }
 }
 
-fn shared(backend: &Arc<FlakyBackend>) -> RemoteState {
+fn remote_state(backend: &Arc<FlakyBackend>) -> RemoteState {
     RemoteState::new(Arc::clone(backend) as Arc<dyn StateBackend>, LENGTH_MS).expect("a thread")
 }
 
@@ -76,13 +79,14 @@ fn holder(run: &str) -> LockHolder {
 #[test]
 fn lease_is_renewed_while_held_and_free_after_release() {
     let store = Arc::new(InMemory::new());
-    let (first, second) = (shared(&FlakyBackend::new(&store)), shared(&FlakyBackend::new(&store)));
+    let (first, second) =
+        (remote_state(&FlakyBackend::new(&store)), remote_state(&FlakyBackend::new(&store)));
     first.acquire_lease(&holder("one"), &|_| panic!("the lease should be free")).expect("free");
     let refused =
         second.acquire_lease(&holder("two"), &|lease| assert_eq!(lease.holder.run, "one")).expect_err("held");
     assert!(matches!(&refused, AcquireLeaseError::Held(lease) if lease.holder.run == "one"), "{refused}");
     std::thread::sleep(Duration::from_millis(LENGTH_MS * 2));
-    assert!(first.lease_guard().expect("taken").is_held(), "it renews");
+    assert!(first.lease_guard().expect("taken").is_held(), "the lease is renewed in the background");
     first.pin(StateFile::Lock, b"one").expect("held");
     first.release();
     second.acquire_lease(&holder("two"), &|_| panic!("the lease should be free")).expect("free");
@@ -90,19 +94,19 @@ fn lease_is_renewed_while_held_and_free_after_release() {
 }
 
 #[test]
-fn without_the_lease_nothing_is_written() {
+fn writing_the_lock_file_without_the_lease_is_refused() {
     let store = Arc::new(InMemory::new());
-    let shared = shared(&FlakyBackend::new(&store));
-    let refused = shared.pin(StateFile::Lock, b"text").expect_err("no lease");
+    let remote_state = remote_state(&FlakyBackend::new(&store));
+    let refused = remote_state.pin(StateFile::Lock, b"text").expect_err("no lease");
     assert!(matches!(refused, StateError::NoLease { .. }), "{refused}");
-    assert_eq!(shared.pinned(StateFile::Lock).expect("read"), None);
+    assert_eq!(remote_state.pinned(StateFile::Lock).expect("read"), None);
 }
 
 #[test]
 fn disconnected_holder_stops_before_takeover_and_cannot_write() {
     let store = Arc::new(InMemory::new());
     let backend = FlakyBackend::new(&store);
-    let (first, second) = (shared(&backend), shared(&FlakyBackend::new(&store)));
+    let (first, second) = (remote_state(&backend), remote_state(&FlakyBackend::new(&store)));
     first.acquire_lease(&holder("one"), &|_| {}).expect("free");
     first.pin(StateFile::Lock, b"one").expect("held");
     let lease_guard = first.lease_guard().expect("taken");
@@ -116,7 +120,9 @@ fn disconnected_holder_stops_before_takeover_and_cannot_write() {
                 "the write is retried until the lease expires: {late}"
             );
         });
-        scope.spawn(|| second.acquire_lease(&holder("two"), &|_| {}).expect("over"));
+        scope.spawn(|| {
+            second.acquire_lease(&holder("two"), &|_| {}).expect("the expired lease is taken over");
+        });
         while lease_guard.is_held() {
             assert!(second.lease_guard().is_none(), "both commands hold the lease");
             std::thread::sleep(Duration::from_millis(5));
@@ -135,11 +141,48 @@ fn disconnected_holder_stops_before_takeover_and_cannot_write() {
     );
 }
 
+fn lock_file(cluster: u8, bootstrap_node: Option<&str>) -> Lock {
+    let mut lock = Lock::new(ClusterId::from_bytes([cluster; 6]), "demo".parse().expect("a name"));
+    if let Some(node) = bootstrap_node {
+        let (component, node) = ("etcd".parse().expect("a name"), node.parse().expect("a name"));
+        lock.state.apply(StateChange::SetBootstrapNode { component, node, replaces: None });
+    }
+    lock
+}
+
+/// Reads the lock file of a project that has the file `local` and whose bucket received `uploads` in this order.
+fn read_lock_with(local: Option<&Lock>, uploads: &[&Lock]) -> Result<Option<Lock>, ProjectError> {
+    let remote = remote_state(&FlakyBackend::new(&Arc::new(InMemory::new())));
+    remote.acquire_lease(&holder("one"), &|_| {}).expect("free");
+    for lock in uploads {
+        remote.pin(StateFile::Lock, lock.to_text().as_bytes()).expect("uploaded");
+    }
+    let dir = tempfile::tempdir().expect("a directory");
+    let project = Project::for_blueprint(&dir.path().join("cluster.yaml"));
+    if let Some(lock) = local {
+        project.write_lock(lock).expect("written");
+    }
+    Project { remote: Some(Arc::new(remote)), ..project }.read_lock()
+}
+
+#[test]
+fn lock_file_in_the_bucket_wins_unless_it_is_missing_or_the_local_one_has_diverged() {
+    let (old, new, other_cluster) = (lock_file(1, None), lock_file(1, Some("masters-1")), lock_file(2, None));
+    assert_eq!(read_lock_with(None, &[]).unwrap(), None);
+    assert_eq!(read_lock_with(Some(&new), &[]).unwrap().as_ref(), Some(&new));
+    for local in [None, Some(&old), Some(&new)] {
+        assert_eq!(read_lock_with(local, &[&old, &new]).unwrap().as_ref(), Some(&new));
+    }
+    assert!(matches!(read_lock_with(Some(&new), &[&old]), Err(ProjectError::Diverged { .. })));
+    let error = read_lock_with(Some(&other_cluster), &[&other_cluster, &new]).unwrap_err();
+    assert!(matches!(error, ProjectError::Diverged { .. }), "{error}");
+}
+
 #[test]
 fn deleted_keyring_can_be_replaced() {
     let store = Arc::new(InMemory::new());
     let backend = FlakyBackend::new(&store);
-    let first = shared(&backend);
+    let first = remote_state(&backend);
     first.acquire_lease(&holder("one"), &|_| {}).expect("free");
     first.pin(StateFile::Keyring, b"encrypted").expect("held");
     first.pin(StateFile::Lock, b"text").expect("held");
@@ -150,7 +193,7 @@ fn deleted_keyring_can_be_replaced() {
         }
     };
     tokio::runtime::Builder::new_current_thread().build().expect("a runtime").block_on(removed);
-    let second = shared(&backend);
+    let second = remote_state(&backend);
     assert_eq!(second.pinned(StateFile::Keyring).expect("read"), None);
     let refused = second.pinned(StateFile::Lock).expect_err("a missing lock file is an error");
     assert!(refused.to_string().contains("the object is missing"), "{refused}");
@@ -160,10 +203,10 @@ fn deleted_keyring_can_be_replaced() {
 }
 
 #[test]
-fn tampered_object_is_rejected() {
+fn keyring_object_that_does_not_match_its_digest_is_rejected() {
     let store = Arc::new(InMemory::new());
     let backend = FlakyBackend::new(&store);
-    let first = shared(&backend);
+    let first = remote_state(&backend);
     first.acquire_lease(&holder("one"), &|_| {}).expect("free");
     first.pin(StateFile::Keyring, b"encrypted").expect("held");
     first.release();
@@ -176,6 +219,6 @@ fn tampered_object_is_rejected() {
             .expect("written");
     };
     tokio::runtime::Builder::new_current_thread().build().expect("a runtime").block_on(alter);
-    let refused = shared(&backend).pinned(StateFile::Keyring).expect_err("altered");
+    let refused = remote_state(&backend).pinned(StateFile::Keyring).expect_err("altered");
     assert!(refused.to_string().contains("does not match its digest"), "{refused}");
 }

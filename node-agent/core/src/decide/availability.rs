@@ -13,12 +13,12 @@ use castrum_model::manifest::ComponentManifest;
 use castrum_model::names::Role;
 
 use super::Decider;
-use crate::{Action, ComponentFacts};
+use crate::Action;
 
 impl Decider<'_> {
     pub(super) fn reconcile_availability(&mut self, desired: Availability) {
         let manifest = self.manifest;
-        // Masters never run workload.
+        // Skip masters: they run no workload, so there is nothing to cordon or drain.
         if manifest.role == Role::Master {
             return;
         }
@@ -46,25 +46,18 @@ impl Decider<'_> {
         };
         let drained = desired == Availability::Drained;
         if drained {
-            status.workload = match (status.workload, state.workload) {
-                (None, count) | (count, None) => count,
-                (Some(one), Some(other)) => Some(one + other),
-            };
+            status.workload =
+                status.workload.into_iter().chain(state.workload).reduce(|total, count| total + count);
         }
-        if !state.availability_request.confirms(desired) || (drained && is_busy(state)) {
+        let is_confirmed = state.availability_request.confirms(desired);
+        // Also ask again if a drained node has tasks: an operator may have reactivated it outside Castrum.
+        if !is_confirmed || (drained && state.workload.is_some_and(|count| count > 0)) {
             let action = Action::SetAvailability { component: name.clone(), desired };
             status.note = status.note.take().or_else(|| self.error_of(&action));
             self.schedule(action);
         }
-        status.reached &=
-            state.availability_request.confirms(desired) && (!drained || state.workload == Some(0));
+        status.reached &= is_confirmed && (!drained || state.workload == Some(0));
     }
-}
-
-/// Whether tasks run on the node. On a drained node, that may mean an operator has reactivated it outside
-/// Castrum.
-fn is_busy(state: &ComponentFacts) -> bool {
-    state.workload.is_some_and(|count| count > 0)
 }
 
 #[cfg(test)]

@@ -13,19 +13,19 @@
 
 use castrum_model::availability::Availability;
 use castrum_model::manifest::{ComponentManifest, Manifest};
-use castrum_model::names::Role;
+use castrum_model::names::{Digest, Role};
 use castrum_model::status::Phase;
 
 use super::Decider;
 use super::reload::can_reload;
-use crate::facts::{NodeFacts, UnitState, release_digest, units_digest};
+use crate::facts::{NodeFacts, UnitState, is_release_of, units_digest};
 
 impl Decider<'_> {
     /// The availability that the node should have now: the manifest's, or `Drained` during a disruptive
     /// change.
     pub(super) fn effective_availability(&self, prepared: bool) -> Availability {
         let desired = self.manifest.availability;
-        if !self.drains_before_changes() || desired == Availability::Drained {
+        if !drains_before_changes(self.manifest) || desired == Availability::Drained {
             return desired;
         }
         let is_drained = |component: &&ComponentManifest| {
@@ -34,26 +34,18 @@ impl Decider<'_> {
                 state.member && state.availability_request.confirms(Availability::Drained)
             })
         };
-        let unhealthy = |component: &&ComponentManifest| {
-            let phase = self.decision.phases.get(&component.name).map(|progress| progress.phase);
-            phase.is_some_and(|phase| phase != Phase::Healthy)
+        let unhealthy = |component: &ComponentManifest| {
+            self.decision.phase(&component.name).is_some_and(|phase| phase != Phase::Healthy)
         };
         let restarts = prepared && restarts_workload(self.manifest, self.facts, |_| true);
         let mut drained = with_workload(self.manifest).filter(is_drained);
-        let stays_drained = drained.any(|c| with_dependencies(self.manifest, c).any(|c| unhealthy(&c)));
+        let stays_drained = drained.any(|c| with_dependencies(self.manifest, c).any(unhealthy));
         if restarts || stays_drained { Availability::Drained } else { desired }
-    }
-
-    fn drains_before_changes(&self) -> bool {
-        self.manifest.role != Role::Master
-            && self.manifest.bake.as_ref().is_some_and(|policy| policy.drain_timeout > 0)
     }
 }
 
 /// Whether a change must wait for the node to drain.
 pub fn awaits_drain(manifest: &Manifest, facts: &NodeFacts) -> bool {
-    let drains = manifest.role != Role::Master
-        && manifest.bake.as_ref().is_some_and(|policy| policy.drain_timeout > 0);
     let is_drained = |component: &ComponentManifest| {
         let state = facts.components.get(&component.name).filter(|state| state.member);
         state.is_none_or(|state| {
@@ -62,12 +54,17 @@ pub fn awaits_drain(manifest: &Manifest, facts: &NodeFacts) -> bool {
     };
     // After the release is activated, restarts no longer wait. A credentials change activates no release, so
     // its restarts still wait.
-    let switched = is_switched(manifest, facts);
+    let switched = facts.active.as_ref().is_some_and(|release| is_release_of(manifest, release))
+        && facts.units_loaded.as_ref() == Some(&units_digest(manifest));
     let waits = |component: &ComponentManifest| !switched || component.credentials.is_some();
-    drains
+    drains_before_changes(manifest)
         && manifest.availability != Availability::Drained
         && restarts_workload(manifest, facts, waits)
         && !with_workload(manifest).all(is_drained)
+}
+
+fn drains_before_changes(manifest: &Manifest) -> bool {
+    manifest.role != Role::Master && manifest.bake.as_ref().is_some_and(|policy| policy.drain_timeout > 0)
 }
 
 /// The components that support cordon and drain.
@@ -91,13 +88,13 @@ fn restarts_workload(
     facts: &NodeFacts,
     filter: impl Fn(&ComponentManifest) -> bool,
 ) -> bool {
-    let restarts = |component: &&ComponentManifest| {
-        let other = |started: &castrum_model::names::Digest| *started != component.process_digest();
+    let restarts = |component: &ComponentManifest| {
+        let is_outdated = |started: &Digest| *started != component.process_digest();
         component.unit.is_some()
             && filter(component)
             && facts.components.get(&component.name).is_some_and(|state| {
                 state.unit.state == UnitState::Active
-                    && state.unit.started_with.as_ref().is_some_and(other)
+                    && state.unit.started_with.as_ref().is_some_and(is_outdated)
                     && !can_reload(component, state)
             })
     };
@@ -107,12 +104,5 @@ fn restarts_workload(
     facts.baking
         && with_workload(manifest)
             .filter(member)
-            .any(|component| with_dependencies(manifest, component).any(|c| restarts(&c)))
-}
-
-/// Whether the manifest's release is active and systemd has loaded its unit files.
-fn is_switched(manifest: &Manifest, facts: &NodeFacts) -> bool {
-    let digest = release_digest(manifest);
-    let active = facts.active.as_ref().and_then(|release| release.rsplit('-').next());
-    active == Some(digest.short()) && facts.units_loaded.as_ref() == Some(&units_digest(manifest))
+            .any(|component| with_dependencies(manifest, component).any(restarts))
 }

@@ -14,11 +14,9 @@ const MAX_RELOAD_ATTEMPTS: u32 = 3;
 impl Decider<'_> {
     /// Whether to apply the change with a reload instead of a restart.
     pub(super) fn should_reload(&self, component: &ComponentManifest, state: &ComponentFacts) -> bool {
-        let attempts_exhausted = self.facts.attempts.iter().any(|attempt| {
-            matches!(&attempt.action, Action::ReloadUnit { component: name, .. } if *name == component.name)
-                && attempt.error.is_some()
-                && attempt.count >= MAX_RELOAD_ATTEMPTS
-        });
+        let is_reload = |action: &Action| matches!(action, Action::ReloadUnit { .. });
+        let attempts_exhausted =
+            self.facts.has_failed_repeatedly(&component.name, is_reload, MAX_RELOAD_ATTEMPTS);
         can_reload(component, state) && (self.facts.baking || !attempts_exhausted)
     }
 }

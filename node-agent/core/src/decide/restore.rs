@@ -39,44 +39,40 @@ impl Decider<'_> {
         restore: &RestoreManifest,
         switched: bool,
     ) {
-        if component.unit.is_none() && switched {
-            return self.restore_without_unit(component, restore);
-        }
-        let name = component.name.clone();
-        if !switched {
-            let note = "waits for its release to be activated before the restore".to_owned();
-            return self.set_phase(&component.name, Phase::Waiting, Some(note));
-        }
-        let (action, note) = match state.unit.state {
-            UnitState::Active | UnitState::Activating => {
-                (Some(Action::Stop { component: name }), "stopping for the restore")
-            }
-            UnitState::Deactivating => (None, "the process is exiting for the restore"),
-            UnitState::Unknown => (None, "systemd does not respond"),
-            UnitState::Inactive | UnitState::Failed => {
-                let action = Action::Restore { component: name, id: restore.id.clone() };
-                (Some(action), "restoring data")
-            }
+        let name = &component.name;
+        let action = Action::Restore { component: name.clone(), id: restore.id.clone() };
+        let (phase, note) = if !switched {
+            (Phase::Waiting, "waits for its release to be activated before the restore".to_owned())
+        } else if component.unit.is_none() {
+            (Phase::Joining, self.restore_without_unit(component, action))
+        } else {
+            let note = match state.unit.state {
+                UnitState::Active | UnitState::Activating => self
+                    .schedule_with_note(Action::Stop { component: name.clone() }, "stopping for the restore"),
+                UnitState::Deactivating => "the process is exiting for the restore".to_owned(),
+                UnitState::Unknown => "systemd does not respond".to_owned(),
+                UnitState::Inactive | UnitState::Failed => self.schedule_with_note(action, "restoring data"),
+            };
+            (Phase::Starting, note)
         };
-        let error = action.as_ref().and_then(|action| self.error_of(action));
-        if let Some(action) = action {
-            self.schedule(action);
-        }
-        self.set_phase(&component.name, Phase::Starting, Some(error.unwrap_or_else(|| note.to_owned())));
+        self.set_phase(name, phase, Some(note));
     }
 
-    fn restore_without_unit(&mut self, component: &ComponentManifest, restore: &RestoreManifest) {
-        let stopped = || "stopping dependent components".to_owned();
-        let awaited = self.unmet_dependency(component, |other| self.is_healthy(other));
-        let awaited = awaited.or_else(|| self.stop_dependents(&component.name).then(stopped));
-        let action = Action::Restore { component: component.name.clone(), id: restore.id.clone() };
-        let note = if awaited.is_some() {
-            awaited
-        } else {
-            let error = self.error_of(&action);
-            self.schedule(action);
-            error.or_else(|| Some("restoring data".to_owned()))
-        };
-        self.set_phase(&component.name, Phase::Joining, note);
+    /// Schedules `restore` once the dependencies are healthy and the dependents have stopped. Returns the status note.
+    fn restore_without_unit(&mut self, component: &ComponentManifest, restore: Action) -> String {
+        if let Some(note) = self.unmet_dependency(component, |other| self.is_healthy(other)) {
+            return note;
+        }
+        if self.stop_dependents(&component.name) {
+            return "stopping dependent components".to_owned();
+        }
+        self.schedule_with_note(restore, "restoring data")
+    }
+
+    /// Schedules `action`. Returns the error of its last attempt, or else `note`.
+    fn schedule_with_note(&mut self, action: Action, note: &str) -> String {
+        let error = self.error_of(&action);
+        self.schedule(action);
+        error.unwrap_or_else(|| note.to_owned())
     }
 }

@@ -16,20 +16,19 @@ impl<B: Backend> NodeMachine<B> {
         self.running.is_empty()
     }
 
-    /// Finds out whether starts happened that failed, or that a previous agent process requested.
+    /// Determines whether a unit was in fact started, for each start that reported an error or that a previous agent process
+    /// requested.
     ///
     /// `unit` returns the current state of a component's unit, or `None` if that is not known yet.
     pub fn resolve_starts(
         &mut self,
         unit: impl Fn(&ComponentName) -> Option<UnitSnapshot>,
     ) -> Result<(), B::SaveError> {
-        let open = self
-            .state
-            .components
-            .iter()
-            .filter(|(name, state)| state.intent.is_some() && !self.is_starting(name));
-        let open: Vec<_> = open.filter_map(|(name, _)| Some((name.clone(), unit(name)?))).collect();
-        for (name, unit) in open {
+        let is_unresolved =
+            |name: &&ComponentName| self.state.components[*name].intent.is_some() && !self.is_starting(name);
+        let unresolved = self.state.components.keys().filter(is_unresolved);
+        let unresolved: Vec<_> = unresolved.filter_map(|name| Some((name.clone(), unit(name)?))).collect();
+        for (name, unit) in unresolved {
             self.update_component(&name, |state| state.resolve_intent(&unit))?;
         }
         Ok(())
@@ -38,7 +37,7 @@ impl<B: Backend> NodeMachine<B> {
     /// Records that one of the round's actions begins. Returns `false` if it has to wait for a later round. Otherwise the driver
     /// must perform it and call [`Self::finish_action`].
     pub fn begin_action(&mut self, round: &Round, action: &Action) -> Result<bool, B::SaveError> {
-        // A rollback needs the files of the previous manifest.
+        // Postpone garbage collection during a bake: a rollback needs the files of the previous manifest.
         let deletes_too_early = self.bake.is_some() && matches!(action, Action::CollectGarbage { .. });
         if deletes_too_early || self.running.iter().any(|running| running.conflicts_with(action)) {
             return Ok(false);
@@ -48,7 +47,7 @@ impl<B: Backend> NodeMachine<B> {
         Ok(true)
     }
 
-    /// Records the end of an action. A preflight passes its measurements in `result`; without any, the machine passes.
+    /// Records the end of an action. A preflight passes its measurements in `result`; `None` counts as passed.
     ///
     /// Returns the error if the action failed, or if its success could not be saved. An action that this process did not begin is
     /// ignored.
@@ -124,20 +123,21 @@ impl<B: Backend> NodeMachine<B> {
 
     fn record_restore(&mut self, component: &ComponentName, id: &str) -> Result<(), B::SaveError> {
         let manifest = self.manifest().cloned();
-        let named = manifest.iter().flat_map(|manifest| &manifest.components).find(|c| c.name == *component);
-        let Some(restore) = named.and_then(|component| component.restore.as_ref()).filter(|r| r.id == id)
+        let declared = manifest.as_ref().and_then(|manifest| manifest.component(component));
+        let Some(restore) = declared.and_then(|component| component.restore.as_ref()).filter(|r| r.id == id)
         else {
             // The manifest has changed meanwhile. `joining` stays set, so the node will leave the cluster that it restored.
             return Ok(());
         };
         let restored = CompletedRestore { id: id.to_owned(), snapshot: restore.snapshot.digest.clone() };
-        if named.is_some_and(|component| component.membership.is_some()) {
+        if declared.is_some_and(|component| component.membership.is_some()) {
             return self.record_join(component, Some(restored));
         }
         self.update_component(component, |state| state.restored = Some(restored))
     }
 
-    /// Records a new membership. Memberships that exist inside it have to be joined again.
+    /// Records that the node joined the component's cluster. Clusters that live inside that one, such as an overlay network
+    /// inside a swarm, have to be joined again.
     fn record_join(
         &mut self,
         component: &ComponentName,

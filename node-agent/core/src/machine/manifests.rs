@@ -17,27 +17,16 @@ const RETRY_SAVE_MS: u64 = 2_000;
 /// Why a manifest is not accepted.
 #[derive(Debug, thiserror::Error)]
 pub enum Rejection<B: Backend> {
-    /// It is not signed for this cluster, or cannot be parsed.
     #[error("failed to verify the manifest")]
     Unverified(#[source] B::VerifyError),
-    /// It is for another node.
     #[error("the manifest is for `{0}`")]
     OtherNode(NodeName),
-    /// It is for an earlier or later machine with this node's name.
     #[error("the manifest is for another machine with this node name (incarnation {0})")]
     OtherMachine(String),
-    /// The node has a newer manifest.
     #[error("the manifest has generation {offered}, but this node already has generation {current}")]
-    Older {
-        /// The generation of the rejected manifest.
-        offered: u64,
-        /// The generation of the node's manifest.
-        current: u64,
-    },
-    /// Its content differs from that of the node's manifest.
+    Older { offered: u64, current: u64 },
     #[error("the manifest differs from the one that this node already has for generation {0}")]
     OtherContent(u64),
-    /// It could not be saved.
     #[error("failed to save the manifest")]
     Save(#[source] B::SaveError),
 }
@@ -57,18 +46,17 @@ impl<B: Backend> NodeMachine<B> {
         self.state.manifest.as_ref().map_or(0, |stored| stored.version().generation)
     }
 
-    /// Accepts a manifest if it is authentic, meant for this machine and not outdated. Returns whether it is new.
+    /// Accepts a manifest if it is authentic, meant for this host and not outdated. Returns whether it is new.
     ///
     /// A manifest that cannot be saved is kept in memory; see [`Self::take_unsaved`].
     pub fn accept(&mut self, envelope: B::Envelope, now: Timestamp) -> Result<bool, Rejection<B>> {
         let manifest = self.verify(&envelope)?;
-        if let Some(other) =
-            manifest.incarnation.as_ref().filter(|named| **named != self.backend.incarnation())
-        {
-            return Err(Rejection::OtherMachine(other.clone()));
+        let other_machine = manifest.incarnation.clone().filter(|named| *named != self.backend.incarnation());
+        if let Some(incarnation) = other_machine {
+            return Err(Rejection::OtherMachine(incarnation));
         }
         let offered = envelope.version();
-        // A stored manifest that this agent cannot parse still counts. One that is no longer trusted does not.
+        // Compare with the stored manifest even if it cannot be parsed, but not if it is no longer trusted.
         let current = self.state.manifest.as_ref().filter(|current| self.backend.is_trusted(current));
         let is_new = match current.map(|current| compare_offer(&current.version(), &offered)) {
             None | Some(Offer::Newer) => true,
@@ -167,26 +155,28 @@ impl<B: Backend> NodeMachine<B> {
     /// Saves a manifest together with the earlier ones that a rollback or a batch rollback would return to.
     fn store(&mut self, envelope: B::Envelope, manifest: Arc<Manifest>) -> Result<(), B::SaveError> {
         let manifest = apply_batch_rollback(manifest, self.pre_batch.as_deref());
-        let before = self.last_good_for(&manifest);
+        let last_good = self.last_good_for(&manifest);
         let (retained, target) =
             (self.state.pre_batch.clone().zip(self.pre_batch.clone()), self.rollback_target());
         let retained =
             retained.filter(|(_, pre_batch)| needs_pre_batch_manifest(pre_batch, target.as_ref(), &manifest));
-        let pre_batch = retained
-            .or_else(|| before.clone().filter(|(_, before)| rollback_target(before, &manifest).is_some()));
-        let ((stored_before, before), (stored_pre_batch, pre_batch)) = (before.unzip(), pre_batch.unzip());
+        let pre_batch = retained.or_else(|| {
+            last_good.clone().filter(|(_, last_good)| rollback_target(last_good, &manifest).is_some())
+        });
+        let ((stored_last_good, last_good), (stored_pre_batch, pre_batch)) =
+            (last_good.unzip(), pre_batch.unzip());
         self.update(|state| {
             (state.manifest, state.rolled_back) = (Some(envelope), None);
-            (state.last_good, state.pre_batch) = (stored_before, stored_pre_batch);
+            (state.last_good, state.pre_batch) = (stored_last_good, stored_pre_batch);
         })?;
-        (self.accepted, self.last_good, self.pre_batch) = (Some(manifest), before, pre_batch);
+        (self.accepted, self.last_good, self.pre_batch) = (Some(manifest), last_good, pre_batch);
         Ok(())
     }
 
     /// The manifest to roll back to if `next` fails; `None` if `next` is not baked.
     fn last_good_for(&self, next: &Manifest) -> Option<Stored<B>> {
         let before = self.state.last_good.as_ref().zip(self.last_good.as_ref());
-        // A healthy manifest counts even if it is still baking, because reverting it is a change too.
+        // If the node is healthy with a manifest that is still baking, a revert of that manifest is baked like any change.
         let accepted = self
             .accepted
             .as_ref()

@@ -47,7 +47,7 @@ impl<B: Backend> NodeMachine<B> {
         since: Timestamp,
         now: Timestamp,
     ) -> ComponentStatus {
-        let component = round.manifest.components.iter().find(|c| c.name == *name);
+        let component = round.manifest.component(name);
         let (state, unit) = (self.state.components.get(name), round.units.get(name));
         let checked = component.is_some_and(|component| self.runs_checks(round, component));
         let installed = round.facts.components.get(name).filter(|_| checked);

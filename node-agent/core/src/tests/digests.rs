@@ -86,7 +86,7 @@ fn digests_stored_in_the_node_state_are_stable() {
         ("units", "4d3db0ee4fc1dce4d33c58cf667299a5cefb99d2f187605086bd546f8623544e"),
         ("release", "a0ae00428f218a80ab12084ff6aeb4ab0c7a282e602e219c303660f48978ac19"),
     ];
-    assert_eq!(digests.each_ref().map(|(what, digest)| (*what, digest.as_str())), pinned);
+    assert_eq!(digests.each_ref().map(|(label, digest)| (*label, digest.as_str())), pinned);
 }
 
 #[test]

@@ -5,9 +5,10 @@ use std::convert::Infallible;
 use std::io;
 use std::rc::Rc;
 
+use castrum_model::availability::Availability;
 use castrum_model::manifest::{BakePolicy, Batch};
 use castrum_model::names::NodeName;
-use castrum_model::status::RollbackReason;
+use castrum_model::status::{NodeStatus, RollbackReason};
 
 use super::*;
 
@@ -57,17 +58,17 @@ fn new_machine() -> Machine {
     NodeMachine::new(disk, NodeState::default())
 }
 
-/// The machine of a new agent process, which knows only what was saved.
+/// The state machine of a new agent process, which knows only what was saved.
 fn restarted(machine: &Machine) -> Machine {
     NodeMachine::new(machine.backend().clone(), machine.backend().saved.clone())
 }
 
 /// A manifest whose only component reads `version`.
-fn with(generation: u64, version: u32) -> Arc<Manifest> {
-    with_more(generation, version, |_| {})
+fn versioned(generation: u64, version: u32) -> Arc<Manifest> {
+    versioned_with(generation, version, |_| {})
 }
 
-fn with_more(generation: u64, version: u32, more: impl FnOnce(&mut Manifest)) -> Arc<Manifest> {
+fn versioned_with(generation: u64, version: u32, more: impl FnOnce(&mut Manifest)) -> Arc<Manifest> {
     let config = [("version".to_owned(), version.to_string())].into();
     let etcd = ComponentManifest { config, ..component("etcd", 1, &[], 1) }.with_digest();
     let bake =
@@ -100,20 +101,28 @@ fn timeout() -> RollbackReason {
 
 /// Runs a round on a host on which all files are in place and the unit is `unit`.
 fn round(machine: &mut Machine, unit: &UnitSnapshot) -> Round {
+    round_with_checks(machine, unit, BTreeMap::new())
+}
+
+fn round_with_checks(
+    machine: &mut Machine,
+    unit: &UnitSnapshot,
+    checks: BTreeMap<String, CheckResult>,
+) -> Round {
     let manifest = Arc::clone(machine.manifest().unwrap());
     let mut files = NodeFacts::default();
     converge(&manifest, &mut files);
-    let observed = ComponentObservation { unit: unit.clone(), ..ComponentObservation::default() };
+    let observed = ComponentObservation { unit: unit.clone(), checks, workload: None };
     let components = [(name("etcd"), observed)].into();
     machine.resolve_starts(|_| Some(unit.clone())).unwrap();
     let observation = Observation { manifest, files, components, reading_logs: false };
     machine.reconcile(observation, BOTH_CLOCKS).unwrap().expect("no rollback")
 }
 
-/// A machine that has activated its first manifest, and the round that asks to start the unit.
+/// A state machine that has activated its first manifest, and the round that asks to start the unit.
 fn ready_to_start() -> (Machine, Round) {
     let mut machine = new_machine();
-    machine.accept(with(1, 1), NOW).unwrap();
+    machine.accept(versioned(1, 1), NOW).unwrap();
     loop {
         let round =
             round(&mut machine, &UnitSnapshot { state: UnitState::Inactive, ..UnitSnapshot::default() });
@@ -138,14 +147,14 @@ fn a_start_is_saved_before_it_begins_and_is_not_repeated_after_a_crash() {
     assert!(machine.begin_action(&due, start).is_err() && machine.is_idle());
     machine.backend().full.set(false);
     assert!(machine.begin_action(&due, start).unwrap());
-    assert!(!machine.begin_action(&due, start).unwrap(), "it is running already");
+    assert!(!machine.begin_action(&due, start).unwrap(), "the start is already running");
 
     let mut machine = restarted(&machine);
     assert_eq!(round(&mut machine, &active()).decision.actions, []);
 }
 
 #[test]
-fn an_action_whose_success_cannot_be_saved_has_failed() {
+fn an_action_counts_as_failed_if_its_success_cannot_be_saved() {
     let (mut machine, due) = ready_to_start();
     let start = &due.decision.actions[0];
     assert!(machine.begin_action(&due, start).unwrap());
@@ -155,10 +164,39 @@ fn an_action_whose_success_cannot_be_saved_has_failed() {
 }
 
 #[test]
+fn failing_member_changes_and_drain_requests_keep_their_backoff_while_the_component_is_healthy() {
+    let (mut machine, due) = ready_to_start();
+    let start = &due.decision.actions[0];
+    assert!(machine.begin_action(&due, start).unwrap());
+    assert_eq!(machine.finish_action(start, Ok(None), BOTH_CLOCKS), None);
+    let requests = [
+        Action::SetAvailability { component: name("etcd"), desired: Availability::Drained },
+        Action::ChangeMembers { component: name("etcd"), serial: 1 },
+    ];
+    let healthy_round = |machine: &mut Machine| {
+        let round = round_with_checks(machine, &active(), [("answers".to_owned(), ok())].into());
+        assert_eq!(phase(&round.decision, "etcd"), Phase::Healthy);
+        round
+    };
+    for _ in 0..3 {
+        for request in &requests {
+            assert!(machine.begin_action(&due, request).unwrap());
+            assert!(machine.finish_action(request, Err("no leader".to_owned()), BOTH_CLOCKS).is_some());
+        }
+        healthy_round(&mut machine);
+    }
+    let attempts = healthy_round(&mut machine).facts.attempts.into_iter();
+    let attempts = attempts.filter(|attempt| attempt.action.component().is_some());
+    let counts: Vec<_> = attempts.map(|attempt| (attempt.action, attempt.count)).collect();
+    assert_eq!(counts, requests.map(|request| (request, 3)), "only the backoff of the start is reset");
+}
+
+#[test]
 fn a_restarted_agent_keeps_the_previous_status_until_its_checks_have_run() {
     let (mut machine, due) = ready_to_start();
     let (cluster, node) = (due.manifest.cluster.clone(), due.manifest.node.clone());
-    let initial = |boot: &str| initial_status(cluster.clone(), node.clone(), "1".into(), boot.into(), NOW);
+    let initial =
+        |boot: &str| NodeStatus::initial(cluster.clone(), node.clone(), "1".into(), boot.into(), NOW);
     let mut last = initial("first");
     assert!(update_status(&mut last, None, NOW, |status| machine.write_status(&due, status, NOW)));
     let later = NOW.plus(1);
@@ -179,11 +217,11 @@ fn a_restarted_agent_keeps_the_previous_status_until_its_checks_have_run() {
 #[test]
 fn a_manifest_that_cannot_be_saved_is_retried() {
     let mut machine = new_machine();
-    assert!(machine.accept(with(1, 1), Timestamp(0)).unwrap());
+    assert!(machine.accept(versioned(1, 1), Timestamp(0)).unwrap());
     assert_eq!(machine.retry_unsaved_at(), None);
 
     machine.backend().full.set(true);
-    let (mut now, mut manifest) = (Timestamp(1_000), with(2, 1));
+    let (mut now, mut manifest) = (Timestamp(1_000), versioned(2, 1));
     for _ in 0..3 {
         let accepted = machine.accept(manifest, now);
         assert!(matches!(accepted, Err(Rejection::Save(_))), "{accepted:?}");
@@ -191,8 +229,8 @@ fn a_manifest_that_cannot_be_saved_is_retried() {
         now = machine.retry_unsaved_at().unwrap();
         manifest = machine.take_unsaved(now).expect("it is retried");
     }
-    assert!(machine.accept(with(3, 1), now).is_err());
-    assert!(!machine.accept(with(1, 1), now).unwrap(), "the accepted manifest is not new");
+    assert!(machine.accept(versioned(3, 1), now).is_err());
+    assert!(!machine.accept(versioned(1, 1), now).unwrap(), "the accepted manifest is not new");
     machine.backend().full.set(false);
     manifest = machine.take_unsaved(now.plus(60_000)).expect("the newest is retried");
     assert!(machine.accept(manifest, now).unwrap());
@@ -202,14 +240,14 @@ fn a_manifest_that_cannot_be_saved_is_retried() {
 #[test]
 fn the_last_good_manifest_is_kept_until_the_next_one_has_baked() {
     let mut machine = new_machine();
-    assert!(machine.accept(with(1, 1), NOW).unwrap());
-    assert!(machine.accept(with(2, 2), NOW).unwrap());
-    assert!(machine.baking().is_none(), "the first was never healthy");
+    assert!(machine.accept(versioned(1, 1), NOW).unwrap());
+    assert!(machine.accept(versioned(2, 2), NOW).unwrap());
+    assert!(machine.baking().is_none(), "the node was never healthy with the first manifest");
     mark_healthy(&mut machine);
-    assert!(machine.accept(with(3, 2), NOW).unwrap() && machine.baking().is_none(), "nothing differs");
-    assert!(machine.accept(with(4, 4), NOW).unwrap() && machine.baking().is_some());
+    assert!(machine.accept(versioned(3, 2), NOW).unwrap() && machine.baking().is_none(), "nothing differs");
+    assert!(machine.accept(versioned(4, 4), NOW).unwrap() && machine.baking().is_some());
     // A second change during the bake time does not replace the last good manifest.
-    assert!(machine.accept(with(5, 5), NOW).unwrap());
+    assert!(machine.accept(versioned(5, 5), NOW).unwrap());
     machine = restarted(&machine);
     assert_eq!((version(&machine), machine.baking().is_some()), ("5".to_owned(), true));
     machine.roll_back(timeout(), Timestamp(7)).unwrap();
@@ -220,17 +258,17 @@ fn the_last_good_manifest_is_kept_until_the_next_one_has_baked() {
         );
         let rollback = machine.state().rolled_back.as_ref().unwrap();
         assert_eq!((rollback.generation, &rollback.reason, rollback.components.len()), (5, &timeout(), 1));
-        assert!(!machine.accept(with(5, 5), NOW).unwrap(), "the same manifest is not new");
+        assert!(!machine.accept(versioned(5, 5), NOW).unwrap(), "the same manifest is not new");
         machine = restarted(&machine);
     }
     // The same change in a newer generation bakes again. A return to the last good manifest does not.
-    assert!(machine.accept(with(6, 5), NOW).unwrap());
+    assert!(machine.accept(versioned(6, 5), NOW).unwrap());
     assert_eq!((version(&machine), machine.baking().is_some()), ("5".to_owned(), true));
     machine.end_bake().unwrap();
     assert!(restarted(&machine).baking().is_none() && version(&restarted(&machine)) == "5");
     mark_healthy(&mut machine);
-    assert!(machine.accept(with(7, 8), NOW).unwrap() && machine.baking().is_some());
-    assert!(machine.accept(with(8, 5), NOW).unwrap() && machine.baking().is_none());
+    assert!(machine.accept(versioned(7, 8), NOW).unwrap() && machine.baking().is_some());
+    assert!(machine.accept(versioned(8, 5), NOW).unwrap() && machine.baking().is_none());
     assert!(machine.state().last_good.is_none() && machine.state().rolled_back.is_none());
 }
 
@@ -238,7 +276,7 @@ fn the_last_good_manifest_is_kept_until_the_next_one_has_baked() {
 fn reverting_a_healthy_change_during_its_bake_time_is_baked_too() {
     let mut machine = new_machine();
     for (generation, version) in [(1, 1), (2, 2), (3, 1)] {
-        assert!(machine.accept(with(generation, version), NOW).unwrap());
+        assert!(machine.accept(versioned(generation, version), NOW).unwrap());
         mark_healthy(&mut machine);
     }
     let (before, _) = machine.baking().expect("otherwise the node would not be drained for it");
@@ -257,19 +295,20 @@ fn a_batch_rollback_returns_to_the_manifest_before_the_batch_until_another_chang
         (runs, bakes)
     };
     let mut machine = new_machine();
-    run(&mut machine, with(0, 1));
-    run(&mut machine, with_more(1, 2, in_batch));
-    run(&mut machine, with_more(2, 2, in_batch));
+    run(&mut machine, versioned(0, 1));
+    run(&mut machine, versioned_with(1, 2, in_batch));
+    run(&mut machine, versioned_with(2, 2, in_batch));
     let before =
         restarted(&machine).rollback_target().expect("it is still reported after the bake time").before;
-    let revert = |generation| with_more(generation, 2, |manifest| manifest.batch_rollback = before.clone());
+    let revert =
+        |generation| versioned_with(generation, 2, |manifest| manifest.batch_rollback = before.clone());
     assert_eq!(run(&mut machine, revert(3)), ("1".to_owned(), true));
     machine = restarted(&machine);
     assert_eq!((machine.generation(), machine.rollback_target()), (3, None));
     machine.replace_signature(revert(3)).unwrap();
     assert_eq!(version(&machine), "1");
     // If the next change fails, the node returns to the result of the batch rollback.
-    assert!(machine.accept(with(4, 4), NOW).unwrap());
+    assert!(machine.accept(versioned(4, 4), NOW).unwrap());
     machine.roll_back(timeout(), Timestamp(7)).unwrap();
     assert_eq!(version(&restarted(&machine)), "1");
     assert_eq!(run(&mut machine, revert(5)).0, "2", "the manifest before the batch was dropped");
@@ -279,9 +318,9 @@ fn a_batch_rollback_returns_to_the_manifest_before_the_batch_until_another_chang
 fn a_batch_that_adds_a_component_or_changes_keys_cannot_be_rolled_back() {
     let can_roll_back = |more: fn(&mut Manifest)| {
         let mut machine = new_machine();
-        machine.accept(with(1, 1), NOW).unwrap();
+        machine.accept(versioned(1, 1), NOW).unwrap();
         mark_healthy(&mut machine);
-        let next = with_more(2, 2, |manifest| {
+        let next = versioned_with(2, 2, |manifest| {
             in_batch(manifest);
             more(manifest);
         });

@@ -47,7 +47,7 @@ fn restoring_a_cluster_makes_the_node_a_member() {
     assert_eq!(describe(&converge(&pool_manifest(3, 1, None), &mut facts)), NONE, "the node stays a member");
     let mut fresh = NodeFacts::default();
     let rounds = describe(&converge(&with_restore, &mut fresh));
-    let at = |word: &str| rounds.iter().position(|round| round == word);
+    let at = |action: &str| rounds.iter().position(|round| round == action);
     assert!(at("start base") < at("restore pool") && at("restore pool") < at("start top"), "{rounds:?}");
     assert_eq!(at("join pool"), None, "the node does not bootstrap a second cluster");
 }
@@ -69,7 +69,7 @@ fn rejoining_a_cluster_also_rejoins_nested_memberships() {
         let mut facts = NodeFacts::default();
         let _ = converge(&with(1, 0, None), &mut facts);
         let rounds = describe(&converge(&with(2, 1, restore), &mut facts));
-        let at = |word: &str| rounds.iter().position(|round| round.contains(word));
+        let at = |action: &str| rounds.iter().position(|round| round.contains(action));
         assert!(at("join net").is_some() && at(becomes) < at("join net"), "{rounds:?}");
         assert_eq!(describe(&converge(&with(2, 1, restore), &mut facts)), NONE);
     }

@@ -7,7 +7,6 @@
 //! /etc/systemd/system/castrum-etcd.service ─▶ /opt/castrum/active/etcd/unit
 //! ```
 
-use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
@@ -19,8 +18,8 @@ use castrum_model::names::ComponentName;
 
 use crate::host::accounts::OwnerIds;
 use crate::host::files::{
-    FileError, make_dir, parent, remove, rename_synced, safe_relative_path, swap_link, sync_dir,
-    temporary_sibling, write_atomic, write_synced,
+    FileError, make_dir, parent, remove, rename_synced, safe_relative_path, set_mode, set_owner, swap_link,
+    sync_dir, temporary_sibling, write_atomic, write_synced,
 };
 use crate::host::systemd::unit_name;
 use crate::paths::Paths;
@@ -28,7 +27,6 @@ use crate::paths::Paths;
 /// The subdirectory of a config tree that holds the config files. The unit file is next to it.
 const FILES: &str = "files";
 
-/// Writes the config tree of a component.
 pub(crate) fn configure(paths: &Paths, component: &ComponentManifest, tree: &str) -> Result<(), FileError> {
     let target = paths.config().join(tree);
     let temporary = temporary_sibling(&target);
@@ -36,10 +34,7 @@ pub(crate) fn configure(paths: &Paths, component: &ComponentManifest, tree: &str
     let files = temporary.join(FILES);
     make_dir(&files)?;
     for (path, content) in &component.config {
-        let outside = || std::io::Error::other("the path escapes the config tree");
-        let destination = safe_relative_path(Path::new(path))
-            .ok_or_else(|| FileError::context("write", Path::new(path))(outside()))?;
-        let destination = files.join(destination);
+        let destination = join_inside(&files, path, "the path escapes the config tree")?;
         make_dir(parent(&destination))?;
         write_synced(&destination, content.as_bytes(), 0o644)?;
     }
@@ -56,13 +51,16 @@ pub(crate) fn configure(paths: &Paths, component: &ComponentManifest, tree: &str
 pub(crate) fn write_bootstrap_config(paths: &Paths, component: &ComponentManifest) -> Result<(), FileError> {
     let dir = paths.at(BOOTSTRAP_CONFIG_DIR).join(component.name.as_str());
     for (path, content) in &component.bootstrap_config {
-        let outside = || std::io::Error::other("the path escapes its directory");
-        let destination = safe_relative_path(Path::new(path))
-            .ok_or_else(|| FileError::context("write", Path::new(path))(outside()))?;
-        let destination = dir.join(destination);
+        let destination = join_inside(&dir, path, "the path escapes its directory")?;
         write_atomic(&destination, content.as_bytes(), 0o644)?;
     }
     Ok(())
+}
+
+/// Joins `path` to `dir`. Fails with `reason` if the result would be outside `dir`.
+fn join_inside(dir: &Path, path: &str, reason: &str) -> Result<PathBuf, FileError> {
+    let escapes = || FileError::context("write", Path::new(path))(std::io::Error::other(reason));
+    Ok(dir.join(safe_relative_path(Path::new(path)).ok_or_else(escapes)?))
 }
 
 /// Creates the manifest's release if it is missing, links its systemd units, and makes it the active release.
@@ -117,14 +115,10 @@ pub(crate) fn create_data_dir(
     directory: &DirectoryManifest,
     owner: OwnerIds,
 ) -> Result<(), FileError> {
-    use std::os::unix::fs::{PermissionsExt as _, chown};
     let destination = paths.at(&directory.path);
     make_dir(&destination)?;
-    chown(&destination, Some(owner.0), Some(owner.1))
-        .map_err(FileError::context("set the owner of", &destination))?;
-    let permissions = fs::Permissions::from_mode(directory.mode & 0o7777);
-    fs::set_permissions(&destination, permissions)
-        .map_err(FileError::context("set the mode of", &destination))
+    set_owner(&destination, owner)?;
+    set_mode(&destination, directory.mode & 0o7777)
 }
 
 /// Returns the path of the symlink through which systemd finds a component's unit.
@@ -132,7 +126,6 @@ pub(crate) fn unit_link(paths: &Paths, component: &ComponentName) -> PathBuf {
     paths.units().join(unit_name(component))
 }
 
-/// Returns the target of the symlink at `unit_link`.
 pub(crate) fn unit_target(component: &ComponentName) -> PathBuf {
     Path::new(ACTIVE_DIR).join(component.as_str()).join("unit")
 }

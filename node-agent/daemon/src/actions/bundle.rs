@@ -11,7 +11,7 @@ use std::path::{Component, Path, PathBuf};
 use tar::{Entry, EntryType};
 
 use crate::host::files::{
-    FileError, make_dir, parent, remove, rename_synced, safe_relative_path, temporary_sibling,
+    FileError, make_dir, parent, remove, rename_synced, safe_relative_path, set_mode, temporary_sibling,
 };
 
 /// The largest zstd window (2^27 = 128 MiB). A larger one would need too much memory on a small machine.
@@ -20,25 +20,12 @@ const LARGEST_WINDOW_LOG: u32 = 27;
 /// Why unpacking a bundle failed.
 #[derive(Debug, thiserror::Error)]
 pub enum UnpackError {
-    /// A file could not be created.
     #[error(transparent)]
     File(#[from] FileError),
-    /// The archive is truncated or invalid.
     #[error("failed to read the bundle `{}`", path.display())]
-    Archive {
-        /// The path of the bundle.
-        path: PathBuf,
-        /// The underlying error.
-        source: io::Error,
-    },
-    /// The bundle contains an unsafe entry.
+    Archive { path: PathBuf, source: io::Error },
     #[error("`{}` in the bundle {reason}", entry.display())]
-    Refused {
-        /// The path in the bundle.
-        entry: PathBuf,
-        /// Why the entry was rejected.
-        reason: &'static str,
-    },
+    Refused { entry: PathBuf, reason: &'static str },
 }
 
 /// Unpacks `bundle` atomically into the directory `target`. This function blocks.
@@ -62,19 +49,19 @@ fn commit(temporary: &Path, target: &Path) -> Result<(), FileError> {
 }
 
 fn unpack_into(bundle: &Path, dir: &Path) -> Result<(), UnpackError> {
-    let broken = |source| UnpackError::Archive { path: bundle.to_owned(), source };
+    let unreadable = |source| UnpackError::Archive { path: bundle.to_owned(), source };
     fs::create_dir(dir).map_err(FileError::context("create the directory", dir))?;
     let file = File::open(bundle).map_err(FileError::context("open", bundle))?;
-    let mut decoder = zstd::Decoder::new(file).map_err(broken)?;
-    decoder.window_log_max(LARGEST_WINDOW_LOG).map_err(broken)?;
+    let mut decoder = zstd::Decoder::new(file).map_err(unreadable)?;
+    decoder.window_log_max(LARGEST_WINDOW_LOG).map_err(unreadable)?;
     let mut archive = tar::Archive::new(decoder);
     let mut dirs = Vec::new();
-    for entry in archive.entries().map_err(broken)? {
-        let mut entry = entry.map_err(broken)?;
-        let path = entry.path().map_err(broken)?.into_owned();
+    for entry in archive.entries().map_err(unreadable)? {
+        let mut entry = entry.map_err(unreadable)?;
+        let path = entry.path().map_err(unreadable)?.into_owned();
         let refuse = |reason| UnpackError::Refused { entry: path.clone(), reason };
         let clean = safe_relative_path(&path).ok_or_else(|| refuse("escapes the target directory"))?;
-        let mode = entry.header().mode().map_err(broken)? & 0o777;
+        let mode = entry.header().mode().map_err(unreadable)? & 0o777;
         let destination = dir.join(&clean);
         create_real_parents(dir, &clean).map_err(refuse)?;
         match entry.header().entry_type() {
@@ -87,7 +74,7 @@ fn unpack_into(bundle: &Path, dir: &Path) -> Result<(), UnpackError> {
                     .map_err(FileError::context("write", &destination))?;
             }
             EntryType::Symlink => {
-                let to = link_target(&entry).map_err(broken)?;
+                let to = link_target(&entry).map_err(unreadable)?;
                 if !stays_inside(&clean, &to) {
                     return Err(refuse("is a link that escapes the target directory"));
                 }
@@ -95,7 +82,7 @@ fn unpack_into(bundle: &Path, dir: &Path) -> Result<(), UnpackError> {
                 symlink(&to, &destination).map_err(FileError::context("link", &destination))?;
             }
             EntryType::Link => {
-                let to = link_target(&entry).map_err(broken)?;
+                let to = link_target(&entry).map_err(unreadable)?;
                 let to = safe_relative_path(&to)
                     .ok_or_else(|| refuse("is a link that escapes the target directory"))?;
                 create_real_parents(dir, &to).map_err(refuse)?;
@@ -109,8 +96,7 @@ fn unpack_into(bundle: &Path, dir: &Path) -> Result<(), UnpackError> {
     }
     // Directory modes are set last, because a directory may be read-only.
     for (subdir, mode) in dirs.into_iter().rev() {
-        let permissions = Permissions::from_mode(mode);
-        fs::set_permissions(&subdir, permissions).map_err(FileError::context("set the mode of", &subdir))?;
+        set_mode(&subdir, mode)?;
     }
     Ok(())
 }
@@ -121,7 +107,7 @@ fn extract_file<R: Read>(entry: &mut Entry<'_, R>, destination: &Path, mode: u32
         _ => {}
     }
     let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(destination)?;
-    // Binaries are tens of MiB, which would otherwise be written in 8 KiB chunks.
+    // Use a large buffer: binaries are tens of MiB, and the default is 8 KiB.
     let mut file = io::BufWriter::with_capacity(64 << 10, file);
     io::copy(entry, &mut file)?;
     file.into_inner()?.set_permissions(Permissions::from_mode(mode))
@@ -146,8 +132,8 @@ fn create_real_parents(dir: &Path, path: &Path) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// Whether a link at `path` to `target` stays inside the bundle. `..` is allowed only at the start, because
-/// after a name that may itself be a link it could lead anywhere.
+/// Whether a link at `path` to `target` stays inside the bundle. `..` is allowed only at the start of `target`:
+/// an earlier path segment may be a symlink, and `..` after a symlink can lead anywhere.
 fn stays_inside(path: &Path, target: &Path) -> bool {
     let mut depth = path.components().count().saturating_sub(1);
     let mut named = false;
@@ -249,8 +235,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let text = "x".repeat(100_000);
         let path = bundle(dir.path(), &[("a", EntryType::Regular, 0o644, &text)]);
-        let whole = fs::read(&path).unwrap();
-        fs::write(&path, &whole[..whole.len() / 2]).unwrap();
+        let bytes = fs::read(&path).unwrap();
+        fs::write(&path, &bytes[..bytes.len() / 2]).unwrap();
         let target = dir.path().join("store/etcd-1");
         assert!(matches!(unpack(&path, &target), Err(UnpackError::File(_) | UnpackError::Archive { .. })));
         assert_eq!(fs::read_dir(dir.path().join("store")).unwrap().count(), 0);

@@ -1,8 +1,8 @@
 //! Reads the installed state from the disk. This runs before every decision, and nothing is cached.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, Permissions};
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use castrum_agent_core::{NodeFacts, ReleaseFacts};
@@ -11,7 +11,7 @@ use castrum_model::names::ComponentName;
 
 use super::activation::{unit_link, unit_target};
 use crate::host::accounts::{self, OwnerIds};
-use crate::host::files::{FileError, parent, sweep};
+use crate::host::files::{FileError, list_dir, parent, set_mode, sweep};
 use crate::identity::authorized_keys::access_keys;
 use crate::identity::rotation::installed_credentials;
 use crate::paths::Paths;
@@ -21,19 +21,16 @@ pub fn clean_up(paths: &Paths) -> Result<(), FileError> {
     for dir in [paths.store(), paths.config(), paths.releases()] {
         sweep(&dir)?;
     }
-    let state = paths.state();
-    // Components keep their data below this directory and run under their own accounts.
-    fs::set_permissions(&state, Permissions::from_mode(0o711))
-        .map_err(FileError::context("set the mode of", &state))?;
+    // Let other accounts traverse the directory, because components keep their data below it.
+    set_mode(&paths.state(), 0o711)?;
     sweep(parent(&paths.active()))
 }
 
-/// Reads the node facts that are stored on disk.
 pub fn probe(paths: &Paths, manifest: &Manifest) -> Result<NodeFacts, FileError> {
     let accounts = accounts::all(paths)?;
     let releases = names(&paths.releases())?;
     let active = fs::read_link(paths.active()).ok();
-    let active = active.and_then(|target| Some(target.file_name()?.to_string_lossy().into_owned()));
+    let active = active.and_then(|target| file_name(&target));
     let components = manifest.components.iter().map(|c| &c.name);
     Ok(NodeFacts {
         stores: names(&paths.store())?,
@@ -58,28 +55,21 @@ fn is_linked(paths: &Paths, component: &ComponentName) -> bool {
 
 /// Lists a directory, skipping temporary entries.
 fn names(dir: &Path) -> Result<BTreeSet<String>, FileError> {
-    let entries = match fs::read_dir(dir) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
-        entries => entries.map_err(FileError::context("list", dir))?,
-    };
-    let mut names = BTreeSet::new();
-    for entry in entries {
-        let name = entry.map_err(FileError::context("list", dir))?.file_name().to_string_lossy().into_owned();
-        if !name.starts_with('.') {
-            names.insert(name);
-        }
-    }
-    Ok(names)
+    let names = list_dir(dir)?.into_iter().filter_map(|path| file_name(&path));
+    Ok(names.filter(|name| !name.starts_with('.')).collect())
+}
+
+fn file_name(path: &Path) -> Option<String> {
+    Some(path.file_name()?.to_string_lossy().into_owned())
 }
 
 fn release_facts(release: &Path) -> Result<ReleaseFacts, FileError> {
     let mut facts = ReleaseFacts::default();
     for component in names(release)? {
         let dir = release.join(component);
-        let name = |path: &Path| path.file_name().map(|name| name.to_string_lossy().into_owned());
-        facts.stores.extend(fs::read_link(dir.join("store")).ok().and_then(|target| name(&target)));
+        facts.stores.extend(fs::read_link(dir.join("store")).ok().and_then(|target| file_name(&target)));
         let config = fs::read_link(dir.join("config")).ok();
-        facts.configs.extend(config.and_then(|target| name(target.parent()?)));
+        facts.configs.extend(config.and_then(|target| file_name(target.parent()?)));
     }
     Ok(facts)
 }

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use castrum_model::availability::AvailabilityCalls;
 use castrum_model::call::Call;
 use castrum_model::manifest::{Assertion, ComponentManifest, MembershipManifest};
 use castrum_model::names::Role;
@@ -15,14 +14,13 @@ use rustls::ClientConfig;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use super::availability;
-use super::call::{self, CallError, CallOptions, accepted};
-use super::decommission::own_member_id;
-use crate::api::{Context, request_stale_member_removal};
-use crate::checks::assertion::{check, confirm_false};
+use super::availability::{NodeMembers, text};
+use super::call::{self, CallError, accepted};
+use crate::api::Context;
+use crate::checks::assertion::{confirm_false, evaluate};
 use crate::error::chain;
 use crate::host::systemd::{Systemd, SystemdError};
-use crate::http::{HttpError, HttpRequestOptions, request};
+use crate::http::HttpError;
 use crate::identity::Tls;
 use crate::paths::Paths;
 use crate::preflight::ports::{is_listened_on, listening_component};
@@ -42,35 +40,20 @@ const PLACEHOLDER_PREFIX: &str = "${output:";
 /// Why joining or leaving a component's cluster failed.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    /// The component has no membership.
-    #[error("`{0}` has no membership")]
-    None(String),
-    /// A join call needs an output, but the manifest names no peer to read it from.
+    #[error("the component `{0}` does not form a cluster that a node could join")]
+    NoMembership(String),
     #[error("the output `{0}` is required, but the manifest names no peer that provides it")]
     NoOutputSource(String),
-    /// Reading an output from a peer failed.
     #[error("failed to read the output `{output}` from `{peer}`")]
-    Output {
-        /// The name of the peer.
-        peer: String,
-        /// The name of the output.
-        output: String,
-        /// The underlying error.
-        source: HttpError,
-    },
-    /// An HTTP call to the component failed.
+    Output { peer: String, output: String, source: HttpError },
     #[error(transparent)]
     Call(#[from] CallError),
-    /// All join calls succeeded, but the node is not a member.
     #[error("the join calls succeeded, but the node is still not a member: {0}")]
     NotJoined(String),
-    /// All leave calls succeeded, but the component does not confirm that the node left.
     #[error("the leave calls succeeded, but the component does not confirm that the node left: {0}")]
     StillMember(String),
-    /// All leave calls succeeded, but a membership port is still open.
     #[error("the leave calls succeeded, but a process still listens on port {0}")]
     PortStillOpen(u16),
-    /// Restarting the component that still holds a membership port failed.
     #[error("failed to restart the component that still holds a membership port")]
     Restart(#[source] SystemdError),
 }
@@ -82,7 +65,7 @@ pub(crate) async fn join(
     component: &ComponentManifest,
 ) -> Result<(), JoinError> {
     let membership = component.membership.as_ref();
-    let membership = membership.ok_or_else(|| JoinError::None(component.name.to_string()))?;
+    let membership = membership.ok_or_else(|| JoinError::NoMembership(component.name.to_string()))?;
     if is_member(tls, &membership.member).await.is_ok() {
         return Ok(());
     }
@@ -93,24 +76,43 @@ pub(crate) async fn join(
         }
     }
     wait_until_joined(tls, component).await?;
-    // The CLI manages the member list for masters.
+    // Remove stale members with this node's name, except on masters, where the CLI does that.
     if let Some(calls) = component.availability.as_ref().filter(|_| context.identity.role != Role::Master) {
-        clean_up_stale_members(context, tls, component, calls).await;
+        let members = NodeMembers { tls: Some(&tls.components), calls, node: &context.identity.node };
+        let removal = async {
+            let id = members.own_id().await.map_err(|error| chain(&error))?;
+            context
+                .cluster
+                .request_stale_member_removal(&component.name, &id)
+                .await
+                .map_err(|error| chain(&error))
+        };
+        // The members that a replaced machine left behind are harmless, so a failure is only logged.
+        if let Err(error) = removal.await {
+            tracing::warn!(component = %component.name, error, "failed to remove stale members with this node's name");
+        }
     }
     Ok(())
 }
 
-/// Waits until the component reports that this node is a member.
+/// Repeats `attempt` until it succeeds. Returns the first error that occurs after `time_limit` has passed.
+async fn retry<E, F: Future<Output = Result<(), E>>>(
+    time_limit: Duration,
+    attempt: impl Fn() -> F,
+) -> Result<(), E> {
+    let until = Instant::now() + time_limit;
+    loop {
+        let result = attempt().await;
+        if result.is_ok() || Instant::now() > until {
+            return result;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
 pub(crate) async fn wait_until_joined(tls: &Tls, component: &ComponentManifest) -> Result<(), JoinError> {
     let Some(membership) = &component.membership else { return Ok(()) };
-    let until = Instant::now() + CONFIRM_TIMEOUT;
-    loop {
-        match is_member(tls, &membership.member).await {
-            Ok(()) => return Ok(()),
-            Err(observed) if Instant::now() > until => return Err(JoinError::NotJoined(observed)),
-            Err(_) => sleep(POLL_INTERVAL).await,
-        }
-    }
+    retry(CONFIRM_TIMEOUT, || is_member(tls, &membership.member)).await.map_err(JoinError::NotJoined)
 }
 
 /// Handles a failed join call. If a peer is lost during a join, the component may be stuck partially joined
@@ -123,17 +125,13 @@ async fn recover_partial_join(
     error: JoinError,
 ) -> Result<(), JoinError> {
     let partial = matches!(error, JoinError::Call(CallError::Refused { status: 503, .. }));
-    // A master may already be a voter, and leaving would lose its vote permanently.
-    let votes = context.identity.role == Role::Master;
-    if !partial || votes || membership.outputs_from.is_none() || membership.leave.is_empty() {
+    // A master never leaves: it may already be a voter, and would lose its vote permanently.
+    let is_master = context.identity.role == Role::Master;
+    if !partial || is_master || membership.outputs_from.is_none() || membership.leave.is_empty() {
         return Err(error);
     }
-    let until = Instant::now() + PARTIAL_JOIN_TIMEOUT;
-    while Instant::now() < until {
-        if is_member(tls, &membership.member).await.is_ok() {
-            return Ok(());
-        }
-        sleep(POLL_INTERVAL).await;
+    if retry(PARTIAL_JOIN_TIMEOUT, || is_member(tls, &membership.member)).await.is_ok() {
+        return Ok(());
     }
     tracing::warn!(error = chain(&error), "the node is partially joined; leaving in order to join again");
     for call in &membership.leave {
@@ -142,26 +140,7 @@ async fn recover_partial_join(
     Err(error)
 }
 
-/// Removes members with this node's name that a replaced machine left behind. They are harmless, so a failure
-/// is only logged.
-async fn clean_up_stale_members(
-    context: &Context,
-    tls: &Tls,
-    component: &ComponentManifest,
-    calls: &AvailabilityCalls,
-) {
-    let result = match own_member_id(Some(&tls.components), calls).await {
-        Ok(own) => {
-            request_stale_member_removal(context, &component.name, &own).await.map_err(|error| chain(&error))
-        }
-        Err(error) => Err(chain(&error)),
-    };
-    if let Err(error) = result {
-        tracing::warn!(component = %component.name, error, "failed to remove stale members with this node's name");
-    }
-}
-
-/// Leaves the cluster of a previous bootstrap. A component that keeps its membership ports open after leaving
+/// Leaves a cluster that was formed by an earlier bootstrap. A component that keeps its membership ports open after leaving
 /// is restarted, because the next join needs those ports.
 pub(crate) async fn leave(
     paths: &Paths,
@@ -173,7 +152,7 @@ pub(crate) async fn leave(
     for call in &membership.leave {
         send_call(tls, call, &OutputValues::new()).await?;
     }
-    // A component without leave calls leaves together with the component that it depends on.
+    // Do not wait for a component without leave calls: it leaves together with its dependency.
     if !membership.leave.is_empty() {
         wait_until_left(Some(&tls.components), &membership.member).await?;
     }
@@ -186,33 +165,19 @@ pub(crate) async fn leave(
 /// Waits until the component reports that this node is not a member. The response to the leave call is not
 /// reliable.
 async fn wait_until_left(tls: Option<&Arc<ClientConfig>>, member: &Assertion) -> Result<(), JoinError> {
-    let until = Instant::now() + CONFIRM_TIMEOUT;
-    loop {
-        match confirm_false(tls, member, QUERY_TIMEOUT).await {
-            Ok(()) => return Ok(()),
-            Err(observed) if Instant::now() > until => return Err(JoinError::StillMember(observed)),
-            Err(_) => sleep(POLL_INTERVAL).await,
-        }
-    }
+    retry(CONFIRM_TIMEOUT, || confirm_false(tls, member, QUERY_TIMEOUT)).await.map_err(JoinError::StillMember)
 }
 
 /// Waits for `ports` to close, and returns the first one that is still open after the timeout.
 async fn port_still_open(paths: &Paths, ports: &BTreeSet<Port>) -> Option<Port> {
-    let until = Instant::now() + PORT_RELEASE_TIMEOUT;
-    loop {
-        let port = ports.iter().find(|port| is_listened_on(paths, **port)).copied()?;
-        if Instant::now() > until {
-            return Some(port);
-        }
-        sleep(POLL_INTERVAL).await;
-    }
+    let all_closed =
+        || async { ports.iter().find(|port| is_listened_on(paths, **port)).copied().map_or(Ok(()), Err) };
+    retry(PORT_RELEASE_TIMEOUT, all_closed).await.err()
 }
 
 async fn is_member(tls: &Tls, member: &Assertion) -> Result<(), String> {
-    match check(Some(&tls.components), member, QUERY_TIMEOUT).await {
-        (Verdict::Ok, _) => Ok(()),
-        (_, observed) => Err(observed),
-    }
+    let result = evaluate(Some(&tls.components), member, QUERY_TIMEOUT).await;
+    if result.verdict == Verdict::Ok { Ok(()) } else { Err(result.summary) }
 }
 
 type OutputValues = BTreeMap<String, Value>;
@@ -229,7 +194,7 @@ async fn fetch_outputs(
     let mut outputs = OutputValues::new();
     for name in needed {
         let peer = membership.outputs_from.as_ref().ok_or_else(|| JoinError::NoOutputSource(name.clone()))?;
-        let value = crate::api::fetch_output(context, peer, &component.name, &name).await;
+        let value = context.fetch_output(peer, &component.name, &name).await;
         let value = value.map_err(|source| JoinError::Output {
             peer: peer.name.to_string(),
             output: name.clone(),
@@ -241,29 +206,18 @@ async fn fetch_outputs(
 }
 
 async fn send_call(tls: &Tls, call: &Call, outputs: &OutputValues) -> Result<(), JoinError> {
-    let body = call.body.as_ref().map(|body| substitute_outputs(body, outputs));
-    let options = CallOptions {
-        url: call.target.url.clone(),
-        body: body.as_ref(),
-        timeout: CALL_TIMEOUT,
-        max_bytes: MAX_RESPONSE_BYTES,
-    };
-    call::send(Some(&tls.components), call, options, |message| redact_outputs(message, outputs)).await?;
+    let call =
+        Call { body: call.body.as_ref().map(|body| substitute_outputs(body, outputs)), ..call.clone() };
+    let redact = |message| redact_outputs(message, outputs);
+    call::send(Some(&tls.components), &call, CALL_TIMEOUT, MAX_RESPONSE_BYTES, redact).await?;
     Ok(())
 }
 
-/// Redacts the values of `outputs` in a response.
-fn redact_outputs(mut message: String, outputs: &OutputValues) -> String {
-    for value in outputs.values() {
-        let text = availability::text(value);
-        if !text.is_empty() {
-            message = message.replace(&text, "***");
-        }
-    }
-    message
+fn redact_outputs(message: String, outputs: &OutputValues) -> String {
+    let secrets = outputs.values().map(text).filter(|secret| !secret.is_empty());
+    secrets.fold(message, |message, secret| message.replace(&secret, "***"))
 }
 
-/// Collects the names of the outputs that a request body refers to.
 fn collect_output_names(body: &Value, names: &mut BTreeSet<String>) {
     match body {
         Value::String(text) => {
@@ -281,16 +235,14 @@ fn collect_output_names(body: &Value, names: &mut BTreeSet<String>) {
 /// type.
 fn substitute_outputs(body: &Value, outputs: &OutputValues) -> Value {
     match body {
-        Value::String(text) => {
-            let whole = text.strip_prefix(PLACEHOLDER_PREFIX).and_then(|rest| rest.strip_suffix('}'));
-            if let Some(value) = whole.and_then(|name| outputs.get(name)) {
+        Value::String(template) => {
+            let sole_name = template.strip_prefix(PLACEHOLDER_PREFIX).and_then(|rest| rest.strip_suffix('}'));
+            if let Some(value) = sole_name.and_then(|name| outputs.get(name)) {
                 return value.clone();
             }
-            let filled = outputs.iter().fold(text.clone(), |text, (name, value)| {
-                let value = availability::text(value);
-                text.replace(&format!("{PLACEHOLDER_PREFIX}{name}}}"), &value)
-            });
-            Value::String(filled)
+            Value::String(outputs.iter().fold(template.clone(), |filled, (name, value)| {
+                filled.replace(&format!("{PLACEHOLDER_PREFIX}{name}}}"), &text(value))
+            }))
         }
         Value::Array(items) => items.iter().map(|item| substitute_outputs(item, outputs)).collect(),
         Value::Object(fields) => Value::Object(
@@ -300,16 +252,9 @@ fn substitute_outputs(body: &Value, outputs: &OutputValues) -> Value {
     }
 }
 
-/// Reads an output from a component on this node.
 pub(crate) async fn read_output(tls: &Tls, call: &Call, pointer: &str) -> Result<Value, String> {
-    let options = HttpRequestOptions {
-        method: &call.method,
-        body: call.body.as_ref(),
-        timeout: QUERY_TIMEOUT,
-        max_bytes: MAX_RESPONSE_BYTES,
-    };
-    let response =
-        request(Some(&tls.components), &call.target, options).await.map_err(|error| chain(&error))?;
+    let response = call::request(Some(&tls.components), call, QUERY_TIMEOUT, MAX_RESPONSE_BYTES).await;
+    let response = response.map_err(|error| chain(&error))?;
     if !accepted(call, response.status) {
         return Err(format!("the component returned status {}", response.status));
     }

@@ -13,11 +13,12 @@ use std::time::Duration;
 
 use castrum_model::manifest::{MemberOperation, RestoreManifest};
 use castrum_model::names::ComponentName;
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::{Signal, kill_process_group};
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
 use crate::paths::Paths;
+use crate::sync::process_group;
 
 /// The timeout of a restore script, which may have to copy and sync several GiB.
 pub(crate) const RESTORE_TIMEOUT: Duration = Duration::from_mins(30);
@@ -25,9 +26,7 @@ pub(crate) const RESTORE_TIMEOUT: Duration = Duration::from_mins(30);
 const MEMBER_OPERATION_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long a script gets to clean up after SIGTERM.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// How often the lock is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How many characters of each stderr line are reported.
 const MAX_LINE_CHARS: usize = 300;
 /// The script's stderr is the lock file. Duplicating it to fd 9 makes child processes hold the lock even if
 /// they redirect stderr.
@@ -36,24 +35,18 @@ const INHERIT_LOCK: &str = "exec 9>&2\n";
 /// Why a script failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ScriptError {
-    /// The lock file could not be used.
     #[error("failed to lock `{0}`")]
     Lock(String, #[source] io::Error),
-    /// Another script of the component is still running.
     #[error("a script started by a previous agent is still running after {0} s")]
     Busy(u64),
-    /// The shell could not be run.
     #[error("failed to run `sh`")]
     Run(#[source] io::Error),
-    /// The script timed out.
     #[error("the script did not finish within {0} s")]
     TimedOut(u64),
-    /// The script exited with an error.
     #[error("the script failed: {0}")]
     Failed(String),
 }
 
-/// Runs the component's restore script on a snapshot.
 pub(crate) async fn restore(
     paths: &Paths,
     component: &ComponentName,
@@ -65,7 +58,6 @@ pub(crate) async fn restore(
     run(paths, component, command, RESTORE_TIMEOUT).await
 }
 
-/// Runs the script of a member operation.
 pub(crate) async fn run_member_operation(
     paths: &Paths,
     component: &ComponentName,
@@ -103,7 +95,6 @@ async fn run(
 ) -> Result<(), ScriptError> {
     let path = paths.script_lock(component);
     let lock = lock_scripts(paths, component, time_limit).await?;
-    let failed = |source| ScriptError::Lock(path.display().to_string(), source);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(lock).process_group(0);
     let mut child = command.spawn().map_err(ScriptError::Run)?;
     let Ok(ended) = timeout(time_limit, child.wait()).await else {
@@ -114,9 +105,9 @@ async fn run(
     if status.success() {
         return Ok(());
     }
-    let stderr = fs::read(&path).map_err(failed)?;
+    let stderr = fs::read(&path).map_err(|source| ScriptError::Lock(path.display().to_string(), source))?;
     let stderr = String::from_utf8_lossy(&stderr);
-    // The last line is often only a summary of the error before it.
+    // Report several lines, because the last one often only summarizes the error before it.
     let lines =
         stderr.trim().lines().rev().take(3).map(|line| line.chars().take(MAX_LINE_CHARS).collect::<String>());
     let stderr = lines.reduce(|later, earlier| format!("{earlier}; {later}"));
@@ -138,9 +129,9 @@ async fn acquire_lock(path: &Path) -> io::Result<File> {
 
 /// Terminates a script's process group. SIGTERM is sent before SIGKILL so that the script can clean up.
 async fn terminate(child: &mut Child) {
-    let Some(group) = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?)) else { return };
+    let Some(group) = process_group(child) else { return };
     for signal in [Signal::TERM, Signal::KILL] {
-        // An error only means that the group has already exited.
+        // Ignore the error, which only means that the process group has already exited.
         let _: rustix::io::Result<()> = kill_process_group(group, signal);
         let _: Result<_, _> = timeout(GRACE_PERIOD, child.wait()).await;
     }
@@ -157,7 +148,7 @@ mod tests {
 
     const SHORT: Duration = Duration::from_millis(300);
 
-    /// A temporary directory for test scripts, which log to the file `said` and fail if they overlap.
+    /// A temporary directory for test scripts, which log to the file `output` and fail if they overlap.
     struct ScriptFixture(TempDir, ComponentName);
 
     impl ScriptFixture {
@@ -215,7 +206,7 @@ mod tests {
         const WAIT: &str = "for attempt in $(seq 600); do [ ! -e go ] || break; sleep 0.05; done";
         let fixture = ScriptFixture::new();
         let go = fixture.0.path().join("go");
-        let work = &*format!("mkdir alone; {WAIT}; rmdir alone; echo done >>output; echo and told >&2");
+        let work = &*format!("mkdir alone; {WAIT}; rmdir alone; echo done >>output; echo second line >&2");
         // Dropping the future simulates an agent that exits while its script is running.
         let left = timeout(SHORT, fixture.run(work, RESTORE_TIMEOUT)).await;
         assert!(left.is_err() && fixture.log().is_empty(), "the script finished too early: {left:?}");

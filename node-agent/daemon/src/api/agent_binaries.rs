@@ -27,7 +27,6 @@ impl AgentBinaries {
         Self { path, digests: Mutex::new(digests) }
     }
 
-    /// Records `agent` as the binary of the newest manifest.
     pub(super) fn record(&self, agent: &Digest) {
         let mut digests = lock(&self.digests);
         if digests.first() == Some(agent) {

@@ -19,7 +19,6 @@ use super::error::{ErrorResponse, Result};
 /// Bytes read from a file at a time. Together with the TLS buffer, this bounds the memory of one download.
 const CHUNK: usize = 64 * 1024;
 
-/// Reads a body of at most `limit` bytes.
 pub(super) async fn read(ctx: &Context, body: Body, limit: usize) -> Result<Vec<u8>> {
     let too_large = || {
         ErrorResponse::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the request body exceeds {limit} bytes"))
@@ -43,7 +42,6 @@ pub(super) async fn read(ctx: &Context, body: Body, limit: usize) -> Result<Vec<
     tokio::time::timeout(ctx.limits.body, all).await.map_err(late)?
 }
 
-/// Reads a body of at most `limit` bytes and parses it as JSON.
 pub(super) async fn json<T: DeserializeOwned>(ctx: &Context, body: Body, limit: usize) -> Result<T> {
     parse(&read(ctx, body, limit).await?)
 }
@@ -53,7 +51,7 @@ pub(super) fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T> {
         .map_err(|error| ErrorResponse::new(StatusCode::BAD_REQUEST, error.to_string()))
 }
 
-/// Streams `file`, and holds `permit` until the response ends. The reads block, but they are too small for a thread pool.
+/// Streams `file`, and holds `permit` until the response ends. Each read blocks, but too briefly to need another thread.
 pub(super) fn stream(file: File, permit: OwnedSemaphorePermit) -> io::Result<Response> {
     let size = file.metadata()?.len();
     let chunks = stream::iter((0..size).step_by(CHUNK)).map(move |offset| {

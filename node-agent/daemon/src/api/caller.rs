@@ -34,7 +34,7 @@ impl Caller {
         Role::ALL.into_iter().any(|role| self.has_role(role)) || self.is_installer()
     }
 
-    /// Fails unless `allowed`. `who` describes the allowed callers in the error.
+    /// Fails unless `allowed`. `allowed_callers` describes in the error who may make the request.
     pub(super) fn require(&self, allowed: bool, allowed_callers: &str) -> Result<()> {
         if allowed { Ok(()) } else { Err(self.denied(allowed_callers)) }
     }
@@ -45,24 +45,20 @@ impl Caller {
 
     /// 401 for a caller without a certificate, otherwise 403.
     pub(super) fn denied(&self, allowed_callers: &str) -> ErrorResponse {
-        match self.certificate {
-            None => ErrorResponse::new(
+        if self.certificate.is_none() {
+            return ErrorResponse::new(
                 StatusCode::UNAUTHORIZED,
                 "a client certificate of this cluster is required",
-            ),
-            Some(_) => ErrorResponse::new(
-                StatusCode::FORBIDDEN,
-                format!("only {allowed_callers} may make this request"),
-            ),
+            );
         }
+        ErrorResponse::new(StatusCode::FORBIDDEN, format!("only {allowed_callers} may make this request"))
     }
 
+    /// Whether the caller's certificate is valid for the DNS name `name`.
     fn is(&self, name: &str) -> bool {
         let Some(der) = &self.certificate else { return false };
-        let (Ok(certificate), Ok(name)) = (webpki::EndEntityCert::try_from(der), ServerName::try_from(name))
-        else {
-            return false;
-        };
-        certificate.verify_is_valid_for_subject_name(&name).is_ok()
+        let Ok(certificate) = webpki::EndEntityCert::try_from(der) else { return false };
+        ServerName::try_from(name)
+            .is_ok_and(|name| certificate.verify_is_valid_for_subject_name(&name).is_ok())
     }
 }

@@ -42,17 +42,14 @@ pub async fn wait_until_serving(ctx: &Context) {
     let (mut connection, mut backoff) = (Connection::default(), Backoff::default());
     let path = format!("/v1/manifest/{}?after={}&wait=0", ctx.identity.node, u64::MAX);
     loop {
-        let call = Call::get(&path, CALL_TIMEOUT);
-        let own = ctx.identity.address().map(|address| Peer { name: ctx.identity.node.clone(), address });
-        let result = match own {
-            Ok(own) => connection
-                .call(&ctx.cluster.client, &own, call)
-                .await
-                .map(drop)
-                .map_err(|error| chain(&error)),
-            Err(error) => Err(chain(&error)),
+        let attempt = async {
+            let address = ctx.identity.address().map_err(|error| chain(&error))?;
+            let this_node = Peer { name: ctx.identity.node.clone(), address };
+            let response =
+                connection.call(&ctx.cluster.client, &this_node, Call::get(&path, CALL_TIMEOUT)).await;
+            response.map_err(|error| chain(&error))
         };
-        let Err(error) = result else { return };
+        let Err(error) = attempt.await else { return };
         warn!(error, "this agent's API is not responding");
         tokio::time::sleep(backoff.next()).await;
     }
@@ -68,12 +65,10 @@ async fn send_status(ctx: &Context, connection: &mut Connection, status: &mut wa
     if let Some(relay) = &ctx.cluster.relay {
         let own = timestamped_status(status);
         let text = serde_json::to_vec(&own).expect("a status is plain data");
-        let result = relay.record_status(&own, text.into(), ctx.identity.address().ok());
-        if let Err(error) = result {
-            warn!(error = chain(&error), "the local relay rejected this node's status");
-            return;
+        match relay.record_status(&own, text.into(), ctx.identity.address().ok()) {
+            Ok(()) => _ = ctx.acknowledged.send_replace(own.sequence),
+            Err(error) => warn!(error = chain(&error), "the local relay rejected this node's status"),
         }
-        ctx.acknowledged.send_replace(own.sequence);
         return;
     }
     let mut backoff = Backoff::default();
@@ -88,7 +83,7 @@ async fn send_status(ctx: &Context, connection: &mut Connection, status: &mut wa
             ctx.acknowledged.send_replace(current.sequence);
             return;
         };
-        warn!(master = %master.name, error = chain(&error), "failed to report the status");
+        warn!(master = %master.name, error = chain(&error), "failed to send this node's status to a master");
         ctx.cluster.masters.mark_failed(&master);
         untried = untried.saturating_sub(1);
         if untried == 0 {

@@ -18,11 +18,11 @@ use crate::relay::{PublishError, Relay};
 
 const MAX_MANIFEST_BYTES: usize = 8 * 1024 * 1024;
 /// The time allowed for a long poll in addition to its wait.
-const SLACK: Duration = Duration::from_secs(5);
+const RESPONSE_MARGIN: Duration = Duration::from_secs(5);
 /// After this many empty polls, the node switches masters in case the current one missed a manifest.
 const MAX_EMPTY_POLLS: u32 = 8;
 /// How often a master polls the other masters for manifests that were published while it was down. A rollout
-/// waits for the master until then.
+/// that needs such a manifest is delayed by up to this interval.
 const PEER_POLL_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Sends each manifest of this node that is newer than the current value of `tx`. Runs until it is dropped.
@@ -46,7 +46,6 @@ fn send_if_newer(tx: &watch::Sender<Option<SignedManifest>>, signed: SignedManif
     }
 }
 
-/// On a master, follows the local relay.
 async fn follow_local_relay(ctx: &Context, relay: &Relay, tx: &watch::Sender<Option<SignedManifest>>) {
     let mut backoff = Backoff::default();
     loop {
@@ -105,7 +104,7 @@ async fn follow_masters(ctx: &Context, tx: &watch::Sender<Option<SignedManifest>
         let master = ctx.cluster.masters.wait_for_master().await;
         let result = tokio::select! {
             result = poll_manifest(ctx, &mut connection, &master, current_generation(tx), ctx.limits.long_poll) => result,
-            // Another task of this agent marked the master as failed.
+            // Restart the poll, because another task has marked this master as failed.
             () = ctx.cluster.masters.wait_for_failover(&master) => continue,
         };
         match result {
@@ -139,17 +138,17 @@ async fn poll_manifest(
     wait: Duration,
 ) -> Result<Option<SignedManifest>, HttpError> {
     let path = format!("/v1/manifest/{}?after={after}&wait={}", ctx.identity.node, wait.as_secs());
-    let call = Call::get(&path, wait + SLACK).limit(MAX_MANIFEST_BYTES);
+    let call = Call::get(&path, wait + RESPONSE_MARGIN).limit(MAX_MANIFEST_BYTES);
     let response = connection.call(&ctx.cluster.client, master, call).await?;
     let to = master.name.as_str();
     if response.status == 204 {
         return Ok(None);
     }
     let signed: SignedManifest = client::parse_json(to, &response)?;
-    let wrong = |error: String| HttpError::Status { to: to.to_owned(), status: response.status, error };
-    let head = ctx.identity.verify_signature(&signed).map_err(|error| wrong(chain(&error)))?;
+    let invalid = |error: String| HttpError::Status { to: to.to_owned(), status: response.status, error };
+    let head = ctx.identity.verify_signature(&signed).map_err(|error| invalid(chain(&error)))?;
     if head.node != ctx.identity.node || signed.generation <= after {
-        return Err(wrong("the manifest is for another node or is not newer".to_owned()));
+        return Err(invalid("the manifest is for another node or is not newer".to_owned()));
     }
     Ok(Some(signed))
 }

@@ -2,7 +2,6 @@
 
 use std::time::Instant;
 
-/// A token bucket.
 #[derive(Debug)]
 pub(crate) struct TokenBucket {
     size: f64,
@@ -22,11 +21,11 @@ impl TokenBucket {
         let gained = now.saturating_duration_since(self.refilled_at).as_secs_f64() * self.per_second;
         self.tokens = (self.tokens + gained).min(self.size);
         self.refilled_at = now;
-        let available = self.tokens >= 1.0;
-        if available {
-            self.tokens -= 1.0;
+        if self.tokens < 1.0 {
+            return false;
         }
-        available
+        self.tokens -= 1.0;
+        true
     }
 }
 

@@ -15,13 +15,13 @@ use axum::response::{IntoResponse, NoContent, Response};
 use axum::routing::{get, post, put};
 use axum::{Extension, Json, Router};
 use bytes::Bytes;
-use castrum_model::availability::DecommissionProgress;
 use castrum_model::manifest::{Peer, SignedManifest};
 use castrum_model::names::{ComponentName, Digest, NodeName, Role};
 use castrum_model::status::NodeStatus;
 use castrum_model::wire::{JoinResponse, ProbeResponse, PublishResponse};
 use hyper::header::CONTENT_TYPE;
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::caller::Caller;
@@ -29,16 +29,17 @@ use super::error::{ErrorResponse, Result};
 use super::{Context, body};
 use crate::error::chain;
 use crate::identity::join::host_keys;
-use crate::preflight::peers;
+use crate::preflight::peers::handle_probe;
 use crate::relay::Relay;
 use crate::sync::lock;
 
-/// The limit for a body that holds a single word or id, in bytes.
+/// The limit for a body that holds only a keyword or a member ID, in bytes.
 const SMALL_BODY: usize = 256;
 /// How a 403 response describes the callers that pass [`Caller::is_member`].
 const MEMBER: &str = "a node of this cluster";
 
 type Ctx = State<Arc<Context>>;
+type CallerExt = Extension<Caller>;
 
 /// Builds the router. Every request must carry its [`Caller`] as an extension.
 pub(super) fn router(ctx: Arc<Context>) -> Router {
@@ -49,7 +50,7 @@ pub(super) fn router(ctx: Arc<Context>) -> Router {
         .route("/v1/leave/{node}", put(decommission))
         .route("/v1/self", get(async |State(ctx): Ctx| Json(ctx.status.borrow().clone())))
         .route("/v1/host-keys", get(async |State(ctx): Ctx| Json(host_keys(&ctx.identity.root))))
-        .route_layer(map_request(async |Extension(caller): Extension<Caller>, request: Request| {
+        .route_layer(map_request(async |Extension(caller): CallerExt, request: Request| {
             caller.require(caller.is_installer(), "the Castrum CLI").map(|()| request)
         }));
     let members = Router::new()
@@ -58,7 +59,7 @@ pub(super) fn router(ctx: Arc<Context>) -> Router {
         .route("/v1/holders/{digest}", get(holders))
         .route("/v1/output/{component}/{name}", get(output))
         .route("/v1/probe", post(probe))
-        .route_layer(map_request(async |Extension(caller): Extension<Caller>, request: Request| {
+        .route_layer(map_request(async |Extension(caller): CallerExt, request: Request| {
             caller.require(caller.is_member(), MEMBER).map(|()| request)
         }));
     // Access depends on the node or blob in the path, so these handlers authorize the caller themselves.
@@ -115,17 +116,13 @@ async fn decide_joins(State(ctx): Ctx, body: Body) -> Result<NoContent> {
     Ok(NoContent)
 }
 
-async fn decommission(
-    State(ctx): Ctx,
-    Path(node): Path<NodeName>,
-    body: Body,
-) -> Result<Json<DecommissionProgress>> {
+async fn decommission(State(ctx): Ctx, Path(node): Path<NodeName>, body: Body) -> Result<impl IntoResponse> {
     relay(&ctx)?;
-    let leave = body::json(&ctx, body, SMALL_BODY).await?;
-    ctx.peers.decommission(node, leave).await.map(Json).map_err(ErrorResponse::unavailable)
+    let step = body::json(&ctx, body, SMALL_BODY).await?;
+    ctx.peers.decommission(node, step).await.map(Json).map_err(ErrorResponse::unavailable)
 }
 
-async fn status(State(ctx): Ctx, Extension(caller): Extension<Caller>, body: Body) -> Result<NoContent> {
+async fn status(State(ctx): Ctx, Extension(caller): CallerExt, body: Body) -> Result<NoContent> {
     let relay = relay(&ctx)?;
     let json = body::read(&ctx, body, ctx.limits.status_body).await?;
     let status: NodeStatus = body::parse(&json)?;
@@ -148,47 +145,36 @@ async fn holders(State(ctx): Ctx, Path(digest): Path<Digest>) -> Result<Json<Vec
 
 async fn output(
     State(ctx): Ctx,
-    Extension(caller): Extension<Caller>,
+    Extension(caller): CallerExt,
     Path((component, name)): Path<(ComponentName, String)>,
 ) -> Result<Json<Value>> {
     let roles = ctx.peers.roles(&component, &name);
     let roles = roles.ok_or_else(|| ErrorResponse::not_found("this node has no such output"))?;
-    caller.require(
-        roles.into_iter().any(|role| caller.has_role(role)),
-        "a node with a role that the output allows",
-    )?;
+    let allowed = roles.into_iter().any(|role| caller.has_role(role));
+    caller.require(allowed, "a node with a role that the output allows")?;
     ctx.peers.read(component, name).await.map(Json).map_err(ErrorResponse::unavailable)
 }
 
 /// Tests ports of the caller. Only the source address of the connection is contacted.
-async fn probe(
-    State(ctx): Ctx,
-    Extension(caller): Extension<Caller>,
-    body: Body,
-) -> Result<Json<ProbeResponse>> {
+async fn probe(State(ctx): Ctx, Extension(caller): CallerExt, body: Body) -> Result<Json<ProbeResponse>> {
     let role = Role::ALL.into_iter().find(|role| caller.has_role(*role));
     let role = role.ok_or_else(|| caller.denied(MEMBER))?;
     let probe = body::json(&ctx, body, ctx.limits.join_body).await?;
     let _permit =
         ctx.probes.acquire().await.map_err(|_| ErrorResponse::unavailable("this agent is shutting down"))?;
-    let (preflight, bare) = ctx
-        .preflight()
-        .ok_or_else(|| ErrorResponse::unavailable("this node has no preflight requirements yet"))?;
-    // Once components are installed, they own their ports.
-    let listeners = bare.then_some(&ctx.listeners);
-    Ok(Json(
-        peers::handle_probe(&preflight.requirements, listeners, ctx.identity.role, caller.from, role, probe)
-            .await,
-    ))
+    let preflight = lock(&ctx.preflight).clone();
+    let (preflight, is_fresh) =
+        preflight.ok_or_else(|| ErrorResponse::unavailable("this node has no preflight requirements yet"))?;
+    // Open probe listeners only while nothing is installed; afterwards the components own the ports.
+    let listeners = is_fresh.then_some(&ctx.listeners);
+    let response =
+        handle_probe(&preflight.requirements, listeners, ctx.identity.role, caller.from, role, probe);
+    Ok(Json(response.await))
 }
 
-async fn blob(
-    State(ctx): Ctx,
-    Extension(caller): Extension<Caller>,
-    Path(digest): Path<Digest>,
-) -> Result<Response> {
+async fn blob(State(ctx): Ctx, Extension(caller): CallerExt, Path(digest): Path<Digest>) -> Result<Response> {
     caller.require(caller.is_member() || ctx.agent_binaries().contains(&digest), MEMBER)?;
-    // A snapshot contains a store's data unencrypted.
+    // Restrict who may read a backup snapshot: it holds all data of a store such as etcd, unencrypted.
     if let Some(readers) = ctx.cluster.relay.as_ref().and_then(|relay| relay.snapshot_readers(&digest)) {
         let privileged = caller.is_installer() || caller.has_role(Role::Master);
         let allowed = privileged || readers.iter().any(|node| caller.is_node(node));
@@ -206,7 +192,7 @@ async fn blob(
 
 async fn manifest(
     State(ctx): Ctx,
-    Extension(caller): Extension<Caller>,
+    Extension(caller): CallerExt,
     Path(node): Path<NodeName>,
     Query(poll): Query<LongPoll>,
 ) -> Result<Response> {
@@ -219,42 +205,40 @@ async fn manifest(
 
 async fn availability(
     State(ctx): Ctx,
-    Extension(caller): Extension<Caller>,
+    Extension(caller): CallerExt,
     Path((component, node)): Path<(ComponentName, NodeName)>,
     body: Body,
 ) -> Result<NoContent> {
-    caller.require_node(&node)?;
-    relay(&ctx)?;
-    let desired = body::json(&ctx, body, SMALL_BODY).await?;
-    ctx.peers
-        .set_availability(component, node, desired)
-        .await
-        .map(|()| NoContent)
-        .map_err(ErrorResponse::unavailable)
+    let desired = read_own_node_request(&ctx, &caller, &node, body).await?;
+    ctx.peers.set_availability(component, node, desired).await.map_err(ErrorResponse::unavailable)?;
+    Ok(NoContent)
 }
 
 /// Removes the members that have the caller's node name, except for the one whose id is in the body.
 async fn remove_stale_members(
     State(ctx): Ctx,
-    Extension(caller): Extension<Caller>,
+    Extension(caller): CallerExt,
     Path((component, node)): Path<(ComponentName, NodeName)>,
     body: Body,
 ) -> Result<NoContent> {
-    caller.require_node(&node)?;
-    relay(&ctx)?;
-    let member = body::json(&ctx, body, SMALL_BODY).await?;
-    ctx.peers
-        .remove_stale_members(component, node, member)
-        .await
-        .map(|()| NoContent)
-        .map_err(ErrorResponse::unavailable)
+    let keep = read_own_node_request(&ctx, &caller, &node, body).await?;
+    ctx.peers.remove_stale_members(component, node, keep).await.map_err(ErrorResponse::unavailable)?;
+    Ok(NoContent)
 }
 
-async fn join(
-    State(ctx): Ctx,
-    Extension(caller): Extension<Caller>,
+/// Reads the body of a request that only `node` itself may make, and only to a master.
+async fn read_own_node_request<T: DeserializeOwned>(
+    ctx: &Context,
+    caller: &Caller,
+    node: &NodeName,
     body: Body,
-) -> Result<Json<JoinResponse>> {
+) -> Result<T> {
+    caller.require_node(node)?;
+    relay(ctx)?;
+    body::json(ctx, body, SMALL_BODY).await
+}
+
+async fn join(State(ctx): Ctx, Extension(caller): CallerExt, body: Body) -> Result<Json<JoinResponse>> {
     let relay = relay(&ctx)?;
     if !lock(&ctx.joins).take(Instant::now()) {
         return Err(ErrorResponse::new(StatusCode::TOO_MANY_REQUESTS, "too many join requests"));

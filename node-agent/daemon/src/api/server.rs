@@ -23,23 +23,22 @@ use tracing::{Instrument as _, debug, debug_span, warn};
 
 use super::caller::Caller;
 use super::error::to_wire;
-use super::{Context, routes};
+use super::{Context, Limits, routes};
 use crate::error::chain;
 use crate::sync::lock;
 
 /// The buffer size of one connection. With the connection limits, it bounds the total memory.
 const BUFFER: usize = 64 * 1024;
-const HEADERS: usize = 32;
+const MAX_HEADERS: usize = 32;
 /// The delay after a failed `accept`, usually because file descriptors ran out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Serves the API on `listener`. Dropping the future closes all connections.
 pub async fn serve(ctx: Arc<Context>, listener: TcpListener) {
     let members = Arc::new(Semaphore::new(ctx.limits.member_connections));
-    let anonymous = Arc::new(AnonymousConnections::new(
-        ctx.limits.anonymous_connections,
-        ctx.limits.anonymous_connections_per_address,
-    ));
+    let Limits { anonymous_connections, anonymous_connections_per_address, .. } = ctx.limits;
+    let anonymous =
+        Arc::new(AnonymousConnections::new(anonymous_connections, anonymous_connections_per_address));
     let router = routes::router(Arc::clone(&ctx));
     let mut connections = JoinSet::new();
     loop {
@@ -47,28 +46,21 @@ pub async fn serve(ctx: Arc<Context>, listener: TcpListener) {
             accepted = listener.accept() => accepted,
             Some(_) = connections.join_next() => continue,
         };
-        match accepted {
-            Ok((stream, from)) => {
-                // A dual-stack socket reports IPv4 peers as IPv4-mapped IPv6 addresses.
-                let from = SocketAddr::new(from.ip().to_canonical(), from.port());
-                let Some(slot) = AnonymousConnections::try_acquire(&anonymous, from.ip()) else {
-                    debug!(%from, "too many unauthenticated connections");
-                    continue;
-                };
-                connections.spawn(serve_one(
-                    Arc::clone(&ctx),
-                    router.clone(),
-                    Arc::clone(&members),
-                    slot,
-                    stream,
-                    from,
-                ));
-            }
+        let (stream, from) = match accepted {
+            Ok(accepted) => accepted,
             Err(error) => {
                 warn!(error = chain(&error), "failed to accept a connection");
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                continue;
             }
-        }
+        };
+        // Convert IPv4-mapped IPv6 addresses, which a dual-stack socket reports, to plain IPv4.
+        let from = SocketAddr::new(from.ip().to_canonical(), from.port());
+        let Some(slot) = AnonymousConnections::try_acquire(&anonymous, from.ip()) else {
+            debug!(%from, "too many unauthenticated connections");
+            continue;
+        };
+        connections.spawn(serve_one(ctx.clone(), router.clone(), members.clone(), slot, stream, from));
     }
 }
 
@@ -92,11 +84,9 @@ async fn serve_one(
         Ok(Err(error)) => return debug!(%from, error = chain(&error), "the TLS handshake failed"),
         Err(_) => return debug!(%from, "the TLS handshake timed out"),
     };
-    let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first().cloned());
-    let caller = Caller {
-        from: from.ip(),
-        certificate: certificate.map(rustls_pki_types::CertificateDer::into_owned),
-    };
+    let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
+    let caller =
+        Caller { from: from.ip(), certificate: certificates.first().map(|der| der.clone().into_owned()) };
     let mut slot = Some(slot);
     let _member = if caller.certificate.is_some() {
         let Ok(permit) = members.try_acquire() else { return warn!(%from, "too many connections") };
@@ -116,7 +106,7 @@ async fn serve_one(
         .timer(TokioTimer::new())
         .header_read_timeout(ctx.limits.header_timeout)
         .max_buf_size(BUFFER)
-        .max_headers(HEADERS)
+        .max_headers(MAX_HEADERS)
         .serve_connection(TokioIo::new(stream), service)
         .await;
     if let Err(error) = ended {
@@ -130,7 +120,7 @@ async fn serve_one(
 struct AnonymousConnections {
     max_total: usize,
     max_per_address: usize,
-    counts: Mutex<(usize, BTreeMap<IpAddr, usize>)>,
+    counts: Mutex<BTreeMap<IpAddr, usize>>,
 }
 
 impl AnonymousConnections {
@@ -140,12 +130,11 @@ impl AnonymousConnections {
 
     fn try_acquire(this: &Arc<Self>, from: IpAddr) -> Option<ConnectionSlot> {
         let mut counts = lock(&this.counts);
-        let count = counts.1.get(&from).copied().unwrap_or_default();
-        if counts.0 >= this.max_total || count >= this.max_per_address {
+        let count = counts.get(&from).copied().unwrap_or_default();
+        if counts.values().sum::<usize>() >= this.max_total || count >= this.max_per_address {
             return None;
         }
-        counts.0 += 1;
-        counts.1.insert(from, count + 1);
+        counts.insert(from, count + 1);
         Some(ConnectionSlot { owner: Arc::clone(this), from })
     }
 }
@@ -160,12 +149,8 @@ struct ConnectionSlot {
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         let mut counts = lock(&self.owner.counts);
-        counts.0 -= 1;
-        if let Some(count) = counts.1.get_mut(&self.from) {
-            *count -= 1;
-            if *count == 0 {
-                counts.1.remove(&self.from);
-            }
+        if let Some(count @ 2..) = counts.remove(&self.from) {
+            counts.insert(self.from, count - 1);
         }
     }
 }
@@ -188,6 +173,6 @@ mod tests {
         drop(first);
         assert!(AnonymousConnections::try_acquire(&anonymous, other).is_some());
         drop((second, third));
-        assert!(anonymous.counts.lock().unwrap().1.is_empty());
+        assert!(anonymous.counts.lock().unwrap().is_empty());
     }
 }

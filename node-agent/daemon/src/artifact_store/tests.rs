@@ -40,8 +40,8 @@ fn digest_mismatch_leaves_no_file() {
 #[test]
 fn corrupt_blob_is_removed_and_never_used() {
     let (_root, store) = temp_store();
-    let digest = Digest::of(b"whole");
-    let path = store.put(&digest, &mut b"whole".as_slice()).unwrap();
+    let digest = Digest::of(b"content");
+    let path = store.put(&digest, &mut b"content".as_slice()).unwrap();
     assert_eq!(store.verify(&digest).unwrap(), path);
     fs::write(&path, "whale").unwrap();
     let error = store.verify(&digest).unwrap_err();
@@ -71,10 +71,10 @@ fn read_error_leaves_no_file() {
 #[test]
 fn expected_size_is_enforced() {
     let (_root, store) = temp_store();
-    let mut writer = store.writer(&Digest::of(b"abc"), Some(2)).unwrap();
+    let mut writer = BlobWriter::begin(&store.dir, &Digest::of(b"abc"), Some(2)).unwrap();
     assert!(matches!(writer.write(b"abc"), Err(ArtifactStoreError::Size { received: 3, size: 2, .. })));
     drop(writer);
-    let mut writer = store.writer(&Digest::of(b"abc"), Some(4)).unwrap();
+    let mut writer = BlobWriter::begin(&store.dir, &Digest::of(b"abc"), Some(4)).unwrap();
     writer.write(b"abc").unwrap();
     assert!(matches!(writer.finish(), Err(ArtifactStoreError::Size { received: 3, size: 4, .. })));
     assert_eq!(files(&store), 0);
@@ -84,7 +84,7 @@ fn expected_size_is_enforced() {
 fn sweep_removes_only_abandoned_partial_files() {
     let (_root, store) = temp_store();
     fs::write(store.dir.join("abandoned.1-1.part"), b"half").unwrap();
-    let mut living = store.writer(&Digest::of(b"abc"), None).unwrap();
+    let mut living = BlobWriter::begin(&store.dir, &Digest::of(b"abc"), None).unwrap();
     living.write(b"ab").unwrap();
     store.sweep().unwrap();
     assert_eq!(files(&store), 1, "only the file of the active writer remains");

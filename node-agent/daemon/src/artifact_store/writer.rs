@@ -13,6 +13,8 @@ use rustix::fs::FlockOperation;
 use super::ArtifactStoreError;
 use crate::host::files::{FileError, finish_digest, rename_synced};
 
+const MAX_BLOB_BYTES: u64 = 64 << 30;
+
 /// Keeps temporary file names unique when one process writes the same blob twice.
 static NEXT_WRITER_ID: AtomicU64 = AtomicU64::new(0);
 
@@ -23,19 +25,12 @@ pub(crate) struct BlobWriter {
     digest: Digest,
     hash: Context,
     received: u64,
-    max_bytes: u64,
-    exact: bool,
-    committed: bool,
+    size: Option<u64>,
 }
 
 impl BlobWriter {
-    /// Creates a writer that accepts up to `max_bytes`, or exactly that many if `exact` is set.
-    pub(super) fn begin(
-        dir: &Path,
-        digest: &Digest,
-        max_bytes: u64,
-        exact: bool,
-    ) -> Result<Self, ArtifactStoreError> {
+    /// Starts writing a blob into `dir`. If `size` is given, the blob must have exactly that many bytes.
+    pub(super) fn begin(dir: &Path, digest: &Digest, size: Option<u64>) -> Result<Self, ArtifactStoreError> {
         let writer_id = NEXT_WRITER_ID.fetch_add(1, Ordering::Relaxed);
         let temp = dir.join(format!("{digest}.{}-{writer_id}.part", std::process::id()));
         let open = || {
@@ -45,28 +40,26 @@ impl BlobWriter {
             Ok(file)
         };
         let file = open().map_err(FileError::context("use", &temp))?;
-        let hash = Context::new(&SHA256);
-        Ok(Self { file, temp, digest: digest.clone(), hash, received: 0, max_bytes, exact, committed: false })
+        Ok(Self { file, temp, digest: digest.clone(), hash: Context::new(&SHA256), received: 0, size })
     }
 
     /// Appends bytes. Fails as soon as the size limit is exceeded.
     pub(crate) fn write(&mut self, bytes: &[u8]) -> Result<(), ArtifactStoreError> {
         self.received += bytes.len() as u64;
-        if self.received > self.max_bytes {
+        if self.received > self.size.unwrap_or(MAX_BLOB_BYTES) {
             return Err(self.wrong_size());
         }
         self.hash.update(bytes);
         Ok(self.file.write_all(bytes).map_err(FileError::context("use", &self.temp))?)
     }
 
-    /// Returns the number of bytes written so far.
     pub(crate) fn received(&self) -> u64 {
         self.received
     }
 
     /// Verifies the size and the digest, syncs the file and renames it to the digest. This function blocks.
-    pub(crate) fn finish(mut self) -> Result<PathBuf, ArtifactStoreError> {
-        if self.exact && self.received != self.max_bytes {
+    pub(crate) fn finish(self) -> Result<PathBuf, ArtifactStoreError> {
+        if self.size.is_some_and(|size| size != self.received) {
             return Err(self.wrong_size());
         }
         let found = finish_digest(self.hash.clone());
@@ -76,24 +69,18 @@ impl BlobWriter {
         let path = self.temp.with_file_name(self.digest.to_string());
         self.file.sync_all().map_err(FileError::context("use", &path))?;
         rename_synced(&self.temp, &path)?;
-        self.committed = true;
         Ok(path)
     }
 
     fn wrong_size(&self) -> ArtifactStoreError {
-        ArtifactStoreError::Size {
-            digest: self.digest.clone(),
-            size: self.max_bytes,
-            received: self.received,
-        }
+        let size = self.size.unwrap_or(MAX_BLOB_BYTES);
+        ArtifactStoreError::Size { digest: self.digest.clone(), size, received: self.received }
     }
 }
 
 impl Drop for BlobWriter {
     fn drop(&mut self) {
-        if !self.committed {
-            // If it cannot be removed now, the next sweep does it.
-            drop(fs::remove_file(&self.temp));
-        }
+        // After `finish`, the file no longer exists. If the removal fails otherwise, the next sweep repeats it.
+        drop(fs::remove_file(&self.temp));
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use castrum_model::call::Target;
 use castrum_model::manifest::{Assertion, HttpAssertion};
 use castrum_model::status::Verdict;
+use futures_util::future::join;
 use rustix::process::{Pid, Signal, kill_process_group};
 use rustls::ClientConfig;
 use serde_json::Value;
@@ -20,48 +21,44 @@ use tokio::time::timeout;
 use crate::error::chain;
 use crate::host::net::parse_host;
 use crate::http::{HttpError, HttpRequestOptions, HttpResponse, request};
+use crate::sync::process_group;
 
-/// The size limit for an HTTP response, in bytes.
 const MAX_RESPONSE_BYTES: usize = 256 * 1024;
 const MAX_OUTPUT_BYTES: usize = 4096;
-/// The length limit for the reported summary, in characters.
 const MAX_SUMMARY_CHARS: usize = 200;
-/// The `PATH` that check commands run with.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// The result of evaluating an assertion.
+#[derive(Debug)]
 pub(crate) struct AssertionResult {
-    /// Whether the health check's assertion passed.
     pub(crate) verdict: Verdict,
     /// A one-line summary of the observed value.
-    pub(crate) text: String,
-    /// Whether the response shows that this node is the leader.
+    pub(crate) summary: String,
     pub(crate) is_leader: bool,
 }
 
-/// Evaluates `assertion`, and returns the verdict and a summary.
-pub(crate) async fn check(
-    tls: Option<&Arc<ClientConfig>>,
-    assertion: &Assertion,
-    time_limit: Duration,
-) -> (Verdict, String) {
-    let AssertionResult { verdict, text, .. } = evaluate(tls, assertion, time_limit).await;
-    (verdict, text)
-}
-
-/// Evaluates `assertion`, including whether this node is the leader.
 pub(crate) async fn evaluate(
     tls: Option<&Arc<ClientConfig>>,
     assertion: &Assertion,
     time_limit: Duration,
 ) -> AssertionResult {
-    let ((verdict, observed), leads) = match assertion {
-        Assertion::Http(http) => check_http(tls, http, time_limit).await,
-        Assertion::Tcp(to) => (check_tcp(to, time_limit).await, false),
-        Assertion::Exec(command) => (check_exec(command, time_limit).await, false),
+    let mut is_leader = false;
+    let (verdict, observed) = match assertion {
+        Assertion::Http(http) => match send_request(tls, http, time_limit).await {
+            Ok(response) => {
+                is_leader = reports_leadership(http, &response);
+                evaluate_response(http, &response)
+            }
+            Err(error @ (HttpError::Connect { .. } | HttpError::Tls { .. })) => {
+                (Verdict::Critical, chain(&error))
+            }
+            Err(error) => (Verdict::Unknown, chain(&error)),
+        },
+        Assertion::Tcp(to) => check_tcp(to, time_limit).await,
+        Assertion::Exec(command) => check_exec(command, time_limit).await,
     };
     let line = observed.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or_default().trim();
-    AssertionResult { verdict, text: line.chars().take(MAX_SUMMARY_CHARS).collect(), is_leader: leads }
+    AssertionResult { verdict, summary: line.chars().take(MAX_SUMMARY_CHARS).collect(), is_leader }
 }
 
 /// Succeeds only if `assertion` is definitely false. Otherwise, including when the server does not respond,
@@ -71,15 +68,15 @@ pub(crate) async fn confirm_false(
     assertion: &Assertion,
     time_limit: Duration,
 ) -> Result<(), String> {
-    let (verdict, observed) = match assertion {
-        Assertion::Http(http) => match send_request(tls, http, time_limit).await {
-            Ok(response) if response.status >= 500 => {
-                (Verdict::Unknown, format!("status {}", response.status))
-            }
-            Ok(response) => evaluate_response(http, &response),
-            Err(error) => (Verdict::Unknown, chain(&error)),
-        },
-        Assertion::Tcp(_) | Assertion::Exec(_) => check(tls, assertion, time_limit).await,
+    let (verdict, observed) = if let Assertion::Http(http) = assertion {
+        let response = send_request(tls, http, time_limit).await.map_err(|error| chain(&error))?;
+        if response.status >= 500 {
+            return Err(format!("status {}", response.status));
+        }
+        evaluate_response(http, &response)
+    } else {
+        let result = evaluate(tls, assertion, time_limit).await;
+        (result.verdict, result.summary)
     };
     if verdict == Verdict::Critical { Ok(()) } else { Err(observed) }
 }
@@ -87,31 +84,13 @@ pub(crate) async fn confirm_false(
 async fn send_request(
     tls: Option<&Arc<ClientConfig>>,
     http: &HttpAssertion,
-    time_limit: Duration,
+    timeout: Duration,
 ) -> Result<HttpResponse, HttpError> {
     let target = Target { socket: http.socket.clone(), url: http.url.clone() };
     let method = if http.body.is_some() { "POST" } else { "GET" };
-    let options = HttpRequestOptions {
-        method,
-        body: http.body.as_ref(),
-        timeout: time_limit,
-        max_bytes: MAX_RESPONSE_BYTES,
-    };
+    let options =
+        HttpRequestOptions { method, body: http.body.as_ref(), timeout, max_bytes: MAX_RESPONSE_BYTES };
     request(tls, &target, options).await
-}
-
-async fn check_http(
-    tls: Option<&Arc<ClientConfig>>,
-    http: &HttpAssertion,
-    time_limit: Duration,
-) -> ((Verdict, String), bool) {
-    match send_request(tls, http, time_limit).await {
-        Ok(response) => (evaluate_response(http, &response), reports_leadership(http, &response)),
-        Err(error @ (HttpError::Connect { .. } | HttpError::Tls { .. })) => {
-            ((Verdict::Critical, chain(&error)), false)
-        }
-        Err(error) => ((Verdict::Unknown, chain(&error)), false),
-    }
 }
 
 /// Whether the response names the responding node as the leader.
@@ -121,7 +100,7 @@ fn reports_leadership(http: &HttpAssertion, response: &HttpResponse) -> bool {
     if let Some(own) = &http.own {
         let is_own = |item: &&Value| item.pointer(&own.at).and_then(Value::as_str) == Some(&own.equals);
         let items = body.pointer(pointer).and_then(Value::as_array);
-        // The node may be listed twice after its machine was replaced.
+        // Check every matching entry, because the node may be listed twice after a machine replacement.
         let mut own = items.into_iter().flatten().filter(is_own);
         return own.any(|item| item.pointer(leads) == Some(&Value::Bool(true)));
     }
@@ -179,9 +158,10 @@ fn evaluate_each(
         return (Verdict::Critical, format!("`{pointer}` is not a list with an element{having}"));
     }
     let values = items.iter().map(|(at, item)| (format!("{pointer}/{at}{each}"), item.pointer(each)));
-    let judged = values.map(|(location, observed)| evaluate_value(&location, observed, http.equals.as_ref()));
-    let bad = judged.into_iter().find(|(verdict, _)| *verdict != Verdict::Ok);
-    bad.unwrap_or_else(|| (Verdict::Ok, format!("all {} of `{pointer}` are as expected", items.len())))
+    let mut results =
+        values.map(|(location, observed)| evaluate_value(&location, observed, http.equals.as_ref()));
+    let failure = results.find(|(verdict, _)| *verdict != Verdict::Ok);
+    failure.unwrap_or_else(|| (Verdict::Ok, format!("all {} of `{pointer}` are as expected", items.len())))
 }
 
 fn evaluate_value(pointer: &str, observed: Option<&Value>, expected: Option<&Value>) -> (Verdict, String) {
@@ -230,7 +210,7 @@ async fn check_exec(command: &[String], time_limit: Duration) -> (Verdict, Strin
         Ok(child) => child,
         Err(error) => return (Verdict::Unknown, format!("failed to run `{program}`: {error}")),
     };
-    let _group = ProcessGroupGuard::new(&child);
+    let _group = ProcessGroupGuard(process_group(&child));
     match timeout(time_limit, wait_for_exit(&mut child)).await {
         Ok(Ok((status, output))) => {
             let observed = if output.trim().is_empty() { status.to_string() } else { output };
@@ -249,19 +229,16 @@ async fn wait_for_exit(child: &mut Child) -> std::io::Result<(ExitStatus, String
     let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
     let (mut output, mut errors) = (Vec::new(), Vec::new());
     let status = {
-        let read = async {
-            tokio::join!(read_tail(stdout, &mut output), read_tail(stderr, &mut errors));
-        };
-        let mut read = std::pin::pin!(read);
+        let mut read = std::pin::pin!(join(read_tail(stdout, &mut output), read_tail(stderr, &mut errors)));
         tokio::select! {
             status = child.wait() => {
-                let _: Result<(), _> = timeout(Duration::from_millis(20), &mut read).await;
+                let _ = timeout(Duration::from_millis(20), &mut read).await;
                 status?
             }
-            () = &mut read => child.wait().await?,
+            _ = &mut read => child.wait().await?,
         }
     };
-    // A script that breaks before it prints its result has the cause on stderr.
+    // Fall back to stderr, which has the cause if a script fails before it prints its result.
     let output = if output.trim_ascii().is_empty() && !status.success() { errors } else { output };
     Ok((status, String::from_utf8_lossy(&output).into_owned()))
 }
@@ -277,6 +254,7 @@ async fn read_tail(pipe: Option<impl AsyncRead + Unpin>, tail: &mut Vec<u8>) {
     }
 }
 
+/// Maps the exit codes of the Nagios plugin convention.
 fn verdict_of(status: ExitStatus) -> Verdict {
     match status.code() {
         Some(0) => Verdict::Ok,
@@ -289,16 +267,10 @@ fn verdict_of(status: ExitStatus) -> Verdict {
 /// Kills a command's process group on drop, including when the check is cancelled.
 struct ProcessGroupGuard(Option<Pid>);
 
-impl ProcessGroupGuard {
-    fn new(child: &Child) -> Self {
-        Self(child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?)))
-    }
-}
-
 impl Drop for ProcessGroupGuard {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
-            // An error only means that the group has already exited.
+            // Ignore the error, which only means that the process group has already exited.
             let _: rustix::io::Result<()> = kill_process_group(group, Signal::KILL);
         }
     }
@@ -312,6 +284,11 @@ mod tests {
     use std::time::Instant;
     use tokio::io::AsyncWriteExt as _;
     use tokio::net::{TcpListener, UnixListener};
+
+    async fn check(assertion: &Assertion, time_limit: Duration) -> (Verdict, String) {
+        let result = evaluate(None, assertion, time_limit).await;
+        (result.verdict, result.summary)
+    }
 
     const TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -348,7 +325,7 @@ mod tests {
     const HEALTHY: &str = "HTTP/1.1 200 OK\r\ncontent-length: 17\r\n\r\n{\"health\":\"true\"}";
 
     async fn verdict(assertion: Assertion) -> (Verdict, String) {
-        check(None, &assertion, TIMEOUT).await
+        check(&assertion, TIMEOUT).await
     }
 
     #[test]
@@ -405,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn having_filters_list_elements() {
+    fn list_elements_without_the_having_field_are_skipped() {
         let assertion =
             json!({"url": "", "pointer": "", "having": "/vote", "each": "/vote/up", "equals": true});
         let assertion: HttpAssertion = serde_json::from_value(assertion).unwrap();
@@ -419,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn each_checks_every_element_and_absent_requires_an_empty_value() {
+    fn each_option_checks_every_list_element_and_absent_option_requires_an_empty_value() {
         let run =
             |body: Value, pointer: &str, (each, equals, absent): (Option<&str>, Option<Value>, bool)| {
                 let response = HttpResponse { status: 200, body: body.to_string().into() };
@@ -551,7 +528,7 @@ mod tests {
             [("echo cause >&2; exit 2", "cause"), ("echo result; echo noise >&2; exit 2", "result")]
         {
             let command = Assertion::Exec(["sh", "-c", script].map(str::to_owned).into());
-            let observed = check(None, &command, Duration::from_mins(1)).await;
+            let observed = check(&command, Duration::from_mins(1)).await;
             assert_eq!(observed, (Verdict::Critical, expected.to_owned()));
         }
     }

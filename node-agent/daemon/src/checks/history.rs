@@ -1,4 +1,4 @@
-//! The last changes of each check, in a file that outlives the agent and a reboot.
+//! The recent verdict changes of each health check, in a file that survives an agent restart and a reboot.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
@@ -10,19 +10,14 @@ use serde::{Deserialize, Serialize};
 use crate::error::chain;
 use crate::host::files::{read_if_exists, write_unsynced};
 
-/// How many verdict changes are kept per check.
-const CHANGES: usize = 16;
-/// How many checks have their history kept.
-const CHECKS: usize = 256;
+const MAX_CHANGES_PER_CHECK: usize = 16;
+const MAX_CHECKS: usize = 256;
 
 /// A change of verdict.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Change {
-    /// When it changed.
     pub(super) at: Timestamp,
-    /// The new verdict.
     pub(super) verdict: Verdict,
-    /// The check's output.
     pub(super) output: String,
 }
 
@@ -38,11 +33,11 @@ pub struct CheckHistory {
 impl CheckHistory {
     /// Loads the history from `path`. An unreadable file results in an empty history.
     pub fn open(path: PathBuf) -> Self {
-        let read = read_if_exists(&path).map_err(|error| chain(&error));
-        let changes = read.and_then(|text| {
-            let text = text.unwrap_or_else(|| b"{}".to_vec());
-            serde_json::from_slice(&text).map_err(|error| error.to_string())
-        });
+        let changes = match read_if_exists(&path) {
+            Ok(Some(text)) => serde_json::from_slice(&text).map_err(|error| error.to_string()),
+            Ok(None) => Ok(BTreeMap::new()),
+            Err(error) => Err(chain(&error)),
+        };
         let changes = changes.unwrap_or_else(|error| {
             tracing::warn!(path = %path.display(), error, "failed to read the check history; starting a new one");
             BTreeMap::new()
@@ -57,11 +52,11 @@ impl CheckHistory {
             return;
         }
         recorded.push_back(change);
-        while recorded.len() > CHANGES {
+        while recorded.len() > MAX_CHANGES_PER_CHECK {
             recorded.pop_front();
         }
         let last = |(_, changes): &(&String, &VecDeque<Change>)| changes.back().map(|change| change.at);
-        while self.changes.len() > CHECKS
+        while self.changes.len() > MAX_CHECKS
             && let Some(oldest) = self.changes.iter().min_by_key(last).map(|(check, _)| check.clone())
         {
             self.changes.remove(&oldest);
@@ -92,7 +87,7 @@ mod tests {
         let path = dir.path().join("history.json");
         let mut history = CheckHistory::open(path.clone());
         let change = |at: usize, verdict| Change { at: Timestamp(at as u64), verdict, output: String::new() };
-        for at in 0..CHECKS + 10 {
+        for at in 0..MAX_CHECKS + 10 {
             history.record(format!("etcd/{at}"), change(at, Verdict::Ok));
         }
         for at in 1000..1050 {
@@ -101,7 +96,7 @@ mod tests {
         }
         history.save();
         let saved = CheckHistory::open(path).changes;
-        assert_eq!((saved.len(), saved["etcd/100"].len()), (CHECKS, CHANGES));
+        assert_eq!((saved.len(), saved["etcd/100"].len()), (MAX_CHECKS, MAX_CHANGES_PER_CHECK));
         assert_eq!(saved["etcd/100"].back().unwrap().at, Timestamp(1049));
         assert!(!saved.contains_key("etcd/9") && saved.contains_key("etcd/10"));
     }

@@ -75,7 +75,6 @@ impl MasterSelector {
         drop(state.wait_for(|state| state.list.get(state.current) != Some(peer)).await);
     }
 
-    /// Waits until a master is available, and returns the selected one.
     pub async fn wait_for_master(&self) -> Peer {
         let mut state = self.state.subscribe();
         loop {

@@ -8,14 +8,13 @@ use castrum_model::manifest::{Blob, SignedManifest};
 use castrum_model::names::Digest;
 use castrum_model::status::FailedAgentUpdate;
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
 
 use super::Converger;
 use crate::actions::ActionExecutor;
 use crate::error::chain;
 use crate::self_update::{SelfUpdateError, prepare, trial};
+use crate::sync::Task;
 
-/// The delay before retrying after a temporary error.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The minimum duration and number of attempts before a new agent that crashes silently or times out is
 /// rejected.
@@ -26,20 +25,14 @@ const UNRESPONSIVE_LIMIT: (Duration, u32) = (Duration::from_mins(2), 4);
 pub(super) struct PendingUpdate {
     signed: SignedManifest,
     blob: Blob,
-    task: JoinHandle<()>,
+    _task: Task,
     events: mpsc::Receiver<UpdateEvent>,
-}
-
-impl Drop for PendingUpdate {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
 }
 
 /// The result of an attempt to prepare an agent update.
 #[derive(Debug)]
 pub(super) enum UpdateEvent {
-    /// The new agent can take over.
+    /// The new agent binary is staged and passed its compatibility check.
     Ready,
     /// The attempt failed and will be retried.
     Delayed(SelfUpdateError),
@@ -49,13 +42,12 @@ pub(super) enum UpdateEvent {
 
 /// Waits for the next event of the pending update. Never completes if there is none.
 pub(super) async fn next_event(update: &mut Option<PendingUpdate>) -> UpdateEvent {
-    match update {
-        Some(update) => match update.events.recv().await {
-            Some(event) => event,
-            None => std::future::pending().await,
-        },
-        None => std::future::pending().await,
+    if let Some(update) = update
+        && let Some(event) = update.events.recv().await
+    {
+        return event;
     }
+    std::future::pending().await
 }
 
 impl Converger {
@@ -65,16 +57,15 @@ impl Converger {
         self.pending_update = None;
         let identity = &self.executor.context.identity;
         let Ok(head) = identity.verify_signature(signed) else { return false };
-        let before = self.machine.generation();
-        if head.node != identity.node || head.generation < before {
+        if head.node != identity.node || head.generation < self.machine.generation() {
             return false;
         }
-        let due = self.self_update.needed_update(&head.agent);
-        if let Err(error) = &due {
+        let needed = self.self_update.needed_update(&head.agent);
+        if let Err(error) = &needed {
             tracing::warn!(error = chain(error), "failed to clear the record of a failed agent update");
         }
         self.status.self_update(self.self_update.failed_update(), None);
-        let Ok(Some(blob)) = due else { return false };
+        let Ok(Some(blob)) = needed else { return false };
         tracing::info!(agent = blob.digest.short(), "starting an agent update");
         self.spawn_update(signed.clone(), blob, Duration::ZERO);
         true
@@ -82,14 +73,9 @@ impl Converger {
 
     fn spawn_update(&mut self, signed: SignedManifest, blob: Blob, after: Duration) {
         let (sender, events) = mpsc::channel(1);
-        let task = tokio::spawn(prepare_with_retries(
-            Arc::clone(&self.executor),
-            signed.clone(),
-            blob.clone(),
-            after,
-            sender,
-        ));
-        self.pending_update = Some(PendingUpdate { signed, blob, task, events });
+        let preparation =
+            prepare_with_retries(self.executor.clone(), signed.clone(), blob.clone(), after, sender);
+        self.pending_update = Some(PendingUpdate { signed, blob, _task: Task::spawn(preparation), events });
     }
 
     /// Returns the digest of the pending agent binary, which must not be garbage-collected.
@@ -118,7 +104,7 @@ impl Converger {
         let Some(update) = self.pending_update.take() else { return false };
         if let Err(error) = trial::begin(&self.executor.paths, &update.blob.digest) {
             self.report_update_delay(&error);
-            self.spawn_update(update.signed.clone(), update.blob.clone(), RETRY_DELAY);
+            self.spawn_update(update.signed, update.blob, RETRY_DELAY);
             return false;
         }
         tracing::info!("exiting so that the new agent can take over; components keep running");
@@ -128,13 +114,13 @@ impl Converger {
     /// Records the update as failed, and applies its manifest with this agent.
     fn abandon_update(&mut self, error: &SelfUpdateError) {
         let Some(update) = self.pending_update.take() else { return };
-        let failed = FailedAgentUpdate { agent: update.blob.digest.clone(), reason: chain(error) };
+        let failed = FailedAgentUpdate { agent: update.blob.digest, reason: chain(error) };
         tracing::error!(agent = failed.agent.short(), reason = failed.reason, "abandoned an agent update");
         if let Err(error) = self.self_update.record_failure(failed) {
             tracing::error!(error = chain(&error), "failed to record the failed agent update");
         }
         self.status.self_update(self.self_update.failed_update(), None);
-        self.accept(update.signed.clone());
+        self.accept(update.signed);
     }
 }
 
@@ -169,11 +155,12 @@ fn classify_failure(
     unresponsive: &mut Option<(Instant, u32)>,
     now: Instant,
 ) -> UpdateEvent {
-    let (since, times) = unresponsive.unwrap_or((now, 0));
-    *unresponsive = error.is_unresponsive().then_some((since, times + 1));
+    let (since, attempts) = unresponsive.unwrap_or((now, 0));
+    *unresponsive = error.is_unresponsive().then_some((since, attempts + 1));
     let (min_duration, min_attempts) = UNRESPONSIVE_LIMIT;
-    let exhausted = unresponsive
-        .is_some_and(|(since, times)| now.duration_since(since) >= min_duration && times >= min_attempts);
+    let exhausted = unresponsive.is_some_and(|(since, attempts)| {
+        now.duration_since(since) >= min_duration && attempts >= min_attempts
+    });
     if error.is_final() || exhausted { UpdateEvent::Rejected(error) } else { UpdateEvent::Delayed(error) }
 }
 

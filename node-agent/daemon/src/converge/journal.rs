@@ -3,6 +3,7 @@
 use std::process::Stdio;
 use std::time::Duration;
 
+use serde::Deserialize as _;
 use serde_json::Value;
 use tokio::process::Command;
 
@@ -37,18 +38,16 @@ fn last_lines(journal: &str) -> Vec<String> {
 /// The message of a journal entry, shortened and without control characters.
 fn message(entry: &str) -> Option<String> {
     let entry: Value = serde_json::from_str(entry).ok()?;
-    // systemd's "Started" and "Scheduled restart" lines (priority 6, info) would crowd out the cause.
+    // Skip systemd's "Started" and "Scheduled restart" lines (priority 6), which hide the cause.
     if entry["_PID"] == "1" && entry["PRIORITY"] == "6" {
         return None;
     }
     let text = match &entry["MESSAGE"] {
         Value::String(text) => text.clone(),
         // A message that is not printable UTF-8 is an array of bytes.
-        bytes => {
-            String::from_utf8_lossy(&serde_json::from_value::<Vec<u8>>(bytes.clone()).ok()?).into_owned()
-        }
+        bytes => String::from_utf8_lossy(&Vec::<u8>::deserialize(bytes).ok()?).into_owned(),
     };
-    // So would indented lines: the usage text or the stack trace that follows an error.
+    // Skip indented lines, such as a usage text or a stack trace, which would also hide the cause.
     if text.starts_with("  ") || text.starts_with('\t') {
         return None;
     }

@@ -10,7 +10,7 @@ use castrum_model::names::{ComponentName, NodeName, Role};
 use serde_json::Value;
 use tokio::sync::watch;
 
-use crate::actions::{DRAIN_WAIT, decommission_members, read_output, remove_stale_members, set_availability};
+use crate::actions::{DRAIN_WAIT, NodeMembers, read_output};
 use crate::api::{PeerFuture, PeerService};
 use crate::error::chain;
 use crate::identity::Tls;
@@ -18,46 +18,38 @@ use crate::identity::Tls;
 /// The agent's implementation of `PeerService`.
 #[derive(Debug)]
 pub struct PeerHandler {
-    tls: Tls,
-    accepted: watch::Receiver<Option<Arc<Manifest>>>,
+    pub(crate) tls: Tls,
+    pub(crate) accepted: watch::Receiver<Option<Arc<Manifest>>>,
 }
 
 impl PeerHandler {
-    /// Creates a handler for the components in the accepted manifest.
-    pub fn new(tls: Tls, accepted: watch::Receiver<Option<Arc<Manifest>>>) -> Self {
-        Self { tls, accepted }
-    }
-
     fn component(&self, name: &ComponentName) -> Option<Arc<ComponentManifest>> {
         let manifest = self.accepted.borrow().clone()?;
         manifest.components.iter().find(|c| c.name == *name).cloned()
     }
 
-    fn find(&self, component: &ComponentName, name: &str) -> Option<OutputManifest> {
+    fn output(&self, component: &ComponentName, name: &str) -> Option<OutputManifest> {
         self.component(component)?.outputs.get(name).cloned()
     }
 
-    /// Returns the availability calls of every component on this node that has them.
-    fn all_availability_calls(&self) -> Vec<AvailabilityCalls> {
-        let accepted = self.accepted.borrow().clone();
-        let components = accepted.iter().flat_map(|manifest| &manifest.components);
-        components.filter_map(|component| component.availability.clone()).collect()
+    fn calls(&self, component: &ComponentName) -> Result<AvailabilityCalls, String> {
+        let calls = self.component(component).and_then(|component| component.availability.clone());
+        calls.ok_or_else(|| format!("{component} is not installed on this node"))
     }
 
-    fn calls(&self, component: &ComponentName) -> Option<AvailabilityCalls> {
-        self.component(component)?.availability.clone()
+    fn members<'a>(&'a self, calls: &'a AvailabilityCalls, node: &'a NodeName) -> NodeMembers<'a> {
+        NodeMembers { tls: Some(&self.tls.components), calls, node }
     }
 }
 
 impl PeerService for PeerHandler {
     fn roles(&self, component: &ComponentName, name: &str) -> Option<BTreeSet<Role>> {
-        self.find(component, name).map(|output| output.roles)
+        self.output(component, name).map(|output| output.roles)
     }
 
     fn read(&self, component: ComponentName, name: String) -> PeerFuture<'_, Value> {
         Box::pin(async move {
-            let output =
-                self.find(&component, &name).ok_or_else(|| "this node has no such output".to_owned())?;
+            let output = self.output(&component, &name).ok_or("this node has no such output")?;
             read_output(&self.tls, &output.call, &output.pointer).await
         })
     }
@@ -69,11 +61,8 @@ impl PeerService for PeerHandler {
         availability: Availability,
     ) -> PeerFuture<'_, ()> {
         Box::pin(async move {
-            let calls =
-                self.calls(&component).ok_or_else(|| format!("{component} is not installed on this node"))?;
-            set_availability(Some(&self.tls.components), &calls, &node, availability)
-                .await
-                .map_err(|error| chain(&error))
+            let calls = self.calls(&component)?;
+            self.members(&calls, &node).set_availability(availability).await.map_err(|error| chain(&error))
         })
     }
 
@@ -81,25 +70,24 @@ impl PeerService for PeerHandler {
         &self,
         component: ComponentName,
         node: NodeName,
-        own: String,
+        keep: String,
     ) -> PeerFuture<'_, ()> {
         Box::pin(async move {
-            let calls =
-                self.calls(&component).ok_or_else(|| format!("{component} is not installed on this node"))?;
-            let result = remove_stale_members(Some(&self.tls.components), &calls, &node, &own).await;
-            result.map_err(|error| chain(&error))
+            let calls = self.calls(&component)?;
+            self.members(&calls, &node).remove_stale(&keep).await.map_err(|error| chain(&error))
         })
     }
 
-    fn decommission(&self, node: NodeName, leave: DecommissionStep) -> PeerFuture<'_, DecommissionProgress> {
+    fn decommission(&self, node: NodeName, step: DecommissionStep) -> PeerFuture<'_, DecommissionProgress> {
         Box::pin(async move {
             let mut total = DecommissionProgress::default();
-            for calls in self.all_availability_calls() {
-                let remaining =
-                    decommission_members(Some(&self.tls.components), &calls, &node, leave, DRAIN_WAIT).await;
+            let Some(manifest) = self.accepted.borrow().clone() else { return Ok(total) };
+            for component in &manifest.components {
+                let Some(calls) = &component.availability else { continue };
+                let remaining = self.members(calls, &node).decommission(step, DRAIN_WAIT).await;
                 let remaining = remaining.map_err(|error| chain(&error))?;
-                (total.members, total.workload) =
-                    (total.members + remaining.members, total.workload + remaining.workload);
+                total.members += remaining.members;
+                total.workload += remaining.workload;
             }
             Ok(total)
         })

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use castrum_agent_core::{NodeMachine, Round, initial_status, resume_status, update_status};
+use castrum_agent_core::{NodeMachine, Round, resume_status, update_status};
 use castrum_model::names::Digest;
 use castrum_model::status::{FailedAgentUpdate, NodeStatus};
 use tokio::sync::watch;
@@ -27,23 +27,22 @@ pub fn first_status(identity: &Identity, paths: &Paths, self_update: &SelfUpdate
         failed_agent_update: self_update.failed_update().cloned(),
         certificates: identity.certificates(),
         credentials: installed_credentials(paths).ok().flatten(),
-        ..initial_status(cluster, node, incarnation, boot_id.trim().to_owned(), wall_clock())
+        ..NodeStatus::initial(cluster, node, incarnation, boot_id.trim().to_owned(), wall_clock())
     };
     let last = fs::read(paths.status()).ok().and_then(|text| serde_json::from_slice(&text).ok());
     resume_status(initial, last)
 }
 
-/// Publishes the node's status. The status shows one problem: the first that is set, in the order of the fields.
+/// Publishes the node's status. Of the error fields below, it shows only the first that is set.
 #[derive(Debug)]
 pub(super) struct StatusPublisher {
     paths: Paths,
     status: watch::Sender<NodeStatus>,
     /// Why a manifest or its credentials were rejected.
     manifest_error: Option<String>,
-    /// Why the last round failed.
     round_error: Option<String>,
     systemd_disconnected: bool,
-    /// Why the next agent cannot take over.
+    /// Why a pending update of the agent binary is delayed.
     update_error: Option<String>,
 }
 
@@ -83,7 +82,7 @@ impl StatusPublisher {
         }
     }
 
-    /// Reports a node that has no manifest yet.
+    /// Publishes the stored blobs, which is all that a node without a manifest can report.
     pub(super) fn report_blobs(&self, blobs: BTreeSet<Digest>) {
         self.publish(|status| status.blobs = blobs);
     }

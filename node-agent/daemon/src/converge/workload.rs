@@ -9,10 +9,10 @@ use castrum_model::names::ComponentName;
 use rustls::ClientConfig;
 use serde_json::Value;
 use tokio::sync::mpsc;
-use tokio::task::AbortHandle;
 
+use crate::actions::call::request;
 use crate::error::chain;
-use crate::http::{HttpRequestOptions, request};
+use crate::sync::Task;
 
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
@@ -33,17 +33,10 @@ pub(super) struct WorkloadCounter {
 
 #[derive(Debug)]
 struct CounterTask {
-    task: AbortHandle,
+    _task: Task,
     /// The latest count, if the query succeeded.
     last: Option<u32>,
-    /// Whether at least one query has finished.
     tried: bool,
-}
-
-impl Drop for CounterTask {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
 }
 
 impl WorkloadCounter {
@@ -57,24 +50,21 @@ impl WorkloadCounter {
         self.running.retain(|name, _| components.contains_key(name));
         for (name, call) in components {
             if !self.running.contains_key(*name) {
-                let count =
-                    keep_counting((*name).clone(), (*call).clone(), self.tls.clone(), self.sender.clone());
-                let task = tokio::spawn(count).abort_handle();
-                self.running.insert((*name).clone(), CounterTask { task, last: None, tried: false });
+                let task = Task::spawn(keep_counting(
+                    (*name).clone(),
+                    (*call).clone(),
+                    self.tls.clone(),
+                    self.sender.clone(),
+                ));
+                self.running.insert((*name).clone(), CounterTask { _task: task, last: None, tried: false });
             }
         }
     }
 
-    /// Waits for the next count.
     pub(super) async fn next_count(&mut self) -> WorkloadCount {
-        match self.receiver.recv().await {
-            Some(counted) => counted,
-            // Unreachable, because `self` holds a sender.
-            None => std::future::pending().await,
-        }
+        self.receiver.recv().await.expect("the counter holds a sender")
     }
 
-    /// Records a count.
     pub(super) fn record(&mut self, component: &ComponentName, count: Option<u32>) {
         if let Some(running) = self.running.get_mut(component) {
             if running.last != count {
@@ -84,12 +74,10 @@ impl WorkloadCounter {
         }
     }
 
-    /// Returns the latest workload count of a component, if there is one.
     pub(super) fn latest(&self, component: &ComponentName) -> Option<u32> {
         self.running.get(component)?.last
     }
 
-    /// Whether any task has not finished its first query.
     pub(super) fn is_pending(&self) -> bool {
         self.running.values().any(|running| !running.tried)
     }
@@ -112,22 +100,10 @@ async fn keep_counting(
 }
 
 async fn count(tls: &Arc<ClientConfig>, call: &Call) -> Option<u32> {
-    let options = HttpRequestOptions {
-        method: &call.method,
-        body: call.body.as_ref(),
-        timeout: CALL_TIMEOUT,
-        max_bytes: MAX_RESPONSE_BYTES,
-    };
-    let response = match request(Some(tls), &call.target, options).await {
-        Ok(response) => response,
-        Err(error) => {
-            tracing::debug!(error = chain(&error), "failed to count workloads");
-            return None;
-        }
-    };
-    if response.status != 200 {
-        return None;
-    }
+    let response = request(Some(tls), call, CALL_TIMEOUT, MAX_RESPONSE_BYTES).await;
+    let response =
+        response.inspect_err(|error| tracing::debug!(error = chain(error), "failed to count workloads"));
+    let response = response.ok().filter(|response| response.status == 200)?;
     let list: Vec<Value> = serde_json::from_slice(&response.body).ok()?;
     u32::try_from(list.len()).ok()
 }

@@ -16,17 +16,13 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// Why creating or looking up an account failed.
 #[derive(Debug, thiserror::Error)]
 pub enum AccountError {
-    /// The tool could not be run.
     #[error("failed to run `{TOOL}`")]
     Run(#[source] std::io::Error),
-    /// The tool timed out.
     #[error("`{TOOL}` did not finish within {} s", TIMEOUT.as_secs())]
     TimedOut,
-    /// The tool exited with an error.
     #[error("`{TOOL}` failed: {0}")]
     Failed(String),
-    /// The accounts could not be read.
-    #[error("failed to read the accounts")]
+    #[error("failed to read the system accounts")]
     Read(#[from] FileError),
     /// The account does not exist, or its name is invalid.
     #[error("there is no account `{0}`")]
@@ -57,13 +53,11 @@ pub(crate) async fn create(paths: &Paths, account: &str) -> Result<(), AccountEr
     Err(AccountError::Failed(stderr.lines().last().unwrap_or("no error output").to_owned()))
 }
 
-/// All accounts by name.
 pub(crate) fn all(paths: &Paths) -> Result<BTreeMap<String, OwnerIds>, FileError> {
     let text = read_if_exists(&paths.passwd())?.unwrap_or_default();
     Ok(String::from_utf8_lossy(&text).lines().filter_map(parse_passwd_line).collect())
 }
 
-/// Returns the user and group IDs of an account.
 pub(crate) fn ids(paths: &Paths, account: &str) -> Result<OwnerIds, AccountError> {
     all(paths)?.get(account).copied().ok_or_else(|| AccountError::Missing(account.to_owned()))
 }

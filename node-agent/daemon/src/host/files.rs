@@ -2,11 +2,13 @@
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read as _, Write as _};
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, symlink};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, chown, symlink};
 use std::path::{Component, Path, PathBuf};
 
 use castrum_model::names::Digest;
 use ring::digest::{Context, SHA256};
+
+use super::accounts::OwnerIds;
 
 /// A failed file operation, with its path.
 #[derive(Debug, thiserror::Error)]
@@ -18,14 +20,13 @@ pub struct FileError {
 }
 
 impl FileError {
-    /// For use with `map_err`.
+    /// Returns a `map_err` adapter. `operation` is a verb phrase such as `read`.
     pub(crate) fn context(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self + use<> {
         let path = path.to_owned();
         move |source| Self { operation, path, source }
     }
 }
 
-/// Reads a file, or returns `None` if it does not exist.
 pub(crate) fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, FileError> {
     match fs::read(path) {
         Ok(content) => Ok(Some(content)),
@@ -66,7 +67,6 @@ pub(crate) fn rename_synced(from: &Path, to: &Path) -> Result<(), FileError> {
     sync_dir(parent(to))
 }
 
-/// The SHA-256 digest of a file.
 pub(crate) fn digest_of(path: &Path) -> Result<Digest, FileError> {
     let mut file = File::open(path).map_err(FileError::context("open", path))?;
     let (mut hash, mut buffer) = (Context::new(&SHA256), vec![0; 256 * 1024]);
@@ -76,12 +76,10 @@ pub(crate) fn digest_of(path: &Path) -> Result<Digest, FileError> {
     Ok(finish_digest(hash))
 }
 
-/// The result of a SHA-256 context.
 pub(crate) fn finish_digest(hash: Context) -> Digest {
     Digest::from_bytes(hash.finish().as_ref().try_into().expect("a sha256 has 32 bytes"))
 }
 
-/// The directory that contains `path`.
 pub(crate) fn parent(path: &Path) -> &Path {
     path.parent().unwrap_or(Path::new("/"))
 }
@@ -99,12 +97,19 @@ pub(crate) fn swap_link(link: &Path, target: &Path) -> Result<bool, FileError> {
     Ok(false)
 }
 
-/// Creates a directory and its parents.
 pub(crate) fn make_dir(path: &Path) -> Result<(), FileError> {
     fs::create_dir_all(path).map_err(FileError::context("create the directory", path))
 }
 
-/// Flushes a directory's entries to the disk.
+pub(crate) fn set_mode(path: &Path, mode: u32) -> Result<(), FileError> {
+    fs::set_permissions(path, Permissions::from_mode(mode))
+        .map_err(FileError::context("set the mode of", path))
+}
+
+pub(crate) fn set_owner(path: &Path, owner: OwnerIds) -> Result<(), FileError> {
+    chown(path, Some(owner.0), Some(owner.1)).map_err(FileError::context("set the owner of", path))
+}
+
 pub(crate) fn sync_dir(path: &Path) -> Result<(), FileError> {
     File::open(path).and_then(|dir| dir.sync_all()).map_err(FileError::context("sync", path))
 }
@@ -117,10 +122,8 @@ pub(crate) fn remove(path: &Path) -> Result<(), FileError> {
         Err(error) => Err(error),
     };
     match removed {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(FileError::context("remove", path)(error))
-        }
-        _ => Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.map_err(FileError::context("remove", path)),
     }
 }
 
@@ -135,19 +138,17 @@ pub(crate) fn remove_atomic(path: &Path) -> Result<(), FileError> {
     }
 }
 
+/// Returns the paths of a directory's entries. A missing directory counts as empty.
+pub(crate) fn list_dir(dir: &Path) -> Result<Vec<PathBuf>, FileError> {
+    match fs::read_dir(dir).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect()) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        paths => paths.map_err(FileError::context("list", dir)),
+    }
+}
+
 /// Removes the temporary files that a crashed agent left in `dir`.
 pub(crate) fn sweep(dir: &Path) -> Result<(), FileError> {
-    let entries = match fs::read_dir(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        entries => entries.map_err(FileError::context("list", dir))?,
-    };
-    for entry in entries {
-        let entry = entry.map_err(FileError::context("list", dir))?;
-        if is_temporary(&entry.path()) {
-            remove(&entry.path())?;
-        }
-    }
-    Ok(())
+    list_dir(dir)?.iter().filter(|path| is_temporary(path)).try_for_each(|path| remove(path))
 }
 
 const TEMPORARY: &str = ".castrum-";

@@ -41,33 +41,23 @@ const ENDED_JOBS: usize = 64;
 /// Why a systemd operation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum SystemdError {
-    /// There is no D-Bus connection to systemd.
     #[error("systemd is not responding")]
     Disconnected,
-    /// A call failed.
     #[error("systemd failed to {operation}")]
     Call {
         /// The operation, as a verb phrase.
         operation: &'static str,
-        /// The D-Bus error.
         source: zbus::Error,
     },
-    /// A job did not succeed.
     #[error("the systemd job for `{unit}` finished with result `{result}`{detail}")]
     Job {
-        /// The unit.
         unit: String,
-        /// The job's result.
         result: String,
         /// How the unit's process ended.
         detail: String,
     },
-    /// A job timed out.
     #[error("the systemd job for `{unit}` did not finish within {} s", JOB_TIMEOUT.as_secs())]
-    TimedOut {
-        /// The unit.
-        unit: String,
-    },
+    TimedOut { unit: String },
 }
 
 /// A handle to the service manager.
@@ -80,8 +70,11 @@ pub struct Systemd {
 struct Inner {
     bus: Mutex<Option<Connection>>,
     units: Mutex<BTreeMap<ComponentName, UnitSnapshot>>,
+    /// Units that sent a signal and must be queried.
     dirty: Mutex<BTreeSet<ComponentName>>,
+    /// Units that have not been queried since the connection was lost.
     stale: Mutex<BTreeSet<ComponentName>>,
+    /// The object path and the result of recently finished jobs.
     ended: Mutex<VecDeque<(String, String)>>,
     to_refresh: Notify,
     job_ended: Notify,
@@ -90,7 +83,7 @@ struct Inner {
 }
 
 impl Systemd {
-    /// Maintains the connection and the unit states until it is dropped.
+    /// Keeps the D-Bus connection open and the unit states current, until the future is dropped.
     pub async fn run(self) {
         tokio::join!(self.keep_connected(), self.keep_fresh());
     }
@@ -113,7 +106,6 @@ impl Systemd {
         self.inner.to_refresh.notify_one();
     }
 
-    /// Returns the last known state of a component's unit.
     pub fn snapshot(&self, component: &ComponentName) -> UnitSnapshot {
         lock(&self.inner.units).get(component).cloned().unwrap_or_default()
     }
@@ -125,7 +117,6 @@ impl Systemd {
             && self.snapshot(component).state != UnitState::Unknown
     }
 
-    /// Whether the agent is connected to systemd.
     pub fn is_connected(&self) -> bool {
         lock(&self.inner.bus).is_some()
     }
@@ -133,12 +124,11 @@ impl Systemd {
     /// Starts a unit, even if it has hit its restart limit.
     pub async fn start(&self, component: &ComponentName) -> Result<(), SystemdError> {
         let unit = unit_name(component);
-        // The call fails if there is nothing to reset, which is the usual case.
-        let _: Result<(), SystemdError> = self.call("reset a unit", "ResetFailedUnit", &(&unit,)).await;
+        // Ignore the error: the call fails if there is nothing to reset, which is the usual case.
+        let _: Result<(), _> = self.call("reset a unit", ROOT, MANAGER, "ResetFailedUnit", &(&unit,)).await;
         self.job(component, "StartUnit").await
     }
 
-    /// Restarts a unit.
     pub async fn restart(&self, component: &ComponentName) -> Result<(), SystemdError> {
         self.job(component, "RestartUnit").await
     }
@@ -148,20 +138,20 @@ impl Systemd {
         self.job(component, "ReloadUnit").await
     }
 
-    /// Stops a unit.
     pub async fn stop(&self, component: &ComponentName) -> Result<(), SystemdError> {
         self.job(component, "StopUnit").await
     }
 
     /// Reloads all unit files, like `systemctl daemon-reload`.
     pub async fn reload(&self) -> Result<(), SystemdError> {
-        self.call("reload its unit files", "Reload", &()).await
+        self.call("reload its unit files", ROOT, MANAGER, "Reload", &()).await
     }
 
     async fn job(&self, component: &ComponentName, method: &'static str) -> Result<(), SystemdError> {
         let unit = unit_name(component);
-        let job: OwnedObjectPath =
-            self.call("start, restart, reload or stop a unit", method, &(&unit, "replace")).await?;
+        let job: OwnedObjectPath = self
+            .call("start, restart, reload or stop a unit", ROOT, MANAGER, method, &(&unit, "replace"))
+            .await?;
         let ended = tokio::time::timeout(JOB_TIMEOUT, self.wait_for_job(job.as_str())).await;
         self.refresh(component).await;
         match ended.map_err(|_| SystemdError::TimedOut { unit: unit.clone() })??.as_str() {
@@ -200,29 +190,23 @@ impl Systemd {
     }
 
     async fn property(&self, path: &str, interface: &str, name: &str) -> Result<OwnedVariant, SystemdError> {
-        let bus = self.bus()?;
-        let failed = |source| SystemdError::Call { operation: "return a unit property", source };
-        let call = bus.call_method(Some(NAME), path, Some(PROPERTIES), "Get", &(interface, name)).await;
-        call.map_err(failed)?.body().deserialize().map_err(failed)
+        self.call("return a unit property", path, PROPERTIES, "Get", &(interface, name)).await
     }
 
-    async fn call<B, R>(
+    /// Calls a D-Bus method of systemd. `operation` is a verb phrase for the error message.
+    async fn call<R: DeserializeOwned + Type>(
         &self,
         operation: &'static str,
+        path: &str,
+        interface: &'static str,
         method: &'static str,
-        body: &B,
-    ) -> Result<R, SystemdError>
-    where
-        B: Serialize + DynamicType,
-        R: DeserializeOwned + Type,
-    {
-        let failed = |source| SystemdError::Call { operation, source };
-        let reply = self.bus()?.call_method(Some(NAME), ROOT, Some(MANAGER), method, body).await;
-        reply.map_err(failed)?.body().deserialize().map_err(failed)
-    }
-
-    fn bus(&self) -> Result<Connection, SystemdError> {
-        lock(&self.inner.bus).clone().ok_or(SystemdError::Disconnected)
+        body: &(impl Serialize + DynamicType),
+    ) -> Result<R, SystemdError> {
+        let bus = lock(&self.inner.bus).clone().ok_or(SystemdError::Disconnected)?;
+        let reply = bus.call_method(Some(NAME), path, Some(interface), method, body).await;
+        reply
+            .and_then(|reply| reply.body().deserialize())
+            .map_err(|source| SystemdError::Call { operation, source })
     }
 
     async fn keep_connected(&self) {
@@ -263,7 +247,7 @@ impl Systemd {
         Ok(select(states, jobs))
     }
 
-    /// Handles signals until the connection closes. It must not await anything else.
+    /// Handles signals until the connection closes. Awaiting anything else here could block D-Bus replies.
     async fn drain(&self, signals: impl futures_util::Stream<Item = zbus::Result<Message>>) {
         let mut signals = std::pin::pin!(signals);
         while let Some(Ok(signal)) = signals.next().await {
@@ -277,10 +261,8 @@ impl Systemd {
     }
 
     fn record_finished_job(&self, signal: &Message) {
-        let Ok((_, path, _, result)) = signal.body().deserialize::<(u32, OwnedObjectPath, String, String)>()
-        else {
-            return;
-        };
+        let body = signal.body().deserialize::<(u32, OwnedObjectPath, String, String)>();
+        let Ok((_, path, _, result)) = body else { return };
         let mut ended = lock(&self.inner.ended);
         if ended.len() == ENDED_JOBS {
             ended.pop_front();
@@ -346,11 +328,8 @@ impl Systemd {
 
     async fn query_unit(&self, component: &ComponentName) -> Result<UnitSnapshot, SystemdError> {
         let path = unit_path(component);
-        let failed = |source| SystemdError::Call { operation: "return a unit's state", source };
-        let bus = self.bus()?;
-        let reply = bus.call_method(Some(NAME), path.as_str(), Some(PROPERTIES), "GetAll", &(UNIT,)).await;
-        let reply = reply.map_err(failed)?;
-        let mut all: HashMap<String, OwnedVariant> = reply.body().deserialize().map_err(failed)?;
+        let mut all: HashMap<String, OwnedVariant> =
+            self.call("return a unit's state", &path, PROPERTIES, "GetAll", &(UNIT,)).await?;
         let mut text =
             |name: &str| all.remove(name).and_then(|value| String::try_from(value).ok()).unwrap_or_default();
         let (active, sub) = (text("ActiveState"), text("SubState"));
@@ -374,8 +353,8 @@ impl Systemd {
     }
 }
 
-fn state_of(word: &str) -> UnitState {
-    match word {
+fn state_of(active_state: &str) -> UnitState {
+    match active_state {
         "active" | "reloading" | "refreshing" => UnitState::Active,
         "activating" => UnitState::Activating,
         "deactivating" => UnitState::Deactivating,

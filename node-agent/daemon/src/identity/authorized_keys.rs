@@ -4,13 +4,13 @@
 //! The CLI's lines end with the cluster id; other lines are left alone. If there is no such line, none is
 //! added: the host was pre-provisioned with its owner's keys, or an operator has revoked the access.
 
-use std::os::unix::fs::chown;
-
 use castrum_model::boot::{ACCESS_KEY_SUFFIX, LOGIN_USER};
 use castrum_model::names::ClusterId;
 
 use crate::host::accounts;
-use crate::host::files::{FileError, read_if_exists, rename_synced, temporary_sibling, write_synced};
+use crate::host::files::{
+    FileError, read_if_exists, rename_synced, set_owner, temporary_sibling, write_synced,
+};
 use crate::paths::Paths;
 
 const FILE: &str = ".ssh/authorized_keys";
@@ -31,7 +31,6 @@ pub(crate) fn access_keys(paths: &Paths, cluster: &ClusterId) -> Result<Option<V
     Ok(text.contains(&format!(" castrum-{cluster}")).then(|| keys.collect()))
 }
 
-/// Replaces the keys from `access.authorizedKeys` with `keys`.
 pub(crate) fn set_access_keys(paths: &Paths, keys: &[String]) -> Result<(), FileError> {
     edit(paths, |text| {
         let others = text.lines().filter(|line| !line.ends_with(ACCESS_KEY_SUFFIX)).map(str::to_owned);
@@ -48,8 +47,7 @@ fn edit(paths: &Paths, change: impl FnOnce(&str) -> Option<String>) -> Result<()
     let Some(next) = change(&String::from_utf8_lossy(&text)) else { return Ok(()) };
     let temporary = temporary_sibling(&path);
     write_synced(&temporary, next.as_bytes(), 0o600)?;
-    chown(&temporary, Some(owner.0), Some(owner.1))
-        .map_err(FileError::context("set the owner of", &temporary))?;
+    set_owner(&temporary, owner)?;
     rename_synced(&temporary, &path)
 }
 

@@ -34,9 +34,8 @@ use crate::http::HttpError;
 
 /// The retry delay after a rejection, which an operator has to resolve.
 const REJECTION_DELAY: Duration = Duration::from_secs(15);
-/// How often to check for a certificate that was installed over SSH.
 const CERTIFICATE_POLL_INTERVAL: Duration = Duration::from_millis(200);
-const MAX_CERTIFICATE_BYTES: u64 = 64 * 1024;
+pub(super) const MAX_CERTIFICATE_BYTES: u64 = 64 * 1024;
 
 /// Creates the node's key and signing request if they are missing, and authenticates the request with the
 /// join token.
@@ -98,7 +97,7 @@ pub async fn wait_for_certificate(identity: &Identity) -> Result<Tls, IdentityEr
     }
 }
 
-/// `join prepare`: writes the request as JSON.
+/// Implements `join prepare`: writes the join request as JSON.
 pub fn prepare_command(root: &Path, out: &mut impl Write) -> Result<(), IdentityError> {
     let request = prepare(&*Identity::load(root)?)?;
     let failed = |source| IdentityError::Stream { operation: "write the join request", source };
@@ -106,7 +105,7 @@ pub fn prepare_command(root: &Path, out: &mut impl Write) -> Result<(), Identity
     writeln!(out, "{text}").map_err(failed)
 }
 
-/// `join accept`: reads the certificate in PEM.
+/// Implements `join accept`: stores the certificate that is read in PEM from `input`.
 pub fn accept_command(root: &Path, input: &mut impl Read) -> Result<(), IdentityError> {
     let mut pem = String::new();
     let read = input.take(MAX_CERTIFICATE_BYTES).read_to_string(&mut pem);
@@ -181,8 +180,8 @@ fn create_csr(identity: &Identity, key: &[u8]) -> Result<Zeroizing<Vec<u8>>, Ide
 /// The machine's SSH host keys; a machine without SSH has none.
 pub(crate) fn host_keys(root: &Path) -> BTreeSet<String> {
     let Ok(entries) = fs::read_dir(root.join("etc/ssh")) else { return BTreeSet::new() };
-    let is_ours = |name: &str| name.starts_with("ssh_host_") && name.ends_with("_key.pub");
-    let files = entries.flatten().filter(|entry| entry.file_name().to_str().is_some_and(is_ours));
+    let is_host_key = |name: &str| name.starts_with("ssh_host_") && name.ends_with("_key.pub");
+    let files = entries.flatten().filter(|entry| entry.file_name().to_str().is_some_and(is_host_key));
     files.filter_map(|entry| host_key(&fs::read_to_string(entry.path()).ok()?).ok()).collect()
 }
 

@@ -15,24 +15,18 @@ use rustls_pki_types::pem::PemObject as _;
 use zeroize::Zeroizing;
 
 use super::authorized_keys::set_login_keys;
-use super::join::verify_certificate;
-use super::{Identity, IdentityError, REENROLLED_FILE, trust_store};
+use super::join::{MAX_CERTIFICATE_BYTES, verify_certificate};
+use super::{Identity, IdentityError, REENROLLED_FILE, read_boot, trust_store};
 use crate::host::files::{FileError, read_if_exists, remove, write_atomic};
 use crate::paths::Paths;
-
-/// The size limit for a certificate read from standard input.
-const MAX_CERTIFICATE_BYTES: u64 = 64 * 1024;
 
 /// Why installing new credentials failed. The node keeps its current ones.
 #[derive(Debug, thiserror::Error)]
 pub enum CredentialsError {
-    /// The credentials are invalid, or do not match the node's key.
     #[error("the new credentials are not usable")]
     Identity(#[from] IdentityError),
-    /// A file could not be read or written.
     #[error("failed to write the new credentials")]
     File(#[from] FileError),
-    /// Reading the input failed.
     #[error("failed to read the certificate")]
     Read(#[source] io::Error),
 }
@@ -40,7 +34,7 @@ pub enum CredentialsError {
 /// Installs new credentials. They are fully validated before any file is changed.
 pub fn install_credentials(root: &Path, credentials: &Credentials) -> Result<(), CredentialsError> {
     let (paths, own) = (Paths::new(root), Identity::load(root)?);
-    let config = next_boot(&own.boot()?, credentials);
+    let config = next_boot(&read_boot(root)?, credentials);
     let next = Identity::from_boot_config(root, config.clone())?;
     let current = AgentKeyPair::load(&own)?;
     let certificate = credentials.certificate.as_deref().unwrap_or(current.certificate.as_str());
@@ -101,7 +95,6 @@ fn next_boot(boot: &BootConfig, credentials: &Credentials) -> BootConfig {
     BootConfig { ca, authorities, verify_key, verify_keys, former_cas, ..boot.clone() }
 }
 
-/// The agent's current key and certificate.
 struct AgentKeyPair {
     key: Zeroizing<Vec<u8>>,
     certificate: String,
@@ -118,11 +111,8 @@ impl AgentKeyPair {
                 .find("-----BEGIN PRIVATE KEY-----")
                 .ok_or_else(|| missing(io::ErrorKind::NotFound.into()))?;
             let (certificate, key) = text.split_at(from);
-            return Ok(Self {
-                key: Zeroizing::new(key.as_bytes().to_vec()),
-                certificate: certificate.to_owned(),
-                reenrolled: true,
-            });
+            let key = Zeroizing::new(key.as_bytes().to_vec());
+            return Ok(Self { key, certificate: certificate.to_owned(), reenrolled: true });
         }
         let key = own.require_pki("node.key")?;
         PrivateKeyDer::from_pem_slice(&key)

@@ -2,11 +2,11 @@
 //!
 //! | file | on | content |
 //! |---|---|---|
-//! | `ca.crt` | all nodes | the cluster's CAs, followed on agents by the certificate of `local.pem` |
-//! | `local.pem` | agents | a self-signed client certificate and its key, for health checks of this node's components |
+//! | `ca.crt` | all nodes | the cluster's CAs, followed on non-masters by the certificate of `local.pem` |
+//! | `local.pem` | non-masters | a self-signed client certificate and its key, for health checks of this node's components |
 //! | `admin-ca.crt` | masters | the issuer of the certificates that `castrum admin-cert` creates |
 //!
-//! An agent's node certificate is not valid for client authentication, so its health checks need `local.pem`. No other node
+//! A non-master's certificate is not valid for client authentication, so its health checks need `local.pem`. No other node
 //! trusts that certificate.
 
 use std::path::Path;
@@ -22,7 +22,7 @@ use zeroize::Zeroizing;
 use super::pki_files::{read_or_create, write_certificates};
 use super::{Identity, IdentityError};
 
-/// An agent's self-signed client certificate, followed by its key. Created once, and not affected by key rotation.
+/// A non-master's self-signed client certificate and its key. Created once; key rotation keeps it.
 pub(super) const LOCAL_FILE: &str = "local.pem";
 /// Length of an uncompressed P-256 point, which is the last field of a `SubjectPublicKeyInfo` (RFC 5480).
 const P256_POINT: usize = 65;

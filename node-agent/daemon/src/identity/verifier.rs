@@ -1,6 +1,6 @@
 //! Verifies the client certificates of callers of the node agent's API.
 //!
-//! Agent certificates have only the `serverAuth` extended key usage, so every standard TLS server (etcd, the admin router,
+//! Non-master certificates have only the `serverAuth` extended key usage, so every standard TLS server (etcd, the admin router,
 //! exporters) rejects them as client certificates. This API is the one exception: it accepts either usage from the cluster's
 //! CA, and each route then authorizes the caller by the names in the certificate.
 
@@ -31,7 +31,7 @@ impl CallerVerifier {
 }
 
 impl ClientCertVerifier for CallerVerifier {
-    /// A node that has not joined yet has no certificate.
+    /// A client certificate is optional, because a node that has not joined yet has none.
     fn client_auth_mandatory(&self) -> bool {
         false
     }

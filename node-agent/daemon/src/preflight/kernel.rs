@@ -49,18 +49,14 @@ impl Kernel<'_> {
 
     /// Whether the module is listed as built in or loadable for this kernel.
     fn is_listed(&self, name: &str) -> bool {
-        let lists = ["modules.builtin", "modules.dep"].map(|list| {
-            fs::read_to_string(self.paths.at(&format!("/lib/modules/{}/{list}", self.release)))
-                .unwrap_or_default()
-        });
-        let same = |file: &str| {
-            let file = file.rsplit('/').next().unwrap_or_default();
-            file.split_once(".ko").is_some_and(|(module, _)| module.replace('-', "_") == name)
-        };
-        lists
-            .iter()
-            .flat_map(|list| list.lines())
-            .any(|line| same(line.split(':').next().unwrap_or_default()))
+        ["modules.builtin", "modules.dep"].iter().any(|list| {
+            let list = fs::read_to_string(self.paths.at(&format!("/lib/modules/{}/{list}", self.release)));
+            list.unwrap_or_default().lines().any(|line| {
+                let file =
+                    line.split(':').next().and_then(|path| path.rsplit('/').next()).unwrap_or_default();
+                file.split_once(".ko").is_some_and(|(module, _)| module.replace('-', "_") == name)
+            })
+        })
     }
 
     /// Whether the kernel's build configuration, if available, shows the feature as built in.

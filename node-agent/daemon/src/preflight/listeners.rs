@@ -48,10 +48,7 @@ impl ProbeListeners {
         let listening = self.open_ports();
         for served in ports.iter().filter(|served| !listening.contains(&served.port)) {
             match self.listen(served.port).await {
-                Ok(task) => {
-                    let entry = (served.component.clone(), task);
-                    lock(&self.open).insert(served.port, entry);
-                }
+                Ok(task) => drop(lock(&self.open).insert(served.port, (served.component.clone(), task))),
                 Err(error) => {
                     tracing::debug!(port = served.port.number, %error, "failed to listen on a probe port");
                 }
@@ -61,7 +58,6 @@ impl ProbeListeners {
         ports.iter().map(|served| served.port).filter(|port| listening.contains(port)).collect()
     }
 
-    /// Returns the ports that are currently open.
     pub fn open_ports(&self) -> BTreeSet<Port> {
         let mut open = lock(&self.open);
         open.retain(|_, (_, task)| !task.is_finished());
@@ -81,14 +77,11 @@ impl ProbeListeners {
     async fn listen(&self, port: Port) -> io::Result<AbortHandle> {
         let (created, until) = (self.created, Arc::clone(&self.until));
         let expired = move || created.elapsed() >= Duration::from_millis(until.load(Ordering::Relaxed));
-        Ok(match port.protocol {
-            Protocol::Tcp => {
-                tokio::spawn(accept(bind_any(port.number, TcpListener::bind).await?, expired)).abort_handle()
-            }
-            Protocol::Udp => {
-                tokio::spawn(echo(bind_any(port.number, UdpSocket::bind).await?, expired)).abort_handle()
-            }
-        })
+        let task = match port.protocol {
+            Protocol::Tcp => tokio::spawn(accept(bind_any(port.number, TcpListener::bind).await?, expired)),
+            Protocol::Udp => tokio::spawn(echo(bind_any(port.number, UdpSocket::bind).await?, expired)),
+        };
+        Ok(task.abort_handle())
     }
 }
 
@@ -102,9 +95,8 @@ async fn accept(listener: TcpListener, expired: impl Fn() -> bool) {
 
 /// Waits for the peer to close first, which keeps this port out of `TIME_WAIT`.
 async fn wait_for_close(mut stream: TcpStream) {
-    let mut rest = [0; 16];
     // Any received data is ignored.
-    drop(stream.read(&mut rest).await);
+    drop(stream.read(&mut [0; 16]).await);
 }
 
 async fn echo(socket: UdpSocket, expired: impl Fn() -> bool) {
@@ -153,7 +145,7 @@ mod tests {
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        panic!("the ports are still held");
+        panic!("the ports are still in use");
     }
 
     #[tokio::test]

@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 use castrum_model::manifest::Peer;
 use castrum_model::names::{NodeName, Role};
 use castrum_model::network::{Port, Protocol};
-use castrum_model::preflight::{PeerMeasurement, Reachability, Requirements, ServedPort};
+use castrum_model::preflight::{PeerMeasurement, Reachability, Requirements};
 use castrum_model::wire::{ProbeRequest, ProbeResponse};
 use futures_util::future::{join, join_all};
-use hyper::{Method, StatusCode};
+use hyper::Method;
 
 use super::ProbeListeners;
 use super::reachability::{mtu_passes, try_port};
@@ -24,7 +24,6 @@ use crate::cluster::Cluster;
 use crate::error::chain;
 use crate::http::HttpError;
 
-/// How many nodes are probed in addition to the masters.
 const SAMPLE_SIZE: usize = 16;
 /// The timeout for a probe request. Testing blocked ports takes several seconds.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(8);
@@ -47,8 +46,8 @@ pub(crate) async fn probe_peers(
     join_all(probes).await.into_iter().flatten().collect()
 }
 
-/// Selects the masters and the nodes that follow this node by name, so that every node is probed equally
-/// often.
+/// Selects the masters, and the nodes whose names come next after this node's name (wrapping around), so that
+/// every node is probed equally often.
 fn select_peers(cluster: &Cluster, nodes: BTreeMap<NodeName, IpAddr>) -> Vec<Peer> {
     let masters: Vec<NodeName> = cluster.masters.all().into_iter().map(|master| master.name).collect();
     let (after, before): (Vec<_>, Vec<_>) = nodes.into_iter().partition(|(name, _)| *name > cluster.node);
@@ -64,26 +63,20 @@ async fn probe_peer(cluster: &Cluster, requirements: &Requirements, peer: &Peer)
     let (requested_at, began) = (wall_clock(), Instant::now());
     let probed: ProbeResponse = match cluster.client.json(peer, call).await {
         Ok(probed) => probed,
-        // The peer runs an older version, or has no manifest yet and will probe this node once it does.
-        Err(HttpError::Status { status, .. })
-            if [StatusCode::SERVICE_UNAVAILABLE, StatusCode::NOT_FOUND]
-                .iter()
-                .any(|s| s.as_u16() == status) =>
-        {
-            return None;
-        }
+        // Skip a peer that runs an older version (404), or that has no manifest yet (503).
+        Err(HttpError::Status { status: 404 | 503, .. }) => return None,
         Err(error) => {
             return Some(PeerMeasurement { agent_error: Some(chain(&error)), ..PeerMeasurement::default() });
         }
     };
     tracing::debug!(peer = %peer.name, ms = began.elapsed().as_millis(), "a peer tested this node's ports");
-    let (there, full_there) = probe_ports(peer.address, &probed.ports, requirements.mtu).await;
+    let (outbound, mtu_outbound) = probe_ports(peer.address, &probed.ports, requirements.mtu).await;
     Some(PeerMeasurement {
         agent_error: None,
         ahead_ms: difference(probed.at.0, requested_at.0),
-        outbound: there,
+        outbound,
         inbound: probed.results.into_iter().collect(),
-        mtu_outbound: full_there,
+        mtu_outbound,
         mtu_inbound: probed.mtu_ok,
     })
 }
@@ -98,7 +91,7 @@ async fn probe_ports(
     ports: &[(Port, bool)],
     mtu: u32,
 ) -> (BTreeMap<Port, Reachability>, Option<bool>) {
-    // Only an agent's listener echoes UDP probes; a real component ignores them.
+    // Skip UDP ports without a probe listener, because a real component does not echo probes.
     let open = ports.iter().filter(|(port, listens)| *listens || port.protocol == Protocol::Tcp);
     let probes = open.map(|(port, listens)| async move {
         match try_port(address, *port).await {
@@ -118,36 +111,29 @@ async fn probe_ports(
     };
     let (tried, mtu_ok) = join(join_all(probes), mtu_ok).await;
     let tried: BTreeMap<Port, Reachability> = tried.into_iter().collect();
-    // A blocked port gives no information about the MTU.
+    // Report no MTU result if the port is blocked, because then no packet of any size arrives.
     let blocked = echoes.is_some_and(|(port, _)| matches!(tried.get(port), Some(Reachability::Blocked(_))));
     (tried, mtu_ok.filter(|_| !blocked))
 }
 
-/// Handles a probe from the node at `from`, which has `role`. `own` is the role of this node. With `listeners`, this node
-/// opens its component ports for the caller to test.
+/// Handles a probe from the node at `from`. With `listeners`, this node opens its component ports for the caller to test.
 pub(crate) async fn handle_probe(
     requirements: &Requirements,
     listeners: Option<&ProbeListeners>,
-    own: Role,
+    own_role: Role,
     from: IpAddr,
-    role: Role,
+    caller_role: Role,
     probe: ProbeRequest,
 ) -> ProbeResponse {
     let at = wall_clock();
-    let listens = match listeners {
+    let listening = match listeners {
         Some(listeners) => listeners.open(&requirements.ports).await,
         None => BTreeSet::new(),
     };
-    let for_role = |served: &&ServedPort, role: Role| served.from.contains(&role);
-    let visible = requirements.ports.iter().filter(|served| for_role(served, role));
-    let serves = visible.map(|served| (served.port, listens.contains(&served.port))).collect();
-    let ports: Vec<(Port, bool)> = probe
-        .ports
-        .iter()
-        .filter(|served| for_role(served, own))
-        .take(64)
-        .map(|served| (served.port, true))
-        .collect();
+    let own_ports = requirements.ports.iter().filter(|served| served.from.contains(&caller_role));
+    let serves = own_ports.map(|served| (served.port, listening.contains(&served.port))).collect();
+    let caller_ports = probe.ports.iter().filter(|served| served.from.contains(&own_role));
+    let ports: Vec<(Port, bool)> = caller_ports.take(64).map(|served| (served.port, true)).collect();
     let (results, mtu_ok) = probe_ports(from, &ports, probe.mtu).await;
     ProbeResponse { at, ports: serves, results: results.into_iter().collect(), mtu_ok }
 }
@@ -156,6 +142,7 @@ pub(crate) async fn handle_probe(
 mod tests {
     use super::super::test_port;
     use super::*;
+    use castrum_model::preflight::ServedPort;
 
     #[test]
     fn clock_skew_is_positive_if_the_peer_is_ahead() {
@@ -179,7 +166,7 @@ mod tests {
             [(tcp, Reachability::Open), (udp, Reachability::Open), (closed, Reachability::Closed)].into()
         );
         assert_eq!(mtu_ok, Some(true));
-        // No packet is as large as this.
+        // Use an MTU larger than any packet, so that the MTU probe fails.
         let (_, mtu_ok) = probe_ports(here, &[(udp, true)], 100_000).await;
         assert_eq!(mtu_ok, Some(false));
 

@@ -15,21 +15,15 @@ pub(super) fn find_port_holders(
     paths: &Paths,
     ports: impl Iterator<Item = Port>,
 ) -> BTreeMap<Port, Option<String>> {
-    let mut holders = BTreeMap::new();
-    for port in ports {
-        match try_listen(port) {
-            Ok(()) => {
-                holders.insert(port, None);
-            }
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-                holders.insert(port, Some(holder(paths, port)));
-            }
-            Err(error) => {
-                tracing::warn!(port = port.number, %error, "failed to check whether a port is free");
-            }
+    let port_holder = |port: Port| match try_listen(port) {
+        Ok(()) => Some((port, None)),
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse => Some((port, Some(holder(paths, port)))),
+        Err(error) => {
+            tracing::warn!(port = port.number, %error, "failed to check whether a port is free");
+            None
         }
-    }
-    holders
+    };
+    ports.filter_map(port_holder).collect()
 }
 
 /// Binds the port briefly on all IPv6 and IPv4 addresses, or on IPv4 alone if IPv6 is disabled.
@@ -46,7 +40,6 @@ fn try_listen(port: Port) -> io::Result<()> {
     }
 }
 
-/// Whether some process listens on a TCP port.
 pub(crate) fn is_listened_on(paths: &Paths, port: Port) -> bool {
     !sockets(paths, port).is_empty()
 }
@@ -73,16 +66,16 @@ fn holder(paths: &Paths, port: Port) -> String {
 
 /// The inodes of the sockets that are bound to a port.
 fn sockets(paths: &Paths, port: Port) -> BTreeSet<u64> {
-    const LISTENS: &str = "0A";
-    let word = port.protocol.as_str();
-    let tables = [word.to_owned(), format!("{word}6")];
+    // The value of the `st` column for a listening socket; see proc_net(5).
+    const TCP_LISTEN: &str = "0A";
+    let table = format!("/proc/net/{}", port.protocol.as_str());
     let texts =
-        tables.map(|table| fs::read_to_string(paths.at(&format!("/proc/net/{table}"))).unwrap_or_default());
+        [format!("{table}6"), table].map(|table| fs::read_to_string(paths.at(&table)).unwrap_or_default());
     let parse_inode = |line: &str| {
-        let words: Vec<&str> = line.split_ascii_whitespace().collect();
-        let number = u16::from_str_radix(words.get(1)?.rsplit(':').next()?, 16).ok()?;
-        let bound = port.protocol == Protocol::Udp || *words.get(3)? == LISTENS;
-        (number == port.number && bound).then(|| words.get(9)?.parse().ok()).flatten()
+        let columns: Vec<&str> = line.split_ascii_whitespace().collect();
+        let number = u16::from_str_radix(columns.get(1)?.rsplit(':').next()?, 16).ok()?;
+        let bound = port.protocol == Protocol::Udp || *columns.get(3)? == TCP_LISTEN;
+        (number == port.number && bound).then(|| columns.get(9)?.parse().ok()).flatten()
     };
     texts.iter().flat_map(|text| text.lines().skip(1)).filter_map(parse_inode).collect()
 }
@@ -151,7 +144,7 @@ mod tests {
         let me = format!("(pid {})", std::process::id());
         let holders = find_port_holders(&paths, ports.into_iter());
         for port in &ports {
-            let holder = holders[port].as_ref().unwrap_or_else(|| panic!("{port:?} is held"));
+            let holder = holders[port].as_ref().unwrap_or_else(|| panic!("{port:?} should be in use"));
             assert!(holder.contains(&me), "{holder}");
         }
         drop((tcp, udp));

@@ -7,6 +7,7 @@ use std::time::Duration;
 use castrum_model::network::{Port, Protocol};
 use castrum_model::preflight::Reachability;
 use ring::rand::{SecureRandom as _, SystemRandom};
+use rustix::io::Errno;
 use rustix::net::sockopt::{
     Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery, set_ip_mtu_discover, set_ipv6_mtu_discover,
 };
@@ -21,21 +22,19 @@ const CONNECT: Duration = Duration::from_millis(2500);
 const ECHO: Duration = Duration::from_millis(400);
 const TRIES: usize = 4;
 
-/// Tests whether a port is open, closed or blocked.
 pub(super) async fn try_port(address: IpAddr, port: Port) -> Reachability {
-    match port.protocol {
+    let responded = match port.protocol {
         Protocol::Tcp => match timeout(CONNECT, TcpStream::connect((address, port.number))).await {
-            Ok(Ok(_)) => Reachability::Open,
-            Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => Reachability::Closed,
-            Ok(Err(error)) => Reachability::Blocked(error.to_string()),
-            Err(_) => Reachability::Blocked("no response".to_owned()),
+            Ok(connected) => connected.map(|_| true),
+            Err(_) => Ok(false),
         },
-        Protocol::Udp => match echoes(address, port.number, NONCE_BYTES).await {
-            Ok(true) => Reachability::Open,
-            Ok(false) => Reachability::Blocked("no response".to_owned()),
-            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Reachability::Closed,
-            Err(error) => Reachability::Blocked(error.to_string()),
-        },
+        Protocol::Udp => echoes(address, port.number, NONCE_BYTES).await,
+    };
+    match responded {
+        Ok(true) => Reachability::Open,
+        Ok(false) => Reachability::Blocked("no response".to_owned()),
+        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Reachability::Closed,
+        Err(error) => Reachability::Blocked(error.to_string()),
     }
 }
 
@@ -63,12 +62,9 @@ async fn echoes(address: IpAddr, port: u16, length: usize) -> io::Result<bool> {
         .map_err(|_| io::Error::other("failed to generate random bytes"))?;
     for _ in 0..TRIES {
         match socket.send(&datagram).await {
-            Ok(_) => {}
-            // The datagram exceeds the MTU of the local interface.
-            Err(error) if error.raw_os_error() == Some(rustix::io::Errno::MSGSIZE.raw_os_error()) => {
-                return Ok(false);
-            }
-            Err(error) => return Err(error),
+            // Give up if the datagram already exceeds the MTU of the local interface.
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::MSGSIZE) => return Ok(false),
+            sent => _ = sent?,
         }
         let mut back = [0; 2 * NONCE_BYTES];
         match timeout(ECHO, socket.recv(&mut back)).await {

@@ -17,7 +17,6 @@ impl<K: Ord + Clone> ChangeLog<K> {
         Self { newest: start, by_number: BTreeMap::new(), by_key: BTreeMap::new() }
     }
 
-    /// The number of the newest change.
     pub(crate) fn newest(&self) -> u64 {
         self.newest
     }
@@ -31,14 +30,14 @@ impl<K: Ord + Clone> ChangeLog<K> {
         self.newest
     }
 
-    /// Removes `key` from the log.
     pub(crate) fn remove(&mut self, key: &K) {
         if let Some(number) = self.by_key.remove(key) {
             self.by_number.remove(&number);
         }
     }
 
-    /// Returns the keys that changed after `after`, or all keys if that number has not been issued.
+    /// Returns the keys that changed after `after`. Returns all keys if that number has not been issued: it then
+    /// comes from a previous process whose clock was ahead.
     pub(crate) fn since(&self, after: u64) -> impl Iterator<Item = &K> {
         let after = if after > self.newest { 0 } else { after };
         self.by_number.range(after.saturating_add(1)..).map(|(_, key)| key)
@@ -63,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn cursor_from_another_process_gets_everything() {
+    fn cursor_from_a_previous_agent_process_lists_all_changes() {
         let mut changes = ChangeLog::new(1000);
         changes.touch("a");
         assert_eq!(changes.since(999).count(), 1);

@@ -24,10 +24,8 @@ const MAX_PER_ADDRESS: usize = 2;
 /// Why a join request could not be queued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum JoinQueueError {
-    /// The total limit is reached.
     #[error("too many pending join requests")]
     Full,
-    /// The limit for this node name is reached.
     #[error("too many pending join requests for this node name")]
     NodeFull,
 }
@@ -72,7 +70,7 @@ impl Joins {
         let key = (node.clone(), Digest::of(&request.statement.csr));
         if let Some((answer, _)) = self.decided.get(&key) {
             let answer = answer.clone();
-            // A rejection is delivered only once, because its cause may be fixed before the next request.
+            // Deliver a rejection only once, because its cause may be fixed before the next request.
             if matches!(answer, JoinResponse::Refused { .. }) {
                 self.decided.remove(&key);
             }
@@ -83,11 +81,9 @@ impl Joins {
             existing.polled_at = now;
             return Ok(JoinRequestState::Wait(existing.answer.subscribe()));
         }
-        let same_node = self.pending.iter().filter(|((other, _), _)| *other == node);
-        let (all, same_address) = same_node.fold((0, 0), |(all, same_address), (_, one)| {
-            (all + 1, same_address + usize::from(one.from == from))
-        });
-        if all >= self.max_per_node || same_address >= MAX_PER_ADDRESS {
+        let same_node = || self.pending.iter().filter(|((other, _), _)| *other == node);
+        let same_address = same_node().filter(|(_, pending)| pending.from == from).count();
+        if same_node().count() >= self.max_per_node || same_address >= MAX_PER_ADDRESS {
             return Err(JoinQueueError::NodeFull);
         }
         if self.pending.len() >= self.max_pending {
@@ -103,12 +99,12 @@ impl Joins {
             return;
         }
         let key = (decision.node, decision.csr);
-        let waits = self.pending.remove(&key).is_some_and(|pending| {
-            let waits = pending.answer.receiver_count() > 0;
+        let has_waiter = self.pending.remove(&key).is_some_and(|pending| {
+            let has_waiter = pending.answer.receiver_count() > 0;
             pending.answer.send_replace(Some(decision.response.clone()));
-            waits
+            has_waiter
         });
-        let delivered = waits && matches!(decision.response, JoinResponse::Refused { .. });
+        let delivered = has_waiter && matches!(decision.response, JoinResponse::Refused { .. });
         if !delivered && self.decided.len() < MAX_DECISIONS {
             self.decided.insert(key, (decision.response, now));
         }
@@ -121,15 +117,10 @@ impl Joins {
     /// Removes expired decisions and abandoned requests, and returns the keys of the removed requests.
     pub(super) fn expire(&mut self, now: Instant) -> Vec<(NodeName, Digest)> {
         self.decided.retain(|_, (_, at)| now.saturating_duration_since(*at) < DECISION_TTL);
-        let waits = |pending: &Pending| {
-            pending.answer.receiver_count() > 0
-                || now.saturating_duration_since(pending.polled_at) < PENDING_TTL
+        let is_abandoned = |pending: &Pending| {
+            pending.answer.receiver_count() == 0
+                && now.saturating_duration_since(pending.polled_at) >= PENDING_TTL
         };
-        let expired: Vec<Key> =
-            self.pending.iter().filter(|(_, pending)| !waits(pending)).map(|(key, _)| key.clone()).collect();
-        for key in &expired {
-            self.pending.remove(key);
-        }
-        expired
+        self.pending.extract_if(.., |_, pending| is_abandoned(pending)).map(|(key, _)| key).collect()
     }
 }

@@ -22,21 +22,12 @@ use crate::identity::{Identity, ManifestError};
 /// Why the relay rejected a manifest.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PublishError {
-    /// The manifest failed verification.
     #[error("failed to verify the manifest")]
     Unverified(#[source] ManifestError),
-    /// A newer generation is already stored.
     #[error("generation {offered} is older than the stored generation {stored}")]
-    Older {
-        /// The stored generation.
-        stored: u64,
-        /// The generation that was offered.
-        offered: u64,
-    },
-    /// The same generation is stored with different content.
+    Older { stored: u64, offered: u64 },
     #[error("generation {0} is already stored with other content")]
     OtherContent(u64),
-    /// Writing the manifest failed.
     #[error("failed to store the manifest")]
     Store(#[source] FileError),
 }
@@ -81,7 +72,6 @@ impl Manifests {
         self.stored.get(node).map(|stored| &stored.published)
     }
 
-    /// Returns the stored generation of a node, or 0 if there is none.
     pub(super) fn generation(&self, node: &NodeName) -> u64 {
         self.published(node).map_or(0, |stored| stored.generation)
     }
@@ -90,18 +80,14 @@ impl Manifests {
         self.stored.values().flat_map(|stored| stored.blobs.iter().cloned()).collect()
     }
 
-    /// Returns the snapshots that no manifest has referenced for `unreferenced_for`. Each is returned only
-    /// once.
     pub(super) fn take_unused_snapshots(&mut self, unreferenced_for: Duration) -> BTreeSet<Digest> {
         if self.released_snapshots.is_empty() {
             return BTreeSet::new();
         }
         let referenced = self.blobs();
         self.released_snapshots.retain(|snapshot, _| !referenced.contains(snapshot));
-        self.released_snapshots
-            .extract_if(.., |_, since| since.elapsed() >= unreferenced_for)
-            .map(|(snapshot, _)| snapshot)
-            .collect()
+        let unused = self.released_snapshots.extract_if(.., |_, since| since.elapsed() >= unreferenced_for);
+        unused.map(|(snapshot, _)| snapshot).collect()
     }
 
     /// The nodes that restore from this blob, or `None` if the blob is not a known snapshot.

@@ -31,7 +31,7 @@ pub(super) struct Statuses {
 struct StoredStatus {
     json: Bytes,
     incarnation: u64,
-    process: Timestamp,
+    agent_started_at: Timestamp,
     sequence: u64,
     blobs: BTreeSet<Digest>,
     from: Option<IpAddr>,
@@ -53,16 +53,16 @@ impl Statuses {
             if reported < stored.incarnation {
                 return Err(StaleIncarnation { stored: stored.incarnation, reported });
             }
-            let same_process = reported == stored.incarnation && status.started_at == stored.process;
+            let same_process = reported == stored.incarnation && status.started_at == stored.agent_started_at;
             if same_process && status.sequence < stored.sequence {
-                // A newer status has already arrived over another connection.
+                // Ignore this status, because a newer one has already arrived over another connection.
                 return Ok(false);
             }
         }
         let latest = StoredStatus {
             json,
             incarnation: reported,
-            process: status.started_at,
+            agent_started_at: status.started_at,
             sequence: status.sequence,
             blobs: status.blobs.clone(),
             from,
@@ -85,10 +85,8 @@ impl Statuses {
     }
 
     pub(super) fn holders(&self, digest: &Digest) -> Vec<Peer> {
-        let mut all: Vec<Peer> = self
-            .latest
-            .iter()
-            .filter(|(_, latest)| latest.blobs.contains(digest))
+        let holders = self.latest.iter().filter(|(_, latest)| latest.blobs.contains(digest));
+        let mut all: Vec<Peer> = holders
             .filter_map(|(name, latest)| Some(Peer { name: name.clone(), address: latest.from? }))
             .collect();
         // Start at a random position to spread the downloads.

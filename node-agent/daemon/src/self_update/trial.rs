@@ -1,6 +1,7 @@
 //! The state of a self-update, in one-line files that the agent's systemd unit also reads and writes.
 //!
-//! The trial file contains `DIGEST STARTS`. It is renamed when the update is rolled back.
+//! A newly installed agent is *on trial* until it has proven that it works. Meanwhile the trial file contains
+//! `DIGEST STARTS`. A rollback renames that file to the record of the failed update.
 
 use std::fs;
 use std::path::Path;
@@ -30,8 +31,7 @@ pub struct SelfUpdateState {
 impl SelfUpdateState {
     /// Loads the state, and finishes any bookkeeping that a previous trial boot left incomplete.
     pub fn open(paths: &Paths) -> Result<Self, FileError> {
-        let own = running_binary_digest()?;
-        Self::open_as(paths, own)
+        Self::open_as(paths, running_binary_digest()?)
     }
 
     fn open_as(paths: &Paths, own: Digest) -> Result<Self, FileError> {
@@ -50,26 +50,24 @@ impl SelfUpdateState {
             }
         };
         let failed_update = read(&failed_path)?.map(|(agent, rest)| {
-            let starts = format!(
+            let start_failure = format!(
                 "the new agent failed to come up after {rest} starts; see `journalctl -u castrum-agent` on the node"
             );
-            let reason = if rest.parse::<u32>().is_ok() { starts } else { rest };
+            let reason = if rest.parse::<u32>().is_ok() { start_failure } else { rest };
             FailedAgentUpdate { agent, reason }
         });
         Ok(Self { paths: paths.clone(), own, on_trial, failed_update })
     }
 
-    /// Returns the digest of the running agent binary.
     pub fn own(&self) -> &Digest {
         &self.own
     }
 
-    /// Whether this agent is in its trial boot.
+    /// Whether this agent was just installed by a self-update, and has yet to prove that it works.
     pub fn is_on_trial(&self) -> bool {
         self.on_trial
     }
 
-    /// Returns the last failed agent update, if any.
     pub fn failed_update(&self) -> Option<&FailedAgentUpdate> {
         self.failed_update.as_ref()
     }
@@ -87,7 +85,6 @@ impl SelfUpdateState {
         })
     }
 
-    /// Records a failed agent update.
     pub fn record_failure(&mut self, failed_update: FailedAgentUpdate) -> Result<(), FileError> {
         let line = format!("{} {}\n", failed_update.agent, failed_update.reason);
         self.failed_update = Some(failed_update);
@@ -95,7 +92,7 @@ impl SelfUpdateState {
     }
 }
 
-/// Ends the trial boot successfully.
+/// Records that the newly updated agent works, so that systemd no longer restores the previous binary.
 pub fn pass(paths: &Paths) -> Result<(), FileError> {
     let trial = paths.trial();
     remove(&trial)?;
@@ -113,7 +110,6 @@ pub fn begin(paths: &Paths, agent: &Digest) -> Result<(), FileError> {
     rename_synced(&paths.next_binary(), &binary)
 }
 
-/// Returns the digest of the running binary.
 pub fn running_binary_digest() -> Result<Digest, FileError> {
     digest_of(Path::new("/proc/self/exe"))
 }

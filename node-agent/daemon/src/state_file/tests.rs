@@ -110,7 +110,7 @@ fn older_generations_are_rejected_even_after_a_restart() {
     for _ in 0..2 {
         assert!(
             !machine.accept(cluster.manifest("agents-1", 2, "demo"), NOW).unwrap(),
-            "the same manifest is not new"
+            "a repeated manifest is not reported as new"
         );
         assert_eq!(rejection_kind(machine.accept(cluster.manifest("agents-1", 1, "demo"), NOW)), "older");
         assert_eq!(

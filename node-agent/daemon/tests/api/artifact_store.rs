@@ -4,6 +4,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use castrum_agent::api::{Context, Limits};
 use castrum_agent::artifact_store::{ArtifactStore, FetchError};
 use castrum_model::manifest::Blob;
 use castrum_model::names::{Digest, Role};
@@ -96,7 +97,7 @@ async fn concurrent_fetches_share_one_request() {
     let (requests, task) = raw_peer(&world, "masters-1", 1, response).await;
     let (identity, tls) = world.enrolled("agents-7", Role::Agent, 7);
     let status = tokio::sync::watch::channel(world.status("agents-7", 1, &[]));
-    let ctx = castrum_agent::api::Context::new(identity, tls, Arc::new(FakePeerService::default()), status.1)
+    let ctx = Context::new(identity, tls, Arc::new(FakePeerService::default()), status.1, Limits::default())
         .unwrap();
     let fetches = futures_util::future::join_all((0..10).map(|_| ctx.artifact_store.fetch(&blob)));
     for fetched in with_deadline("all have it", fetches).await {
@@ -173,7 +174,7 @@ async fn sources_with_wrong_data_are_skipped() {
 #[tokio::test]
 async fn busy_master_is_retried() {
     let world = TestCluster::new(1);
-    let limits = castrum_agent::api::Limits { blobs: 1, ..castrum_agent::api::Limits::default() };
+    let limits = Limits { blobs: 1, ..Limits::default() };
     let master = world.master_with(1, limits).await;
     let (blob, stalled) = stall_a_download(&world, &master).await;
     let node = world.agent(7).await;
@@ -204,11 +205,7 @@ async fn stall_a_download(world: &TestCluster, master: &Node) -> (Blob, impl Siz
 async fn stalled_download_frees_its_slot() {
     let world = TestCluster::new(1);
     let unread = std::time::Duration::from_millis(500);
-    let limits = castrum_agent::api::Limits {
-        blobs: 1,
-        stall_timeout: unread,
-        ..castrum_agent::api::Limits::default()
-    };
+    let limits = Limits { blobs: 1, stall_timeout: unread, ..Limits::default() };
     let master = world.master_with(1, limits).await;
     let (blob, _stalled) = stall_a_download(&world, &master).await;
     let node = world.agent(7).await;
@@ -218,7 +215,7 @@ async fn stalled_download_frees_its_slot() {
 #[tokio::test]
 async fn anonymous_downloads_do_not_starve_members() {
     let world = TestCluster::new(1);
-    let limits = castrum_agent::api::Limits { anonymous_blobs: 0, ..castrum_agent::api::Limits::default() };
+    let limits = Limits { anonymous_blobs: 0, ..Limits::default() };
     let master = world.master_with(1, limits).await;
     master.ctx.artifact_store.put(&world.agent, &mut b"the agent".as_slice()).unwrap();
     let path = format!("/v1/blob/{}", world.agent);

@@ -157,7 +157,7 @@ async fn only_the_cli_decommissions_and_nodes_remove_only_their_own_stale_member
     }
     let name: NodeName = "agents-7".parse().unwrap();
     assert_eq!(*master.peers.decommissioned.lock().unwrap(), [(name.clone(), DecommissionStep::Drain)]);
-    assert_eq!(*master.peers.superseded.lock().unwrap(), [(name, "new".to_owned())]);
+    assert_eq!(*master.peers.stale_member_removals.lock().unwrap(), [(name, "new".to_owned())]);
 }
 
 #[tokio::test]
@@ -176,11 +176,11 @@ async fn output_is_readable_only_by_its_roles() {
     let first =
         castrum_model::manifest::Peer { name: "masters-1".parse().unwrap(), address: world.address(1) };
     let etcd = "etcd".parse().unwrap();
-    let value = castrum_agent::api::fetch_output(&second.ctx, &first, &etcd, "token").await.unwrap();
+    let value = second.ctx.fetch_output(&first, &etcd, "token").await.unwrap();
     assert_eq!(value, "sesame");
     let imposter =
         castrum_model::manifest::Peer { name: "masters-3".parse().unwrap(), address: world.address(1) };
-    let error = castrum_agent::api::fetch_output(&second.ctx, &imposter, &etcd, "token").await.unwrap_err();
+    let error = second.ctx.fetch_output(&imposter, &etcd, "token").await.unwrap_err();
     assert!(matches!(error, castrum_agent::http::HttpError::Tls { .. }), "{error}");
 }
 
@@ -244,7 +244,7 @@ async fn a_manifest_that_is_not_newer_or_not_signed_is_refused() {
     assert!(world.publish(&master, std::slice::from_ref(&good)).await.is_empty());
     assert!(
         world.publish(&master, std::slice::from_ref(&good)).await.is_empty(),
-        "the same again changes nothing"
+        "publishing the same manifest again changes nothing"
     );
     let blob = castrum_model::manifest::Blob { digest: Digest::of(b"x"), size: 1 };
     let mut forged = world.manifest("agents-7", 6, None);

@@ -65,7 +65,7 @@ async fn node_with_a_valid_token_joins_through_a_master() {
     let mode = fs::metadata(root.join("var/lib/castrum/pki/node.key")).unwrap().permissions();
     assert_eq!(std::os::unix::fs::PermissionsExt::mode(&mode) & 0o777, 0o600);
     let (status, _) = world.get(&tls.client, &master, "/v1/manifest/agents-7?after=0&wait=0").await;
-    assert_eq!(status, 204, "it is a node of the cluster now");
+    assert_eq!(status, 204, "the joined node is accepted as a cluster member");
 }
 
 #[tokio::test]

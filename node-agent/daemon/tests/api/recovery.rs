@@ -131,7 +131,7 @@ async fn reenrolled_agent_trusts_only_the_new_ca_but_still_reaches_its_component
     let agent =
         Node::start(identity, tls.clone(), next.address(1), castrum_agent::api::Limits::default()).await;
     assert_eq!(get_self_status(&next.installer(), &agent).await.unwrap(), 200);
-    // A holder of the lost keyring may trust the new CA, but the agent must not trust its certificate.
+    // Someone who has the lost keyring may trust the new CA, but the agent must reject that client's certificate.
     let (pem, key) = lost.pem(&[castrum_model::trust::CLI_DNS.to_owned()]);
     assert!(
         get_self_status(&next.client_with_certificate(&pem, &key), &agent).await.is_err(),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use castrum_agent::api::Context;
+use castrum_agent::api::{Context, Limits};
 use castrum_model::manifest::{Blob, SignedManifest};
 use castrum_model::names::{Digest, Role};
 use castrum_model::trust::{node_dns, role_dns};
@@ -48,7 +48,7 @@ async fn a_published_manifest_wakes_the_node_at_once() {
     let mut node = world.agent(7).await;
     let mut took = Vec::new();
     for number in 1..=20 {
-        // The node has to be waiting by then.
+        // Give the node time to start its long poll.
         tokio::time::sleep(Duration::from_millis(30)).await;
         let signed = world.manifest(&node.name, number, None);
         let begun = Instant::now();
@@ -140,7 +140,9 @@ async fn heartbeat_fails_over_to_the_only_live_master() {
         let (identity, tls) = world.enrolled("agents-7", Role::Agent, 7);
         let name = identity.node.to_string();
         let (_status, reported) = tokio::sync::watch::channel(world.status(&name, 1, &[]));
-        let ctx = Context::new(identity, tls, Arc::new(FakePeerService::default()), reported).unwrap();
+        let ctx =
+            Context::new(identity, tls, Arc::new(FakePeerService::default()), reported, Limits::default())
+                .unwrap();
         let reporting = tokio::spawn(castrum_agent::api::report(ctx));
         wait_for_status(&world, &[&master], &name, |_| true).await;
         reporting.abort();
@@ -169,7 +171,7 @@ async fn master_uses_its_own_relay_and_polls_other_masters_at_startup() {
     assert!(world.publish(&first, std::slice::from_ref(&own)).await.is_empty());
     wait_for_generation(&mut first, 1).await;
     wait_for_status(&world, &[&first], "masters-1", |_| true).await;
-    // The second master fetches from the first what was published while it was down.
+    // The second master fetches the manifest that it missed while it was down from the first master.
     assert!(world.publish(&first, &[world.manifest("masters-2", 3, None)]).await.is_empty());
     let mut second = world.master(2).await;
     wait_for_generation(&mut second, 3).await;
@@ -188,13 +190,13 @@ async fn manifests_survive_a_restart_unless_corrupt() {
     let damaged = identity.root.join("var/lib/castrum/manifests/agents-8.json");
     let text = std::fs::read_to_string(&damaged).unwrap().replace("test", "best");
     std::fs::write(&damaged, text).unwrap();
-    let master = Node::start(identity, tls, address.ip(), castrum_agent::api::Limits::default()).await;
+    let master = Node::start(identity, tls, address.ip(), Limits::default()).await;
     let changes = world.watch(&master, before).await;
-    assert!(changes.cursor > before, "a cursor from before the restart gets everything");
+    assert!(changes.cursor > before, "a cursor from before the restart lists all changes");
     let current: Vec<&str> = changes.published.keys().map(castrum_model::names::NodeName::as_str).collect();
     assert_eq!(current, ["agents-7"]);
     let ahead = world.watch(&master, changes.cursor + 1_000_000_000).await;
-    assert_eq!(ahead.published, changes.published, "a cursor from the future gets everything");
+    assert_eq!(ahead.published, changes.published, "a cursor from the future lists all changes");
     let older = world.publish(&master, &[world.manifest("agents-7", 3, None)]).await;
     assert_eq!(older.len(), 1, "{older:?}");
 }
@@ -259,7 +261,7 @@ async fn master_keeps_blobs_that_its_manifests_reference() {
     assert!(master.ctx.artifact_store.has(&digest) && master.ctx.artifact_store.has(&world.agent));
 }
 
-/// A snapshot is unencrypted, and is also uploaded to masters that do not restore it.
+/// A snapshot must not linger: it is unencrypted, and is also uploaded to masters that do not restore it.
 #[tokio::test]
 async fn master_removes_a_snapshot_once_no_manifest_references_it() {
     let world = TestCluster::new(1);
@@ -269,7 +271,7 @@ async fn master_removes_a_snapshot_once_no_manifest_references_it() {
         master.ctx.artifact_store.put(&blob.digest, &mut &*bytes).unwrap();
         blob
     };
-    let (snapshot, coming) = (put(b"what the store held"), put(b"of a manifest that is still on its way"));
+    let (snapshot, coming) = (put(b"snapshot data"), put(b"blob of a manifest that has not arrived"));
     let left = |unnamed_for| {
         master.ctx.remove_unused_snapshots(unnamed_for).unwrap();
         master.ctx.artifact_store.digests()
@@ -295,7 +297,7 @@ async fn unknown_fields_are_relayed_unchanged() {
     let later = world.sign_again(SignedManifest { manifest, ..signed.clone() });
     assert!(world.publish(&master, std::slice::from_ref(&later)).await.is_empty());
     wait_for_generation(&mut node, 3).await;
-    assert_eq!(node.manifest.borrow().as_ref(), Some(&later), "byte for byte");
+    assert_eq!(node.manifest.borrow().as_ref(), Some(&later), "the relayed data is unchanged");
     assert!(node.ctx.identity.verify_signature(&later).is_ok() && node.ctx.identity.verify(&later).is_err());
     let tampered = SignedManifest { content: Digest::of(b"x"), ..later };
     let refused = world.publish(&master, &[world.sign_again(tampered)]).await;

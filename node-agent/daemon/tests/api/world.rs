@@ -176,7 +176,7 @@ impl TestCluster {
     fn sign(&self, key: &impl PublicKeyData, names: &[String], address: Option<IpAddr>) -> String {
         let mut params = CertificateParams::new(names.to_vec()).unwrap();
         params.subject_alt_names.extend(address.map(SanType::IpAddress));
-        // The same usages as the keyring issues.
+        // Use the same key usages as the certificates that the real keyring issues.
         let has = |role| names.contains(&role_dns(role));
         if names != [CLI_DNS] {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
@@ -239,7 +239,7 @@ impl TestCluster {
         self.client(&[CLI_DNS.to_owned()])
     }
 
-    /// A running master, `number` from 1.
+    /// Starts the master with the given number, counted from 1.
     pub async fn master(&self, number: u8) -> Node {
         self.master_with(number, Limits::default()).await
     }
@@ -250,7 +250,7 @@ impl TestCluster {
         Node::start(identity, tls, self.address(number), limits).await
     }
 
-    /// A running private agent at the address that ends with `last`.
+    /// Starts a non-master node at the address whose last octet is `last`.
     pub async fn agent(&self, last: u8) -> Node {
         let (identity, tls) = self.enrolled(&format!("agents-{last}"), Role::Agent, last);
         Node::start(identity, tls, self.address(last), Limits::default()).await
@@ -392,35 +392,19 @@ impl Node {
         let address = SocketAddr::new(ip, identity.api_port);
         let listener = with_deadline("bind", bind(address)).await;
         let name = identity.node.to_string();
-        let own = NodeStatus {
-            format_version: 1,
-            cluster: identity.cluster.clone(),
-            node: identity.node.clone(),
-            incarnation: identity.incarnation.to_string(),
-            agent_version: "0".to_owned(),
-            agent: None,
-            failed_agent_update: None,
-            boot_id: "boot".to_owned(),
-            sequence: 1,
-            started_at: Timestamp(1),
-            at: Timestamp(1),
-            generation: 0,
-            content: None,
-            components: BTreeMap::new(),
-            blobs: BTreeSet::new(),
-            certificates: BTreeMap::new(),
-            preflight: None,
-            credentials: None,
-            rolled_back: None,
-            rollback_target: None,
-            availability: None,
-            problem: None,
-            problem_since: None,
-        };
+        let (cluster, node) = (identity.cluster.clone(), identity.node.clone());
+        let initial = NodeStatus::initial(
+            cluster,
+            node,
+            identity.incarnation.to_string(),
+            "boot".to_owned(),
+            Timestamp(1),
+        );
+        let own = NodeStatus { agent_version: "0".to_owned(), sequence: 1, ..initial };
         let peers: Arc<FakePeerService> = Arc::default();
         let (status, status_receiver) = watch::channel(own);
         let (newer, manifest) = watch::channel(None);
-        let ctx = Context::with_limits(
+        let ctx = Context::new(
             identity,
             tls.clone(),
             Arc::clone(&peers) as Arc<dyn PeerService>,
@@ -500,7 +484,7 @@ pub struct FakePeerService {
     /// The recorded availability changes.
     pub set: Mutex<Vec<(NodeName, Availability)>>,
     /// The recorded requests to remove stale members, each with the member to keep.
-    pub superseded: Mutex<Vec<(NodeName, String)>>,
+    pub stale_member_removals: Mutex<Vec<(NodeName, String)>>,
     /// The recorded decommission requests.
     pub decommissioned: Mutex<Vec<(NodeName, DecommissionStep)>>,
 }
@@ -532,7 +516,7 @@ impl PeerService for FakePeerService {
 
     fn remove_stale_members(&self, _: ComponentName, node: NodeName, own: String) -> PeerFuture<'_, ()> {
         Box::pin(async move {
-            self.superseded.lock().unwrap().push((node, own));
+            self.stale_member_removals.lock().unwrap().push((node, own));
             Ok(())
         })
     }

@@ -3,35 +3,25 @@
 use aws_sdk_ec2::primitives::Blob;
 use aws_sdk_ec2::types::{KeyPairInfo, ResourceType};
 use castrum_model::names::ResourcePath;
-use castrum_provider::{Change, EnsureRequest, Failure, KeySpec, ObservedResource, RemoveOutcome};
+use castrum_provider::{Change, EnsureRequest, Failure, KeySpec, ObservedResource};
 
-use crate::failure::{api_error, ignore_not_found, name_conflict};
+use crate::failure::{NOT_FOUND, SdkResult, name_conflict};
 use crate::labels::tagged;
 use crate::list::{OwnedObject, Scope};
 use crate::site::AwsProvider;
-use crate::status::{StatusBuilder, split_duplicates};
-use crate::wait::{Backoff, until_ready};
+use crate::status::{StatusBuilder, change_of, split_duplicates};
+use crate::wait::relist_while;
 
 pub(crate) const KEY: &str = "key";
 
-/// Derives the key's status from the listed key pairs.
 pub(crate) fn status_of(
     aws: &AwsProvider,
     path: &ResourcePath,
     parts: &[OwnedObject<KeyPairInfo>],
 ) -> Option<ObservedResource> {
-    let (key, _) = split_duplicates(parts.to_vec(), |_| false);
-    let key = key?;
+    let key = split_duplicates(parts.to_vec(), |_| false).0?;
     aws.cache_id(path, KEY, key.inner.key_name().unwrap_or_default());
     Some(StatusBuilder::new(aws, &key).build())
-}
-
-/// Reads the current state of the resource.
-pub(crate) async fn observe(
-    aws: &AwsProvider,
-    path: &ResourcePath,
-) -> Result<Option<ObservedResource>, Failure> {
-    Ok(status_of(aws, path, &aws.keys(Scope::One(path)).await?))
 }
 
 /// Algorithm and key of a public key line, without its comment.
@@ -52,57 +42,38 @@ pub(crate) async fn ensure(
     aws: &AwsProvider,
     request: &EnsureRequest,
     spec: &KeySpec,
-) -> Result<(Change, ObservedResource), Failure> {
+) -> Result<Change, Failure> {
     let path = &request.path;
     let (mut primary, _) = split_duplicates(aws.keys(Scope::One(path)).await?, |_| false);
-    let mut change = if primary.is_some() { Change::Unchanged } else { Change::Created };
+    let (created, tags) = (primary.is_none(), aws.tags(request, KEY));
     if let Some(key) = primary.take_if(|key| differs(key, request, spec)) {
-        // Key pairs are immutable. Existing instances keep the old key.
+        // Delete and import again, because key pairs are immutable. Instances keep the old key.
         delete(aws, &key.id).await?;
-        change = Change::Changed;
     }
-    let tags = aws.tags(request, KEY);
     if let Some(key) = &primary {
-        if aws.retag(&key.id, &key.label, &tags).await? {
-            change = Change::Changed;
-        }
-    } else {
-        let call = aws.ec2.import_key_pair().key_name(aws.name(path));
-        let call = call.public_key_material(Blob::new(spec.public_key.clone()));
-        match call
-            .tag_specifications(tagged(ResourceType::KeyPair, &tags))
-            .send()
-            .await
-            .map_err(api_error("ImportKeyPair"))
-        {
-            Err(fault) if fault.has_code(&["InvalidKeyPair.Duplicate"]) => {
-                let mut backoff = Backoff::new();
-                while aws.keys(Scope::One(path)).await?.is_empty() {
-                    if !backoff.wait_for_listing(aws).await {
-                        return Err(name_conflict("key pair", &aws.name(path)));
-                    }
-                }
-            }
-            response => drop(response?),
-        }
+        return Ok(change_of(false, aws.retag(&key.id, &key.label, &tags).await?));
     }
-    Ok((change, until_ready(path, || observe(aws, path)).await?))
+    let call = aws.ec2.import_key_pair().key_name(aws.name(path));
+    let call = call.public_key_material(Blob::new(spec.public_key.clone()));
+    let call = call.tag_specifications(tagged(ResourceType::KeyPair, &tags));
+    let name_exists = call.send().await.tolerate("ImportKeyPair", &["InvalidKeyPair.Duplicate"])?.is_none();
+    if name_exists && relist_while(aws, Vec::is_empty, || aws.keys(Scope::One(path))).await?.is_empty() {
+        return Err(name_conflict("key pair", &aws.name(path)));
+    }
+    Ok(change_of(created, true))
 }
 
 async fn delete(aws: &AwsProvider, id: &str) -> Result<(), Failure> {
-    ignore_not_found(
-        aws.ec2.delete_key_pair().key_pair_id(id).send().await.map_err(api_error("DeleteKeyPair")).map(drop),
-    )?;
+    aws.ec2.delete_key_pair().key_pair_id(id).send().await.tolerate("DeleteKeyPair", NOT_FOUND)?;
     aws.mark_deleted(id);
     Ok(())
 }
 
 /// Deletes the key pair. Instances only need it at launch.
-pub(crate) async fn remove(aws: &AwsProvider, path: &ResourcePath) -> Result<RemoveOutcome, Failure> {
+pub(crate) async fn remove(aws: &AwsProvider, path: &ResourcePath) -> Result<bool, Failure> {
     let all = aws.keys(Scope::One(path)).await?;
     for key in &all {
         delete(aws, &key.id).await?;
     }
-    aws.record_removed(path);
-    Ok(if all.is_empty() { RemoveOutcome::Absent } else { RemoveOutcome::Removed })
+    Ok(!all.is_empty())
 }

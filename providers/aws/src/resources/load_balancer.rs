@@ -10,9 +10,9 @@ use aws_sdk_elasticloadbalancingv2::types::{
 };
 use castrum_model::names::{Digest, ResourceKind, ResourcePath};
 use castrum_model::network::{Port, Protocol};
-use castrum_provider::{Change, EnsureRequest, Failure, LoadBalancerSpec, ObservedResource, RemoveOutcome};
+use castrum_provider::{Change, EnsureRequest, Failure, LoadBalancerSpec, ObservedResource};
 
-use crate::failure::{api_error, ignore_not_found, name_conflict, not_ready};
+use crate::failure::{NOT_FOUND, SdkResult, name_conflict, not_ready};
 use crate::labels::{OwnerTags, Tags, with_state};
 use crate::list::{OwnedObject, Scope};
 use crate::resources::firewall::GROUP;
@@ -21,7 +21,7 @@ use crate::resources::network::VPC;
 use crate::resources::subnet::SUBNET;
 use crate::site::AwsProvider;
 use crate::status::{StatusBuilder, change_of, split_duplicates};
-use crate::wait::{Backoff, until_ready};
+use crate::wait::{Backoff, relist_while};
 
 const BALANCER: &str = "load-balancer";
 const LISTENER: &str = "listener";
@@ -53,7 +53,7 @@ fn ports_digest(ports: impl Iterator<Item = String>) -> String {
 }
 
 fn listener_suffix(listener: &Listener) -> String {
-    let protocol = listener.protocol().map(|it| it.as_str().to_lowercase()).unwrap_or_default();
+    let protocol = listener.protocol().map(|name| name.as_str().to_lowercase()).unwrap_or_default();
     format!("{}{}", protocol.get(..1).unwrap_or_default(), listener.port().unwrap_or_default())
 }
 
@@ -61,7 +61,6 @@ fn forwards_to(listener: &Listener) -> Option<&str> {
     listener.default_actions().iter().find_map(|action| action.target_group_arn.as_deref())
 }
 
-/// Derives the load balancer's status from the listed objects.
 pub(crate) fn status_of(
     aws: &AwsProvider,
     path: &ResourcePath,
@@ -71,41 +70,26 @@ pub(crate) fn status_of(
     let Some(balancer) = parts.balancers.first() else {
         return targets.first().map(|id| StatusBuilder::remnant(path, id, "target group").build());
     };
-    let mut found = StatusBuilder::new(aws, balancer);
+    let mut status = StatusBuilder::new(aws, balancer);
     match balancer.inner.inner.state().and_then(|state| state.code()) {
         Some(LoadBalancerStateEnum::Active) => {}
-        Some(LoadBalancerStateEnum::Provisioning) => found.add_problem("it is being created"),
-        _ => found.add_problem("AWS reports that it is not working"),
+        Some(LoadBalancerStateEnum::Provisioning) => status.add_problem("it is being created"),
+        _ => status.add_problem("AWS reports that it is not working"),
     }
     let listeners = &balancer.inner.listeners;
     let declared =
         balancer.label.state.as_deref() == Some(&ports_digest(listeners.iter().map(listener_suffix)));
-    found.require(declared, "its ports differ from the declared ones");
+    status.require(declared, "its ports differ from the declared ones");
     let forwards_to_owned =
         |listener: &Listener| forwards_to(listener).is_some_and(|to| targets.contains(&to));
     let all_owned = listeners.iter().all(forwards_to_owned);
-    found.require(all_owned, "it forwards to an undeclared target");
+    status.require(all_owned, "it forwards to an undeclared target");
     // Cache only a complete list. With a stale, partial one, a new machine would never be registered with the
     // missing target groups.
     if declared && all_owned {
         aws.cache_id(path, TARGETS, &targets.join(" "));
     }
-    Some(found.build())
-}
-
-/// Reads the current state of the load balancer.
-pub(crate) async fn observe(
-    aws: &AwsProvider,
-    path: &ResourcePath,
-) -> Result<Option<ObservedResource>, Failure> {
-    Ok(status_of(aws, path, &list(aws, Scope::One(path)).await?))
-}
-
-async fn ids(aws: &AwsProvider, spec: &LoadBalancerSpec) -> Result<Ids, Failure> {
-    let vpc = aws.resolve(&aws.path(ResourceKind::Network, &spec.network), VPC).await?;
-    let subnets = aws.resolve_all(ResourceKind::Subnet, SUBNET, &spec.subnets).await?.into_iter().collect();
-    let groups = aws.resolve_all(ResourceKind::Firewall, GROUP, &spec.firewalls).await?.into_iter().collect();
-    Ok(Ids { vpc, subnets, groups })
+    Some(status.build())
 }
 
 /// Creates the load balancer or its missing parts.
@@ -113,8 +97,12 @@ pub(crate) async fn ensure(
     aws: &AwsProvider,
     request: &EnsureRequest,
     spec: &LoadBalancerSpec,
-) -> Result<(Change, ObservedResource), Failure> {
-    let ids = ids(aws, spec).await?;
+) -> Result<Change, Failure> {
+    let ids = Ids {
+        vpc: aws.resolve(&aws.path(ResourceKind::Network, &spec.network), VPC).await?,
+        subnets: aws.resolve_all(ResourceKind::Subnet, SUBNET, &spec.subnets).await?.into_iter().collect(),
+        groups: aws.resolve_all(ResourceKind::Firewall, GROUP, &spec.firewalls).await?.into_iter().collect(),
+    };
     let before = list(aws, Scope::One(&request.path)).await?;
     let created = before.balancers.is_empty();
     let tags =
@@ -127,8 +115,7 @@ pub(crate) async fn ensure(
     changed |= ensure_cross_zone(aws, &balancer.id).await?;
     changed |= ensure_ports(aws, request, spec, &balancer, &before, &ids.vpc).await?;
     changed |= retag(aws, &balancer.id, &balancer.label, &tags).await?;
-    let change = change_of(created, changed);
-    Ok((change, until_ready(&request.path, || observe(aws, &request.path)).await?))
+    Ok(change_of(created, changed))
 }
 
 async fn create(
@@ -142,21 +129,14 @@ async fn create(
     let call = call.scheme(LoadBalancerSchemeEnum::InternetFacing).set_tags(Some(elb_tags(tags)));
     let call = call.set_subnets(Some(ids.subnets.iter().cloned().collect()));
     let groups = (!ids.groups.is_empty()).then(|| ids.groups.iter().cloned().collect());
-    match call.set_security_groups(groups).send().await.map_err(api_error("CreateLoadBalancer")) {
-        Err(fault) if fault.has_code(&["DuplicateLoadBalancerName*"]) => {
-            return Err(name_conflict("load balancer", &name));
-        }
-        response => drop(response?),
+    let response = call.set_security_groups(groups).send().await;
+    if response.tolerate("CreateLoadBalancer", &["DuplicateLoadBalancerName*"])?.is_none() {
+        return Err(name_conflict("load balancer", &name));
     }
-    let mut backoff = Backoff::new();
-    loop {
-        if let Some(balancer) = list(aws, Scope::One(path)).await?.balancers.into_iter().next() {
-            return Ok(balancer);
-        }
-        if !backoff.wait_for_listing(aws).await {
-            return Err(not_ready(format!("`{path}` is not yet listed by AWS, or its tags were removed")));
-        }
-    }
+    let is_missing = |listed: &Balancers| listed.balancers.is_empty();
+    let listed = relist_while(aws, is_missing, || list(aws, Scope::One(path))).await?;
+    let missing = || not_ready(format!("`{path}` is not yet listed by AWS, or its tags were removed"));
+    listed.balancers.into_iter().next().ok_or_else(missing)
 }
 
 /// Reconciles the load balancer's subnets and security groups.
@@ -171,14 +151,14 @@ async fn ensure_networking(
     if subnets != ids.subnets {
         let call = aws.elb.set_subnets().load_balancer_arn(&balancer.id);
         let call = call.set_subnets(Some(ids.subnets.iter().cloned().collect()));
-        call.send().await.map_err(api_error("SetSubnets"))?;
+        call.send().await.classify("SetSubnets")?;
         changed = true;
     }
     let groups: BTreeSet<String> = balancer.inner.inner.security_groups().iter().cloned().collect();
     if groups != ids.groups {
         let call = aws.elb.set_security_groups().load_balancer_arn(&balancer.id);
         let call = call.set_security_groups(Some(ids.groups.iter().cloned().collect()));
-        call.send().await.map_err(api_error("SetSecurityGroups"))?;
+        call.send().await.classify("SetSecurityGroups")?;
         changed = true;
     }
     Ok(changed)
@@ -187,14 +167,14 @@ async fn ensure_networking(
 /// Enables cross-zone load balancing, so that traffic is spread evenly over the machines of all zones.
 async fn ensure_cross_zone(aws: &AwsProvider, arn: &str) -> Result<bool, Failure> {
     let attributes = aws.elb.describe_load_balancer_attributes().load_balancer_arn(arn).send().await;
-    let attributes = attributes.map_err(api_error("DescribeLoadBalancerAttributes"))?;
+    let attributes = attributes.classify("DescribeLoadBalancerAttributes")?;
     let mut set = attributes.attributes().iter().filter(|attribute| attribute.key() == Some(CROSS_ZONE));
     if set.any(|attribute| attribute.value() == Some("true")) {
         return Ok(false);
     }
     let on = LoadBalancerAttribute::builder().key(CROSS_ZONE).value("true").build();
     let call = aws.elb.modify_load_balancer_attributes().load_balancer_arn(arn).attributes(on);
-    call.send().await.map_err(api_error("ModifyLoadBalancerAttributes"))?;
+    call.send().await.classify("ModifyLoadBalancerAttributes")?;
     Ok(true)
 }
 
@@ -212,10 +192,8 @@ async fn ensure_ports(
     for port in spec.ports.iter().copied() {
         let name = format!("{}-{}", name(&aws.cluster, &request.path), port_suffix(port));
         let tags = aws.tags(request, TARGETS);
-        let existing = before
-            .targets
-            .iter()
-            .find(|targets| targets.inner.inner.target_group_name.as_deref() == Some(&*name));
+        let existing =
+            before.targets.iter().find(|group| group.inner.inner.target_group_name() == Some(&name));
         let targets = if let Some(targets) = existing {
             changed |= retag(aws, &targets.id, &targets.label, &tags).await?;
             targets.id.clone()
@@ -249,14 +227,11 @@ async fn create_targets(
     let call = aws.elb.create_target_group().name(name).protocol(protocol(port)).port(port.number.into());
     let call =
         call.vpc_id(vpc).target_type(TargetTypeEnum::Instance).health_check_protocol(ProtocolEnum::Tcp);
-    match call.set_tags(Some(elb_tags(tags))).send().await.map_err(api_error("CreateTargetGroup")) {
-        Err(fault) if fault.has_code(&["target group"]) => Err(name_conflict("group of targets", name)),
-        response => {
-            let response = response?;
-            let arn = response.target_groups().first().and_then(TargetGroup::target_group_arn);
-            Ok(arn.unwrap_or_default().to_owned())
-        }
-    }
+    let response = call.set_tags(Some(elb_tags(tags))).send().await;
+    let response = response.tolerate("CreateTargetGroup", &["DuplicateTargetGroupName*"])?;
+    let response = response.ok_or_else(|| name_conflict("target group", name))?;
+    let arn = response.target_groups().first().and_then(TargetGroup::target_group_arn);
+    Ok(arn.unwrap_or_default().to_owned())
 }
 
 async fn ensure_listener(
@@ -278,10 +253,7 @@ async fn ensure_listener(
     let call = aws.elb.create_listener().load_balancer_arn(&balancer.id).protocol(protocol(port));
     let call = call.port(port.number.into()).default_actions(action);
     let call = call.set_tags(Some(elb_tags(&aws.tags(request, LISTENER))));
-    match call.send().await.map_err(api_error("CreateListener")) {
-        Err(fault) if fault.has_code(&["DuplicateListener*"]) => {}
-        response => drop(response?),
-    }
+    call.send().await.tolerate("CreateListener", &["DuplicateListener*"])?;
     Ok(true)
 }
 
@@ -290,33 +262,32 @@ async fn retag(aws: &AwsProvider, arn: &str, label: &OwnerTags, tags: &Tags) -> 
         return Ok(false);
     }
     let call = aws.elb.add_tags().resource_arns(arn).set_tags(Some(elb_tags(tags)));
-    call.send().await.map_err(api_error("AddTags"))?;
+    call.send().await.classify("AddTags")?;
     Ok(true)
 }
 
 async fn delete_listener(aws: &AwsProvider, listener: &Listener) -> Result<(), Failure> {
     let call = aws.elb.delete_listener().set_listener_arn(listener.listener_arn.clone());
-    ignore_not_found(call.send().await.map_err(api_error("DeleteListener")).map(drop))
+    call.send().await.tolerate("DeleteListener", NOT_FOUND).map(drop)
 }
 
 async fn delete_targets(aws: &AwsProvider, arn: &str) -> Result<(), Failure> {
     let call = aws.elb.delete_target_group().target_group_arn(arn);
-    ignore_not_found(call.send().await.map_err(api_error("DeleteTargetGroup")).map(drop))
+    call.send().await.tolerate("DeleteTargetGroup", NOT_FOUND).map(drop)
 }
 
 /// Deletes the load balancer, its listeners and its target groups.
-pub(crate) async fn remove(aws: &AwsProvider, path: &ResourcePath) -> Result<RemoveOutcome, Failure> {
+pub(crate) async fn remove(aws: &AwsProvider, path: &ResourcePath) -> Result<bool, Failure> {
     let all = list(aws, Scope::One(path)).await?;
     if all.balancers.is_empty() && all.targets.is_empty() {
-        aws.record_removed(path);
-        return Ok(RemoveOutcome::Absent);
+        return Ok(false);
     }
     for balancer in &all.balancers {
         for listener in &balancer.inner.listeners {
             delete_listener(aws, listener).await?;
         }
         let call = aws.elb.delete_load_balancer().load_balancer_arn(&balancer.id);
-        ignore_not_found(call.send().await.map_err(api_error("DeleteLoadBalancer")).map(drop))?;
+        call.send().await.tolerate("DeleteLoadBalancer", NOT_FOUND)?;
     }
     for targets in &all.targets {
         delete_targets(aws, &targets.id).await?;
@@ -325,8 +296,7 @@ pub(crate) async fn remove(aws: &AwsProvider, path: &ResourcePath) -> Result<Rem
     while !list(aws, Scope::One(path)).await?.balancers.is_empty() {
         backoff.wait(|| format!("`{path}` is still being deleted")).await?;
     }
-    aws.record_removed(path);
-    Ok(RemoveOutcome::Removed)
+    Ok(true)
 }
 
 #[cfg(test)]
@@ -335,9 +305,8 @@ mod tests {
     use castrum_model::names::ClusterId;
 
     use super::*;
+    use crate::labels;
     use crate::resources::load_balancer::list::Targets;
-    use crate::settings::Settings;
-    use crate::{client, labels};
 
     fn listener(protocol: ProtocolEnum, port: i32) -> Listener {
         Listener::builder().protocol(protocol).port(port).build()
@@ -362,10 +331,10 @@ mod tests {
     #[tokio::test]
     async fn target_groups_are_cached_only_from_a_complete_listing() {
         let settings = serde_json::json!({ "admin": ["203.0.113.0/24"], "region": "eu-central-1" });
-        let settings = Settings::read(&serde_json::from_value(settings).expect("an object")).expect("valid");
-        let clients = client::connect(&settings).await.expect("building clients needs no network");
-        let cluster = ClusterId::from_bytes([7; 6]);
-        let aws = AwsProvider::new(cluster.clone(), "here".parse().expect("a name"), settings, clients);
+        let (cluster, settings) =
+            (ClusterId::from_bytes([7; 6]), serde_json::from_value(settings).expect("an object"));
+        let hello = castrum_provider::Hello::new(cluster.clone(), "here".parse().expect("a name"), settings);
+        let aws = AwsProvider::open(hello).await.expect("opening needs no network");
         let path: ResourcePath = "here/load-balancer/edge".parse().expect("a path");
         let tags = labels::tags(&cluster, &path, &Digest::of(b"spec"), BALANCER);
         let tags = with_state(tags, &ports_digest(["t443".to_owned()].into_iter()));
@@ -373,10 +342,10 @@ mod tests {
         let label = label.expect("ours");
         let action = Action::builder().r#type(ActionTypeEnum::Forward).target_group_arn("arn-1").build();
         let listener = Listener::builder().protocol(ProtocolEnum::Tcp).port(443).default_actions(action);
-        let it = Balancer { inner: LoadBalancer::builder().build(), listeners: vec![listener.build()] };
-        let balancers = vec![OwnedObject { label: label.clone(), id: "arn-0".to_owned(), inner: it }];
-        let it = Targets { inner: TargetGroup::builder().build(), machines: BTreeSet::new() };
-        let targets = vec![OwnedObject { label, id: "arn-1".to_owned(), inner: it }];
+        let inner = Balancer { inner: LoadBalancer::builder().build(), listeners: vec![listener.build()] };
+        let balancers = vec![OwnedObject { label: label.clone(), id: "arn-0".to_owned(), inner }];
+        let inner = Targets { inner: TargetGroup::builder().build(), machines: BTreeSet::new() };
+        let targets = vec![OwnedObject { label, id: "arn-1".to_owned(), inner }];
         let early = Balancers { balancers: balancers.clone(), targets: Vec::new() };
         assert!(!status_of(&aws, &path, &early).expect("the load balancer exists").ready);
         assert_eq!(aws.cached_id(&path, TARGETS), None, "an incomplete list must not be cached");

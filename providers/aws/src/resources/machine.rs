@@ -10,18 +10,18 @@ use aws_sdk_ec2::primitives::DateTime;
 use aws_sdk_ec2::types::{Instance, InstanceStateName, Volume};
 use castrum_model::names::{ResourcePath, Timestamp};
 use castrum_provider::{
-    Change, EnsureRequest, Failure, MachineSpec, ObservedMachine, ObservedResource, PowerState, RemoveOutcome,
+    Change, EnsureRequest, Failure, MachineSpec, ObservedMachine, ObservedResource, PowerState,
 };
 
-use crate::failure::{api_error, ignore_not_found, invalid, not_ready};
+use crate::failure::{NOT_FOUND, SdkResult, invalid, not_listed, not_ready};
 use crate::labels::with_state;
 use crate::list::{INSTANCE, OwnedObject, Scope};
 use crate::resources::machine::attachments::{AttachmentDigests, AttachmentIds, RelatedListings};
 use crate::resources::machine::launch::{instance_type_for, launch};
 use crate::resources::volume::gib;
-use crate::site::{AwsProvider, lock};
+use crate::site::AwsProvider;
 use crate::status::{StatusBuilder, change_of, require_disposable};
-use crate::wait::{Backoff, until_ready};
+use crate::wait::Backoff;
 
 fn state(instance: &Instance) -> Option<&InstanceStateName> {
     instance.state().and_then(|state| state.name())
@@ -74,7 +74,6 @@ fn machine(instance: &Instance) -> ObservedMachine {
     }
 }
 
-/// Derives the machine's status from the listed instances.
 pub(crate) fn status_of(
     aws: &AwsProvider,
     path: &ResourcePath,
@@ -84,21 +83,15 @@ pub(crate) fn status_of(
     let live_instances = live(instances);
     let (instance, others) = live_instances.split_first()?;
     aws.cache_id(path, INSTANCE, &instance.id);
-    let mut found = StatusBuilder::new(aws, instance);
+    let mut status = StatusBuilder::new(aws, instance);
     for other in others {
-        found.stateful_duplicate(other);
+        status.stateful_duplicate(other);
     }
-    found.require(state(&instance.inner) != Some(&InstanceStateName::Pending), "it is being created");
+    status.require(state(&instance.inner) != Some(&InstanceStateName::Pending), "it is being created");
     for drift in attachments::drift(instance, related) {
-        found.add_problem(drift);
+        status.add_problem(drift);
     }
-    Some(ObservedResource { machine: Some(machine(&instance.inner)), ..found.build() })
-}
-
-/// Reads the current state of the machine.
-async fn observe(aws: &AwsProvider, path: &ResourcePath) -> Result<Option<ObservedResource>, Failure> {
-    let instances = aws.instances(Scope::One(path)).await?;
-    Ok(status_of(aws, path, &instances, RelatedListings::default()))
+    Some(ObservedResource { machine: Some(machine(&instance.inner)), ..status.build() })
 }
 
 /// Launches the instance, or corrects its drift from the spec.
@@ -106,7 +99,7 @@ pub(crate) async fn ensure(
     aws: &AwsProvider,
     request: &EnsureRequest,
     spec: &MachineSpec,
-) -> Result<(Change, ObservedResource), Failure> {
+) -> Result<Change, Failure> {
     let path = &request.path;
     let attached_ids = attachments::resolve(aws, request, spec).await?;
     let before = aws.instances(Scope::One(path)).await?;
@@ -116,31 +109,24 @@ pub(crate) async fn ensure(
     if let Some((instance, others)) = existing.split_first() {
         changed |= update_in_place(aws, request, spec, instance, &attached_ids).await?;
         for other in others {
-            // Concurrent or retried calls launched a duplicate that the cluster does not use.
+            // Terminate the duplicate that a concurrent or retried call launched, unless it may hold data.
             require_disposable(other)?;
-            terminate(aws, &[&other.id]).await?;
+            terminate(aws, vec![other.id.clone()]).await?;
             changed = true;
         }
     } else {
-        if let Some(dying) =
-            before.iter().find(|it| state(&it.inner) == Some(&InstanceStateName::ShuttingDown))
-        {
-            return Err(not_ready(format!(
-                "the previous instance of `{path}` ({}) is still terminating",
-                dying.id
-            )));
+        let terminating = Some(&InstanceStateName::ShuttingDown);
+        if let Some(OwnedObject { id, .. }) = before.iter().find(|old| state(&old.inner) == terminating) {
+            return Err(not_ready(format!("the previous instance of `{path}` ({id}) is still terminating")));
         }
         launch(aws, request, spec, &attached_ids, &before).await?;
     }
     let instance = wait_running(aws, path, &mut changed).await?;
     changed |= attachments::ensure(aws, &instance, &attached_ids).await?;
-    let tags = with_state(
-        aws.tags(request, INSTANCE),
-        &AttachmentDigests::of(&attached_ids, &instance.inner).to_tag(),
-    );
+    let digests = AttachmentDigests::of(&attached_ids, &instance.inner);
+    let tags = with_state(aws.tags(request, INSTANCE), &digests.to_tag());
     changed |= aws.retag(&instance.id, &instance.label, &tags).await?;
-    let change = change_of(created, changed);
-    Ok((change, until_ready(path, || observe(aws, path)).await?))
+    Ok(change_of(created, changed))
 }
 
 /// Fails if the subnet or the instance type would have to change. Grows the root volume if needed.
@@ -160,11 +146,11 @@ async fn update_in_place(
     if instance.label.spec == Some(request.spec.digest()) {
         return Ok(false);
     }
-    let (now, needed) =
+    let (current, needed) =
         (instance.inner.instance_type().map_or("?", |kind| kind.as_str()), instance_type_for(aws, spec)?);
-    if now != needed {
+    if current != needed {
         let text = format!(
-            "`{path}` has instance type {now}, but its size needs {needed}, and changing the type requires a stop"
+            "`{path}` has instance type {current}, but its size needs {needed}, and changing the type requires a stop"
         );
         return Err(invalid(text).with_hint(REPLACE));
     }
@@ -180,17 +166,16 @@ async fn ensure_disk(
     let root = instance.root_device_name();
     let mut roots = instance.block_device_mappings().iter().filter(|mapping| mapping.device_name() == root);
     let Some(id) = roots.find_map(|mapping| mapping.ebs()?.volume_id()) else { return Ok(false) };
-    let found =
-        aws.ec2.describe_volumes().volume_ids(id).send().await.map_err(api_error("DescribeVolumes"))?;
+    let found = aws.ec2.describe_volumes().volume_ids(id).send().await.classify("DescribeVolumes")?;
     match found.volumes().first().and_then(Volume::size) {
         Some(size) if size < desired_gib => {
             let call = aws.ec2.modify_volume().volume_id(id).size(desired_gib);
-            call.send().await.map_err(api_error("ModifyVolume"))?;
+            call.send().await.classify("ModifyVolume")?;
             Ok(true)
         }
-        // The image may require a larger volume than the blueprint specifies.
+        // Accept a volume that is larger than declared, because the image may require it.
         Some(_) => Ok(false),
-        None => Err(not_ready(format!("the root volume of `{path}` is not yet listed by AWS"))),
+        None => Err(not_listed("root volume", path)),
     }
 }
 
@@ -203,32 +188,33 @@ async fn wait_running(
     let (mut backoff, mut started) = (Backoff::new(), false);
     loop {
         let listed = aws.instances(Scope::One(path)).await?;
-        match live(&listed).first() {
-            None => return Err(not_ready(format!("`{path}` was terminated during its creation"))),
-            Some(instance) => match state(&instance.inner) {
-                Some(InstanceStateName::Running) if instance.inner.private_ip_address().is_some() => {
-                    return Ok((*instance).clone());
-                }
-                Some(InstanceStateName::Stopped) if !started => {
-                    let call = aws.ec2.start_instances().instance_ids(&instance.id);
-                    call.send().await.map_err(api_error("StartInstances"))?;
-                    (started, *changed) = (true, true);
-                }
-                _ => {}
-            },
+        let terminated = || not_ready(format!("`{path}` was terminated during its creation"));
+        let instance = live(&listed).first().copied().ok_or_else(terminated)?;
+        match state(&instance.inner) {
+            Some(InstanceStateName::Running) if instance.inner.private_ip_address().is_some() => {
+                return Ok(instance.clone());
+            }
+            Some(InstanceStateName::Stopped) if !started => {
+                start_instance(aws, &instance.id).await?;
+                (started, *changed) = (true, true);
+            }
+            _ => {}
         }
         backoff.wait(|| format!("`{path}` is not running yet")).await?;
     }
 }
 
-async fn terminate(aws: &AwsProvider, ids: &[&String]) -> Result<(), Failure> {
-    let ids = ids.iter().map(|id| (*id).clone()).collect();
+async fn start_instance(aws: &AwsProvider, id: &str) -> Result<(), Failure> {
+    Ok(aws.ec2.start_instances().instance_ids(id).send().await.classify("StartInstances").map(drop)?)
+}
+
+async fn terminate(aws: &AwsProvider, ids: Vec<String>) -> Result<(), Failure> {
     let call = aws.ec2.terminate_instances().set_instance_ids(Some(ids));
-    ignore_not_found(call.send().await.map_err(api_error("TerminateInstances")).map(drop))
+    call.send().await.tolerate("TerminateInstances", NOT_FOUND).map(drop)
 }
 
 /// Terminates the instance. EC2 deletes its root disk and its interface with it; its address and its volumes stay.
-pub(crate) async fn remove(aws: &AwsProvider, path: &ResourcePath) -> Result<RemoveOutcome, Failure> {
+pub(crate) async fn remove(aws: &AwsProvider, path: &ResourcePath) -> Result<bool, Failure> {
     let mut all = aws.instances(Scope::One(path)).await?;
     let existing = live(&all);
     for instance in &existing {
@@ -236,20 +222,19 @@ pub(crate) async fn remove(aws: &AwsProvider, path: &ResourcePath) -> Result<Rem
             attachments::deregister_except(aws, &instance.id, &[]).await?;
         }
     }
-    let ids: Vec<&String> = existing.iter().map(|instance| &instance.id).collect();
+    let ids: Vec<String> = existing.iter().map(|instance| instance.id.clone()).collect();
     if !ids.is_empty() {
-        terminate(aws, &ids).await?;
+        terminate(aws, ids).await?;
     }
-    let terminated = |it: &OwnedObject<Instance>| state(&it.inner) == Some(&InstanceStateName::Terminated);
-    let existed = all.iter().any(|it| !terminated(it));
+    let terminated = |old: &OwnedObject<Instance>| state(&old.inner) == Some(&InstanceStateName::Terminated);
+    let existed = !all.iter().all(terminated);
     let mut backoff = Backoff::new();
     while !all.iter().all(terminated) {
         backoff.wait(|| format!("`{path}` is still terminating")).await?;
         all = aws.instances(Scope::One(path)).await?;
     }
-    lock(&aws.terminated).extend(all.into_iter().map(|instance| instance.id));
-    aws.record_removed(path);
-    Ok(if existed { RemoveOutcome::Removed } else { RemoveOutcome::Absent })
+    aws.cache().terminated.extend(all.into_iter().map(|instance| instance.id));
+    Ok(existed)
 }
 
 /// The non-terminated instance of a machine.

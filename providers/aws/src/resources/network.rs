@@ -5,14 +5,14 @@ use aws_sdk_ec2::types::{
     VpcState,
 };
 use castrum_model::names::{ClusterId, ResourcePath};
-use castrum_provider::{Change, EnsureRequest, Failure, NetworkSpec, ObservedResource, RemoveOutcome};
+use castrum_provider::{Change, EnsureRequest, Failure, NetworkSpec, ObservedResource};
 
-use crate::failure::{api_error, ignore_not_found, invalid, not_ready};
+use crate::failure::{NOT_FOUND, SdkResult, TOKEN_MISMATCH, invalid, not_listed, not_ready};
 use crate::labels::pending;
 use crate::list::{OwnedObject, Scope, filter};
 use crate::site::{AwsProvider, MAX_TOKEN_ATTEMPTS};
-use crate::status::{StatusBuilder, split_duplicates};
-use crate::wait::{Backoff, until_ready};
+use crate::status::{StatusBuilder, change_of, split_duplicates};
+use crate::wait::relist_while;
 
 pub(crate) const VPC: &str = "vpc";
 pub(crate) const PUBLIC: &str = "public-route-table";
@@ -34,7 +34,7 @@ pub(crate) fn default_cidr(cluster: &ClusterId) -> String {
     format!("10.{number}.0.0/16")
 }
 
-async fn parts(aws: &AwsProvider, path: &ResourcePath) -> Result<Parts, Failure> {
+pub(crate) async fn parts(aws: &AwsProvider, path: &ResourcePath) -> Result<Parts, Failure> {
     let scope = Scope::One(path);
     let (vpcs, gateways, tables) =
         tokio::try_join!(aws.vpcs(scope), aws.internet_gateways(scope), aws.route_tables(scope))?;
@@ -72,36 +72,28 @@ pub(crate) fn status_of(aws: &AwsProvider, path: &ResourcePath, parts: &Parts) -
         |gateway: &InternetGateway| vpc.as_ref().is_some_and(|vpc| attached(gateway) == Some(&vpc.id));
     let (gateway, other_gateways) = split_duplicates(parts.gateways.clone(), is_attached);
     let (table, other_tables) = choose_table(parts.tables.clone());
-    let mut found = match (&vpc, &gateway, &table) {
+    let mut status = match (&vpc, &gateway, &table) {
         (Some(vpc), ..) => StatusBuilder::new(aws, vpc),
         (None, Some(gateway), _) => StatusBuilder::remnant(path, &gateway.id, "internet gateway"),
         (None, None, Some(table)) => StatusBuilder::remnant(path, &table.id, "route table"),
         (None, None, None) => return None,
     };
-    found.duplicates(&other_vpcs);
-    found.duplicates(&other_gateways);
-    found.duplicates(&other_tables);
-    let Some(vpc) = &vpc else { return Some(found.build()) };
+    status.duplicates(&other_vpcs);
+    status.duplicates(&other_gateways);
+    status.duplicates(&other_tables);
+    let Some(vpc) = &vpc else { return Some(status.build()) };
     aws.cache_id(path, VPC, &vpc.id);
-    found.require(vpc.inner.state() != Some(&VpcState::Pending), "it is being created");
+    status.require(vpc.inner.state() != Some(&VpcState::Pending), "it is being created");
     let gateway = gateway.filter(|gateway| is_attached(&gateway.inner));
-    found.require(gateway.is_some(), "its internet gateway is missing");
+    status.require(gateway.is_some(), "its internet gateway is missing");
     if let Some(table) = table.filter(|table| table.inner.vpc_id() == Some(&vpc.id)) {
         aws.cache_id(path, PUBLIC, &table.id);
         let routed = gateway.is_some_and(|gateway| default_route(&table.inner) == Some((&gateway.id, true)));
-        found.require(routed, "its route table has no route to its internet gateway");
+        status.require(routed, "its route table has no route to its internet gateway");
     } else {
-        found.add_problem("its route table is missing");
+        status.add_problem("its route table is missing");
     }
-    Some(found.build())
-}
-
-/// Reads the current state of the network.
-pub(crate) async fn observe(
-    aws: &AwsProvider,
-    path: &ResourcePath,
-) -> Result<Option<ObservedResource>, Failure> {
-    Ok(status_of(aws, path, &parts(aws, path).await?))
+    Some(status.build())
 }
 
 /// Creates the network or its missing parts.
@@ -109,9 +101,8 @@ pub(crate) async fn ensure(
     aws: &AwsProvider,
     request: &EnsureRequest,
     spec: &NetworkSpec,
-) -> Result<(Change, ObservedResource), Failure> {
+) -> Result<Change, Failure> {
     let before = parts(aws, &request.path).await?;
-    let mut change = if before.vpcs.is_empty() { Change::Created } else { Change::Unchanged };
     let vpc = ensure_vpc(aws, request, spec, &before).await?;
     let mut changed = ensure_dns_hostnames(aws, &vpc.id).await?;
     let gateway = ensure_gateway(aws, request, &vpc.id, &mut changed).await?;
@@ -127,10 +118,7 @@ pub(crate) async fn ensure(
     ] {
         changed |= aws.retag(id, label, &aws.tags(request, part)).await?;
     }
-    if changed && change == Change::Unchanged {
-        change = Change::Changed;
-    }
-    Ok((change, until_ready(&request.path, || observe(aws, &request.path)).await?))
+    Ok(change_of(before.vpcs.is_empty(), changed))
 }
 
 async fn ensure_vpc(
@@ -146,30 +134,21 @@ async fn ensure_vpc(
         aws.require_not_recently_created(path, VPC)?;
         let tags = pending(ResourceType::Vpc, &aws.tags(request, VPC));
         let response = aws.ec2.create_vpc().cidr_block(&cidr).tag_specifications(tags).send().await;
-        let response = response.map_err(api_error("CreateVpc"))?;
+        let response = response.classify("CreateVpc")?;
         aws.record_created(path, VPC, response.vpc().and_then(Vpc::vpc_id).unwrap_or_default());
         // List again, because a concurrent call may have created one too.
-        let mut backoff = Backoff::new();
-        loop {
-            (primary, duplicates) = choose(&parts(aws, path).await?);
-            if primary.is_some() || !backoff.wait_for_listing(aws).await {
-                break;
-            }
-        }
+        let is_missing = |parts: &Parts| parts.vpcs.is_empty();
+        (primary, duplicates) = choose(&relist_while(aws, is_missing, || parts(aws, path)).await?);
     }
-    let vpc = primary.ok_or_else(|| not_ready(format!("the VPC of `{path}` is not yet listed by AWS")))?;
+    let vpc = primary.ok_or_else(|| not_listed("VPC", path))?;
     for other in duplicates {
-        let deleted = aws.ec2.delete_vpc().vpc_id(&other.id).send().await.map_err(api_error("DeleteVpc"));
-        ignore_not_found(deleted.map(drop))?;
+        aws.ec2.delete_vpc().vpc_id(&other.id).send().await.tolerate("DeleteVpc", NOT_FOUND)?;
     }
-    if vpc.inner.cidr_block() != Some(&cidr) {
-        let text = format!(
-            "cannot change the range of `{path}` from {} to {cidr}",
-            vpc.inner.cidr_block().unwrap_or("?")
-        );
-        return Err(
-            invalid(text).with_hint("restore the site's previous `cidr`, or destroy the cluster first")
-        );
+    let current = vpc.inner.cidr_block().unwrap_or("?");
+    if current != cidr {
+        let text = format!("cannot change the range of `{path}` from {current} to {cidr}");
+        let hint = "restore the site's previous `cidr`, or destroy the cluster first";
+        return Err(invalid(text).with_hint(hint));
     }
     Ok(vpc)
 }
@@ -178,13 +157,13 @@ async fn ensure_vpc(
 async fn ensure_dns_hostnames(aws: &AwsProvider, vpc: &str) -> Result<bool, Failure> {
     let attribute =
         aws.ec2.describe_vpc_attribute().vpc_id(vpc).attribute(VpcAttributeName::EnableDnsHostnames);
-    let attribute = attribute.send().await.map_err(api_error("DescribeVpcAttribute"))?;
+    let attribute = attribute.send().await.classify("DescribeVpcAttribute")?;
     if attribute.enable_dns_hostnames().and_then(AttributeBooleanValue::value) == Some(true) {
         return Ok(false);
     }
     let on = AttributeBooleanValue::builder().value(true).build();
     let call = aws.ec2.modify_vpc_attribute().vpc_id(vpc).enable_dns_hostnames(on);
-    call.send().await.map_err(api_error("ModifyVpcAttribute"))?;
+    call.send().await.classify("ModifyVpcAttribute")?;
     Ok(true)
 }
 
@@ -194,28 +173,21 @@ async fn ensure_gateway(
     vpc: &str,
     changed: &mut bool,
 ) -> Result<OwnedObject<InternetGateway>, Failure> {
-    let (path, here) = (&request.path, |gateway: &InternetGateway| attached(gateway) == Some(vpc));
-    let (mut primary, mut duplicates) =
-        split_duplicates(aws.internet_gateways(Scope::One(path)).await?, here);
-    if primary.is_none() {
+    let path = &request.path;
+    let mut listed = aws.internet_gateways(Scope::One(path)).await?;
+    if listed.is_empty() {
         aws.require_not_recently_created(path, GATEWAY)?;
         let tags = pending(ResourceType::InternetGateway, &aws.tags(request, GATEWAY));
         let response = aws.ec2.create_internet_gateway().tag_specifications(tags).send().await;
-        let response = response.map_err(api_error("CreateInternetGateway"))?;
+        let response = response.classify("CreateInternetGateway")?;
         let id =
             response.internet_gateway().and_then(InternetGateway::internet_gateway_id).unwrap_or_default();
         aws.record_created(path, GATEWAY, id);
         *changed = true;
-        let mut backoff = Backoff::new();
-        loop {
-            (primary, duplicates) = split_duplicates(aws.internet_gateways(Scope::One(path)).await?, here);
-            if primary.is_some() || !backoff.wait_for_listing(aws).await {
-                break;
-            }
-        }
+        listed = relist_while(aws, Vec::is_empty, || aws.internet_gateways(Scope::One(path))).await?;
     }
-    let gateway = primary
-        .ok_or_else(|| not_ready(format!("the internet gateway of `{path}` is not yet listed by AWS")))?;
+    let (primary, duplicates) = split_duplicates(listed, |gateway| attached(gateway) == Some(vpc));
+    let gateway = primary.ok_or_else(|| not_listed("internet gateway", path))?;
     for other in duplicates {
         remove_gateway(aws, &other).await?;
     }
@@ -224,10 +196,7 @@ async fn ensure_gateway(
             detach(aws, &gateway.id, elsewhere).await?;
         }
         let call = aws.ec2.attach_internet_gateway().internet_gateway_id(&gateway.id).vpc_id(vpc);
-        match call.send().await.map_err(api_error("AttachInternetGateway")) {
-            Err(fault) if fault.has_code(&["Resource.AlreadyAssociated"]) => {}
-            attached => drop(attached?),
-        }
+        call.send().await.tolerate("AttachInternetGateway", &["Resource.AlreadyAssociated"])?;
         *changed = true;
     }
     Ok(gateway)
@@ -235,10 +204,10 @@ async fn ensure_gateway(
 
 async fn detach(aws: &AwsProvider, gateway: &str, vpc: &str) -> Result<(), Failure> {
     let call = aws.ec2.detach_internet_gateway().internet_gateway_id(gateway).vpc_id(vpc);
-    match call.send().await.map_err(api_error("DetachInternetGateway")) {
-        Err(fault) if fault.has_code(&["Gateway.NotAttached"]) => Ok(()),
-        detached => ignore_not_found(detached.map(drop)),
-    }
+    call.send()
+        .await
+        .tolerate("DetachInternetGateway", &[NOT_FOUND, &["Gateway.NotAttached"]].concat())
+        .map(drop)
 }
 
 async fn remove_gateway(aws: &AwsProvider, gateway: &OwnedObject<InternetGateway>) -> Result<(), Failure> {
@@ -246,7 +215,7 @@ async fn remove_gateway(aws: &AwsProvider, gateway: &OwnedObject<InternetGateway
         detach(aws, &gateway.id, vpc).await?;
     }
     let call = aws.ec2.delete_internet_gateway().internet_gateway_id(&gateway.id);
-    ignore_not_found(call.send().await.map_err(api_error("DeleteInternetGateway")).map(drop))?;
+    call.send().await.tolerate("DeleteInternetGateway", NOT_FOUND)?;
     aws.mark_deleted(&gateway.id);
     Ok(())
 }
@@ -259,35 +228,23 @@ pub(crate) async fn ensure_route_table(
     part: &'static str,
 ) -> Result<(OwnedObject<RouteTable>, bool), Failure> {
     let path = &request.path;
-    let (mut primary, mut duplicates) = choose_table(aws.route_tables(Scope::One(path)).await?);
-    let created = primary.is_none();
+    let list = || aws.route_tables(Scope::One(path));
+    let mut listed = list().await?;
+    let created = listed.is_empty();
+    // Try client tokens in turn, because one that was used in another VPC or for a deleted table is spent.
     for attempt in 0..MAX_TOKEN_ATTEMPTS {
-        if primary.is_some() {
+        if !listed.is_empty() {
             break;
         }
         let tags = pending(ResourceType::RouteTable, &aws.tags(request, part));
         let call = aws.ec2.create_route_table().vpc_id(vpc).tag_specifications(tags);
-        match call
-            .client_token(aws.token(request, part, attempt))
-            .send()
-            .await
-            .map_err(api_error("CreateRouteTable"))
-        {
-            // The token was used for an earlier table in another VPC.
-            Err(fault) if fault.has_code(&["IdempotentParameterMismatch"]) => continue,
-            created => drop(created?),
-        }
-        // If no table appears, the token belongs to a deleted table, so try the next token.
-        let mut backoff = Backoff::new();
-        loop {
-            (primary, duplicates) = choose_table(aws.route_tables(Scope::One(path)).await?);
-            if primary.is_some() || !backoff.wait_for_listing(aws).await {
-                break;
-            }
+        let call = call.client_token(aws.token(request, part, attempt));
+        if call.send().await.tolerate("CreateRouteTable", TOKEN_MISMATCH)?.is_some() {
+            listed = relist_while(aws, Vec::is_empty, list).await?;
         }
     }
-    let table =
-        primary.ok_or_else(|| not_ready(format!("the route table of `{path}` is not yet listed by AWS")))?;
+    let (primary, duplicates) = choose_table(listed);
+    let table = primary.ok_or_else(|| not_listed("route table", path))?;
     aws.cache_id(path, part, &table.id);
     for other in duplicates {
         remove_table(aws, &other).await?;
@@ -297,15 +254,13 @@ pub(crate) async fn ensure_route_table(
 
 /// Disassociates a route table from its subnets and deletes it.
 pub(crate) async fn remove_table(aws: &AwsProvider, table: &OwnedObject<RouteTable>) -> Result<(), Failure> {
-    for association in
-        table.inner.associations().iter().filter(|association| association.main() != Some(true))
-    {
+    for association in table.inner.associations().iter().filter(|link| link.main() != Some(true)) {
         let Some(id) = association.route_table_association_id() else { continue };
         let call = aws.ec2.disassociate_route_table().association_id(id);
-        ignore_not_found(call.send().await.map_err(api_error("DisassociateRouteTable")).map(drop))?;
+        call.send().await.tolerate("DisassociateRouteTable", NOT_FOUND)?;
     }
     let call = aws.ec2.delete_route_table().route_table_id(&table.id);
-    ignore_not_found(call.send().await.map_err(api_error("DeleteRouteTable")).map(drop))?;
+    call.send().await.tolerate("DeleteRouteTable", NOT_FOUND)?;
     aws.mark_deleted(&table.id);
     Ok(())
 }
@@ -319,37 +274,29 @@ pub(crate) async fn ensure_route(
     let nat = to.starts_with("nat-").then(|| to.to_owned());
     let internet = nat.is_none().then(|| to.to_owned());
     match default_route(&table.inner) {
-        Some((now, true)) if now == to => return Ok(false),
+        Some((current, true)) if current == to => return Ok(false),
         Some(_) => {
             let call = aws.ec2.replace_route().route_table_id(&table.id).destination_cidr_block(ANY_IPV4);
             let call = call.set_gateway_id(internet).set_nat_gateway_id(nat);
-            call.send().await.map_err(api_error("ReplaceRoute"))?;
+            call.send().await.classify("ReplaceRoute")?;
         }
         None => {
             let call = aws.ec2.create_route().route_table_id(&table.id).destination_cidr_block(ANY_IPV4);
             let call = call.set_gateway_id(internet).set_nat_gateway_id(nat);
-            match call.send().await.map_err(api_error("CreateRoute")) {
-                Err(fault) if fault.has_code(&["RouteAlreadyExists"]) => {}
-                response => drop(response?),
-            }
+            call.send().await.tolerate("CreateRoute", &["RouteAlreadyExists"])?;
         }
     }
     Ok(true)
 }
 
 /// Deletes the network. Fails with `NotReady` while it has instances or subnets.
-pub(crate) async fn remove(aws: &AwsProvider, path: &ResourcePath) -> Result<RemoveOutcome, Failure> {
+pub(crate) async fn remove(aws: &AwsProvider, path: &ResourcePath) -> Result<bool, Failure> {
     let parts = parts(aws, path).await?;
-    if parts.vpcs.is_empty() && parts.gateways.is_empty() && parts.tables.is_empty() {
-        aws.record_removed(path);
-        return Ok(RemoveOutcome::Absent);
-    }
+
     for vpc in &parts.vpcs {
-        if let Some(instance) = aws.find_any_instance(filter("vpc-id", &vpc.id)).await? {
-            return Err(not_ready(format!("`{path}` is in use by instance {instance}")));
-        }
+        aws.require_no_instance(path, filter("vpc-id", &vpc.id)).await?;
         let call = aws.ec2.describe_subnets().filters(filter("vpc-id", &vpc.id));
-        let subnets = call.send().await.map_err(api_error("DescribeSubnets"))?;
+        let subnets = call.send().await.classify("DescribeSubnets")?;
         if let Some(subnet) = subnets.subnets().first().and_then(|subnet| subnet.subnet_id()) {
             return Err(not_ready(format!("`{path}` is in use by subnet {subnet}")));
         }
@@ -361,13 +308,10 @@ pub(crate) async fn remove(aws: &AwsProvider, path: &ResourcePath) -> Result<Rem
         remove_gateway(aws, gateway).await?;
     }
     for vpc in &parts.vpcs {
-        ignore_not_found(
-            aws.ec2.delete_vpc().vpc_id(&vpc.id).send().await.map_err(api_error("DeleteVpc")).map(drop),
-        )?;
+        aws.ec2.delete_vpc().vpc_id(&vpc.id).send().await.tolerate("DeleteVpc", NOT_FOUND)?;
         aws.mark_deleted(&vpc.id);
     }
-    aws.record_removed(path);
-    Ok(RemoveOutcome::Removed)
+    Ok(!(parts.vpcs.is_empty() && parts.gateways.is_empty() && parts.tables.is_empty()))
 }
 
 #[cfg(test)]

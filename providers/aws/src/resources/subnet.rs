@@ -7,9 +7,9 @@ mod cidr;
 use aws_sdk_ec2::types::{AttributeBooleanValue, ResourceType, RouteTable, Subnet, SubnetState};
 use castrum_model::names::{ResourceKind, ResourcePath};
 use castrum_model::network::parse_cidr;
-use castrum_provider::{Change, Egress, EnsureRequest, Failure, ObservedResource, RemoveOutcome, SubnetSpec};
+use castrum_provider::{Change, Egress, EnsureRequest, Failure, ObservedResource, SubnetSpec};
 
-use crate::failure::{api_error, ignore_not_found, invalid, not_ready};
+use crate::failure::{NOT_FOUND, SdkResult, invalid, not_listed, not_ready};
 use crate::labels::{Tags, pending, with_state};
 use crate::list::{OwnedObject, Scope, filter};
 use crate::resources::network::{
@@ -18,10 +18,11 @@ use crate::resources::network::{
 use crate::resources::subnet::nat::Gateways;
 use crate::site::AwsProvider;
 use crate::status::{StatusBuilder, change_of, split_duplicates};
-use crate::wait::{Backoff, until_ready};
+use crate::wait::relist_while;
 
 pub(crate) const SUBNET: &str = "subnet";
 const TABLE: &str = "route-table";
+/// The state tag prefixes of a subnet that reaches the internet directly, and through a NAT gateway.
 const DIRECT: &str = "direct";
 const THROUGH: &str = "through";
 /// The state tag suffix of a subnet that hosts a NAT gateway.
@@ -35,7 +36,7 @@ pub(crate) struct Parts {
     pub(crate) gateways: Gateways,
 }
 
-async fn parts(aws: &AwsProvider, path: &ResourcePath) -> Result<Parts, Failure> {
+pub(crate) async fn parts(aws: &AwsProvider, path: &ResourcePath) -> Result<Parts, Failure> {
     let scope = Scope::One(path);
     let (subnets, tables, gateways) =
         tokio::try_join!(aws.subnets(scope), aws.route_tables(scope), aws.nat_gateways(scope))?;
@@ -43,8 +44,8 @@ async fn parts(aws: &AwsProvider, path: &ResourcePath) -> Result<Parts, Failure>
 }
 
 fn state(spec: &SubnetSpec) -> String {
-    let way = if spec.egress == Egress::Direct { DIRECT } else { THROUGH };
-    format!("{way}{}", if spec.gateway.is_some() { GATEWAY } else { "" })
+    let egress = if spec.egress == Egress::Direct { DIRECT } else { THROUGH };
+    format!("{egress}{}", if spec.gateway.is_some() { GATEWAY } else { "" })
 }
 
 fn used(subnet: &Subnet) -> bool {
@@ -58,7 +59,7 @@ fn used(subnet: &Subnet) -> bool {
 /// The route table in `tables` that is associated with the subnet.
 fn table_of<'a>(subnet: &str, tables: &'a [OwnedObject<RouteTable>]) -> Option<&'a OwnedObject<RouteTable>> {
     let is_associated = |table: &&OwnedObject<RouteTable>| {
-        table.inner.associations().iter().any(|it| it.subnet_id() == Some(subnet))
+        table.inner.associations().iter().any(|link| link.subnet_id() == Some(subnet))
     };
     tables.iter().find(is_associated)
 }
@@ -73,55 +74,44 @@ pub(crate) fn status_of(
     let (table, other_tables) = choose_table(parts.tables.clone());
     let (Some(subnet), others) = split_duplicates(parts.subnets.clone(), used) else {
         let left = parts.gateways.first().map(|gateway| (&gateway.id, "gateway"));
-        let (id, what) = left.or(table.as_ref().map(|table| (&table.id, "route table")))?;
-        let mut found = StatusBuilder::remnant(path, id, what);
-        found.duplicates(&other_tables);
-        nat::note_surplus(&parts.gateways, &mut found);
-        return Some(found.build());
+        let (id, kind) = left.or(table.as_ref().map(|table| (&table.id, "route table")))?;
+        let mut status = StatusBuilder::remnant(path, id, kind);
+        status.duplicates(&other_tables);
+        nat::note_surplus(&parts.gateways, &mut status);
+        return Some(status.build());
     };
     aws.cache_id(path, SUBNET, &subnet.id);
-    let mut found = StatusBuilder::new(aws, &subnet);
-    found.duplicates(&others);
-    found.duplicates(&other_tables);
-    found.require(subnet.inner.state() != Some(&SubnetState::Pending), "it is being created");
+    let mut status = StatusBuilder::new(aws, &subnet);
+    status.duplicates(&others);
+    status.duplicates(&other_tables);
+    status.require(subnet.inner.state() != Some(&SubnetState::Pending), "it is being created");
     let state = subnet.label.state.as_deref().unwrap_or_default();
     let direct = state.starts_with(DIRECT);
     let public = subnet.inner.map_public_ip_on_launch() == Some(true);
     match (direct, public) {
-        (true, false) => found.add_problem("it no longer assigns public addresses"),
-        (false, true) => found.add_problem("it assigns public addresses, although it is declared private"),
+        (true, false) => status.add_problem("it no longer assigns public addresses"),
+        (false, true) => status.add_problem("it assigns public addresses, although it is declared private"),
         _ => {}
     }
     match table_of(&subnet.id, tables) {
-        None => found.add_problem("it is not associated with any route table of this cluster"),
+        None => status.add_problem("it is not associated with any route table of this cluster"),
         Some(table) if (table.label.path.kind == ResourceKind::Network) != direct => {
-            found.add_problem("its outbound route differs from the declared one");
+            status.add_problem("its outbound route differs from the declared one");
         }
         Some(table) => {
-            found.require(
-                default_route(&table.inner).is_some_and(|(_, active)| active),
-                "its default route is missing or inactive",
-            );
+            let active = default_route(&table.inner).is_some_and(|(_, active)| active);
+            status.require(active, "its default route is missing or inactive");
         }
     }
     if direct && let Some(table) = table {
-        found.surplus("route table", &table.id);
+        status.surplus("route table", &table.id);
     }
     if state.ends_with(GATEWAY) {
-        nat::status_of(aws, path, &subnet.id, &parts.gateways, &mut found);
+        nat::status_of(aws, path, &subnet.id, &parts.gateways, &mut status);
     } else {
-        nat::note_surplus(&parts.gateways, &mut found);
+        nat::note_surplus(&parts.gateways, &mut status);
     }
-    Some(found.build())
-}
-
-/// Reads the current state of the subnet.
-pub(crate) async fn observe(
-    aws: &AwsProvider,
-    path: &ResourcePath,
-) -> Result<Option<ObservedResource>, Failure> {
-    let (parts, tables) = tokio::try_join!(parts(aws, path), aws.route_tables(Scope::All))?;
-    Ok(status_of(aws, path, &parts, &tables))
+    Some(status.build())
 }
 
 /// Creates the subnet or its missing parts.
@@ -129,7 +119,7 @@ pub(crate) async fn ensure(
     aws: &AwsProvider,
     request: &EnsureRequest,
     spec: &SubnetSpec,
-) -> Result<(Change, ObservedResource), Failure> {
+) -> Result<Change, Failure> {
     let network = aws.path(ResourceKind::Network, &spec.network);
     let vpc = aws.resolve(&network, VPC).await?;
     let before = parts(aws, &request.path).await?;
@@ -138,10 +128,9 @@ pub(crate) async fn ensure(
     let subnet = ensure_subnet(aws, request, spec, before, &vpc, &tags).await?;
     let mut changed = ensure_addresses(aws, &subnet, spec.egress == Egress::Direct).await?;
     changed |= nat::ensure(aws, request, &subnet.id, spec.gateway.as_deref()).await?;
-    changed |= ensure_exit(aws, request, spec, &vpc, &subnet.id).await?;
+    changed |= ensure_egress(aws, request, spec, &vpc, &subnet.id).await?;
     changed |= aws.retag(&subnet.id, &subnet.label, &tags).await?;
-    let change = change_of(created, changed);
-    Ok((change, until_ready(&request.path, || observe(aws, &request.path)).await?))
+    Ok(change_of(created, changed))
 }
 
 async fn ensure_subnet(
@@ -153,27 +142,21 @@ async fn ensure_subnet(
     tags: &Tags,
 ) -> Result<OwnedObject<Subnet>, Failure> {
     let path = &request.path;
-    let (mut primary, mut duplicates) = split_duplicates(before.subnets, used);
-    if primary.is_none() {
+    let mut listed = before.subnets;
+    if listed.is_empty() {
         aws.require_not_recently_created(path, SUBNET)?;
         let cidr = free_block(aws, path, vpc).await?;
         let call = aws.ec2.create_subnet().vpc_id(vpc).availability_zone(&spec.zone).cidr_block(cidr);
         let response = call.tag_specifications(pending(ResourceType::Subnet, tags)).send().await;
-        let response = response.map_err(api_error("CreateSubnet"))?;
+        let response = response.classify("CreateSubnet")?;
         aws.record_created(path, SUBNET, response.subnet().and_then(Subnet::subnet_id).unwrap_or_default());
-        let mut backoff = Backoff::new();
-        loop {
-            (primary, duplicates) = split_duplicates(aws.subnets(Scope::One(path)).await?, used);
-            if primary.is_some() || !backoff.wait_for_listing(aws).await {
-                break;
-            }
-        }
+        listed = relist_while(aws, Vec::is_empty, || aws.subnets(Scope::One(path))).await?;
     }
-    let subnet =
-        primary.ok_or_else(|| not_ready(format!("the subnet of `{path}` is not yet listed by AWS")))?;
+    let (primary, duplicates) = split_duplicates(listed, used);
+    let subnet = primary.ok_or_else(|| not_listed("subnet", path))?;
     for other in duplicates {
         let call = aws.ec2.delete_subnet().subnet_id(&other.id);
-        ignore_not_found(call.send().await.map_err(api_error("DeleteSubnet")).map(drop))?;
+        call.send().await.tolerate("DeleteSubnet", NOT_FOUND)?;
     }
     if subnet.inner.vpc_id() != Some(vpc) {
         return Err(not_ready(format!("`{path}` ({}) is not in the VPC of its network", subnet.id)));
@@ -190,13 +173,12 @@ async fn ensure_subnet(
 /// The first free address range in the VPC.
 async fn free_block(aws: &AwsProvider, path: &ResourcePath, vpc: &str) -> Result<String, Failure> {
     let (vpcs, subnets) = (aws.ec2.describe_vpcs().vpc_ids(vpc), aws.ec2.describe_subnets());
-    let vpcs = vpcs.send().await.map_err(api_error("DescribeVpcs"))?;
+    let vpcs = vpcs.send().await.classify("DescribeVpcs")?;
     let range = vpcs.vpcs().first().and_then(|vpc| parse_cidr(vpc.cidr_block()?));
-    let subnets: Result<Vec<Subnet>, _> =
-        subnets.filters(filter("vpc-id", vpc)).into_paginator().items().send().collect().await;
-    let subnets = subnets.map_err(api_error("DescribeSubnets"))?;
+    let subnets = subnets.filters(filter("vpc-id", vpc)).into_paginator().items().send().try_collect().await;
+    let subnets = subnets.classify("DescribeSubnets")?;
     let taken: Vec<_> = subnets.iter().filter_map(|subnet| parse_cidr(subnet.cidr_block()?)).collect();
-    let range = range.ok_or_else(|| not_ready(format!("the VPC of `{path}` is not yet listed by AWS")))?;
+    let range = range.ok_or_else(|| not_listed("VPC", path))?;
     cidr::first_free(range, &taken).map(|range| range.to_string()).ok_or_else(|| {
         let text = format!("the network has no free address range for `{path}`");
         invalid(text).with_hint("set a larger `cidr` for the site, or fewer `zones`")
@@ -213,12 +195,12 @@ async fn ensure_addresses(
     }
     let value = AttributeBooleanValue::builder().value(public).build();
     let call = aws.ec2.modify_subnet_attribute().subnet_id(&subnet.id).map_public_ip_on_launch(value);
-    call.send().await.map_err(api_error("ModifySubnetAttribute"))?;
+    call.send().await.classify("ModifySubnetAttribute")?;
     Ok(true)
 }
 
 /// Reconciles the subnet's outbound route. Returns whether anything changed.
-async fn ensure_exit(
+async fn ensure_egress(
     aws: &AwsProvider,
     request: &EnsureRequest,
     spec: &SubnetSpec,
@@ -251,37 +233,28 @@ async fn ensure_exit(
 
 async fn associate(aws: &AwsProvider, subnet: &str, table: &str) -> Result<bool, Failure> {
     let call = aws.ec2.describe_route_tables().filters(filter("association.subnet-id", subnet));
-    let found = call.send().await.map_err(api_error("DescribeRouteTables"))?;
+    let found = call.send().await.classify("DescribeRouteTables")?;
     let associations = found.route_tables().iter().flat_map(RouteTable::associations);
-    let now = associations
-        .filter(|it| it.subnet_id() == Some(subnet))
-        .find_map(|it| Some((it.route_table_association_id()?.to_owned(), it.route_table_id()?.to_owned())));
-    match now {
-        Some((_, now)) if now == table => Ok(false),
+    let mut own = associations.filter(|link| link.subnet_id() == Some(subnet));
+    match own.find_map(|link| link.route_table_association_id().zip(link.route_table_id())) {
+        Some((_, current)) if current == table => return Ok(false),
         Some((id, _)) => {
             let call = aws.ec2.replace_route_table_association().association_id(id).route_table_id(table);
-            call.send().await.map_err(api_error("ReplaceRouteTableAssociation"))?;
-            Ok(true)
+            call.send().await.classify("ReplaceRouteTableAssociation")?;
         }
         None => {
             let call = aws.ec2.associate_route_table().subnet_id(subnet).route_table_id(table);
-            call.send().await.map_err(api_error("AssociateRouteTable"))?;
-            Ok(true)
+            call.send().await.classify("AssociateRouteTable")?;
         }
     }
+    Ok(true)
 }
 
 /// Deletes the subnet. Fails with `NotReady` while it has instances.
-pub(crate) async fn remove(aws: &AwsProvider, path: &ResourcePath) -> Result<RemoveOutcome, Failure> {
+pub(crate) async fn remove(aws: &AwsProvider, path: &ResourcePath) -> Result<bool, Failure> {
     let parts = parts(aws, path).await?;
-    if parts.subnets.is_empty() && parts.tables.is_empty() && parts.gateways.is_empty() {
-        aws.record_removed(path);
-        return Ok(RemoveOutcome::Absent);
-    }
     for subnet in &parts.subnets {
-        if let Some(instance) = aws.find_any_instance(filter("subnet-id", &subnet.id)).await? {
-            return Err(not_ready(format!("`{path}` is in use by instance {instance}")));
-        }
+        aws.require_no_instance(path, filter("subnet-id", &subnet.id)).await?;
     }
     nat::remove(aws, &parts.gateways).await?;
     for table in &parts.tables {
@@ -290,9 +263,8 @@ pub(crate) async fn remove(aws: &AwsProvider, path: &ResourcePath) -> Result<Rem
     for subnet in &parts.subnets {
         // Deleting the subnet also removes its association with the network's route table.
         let call = aws.ec2.delete_subnet().subnet_id(&subnet.id);
-        ignore_not_found(call.send().await.map_err(api_error("DeleteSubnet")).map(drop))?;
+        call.send().await.tolerate("DeleteSubnet", NOT_FOUND)?;
         aws.mark_deleted(&subnet.id);
     }
-    aws.record_removed(path);
-    Ok(RemoveOutcome::Removed)
+    Ok(!(parts.subnets.is_empty() && parts.tables.is_empty() && parts.gateways.is_empty()))
 }

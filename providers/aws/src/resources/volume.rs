@@ -2,14 +2,14 @@
 
 use aws_sdk_ec2::types::{ResourceType, Volume, VolumeAttachment, VolumeState, VolumeType};
 use castrum_model::names::ResourcePath;
-use castrum_provider::{Change, EnsureRequest, Failure, ObservedResource, RemoveOutcome, VolumeSpec};
+use castrum_provider::{Change, EnsureRequest, Failure, ObservedResource, VolumeSpec};
 
-use crate::failure::{NOT_FOUND, api_error, ignore_not_found, invalid, not_owned, not_ready};
+use crate::failure::{NOT_FOUND, SdkResult, TOKEN_MISMATCH, invalid, not_owned, not_ready};
 use crate::labels::pending;
 use crate::list::{OwnedObject, Scope};
 use crate::site::{AwsProvider, MAX_TOKEN_ATTEMPTS};
 use crate::status::{StatusBuilder, change_of, require_disposable, split_duplicates};
-use crate::wait::{Backoff, until_ready};
+use crate::wait::{Backoff, relist_while};
 
 pub(crate) const VOLUME: &str = "volume";
 
@@ -27,34 +27,24 @@ async fn list_live(aws: &AwsProvider, path: &ResourcePath) -> Result<Vec<OwnedOb
     Ok(all)
 }
 
-/// Derives the volume's status from the listed objects.
 pub(crate) fn status_of(
     aws: &AwsProvider,
     path: &ResourcePath,
     parts: &[OwnedObject<Volume>],
 ) -> Option<ObservedResource> {
     let parts = parts.iter().filter(|volume| !is_gone(&volume.inner)).cloned().collect();
-    let (volume, others) = split_duplicates(parts, used);
-    let volume = volume?;
+    let (Some(volume), others) = split_duplicates(parts, used) else { return None };
     aws.cache_id(path, VOLUME, &volume.id);
-    let mut found = StatusBuilder::new(aws, &volume);
+    let mut status = StatusBuilder::new(aws, &volume);
     for other in others {
-        found.stateful_duplicate(&other);
+        status.stateful_duplicate(&other);
     }
     match volume.inner.state() {
         Some(VolumeState::Available | VolumeState::InUse) => {}
-        Some(VolumeState::Creating) => found.add_problem("it is being created"),
-        _ => found.add_problem("AWS reports that it has failed"),
+        Some(VolumeState::Creating) => status.add_problem("it is being created"),
+        _ => status.add_problem("AWS reports that it has failed"),
     }
-    Some(found.build())
-}
-
-/// Reads the current state of the resource.
-pub(crate) async fn observe(
-    aws: &AwsProvider,
-    path: &ResourcePath,
-) -> Result<Option<ObservedResource>, Failure> {
-    Ok(status_of(aws, path, &aws.volumes(Scope::One(path)).await?))
+    Some(status.build())
 }
 
 /// Creates the volume or grows it.
@@ -62,7 +52,7 @@ pub(crate) async fn ensure(
     aws: &AwsProvider,
     request: &EnsureRequest,
     spec: &VolumeSpec,
-) -> Result<(Change, ObservedResource), Failure> {
+) -> Result<Change, Failure> {
     let path = &request.path;
     let (primary, duplicates) = split_duplicates(list_live(aws, path).await?, used);
     let created = primary.is_none();
@@ -76,8 +66,7 @@ pub(crate) async fn ensure(
     }
     let mut changed = ensure_size(aws, path, &volume, spec).await?;
     changed |= aws.retag(&volume.id, &volume.label, &aws.tags(request, VOLUME)).await?;
-    let change = change_of(created, changed);
-    Ok((change, until_ready(path, || observe(aws, path)).await?))
+    Ok(change_of(created, changed))
 }
 
 async fn ensure_size(
@@ -102,7 +91,7 @@ async fn ensure_size(
         }
         desired => {
             let call = aws.ec2.modify_volume().volume_id(&volume.id).size(desired);
-            call.send().await.map_err(api_error("ModifyVolume"))?;
+            call.send().await.classify("ModifyVolume")?;
             Ok(true)
         }
     }
@@ -123,24 +112,12 @@ async fn create(
         let call = aws.ec2.create_volume().availability_zone(&spec.zone).size(gib(spec.size_gib));
         let call = call.volume_type(VolumeType::Gp3).encrypted(true);
         let call = call.tag_specifications(pending(ResourceType::Volume, &aws.tags(request, VOLUME)));
-        match call
-            .client_token(aws.token(request, VOLUME, attempt))
-            .send()
-            .await
-            .map_err(api_error("CreateVolume"))
-        {
-            // The token was used for an earlier volume of another size.
-            Err(fault) if fault.has_code(&["IdempotentParameterMismatch"]) => continue,
-            response => drop(response?),
-        }
-        // If no volume appears, the token belongs to a deleted volume, so try the next token.
-        let mut backoff = Backoff::new();
-        loop {
-            if let Some(volume) = split_duplicates(list_live(aws, path).await?, used).0 {
+        let call = call.client_token(aws.token(request, VOLUME, attempt));
+        // Try the next client token if this one was used for another size, or its volume never appears.
+        if call.send().await.tolerate("CreateVolume", TOKEN_MISMATCH)?.is_some() {
+            let listed = relist_while(aws, Vec::is_empty, || list_live(aws, path)).await?;
+            if let Some(volume) = split_duplicates(listed, used).0 {
                 return Ok(volume);
-            }
-            if !backoff.wait_for_listing(aws).await {
-                break;
             }
         }
     }
@@ -148,9 +125,7 @@ async fn create(
 }
 
 async fn delete(aws: &AwsProvider, id: &str) -> Result<(), Failure> {
-    ignore_not_found(
-        aws.ec2.delete_volume().volume_id(id).send().await.map_err(api_error("DeleteVolume")).map(drop),
-    )?;
+    aws.ec2.delete_volume().volume_id(id).send().await.tolerate("DeleteVolume", NOT_FOUND)?;
     aws.mark_deleted(id);
     Ok(())
 }
@@ -162,28 +137,15 @@ pub(crate) fn attached_instance(volume: &Volume) -> Option<&str> {
 
 /// Detaches the volume from an instance and waits until it is free.
 pub(crate) async fn detach(aws: &AwsProvider, id: &str, machine: &str) -> Result<(), Failure> {
-    let detached = aws
-        .ec2
-        .detach_volume()
-        .volume_id(id)
-        .instance_id(machine)
-        .send()
-        .await
-        .map_err(api_error("DetachVolume"));
-    match detached {
-        // The volume is already detached or detaching.
-        Err(fault) if fault.has_code(&["IncorrectState", "InvalidAttachment.NotFound"]) => {}
-        detached => ignore_not_found(detached.map(drop))?,
-    }
+    // These errors mean that the volume is already detached, detaching or deleted.
+    let detached = [NOT_FOUND, &["IncorrectState"]].concat();
+    let call = aws.ec2.detach_volume().volume_id(id).instance_id(machine);
+    call.send().await.tolerate("DetachVolume", &detached)?;
     let mut backoff = Backoff::new();
     loop {
-        let found =
-            aws.ec2.describe_volumes().volume_ids(id).send().await.map_err(api_error("DescribeVolumes"));
-        let free = match found {
-            Err(fault) if fault.has_code(NOT_FOUND) => true,
-            found => found?.volumes().iter().all(|volume| !used(volume)),
-        };
-        if free {
+        let call = aws.ec2.describe_volumes().volume_ids(id);
+        let found = call.send().await.tolerate("DescribeVolumes", NOT_FOUND)?;
+        if found.is_none_or(|found| !found.volumes().iter().any(used)) {
             return Ok(());
         }
         backoff.wait(|| format!("the volume {id} is being detached")).await?;
@@ -191,7 +153,7 @@ pub(crate) async fn detach(aws: &AwsProvider, id: &str, machine: &str) -> Result
 }
 
 /// Deletes the volume, detaching it first. Fails if it is attached to an instance outside this cluster.
-pub(crate) async fn remove(aws: &AwsProvider, path: &ResourcePath) -> Result<RemoveOutcome, Failure> {
+pub(crate) async fn remove(aws: &AwsProvider, path: &ResourcePath) -> Result<bool, Failure> {
     let all = list_live(aws, path).await?;
     for volume in &all {
         if let Some(machine) = attached_instance(&volume.inner) {
@@ -209,6 +171,5 @@ pub(crate) async fn remove(aws: &AwsProvider, path: &ResourcePath) -> Result<Rem
     while !list_live(aws, path).await?.is_empty() {
         backoff.wait(|| format!("`{path}` is still being deleted")).await?;
     }
-    aws.record_removed(path);
-    Ok(if all.is_empty() { RemoveOutcome::Absent } else { RemoveOutcome::Removed })
+    Ok(!all.is_empty())
 }

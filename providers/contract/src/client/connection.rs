@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use serde_json::Value;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, BufReader};
+use tokio::io::{AsyncBufRead, AsyncRead, AsyncWrite, AsyncWriteExt as _, BufReader};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::AbortHandle;
@@ -19,9 +19,10 @@ use tokio::time::{Instant, timeout};
 use crate::client::redact::Redactor;
 use crate::protocol::framing::{LINE_LIMIT, LineError, next_line, write_lines};
 use crate::protocol::{
-    self, CONTRACT_VERSION, Hello, HelloRejection, HelloResponse, Method, describe_json_error,
+    CONTRACT_VERSION, ClientMessage, Hello, HelloRejection, HelloResponse, Method, VERSION_HINT,
+    describe_json_error, encode,
 };
-use crate::{Failure, FailureClass};
+use crate::{Failure, FailureClass, Launcher};
 
 /// The pipes and the handle of a started provider process.
 pub struct ProcessPipes {
@@ -29,24 +30,16 @@ pub struct ProcessPipes {
     pub reader: Box<dyn AsyncRead + Send + Unpin>,
     /// The provider's standard input.
     pub writer: Box<dyn AsyncWrite + Send + Unpin>,
-    /// The handle that stops the process.
     pub handle: Box<dyn ProcessHandle>,
 }
 
 /// Controls the lifetime of a provider process.
 #[async_trait]
 pub trait ProcessHandle: Send {
-    /// Kills the process immediately.
     fn kill(&mut self);
     /// Waits briefly for the process to exit, kills it otherwise, and describes how it exited. The text is
     /// not redacted.
     async fn wait_for_exit(&mut self) -> String;
-}
-
-/// A connection to a provider that has completed the handshake.
-pub(crate) struct Handshake {
-    pub(crate) connection: Connection,
-    pub(crate) hello_response: HelloResponse,
 }
 
 /// The provider's name for errors and logs, and the redactor that keeps user data out of them.
@@ -57,8 +50,26 @@ pub struct LogContext {
 }
 
 impl LogContext {
+    pub(crate) fn new(launcher: &dyn Launcher) -> Self {
+        Self { name: launcher.name().into(), redactor: Arc::default() }
+    }
+
     pub(crate) fn failure(&self, class: FailureClass, text: &str) -> Failure {
         Failure::new(class, format!("provider `{}` {}", self.name, self.redactor.redact(text)))
+    }
+
+    pub(crate) fn invalid(&self, text: &str) -> Failure {
+        self.failure(FailureClass::Invalid, text)
+    }
+
+    pub(crate) fn transient(&self, text: &str) -> Failure {
+        self.failure(FailureClass::Transient, text)
+    }
+
+    fn protocol_violation(&self, text: &str) -> Failure {
+        self.invalid(&format!("violated the protocol: {text}")).with_hint(
+            "a provider must write only protocol messages to standard output, and logs to standard error",
+        )
     }
 
     pub(crate) fn redact_failure(&self, mut failure: Failure) -> Failure {
@@ -90,12 +101,6 @@ struct State {
     last_response_at: Instant,
 }
 
-impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 /// Extra time after a call's deadline, so that the provider's own timeout error can arrive.
 const GRACE: Duration = Duration::from_secs(2);
 
@@ -105,108 +110,43 @@ impl Drop for Connection {
     }
 }
 
-/// Sends `hello` and waits up to `limit` for the provider's response.
-pub(crate) async fn handshake(
-    mut pipes: ProcessPipes,
-    hello: &Hello,
-    context: LogContext,
-    limit: Duration,
-) -> Result<Handshake, Failure> {
-    let mut reader = BufReader::new(pipes.reader);
-    let exchange = async {
-        // Ignore write errors: reading the output shows whether the process has exited.
-        let _ = pipes.writer.write_all(protocol::hello(hello).as_bytes()).await;
-        let _ = pipes.writer.flush().await;
-        read_handshake_reply(&mut reader).await
+/// Reads the next message. Returns `None` at the end of the output, and an error for a protocol violation.
+/// Cancel-safe, like [`next_line`].
+async fn next_message(
+    reader: &mut (impl AsyncBufRead + Unpin),
+    buffer: &mut Vec<u8>,
+) -> Result<Option<Value>, String> {
+    let line = match next_line(reader, buffer, LINE_LIMIT).await {
+        Ok(Some(line)) => line,
+        Ok(None) | Err(LineError::Read(_)) => return Ok(None),
+        Err(error) => return Err(error.to_string()),
     };
-    let hello_response = match timeout(limit, exchange).await {
-        Err(_) => {
-            pipes.handle.kill();
-            let text = format!(
-                "did not complete the handshake within {limit:?}; it {}",
-                pipes.handle.wait_for_exit().await
-            );
-            return Err(context.failure(FailureClass::Transient, &text));
-        }
-        Ok(HandshakeReply::Accepted(hello_response)) if hello_response.contract != CONTRACT_VERSION => {
-            let text = format!(
-                "{} implements contract version {}, but this Castrum implements version {CONTRACT_VERSION}",
-                hello_response.version, hello_response.contract
-            );
-            let hint = "use provider and Castrum releases with the same contract version";
-            return Err(context.failure(FailureClass::Unsupported, &text).with_hint(hint));
-        }
-        Ok(HandshakeReply::Accepted(hello_response)) => hello_response,
-        Ok(HandshakeReply::Refused(refusal)) => return Err(context.redact_failure(refusal.failure)),
-        Ok(HandshakeReply::Malformed(text)) => return Err(context.protocol_violation(&text)),
-        Ok(HandshakeReply::Eof) => {
-            let text = format!("did not complete the handshake; it {}", pipes.handle.wait_for_exit().await);
-            return Err(context.failure(FailureClass::Transient, &text));
-        }
-    };
-    let (outbox, lines) = unbounded_channel();
-    let shared = Arc::new(Shared {
-        context,
-        state: Mutex::new(State {
-            pending: BTreeMap::new(),
-            close_reason: None,
-            last_response_at: Instant::now(),
-        }),
-        kill: Notify::new(),
-    });
-    let (closed_sender, closed) = watch::channel(false);
-    let reading = tokio::spawn(read_lines(reader, pipes.handle, Arc::clone(&shared), closed_sender));
-    let writing = tokio::spawn(write_lines(pipes.writer, lines));
-    let tasks = [reading.abort_handle(), writing.abort_handle()];
-    Ok(Handshake {
-        connection: Connection { shared, outbox, next_id: AtomicU64::new(1), closed, tasks },
-        hello_response,
+    serde_json::from_slice(&line).ok().filter(Value::is_object).map(Some).ok_or_else(|| {
+        let start: String = String::from_utf8_lossy(&line).chars().take(80).collect();
+        format!("expected a JSON object, found: {start}")
     })
 }
 
-enum HandshakeReply {
-    Accepted(HelloResponse),
-    Refused(HelloRejection),
-    Malformed(String),
-    Eof,
-}
-
-async fn read_handshake_reply(reader: &mut (impl tokio::io::AsyncBufRead + Unpin)) -> HandshakeReply {
-    let mut line = Vec::new();
-    loop {
-        let line = match next_line(reader, &mut line, LINE_LIMIT).await {
-            Ok(Some(line)) => line,
-            Ok(None) | Err(LineError::Read(_)) => return HandshakeReply::Eof,
-            Err(error) => return HandshakeReply::Malformed(error.to_string()),
-        };
-        let Some(message) = parse(&line) else { return HandshakeReply::Malformed(describe_malformed(&line)) };
-        let read = match message["type"].as_str() {
-            Some("hello") => serde_json::from_value(message).map(HandshakeReply::Accepted),
-            Some("reject") => serde_json::from_value(message).map(HandshakeReply::Refused),
-            _ => continue,
-        };
-        return read.unwrap_or_else(|error| HandshakeReply::Malformed(describe_json_error(&error)));
+/// Reads the provider's response to `hello`. Returns `None` if its output ends first.
+async fn read_hello_response(
+    reader: &mut (impl AsyncBufRead + Unpin),
+    context: &LogContext,
+) -> Result<Option<HelloResponse>, Failure> {
+    let violation = |text: String| context.protocol_violation(&text);
+    let malformed = |error: serde_json::Error| violation(describe_json_error(&error));
+    while let Some(message) = next_message(reader, &mut Vec::new()).await.map_err(violation)? {
+        if message["type"] == "hello" {
+            return serde_json::from_value(message).map(Some).map_err(malformed);
+        }
+        if message["type"] == "reject" {
+            let HelloRejection { failure } = serde_json::from_value(message).map_err(malformed)?;
+            return Err(context.redact_failure(failure));
+        }
     }
+    Ok(None)
 }
 
-/// Parses a line. Only a JSON object is a valid message.
-fn parse(line: &[u8]) -> Option<Value> {
-    serde_json::from_slice(line).ok().filter(Value::is_object)
-}
-
-fn describe_malformed(line: &[u8]) -> String {
-    let text = String::from_utf8_lossy(line);
-    format!("expected a JSON object, found: {}", text.chars().take(80).collect::<String>())
-}
-
-impl LogContext {
-    fn protocol_violation(&self, text: &str) -> Failure {
-        self.failure(FailureClass::Invalid, &format!("violated the protocol: {text}")).with_hint(
-            "a provider must write only protocol messages to standard output, and logs to standard error",
-        )
-    }
-}
-
+/// Delivers responses until the process exits, is killed or violates the protocol. Then fails all pending calls.
 async fn read_lines(
     mut reader: BufReader<Box<dyn AsyncRead + Send + Unpin>>,
     mut handle: Box<dyn ProcessHandle>,
@@ -216,19 +156,15 @@ async fn read_lines(
     let mut line = Vec::new();
     let violation = loop {
         let read = tokio::select! {
-            read = next_line(&mut reader, &mut line, LINE_LIMIT) => read,
+            read = next_message(&mut reader, &mut line) => read,
             () = shared.kill.notified() => {
                 handle.kill();
                 break None;
             }
         };
         match read {
-            Ok(Some(line)) => match parse(&line) {
-                Some(message) => shared.handle_message(message),
-                None => break Some(describe_malformed(&line)),
-            },
-            Ok(None) | Err(LineError::Read(_)) => break None,
-            Err(error) => break Some(error.to_string()),
+            Ok(Some(message)) => shared.handle_message(message),
+            end => break end.err(),
         }
     };
     let failure = match violation {
@@ -236,7 +172,7 @@ async fn read_lines(
             handle.kill();
             shared.context.protocol_violation(&text)
         }
-        None => shared.context.failure(FailureClass::Transient, &handle.wait_for_exit().await),
+        None => shared.context.transient(&handle.wait_for_exit().await),
     };
     let pending = {
         let mut state = shared.state();
@@ -252,47 +188,82 @@ async fn read_lines(
 }
 
 impl Shared {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn handle_message(&self, mut message: Value) {
-        let id = message["id"].as_u64();
-        let message_type = message["type"].as_str().unwrap_or_default().to_owned();
-        let result = match (message_type.as_str(), id) {
-            ("response", Some(_)) => Ok(message["result"].take()),
-            ("failure", Some(_)) => Err(match serde_json::from_value(message["failure"].take()) {
-                Ok(failure) => self.context.redact_failure(failure),
-                Err(error) => self.context.protocol_violation(&format!(
-                    "malformed error response ({})",
-                    describe_json_error(&error)
-                )),
-            }),
-            _ => {
-                tracing::debug!(provider = &*self.context.name, "ignoring a message of an unknown type");
-                return;
-            }
+        let (context, provider) = (&self.context, &*self.context.name);
+        let (id, result) = match (message["id"].as_u64(), message["type"].as_str()) {
+            (Some(id), Some("response")) => (id, Ok(message["result"].take())),
+            (Some(id), Some("failure")) => match serde_json::from_value(message["failure"].take()) {
+                Ok(failure) => (id, Err(context.redact_failure(failure))),
+                Err(error) => {
+                    let text = format!("malformed error response ({})", describe_json_error(&error));
+                    (id, Err(context.protocol_violation(&text)))
+                }
+            },
+            _ => return tracing::debug!(provider, "ignoring a message of an unknown type"),
         };
         let mut state = self.state();
         state.last_response_at = Instant::now();
-        let awaited = id.and_then(|id| state.pending.remove(&id));
-        drop(state);
-        if let Some(awaited) = awaited {
-            let _ = awaited.send(result);
+        if let Some(caller) = state.pending.remove(&id) {
+            let _ = caller.send(result);
         } else {
             // A duplicate response, or a response to a cancelled call.
-            tracing::debug!(
-                provider = &*self.context.name,
-                id,
-                "ignoring a response that matches no pending call"
-            );
+            tracing::debug!(provider, id, "ignoring a response that matches no pending call");
         }
     }
 }
 
 impl Connection {
-    /// The reason why the connection closed, or `None` while it is open.
-    pub(crate) fn close_reason(&self) -> Option<Failure> {
-        self.shared.state().close_reason.clone()
+    /// Starts a provider process, sends `hello` and waits up to `limit` for the response.
+    pub(crate) async fn open(
+        launcher: &dyn Launcher,
+        hello: &Hello,
+        context: &LogContext,
+        limit: Duration,
+    ) -> Result<(Arc<Self>, HelloResponse), Failure> {
+        let ProcessPipes { reader, mut writer, mut handle } = launcher.launch(context).await?;
+        let mut reader = BufReader::new(reader);
+        let exchange = async {
+            // Ignore write errors: reading the output shows whether the process has exited.
+            let _ = writer.write_all(encode(&ClientMessage::Hello(hello)).as_bytes()).await;
+            let _ = writer.flush().await;
+            read_hello_response(&mut reader, context).await
+        };
+        let Ok(response) = timeout(limit, exchange).await else {
+            handle.kill();
+            let exit = handle.wait_for_exit().await;
+            return Err(
+                context.transient(&format!("did not complete the handshake within {limit:?}; it {exit}"))
+            );
+        };
+        let Some(response) = response? else {
+            let exit = handle.wait_for_exit().await;
+            return Err(context.transient(&format!("did not complete the handshake; it {exit}")));
+        };
+        if response.contract != CONTRACT_VERSION {
+            let text = format!(
+                "{} implements contract version {}, but this Castrum implements version {CONTRACT_VERSION}",
+                response.version, response.contract
+            );
+            return Err(context.failure(FailureClass::Unsupported, &text).with_hint(VERSION_HINT));
+        }
+        let state = State { pending: BTreeMap::new(), close_reason: None, last_response_at: Instant::now() };
+        let shared = Arc::new(Shared { context: context.clone(), state: state.into(), kill: Notify::new() });
+        let (outbox, lines) = unbounded_channel();
+        let (closed_sender, closed) = watch::channel(false);
+        let reading = tokio::spawn(read_lines(reader, handle, Arc::clone(&shared), closed_sender));
+        let writing = tokio::spawn(write_lines(writer, lines));
+        let tasks = [reading.abort_handle(), writing.abort_handle()];
+        Ok((Arc::new(Self { shared, outbox, next_id: AtomicU64::new(1), closed, tasks }), response))
     }
 
-    /// Kills the provider process immediately.
+    pub(crate) fn is_open(&self) -> bool {
+        self.shared.state().close_reason.is_none()
+    }
+
     pub(crate) fn kill(&self) {
         self.shared.kill.notify_one();
     }
@@ -305,7 +276,7 @@ impl Connection {
 
     /// Sends `shutdown` and kills the process if it has not exited within `limit`.
     pub(crate) async fn shutdown(&self, limit: Duration) {
-        let _ = self.outbox.send(protocol::shutdown());
+        let _ = self.outbox.send(encode(&ClientMessage::Shutdown));
         if !self.wait_closed(limit).await {
             self.kill();
         }
@@ -315,12 +286,10 @@ impl Connection {
     pub(crate) async fn call(&self, method: &Method, deadline: Duration) -> Result<Value, Failure> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let deadline_ms = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX);
-        let line = protocol::call(id, deadline_ms, method);
+        let (line, context) =
+            (encode(&ClientMessage::Call { id, deadline_ms, method }), &self.shared.context);
         if line.len() > LINE_LIMIT {
-            return Err(self.shared.context.failure(
-                FailureClass::Invalid,
-                "cannot be sent this request, which exceeds the message size limit",
-            ));
+            return Err(context.invalid("cannot be sent this request, which exceeds the message size limit"));
         }
         let (sender, mut receiver) = oneshot::channel();
         let sent = {
@@ -335,20 +304,14 @@ impl Connection {
         let _ = self.outbox.send(line);
         match timeout(deadline + GRACE, &mut receiver).await {
             Ok(Ok(result)) => result,
-            Ok(Err(_)) => Err(self
-                .shared
-                .context
-                .failure(FailureClass::Transient, "closed the connection before responding")),
+            Ok(Err(_)) => Err(context.transient("closed the connection before responding")),
             Err(_) => {
                 if self.shared.state().last_response_at <= sent {
                     // The process has sent nothing since the request, so assume that it hangs. The next call
                     // restarts it.
                     self.kill();
                 }
-                Err(self
-                    .shared
-                    .context
-                    .failure(FailureClass::Transient, &format!("did not respond within {deadline:?}")))
+                Err(context.transient(&format!("did not respond within {deadline:?}")))
             }
         }
     }
@@ -363,7 +326,7 @@ struct PendingCall<'a> {
 impl Drop for PendingCall<'_> {
     fn drop(&mut self) {
         if self.connection.shared.state().pending.remove(&self.id).is_some() {
-            let _ = self.connection.outbox.send(protocol::cancel(self.id));
+            let _ = self.connection.outbox.send(encode(&ClientMessage::Cancel { id: self.id }));
         }
     }
 }

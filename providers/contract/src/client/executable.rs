@@ -5,18 +5,18 @@ use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use tokio::io::BufReader;
 use tokio::process::{Child, ChildStderr, Command};
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::client::Launcher;
 use crate::client::connection::{LogContext, ProcessHandle, ProcessPipes};
-use crate::protocol::framing::next_line;
+use crate::protocol::framing::{LineError, next_line};
 use crate::{Failure, FailureClass};
 
 /// The file name prefix of every provider executable.
@@ -38,15 +38,14 @@ pub struct Executable {
 }
 
 impl Executable {
-    /// The executable at `path` of the provider `name`.
     pub fn at(name: impl Into<String>, path: impl Into<PathBuf>) -> Self {
         Self { name: name.into(), path: path.into() }
     }
 
     /// Finds the first executable of the provider `name` in `dirs`.
     pub fn find(name: &str, dirs: &[PathBuf]) -> Option<Self> {
-        let files = dirs.iter().map(|dir| dir.join(format!("{EXECUTABLE_PREFIX}{name}")));
-        files.into_iter().find(|file| is_executable(file)).map(|path| Self::at(name, path))
+        let mut files = dirs.iter().map(|dir| dir.join(format!("{EXECUTABLE_PREFIX}{name}")));
+        files.find(|file| is_executable(file)).map(|path| Self::at(name, path))
     }
 
     /// Finds all provider executables in `dirs`, keyed by provider name. Earlier directories take precedence.
@@ -64,12 +63,10 @@ impl Executable {
         found
     }
 
-    /// The provider's name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The path of the executable.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -96,27 +93,23 @@ impl Launcher for Executable {
         // A separate process group keeps Ctrl-C from reaching the provider, so that it can finish its calls.
         command.process_group(0).kill_on_drop(true);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = spawn(&mut command).await.map_err(|error| self.spawn_failure(&error))?;
+        let mut child = spawn(&mut command).await.map_err(|error| {
+            // Only a busy executable and low memory are temporary.
+            let class = match error.kind() {
+                io::ErrorKind::ExecutableFileBusy | io::ErrorKind::OutOfMemory => FailureClass::Transient,
+                _ => FailureClass::Invalid,
+            };
+            Failure::new(class, format!("failed to start `{}`: {error}", self.path.display()))
+        })?;
         let (Some(stdin), Some(stdout), Some(stderr)) =
             (child.stdin.take(), child.stdout.take(), child.stderr.take())
         else {
-            return Err(context.failure(FailureClass::Transient, "started without standard I/O pipes"));
+            return Err(context.transient("started without standard I/O pipes"));
         };
-        let last = LastLines::default();
-        let log = Some(tokio::spawn(log(stderr, last.clone(), context.clone())));
-        let handle = Box::new(Process { child, log, last });
+        let (sender, last_lines) = watch::channel(VecDeque::new());
+        let log = Some(tokio::spawn(forward_log(stderr, sender, context.clone())));
+        let handle = Box::new(Process { child, log, last_lines });
         Ok(ProcessPipes { reader: Box::new(stdout), writer: Box::new(stdin), handle })
-    }
-}
-
-impl Executable {
-    fn spawn_failure(&self, error: &io::Error) -> Failure {
-        // Only a busy executable and low memory are temporary.
-        let class = match error.kind() {
-            io::ErrorKind::ExecutableFileBusy | io::ErrorKind::OutOfMemory => FailureClass::Transient,
-            _ => FailureClass::Invalid,
-        };
-        Failure::new(class, format!("failed to start `{}`: {error}", self.path.display()))
     }
 }
 
@@ -133,49 +126,34 @@ async fn spawn(command: &mut Command) -> io::Result<Child> {
     }
 }
 
-/// The last lines of a log.
-#[derive(Clone, Default)]
-struct LastLines(Arc<Mutex<VecDeque<String>>>);
-
-impl LastLines {
-    fn push(&self, line: String) {
-        let mut lines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if lines.len() == LAST_LINES {
-            lines.pop_front();
-        }
-        lines.push_back(line);
-    }
-
-    fn text(&self) -> Option<String> {
-        let lines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        (!lines.is_empty()).then(|| lines.iter().map(String::as_str).collect::<Vec<_>>().join(" | "))
-    }
-}
-
 /// Forwards the provider's standard error to our log, redacted, and keeps the last lines for error messages.
-async fn log(stderr: ChildStderr, last: LastLines, context: LogContext) {
+async fn forward_log(stderr: ChildStderr, last_lines: watch::Sender<VecDeque<String>>, context: LogContext) {
     let (mut reader, mut line) = (BufReader::new(stderr), Vec::new());
     loop {
         let read = match next_line(&mut reader, &mut line, LOG_LINE_LIMIT).await {
             Ok(Some(read)) => read,
-            Ok(None) | Err(crate::protocol::framing::LineError::Read(_)) => return,
-            // The remainder is read as further lines.
-            Err(crate::protocol::framing::LineError::TooLong(_)) => std::mem::take(&mut line),
+            Ok(None) | Err(LineError::Read(_)) => return,
+            // Log the part that fits. The remainder is read as further lines.
+            Err(LineError::TooLong(_)) => std::mem::take(&mut line),
         };
         let text = context.redactor.redact(&String::from_utf8_lossy(&read));
         if !text.is_empty() {
             tracing::info!(provider = &*context.name, "{text}");
-            last.push(text);
+            last_lines.send_modify(|lines| {
+                if lines.len() == LAST_LINES {
+                    lines.pop_front();
+                }
+                lines.push_back(text);
+            });
         }
     }
 }
 
-/// A running provider process.
 struct Process {
     child: Child,
     /// The log forwarding task; `None` once it has been awaited.
     log: Option<JoinHandle<()>>,
-    last: LastLines,
+    last_lines: watch::Receiver<VecDeque<String>>,
 }
 
 impl Drop for Process {
@@ -194,23 +172,20 @@ impl ProcessHandle for Process {
     }
 
     async fn wait_for_exit(&mut self) -> String {
-        let status = if let Ok(status) = timeout(EXIT_TIMEOUT, self.child.wait()).await {
-            status
-        } else {
-            let _ = self.child.start_kill();
-            match timeout(EXIT_TIMEOUT, self.child.wait()).await {
-                Ok(status) => status,
-                Err(_) => return "is still running after being killed".to_owned(),
-            }
-        };
-        // The last log lines may still be in the pipe.
+        let mut exit = timeout(EXIT_TIMEOUT, self.child.wait()).await;
+        if exit.is_err() {
+            self.kill();
+            exit = timeout(EXIT_TIMEOUT, self.child.wait()).await;
+        }
+        let Ok(status) = exit else { return "is still running after being killed".to_owned() };
+        // Wait for the log task, because the last lines may still be in the pipe.
         if let Some(log) = self.log.take() {
             let _ = timeout(EXIT_TIMEOUT, log).await;
         }
         let status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
-        match self.last.text() {
-            Some(lines) => format!("exited ({status}); last log lines: {lines}"),
-            None => format!("exited ({status}) without logging anything"),
+        match Vec::from(self.last_lines.borrow().clone()).as_slice() {
+            [] => format!("exited ({status}) without logging anything"),
+            lines => format!("exited ({status}); last log lines: {}", lines.join(" | ")),
         }
     }
 }

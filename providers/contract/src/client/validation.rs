@@ -1,15 +1,13 @@
 //! Asks a provider process to validate the settings of a site offline.
 
-use std::sync::Arc;
-
 use castrum_model::names::{ClusterId, SiteName};
 use castrum_model::settings::SettingProblem;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::io::{AsyncWriteExt as _, BufReader};
 use tokio::time::timeout;
 
 use crate::protocol::framing::{LINE_LIMIT, next_line};
-use crate::protocol::{self, HelloRejection, Validation, ValidationRequest};
+use crate::protocol::{ClientMessage, HelloRejection, Validation, ValidationRequest, encode};
 use crate::{CallTimeouts, Failure, FailureClass, Hello, Launcher, LogContext};
 
 /// Starts a provider process and asks it to validate the settings of `site`.
@@ -20,12 +18,13 @@ pub async fn validate(
     site: &SiteName,
     request: &ValidationRequest,
 ) -> Result<Validation, Failure> {
-    let context = LogContext { name: launcher.name().into(), redactor: Arc::default() };
+    let context = LogContext::new(launcher);
     let mut pipes = launcher.launch(&context).await?;
     let hello = Hello::new(ClusterId::from_bytes([0; 6]), site.clone(), request.settings.clone());
+    let message = ClientMessage::Validate { hello: &hello, validate: json!({ "zones": request.zones }) };
     let exchange = async {
-        // A process that has exited is detected by the end of its output.
-        let _ = pipes.writer.write_all(protocol::validate(&hello, &request.zones).as_bytes()).await;
+        // Ignore write errors: if the process has exited, the read below sees the end of its output.
+        let _ = pipes.writer.write_all(encode(&message).as_bytes()).await;
         let _ = pipes.writer.flush().await;
         let (mut reader, mut buffer) = (BufReader::new(&mut pipes.reader), Vec::new());
         loop {
@@ -40,7 +39,7 @@ pub async fn validate(
     drop(pipes.writer);
     let exit = pipes.handle.wait_for_exit().await;
     let Some(response) = response else {
-        return Err(context.failure(FailureClass::Transient, &format!("sent no valid response and {exit}")));
+        return Err(context.transient(&format!("sent no valid response and {exit}")));
     };
     let mut validation = match serde_json::from_value(response.clone()) {
         Ok(HelloRejection { failure }) if failure.class == FailureClass::Invalid => {

@@ -4,7 +4,6 @@ use serde::{Serialize, Serializer};
 
 macro_rules! checks {
     ($($variant:ident, $name:literal, $must:literal;)*) => {
-        /// One check of the suite.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Check {
             $(#[doc = $must] $variant,)*
@@ -14,7 +13,6 @@ macro_rules! checks {
             /// All checks, in the order in which they run.
             pub const ALL: &[Self] = &[$(Self::$variant),*];
 
-            /// The check's name.
             pub fn name(self) -> &'static str {
                 match self { $(Self::$variant => $name),* }
             }

@@ -4,7 +4,7 @@ use castrum_model::names::{ResourceKind, Role};
 use castrum_model::network::{Port, Protocol};
 use castrum_model::resource::Size;
 
-use super::{CheckError, ProviderInstance, Suite, skipped};
+use super::{CheckResult, TestedProvider, skipped};
 use crate::{
     Attachments, Egress, EnsureRequest, FirewallRule, FirewallSpec, ImageSpec, KeySpec, LoadBalancerSpec,
     MachineSpec, NetworkSpec, ResourceSpec, SubnetSpec, TrafficSource, VolumeSpec,
@@ -15,21 +15,16 @@ const MEMORY: [u64; 2] = [512, 1024];
 const RELEASE: &str = "debian-12";
 const NETWORK: &str = "nodes";
 const PORT: Port = Port { number: 7443, protocol: Protocol::Tcp };
-/// The private key was discarded.
+/// The SSH key for the key resource. Its private key was discarded, so it grants no access.
 const PUBLIC_KEY: &str =
     "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAICTDjY7u8MD+OUft4gjibMmsxDFBHmX+lIrOcvu8of9v castrum-check";
 
 /// One resource of each kind except machines, in creation order.
 pub(super) fn one_of_each(zone: &str) -> Vec<(&'static str, ResourceSpec)> {
     let (network, zone) = (NETWORK.to_owned(), zone.to_owned());
-    let subnet = |exit, gateway: Option<&str>| {
-        let gateway = gateway.map(str::to_owned);
-        ResourceSpec::Subnet(SubnetSpec {
-            network: network.clone(),
-            zone: zone.clone(),
-            egress: exit,
-            gateway,
-        })
+    let subnet = |egress, gateway: Option<&str>| {
+        let (network, zone, gateway) = (network.clone(), zone.clone(), gateway.map(str::to_owned));
+        ResourceSpec::Subnet(SubnetSpec { network, zone, egress, gateway })
     };
     let rules = vec![
         FirewallRule { port: PORT, from: TrafficSource::SameFirewall },
@@ -58,31 +53,26 @@ pub(super) fn one_of_each(zone: &str) -> Vec<(&'static str, ResourceSpec)> {
     ]
 }
 
-impl Suite<'_> {
+impl TestedProvider<'_> {
     fn zone(&self) -> &str {
-        self.config.zones.first().map_or("a", String::as_str)
+        self.suite.config.zones.first().map_or("a", String::as_str)
     }
 
     /// The supported resources that machines depend on.
-    pub(super) fn dependencies(&self, instance: &ProviderInstance) -> Vec<EnsureRequest> {
-        let kinds = instance.provider.capabilities().kinds;
-        let request = one_of_each(self.zone()).into_iter().filter(|(_, spec)| kinds.contains(&spec.kind()));
-        request.map(|(name, spec)| self.request(name, spec)).collect()
+    pub(super) fn dependencies(&self) -> Vec<EnsureRequest> {
+        let kinds = self.provider.capabilities().kinds;
+        let supported = one_of_each(self.zone()).into_iter().filter(|(_, spec)| kinds.contains(&spec.kind()));
+        supported.map(|(name, spec)| self.suite.request(name, spec)).collect()
     }
 
     /// The request for machine `number`, with more memory if `large`. Only the first machine has a volume and
     /// a static address.
-    pub(super) fn machine(
-        &self,
-        instance: &ProviderInstance,
-        number: usize,
-        large: bool,
-    ) -> Result<EnsureRequest, CheckError> {
-        let capabilities = instance.provider.capabilities();
+    pub(super) fn machine(&self, number: usize, large: bool) -> CheckResult<EnsureRequest> {
+        let capabilities = self.provider.capabilities();
         if !capabilities.kinds.contains(&ResourceKind::Machine) {
             return Err(skipped("the provider does not create machines"));
         }
-        let Some((node, existing)) = self.config.nodes.get(number) else {
+        let Some((node, existing)) = self.suite.config.nodes.get(number) else {
             return Err(skipped(format!("the check needs {} machines", number + 1)));
         };
         let attached = attachments(&capabilities.kinds, number == 0);
@@ -93,28 +83,28 @@ impl Suite<'_> {
             size: Size { cpus: 1, memory_mib: MEMORY[usize::from(large)], disk_gib: 4 },
             disks: Vec::new(),
             zone: attached.subnet.is_some().then(|| self.zone().to_owned()),
-            image: own_image.or_else(|| self.config.image.clone()),
+            image: own_image.or_else(|| self.suite.config.image.clone()),
             open_ports: Vec::new(),
             existing: existing.clone(),
             attached,
             settings: [].into(),
         };
-        let user_data = capabilities.user_data.then(|| self.user_data("first"));
-        let request = self.request(node.as_str(), ResourceSpec::Machine(Box::new(spec)));
+        let user_data = capabilities.user_data.then(|| self.suite.user_data("first"));
+        let request = self.suite.request(node.as_str(), ResourceSpec::Machine(Box::new(spec)));
         Ok(EnsureRequest { user_data, ..request })
     }
 }
 
 fn attachments(kinds: &[ResourceKind], first: bool) -> Attachments {
-    let one = |kind, name: &str| kinds.contains(&kind).then(|| name.to_owned());
-    let own = |kind, name: &str| one(kind, name).filter(|_| first);
+    let shared = |kind, name: &str| kinds.contains(&kind).then(|| name.to_owned());
+    let first_only = |kind, name: &str| shared(kind, name).filter(|_| first);
     Attachments {
-        subnet: one(ResourceKind::Subnet, "public"),
-        firewalls: one(ResourceKind::Firewall, "nodes").into_iter().collect(),
-        address: own(ResourceKind::Address, "machine"),
-        key: one(ResourceKind::Key, "access"),
-        placement: one(ResourceKind::Placement, "spread"),
-        volumes: own(ResourceKind::Volume, "data").into_iter().collect(),
-        balancers: one(ResourceKind::LoadBalancer, "public").into_iter().collect(),
+        subnet: shared(ResourceKind::Subnet, "public"),
+        firewalls: shared(ResourceKind::Firewall, "nodes").into_iter().collect(),
+        address: first_only(ResourceKind::Address, "machine"),
+        key: shared(ResourceKind::Key, "access"),
+        placement: shared(ResourceKind::Placement, "spread"),
+        volumes: first_only(ResourceKind::Volume, "data").into_iter().collect(),
+        balancers: shared(ResourceKind::LoadBalancer, "public").into_iter().collect(),
     }
 }

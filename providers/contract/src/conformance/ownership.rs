@@ -3,11 +3,11 @@
 use castrum_model::names::ResourceKind;
 
 use super::fixtures::one_of_each;
-use super::{CheckError, CheckOutcome, ProviderInstance, Suite, failed, require, skipped};
+use super::{CheckResult, Suite, TestedProvider, failed, failed_with, require, skipped};
 use crate::{FailureClass, PowerState, RemoveOutcome};
 
 impl Suite<'_> {
-    pub(super) async fn unsupported(&self) -> CheckOutcome {
+    pub(super) async fn unsupported(&self) -> CheckResult {
         let instance = self.open().await?;
         let kinds = instance.provider.capabilities().kinds;
         let all = one_of_each("a").into_iter().map(|(_, spec)| spec);
@@ -17,85 +17,73 @@ impl Suite<'_> {
         }
         for spec in missing {
             let request = self.request("unsupported", spec);
-            let result = self.ensure(&instance, 0, &request).await;
-            let refused = matches!(&result, Err(failure) if failure.class == FailureClass::Unsupported);
-            require(refused, || {
-                format!(
-                    "the kind of `{}` is not in the provider's capabilities, but `ensure` returned {result:?}",
-                    request.path
-                )
-            })?;
-            self.must_remove(&instance, &request.path).await?;
+            let result = instance.ensure(&request).await;
+            let path = &request.path;
+            let reason = format!(
+                "the kind of `{path}` is not in the provider's capabilities, but `ensure` returned {result:?}"
+            );
+            require(failed_with(&result, FailureClass::Unsupported), reason)?;
+            instance.must_remove(&request.path).await?;
         }
         Ok(())
     }
 
-    pub(super) async fn remove_completely(&self) -> CheckOutcome {
+    pub(super) async fn remove_completely(&self) -> CheckResult {
         let instance = self.open().await?;
-        let (first, second) = (self.machine(&instance, 0, false)?, self.machine(&instance, 1, false)?);
-        self.create(&instance, &first).await?;
-        let survivor = self.create(&instance, &second).await?.resource;
-        self.must_remove(&instance, &first.path).await?;
-        let observed = self.observe_all(&self.open().await?).await?;
-        require(observed.iter().all(|observed| observed.path != first.path), || {
-            format!("`{}` is still observed after its removal", first.path)
-        })?;
+        let (first, second) = (instance.machine(0, false)?, instance.machine(1, false)?);
+        instance.create(&first).await?;
+        let survivor = instance.create(&second).await?.resource;
+        instance.must_remove(&first.path).await?;
+        let observed = self.open().await?.observe_all().await?;
+        let reason = format!("`{}` is still observed after its removal", first.path);
+        require(observed.iter().all(|observed| observed.path != first.path), reason)?;
+        let survived = observed
+            .iter()
+            .any(|other| other.path == survivor.path && other.id == survivor.id && other.ready);
         require(
-            observed.iter().any(|observed| {
-                observed.path == survivor.path && observed.id == survivor.id && observed.ready
-            }),
-            || format!("removing `{}` also affected `{}`: {observed:?}", first.path, second.path),
+            survived,
+            format!("removing `{}` also affected `{}`: {observed:?}", first.path, second.path),
         )?;
-        self.must_be_unchanged(&instance, &second, &survivor.id).await
+        instance.must_be_unchanged(&second, &survivor.id).await
     }
 
-    pub(super) async fn not_owned(&self) -> CheckOutcome {
+    pub(super) async fn not_owned(&self) -> CheckResult {
         let (ours, theirs) = (self.open().await?, self.open_for(1).await?);
-        let (request, before) = self.create_machine(&ours).await?;
-        require(self.observe_all(&theirs).await?.is_empty(), || {
-            "`observe` lists another cluster's resources".to_owned()
-        })?;
-        match self.remove(&theirs, 1, &request.path).await {
-            Ok(RemoveOutcome::Absent) => {}
-            Err(failure) if failure.class == FailureClass::NotOwned => {}
-            other => {
-                return Err(failed(format!("`remove` of another cluster's resource returned {other:?}")));
-            }
-        }
+        let (request, before) = ours.create_machine().await?;
+        require(theirs.observe_all().await?.is_empty(), "`observe` lists another cluster's resources")?;
+        let result = theirs.remove(&request.path).await;
+        let untouched = result == Ok(RemoveOutcome::Absent) || failed_with(&result, FailureClass::NotOwned);
+        require(untouched, format!("`remove` of another cluster's resource returned {result:?}"))?;
         if self.config.nodes.first().is_some_and(|(_, existing)| existing.is_some()) {
-            let taken = self.ensure(&theirs, 1, &request).await;
-            let refused = matches!(&taken, Err(failure) if failure.class == FailureClass::NotOwned);
-            require(refused, || format!("`ensure` of another cluster's machine returned {taken:?}"))?;
+            let taken = theirs.ensure(&request).await;
+            let refused = failed_with(&taken, FailureClass::NotOwned);
+            require(refused, format!("`ensure` of another cluster's machine returned {taken:?}"))?;
         }
-        self.must_be_unchanged(&ours, &request, &before.id).await
+        ours.must_be_unchanged(&request, &before.id).await
     }
 
-    pub(super) async fn labels(&self) -> CheckOutcome {
+    pub(super) async fn labels(&self) -> CheckResult {
         let instance = self.open().await?;
-        let (request, created) = self.create_machine(&instance).await?;
+        let (request, created) = instance.create_machine().await?;
         if let Some(process) = &instance.process {
             process.kill_process().await;
         }
-        let fresh_instance = self.open().await?;
-        let observed = self.observe_all(&fresh_instance).await?;
-        let found = observed.iter().find(|observed| observed.path == request.path);
-        let Some(found) = found else {
+        let observed = self.open().await?.observe_all().await?;
+        let Some(found) = observed.iter().find(|observed| observed.path == request.path) else {
             return Err(failed("a new provider instance does not find the machine by its label"));
         };
-        require(found.id == created.id, || {
-            format!("the machine is observed with id {}, but was created with id {}", found.id, created.id)
-        })?;
-        require(found.spec == created.spec, || {
-            "the observed `spec` differs from the one that the machine was created with".to_owned()
-        })?;
-        require(observed.iter().all(|observed| observed.path.site == self.config.site), || {
-            "`observe` lists resources of another site".to_owned()
-        })
+        let reason =
+            format!("the machine is observed with id {}, but was created with id {}", found.id, created.id);
+        require(found.id == created.id, reason)?;
+        let reason = "the observed `spec` differs from the one that the machine was created with";
+        require(found.spec == created.spec, reason)?;
+        let reason = "`observe` lists resources of another site";
+        require(observed.iter().all(|observed| observed.path.site == self.config.site), reason)
     }
 
-    async fn unreachable(&self) -> Result<ProviderInstance, CheckError> {
-        match self.factory.open_unreachable(self.cluster(0)).await {
-            Some(Ok(instance)) => Ok(instance),
+    async fn unreachable(&self) -> CheckResult<TestedProvider<'_>> {
+        match self.factory.open_unreachable(&self.config.clusters[0]).await {
+            Some(Ok(instance)) => Ok(TestedProvider::new(self, 0, instance)),
             Some(Err(failure)) => Err(failed(format!(
                 "failed to open the provider while its backend is unreachable: {failure}"
             ))),
@@ -103,62 +91,51 @@ impl Suite<'_> {
         }
     }
 
-    pub(super) async fn unobserved(&self) -> CheckOutcome {
+    pub(super) async fn unobserved(&self) -> CheckResult {
         let offline = self.unreachable().await?;
-        let (request, _) = self.create_machine(&self.open().await?).await?;
-        let observation = self.record(&offline, offline.provider.observe().await);
-        let resource = observation.resources.get(&request.path);
-        require(
-            !observation.unobserved.is_empty() || resource.is_some_and(|observed| !observed.ready),
-            || {
-                format!(
-                    "the backend is unreachable, but `observe` returned {:?} and reported nothing as unobserved",
-                    observation.resources
-                )
-            },
-        )?;
-        require(observation.unobserved.iter().all(|unobserved| unobserved.site == self.config.site), || {
-            "the provider reports another site as unobserved".to_owned()
-        })
+        let (request, _) = self.open().await?.create_machine().await?;
+        let observation = offline.record(offline.provider.observe().await);
+        let (resources, unobserved) = (&observation.resources, &observation.unobserved);
+        let not_ready = resources.get(&request.path).is_some_and(|observed| !observed.ready);
+        let reason = format!(
+            "the backend is unreachable, but `observe` returned {resources:?} and reported nothing as unobserved"
+        );
+        require(!unobserved.is_empty() || not_ready, reason)?;
+        let reason = "the provider reports another site as unobserved";
+        require(unobserved.iter().all(|unobserved| unobserved.site == self.config.site), reason)
     }
 
-    pub(super) async fn not_absent(&self) -> CheckOutcome {
+    pub(super) async fn not_absent(&self) -> CheckResult {
         let offline = self.unreachable().await?;
-        let (request, before) = self.create_machine(&self.open().await?).await?;
-        let result = self.record(&offline, offline.provider.remove(&request.path).await);
-        require(result.is_err(), || format!("the backend is unreachable, but `remove` returned {result:?}"))?;
-        self.must_be_unchanged(&self.open().await?, &request, &before.id).await
+        let (request, before) = self.open().await?.create_machine().await?;
+        let result = offline.record(offline.provider.remove(&request.path).await);
+        require(result.is_err(), format!("the backend is unreachable, but `remove` returned {result:?}"))?;
+        self.open().await?.must_be_unchanged(&request, &before.id).await
     }
 
-    pub(super) async fn failure_classes(&self) -> CheckOutcome {
+    pub(super) async fn failure_classes(&self) -> CheckResult {
         let instance = self.open().await?;
         let mut checked = 0;
         if let Some(power) = instance.provider.power() {
-            let never = self.path(ResourceKind::Machine, "never-made");
+            let missing = self.path(ResourceKind::Machine, "never-made");
             let results = [
-                self.record(&instance, power.state(&never).await.map(drop)),
-                self.record(&instance, power.set(&never, PowerState::On).await),
+                instance.record(power.state(&missing).await.map(drop)),
+                instance.record(power.set(&missing, PowerState::On).await),
             ];
             for result in results {
                 let permanent = matches!(&result, Err(failure) if !failure.class.is_retryable());
-                require(permanent, || {
-                    format!("the machine does not exist, but power control returned {result:?}")
-                })?;
+                let reason = format!("the machine does not exist, but power control returned {result:?}");
+                require(permanent, reason)?;
                 checked += 1;
             }
         }
         if let Ok(offline) = self.unreachable().await {
-            let request = self.machine(&offline, 0, false)?;
-            match self.record(&offline, offline.provider.ensure(&request).await) {
-                Err(failure) if failure.class.is_retryable() || failure.class == FailureClass::Denied => {
-                    checked += 1;
-                }
-                other => {
-                    return Err(failed(format!(
-                        "the backend is unreachable, but `ensure` returned {other:?}"
-                    )));
-                }
-            }
+            let request = offline.machine(0, false)?;
+            let result = offline.record(offline.provider.ensure(&request).await);
+            let retryable = result.as_ref().is_err_and(|failure| failure.class.is_retryable());
+            let classified = retryable || failed_with(&result, FailureClass::Denied);
+            require(classified, format!("the backend is unreachable, but `ensure` returned {result:?}"))?;
+            checked += 1;
         }
         if checked > 0 { Ok(()) } else { Err(skipped("no failure can be provoked with this provider")) }
     }

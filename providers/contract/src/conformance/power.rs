@@ -2,42 +2,35 @@
 
 use castrum_model::names::{ResourceKind, ResourcePath};
 
-use super::{CheckError, CheckOutcome, Suite, failed, require, skipped};
+use super::{CheckResult, Suite, failed, require, skipped};
 use crate::{Change, Failure, FailureClass, PowerControl, PowerState, Provider};
 
-fn require_ok<T>(action: &str, result: Result<T, Failure>) -> Result<T, CheckError> {
+fn require_ok<T>(action: &str, result: Result<T, Failure>) -> CheckResult<T> {
     result.map_err(|failure| failed(format!("{action} failed: {failure}")))
 }
 
-fn power_control(provider: &dyn Provider) -> Result<&dyn PowerControl, CheckError> {
+fn power_control(provider: &dyn Provider) -> CheckResult<&dyn PowerControl> {
     provider.power().ok_or_else(|| skipped("the provider has no power control"))
 }
 
-async fn require_state(
-    power: &dyn PowerControl,
-    machine: &ResourcePath,
-    desired: PowerState,
-) -> CheckOutcome {
+async fn require_state(power: &dyn PowerControl, machine: &ResourcePath, desired: PowerState) -> CheckResult {
     let state = require_ok("reading the power state", power.state(machine).await)?;
-    require(state == desired, || format!("expected power state {desired:?}, found {state:?}"))
+    require(state == desired, format!("expected power state {desired:?}, found {state:?}"))
 }
 
 impl Suite<'_> {
-    pub(super) async fn power_capability(&self) -> CheckOutcome {
+    pub(super) async fn power_capability(&self) -> CheckResult {
         let instance = self.open().await?;
         let capabilities = instance.provider.capabilities();
-        require(capabilities.power == instance.provider.power().is_some(), || {
-            format!("the `power` capability is {}, but `Provider::power` disagrees", capabilities.power)
-        })?;
-        require(instance.provider.capabilities() == capabilities, || {
-            "the capabilities differ between calls".to_owned()
-        })?;
-        require(self.open().await?.provider.capabilities() == capabilities, || {
-            "the capabilities differ between provider instances".to_owned()
-        })?;
+        let reason =
+            format!("the `power` capability is {}, but `Provider::power` disagrees", capabilities.power);
+        require(capabilities.power == instance.provider.power().is_some(), reason)?;
+        require(instance.provider.capabilities() == capabilities, "the capabilities differ between calls")?;
+        let reason = "the capabilities differ between provider instances";
+        require(self.open().await?.provider.capabilities() == capabilities, reason)?;
         let Some(power) = instance.provider.power() else { return Ok(()) };
-        let never = self.path(ResourceKind::Machine, "never-made");
-        match self.record(&instance, power.state(&never).await) {
+        let missing = self.path(ResourceKind::Machine, "never-made");
+        match instance.record(power.state(&missing).await) {
             Err(failure) if failure.class == FailureClass::Unsupported => Err(failed(format!(
                 "the capabilities include power control, but the call is unsupported: {failure}"
             ))),
@@ -45,25 +38,23 @@ impl Suite<'_> {
         }
     }
 
-    pub(super) async fn ensure_powers_on(&self) -> CheckOutcome {
+    pub(super) async fn ensure_powers_on(&self) -> CheckResult {
         let instance = self.open().await?;
         let power = power_control(&*instance.provider)?;
-        let (request, before) = self.create_machine(&instance).await?;
+        let (request, before) = instance.create_machine().await?;
         require_ok("powering off", power.set(&request.path, PowerState::Off).await)?;
-        let again = self.must_ensure(&instance, 0, &request).await?;
-        require(again.change == Change::Changed, || {
-            format!("the machine was off, but `ensure` returned {:?}", again.change)
-        })?;
-        require(again.resource.id == before.id, || {
-            "`ensure` replaced a stopped machine instead of starting it".to_owned()
-        })?;
+        let again = instance.must_ensure(&request).await?;
+        let reason = format!("the machine was off, but `ensure` returned {:?}", again.change);
+        require(again.change == Change::Changed, reason)?;
+        let reason = "`ensure` replaced a stopped machine instead of starting it";
+        require(again.resource.id == before.id, reason)?;
         require_state(power, &request.path, PowerState::On).await
     }
 
-    pub(super) async fn power_set(&self) -> CheckOutcome {
+    pub(super) async fn power_set(&self) -> CheckResult {
         let instance = self.open().await?;
         let power = power_control(&*instance.provider)?;
-        let (machine, before) = self.create_machine(&instance).await?;
+        let (machine, before) = instance.create_machine().await?;
         let path = &machine.path;
         require_state(power, path, PowerState::On).await?;
         for desired in [PowerState::On, PowerState::Off, PowerState::Off, PowerState::On] {
@@ -72,9 +63,8 @@ impl Suite<'_> {
         }
         require_ok("forcing power off", power.kill(path).await)?;
         require_state(power, path, PowerState::Off).await?;
-        let observed = self.observe(&instance, path).await?;
-        require(observed.as_ref().is_some_and(|observed| observed.id == before.id), || {
-            format!("the machine is only powered off, but `observe` returned {observed:?}")
-        })
+        let observed = instance.observe(path).await?;
+        let reason = format!("the machine is only powered off, but `observe` returned {observed:?}");
+        require(observed.as_ref().is_some_and(|observed| observed.id == before.id), reason)
     }
 }

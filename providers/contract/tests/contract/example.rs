@@ -48,7 +48,7 @@ impl ProviderFactory for Example {
     }
 
     async fn open_unreachable(&self, cluster: &ClusterId) -> Option<Result<ProviderInstance, Failure>> {
-        // A directory cannot be read as the state file.
+        // Simulate an unreachable backend by passing a directory as the state file.
         Some(self.open_with_state(cluster, self.dir.path().to_owned()).await)
     }
 }

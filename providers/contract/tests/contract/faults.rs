@@ -156,7 +156,7 @@ async fn a_call_restarts_the_provider_at_most_once() {
         "#!/bin/sh\necho x >> \"$0.starts\"\nexit 1\n"
     })
     .expect("written");
-    // The provider has completed the handshake and is about to exit.
+    // Call until the first process, which exits after its handshake, is gone.
     while provider.remove(&network().path).await.is_ok() {}
     let starts = || {
         let text = std::fs::read_to_string(dir.path().join("castrum-provider-bad.starts"));

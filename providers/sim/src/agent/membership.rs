@@ -1,6 +1,6 @@
 //! The effect of a node's join, restore, leave and member change on the clusters that it belongs to.
 
-use castrum_model::manifest::{ComponentManifest, Manifest};
+use castrum_model::manifest::Manifest;
 use castrum_model::names::{ComponentName, Role};
 
 use super::NodeContext;
@@ -8,15 +8,15 @@ use crate::audit::{JoinMode, SimEventKind};
 use crate::quorum::{MemberId, Quorum};
 
 impl NodeContext<'_> {
-    /// Updates the quorum of a component without join calls, such as etcd. A master is a member as soon as it
-    /// runs the component.
+    /// Updates the quorum of a component that has no join step, such as etcd. A master becomes a member of such
+    /// a component by running it.
     pub(super) fn update_quorum(
         &mut self,
         manifest: &Manifest,
         component: &ComponentName,
         change: impl FnOnce(&mut Quorum, MemberId),
     ) {
-        let spec = manifest.components.iter().find(|c| c.name == *component);
+        let spec = manifest.component(component);
         let address = self.resources.address_of(&self.node.machine);
         if let (Role::Master, Some(None), Some(address)) =
             (self.node.role, spec.map(|c| c.membership.as_ref()), address)
@@ -29,9 +29,9 @@ impl NodeContext<'_> {
     /// Restores a component with a membership. This node becomes the only member of the restored cluster.
     pub(super) fn apply_restore(&mut self, component: &ComponentName) {
         let manifest = self.node.core.manifest();
-        let spec = manifest.and_then(|m| m.components.iter().find(|c| c.name == *component));
+        let spec = self.node.component(component);
         if spec.is_some_and(|component| component.membership.is_some()) {
-            // The backup predates the nested memberships, so they are lost too.
+            // Also reset the clusters that run inside this one, because the backup predates them.
             let nested = manifest.iter().flat_map(|manifest| manifest.dependents_with_membership(component));
             for gone in nested.chain([component]) {
                 self.peers.members.remove(gone);
@@ -43,15 +43,13 @@ impl NodeContext<'_> {
 
     pub(super) fn apply_join(&mut self, component: &ComponentName) {
         let manifest = self.node.core.manifest();
-        let spec = manifest.and_then(|m| m.components.iter().find(|c| c.name == *component));
+        let spec = self.node.component(component);
         // If the component has left the manifest since the join began, assume that the node joined through
         // the existing bootstrap node.
-        let joins_existing = |c: &ComponentManifest| {
-            c.membership.as_ref().is_some_and(|m| m.outputs_from.is_some() || m.calls.is_empty())
+        let joined = match spec.map(|spec| spec.membership.as_ref()) {
+            Some(membership) => membership.is_some_and(|m| m.outputs_from.is_some() || m.calls.is_empty()),
+            None => self.peers.bootstrap_nodes.contains_key(component),
         };
-        let joined =
-            spec.map_or_else(|| self.peers.bootstrap_nodes.contains_key(component), |c| joins_existing(c));
-        let how = if joined { JoinMode::Joined } else { JoinMode::Bootstrapped };
         // A nested cluster is shared by all members of the outer one, so a second bootstrap finds the
         // existing cluster.
         let is_nested = manifest.is_some_and(|manifest| {
@@ -60,7 +58,7 @@ impl NodeContext<'_> {
                 manifest.dependents_with_membership(&outer.name).any(|nested| nested == component)
             })
         });
-        if how == JoinMode::Bootstrapped {
+        if !joined {
             let bootstrap_nodes = self.peers.bootstrap_nodes.entry(component.clone()).or_default();
             // A repeated bootstrap on the same node finds the cluster that it already created.
             if (!is_nested || bootstrap_nodes.is_empty()) && !bootstrap_nodes.contains(self.name) {
@@ -70,19 +68,15 @@ impl NodeContext<'_> {
         if !self.node.faults.unreachable {
             self.peers.members.entry(component.clone()).or_default().insert(self.name.clone());
         }
-        self.log_event(|| SimEventKind::Joined(component.clone(), how));
+        let mode = if joined { JoinMode::Joined } else { JoinMode::Bootstrapped };
+        self.log_event(|| SimEventKind::Joined(component.clone(), mode));
     }
 
     /// The node leaves a component's cluster, and every cluster inside it.
     pub(super) fn apply_leave(&mut self, component: &ComponentName) {
         self.peers.members.entry(component.clone()).or_default().remove(self.name);
-        for nested in self
-            .node
-            .core
-            .manifest()
-            .into_iter()
-            .flat_map(|manifest| manifest.dependents_with_membership(component))
-        {
+        let Some(manifest) = self.node.core.manifest() else { return };
+        for nested in manifest.dependents_with_membership(component) {
             self.peers.members.entry(nested.clone()).or_default().remove(self.name);
             self.peers.bootstrap_nodes.entry(nested.clone()).or_default().retain(|node| node != self.name);
         }
@@ -90,18 +84,11 @@ impl NodeContext<'_> {
 
     /// Applies a completed member operation to the component's quorum.
     pub(super) fn apply_member_operation(&mut self, manifest: &Manifest, component: &ComponentName) {
-        if let Some(operation) = manifest.member_operations.get(component).cloned() {
-            if let Some(quorum) = self.peers.quorums.get_mut(component) {
-                quorum.change(&operation);
-            }
-            self.log_event(|| {
-                SimEventKind::MembersChanged(
-                    component.clone(),
-                    operation.kind,
-                    operation.node,
-                    operation.address,
-                )
-            });
+        let Some(operation) = manifest.member_operations.get(component) else { return };
+        if let Some(quorum) = self.peers.quorums.get_mut(component) {
+            quorum.change(operation);
         }
+        let (kind, node, address) = (operation.kind, operation.node.clone(), operation.address);
+        self.log_event(|| SimEventKind::MembersChanged(component.clone(), kind, node, address));
     }
 }

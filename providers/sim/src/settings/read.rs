@@ -1,7 +1,6 @@
 //! Reads settings key by key. Collects every problem with its path, and suggests corrections for unknown
 //! keys.
 
-use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
@@ -16,33 +15,38 @@ pub(super) struct Reader<'a> {
     path: String,
     values: BTreeMap<&'a str, &'a Value>,
     known: Vec<&'static str>,
-    problems: &'a RefCell<Vec<SettingProblem>>,
+    problems: &'a mut Vec<SettingProblem>,
 }
 
 impl<'a> Reader<'a> {
-    pub(super) fn top(
-        settings: &'a BTreeMap<String, Value>,
-        problems: &'a RefCell<Vec<SettingProblem>>,
-    ) -> Self {
+    /// Reads a site's settings with `read`, and returns the result with all problems.
+    pub(super) fn read_settings<T>(
+        settings: &BTreeMap<String, Value>,
+        read: impl FnOnce(&mut Reader<'_>) -> T,
+    ) -> (T, Vec<SettingProblem>) {
         let values = settings.iter().map(|(key, value)| (key.as_str(), value)).collect();
-        Self { path: "settings".to_owned(), values, known: Vec::new(), problems }
+        let (path, mut problems) = ("settings".to_owned(), Vec::new());
+        (Reader { path, values, known: Vec::new(), problems: &mut problems }.finish(read), problems)
     }
 
-    /// Reports a problem with this map.
-    pub(super) fn report_map(&self, text: &str) {
-        self.report(&self.path, text);
+    /// Calls `read`, then reports every key that `read` did not take as unknown.
+    fn finish<T>(mut self, read: impl FnOnce(&mut Reader<'_>) -> T) -> T {
+        let result = read(&mut self);
+        for key in std::mem::take(&mut self.values).into_keys() {
+            let hint = did_you_mean(key, self.known.iter().copied());
+            let hint = hint.map_or_else(String::new, |hint| format!("; {hint}"));
+            self.report_key(key, &format!("there is no such setting{hint}"));
+        }
+        result
     }
 
-    fn report_key(&self, key: &str, text: &str) {
-        self.report(&format!("{}.{key}", self.path), text);
+    /// Reports a problem with this map as a whole.
+    pub(super) fn report_map(&mut self, text: &str) {
+        self.problems.push(problem(&self.path, text));
     }
 
-    fn report(&self, path: &str, text: &str) {
-        self.problems.borrow_mut().push(SettingProblem {
-            path: path.split('.').skip(1).map(str::to_owned).collect(),
-            message: format!("{path}: {text}"),
-            hint: None,
-        });
+    fn report_key(&mut self, key: &str, text: &str) {
+        self.problems.push(problem(&format!("{}.{key}", self.path), text));
     }
 
     /// Removes and returns the value of `key`, and marks the key as known.
@@ -51,21 +55,7 @@ impl<'a> Reader<'a> {
         self.values.remove(key)
     }
 
-    /// Reports every remaining key as unknown.
-    pub(super) fn report_unknown_keys(&mut self) {
-        for key in std::mem::take(&mut self.values).into_keys() {
-            let hint = did_you_mean(key, self.known.iter().copied());
-            let hint = hint.map_or_else(String::new, |hint| format!("; {hint}"));
-            self.report_key(key, &format!("there is no such setting{hint}"));
-        }
-    }
-
-    fn read<T>(
-        &mut self,
-        key: &'static str,
-        expected: &str,
-        parse: impl Fn(&Value) -> Option<T>,
-    ) -> Option<T> {
+    fn read<T>(&mut self, key: &'static str, expected: &str, parse: fn(&Value) -> Option<T>) -> Option<T> {
         let value = self.take(key)?;
         let read = parse(value);
         if read.is_none() {
@@ -74,12 +64,12 @@ impl<'a> Reader<'a> {
         read
     }
 
-    pub(super) fn integer(&mut self, key: &'static str) -> Option<u64> {
-        self.read(key, "a whole number", Value::as_u64)
+    pub(super) fn integer<T: TryFrom<u64>>(&mut self, key: &'static str) -> Option<T> {
+        self.read(key, "a whole number", Value::as_u64)?.try_into().ok()
     }
 
-    pub(super) fn flag(&mut self, key: &'static str) -> Option<bool> {
-        self.read(key, "`true` or `false`", Value::as_bool)
+    pub(super) fn flag(&mut self, key: &'static str) -> bool {
+        self.read(key, "`true` or `false`", Value::as_bool).unwrap_or(false)
     }
 
     pub(super) fn text(&mut self, key: &'static str) -> Option<String> {
@@ -90,70 +80,80 @@ impl<'a> Reader<'a> {
         self.read(key, "a number greater than 0", |value| value.as_f64().filter(|n| *n > 0.0))
     }
 
-    pub(super) fn probability(&mut self, key: &'static str) -> Option<f64> {
+    pub(super) fn probability(&mut self, key: &'static str) -> f64 {
         self.read(key, "a number from 0 to 1", |v| v.as_f64().filter(|n| (0.0..=1.0).contains(n)))
+            .unwrap_or(0.0)
     }
 
     pub(super) fn range(&mut self, key: &'static str) -> Option<Range> {
         self.read(key, "milliseconds or `[min, max]`", range)
     }
 
-    /// The range at `key`; `None` if the key is missing or holds a map.
-    pub(super) fn range_if_flat(&mut self, key: &'static str) -> Option<Range> {
-        if self.values.get(key).is_none_or(|value| value.is_object()) {
-            return None;
-        }
-        self.range(key)
+    pub(super) fn is_map(&self, key: &str) -> bool {
+        self.values.get(key).is_some_and(|value| value.is_object())
     }
 
     pub(super) fn list<T: FromStr + Ord>(&mut self, key: &'static str) -> BTreeSet<T> {
-        let parse = |value: &Value| {
-            let items = value.as_array()?;
-            items.iter().map(|item| item.as_str()?.parse().ok()).collect::<Option<BTreeSet<T>>>()
-        };
+        let parse =
+            |value: &Value| value.as_array()?.iter().map(|item| item.as_str()?.parse().ok()).collect();
         self.read(key, "a list of names", parse).unwrap_or_default()
     }
 
-    /// A reader for the map at `key`.
-    pub(super) fn nested(&mut self, key: &'static str) -> Option<Self> {
+    /// Reads the map at `key` with `read`.
+    pub(super) fn nested<T>(
+        &mut self,
+        key: &'static str,
+        read: impl FnOnce(&mut Reader<'_>) -> T,
+    ) -> Option<T> {
         let value = self.take(key)?;
+        self.read_map(key, value, read)
+    }
+
+    /// Reads the map at `key`, whose keys are names and whose values are maps that `read` parses.
+    pub(super) fn named<K: FromStr + Ord, T>(
+        &mut self,
+        key: &'static str,
+        read: impl Fn(&mut Reader<'_>) -> Option<T>,
+    ) -> BTreeMap<K, T> {
+        let mut entries = BTreeMap::new();
+        self.nested(key, |map| {
+            for (name, value) in std::mem::take(&mut map.values) {
+                match name.parse::<K>() {
+                    Ok(parsed) => {
+                        entries.extend(Some(parsed).zip(map.read_map(name, value, &read).flatten()));
+                    }
+                    Err(_) => map.report_key(name, "not a valid name"),
+                }
+            }
+        });
+        entries
+    }
+
+    fn read_map<T>(
+        &mut self,
+        key: &str,
+        value: &Value,
+        read: impl FnOnce(&mut Reader<'_>) -> T,
+    ) -> Option<T> {
         let Some(map) = value.as_object() else {
             self.report_key(key, &format!("expected a map, found `{value}`"));
             return None;
         };
         let values = map.iter().map(|(key, value)| (key.as_str(), value)).collect();
         let path = format!("{}.{key}", self.path);
-        Some(Self { path, values, known: Vec::new(), problems: self.problems })
+        Some(Reader { path, values, known: Vec::new(), problems: self.problems }.finish(read))
     }
+}
 
-    /// A reader for each entry of the map at `key`, with the entry's parsed name.
-    pub(super) fn named<T: FromStr + Ord>(&mut self, key: &'static str) -> Vec<(T, Self)> {
-        let Some(parent) = self.nested(key) else { return Vec::new() };
-        let mut all = Vec::new();
-        for (name, value) in &parent.values {
-            match (name.parse(), value.as_object()) {
-                (Ok(parsed), Some(map)) => {
-                    let values = map.iter().map(|(key, value)| (key.as_str(), value)).collect();
-                    let path = format!("{}.{name}", parent.path);
-                    all.push((parsed, Self { path, values, known: Vec::new(), problems: self.problems }));
-                }
-                (Err(_), _) => parent.report_key(name, "not a valid name"),
-                (_, None) => parent.report_key(name, &format!("expected a map, found `{value}`")),
-            }
-        }
-        all
-    }
+fn problem(path: &str, text: &str) -> SettingProblem {
+    let keys = path.split('.').skip(1).map(str::to_owned).collect();
+    SettingProblem { path: keys, message: format!("{path}: {text}"), hint: None }
 }
 
 fn range(value: &Value) -> Option<Range> {
     if let Some(millis) = value.as_u64() {
         return Some(Range::exactly(millis));
     }
-    match value.as_array()?.as_slice() {
-        [low, high] => {
-            let (low, high) = (low.as_u64()?, high.as_u64()?);
-            (low <= high).then_some(Range { low, high })
-        }
-        _ => None,
-    }
+    let [low, high] = value.as_array()?.as_slice() else { return None };
+    Some(Range::between(low.as_u64()?, high.as_u64()?)).filter(|range| range.low <= range.high)
 }

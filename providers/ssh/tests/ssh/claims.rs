@@ -15,7 +15,7 @@ use castrum_provider::{
     Attachments, Change, EnsureRequest, FailureClass, MachineSpec, PowerState, Provider, RemoveOutcome,
     ResourceSpec,
 };
-use castrum_provider_ssh::{SshOptions, SshProvider, machines_of};
+use castrum_provider_ssh::{ExistingHosts, SshOptions, SshProvider};
 use castrum_transport::{Auth, ClientConfig, Limits, Session};
 
 use crate::support::{KeyPair, Server, Setup, TIMEOUT};
@@ -58,14 +58,22 @@ fn options() -> SshOptions {
     SshOptions { connect: Duration::from_secs(5), ..SshOptions::new(config, Auth::default()) }
 }
 
+fn provider(
+    cluster: ClusterId,
+    machines: BTreeMap<ResourcePath, ExistingMachine>,
+    options: SshOptions,
+) -> SshProvider {
+    SshProvider { cluster, hosts: ExistingHosts { machines, ..ExistingHosts::default() }, options }
+}
+
 fn site(cluster: [u8; 6], machines: &[ExistingMachine]) -> (SshProvider, Vec<EnsureRequest>) {
     let specs =
         machines.iter().enumerate().map(|(at, machine)| (path(at + 1), spec(at + 1, machine.clone())));
     let resources: BTreeMap<_, _> = specs.collect();
-    let declared = machines_of(&resources, &"here".parse().unwrap());
+    let declared = (1..).map(path).zip(machines.iter().cloned()).collect();
     let requests = |(path, spec)| EnsureRequest { path, spec, user_data: None };
     (
-        SshProvider::new(ClusterId::from_bytes(cluster), declared, options()),
+        provider(ClusterId::from_bytes(cluster), declared, options()),
         resources.into_iter().map(requests).collect(),
     )
 }
@@ -138,7 +146,10 @@ async fn reordered_hosts_are_identified_by_their_owner_file() {
     let (after, swapped) = site(OURS, &[second, first]);
     let refused = after.ensure(&swapped[0]).await.unwrap_err();
     assert_eq!(refused.class, FailureClass::NotOwned);
-    assert!(refused.message.contains("is `here/machine/masters-2` of this cluster already"), "{refused}");
+    assert!(
+        refused.message.contains("is already claimed by this cluster as `here/machine/masters-2`"),
+        "{refused}"
+    );
     let observed = after.observe().await.resources;
     assert_eq!(observed.keys().cloned().collect::<Vec<_>>(), [path(1), path(2)]);
     assert_eq!(after.remove(&path(1)).await.unwrap(), RemoveOutcome::Removed);
@@ -174,7 +185,7 @@ async fn release_removes_only_castrum_files_and_processes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_release_that_was_interrupted_is_finished_by_the_next() {
+async fn interrupted_release_is_completed_by_the_next_release() {
     let server = Server::start();
     let (ssh, requests) = site(OURS, &[machine(&server)]);
     let created = ssh.ensure(&requests[0]).await.unwrap();
@@ -242,8 +253,8 @@ async fn host_removed_from_the_blueprint_is_observed_until_released() {
         before.ensure(requests).await.unwrap();
     }
     dead.kill();
-    let (after, _) = site(OURS, &all[..1]);
-    let after = after.former([(path(2), all[1].clone()), (path(3), all[2].clone())].into());
+    let (mut after, _) = site(OURS, &all[..1]);
+    after.hosts.former = [(path(2), all[1].clone()), (path(3), all[2].clone())].into();
     let observed = after.observe().await.resources;
     assert_eq!(observed.keys().cloned().collect::<Vec<_>>(), [path(1), path(2), path(3)]);
     assert!(observed[&path(2)].ready && observed[&path(2)].machine.is_some());
@@ -269,9 +280,8 @@ async fn host_with_a_new_address_is_released_from_its_old_node() {
     before.ensure(&requests[0]).await.unwrap();
     // Another host now has the old address.
     let other = Server::start();
-    let after =
-        SshProvider::new(ClusterId::from_bytes(OURS), [(path(2), machine(&server))].into(), options());
-    let after = after.former([(path(1), machine(&other))].into());
+    let mut after = provider(ClusterId::from_bytes(OURS), [(path(2), machine(&server))].into(), options());
+    after.hosts.former = [(path(1), machine(&other))].into();
     assert_eq!(after.remove(&path(1)).await.unwrap(), RemoveOutcome::Removed);
     assert!(after.observe().await.resources.is_empty());
 }
@@ -281,9 +291,10 @@ async fn preflight_ignores_unreachable_enrolled_nodes() {
     let mut server = Server::start();
     let list = [machine(&server)];
     server.kill();
-    let (new, _) = site(OURS, &list);
+    let (mut new, _) = site(OURS, &list);
     assert_eq!(new.preflight(&[]).await.len(), 1, "a new host must be reachable");
-    assert_eq!(new.enrolled([path(1)].into()).preflight(&[]).await.len(), 0);
+    new.hosts.enrolled = [path(1)].into();
+    assert_eq!(new.preflight(&[]).await.len(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -302,11 +313,11 @@ async fn preflight_reports_missing_systemd_and_rejected_keys() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn preflight_requires_free_ports_on_unclaimed_hosts() {
     let server = Server::start();
-    let (ssh, requests) = site(OURS, &[machine(&server)]);
+    let (mut ssh, requests) = site(OURS, &[machine(&server)]);
     let port = |number, protocol| Port { number, protocol };
     // The SSH server's own port serves as the occupied port.
     let ports = [port(server.port, Protocol::Tcp), port(server.port, Protocol::Udp), port(1, Protocol::Tcp)];
-    let ssh = ssh.listening(BTreeMap::from([(path(1), BTreeSet::from(ports))]));
+    ssh.hosts.listening = BTreeMap::from([(path(1), BTreeSet::from(ports))]);
     let about_ports = |findings: Vec<castrum_provider::Failure>| {
         let messages = findings.into_iter().map(|finding| finding.message);
         messages.filter(|message| message.contains("listens")).collect::<Vec<_>>()
@@ -336,12 +347,13 @@ async fn preflight_rejects_a_named_host_whose_address_is_in_a_container_range() 
     let config = format!("Host named\n HostName {}\n", server.address);
     let config = ClientConfig::parse(&config, Path::new("/nonexistent"), "root").unwrap();
     let named = ExistingMachine { address: "named".to_owned(), ..machine(&server) };
-    let ssh = SshProvider::new(
+    let mut ssh = provider(
         ClusterId::from_bytes(OURS),
         [(path(1), named)].into(),
         SshOptions::new(config, Auth::default()),
     );
-    let findings = ssh.container_ranges(container_ranges(&blueprint, &stack)).preflight(&[]).await;
+    ssh.hosts.container_ranges = container_ranges(&blueprint, &stack);
+    let findings = ssh.preflight(&[]).await;
     let expected = format!("the address {} of machine `named` is in the container range", server.address);
     let conflict = findings.iter().find(|finding| finding.message.starts_with(&expected));
     assert!(
@@ -369,7 +381,7 @@ async fn preflight_errors(ssh: &SshProvider) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn preflight_refuses_conflicting_software_and_foreign_files_until_the_machine_is_claimed() {
     let server = Server::start();
-    let (ssh, requests) = site(OURS, &[machine(&server)]);
+    let (mut ssh, requests) = site(OURS, &[machine(&server)]);
     let signs = vec![
         Sign::Interface("lo".into()),
         Sign::Interface("absent0".into()),
@@ -377,7 +389,7 @@ async fn preflight_refuses_conflicting_software_and_foreign_files_until_the_mach
         Sign::Account("castrum-own".into()),
     ];
     let conflict = Conflict { software: "Other".into(), signs, hint: "remove it".into() };
-    let ssh = ssh.conflicts([(path(1), vec![conflict])].into());
+    ssh.hosts.conflicts = [(path(1), vec![conflict])].into();
     let prepare = "echo 'castrum-own:x:987:987:castrum component:/:/bin/false' >>/etc/passwd; \
         mkdir -p /opt/castrum /var/lib/castrum/lost+found; touch /var/lib/castrum/data";
     shell(&session(&server).await, prepare).await;
@@ -392,7 +404,7 @@ async fn preflight_refuses_conflicting_software_and_foreign_files_until_the_mach
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_release_keeps_an_engine_that_the_owner_installed_after_the_claim() {
+async fn release_keeps_a_docker_engine_that_the_user_installed_after_the_claim() {
     let server = Server::with(&Setup {
         config: "SetEnv PATH=/opt/bin:/usr/sbin:/usr/bin\n".into(),
         ..Setup::default()

@@ -11,7 +11,7 @@ use castrum_provider::conformance::{ProviderFactory, ProviderInstance, Suite, Su
 use castrum_provider::{
     Capabilities, EnsureRequest, EnsureResponse, Failure, Observation, Provider, RemoveOutcome, ResourceSpec,
 };
-use castrum_provider_ssh::{SshOptions, SshProvider};
+use castrum_provider_ssh::{ExistingHosts, SshOptions, SshProvider};
 use castrum_transport::{Auth, ClientConfig, Limits, Session};
 
 use crate::support::{Server, TIMEOUT};
@@ -22,7 +22,11 @@ struct Machines(BTreeMap<ResourcePath, ExistingMachine>);
 fn ssh(cluster: &ClusterId, machines: BTreeMap<ResourcePath, ExistingMachine>) -> SshProvider {
     let config = ClientConfig::parse("", Path::new("/nonexistent"), "root").unwrap();
     let options = SshOptions { connect: Duration::from_secs(5), ..SshOptions::new(config, Auth::default()) };
-    SshProvider::new(cluster.clone(), machines, options)
+    SshProvider {
+        cluster: cluster.clone(),
+        hosts: ExistingHosts { machines, ..ExistingHosts::default() },
+        options,
+    }
 }
 
 /// The same host with a closed port (1, `tcpmux`), which makes it unreachable.

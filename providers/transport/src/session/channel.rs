@@ -1,85 +1,114 @@
-//! The write half of an SSH channel. Dropping it closes the channel.
-
-use std::pin::pin;
+//! The write half of an SSH channel, and the standard input that is sent on it.
 
 use bytes::{Bytes, BytesMut};
-use futures_util::future::{Either, select};
 use russh::client::Msg;
 use russh::{ChannelReadHalf, ChannelWriteHalf};
-use tokio::io::AsyncReadExt as _;
+use tokio::io::{AsyncRead, AsyncReadExt as _};
+use tokio::sync::mpsc;
 
 use crate::error::SshError;
 use crate::session::Session;
-use crate::session::exec::{Source, Stdin};
 
-/// How much is read from a source at once.
+/// The maximum number of bytes that are read from a reader at once.
 const READ_CHUNK_SIZE: usize = 128 * 1024;
 
-/// The write half of a channel.
+/// A command's standard input. Pass secrets here, never on the command line.
+pub struct Stdin(Source);
+
+enum Source {
+    /// `None` if there is no input, or none is left.
+    Bytes(Option<Bytes>),
+    Reader(Box<dyn AsyncRead + Send + Unpin>),
+    Pieces(mpsc::Receiver<Bytes>),
+}
+
+impl Stdin {
+    /// Streams from `reader`, holding only one chunk in memory at a time.
+    pub fn reader(reader: impl AsyncRead + Send + Unpin + 'static) -> Self {
+        Self(Source::Reader(Box::new(reader)))
+    }
+
+    /// Sends the chunks from `pieces` until all senders are dropped.
+    pub fn pieces(pieces: mpsc::Receiver<Bytes>) -> Self {
+        Self(Source::Pieces(pieces))
+    }
+
+    /// The next chunk, or `None` at the end of the input.
+    async fn next(&mut self) -> Result<Option<Bytes>, SshError> {
+        match &mut self.0 {
+            Source::Bytes(bytes) => Ok(bytes.take()),
+            Source::Pieces(pieces) => Ok(pieces.recv().await),
+            Source::Reader(reader) => {
+                let mut buffer = BytesMut::with_capacity(READ_CHUNK_SIZE);
+                let length = reader.read_buf(&mut buffer).await.map_err(SshError::Source)?;
+                Ok((length > 0).then(|| buffer.freeze()))
+            }
+        }
+    }
+}
+
+impl From<()> for Stdin {
+    fn from((): ()) -> Self {
+        Self(Source::Bytes(None))
+    }
+}
+
+impl From<Vec<u8>> for Stdin {
+    fn from(bytes: Vec<u8>) -> Self {
+        Self(Source::Bytes(Some(bytes.into())))
+    }
+}
+
+impl From<String> for Stdin {
+    fn from(text: String) -> Self {
+        text.into_bytes().into()
+    }
+}
+
+impl From<&str> for Stdin {
+    fn from(text: &str) -> Self {
+        text.to_owned().into()
+    }
+}
+
+/// The write half of a channel. Dropping it closes the channel.
 pub(crate) struct Writer {
     half: Option<ChannelWriteHalf<Msg>>,
-    /// The channel needs its session alive.
-    session: Session,
+    /// Keeps the session alive.
+    pub(crate) session: Session,
 }
 
 impl Writer {
-    pub(crate) fn session(&self) -> &Session {
-        &self.session
-    }
-
     pub(crate) fn half(&self) -> Result<&ChannelWriteHalf<Msg>, SshError> {
         self.half.as_ref().ok_or_else(|| self.session.lost())
     }
 
     /// Sends all of `stdin`, then EOF. A closed channel is not an error here, because the read half reports
     /// it.
-    pub(crate) async fn feed(&self, stdin: Stdin) -> Result<(), SshError> {
+    pub(crate) async fn feed(&self, mut stdin: Stdin) -> Result<(), SshError> {
         let half = self.half()?;
-        let sent = match stdin.0 {
-            Source::Empty => Ok(()),
-            Source::Bytes(bytes) => half.data_bytes(bytes).await,
-            Source::Pieces(mut pieces) => {
-                let mut sent = Ok(());
-                while sent.is_ok()
-                    && let Some(piece) = pieces.recv().await
-                {
-                    sent = half.data_bytes(piece).await;
-                }
-                sent
+        while let Some(chunk) = stdin.next().await? {
+            if half.data_bytes(chunk).await.is_err() {
+                return Ok(());
             }
-            Source::Reader(mut reader) => {
-                let mut sent = Ok(());
-                let mut buffer = BytesMut::new();
-                while sent.is_ok() {
-                    buffer.reserve(READ_CHUNK_SIZE);
-                    if reader.read_buf(&mut buffer).await.map_err(SshError::Source)? == 0 {
-                        break;
-                    }
-                    sent = half.data_bytes(buffer.split().freeze()).await;
-                }
-                sent
-            }
-        };
-        if sent.is_ok() {
-            let _ = half.eof().await;
         }
+        let _ = half.eof().await;
         Ok(())
     }
 
-    /// Sends `bytes` as far as the window allows; ends with an error when the session does.
+    /// Sends `bytes`, waiting for the channel's flow control. Fails if the session ends first.
     pub(crate) async fn send(&self, bytes: Bytes) -> Result<(), SshError> {
-        let sending = pin!(self.half()?.data_bytes(bytes));
-        let gone = pin!(self.session.closed());
-        match select(sending, gone).await {
-            Either::Left((Ok(()), _)) => Ok(()),
-            _ => Err(self.session.lost()),
+        tokio::select! {
+            biased;
+            sent = self.half()?.data_bytes(bytes) => sent.map_err(|_| self.session.lost()),
+            () = self.session.closed() => Err(self.session.lost()),
         }
     }
 }
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        // Closing is a message, so it needs a task; without a runtime the session is ending anyway.
+        // Closing is async, so it needs a task. Without a runtime, the session is ending anyway.
         if let (Some(half), Ok(runtime)) = (self.half.take(), tokio::runtime::Handle::try_current()) {
             runtime.spawn(async move {
                 let _ = half.close().await;
@@ -89,9 +118,8 @@ impl Drop for Writer {
 }
 
 impl Session {
-    /// Opens a session channel.
     pub(crate) async fn channel(&self) -> Result<(ChannelReadHalf, Writer), SshError> {
-        let channel = self.handle().channel_open_session().await;
+        let channel = self.0.handle.channel_open_session().await;
         let channel = channel.map_err(|error| match error {
             russh::Error::ChannelOpenFailure(reason) => SshError::Refused {
                 address: self.address().to_owned(),

@@ -1,10 +1,10 @@
 //! Opens a session along a route: connects to each hop, verifies its host key and authenticates.
 
-use std::future::Future;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use castrum_model::trust::HOST_KEY_PROOF_FILE;
+use futures_util::FutureExt as _;
 use russh::client::{self, ChannelOpenHandle, DisconnectReason, Msg};
 use russh::keys::{PublicKey, PublicKeyOrCertificate};
 use russh::{Channel, Preferred, cipher, compression};
@@ -15,11 +15,10 @@ use tokio::time::timeout;
 use crate::auth::authenticate;
 use crate::error::{SshError, fingerprint};
 use crate::host_key::{HostKeyCheck, HostKeyPolicy, HostKeyProof, key_line};
-use crate::route::{Hop, Route};
+use crate::route::{Hop, Route, Target};
 use crate::session::exec::Limits;
-use crate::session::stream::{AbortSignal, AbortableStream, ByteStream};
+use crate::session::stream::{AbortOnDrop, AbortableStream, ByteStream};
 use crate::session::{Inner, Session};
-use crate::target::Target;
 
 /// The interval between keepalives on an idle connection.
 const KEEPALIVE: Duration = Duration::from_secs(5);
@@ -77,7 +76,9 @@ impl client::Handler for Client {
 
     async fn disconnected(&mut self, reason: DisconnectReason<russh::Error>) -> Result<(), russh::Error> {
         let text = match &reason {
-            DisconnectReason::ReceivedDisconnect(info) => format!("the server ended it: {}", info.message),
+            DisconnectReason::ReceivedDisconnect(info) => {
+                format!("the server disconnected:  {}", info.message)
+            }
             DisconnectReason::Error(russh::Error::Disconnect | russh::Error::HUP) => {
                 "the server closed the connection".to_owned()
             }
@@ -90,7 +91,8 @@ impl client::Handler for Client {
         }
     }
 
-    // Nothing is forwarded to this side: dropping the handle refuses the channel.
+    // `russh` accepts channels that the server opens by default. These overrides refuse every kind of
+    // channel by dropping its `ChannelOpenHandle`.
 
     async fn server_channel_open_forwarded_tcpip(
         &mut self,
@@ -168,84 +170,53 @@ impl client::Handler for Client {
     }
 }
 
-/// The current connection phase, for the timeout message.
-struct Phase<'a>(&'a Mutex<String>);
-
-impl Phase<'_> {
-    fn set(&self, text: String) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = text;
+impl Session {
+    /// Connects along `route` and authenticates, within `time_limit`.
+    pub async fn open(route: &Route, time_limit: Duration) -> Result<Self, SshError> {
+        let mut phase = String::new();
+        let work = async {
+            let mut via = None;
+            for hop in &route.jumps {
+                via = Some(open_hop(hop, via, &mut phase).await?);
+            }
+            open_hop(&route.last, via, &mut phase).await
+        };
+        // Box the large handshake future so that it does not bloat every caller's future.
+        let result = timeout(time_limit, work.boxed()).await;
+        result.map_err(|_| SshError::TimedOut { operation: phase, after: time_limit })?
     }
 }
 
-/// Opens a session along `route`, within `time_limit`.
-pub(crate) async fn open(route: &Route, time_limit: Duration) -> Result<Session, SshError> {
-    let phase = Mutex::new(String::new());
-    let work = async {
-        let mut via = None;
-        for hop in route.jumps.iter().chain([&route.last]) {
-            via = Some(open_hop(hop, via, &Phase(&phase)).await?);
-        }
-        via.ok_or_else(|| SshError::Config { location: "route".into(), reason: "it is empty".into() })
-    };
-    // Box the large handshake future so that it does not bloat every caller's future.
-    let result = timeout(time_limit, boxed(work)).await;
-    result.unwrap_or_else(|_| {
-        let operation = phase.into_inner().unwrap_or_else(PoisonError::into_inner);
-        Err(SshError::TimedOut { operation, after: time_limit })
-    })
-}
-
-fn boxed<'a, T>(
-    future: impl Future<Output = T> + Send + 'a,
-) -> std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>> {
-    Box::pin(future)
-}
-
-async fn open_hop(hop: &Hop, via: Option<Session>, phase: &Phase<'_>) -> Result<Session, SshError> {
-    let address = hop.target.to_string();
+/// Opens a session to one host, through `via` if given. Keeps `phase` up to date for the timeout message.
+async fn open_hop(hop: &Hop, via: Option<Session>, phase: &mut String) -> Result<Session, SshError> {
+    let (address, user) = (hop.target.to_string(), hop.target.user.clone());
     let check = HostKeyCheck::new(&hop.policy, &hop.target)?;
-    phase.set(format!("connecting to `{address}`"));
-    let wire = open_stream(&hop.target, via.as_ref()).await?;
-    phase.set(format!("the SSH handshake with `{address}`"));
-    let abort = Arc::new(AbortSignal::default());
-    let guard = AbortOnDrop(Some(abort.clone()));
+    *phase = format!("connecting to `{address}`");
+    let abort = AbortOnDrop::default();
+    let stream =
+        AbortableStream { inner: open_stream(&hop.target, via.as_ref()).await?, abort: abort.0.clone() };
+
+    *phase = format!("the SSH handshake with `{address}`");
     let info = Arc::new(ConnectionInfo::default());
-    let (alive, gone) = watch::channel(());
-    let config = Arc::new(protocol(&check));
+    let (alive, closed) = watch::channel(());
+    let config = Arc::new(protocol_config(&check));
     let client = Client { check, info: info.clone(), _alive: alive };
-    let mut handle = client::connect_stream(config, AbortableStream::new(wire, abort.clone()), client)
-        .await
-        .map_err(|error| handshake_error(&address, &info, error))?;
-    phase.set(format!("authenticating `{}` at `{address}`", hop.target.user));
-    authenticate(&mut handle, &address, &hop.target.user, &hop.auth).await?;
-    let host_key = info.host_key.get().cloned();
-    let host_key = host_key.ok_or_else(|| handshake_error(&address, &info, russh::Error::UnknownKey))?;
-    guard.disarm();
-    let user = hop.target.user.clone();
+    let handshake_error = |source| {
+        let refusal = info.refusal.lock().unwrap_or_else(PoisonError::into_inner).take();
+        refusal.unwrap_or_else(|| SshError::Handshake { address: address.clone(), source })
+    };
+    let mut handle = client::connect_stream(config, stream, client).await.map_err(handshake_error)?;
+
+    *phase = format!("authenticating `{user}` at `{address}`");
+    authenticate(&mut handle, &address, &user, &hop.auth).await?;
+    let host_key = info.host_key.get().cloned().ok_or_else(|| handshake_error(russh::Error::UnknownKey))?;
     let session =
-        Session::new(Inner { handle, abort, info, closed: gone, address, user, host_key, _via: via });
+        Session(Arc::new(Inner { abort, handle, info, closed, address, user, host_key, _via: via }));
     if let HostKeyPolicy::Proven(verifier) = &hop.policy {
-        phase.set(format!("proving the host key of `{}`", session.address()));
+        *phase = format!("proving the host key of `{}`", session.address());
         verify_host_key_proof(&session, verifier.as_ref()).await?;
     }
     Ok(session)
-}
-
-/// Aborts the stream unless the connection becomes a session, also when the future is dropped.
-struct AbortOnDrop(Option<Arc<AbortSignal>>);
-
-impl AbortOnDrop {
-    fn disarm(mut self) {
-        self.0 = None;
-    }
-}
-
-impl Drop for AbortOnDrop {
-    fn drop(&mut self) {
-        if let Some(abort) = &self.0 {
-            abort.abort();
-        }
-    }
 }
 
 async fn open_stream(target: &Target, via: Option<&Session>) -> Result<Box<dyn ByteStream>, SshError> {
@@ -258,11 +229,11 @@ async fn open_stream(target: &Target, via: Option<&Session>) -> Result<Box<dyn B
     Ok(Box::new(stream))
 }
 
-fn protocol(check: &HostKeyCheck) -> client::Config {
+fn protocol_config(check: &HostKeyCheck) -> client::Config {
     client::Config {
         preferred: Preferred {
-            key: check.algorithms(),
-            // Large payloads are already compressed.
+            key: check.algorithms().into(),
+            // Disable compression, because large payloads are already compressed.
             compression: (&[compression::NONE]).into(),
             cipher: CIPHERS.into(),
             ..Preferred::DEFAULT
@@ -273,13 +244,6 @@ fn protocol(check: &HostKeyCheck) -> client::Config {
         nodelay: true,
         ..client::Config::default()
     }
-}
-
-fn handshake_error(address: &str, info: &ConnectionInfo, error: russh::Error) -> SshError {
-    if let Some(refusal) = info.refusal.lock().unwrap_or_else(PoisonError::into_inner).take() {
-        return refusal;
-    }
-    SshError::Handshake { address: address.to_owned(), source: error }
 }
 
 /// Reads and verifies the host's proof of its key, before the caller receives the session.

@@ -1,77 +1,23 @@
 //! Runs remote commands, with buffered or streamed output.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use russh::{ChannelMsg, ChannelReadHalf};
-use tokio::io::AsyncRead;
-use tokio::sync::mpsc;
-use tokio::time::timeout;
 
 use crate::error::{ExitStatus, SshError};
-use crate::session::channel::Writer;
+use crate::session::channel::{Stdin, Writer};
 use crate::session::{CHANNEL_OPEN_TIMEOUT, Session};
 
-/// How much of a command and its standard error an error message shows.
-const SHOWN: usize = 400;
-
-/// A command's standard input. Pass secrets here, never on the command line.
-pub struct Stdin(pub(crate) Source);
-
-pub(crate) enum Source {
-    Empty,
-    Bytes(Bytes),
-    Reader(Box<dyn AsyncRead + Send + Unpin>),
-    Pieces(mpsc::Receiver<Bytes>),
-}
-
-impl Stdin {
-    /// Streams from `reader`; only a small piece of it is in memory at a time.
-    pub fn reader(reader: impl AsyncRead + Send + Unpin + 'static) -> Self {
-        Self(Source::Reader(Box::new(reader)))
-    }
-
-    /// Sends the chunks from `pieces` until all senders are dropped.
-    pub fn pieces(pieces: mpsc::Receiver<Bytes>) -> Self {
-        Self(Source::Pieces(pieces))
-    }
-}
-
-impl From<()> for Stdin {
-    fn from((): ()) -> Self {
-        Self(Source::Empty)
-    }
-}
-
-impl From<Bytes> for Stdin {
-    fn from(bytes: Bytes) -> Self {
-        Self(Source::Bytes(bytes))
-    }
-}
-
-impl From<Vec<u8>> for Stdin {
-    fn from(bytes: Vec<u8>) -> Self {
-        Self(Source::Bytes(bytes.into()))
-    }
-}
-
-impl From<String> for Stdin {
-    fn from(text: String) -> Self {
-        Self(Source::Bytes(text.into()))
-    }
-}
-
-impl From<&str> for Stdin {
-    fn from(text: &str) -> Self {
-        Self(Source::Bytes(Bytes::copy_from_slice(text.as_bytes())))
-    }
-}
+/// How many characters of a command and of its standard error an error message shows.
+const SHOWN_CHARS: usize = 400;
 
 /// How long a command may run, and how much of its output is kept; the rest is read and dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// From the request to the end of the command.
+    /// Measured from opening the channel until the command ends.
     pub deadline: Duration,
     /// Bytes of standard output.
     pub stdout: usize,
@@ -86,7 +32,7 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// The usual limits with another deadline.
+    /// The default output limits with the given deadline.
     pub fn time_limit(deadline: Duration) -> Self {
         Self { deadline, ..Self::default() }
     }
@@ -95,7 +41,6 @@ impl Limits {
 /// The exit status and output of a finished command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Output {
-    /// How it ended.
     pub status: ExitStatus,
     /// Standard output, truncated to the limit.
     pub stdout: Bytes,
@@ -108,11 +53,8 @@ pub struct Output {
 /// A piece of a running command's output, or its end.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Chunk {
-    /// Standard output.
     Stdout(Bytes),
-    /// Standard error.
     Stderr(Bytes),
-    /// The command ended.
     Exit(ExitStatus),
 }
 
@@ -125,14 +67,11 @@ impl Session {
         stdin: impl Into<Stdin>,
         limits: &Limits,
     ) -> Result<Output, SshError> {
-        let work = self.run(command, stdin.into(), limits);
-        match timeout(limits.deadline, work).await {
-            Ok(result) => result,
-            Err(_) => Err(self.timed_out(&format!("`{}`", shortened(command)), limits.deadline)),
-        }
+        let operation = format!("`{}`", shortened(command));
+        self.within(limits.deadline, &operation, Box::pin(self.run(command, stdin.into(), limits))).await
     }
 
-    /// As [`Self::exec`], but a command that fails is an error.
+    /// Like [`Self::exec`], but a non-zero exit status is an error.
     pub async fn check(
         &self,
         command: &str,
@@ -145,7 +84,7 @@ impl Session {
         }
         let stderr = String::from_utf8_lossy(&output.stderr);
         let stderr = stderr.trim();
-        let from = stderr.char_indices().rev().nth(SHOWN).map_or(0, |(at, _)| at);
+        let from = stderr.char_indices().rev().nth(SHOWN_CHARS).map_or(0, |(at, _)| at);
         Err(SshError::CommandFailed {
             address: self.address().to_owned(),
             command: shortened(command),
@@ -162,44 +101,38 @@ impl Session {
         stdin: impl Into<Stdin>,
     ) -> Result<Streaming, SshError> {
         let stdin = stdin.into();
-        let start = async {
-            let (reader, writer) = self.channel().await?;
-            self.request(writer.half()?.exec(true, command)).await?;
-            Ok(Streaming::new(reader, writer))
-        };
-        let mut streaming = match timeout(CHANNEL_OPEN_TIMEOUT, start).await {
-            Ok(streaming) => streaming?,
-            Err(_) => {
-                return Err(
-                    self.timed_out(&format!("starting `{}`", shortened(command)), CHANNEL_OPEN_TIMEOUT)
-                );
-            }
-        };
+        let operation = format!("starting `{}`", shortened(command));
+        let (reader, writer) = self.within(CHANNEL_OPEN_TIMEOUT, &operation, self.start(command)).await?;
+        let mut streaming = Streaming::new(reader, writer);
         let writer = streaming.writer.clone();
         streaming.feeding = Some(tokio::spawn(async move { writer.feed(stdin).await }));
         Ok(streaming)
     }
 
-    /// Sends a request on a channel. Fails if the session has ended.
-    pub(crate) async fn request(
-        &self,
-        request: impl Future<Output = Result<(), russh::Error>>,
-    ) -> Result<(), SshError> {
-        request.await.map_err(|_| self.lost())
+    async fn start(&self, command: &str) -> Result<(ChannelReadHalf, Writer), SshError> {
+        let (reader, writer) = self.channel().await?;
+        writer.half()?.exec(true, command).await.map_err(|_| self.lost())?;
+        Ok((reader, writer))
     }
 
     async fn run(&self, command: &str, stdin: Stdin, limits: &Limits) -> Result<Output, SshError> {
-        let (mut reader, writer) = self.channel().await?;
-        self.request(writer.half()?.exec(true, command)).await?;
-        let mut gathered = OutputBuffer::new(limits);
+        let (mut reader, writer) = self.start(command).await?;
+        let (mut stdout, mut stderr, mut status) = (Vec::new(), Vec::new(), None);
+        let mut truncated = false;
+        let mut append = |buffer: &mut Vec<u8>, data: &[u8], limit: usize| {
+            let kept = limit.saturating_sub(buffer.len()).min(data.len());
+            buffer.extend_from_slice(&data[..kept]);
+            truncated |= kept < data.len();
+        };
         let mut feeding = pin!(writer.feed(stdin));
         let mut fed = false;
         loop {
             tokio::select! {
-                message = reader.wait() => match message {
-                    Some(ChannelMsg::Failure) => return Err(refused_command(self, command)),
-                    Some(ChannelMsg::Close) | None => break,
-                    Some(message) => gathered.take(message),
+                chunk = next_chunk(&mut reader, self, command) => match chunk? {
+                    Some(Chunk::Stdout(data)) => append(&mut stdout, &data, limits.stdout),
+                    Some(Chunk::Stderr(data)) => append(&mut stderr, &data, limits.stderr),
+                    Some(Chunk::Exit(exit)) => status = Some(exit),
+                    None => break,
                 },
                 result = &mut feeding, if !fed => {
                     fed = true;
@@ -207,114 +140,65 @@ impl Session {
                 }
             }
         }
-        gathered.finish().ok_or_else(|| self.lost())
+        let status = status.ok_or_else(|| self.lost())?;
+        Ok(Output { status, stdout: stdout.into(), stderr: stderr.into(), truncated })
     }
 }
 
-fn refused_command(session: &Session, command: &str) -> SshError {
-    SshError::Refused {
-        address: session.address().to_owned(),
-        request: format!("`{}`", shortened(command)),
-        reason: "commands are not allowed".to_owned(),
+/// Reads the next chunk of a command's channel, or `None` once the channel is closed. Cancel-safe.
+async fn next_chunk(
+    reader: &mut ChannelReadHalf,
+    session: &Session,
+    command: &str,
+) -> Result<Option<Chunk>, SshError> {
+    while let Some(message) = reader.wait().await {
+        return Ok(Some(match message {
+            ChannelMsg::Data { data } => Chunk::Stdout(data),
+            ChannelMsg::ExtendedData { data, ext: 1 } => Chunk::Stderr(data),
+            ChannelMsg::ExitStatus { exit_status } => Chunk::Exit(ExitStatus::Code(exit_status)),
+            ChannelMsg::ExitSignal { signal_name, .. } => {
+                Chunk::Exit(ExitStatus::Signal(format!("{signal_name:?}").to_uppercase()))
+            }
+            ChannelMsg::Failure => {
+                return Err(SshError::Refused {
+                    address: session.address().to_owned(),
+                    request: format!("`{}`", shortened(command)),
+                    reason: "commands are not allowed".to_owned(),
+                });
+            }
+            ChannelMsg::Close => break,
+            _ => continue,
+        }));
     }
+    Ok(None)
 }
 
 fn shortened(command: &str) -> String {
-    match command.char_indices().nth(SHOWN) {
+    match command.char_indices().nth(SHOWN_CHARS) {
         Some((at, _)) => format!("{}...", &command[..at]),
         None => command.to_owned(),
     }
 }
 
-/// Output as it comes in, up to the limits.
-struct OutputBuffer {
-    stdout: BytesMut,
-    stderr: BytesMut,
-    limits_in_bytes: [usize; 2],
-    truncated: bool,
-    status: Option<ExitStatus>,
-}
-
-impl OutputBuffer {
-    fn new(limits: &Limits) -> Self {
-        Self {
-            stdout: BytesMut::new(),
-            stderr: BytesMut::new(),
-            limits_in_bytes: [limits.stdout, limits.stderr],
-            truncated: false,
-            status: None,
-        }
-    }
-
-    fn take(&mut self, message: ChannelMsg) {
-        let (buffer, limit, data) = match message {
-            ChannelMsg::Data { data } => (&mut self.stdout, self.limits_in_bytes[0], data),
-            ChannelMsg::ExtendedData { data, ext: 1 } => (&mut self.stderr, self.limits_in_bytes[1], data),
-            other => {
-                if let Some(status) = exit_of(&other) {
-                    self.status = Some(status);
-                }
-                return;
-            }
-        };
-        let space = limit.saturating_sub(buffer.len()).min(data.len());
-        buffer.extend_from_slice(&data[..space]);
-        self.truncated |= space < data.len();
-    }
-
-    fn finish(self) -> Option<Output> {
-        let (stdout, stderr) = (self.stdout.freeze(), self.stderr.freeze());
-        self.status.map(|status| Output { status, stdout, stderr, truncated: self.truncated })
-    }
-}
-
-fn exit_of(message: &ChannelMsg) -> Option<ExitStatus> {
-    match message {
-        ChannelMsg::ExitStatus { exit_status } => Some(ExitStatus::Code(*exit_status)),
-        ChannelMsg::ExitSignal { signal_name, .. } => {
-            Some(ExitStatus::Signal(format!("{signal_name:?}").to_uppercase()))
-        }
-        _ => None,
-    }
-}
-
-/// A command that runs. Dropping it closes the command's channel.
+/// A running command. Dropping it closes the command's channel.
 pub struct Streaming {
     reader: ChannelReadHalf,
-    writer: std::sync::Arc<Writer>,
+    pub(crate) writer: Arc<Writer>,
     feeding: Option<tokio::task::JoinHandle<Result<(), SshError>>>,
     ended: bool,
 }
 
 impl Streaming {
     pub(crate) fn new(reader: ChannelReadHalf, writer: Writer) -> Self {
-        Self { reader, writer: std::sync::Arc::new(writer), feeding: None, ended: false }
-    }
-
-    pub(crate) fn writer(&self) -> std::sync::Arc<Writer> {
-        self.writer.clone()
+        Self { reader, writer: Arc::new(writer), feeding: None, ended: false }
     }
 
     /// The next chunk, or `None` after the command exits. Cancel-safe. There is no timeout, because a log may
     /// be idle; keepalives detect a dead machine.
     pub async fn next(&mut self) -> Result<Option<Chunk>, SshError> {
-        while let Some(message) = self.reader.wait().await {
-            match message {
-                ChannelMsg::Data { data } => return Ok(Some(Chunk::Stdout(data))),
-                ChannelMsg::ExtendedData { data, ext: 1 } => return Ok(Some(Chunk::Stderr(data))),
-                ChannelMsg::Failure => {
-                    return Err(refused_command(self.writer.session(), "the command"));
-                }
-                ChannelMsg::Close => break,
-                other => {
-                    if let Some(status) = exit_of(&other) {
-                        self.ended = true;
-                        return Ok(Some(Chunk::Exit(status)));
-                    }
-                }
-            }
-        }
-        if self.ended { Ok(None) } else { Err(self.writer.session().lost()) }
+        let chunk = next_chunk(&mut self.reader, &self.writer.session, "the command").await?;
+        self.ended |= matches!(chunk, Some(Chunk::Exit(_)));
+        if chunk.is_none() && !self.ended { Err(self.writer.session.lost()) } else { Ok(chunk) }
     }
 }
 

@@ -12,7 +12,7 @@ use std::task::{Context, Poll};
 use futures_util::task::AtomicWaker;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// What a session can run over: a TCP connection, or a tunnel through another session.
+/// The transport of a session: a TCP connection, or a tunnel through another session.
 pub(crate) trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
@@ -26,7 +26,6 @@ pub(crate) struct AbortSignal {
 }
 
 impl AbortSignal {
-    /// Aborts the stream immediately.
     pub(crate) fn abort(&self) {
         self.done.store(true, Ordering::Release);
         self.reader.wake();
@@ -37,22 +36,26 @@ impl AbortSignal {
     fn check(&self, waker: &AtomicWaker, cx: &Context<'_>) -> io::Result<()> {
         waker.register(cx.waker());
         if self.done.load(Ordering::Acquire) {
-            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the session was closed here"));
+            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the session was closed locally"));
         }
         Ok(())
     }
 }
 
-/// A byte stream that fails once its abort signal is set.
-pub(crate) struct AbortableStream {
-    inner: Box<dyn ByteStream>,
-    abort: Arc<AbortSignal>,
+/// Aborts the stream when a session, or an unfinished connection attempt, is dropped.
+#[derive(Default)]
+pub(crate) struct AbortOnDrop(pub(crate) Arc<AbortSignal>);
+
+impl Drop for AbortOnDrop {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
 }
 
-impl AbortableStream {
-    pub(crate) fn new(inner: Box<dyn ByteStream>, abort: Arc<AbortSignal>) -> Self {
-        Self { inner, abort }
-    }
+/// A byte stream that fails once its abort signal is set.
+pub(crate) struct AbortableStream {
+    pub(crate) inner: Box<dyn ByteStream>,
+    pub(crate) abort: Arc<AbortSignal>,
 }
 
 impl AsyncRead for AbortableStream {

@@ -1,6 +1,5 @@
 //! TCP forwarding (`direct-tcpip`) as an async byte stream.
 
-use std::future::Future;
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -9,7 +8,6 @@ use std::time::Duration;
 use russh::ChannelStream;
 use russh::client::Msg;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::timeout;
 
 use crate::error::SshError;
 use crate::session::Session;
@@ -19,7 +17,8 @@ use crate::session::Session;
 pub struct Tunnel {
     stream: ChannelStream<Msg>,
     session: Session,
-    /// One for each direction, since each wakes only the task that polled it last.
+    /// Futures that complete when the session ends: index 0 for reading, 1 for writing. A shared future would
+    /// wake only the task that polled it last.
     closed: [Pin<Box<dyn Future<Output = ()> + Send + Sync>>; 2],
     was_lost: bool,
 }
@@ -27,14 +26,11 @@ pub struct Tunnel {
 impl Session {
     /// Connects from the machine to `host` on `port`.
     pub async fn tunnel(&self, host: &str, port: u16, time_limit: Duration) -> Result<Tunnel, SshError> {
-        match timeout(time_limit, self.open_tunnel(host, port)).await {
-            Ok(tunnel) => tunnel,
-            Err(_) => Err(self.timed_out(&format!("a tunnel to `{host}:{port}`"), time_limit)),
-        }
+        self.within(time_limit, &format!("a tunnel to `{host}:{port}`"), self.open_tunnel(host, port)).await
     }
 
     pub(crate) async fn open_tunnel(&self, host: &str, port: u16) -> Result<Tunnel, SshError> {
-        let opened = self.handle().channel_open_direct_tcpip(host, port.into(), "127.0.0.1", 0).await;
+        let opened = self.0.handle.channel_open_direct_tcpip(host, port.into(), "127.0.0.1", 0).await;
         let channel = opened.map_err(|error| match error {
             russh::Error::ChannelOpenFailure(reason) => SshError::TunnelRefused {
                 address: self.address().to_owned(),
@@ -56,7 +52,7 @@ impl Tunnel {
 
     /// Whether the session has ended; wakes the task when it does.
     fn poll_lost(&mut self, direction: usize, cx: &mut Context<'_>) -> bool {
-        // A future must not be polled after its end.
+        // A completed future must not be polled again.
         self.was_lost = self.was_lost || self.closed[direction].as_mut().poll(cx).is_ready();
         self.was_lost
     }

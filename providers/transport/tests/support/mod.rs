@@ -74,7 +74,7 @@ pub struct Setup {
     pub proof: Option<String>,
     /// More lines for `sshd_config`.
     pub config: String,
-    /// In a network namespace of its own, without any link yet.
+    /// Whether the server gets its own network namespace, initially without links.
     pub own_network: bool,
 }
 
@@ -212,7 +212,7 @@ impl Drop for Server {
     fn drop(&mut self) {
         self.kill();
         for link in &self.links {
-            // Gone already if the kernel was quick to remove the namespace.
+            // The link may already have been removed together with its namespace.
             let _ = Command::new("ip").args(["link", "del", link]).stderr(Stdio::null()).status();
         }
     }
@@ -258,7 +258,7 @@ fn free_port() -> u16 {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
 }
 
-/// Two addresses of a range of four that no other test of any process uses.
+/// Two addresses in a /30 range that no other test process uses.
 fn addresses() -> (String, String) {
     let number = std::process::id() * 8 + NUMBER.fetch_add(1, Ordering::Relaxed);
     let base = (number * 4) & 0xffff;

@@ -23,7 +23,7 @@ async fn whoami(session: &Session) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_command_gets_its_input_and_gives_output_and_status() {
+async fn exec_sends_stdin_and_returns_output_and_exit_status() {
     let server = Server::start();
     let session = connect(&server).await;
     assert_eq!(session.host_key().key_data(), server.host.public().key_data());
@@ -44,7 +44,7 @@ async fn a_command_gets_its_input_and_gives_output_and_status() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn output_is_capped_and_large_input_flows() {
+async fn output_is_truncated_at_the_limit_and_large_input_is_sent() {
     let server = Server::start();
     let session = connect(&server).await;
     let small = Limits { stdout: 1000, ..Limits::default() };
@@ -60,7 +60,7 @@ async fn output_is_capped_and_large_input_flows() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_come_from_memory_agent_and_files() {
+async fn login_works_with_in_memory_keys_agent_keys_and_key_files() {
     let server = Server::start();
     let dir = tempfile::tempdir().unwrap();
     let unauthorized = KeyPair::new(dir.path().join("unauthorized"), "ed25519", "");
@@ -81,8 +81,8 @@ async fn keys_come_from_memory_agent_and_files() {
     let refused = login(Auth::default().with_files([locked.0.clone(), rsa.0.clone()])).await.unwrap_err();
     assert_eq!(refused.kind(), SshErrorKind::Refused);
     let text = refused.to_string();
-    assert!(text.contains("locked: encrypted, and not in the agent"), "{text}");
-    assert!(text.contains("rsa: an RSA key, which only the agent can use"), "{text}");
+    assert!(text.contains("locked: encrypted, and not in ssh-agent"), "{text}");
+    assert!(text.contains("rsa: an RSA key, which works only through ssh-agent"), "{text}");
     assert!(refused.hint().unwrap().contains("authorized_keys"));
 
     for key in [&locked, &rsa, &server.client] {
@@ -257,7 +257,7 @@ async fn tunnel_forwards_data_in_both_directions() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_tunnel_of_a_lost_session_is_not_an_end_of_file() {
+async fn reading_a_tunnel_of_a_lost_session_gives_an_error_instead_of_eof() {
     let mut server = Server::start();
     let session = connect(&server).await;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -302,11 +302,11 @@ async fn a_shell_has_a_terminal_that_can_change_its_size() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_killed_in_mid_stream_is_noticed_at_once() {
+async fn killing_the_server_during_a_transfer_fails_the_command_promptly() {
     let mut server = Server::start();
     let session = connect(&server).await;
     let endless = Stdin::reader(tokio::io::repeat(1));
-    // The command reads a little and then nothing, so that the sender waits for the window when the server dies.
+    // The command stops reading, so the sender is blocked on SSH flow control when the server dies.
     let limits = Limits::default();
     let stream = session.exec("head -c 1000000 > /dev/null; sleep 1000", endless, &limits);
     let death = async {
@@ -325,12 +325,12 @@ async fn a_server_killed_in_mid_stream_is_noticed_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hung_server_hits_the_deadline_and_leaves_no_socket() {
+async fn command_on_a_hung_server_times_out_without_leaking_a_socket() {
     let server = Server::start();
     let session = connect(&server).await;
     let limits = Limits::time_limit(Duration::from_secs(2));
     let before = Instant::now();
-    // Several at once, so that more is on its way than the sockets of both sides hold, and writing itself hangs.
+    // Send several inputs concurrently, so that the socket buffers fill up and writing blocks.
     let endless = || Stdin::reader(tokio::io::repeat(1));
     let streams = (0..8).map(|_| session.exec("cat > /dev/null", endless(), &limits));
     let freeze = async {
@@ -356,7 +356,7 @@ async fn a_hung_server_hits_the_deadline_and_leaves_no_socket() {
     assert!(late.to_string().starts_with("the SSH handshake with `127.0.0.1:"), "{late}");
 }
 
-/// How many sockets of this process are connected to `port` here.
+/// Counts the sockets of this process that are connected to the local `port`.
 fn sockets_to(port: u16) -> usize {
     let ours: Vec<String> = std::fs::read_dir("/proc/self/fd")
         .unwrap()

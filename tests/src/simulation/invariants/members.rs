@@ -32,7 +32,7 @@ const ONE_AT_A_TIME: &str = "members are changed one at a time";
 const MAJORITY: &str = "membership changes need and keep a majority";
 
 impl Members {
-    /// A component that has `node` as a recorded or actual member, at any address.
+    /// Finds a component that has `node` as a recorded or actual member, at any address.
     pub(super) fn membership_of(&self, node: &NodeName) -> Option<&ComponentName> {
         let written =
             self.member_lists.iter().find(|(_, member_list)| member_list.members.contains_key(node));
@@ -104,8 +104,10 @@ impl InvariantChecker {
     pub(super) fn on_member_operation(
         &mut self,
         context: &StepContext<'_>,
-        (executor, component): (&NodeName, &ComponentName),
-        (change, member): (MemberChange, &Member),
+        executor: &NodeName,
+        component: &ComponentName,
+        change: MemberChange,
+        member: &Member,
     ) {
         let known_at = known_before(context.desired, self.nodes[executor].published.1);
         let (before, all) = self.serving(context, component, known_at);
@@ -120,7 +122,10 @@ impl InvariantChecker {
             self.violation("only voters change the membership", detail.clone());
         }
         if before * 2 <= all {
-            self.violation(MAJORITY, format!("{detail} in {component}: {before} of {all} serve"));
+            self.violation(
+                MAJORITY,
+                format!("{detail} in {component} while {before} of {all} voters were serving"),
+            );
         }
         match change {
             MemberChange::Add => {
@@ -132,7 +137,7 @@ impl InvariantChecker {
                 if let Some(dead) = voters.iter().find(|voter| gone(voter).is_some_and(|at| at < known_at)) {
                     self.violation(
                         "dead members are removed first",
-                        format!("{detail} while the dead {dead} is a member"),
+                        format!("{detail} while {dead}, whose machine is gone, is still a member"),
                     );
                 }
             }
@@ -143,7 +148,10 @@ impl InvariantChecker {
             MemberChange::Remove => {
                 let (after, all) = self.serving(context, component, known_at);
                 if after * 2 <= all {
-                    self.violation(MAJORITY, format!("{detail} in {component}: {after} of {all} are left"));
+                    self.violation(
+                        MAJORITY,
+                        format!("{detail} in {component}, leaving {after} of {all} voters serving"),
+                    );
                 }
             }
         }

@@ -9,7 +9,7 @@ use crate::cluster::small;
 use crate::fixture::name;
 
 fn component(text: &str) -> ComponentName {
-    text.parse().expect("a name")
+    text.parse().expect("a valid name")
 }
 
 /// The invariants that a sequence of events violates.
@@ -21,11 +21,11 @@ fn violated_invariants(events: &[(&str, SimEventKind)], member_lists: &[MemberLi
     for member_list in member_lists {
         checker.on_member_list(&context, &component("store"), member_list);
     }
-    for (nth, (node, what)) in (1..).zip(events) {
-        let (at, node, what) = (Timestamp(nth * 100_000), name(node), what.clone());
-        checker.on_event(&context, &SimEvent { at, node, kind: what });
+    for (nth, (node, kind)) in (1..).zip(events) {
+        let (at, node, kind) = (Timestamp(nth * 100_000), name(node), kind.clone());
+        checker.on_event(&context, &SimEvent { at, node, kind });
     }
-    checker.findings.into_iter().map(|finding| finding.rule).collect()
+    checker.violations.into_iter().map(|violation| violation.rule).collect()
 }
 
 #[test]
@@ -35,7 +35,7 @@ fn manifest_for_a_previous_machine_enables_no_components() {
     let again = [("agents-1", created.clone()), ("agents-1", healthy), ("agents-1", created)];
     let with = |last: SimEventKind| violated_invariants(&[&again[..], &[("agents-1", last)]].concat(), &[]);
     assert_eq!(with(SimEventKind::PublishedForOtherMachine(2)), Vec::<&str>::new());
-    assert_eq!(with(SimEventKind::Published(2, all())), ["waves follow dependency order"]);
+    assert_eq!(with(SimEventKind::Published(2, all())), ["components are enabled in dependency order"]);
 }
 
 #[test]
@@ -44,10 +44,10 @@ fn member_removal_needs_a_majority_and_precedes_machine_removal() {
     let member = |nth| Member { address: address(nth), origin: MemberOrigin::Bootstrap, is_learner: false };
     let members = (1..=3).map(|nth| (name(&format!("masters-{nth}")), member(nth)));
     let first = MemberList { members: members.collect(), ..MemberList::default() };
-    let (what, node) = (MemberChange::Remove, name("masters-3"));
+    let (kind, node) = (MemberChange::Remove, name("masters-3"));
     let removing = first.begin_change(PendingMemberChange {
         executor: name("masters-1"),
-        kind: what,
+        kind,
         node,
         address: address(3),
     });
@@ -55,7 +55,7 @@ fn member_removal_needs_a_majority_and_precedes_machine_removal() {
     let healthy = ["masters-1", "masters-2", "masters-3"];
     let healthy = healthy.map(|node| (node, SimEventKind::Healthy(component("store"))));
     let member_removed =
-        ("masters-1", SimEventKind::MembersChanged(component("store"), what, name("masters-3"), address(3)));
+        ("masters-1", SimEventKind::MembersChanged(component("store"), kind, name("masters-3"), address(3)));
     let with =
         |more: &[(&str, SimEventKind)]| violated_invariants(&[&healthy[..], more].concat(), &member_lists);
     assert_eq!(with(std::slice::from_ref(&member_removed)), Vec::<&str>::new());

@@ -11,10 +11,13 @@ use castrum_provider_sim::{NodeFaults, SimEventKind};
 pub(super) struct TrackedNode {
     /// The components that are healthy now.
     pub(super) healthy: BTreeSet<ComponentName>,
+    /// The components that have been healthy at least once.
     pub(super) was_healthy: BTreeSet<ComponentName>,
-    pub(super) opened: BTreeSet<ComponentName>,
+    /// The components in the last manifest that was published for the node.
+    pub(super) enabled: BTreeSet<ComponentName>,
     /// The components that the node has joined as a member.
     pub(super) joined: BTreeSet<ComponentName>,
+    /// The generation and publication time of that manifest.
     pub(super) published: (u64, Timestamp),
     pub(super) accepted_generation: u64,
     /// When the node accepted its manifest, if a fault delayed that.
@@ -31,7 +34,7 @@ pub(super) struct TrackedNode {
     faults: NodeFaults,
     /// When the node was last affected by a fault.
     pub(super) last_impaired: Timestamp,
-    /// When the node lost power. Every observation shows this.
+    /// When the node lost power. Unlike other faults, the provider reports this one directly.
     pub(super) off_since: Option<Timestamp>,
     /// Whether the node is still recovering from a power loss.
     recovering: bool,
@@ -48,8 +51,8 @@ impl TrackedNode {
     }
 
     /// Updates the state from an event.
-    pub(super) fn update(&mut self, at: Timestamp, what: &SimEventKind) {
-        match what {
+    pub(super) fn update(&mut self, at: Timestamp, kind: &SimEventKind) {
+        match kind {
             SimEventKind::PoweredOff => {
                 self.impair(at);
                 (self.off_since, self.healthy, self.frozen, self.recovering) =
@@ -58,7 +61,7 @@ impl TrackedNode {
             SimEventKind::PoweredOn => self.off_since = None,
             SimEventKind::Deleted(_) => self.gone_since = Some(at),
             SimEventKind::Frozen(frozen) => self.frozen = *frozen,
-            SimEventKind::AvailabilitySet(_, want) => self.availability = *want,
+            SimEventKind::AvailabilitySet(_, availability) => self.availability = *availability,
             SimEventKind::FaultsChanged(faults) => self.faults = *faults,
             SimEventKind::Crashed(component) => {
                 self.healthy.remove(component);
@@ -79,7 +82,7 @@ impl TrackedNode {
             }
             _ => {}
         }
-        match what {
+        match kind {
             SimEventKind::Frozen(false)
             | SimEventKind::FaultsChanged(NodeFaults { unreachable: false, cut_off: false, .. }) => {
                 self.impaired_since = self.impaired_since.filter(|_| self.recovering);

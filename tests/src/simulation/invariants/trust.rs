@@ -29,10 +29,10 @@ struct NodeTrust {
     logins: Vec<String>,
 }
 
-const REFUSED: &str = "cluster peers always trust each other";
+const MUTUAL_TRUST: &str = "cluster peers always trust each other";
 
 impl TrustState {
-    /// A new machine receives the current keys in its user data.
+    /// Records that a new machine trusts the current keys, which it received in its user data.
     pub(super) fn on_created(&mut self, node: &NodeName) {
         let (trusted_cas, verify_keys) = (self.keys.authorities.clone(), self.keys.verify_keys.clone());
         let logins = self.keys.login_keys.clone();
@@ -84,7 +84,7 @@ impl InvariantChecker {
             RotationStage::Steady => trust.issuer.is_some() && trust.issuer.as_ref() != authority,
         };
         // In the last stage, the old SSH key can no longer be used.
-        let locked = |trust: &NodeTrust| {
+        let is_locked_out = |trust: &NodeTrust| {
             keys.stage == RotationStage::Steady
                 && keys.login_keys.first().is_some_and(|login| !trust.logins.contains(login))
         };
@@ -93,14 +93,14 @@ impl InvariantChecker {
             .trust
             .nodes
             .iter()
-            .find(|(node, trust)| declared(node) && (is_unready(trust) || locked(trust)));
+            .find(|(node, trust)| declared(node) && (is_unready(trust) || is_locked_out(trust)));
         if let Some((node, trust)) = behind {
             let detail = format!("{node} in stage `{}`: {trust:?}", keys.stage.as_str());
-            self.violation(REFUSED, detail);
+            self.violation(MUTUAL_TRUST, detail);
         }
     }
 
-    /// Checks an agent that restarted with new credentials.
+    /// Checks a node whose node agent restarted with new credentials.
     pub(super) fn on_credentials_installed(
         &mut self,
         context: &StepContext<'_>,
@@ -117,7 +117,7 @@ impl InvariantChecker {
             trust.issuer = signer_of(certificate);
         }
         if let Some(master) = self.trust.untrusted_peer(node, masters(context.desired)) {
-            self.violation(REFUSED, format!("{node} and {master}: {:?}", self.trust.nodes));
+            self.violation(MUTUAL_TRUST, format!("{node} and {master}: {:?}", self.trust.nodes));
         }
     }
 
@@ -127,7 +127,7 @@ impl InvariantChecker {
             self.trust.signed.get(node).filter(|(signed_generation, _)| *signed_generation == generation);
         let (Some((_, signer)), Some(trust)) = (newest, self.trust.nodes.get(node)) else { return };
         if !trust.verify_keys.contains(signer) {
-            self.violation(REFUSED, format!("{node} received a manifest signed by {signer}: {trust:?}"));
+            self.violation(MUTUAL_TRUST, format!("{node} received a manifest signed by {signer}: {trust:?}"));
         }
     }
 }

@@ -8,7 +8,6 @@ use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle, options};
 use crate::document::source::{Source, Span};
 use crate::document::tree::{Kind, Node};
 
-/// The maximum number of comments that `fmt` handles.
 pub(super) const MAX_COMMENTS: usize = 20_000;
 
 /// A comment as written.
@@ -47,13 +46,31 @@ pub(super) struct Item<'a> {
     brackets: Option<Span>,
 }
 
+impl<'a> Item<'a> {
+    /// An entry for `node` without a key, a position or comments.
+    fn new(node: &'a Node) -> Self {
+        Self {
+            key: None,
+            node,
+            children: Vec::new(),
+            above: Vec::new(),
+            gap: false,
+            trailing: None,
+            below: Vec::new(),
+            parent: 0,
+            start: 0,
+            column: 0,
+            brackets: None,
+        }
+    }
+}
+
 /// A document flattened into entries with their comments. The first item is the root.
 #[derive(Debug)]
 pub(super) struct Outline<'a> {
     pub(super) items: Vec<Item<'a>>,
     /// Comments that stay at the top of the file, regardless of key order.
     pub(super) header: Vec<Line>,
-    /// Whether a blank line follows the header.
     pub(super) header_gap: bool,
 }
 
@@ -75,19 +92,7 @@ pub(super) fn comments(source: &Source) -> Vec<Comment> {
 
 /// Flattens the document and attaches its comments.
 pub(super) fn outline<'a>(source: &Source, root: &'a Node, comments: &[Comment]) -> Outline<'a> {
-    let root_item = Item {
-        key: None,
-        node: root,
-        children: Vec::new(),
-        above: Vec::new(),
-        gap: false,
-        trailing: None,
-        below: Vec::new(),
-        parent: 0,
-        start: 0,
-        column: 0,
-        brackets: brackets(root),
-    };
+    let root_item = Item { brackets: brackets(root), ..Item::new(root) };
     let mut outline = Outline { items: vec![root_item], header: Vec::new(), header_gap: false };
     outline.add_children(source, comments, 0);
     let first = outline.items.get(1).map_or(source.text.len(), |item| item.start);
@@ -100,6 +105,7 @@ pub(super) fn outline<'a>(source: &Source, root: &'a Node, comments: &[Comment])
     outline
 }
 
+/// The span of `node` if it is a flow collection, that is, written in `[]` or `{}`.
 fn brackets(node: &Node) -> Option<Span> {
     matches!(node.kind, Kind::List(_, true) | Kind::Map(_, true)).then_some(node.span)
 }
@@ -131,20 +137,10 @@ impl<'a> Outline<'a> {
         };
         for (key, node, start) in inner {
             let id = self.items.len();
-            self.items.push(Item {
-                key,
-                node,
-                children: Vec::new(),
-                above: Vec::new(),
-                gap: gap_before(source, start),
-                trailing: None,
-                below: Vec::new(),
-                parent,
-                start,
-                // An entry of a closed flow collection cannot contain a later comment.
-                column: if around.is_some() { usize::MAX } else { source.indent(start) },
-                brackets: around,
-            });
+            // Inside brackets, use the maximum column, so that no later comment counts as nested here.
+            let column = if around.is_some() { usize::MAX } else { source.indent(start) };
+            let gap = gap_before(source, start);
+            self.items.push(Item { key, gap, parent, start, column, brackets: around, ..Item::new(node) });
             self.items[parent].children.push(id);
             self.add_children(source, comments, id);
         }
@@ -174,12 +170,12 @@ impl<'a> Outline<'a> {
         if is_own_line(source, comment.start) {
             return self.attach_own_line(line, comment.start, source.indent(comment.start), next);
         }
-        let mut behind = next - 1;
-        while behind != 0 && self.items[behind].brackets.is_some_and(|around| around.end <= comment.start) {
-            behind = self.items[behind].parent;
+        let mut owner = next - 1;
+        while owner != 0 && self.items[owner].brackets.is_some_and(|around| around.end <= comment.start) {
+            owner = self.items[owner].parent;
         }
-        match &mut self.items[behind] {
-            item if behind == 0 || item.trailing.is_some() => item.above.push(line),
+        match &mut self.items[owner] {
+            item if owner == 0 || item.trailing.is_some() => item.above.push(line),
             item => item.trailing = Some(line.text),
         }
     }
@@ -219,7 +215,7 @@ impl<'a> Outline<'a> {
 /// Returns the start of a list item: its dash, if it has one. Comments may separate the dash from the value.
 fn item_start(source: &Source, comments: &[Comment], item: &Node, flow: bool) -> usize {
     let start = match &item.kind {
-        // The parser starts a block list's span after its first dash.
+        // Start a nested block list at its first dash, which the parser's span leaves out.
         Kind::List(items, false) if !items.is_empty() => item_start(source, comments, &items[0], false),
         _ => item.span.start,
     };
@@ -229,7 +225,7 @@ fn item_start(source: &Source, comments: &[Comment], item: &Node, flow: bool) ->
     let before = source.text.get(..start).unwrap_or("");
     let mut before = without_comments(before, comments);
     if let Kind::Scalar(_, ScalarStyle::Literal | ScalarStyle::Folded) = item.kind {
-        // The parser starts a block scalar's span at its first line, after the `|` or `>` and any comment.
+        // Step back over the `|` or `>` and any comment, which the parser's span leaves out.
         before = without_comments(before.trim_end_matches(|c: char| !c.is_whitespace()), comments);
     }
     before.strip_suffix('-').map_or(start, str::len)

@@ -1,4 +1,4 @@
-//! Writes a document from its outline.
+//! Writes the formatted text of a blueprint from its entries and their comments.
 
 use std::fmt::Write as _;
 
@@ -14,7 +14,6 @@ use crate::document::types::Shape;
 /// The line width beyond which a flow collection is expanded to block style.
 const WIDTH: usize = 100;
 
-/// Returns the formatted text of `outline`.
 pub(super) fn emit(source: &Source, outline: &Outline<'_>) -> String {
     let mut emitter = Emitter { source, outline, out: String::new() };
     for (at, line) in outline.header.iter().enumerate() {
@@ -32,9 +31,7 @@ pub(super) fn emit(source: &Source, outline: &Outline<'_>) -> String {
             emitter.entries(0, Some(&Shape::Record(&BLUEPRINT)), 0, false);
         }
         Kind::List(items, _) if !items.is_empty() => emitter.list(0, None, 0, false),
-        _ => {
-            emitter.value(0, None, 0);
-        }
+        _ => emitter.value(0, None, 0),
     }
     for line in &root_item.below {
         emitter.comment(line, 0, emitter.out.is_empty());
@@ -92,7 +89,7 @@ impl<'a> Emitter<'a> {
         }
     }
 
-    /// Returns the entries of a map in field table order, with unknown keys last.
+    /// Returns the entries of a map in field table order, with unknown keys last. List items keep their order.
     fn in_order(&self, parent: usize, shape: Option<&Shape>) -> Vec<usize> {
         let mut ids = self.item(parent).children.clone();
         if let Some(Shape::Record(record)) = shape {
@@ -105,15 +102,13 @@ impl<'a> Emitter<'a> {
     }
 
     fn list(&mut self, parent: usize, shape: Option<&Shape>, indent: usize, inline: bool) {
-        for (at, id) in self.item(parent).children.clone().into_iter().enumerate() {
+        for (at, &id) in self.item(parent).children.iter().enumerate() {
             let item = self.item(id);
             if !(inline && at == 0) {
-                let first = at == 0;
                 let hoisted = self.hoisted(id, shape, indent + 2);
-                let beside = self.hoisted_trailing(id, indent + 2);
-                let lines: Vec<&Line> =
-                    item.above.iter().chain(hoisted.iter().copied()).chain(&beside).collect();
-                self.above(&lines, item.gap, indent, first);
+                let trailing = self.hoisted_trailing(id, indent + 2);
+                let lines: Vec<&Line> = item.above.iter().chain(hoisted).chain(&trailing).collect();
+                self.above(&lines, item.gap, indent, at == 0);
                 self.indent(indent);
             }
             self.out.push('-');
@@ -121,17 +116,13 @@ impl<'a> Emitter<'a> {
         }
     }
 
-    /// Returns the comments above a list item's first nested entry. They move above the dash, which shares
-    /// that entry's line.
+    /// Returns the comments above the first entry nested in a list item. That entry is written on the same line as
+    /// the item's dash, so the comments must move above the dash.
     fn hoisted(&self, id: usize, shape: Option<&Shape>, column: usize) -> Vec<&'a Line> {
         if !self.uses_block_style(id, column) {
             return Vec::new();
         }
-        let first = match self.item(id).node.kind {
-            Kind::List(..) => self.item(id).children.first().copied(),
-            _ => self.in_order(id, shape).first().copied(),
-        };
-        let Some(first) = first else { return Vec::new() };
+        let Some(&first) = self.in_order(id, shape).first() else { return Vec::new() };
         let inner =
             if self.item(first).key.is_none() { self.hoisted(first, None, column + 2) } else { Vec::new() };
         self.item(first).above.iter().chain(inner).collect()
@@ -275,7 +266,7 @@ impl<'a> Emitter<'a> {
         self.one_line(item.node, text, style)
     }
 
-    /// Returns a single-line scalar as written, and any other scalar quoted.
+    /// Returns a single-line scalar as it is in the source, and any other scalar in double quotes.
     fn one_line(&self, node: &Node, text: &str, style: ScalarStyle) -> String {
         let written = self.source.slice(node.span);
         let in_place = !matches!(style, ScalarStyle::Literal | ScalarStyle::Folded);
@@ -287,7 +278,6 @@ impl<'a> Emitter<'a> {
     }
 }
 
-/// The shape of the value of `key`.
 fn inner_shape(shape: Option<&Shape>, key: &str) -> Option<&'static Shape> {
     match shape? {
         Shape::Record(record) => record.field(key).map(|field| &field.shape),
@@ -320,7 +310,7 @@ fn block_scalar(text: &str, indent: usize) -> Option<String> {
     Some(out)
 }
 
-/// A text in double quotes, on one line.
+/// Formats `text` as a double-quoted YAML scalar on one line.
 fn quoted(text: &str) -> String {
     let mut out = String::from("\"");
     for c in text.chars() {

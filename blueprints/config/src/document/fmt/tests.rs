@@ -11,7 +11,7 @@ fn formatted(text: &str) -> String {
 }
 
 #[test]
-fn the_examples_are_canonical() {
+fn formatting_leaves_the_example_blueprints_unchanged() {
     let examples = [
         include_str!("../../../../examples/local.yaml"),
         include_str!("../../../../examples/aws.yaml"),

@@ -1,35 +1,31 @@
 //! Schedules masters: one at a time, the leader last, and only while quorum and the upgrade gates hold.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use castrum_model::manifest::Manifest;
 use castrum_model::names::{ComponentName, NodeName, Role, Timestamp};
 use castrum_model::status::Phase;
 
-use super::{ScheduleContext, ScheduleHold};
+use super::{Admission, Holds, ScheduleContext, ScheduleHold};
 use crate::cluster::members;
 use crate::cluster::nodes::{
-    NodeState, all_healthy, has_applied_manifest, is_healthy, is_ready, unmet_check,
+    all_healthy, component_status, has_applied_manifest, is_healthy, is_ready, unmet_check,
 };
 use crate::desired::Desired;
 use crate::observed::Observed;
-use crate::plan::{NodeList, UpgradeGate, WaitReason};
+use crate::plan::{UpgradeGate, WaitReason};
 
-pub(super) fn schedule<'a>(
-    context: &ScheduleContext<'a>,
-    members_change: bool,
-    refused: &mut BTreeMap<&'a NodeName, ScheduleHold>,
-) {
+pub(super) fn schedule<'a>(context: &ScheduleContext<'a>, members_change: bool, holds: &mut Holds<'a>) {
     let mut masters = MasterScheduler::new(context, members_change);
-    let mut due: Vec<_> = context.updates(|role| role == Role::Master).filter(|(_, p)| p.is_due()).collect();
-    // Update the leader last, because every leader change briefly leaves the cluster without one. This only
-    // affects the order.
+    let mut due: Vec<_> =
+        context.updates(|role| role == Role::Master).filter(|(_, update)| update.is_due()).collect();
+    // Update the leader last, because every leader change briefly leaves the cluster without a leader.
     due.sort_by_key(|(node, _)| (is_leader(context, node), *node));
+    due.retain(|(node, _)| !members::is_non_member(context.desired, node));
     for (node, update) in due {
         match masters.check_update(node, &update.differing) {
-            Ok(()) if members::is_non_member(context.desired, node) => {}
             Ok(()) => masters.begin(node),
-            Err(refusal) => drop(refused.insert(node, *refusal)),
+            Err(hold) => drop(holds.insert(node, *hold)),
         }
     }
 }
@@ -54,17 +50,13 @@ struct MasterScheduler<'n, 'a> {
 
 impl<'n, 'a> MasterScheduler<'n, 'a> {
     fn new(context: &'n ScheduleContext<'a>, members_change: bool) -> Self {
-        let (mut unhealthy, mut changing) = (BTreeSet::new(), BTreeSet::new());
-        let masters = context.nodes(|role| role == Role::Master);
-        for (name, node_state) in masters.filter(|(name, _)| !members::is_non_member(context.desired, name)) {
-            if !is_ready(context.desired, node_state) {
-                unhealthy.insert(name);
-            }
-            if !has_applied_manifest(node_state) && node_state.heartbeat.is_some() {
-                changing.insert(name);
-            }
-        }
-        Self { context, unhealthy, changing, members_change }
+        let members = || context.masters().filter(|(name, _)| !members::is_non_member(context.desired, name));
+        let unhealthy =
+            members().filter(|(_, state)| !is_ready(context.desired, state)).map(|(name, _)| name);
+        let changing =
+            members().filter(|(_, state)| !has_applied_manifest(state) && state.heartbeat.is_some());
+        let changing = changing.map(|(name, _)| name).collect();
+        Self { context, unhealthy: unhealthy.collect(), changing, members_change }
     }
 
     fn begin(&mut self, node: &'a NodeName) {
@@ -72,10 +64,7 @@ impl<'n, 'a> MasterScheduler<'n, 'a> {
         self.changing.insert(node);
     }
 
-    fn check_update(&self, node: &NodeName, differing: &[&ComponentName]) -> Result<(), Box<ScheduleHold>> {
-        if members::is_non_member(self.context.desired, node) {
-            return Ok(());
-        }
+    fn check_update(&self, node: &NodeName, differing: &[&ComponentName]) -> Admission {
         if self.members_change {
             let can_progress = !self.context.progress.are_members_stuck();
             return Err(ScheduleHold::new(WaitReason::MembershipChange, can_progress));
@@ -97,11 +86,7 @@ impl<'n, 'a> MasterScheduler<'n, 'a> {
 
     /// Makes the last master wait until the others have finished baking an irreversible upgrade, because none
     /// of them can roll back afterwards.
-    fn check_final_bake(
-        &self,
-        node: &NodeName,
-        differing: &[&ComponentName],
-    ) -> Result<(), Box<ScheduleHold>> {
+    fn check_final_bake(&self, node: &NodeName, differing: &[&ComponentName]) -> Admission {
         let context = self.context;
         let manifest_of = |other: &NodeName| context.node_states.get(other)?.observed?.manifest.as_deref();
         if last_to_upgrade(context.desired, node, differing.iter().copied(), manifest_of).is_empty() {
@@ -109,30 +94,25 @@ impl<'n, 'a> MasterScheduler<'n, 'a> {
         }
         let (seconds, ready_timeout) =
             (context.desired.limits.min_ready_seconds, context.desired.limits.ready_seconds);
-        let others = context.nodes(|role| role == Role::Master).filter(|(name, _)| *name != node);
-        let after = |since: Timestamp, seconds: u32| since.plus(u64::from(seconds) * 1000);
-        let proven = others.filter_map(|(name, node_state)| {
+        let others = context.masters().filter(|(name, _)| *name != node);
+        let bake_ends = others.filter_map(|(name, node_state)| {
             let observation = node_state.observed?;
             // Cap the wait, or a flapping master would block forever.
-            let last = after(observation.published_at?, ready_timeout + 3 * seconds);
-            Some((after(observation.healthy_period.as_ref()?.since, seconds).min(last), name))
+            let deadline = observation.published_at?.plus(u64::from(ready_timeout + 3 * seconds) * 1000);
+            Some((context.bake_end(observation.healthy_period.as_ref()?.since).min(deadline), name))
         });
-        let Some((at, other)) = proven.max().filter(|(at, _)| *at > context.now) else { return Ok(()) };
+        let Some((at, other)) = bake_ends.max().filter(|(at, _)| *at > context.now) else { return Ok(()) };
         let waits_for = WaitReason::FinalBake { node: other.clone(), seconds, last: node.clone() };
         Err(Box::new(ScheduleHold { wake: Some(at), ..*ScheduleHold::new(waits_for, true) }))
     }
 
-    /// Finishes membership changes before a clustered component is interrupted on a healthy master. An added
-    /// member covers for it, and the health of an undeclared member is not known here.
-    fn check_membership_first(
-        &self,
-        node: &NodeName,
-        differing: &[&ComponentName],
-    ) -> Result<(), Box<ScheduleHold>> {
+    /// Makes a healthy master wait for pending membership changes before a clustered component is interrupted
+    /// on it. A joining master adds to the quorum, and the health of a leaving one is not known here.
+    fn check_membership_first(&self, node: &NodeName, differing: &[&ComponentName]) -> Admission {
         let (desired, context) = (self.context.desired, self.context);
-        let mut interrupted = context.interrupted(Role::Master, differing).into_iter();
-        let outside = !members::is_listed_to_peers(desired, node, context.node_states[node].node);
-        if outside
+        let mut interrupted = context.interrupted(differing).into_iter();
+        let is_joining = !members::is_listed_to_peers(desired, node, context.node_states[node].node);
+        if is_joining
             || self.unhealthy.contains(node)
             || !interrupted.any(|name| desired.renderer.has_member_list(name))
         {
@@ -141,47 +121,42 @@ impl<'n, 'a> MasterScheduler<'n, 'a> {
         let mut member_names =
             desired.state.members().values().flat_map(|member_list| member_list.members.keys());
         if let Some(leaving) = member_names.find(|name| !context.node_states.contains_key(*name)) {
-            // The membership pass records its own wait if the removal can progress.
+            // Always stalled: if the removal can progress, the membership pass's wait keeps the run going.
             return Err(ScheduleHold::new(WaitReason::LeavingMember { node: leaving.clone() }, false));
         }
-        let masters = context.nodes(|role| role == Role::Master);
-        let awaited: Vec<&NodeName> = masters
-            .filter(|(name, node_state)| !members::is_listed_to_peers(desired, name, node_state.node))
-            .map(|(name, _)| name)
-            .collect();
-        if awaited.is_empty() {
-            return Ok(());
-        }
-        let can_progress =
-            !context.progress.are_members_stuck() && context.any_can_progress(awaited.iter().copied());
-        Err(ScheduleHold::new(WaitReason::JoiningMembers { nodes: NodeList::new(awaited) }, can_progress))
+        let joining =
+            context.masters().filter(|(name, state)| !members::is_listed_to_peers(desired, name, state.node));
+        context.wait_for(joining, |nodes| WaitReason::JoiningMembers { nodes }).map_err(|hold| {
+            ScheduleHold::new(hold.waits_for, hold.can_progress && !context.progress.are_members_stuck())
+        })
     }
 
     /// Whether updating this unhealthy master would interrupt a component that another master lacks, or
     /// another master is still starting after its own update.
     fn is_needed_by_others(&self, node: &NodeName, differing: &[&ComponentName]) -> bool {
-        let (node_states, all) =
-            (self.context.node_states, self.context.interrupted(Role::Master, differing));
+        let (context, desired) = (self.context, self.context.desired);
+        let own_state = &context.node_states[node];
         let in_use = |name: &&ComponentName| {
-            is_healthy(&node_states[node], name) || self.context.may_serve(node, name)
+            // Count a settling component as in use: its checks may be pending after a node agent restart.
+            let is_settling = component_status(own_state.heartbeat, name)
+                .is_some_and(|status| status.phase == Phase::Settling);
+            is_healthy(own_state, name) || (is_settling && !context.progress.is_stuck(node))
         };
-        let interrupted = all.into_iter().filter(in_use);
         // Ignore masters that are not members yet, and components that are not expected to run there yet.
-        let counts = |name: &NodeName| name != node && !members::is_non_member(self.context.desired, name);
-        let others = || self.context.nodes(|role| role == Role::Master).filter(|(name, _)| counts(name));
-        let lacks = |other: &NodeName, node_state: &NodeState<'_>, name: &ComponentName| {
-            !is_healthy(node_state, name)
-                && !members::awaits_membership(self.context.desired, other, node_state.node, name)
-        };
-        interrupted.into_iter().any(|name| {
-            others()
-                .any(|(other, node_state)| lacks(other, node_state, name) || self.is_starting_up(other, node))
+        let others =
+            || context.masters().filter(|(name, _)| *name != node && !members::is_non_member(desired, name));
+        context.interrupted(differing).into_iter().filter(in_use).any(|name| {
+            others().any(|(other, state)| {
+                let lacks =
+                    !is_healthy(state, name) && !members::awaits_membership(desired, other, state.node, name);
+                lacks || self.is_starting_up(other, node)
+            })
         })
     }
 
-    /// Whether a master was updated in this run and can still become healthy in time. A component that is
-    /// also stuck on the `waiting` master is ignored, since it may need both updates, unless it was only just
-    /// enabled there.
+    /// Whether the master `node` was updated in this run and has a component that is still starting. A
+    /// component that is also stuck on the master `waiting` is ignored, because it may only start once both
+    /// masters are updated. That exception does not apply if the component was only just enabled on `waiting`.
     fn is_starting_up(&self, node: &NodeName, waiting: &NodeName) -> bool {
         let (node_state, waiting) =
             (&self.context.node_states[node], self.context.node_states[waiting].observed);
@@ -198,54 +173,45 @@ impl<'n, 'a> MasterScheduler<'n, 'a> {
                 && (observation.republished_at.is_none()
                     || observation.furthest_phase.get(name).is_some_and(before))
         };
-        let mut all = node_state.heartbeat.into_iter().flat_map(|heartbeat| &heartbeat.status.components);
-        all.any(|(name, it)| starts(it.phase) && !was_unhealthy(name))
+        let mut components =
+            node_state.heartbeat.into_iter().flat_map(|heartbeat| &heartbeat.status.components);
+        components.any(|(name, status)| starts(status.phase) && !was_unhealthy(name))
             && !self.context.progress.is_stuck(node)
     }
 
     /// Checks the upgrade gates of every interrupted component, on each master where it is healthy. Unhealthy
     /// instances were handled earlier. A result from before the last master update does not count.
-    fn check_upgrade_gates(&self, differing: &[&ComponentName]) -> Result<(), Box<ScheduleHold>> {
-        let after = self.last_change();
-        for name in self.context.interrupted(Role::Master, differing) {
-            for (check, description) in self.context.desired.renderer.upgrade_gates(name) {
-                for (node, node_state) in self.context.nodes(|role| role == Role::Master) {
-                    let Some(heartbeat) = node_state.heartbeat.filter(|_| is_healthy(node_state, name))
-                    else {
-                        continue;
-                    };
-                    let result =
-                        heartbeat.status.components.get(name).and_then(|status| status.checks.get(check));
-                    let Some((since, detail)) = unmet_check(heartbeat, result, after, self.context.listening)
-                    else {
-                        continue;
-                    };
-                    let gate = Box::new(UpgradeGate {
-                        node: node.clone(),
-                        component: name.clone(),
-                        check: check.to_owned(),
-                        description: description.to_owned(),
-                    });
-                    let timeout_ms = u64::from(self.context.desired.limits.ready_seconds) * 1000;
-                    return Err(Box::new(ScheduleHold {
-                        waits_for: WaitReason::UpgradeGate { gate },
-                        last_seen: Some(detail),
-                        can_progress: since.plus(timeout_ms) > self.context.now,
-                        wake: Some(since.plus(timeout_ms)).filter(|at| *at > self.context.now),
-                        failing_since: Some(since),
-                    }));
-                }
+    fn check_upgrade_gates(&self, differing: &[&ComponentName]) -> Admission {
+        let context = self.context;
+        let healthy_since =
+            context.masters().filter_map(|(_, state)| Some(state.observed?.healthy_period.as_ref()?.since));
+        let last_change = healthy_since.max().unwrap_or_default();
+        for name in context.interrupted(differing) {
+            for (check, description) in context.desired.renderer.upgrade_gates(name) {
+                let unmet = context.masters().filter(|(_, state)| is_healthy(state, name)).find_map(
+                    |(node, state)| {
+                        let result = state.heartbeat?.status.components.get(name)?.checks.get(check);
+                        Some((node, unmet_check(state.heartbeat?, result, last_change, context.listening)?))
+                    },
+                );
+                let Some((node, (since, detail))) = unmet else { continue };
+                let gate = Box::new(UpgradeGate {
+                    node: node.clone(),
+                    component: name.clone(),
+                    check: check.to_owned(),
+                    description: description.to_owned(),
+                });
+                let deadline = since.plus(u64::from(context.desired.limits.ready_seconds) * 1000);
+                return Err(Box::new(ScheduleHold {
+                    waits_for: WaitReason::UpgradeGate { gate },
+                    last_seen: Some(detail),
+                    can_progress: deadline > context.now,
+                    wake: Some(deadline).filter(|at| *at > context.now),
+                    failing_since: Some(since),
+                }));
             }
         }
         Ok(())
-    }
-
-    /// When the most recently updated master became healthy.
-    fn last_change(&self) -> Timestamp {
-        let masters = self.context.nodes(|role| role == Role::Master);
-        let since =
-            masters.filter_map(|(_, node_state)| Some(node_state.observed?.healthy_period.as_ref()?.since));
-        since.max().unwrap_or_default()
     }
 }
 
@@ -278,19 +244,14 @@ fn last_to_upgrade<'n, 'm>(
     manifest_of: impl Fn(&NodeName) -> Option<&'m Manifest>,
 ) -> BTreeSet<ComponentName> {
     let renderer = &desired.renderer;
-    let others = || desired.nodes.iter().filter(|(name, other)| other.role == Role::Master && *name != node);
-    let runs = |other: &NodeName, name: &ComponentName| {
-        let bundle = manifest_of(other)?
-            .components
-            .iter()
-            .find(|manifest_of| manifest_of.name == *name)?
-            .bundle
-            .as_ref()?;
-        Some(renderer.retired_bundles(name).contains(&bundle.digest))
-    };
+    let others = || desired.masters().filter(|(name, _)| *name != node);
     let is_last = |name: &&ComponentName| {
-        !renderer.retired_bundles(name).is_empty()
-            && !others().any(|(other, _)| runs(other, name) == Some(true))
+        let retired = renderer.retired_bundles(name);
+        let components =
+            others().filter_map(|(other, _)| manifest_of(other)).flat_map(|manifest| &manifest.components);
+        let mut bundles =
+            components.filter(|other| other.name == **name).filter_map(|other| other.bundle.as_ref());
+        !retired.is_empty() && !bundles.any(|bundle| retired.contains(&bundle.digest))
     };
     names.filter(is_last).cloned().collect()
 }

@@ -1,11 +1,10 @@
 //! Tracks which nodes serve which components, from the observed state through each round of a forecast.
 
 use std::collections::BTreeMap;
+use std::ops::{AddAssign, SubAssign};
 
 use castrum_model::manifest::{ComponentManifest, Manifest};
-use castrum_model::names::{
-    ComponentName, Digest, GroupName, NodeName, ResourceKind, ResourcePath, Role, Timestamp,
-};
+use castrum_model::names::{ComponentName, Digest, GroupName, NodeName, ResourcePath, Role, Timestamp};
 use castrum_model::resource::PowerState;
 use castrum_model::status::Phase;
 
@@ -14,7 +13,7 @@ use crate::desired::Desired;
 use crate::observed::{Heartbeat, Observed};
 use crate::plan::{Action, Plan};
 
-/// Why a whole node is down.
+/// Why a node is down, as opposed to a single component on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DownReason {
     Off,
@@ -51,9 +50,7 @@ pub(super) struct NodeCapacity<'a> {
     /// The node's group, or `None` if the node is no longer declared.
     pub(super) group: Option<&'a GroupName>,
     pub(super) zone: Option<&'a str>,
-    /// Why the whole node is down, if it is.
     pub(super) down: Option<DownReason>,
-    /// The components that the node runs, and their state.
     components: BTreeMap<&'a ComponentName, ComponentState<'a>>,
 }
 
@@ -61,11 +58,16 @@ pub(super) struct NodeCapacity<'a> {
 #[derive(Debug)]
 struct ComponentState<'a> {
     applied: &'a Digest,
+    /// The id of the last restore that the component has applied.
     restored: Option<&'a str>,
-    /// The component's phase, if it is not serving.
-    unhealthy: Option<Phase>,
-    /// Whether the component is only assumed to serve because its checks have not run yet.
-    unverified: bool,
+    phase: Phase,
+}
+
+impl ComponentState<'_> {
+    /// A settling component, whose checks are pending after an agent restart, may still be in use.
+    fn serves(&self) -> bool {
+        matches!(self.phase, Phase::Healthy | Phase::Settling)
+    }
 }
 
 /// The nodes of a group in one zone.
@@ -77,7 +79,7 @@ pub(super) struct ClusterCapacity<'a> {
     pub(super) nodes: BTreeMap<&'a NodeName, NodeCapacity<'a>>,
     pub(super) machine_counts: BTreeMap<Role, usize>,
     serving: BTreeMap<Role, usize>,
-    parts: BTreeMap<GroupZone<'a>, usize>,
+    serving_by_zone: BTreeMap<GroupZone<'a>, usize>,
 }
 
 impl<'a> ClusterCapacity<'a> {
@@ -89,43 +91,27 @@ impl<'a> ClusterCapacity<'a> {
         observed: &'a Observed,
         now: Timestamp,
     ) -> Self {
-        let heartbeat =
-            |name: &NodeName| observed.nodes.get(name).and_then(|observation| observation.heartbeat.as_ref());
-        let planned = desired.nodes.iter().map(|(name, node)| {
-            let down = down_reason(desired, observed, &node.machine, heartbeat(name), now);
+        let mut capacity = Self::default();
+        for (name, node) in desired.nodes.iter() {
+            let down = down_reason(desired, observed, &node.machine, observed.heartbeat(name), now);
             let group = declared.nodes.contains_key(name).then_some(&node.group);
             let zone = group.and_then(|_| desired.zone_of(node));
-            (
-                name,
-                NodeCapacity {
-                    role: node.role,
-                    group,
-                    zone,
-                    down,
-                    components: component_states(heartbeat(name)),
-                },
-            )
-        });
-        let mut entries: BTreeMap<_, _> = planned.collect();
-        let machines = observed.resources.keys().filter(|path| path.kind == ResourceKind::Machine);
-        for path in machines {
-            let Some((name, observation)) = observed.nodes.get_key_value(path.name.as_str()) else {
-                continue;
-            };
-            let Some(heartbeat) =
-                observation.heartbeat.as_ref().filter(|_| !desired.nodes.contains_key(name))
+            let components = component_states(observed.heartbeat(name));
+            capacity.put(name, NodeCapacity { role: node.role, group, zone, down, components });
+        }
+        for path in observed.machine_paths() {
+            let Some((name, _)) = observed.nodes.get_key_value(path.name.as_str()) else { continue };
+            let Some(heartbeat) = observed.heartbeat(name).filter(|_| !desired.nodes.contains_key(name))
             else {
                 continue;
             };
             let down = down_reason(desired, observed, path, Some(heartbeat), now);
             let (role, components) = (infer_role(desired, heartbeat), component_states(Some(heartbeat)));
-            entries.insert(name, NodeCapacity { role, group: None, zone: None, down, components });
+            // Drop any earlier entry first: two sites can each have a machine with this name.
+            capacity.take(name);
+            capacity.put(name, NodeCapacity { role, group: None, zone: None, down, components });
         }
-        let mut all = Self::default();
-        for (name, entry) in entries {
-            all.put(name, entry);
-        }
-        all
+        capacity
     }
 
     /// How many nodes of a role serve.
@@ -134,36 +120,34 @@ impl<'a> ClusterCapacity<'a> {
     }
 
     /// How many nodes of a group serve in one zone.
-    pub(super) fn serving_in(&self, part: GroupZone<'_>) -> usize {
-        self.parts.get(&part).copied().unwrap_or_default()
+    pub(super) fn serving_in(&self, group_zone: GroupZone<'_>) -> usize {
+        self.serving_by_zone.get(&group_zone).copied().unwrap_or_default()
     }
 
     fn put(&mut self, name: &'a NodeName, entry: NodeCapacity<'a>) {
-        *self.machine_counts.entry(entry.role).or_default() += entry.machines();
-        if entry.serves() {
-            *self.serving.entry(entry.role).or_default() += 1;
-            entry.part().into_iter().for_each(|part| *self.parts.entry(part).or_default() += 1);
-        }
+        self.count(&entry, usize::add_assign);
         self.nodes.insert(name, entry);
     }
 
     fn take(&mut self, name: &NodeName) -> Option<(&'a NodeName, NodeCapacity<'a>)> {
-        let (name, entry) = self.nodes.remove_entry(name)?;
-        let less = |count: Option<&mut usize>| count.into_iter().for_each(|count| *count -= 1);
-        *self.machine_counts.entry(entry.role).or_default() -= entry.machines();
-        if entry.serves() {
-            less(self.serving.get_mut(&entry.role));
-            entry.part().into_iter().for_each(|part| less(self.parts.get_mut(&part)));
-        }
-        Some((name, entry))
+        self.nodes.remove_entry(name).inspect(|(_, entry)| self.count(entry, usize::sub_assign))
     }
 
-    /// Whether a node is declared.
+    /// Adds a node to the counts or subtracts it, depending on `update`.
+    fn count(&mut self, entry: &NodeCapacity<'a>, update: fn(&mut usize, usize)) {
+        // A node has no machine of its own while another node occupies its host.
+        let has_machine = entry.down != Some(DownReason::Occupied);
+        update(self.machine_counts.entry(entry.role).or_default(), has_machine.into());
+        update(self.serving.entry(entry.role).or_default(), entry.serves().into());
+        if let Some(zone) = entry.group_zone() {
+            update(self.serving_by_zone.entry(zone).or_default(), entry.serves().into());
+        }
+    }
+
     pub(super) fn is_declared(&self, node: &NodeName) -> bool {
         self.nodes.get(node).is_some_and(|entry| entry.group.is_some())
     }
 
-    /// The components that a node runs.
     pub(super) fn components_on(&self, node: &NodeName) -> impl Iterator<Item = &'a ComponentName> {
         self.nodes.get(node).into_iter().flat_map(|entry| entry.components.keys().copied())
     }
@@ -173,8 +157,10 @@ impl<'a> ClusterCapacity<'a> {
         let entry = self.nodes.get(&manifest.node);
         let components = entry.into_iter().flat_map(|entry| &entry.components);
         components.filter_map(|(name, state)| {
-            let target = manifest.components.iter().find(|target| target.name == **name);
-            target.is_none_or(|target| manifest.desired_digest(target) != state.applied).then_some(*name)
+            manifest
+                .component(name)
+                .is_none_or(|target| manifest.desired_digest(target) != state.applied)
+                .then_some(*name)
         })
     }
 
@@ -188,7 +174,6 @@ impl<'a> ClusterCapacity<'a> {
         })
     }
 
-    /// The node on a machine.
     pub(super) fn node_on(&self, path: &ResourcePath) -> Option<&'a NodeName> {
         self.nodes.get_key_value(&path.node()?).map(|(name, _)| *name)
     }
@@ -219,7 +204,7 @@ impl<'a> ClusterCapacity<'a> {
     /// Records a deleted machine. A declared node stays listed as down until it is re-created.
     fn remove(&mut self, path: &ResourcePath) {
         let Some(name) = self.node_on(path) else { return };
-        if self.nodes.get(name).is_some_and(|entry| entry.group.is_some()) {
+        if self.is_declared(name) {
             self.change(name, |entry| entry.down = Some(DownReason::Gone));
         } else {
             self.take(name);
@@ -247,48 +232,34 @@ impl<'a> ClusterCapacity<'a> {
 }
 
 impl<'a> NodeCapacity<'a> {
-    /// How many machines the node counts as: 0 while another node occupies its host, otherwise 1.
-    fn machines(&self) -> usize {
-        usize::from(self.down != Some(DownReason::Occupied))
-    }
-
-    /// The node's group and zone.
-    pub(super) fn part(&self) -> Option<GroupZone<'a>> {
+    pub(super) fn group_zone(&self) -> Option<GroupZone<'a>> {
         Some((self.group?, self.zone.unwrap_or_default()))
     }
 
     fn apply_manifest(&mut self, manifest: &'a Manifest) {
         let state = |component: &'a ComponentManifest| {
             let restored = component.restore.as_ref().map(|restore| restore.id.as_str());
-            (
-                &component.name,
-                ComponentState {
-                    applied: manifest.desired_digest(component),
-                    restored,
-                    unhealthy: None,
-                    unverified: false,
-                },
-            )
+            let applied = manifest.desired_digest(component);
+            (&component.name, ComponentState { applied, restored, phase: Phase::Healthy })
         };
         (self.down, self.role) = (None, manifest.role);
         self.components = manifest.components.iter().map(|component| state(component)).collect();
     }
 
-    /// Whether the component is serving on this node.
     pub(super) fn serves_component(&self, name: &ComponentName) -> bool {
-        self.down.is_none() && self.components.get(name).is_some_and(|state| state.unhealthy.is_none())
+        self.down.is_none() && self.components.get(name).is_some_and(ComponentState::serves)
     }
 
     /// Whether all of the node's components are serving.
     pub(super) fn serves(&self) -> bool {
         self.down.is_none()
             && !self.components.is_empty()
-            && self.components.values().all(|state| state.unhealthy.is_none())
+            && self.components.values().all(ComponentState::serves)
     }
 
     /// Whether all of the node's components are serving and their checks confirm it.
     pub(super) fn is_verified_serving(&self) -> bool {
-        self.serves() && !self.components.values().any(|state| state.unverified)
+        self.serves() && !self.components.values().any(|state| state.phase == Phase::Settling)
     }
 
     /// Why the node, or the given component on it, is not serving, if known.
@@ -296,36 +267,22 @@ impl<'a> NodeCapacity<'a> {
         if let Some(down) = self.down {
             return Some(down.as_str().to_owned());
         }
-        let counts = |(name, _): &(&&'a ComponentName, &ComponentState<'a>)| {
-            component.is_none_or(|component| **name == component)
-        };
-        let unhealthy =
-            self.components.iter().filter(counts).find_map(|(name, state)| Some((name, state.unhealthy?)));
-        unhealthy.map(|(name, phase)| format!("{name} is {phase} there"))
+        let mut selected =
+            self.components.iter().filter(|(name, _)| component.is_none_or(|only| **name == only));
+        let (name, state) = selected.find(|(_, state)| !state.serves())?;
+        Some(format!("{name} is {} there", state.phase))
     }
 }
 
 fn component_states(heartbeat: Option<&Heartbeat>) -> BTreeMap<&ComponentName, ComponentState<'_>> {
-    let known = heartbeat.into_iter().flat_map(|heartbeat| &heartbeat.status.components);
-    let state = known.map(|(name, status)| {
-        // A component whose checks are pending after an agent restart may still be in use.
-        let serves = matches!(status.phase, Phase::Healthy | Phase::Settling);
-        let unhealthy = (!serves).then_some(status.phase);
-        let unverified = status.phase == Phase::Settling;
-        (
-            name,
-            ComponentState {
-                applied: &status.applied,
-                restored: status.restored.as_deref(),
-                unhealthy,
-                unverified,
-            },
-        )
+    let reported = heartbeat.into_iter().flat_map(|heartbeat| &heartbeat.status.components);
+    let states = reported.map(|(name, status)| {
+        let restored = status.restored.as_deref();
+        (name, ComponentState { applied: &status.applied, restored, phase: status.phase })
     });
-    state.collect()
+    states.collect()
 }
 
-/// Why the whole node is down, if it is.
 fn down_reason(
     desired: &Desired,
     observed: &Observed,
@@ -333,7 +290,7 @@ fn down_reason(
     heartbeat: Option<&Heartbeat>,
     now: Timestamp,
 ) -> Option<DownReason> {
-    let machine = observed.resources.get(path).and_then(|observation| observation.machine.as_ref());
+    let machine = observed.machine(path);
     match machine.map(|machine| machine.power) {
         Some(PowerState::Off) => return Some(DownReason::Off),
         Some(PowerState::Paused) => return Some(DownReason::Paused),

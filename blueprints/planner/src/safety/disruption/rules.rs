@@ -4,18 +4,27 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{ComponentName, GroupName, NodeName, Role};
 
-use super::capacity::{ClusterCapacity, NodeCapacity};
+use super::capacity::{ClusterCapacity, GroupZone, NodeCapacity};
 use super::{
     AvailabilityRule, Disruption, DisruptionReport, DisruptionWarning, Violation, min_serving_in_group,
 };
 use crate::desired::Desired;
 use crate::plan::NodeList;
 
-/// A rule and the group or zone that it applies to. Only the first violation per key is reported.
-type ViolationKey = (AvailabilityRule, String);
-
-/// Selects the nodes that a rule applies to.
-type NodeFilter<'n> = &'n dyn Fn(&NodeCapacity<'_>) -> bool;
+/// The nodes that a violated rule applies to.
+#[derive(Clone, Copy)]
+enum Scope<'a> {
+    /// The masters, as replicas of this component.
+    Replicas(&'a ComponentName),
+    /// Only the nodes that are changed.
+    Batch,
+    /// The declared nodes with this role.
+    Role(Role),
+    /// The nodes of this group.
+    Group(&'a GroupName),
+    /// The nodes of a group in one zone.
+    Zone(GroupZone<'a>),
+}
 
 pub(super) struct RuleChecker<'a> {
     desired: &'a Desired,
@@ -29,7 +38,8 @@ pub(super) struct RuleChecker<'a> {
     groups: BTreeMap<&'a GroupName, BTreeMap<&'a str, usize>>,
     points_checked: usize,
     warnings: BTreeMap<WarningKind, BTreeSet<String>>,
-    violations: BTreeMap<ViolationKey, Violation>,
+    /// The first violation of each rule, per group or zone.
+    violations: BTreeMap<(AvailabilityRule, String), Violation>,
 }
 
 /// Whether the quorum survives a disruption.
@@ -53,47 +63,35 @@ impl<'a> RuleChecker<'a> {
         let replicated = desired.role_components[&Role::Master].iter();
         let replicated = replicated
             .filter(|name| renderer.is_quorum(name) || renderer.upgrade_gates(name).next().is_some());
-        let declared = |role: Role| desired.nodes.iter().filter(move |(_, node)| node.role == role);
-        let masters = declared(Role::Master).map(|(name, _)| name).collect();
+        let masters = desired.masters().map(|(name, _)| name).collect();
         let count_next_role =
             |role: Role| desired.nodes.values().filter(|node| node.next_role == role).count();
         let (public, private) = (count_next_role(Role::PublicAgent), count_next_role(Role::Agent));
         let mut groups: BTreeMap<_, BTreeMap<_, usize>> = BTreeMap::new();
-        for (group, zone) in
-            capacity.nodes.values().filter(|entry| entry.role != Role::Master).filter_map(NodeCapacity::part)
-        {
+        let agents = capacity.nodes.values().filter(|entry| entry.role != Role::Master);
+        for (group, zone) in agents.filter_map(NodeCapacity::group_zone) {
             *groups.entry(group).or_default().entry(zone).or_default() += 1;
         }
-        let (replicated, warnings, violations) = (replicated.collect(), BTreeMap::new(), BTreeMap::new());
         Self {
             desired,
-            replicated,
+            replicated: replicated.collect(),
             masters,
             public,
             private,
             groups,
             points_checked: 0,
-            warnings,
-            violations,
+            warnings: BTreeMap::new(),
+            violations: BTreeMap::new(),
         }
     }
 
-    /// Adds a warning for each pending restore that bootstraps its component again.
-    pub(super) fn note_restores(&mut self) {
-        let renderer = &self.desired.renderer;
-        let rebootstrapped =
-            self.desired.state.restores().keys().filter(|name| renderer.has_membership(name));
+    pub(super) fn finish(mut self) -> DisruptionReport {
+        let Desired { state, renderer, .. } = self.desired;
+        let rebootstrapped = state.restores().keys().filter(|name| renderer.has_membership(name));
         rebootstrapped.for_each(|name| self.warn(WarningKind::Rebootstrapped, name));
-    }
-
-    /// Returns the report.
-    pub(super) fn finish(self) -> DisruptionReport {
         let warnings = self.warnings.iter().map(|(kind, subjects)| kind.into_warning(subjects)).collect();
-        DisruptionReport {
-            points_checked: self.points_checked,
-            warnings,
-            violations: self.violations.into_values().collect(),
-        }
+        let violations = self.violations.into_values().collect();
+        DisruptionReport { points_checked: self.points_checked, warnings, violations }
     }
 
     /// Checks the worst point of a round, when all of its disruptions happen at once.
@@ -108,15 +106,15 @@ impl<'a> RuleChecker<'a> {
             return;
         }
         let point = PlanPoint { capacity, disruption, round };
-        self.masters(&point);
-        self.batch(&point);
-        self.public_agents(&point);
-        self.private_agents(&point);
-        self.groups(&point, disruption.changed.keys().copied());
-        self.groups(&point, disruption.removed.iter().copied());
+        self.check_masters(&point);
+        self.check_batch(&point);
+        self.check_public_agents(&point);
+        self.check_private_agents(&point);
+        self.check_groups(&point, disruption.changed.keys().copied());
+        self.check_groups(&point, disruption.removed.iter().copied());
     }
 
-    fn masters(&mut self, point: &PlanPoint<'_, 'a>) {
+    fn check_masters(&mut self, point: &PlanPoint<'_, 'a>) {
         let mut breaks: BTreeMap<(AvailabilityRule, BTreeSet<&'a NodeName>), Vec<&'a ComponentName>> =
             BTreeMap::new();
         for name in self.replicated.clone() {
@@ -134,23 +132,12 @@ impl<'a> RuleChecker<'a> {
             let (all, left) = (self.masters.len(), serving - taken_down.len());
             let listed = names.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(", ");
             let (have, tolerate) = if names.len() > 1 { ("have", "tolerate") } else { ("has", "tolerates") };
-            let consequence = match rule {
-                AvailabilityRule::Quorum => {
-                    format!("{listed} {have} only {left} of {all} masters, but quorum needs {}", all / 2 + 1)
-                }
-                _ => {
-                    format!("{listed} {have} only {left} of {all} masters and {tolerate} no further failure")
-                }
+            let effect = match rule {
+                AvailabilityRule::Quorum => format!(", but quorum needs {}", all / 2 + 1),
+                _ => format!(" and {tolerate} no further failure"),
             };
-            let is_master = |entry: &NodeCapacity<'_>| entry.role == Role::Master;
-            self.add_violation(
-                (rule, String::new()),
-                point,
-                &is_master,
-                Some(names[0]),
-                taken_down,
-                consequence,
-            );
+            let consequence = format!("{listed} {have} only {left} of {all} masters{effect}");
+            self.add_violation(rule, Scope::Replicas(names[0]), point, taken_down, consequence);
         }
     }
 
@@ -160,10 +147,10 @@ impl<'a> RuleChecker<'a> {
         point: &PlanPoint<'_, 'a>,
         name: &ComponentName,
     ) -> (usize, BTreeSet<&'a NodeName>) {
-        let has = |node: &&NodeName| {
+        let serves = |node: &&NodeName| {
             point.capacity.nodes.get(*node).is_some_and(|entry| entry.serves_component(name))
         };
-        let serving = || self.masters.iter().copied().filter(has);
+        let serving = || self.masters.iter().copied().filter(serves);
         let interrupted =
             |node: &NodeName| point.disruption.changed.get(node).is_some_and(|all| all.contains(name));
         (serving().count(), serving().filter(|node| interrupted(node)).collect())
@@ -182,29 +169,21 @@ impl<'a> RuleChecker<'a> {
         }
     }
 
-    fn batch(&mut self, point: &PlanPoint<'_, 'a>) {
+    fn check_batch(&mut self, point: &PlanPoint<'_, 'a>) {
         let limit = self.desired.limits.max_unavailable as usize;
         let is_agent =
             |node: &NodeName| point.capacity.nodes.get(node).is_some_and(|entry| entry.role != Role::Master);
         let taken_down: BTreeSet<&NodeName> =
             point.disruption.changed.keys().copied().filter(|node| is_agent(node)).collect();
-        if taken_down.len() > limit {
-            let consequence = format!(
-                "{} agents would be updating, but `rollout.maxUnavailable` is {limit}",
-                taken_down.len()
-            );
-            self.add_violation(
-                (AvailabilityRule::Batch, String::new()),
-                point,
-                &|_| false,
-                None,
-                taken_down,
-                consequence,
-            );
+        let count = taken_down.len();
+        if count > limit {
+            let consequence =
+                format!("{count} agents would be updating, but `rollout.maxUnavailable` is {limit}");
+            self.add_violation(AvailabilityRule::Batch, Scope::Batch, point, taken_down, consequence);
         }
     }
 
-    fn public_agents(&mut self, point: &PlanPoint<'_, 'a>) {
+    fn check_public_agents(&mut self, point: &PlanPoint<'_, 'a>) {
         let (serving, taken_down) = point.role_impact(Role::PublicAgent);
         if taken_down.is_empty() || self.public == 0 {
             return;
@@ -220,20 +199,13 @@ impl<'a> RuleChecker<'a> {
                 "only {left} public agents would be available, but the minimum is {minimum}{}",
                 margin_suffix(margin)
             );
-            let counts = |entry: &NodeCapacity<'_>| entry.role == Role::PublicAgent && entry.group.is_some();
-            self.add_violation(
-                (AvailabilityRule::MinAvailable, String::new()),
-                point,
-                &counts,
-                None,
-                taken_down,
-                consequence,
-            );
+            let scope = Scope::Role(Role::PublicAgent);
+            self.add_violation(AvailabilityRule::MinAvailable, scope, point, taken_down, consequence);
         }
     }
 
     /// Checks that the last serving private agent is not deleted before the declared ones are up.
-    fn private_agents(&mut self, point: &PlanPoint<'_, 'a>) {
+    fn check_private_agents(&mut self, point: &PlanPoint<'_, 'a>) {
         let (serving, taken_down) = point.role_impact(Role::Agent);
         let removes = taken_down.iter().any(|node| point.disruption.removed.contains(*node));
         if removes && point.capacity.machine_counts[&Role::Agent] == 1 {
@@ -241,24 +213,24 @@ impl<'a> RuleChecker<'a> {
             return groups.for_each(|group| self.warn(WarningKind::SingleNodeGroup, group));
         }
         if removes && taken_down.len() == serving && self.private > 0 {
-            let counts = |entry: &NodeCapacity<'_>| entry.role == Role::Agent && entry.group.is_some();
             let consequence = "no private agent would be available".to_owned();
             self.add_violation(
-                (AvailabilityRule::Agents, String::new()),
+                AvailabilityRule::Agents,
+                Scope::Role(Role::Agent),
                 point,
-                &counts,
-                None,
                 taken_down,
                 consequence,
             );
         }
     }
 
-    fn groups(&mut self, point: &PlanPoint<'_, 'a>, taken_down: impl Iterator<Item = &'a NodeName>) {
+    fn check_groups(&mut self, point: &PlanPoint<'_, 'a>, taken_down: impl Iterator<Item = &'a NodeName>) {
         let mut touched: BTreeMap<_, BTreeMap<&'a str, BTreeSet<&'a NodeName>>> = BTreeMap::new();
         for node in taken_down {
             let Some(entry) = point.capacity.nodes.get(node).filter(|entry| entry.serves()) else { continue };
-            let Some((group, zone)) = entry.part().filter(|_| entry.role != Role::Master) else { continue };
+            let Some((group, zone)) = entry.group_zone().filter(|_| entry.role != Role::Master) else {
+                continue;
+            };
             let key = (group, entry.role == Role::Agent);
             touched.entry(key).or_default().entry(zone).or_default().insert(node);
         }
@@ -267,12 +239,12 @@ impl<'a> RuleChecker<'a> {
             if zones.values().sum::<usize>() == 1 {
                 self.warn(WarningKind::SingleNodeGroup, group);
             } else if zones.len() > 1 || private {
-                self.group(point, group, private, &taken_down);
+                self.check_group(point, group, private, &taken_down);
             }
         }
     }
 
-    fn group(
+    fn check_group(
         &mut self,
         point: &PlanPoint<'_, 'a>,
         group: &'a GroupName,
@@ -283,16 +255,14 @@ impl<'a> RuleChecker<'a> {
         let (all, spread) = (zones.values().sum(), zones.len() > 1);
         let serving: usize = zones.keys().map(|zone| point.capacity.serving_in((group, zone))).sum();
         let together: BTreeSet<&NodeName> = taken_down.values().flatten().copied().collect();
-        let counts = |entry: &NodeCapacity<'_>| entry.group == Some(group);
         let left = serving - together.len();
         if left == 0 {
-            let where_else = if spread { " in any of its zones" } else { "" };
-            let consequence = format!("no node of group {group} would be available{where_else}");
+            let in_zones = if spread { " in any of its zones" } else { "" };
+            let consequence = format!("no node of group {group} would be available{in_zones}");
             return self.add_violation(
-                (AvailabilityRule::Group, group.to_string()),
+                AvailabilityRule::Group,
+                Scope::Group(group),
                 point,
-                &counts,
-                None,
                 together,
                 consequence,
             );
@@ -304,21 +274,13 @@ impl<'a> RuleChecker<'a> {
                 "only {left} of {all} nodes of group {group} would be available, but the minimum is {minimum}{}",
                 margin_suffix(margin)
             );
-            self.add_violation(
-                (AvailabilityRule::Half, group.to_string()),
-                point,
-                &counts,
-                None,
-                together,
-                consequence,
-            );
+            self.add_violation(AvailabilityRule::Half, Scope::Group(group), point, together, consequence);
         }
         for (zone, taken_down) in taken_down.iter().filter(|(_, taken_down)| taken_down.len() > 1) {
             if taken_down.len() == point.capacity.serving_in((group, zone)) {
-                let counts = |entry: &NodeCapacity<'_>| entry.part() == Some((group, *zone));
                 let consequence = format!("no node of group {group} would be available in zone {zone}");
-                let key = (AvailabilityRule::Zone, format!("{group} {zone}"));
-                self.add_violation(key, point, &counts, None, taken_down.clone(), consequence);
+                let scope = Scope::Zone((group, zone));
+                self.add_violation(AvailabilityRule::Zone, scope, point, taken_down.clone(), consequence);
             }
         }
     }
@@ -327,37 +289,37 @@ impl<'a> RuleChecker<'a> {
         self.warnings.entry(kind).or_default().insert(subject.to_string());
     }
 
-    /// Records a violation. The selected nodes that are not serving, or do not serve `component`, are listed
-    /// as already down.
+    /// Records a violation. The nodes in `scope` that are not serving are listed as already down.
     fn add_violation(
         &mut self,
-        key: ViolationKey,
+        rule: AvailabilityRule,
+        scope: Scope<'a>,
         point: &PlanPoint<'_, 'a>,
-        counts: NodeFilter<'_>,
-        component: Option<&ComponentName>,
         taken_down: BTreeSet<&NodeName>,
         consequence: String,
     ) {
+        let key = match scope {
+            Scope::Group(group) => (rule, group.to_string()),
+            Scope::Zone((group, zone)) => (rule, format!("{group} {zone}")),
+            _ => (rule, String::new()),
+        };
         if self.violations.contains_key(&key) {
             return;
         }
-        let serves = |entry: &NodeCapacity<'_>| {
-            component.map_or_else(|| entry.serves(), |name| entry.serves_component(name))
-        };
-        let already_down = point.capacity.nodes.iter().filter(|(_, entry)| counts(entry) && !serves(entry));
+        let already_down = point.capacity.nodes.iter().filter(|(_, entry)| match scope {
+            Scope::Replicas(name) => entry.role == Role::Master && !entry.serves_component(name),
+            Scope::Batch => false,
+            Scope::Role(role) => entry.role == role && entry.group.is_some() && !entry.serves(),
+            Scope::Group(group) => entry.group == Some(group) && !entry.serves(),
+            Scope::Zone(zone) => entry.group_zone() == Some(zone) && !entry.serves(),
+        });
+        let component = if let Scope::Replicas(name) = scope { Some(name) } else { None };
         let down_reason = already_down.clone().find_map(|(_, entry)| entry.not_serving_reason(component));
         let already_down: BTreeSet<NodeName> = already_down.map(|(name, _)| (*name).clone()).collect();
         let taken_down = taken_down.into_iter().cloned().collect();
-        let hint = hint_for(key.0, &already_down, !point.disruption.removed.is_empty());
-        let violation = Violation {
-            rule: key.0,
-            round: point.round,
-            already_down,
-            down_reason,
-            taken_down,
-            consequence,
-            hint,
-        };
+        let hint = hint_for(rule, &already_down, !point.disruption.removed.is_empty());
+        let round = point.round;
+        let violation = Violation { rule, round, already_down, down_reason, taken_down, consequence, hint };
         self.violations.insert(key, violation);
     }
 }
@@ -373,8 +335,8 @@ impl<'a> PlanPoint<'_, 'a> {
         nodes.iter().filter(|node| self.capacity.nodes[**node].is_verified_serving()).count()
     }
 
-    /// The extra node that must stay in service while several nodes are changed, to tolerate one more
-    /// failure.
+    /// The number of spare nodes (0 or 1) that must stay in service to tolerate one more failure. A spare is
+    /// needed while several nodes are changed.
     fn margin(&self, taken_down: &BTreeSet<&'a NodeName>) -> usize {
         let changed =
             taken_down.iter().copied().filter(|node| self.disruption.changed.contains_key(node)).collect();
@@ -415,54 +377,40 @@ impl WarningKind {
         let many = subjects.len() > 1;
         let names = subjects.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
         let is = if many { "are" } else { "is" };
-        let (rule, text) = match self {
-            Self::SingleMaster => (
-                AvailabilityRule::Quorum,
-                format!("there is only one master, so changing it interrupts {names}"),
-            ),
-            Self::TwoMasters => (
-                AvailabilityRule::Quorum,
-                format!("with two masters the quorum needs both, so changing either interrupts {names}"),
-            ),
-            Self::FewMasters => {
-                let tolerate = if many { "tolerate" } else { "tolerates" };
-                let text = format!(
-                    "{names} {tolerate} no further failure while a master is being changed; with five masters, {}",
-                    if many { "they would" } else { "it would" }
-                );
-                (AvailabilityRule::OneMoreFailure, text)
+        let (tolerate, they) = if many { ("tolerate", "they") } else { ("tolerates", "it") };
+        let rule = match self {
+            Self::SingleMaster | Self::TwoMasters | Self::Restore | Self::Rebootstrapped => {
+                AvailabilityRule::Quorum
             }
-            Self::Restore => (
-                AvailabilityRule::Quorum,
-                format!(
-                    "all masters restore the backup at the same time, so {names} {is} unavailable meanwhile"
-                ),
+            Self::FewMasters => AvailabilityRule::OneMoreFailure,
+            Self::SinglePublic => AvailabilityRule::MinAvailable,
+            Self::SingleNodeGroup => AvailabilityRule::Group,
+        };
+        let text = match self {
+            Self::SingleMaster => format!("there is only one master, so changing it interrupts {names}"),
+            Self::TwoMasters => {
+                format!("with two masters the quorum needs both, so changing either interrupts {names}")
+            }
+            Self::FewMasters => format!(
+                "{names} {tolerate} no further failure while a master is being changed; with five masters, \
+                 {they} would"
             ),
-            Self::Rebootstrapped => (
-                AvailabilityRule::Quorum,
-                format!(
-                    "{names} {is} bootstrapped again from a backup: every node leaves and rejoins, and \
-                     running workloads are restarted"
-                ),
+            Self::Restore => format!(
+                "all masters restore the backup at the same time, so {names} {is} unavailable meanwhile"
             ),
-            Self::SinglePublic => (
-                AvailabilityRule::MinAvailable,
-                format!(
-                    "{names} is the only public agent, so public traffic is interrupted while it is changed"
-                ),
+            Self::Rebootstrapped => format!(
+                "{names} {is} bootstrapped again from a backup: every node leaves and rejoins, and \
+                 running workloads are restarted"
             ),
-            Self::SingleNodeGroup if many => (
-                AvailabilityRule::Group,
-                format!(
-                    "groups {names} have one node each, so workloads that run only there are down while \
-                     that node is changed"
-                ),
+            Self::SinglePublic => format!(
+                "{names} is the only public agent, so public traffic is interrupted while it is changed"
             ),
-            Self::SingleNodeGroup => (
-                AvailabilityRule::Group,
-                format!(
-                    "group {names} has one node, so workloads that run only there are down while it is changed"
-                ),
+            Self::SingleNodeGroup if many => format!(
+                "groups {names} have one node each, so workloads that run only there are down while \
+                 that node is changed"
+            ),
+            Self::SingleNodeGroup => format!(
+                "group {names} has one node, so workloads that run only there are down while it is changed"
             ),
         };
         DisruptionWarning { rule, text }
@@ -485,12 +433,10 @@ fn hint_for(rule: AvailabilityRule, already_down: &BTreeSet<NodeName>, removes: 
             "change fewer nodes at once, or raise `rollout.maxUnavailable`".to_owned()
         }
         (_, _, true) => "change the nodes one at a time".to_owned(),
-        (_, _, false) => {
-            format!(
-                "bring {} back or replace it with `castrum node replace`, then apply again; `castrum \
-                 status` shows what is wrong",
-                NodeList::new(already_down)
-            )
-        }
+        (_, _, false) => format!(
+            "bring {} back or replace it with `castrum node replace`, then apply again; `castrum \
+             status` shows what is wrong",
+            NodeList::new(already_down)
+        ),
     }
 }

@@ -6,10 +6,10 @@
 //! | `masters` | all masters |
 //! | `cluster` | all nodes |
 //! | `admin` | the cluster's operators and the CLI |
-//! | `world` | any address |
+//! | `anywhere` | any address |
 //!
-//! A component's external ports are open to `admin` on masters and private agents, and to `world` on public
-//! agents. A group's `openPorts` are open to `world`.
+//! A component's external ports are open to `admin` on masters and private agents, and to `anywhere` on public
+//! agents. A group's `openPorts` are open to `anywhere`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,14 +44,14 @@ fn zone(scope: PortScope, role: Role) -> &'static str {
 }
 
 /// Returns every port that nodes listen on: the stack's ports, the agent's port and SSH.
-fn served<'a>(world: &ClusterView<'a>) -> Vec<ListeningPort<'a>> {
+fn served<'a>(cluster: &ClusterView<'a>) -> Vec<ListeningPort<'a>> {
     let everywhere = |zones: &dyn Fn(Role) -> BTreeSet<&'static str>| {
         Role::ALL.into_iter().map(|role| (role, zones(role))).collect()
     };
     let agent = |role| {
         if role == Role::Master { BTreeSet::from(["admin", "cluster"]) } else { BTreeSet::from(["cluster"]) }
     };
-    // In a cloud, private agents have no public address and are reached through masters.
+    // Allow SSH from masters to private agent nodes, which have no public address in a cloud.
     let login = |role| {
         if role == Role::Agent { BTreeSet::from(["admin", "masters"]) } else { BTreeSet::from(["admin"]) }
     };
@@ -71,7 +71,7 @@ fn served<'a>(world: &ClusterView<'a>) -> Vec<ListeningPort<'a>> {
             zones: everywhere(&agent),
         },
     ];
-    for (name, component) in &world.stack.components {
+    for (name, component) in &cluster.stack.components {
         for port in &component.ports {
             let zones = component.roles.iter().map(|role| (*role, BTreeSet::from([zone(port.from, *role)])));
             all.push(ListeningPort {
@@ -88,10 +88,10 @@ fn served<'a>(world: &ClusterView<'a>) -> Vec<ListeningPort<'a>> {
 }
 
 /// The zones that may reach each port, by role.
-pub(super) fn matrix(world: &ClusterView<'_>, filter: &Filter) -> Vec<Value> {
-    let roles = filter.roles(world);
+pub(super) fn matrix(cluster: &ClusterView<'_>, filter: &Filter) -> Vec<Value> {
+    let roles = filter.roles(cluster);
     let shown =
-        served(world).into_iter().filter(|served| served.zones.keys().any(|role| roles.contains(role)));
+        served(cluster).into_iter().filter(|served| served.zones.keys().any(|role| roles.contains(role)));
     let items = shown.map(|served| {
         let mut item = json!({
             "port": served.port,
@@ -108,10 +108,10 @@ pub(super) fn matrix(world: &ClusterView<'_>, filter: &Filter) -> Vec<Value> {
 }
 
 /// Returns one rule per group, port and zone. Node-local ports need no rule.
-pub(super) fn firewall(world: &ClusterView<'_>, filter: &Filter) -> Vec<Value> {
-    let served = served(world);
+pub(super) fn firewall(cluster: &ClusterView<'_>, filter: &Filter) -> Vec<Value> {
+    let served = served(cluster);
     let mut items = Vec::new();
-    for (group, (role, extra)) in groups(world, filter) {
+    for (group, (role, extra)) in groups(cluster, filter) {
         let rule = |port: u16, protocol: Protocol, from: &str, component: &str, purpose: &str| {
             json!({
                 "group": group, "role": role, "port": port, "protocol": protocol,
@@ -124,13 +124,10 @@ pub(super) fn firewall(world: &ClusterView<'_>, filter: &Filter) -> Vec<Value> {
             }
         }
         for port in extra {
-            let known = served.iter().any(|one| {
-                (one.port, one.protocol) == (port.number, port.protocol)
-                    && one
-                        .zones
-                        .get(&role)
-                        .is_some_and(|zones| zones.contains("anywhere") || zones.contains("admin"))
-            });
+            let is_external = |zones: &BTreeSet<&str>| zones.contains("anywhere") || zones.contains("admin");
+            let mut same_port =
+                served.iter().filter(|one| (one.port, one.protocol) == (port.number, port.protocol));
+            let known = same_port.any(|one| one.zones.get(&role).is_some_and(is_external));
             if !known {
                 let purpose = "opened by the blueprint";
                 items.push(rule(port.number, port.protocol, "anywhere", "group", purpose));
@@ -141,11 +138,11 @@ pub(super) fn firewall(world: &ClusterView<'_>, filter: &Filter) -> Vec<Value> {
 }
 
 /// Returns the groups of the matching nodes, with their role and external ports.
-fn groups<'a>(world: &ClusterView<'a>, filter: &Filter) -> BTreeMap<&'a GroupName, (Role, BTreeSet<Port>)> {
+fn groups<'a>(cluster: &ClusterView<'a>, filter: &Filter) -> BTreeMap<&'a GroupName, (Role, BTreeSet<Port>)> {
     let mut groups: BTreeMap<&GroupName, (Role, BTreeSet<Port>)> = BTreeMap::new();
-    for node in world.desired.nodes.values().filter(|node| filter.matches(node)) {
+    for node in cluster.desired.nodes.values().filter(|node| filter.matches(node)) {
         let group = groups.entry(&node.group).or_insert_with(|| (node.role, BTreeSet::new()));
-        if let Some(ResourceSpec::Machine(spec)) = world.desired.resources.get(&node.machine) {
+        if let Some(ResourceSpec::Machine(spec)) = cluster.desired.resources.get(&node.machine) {
             group.1.extend(spec.open_ports.iter().copied());
         }
     }

@@ -5,7 +5,8 @@ use std::fmt::Write as _;
 
 use unicode_width::UnicodeWidthStr as _;
 
-use super::{Graph, Vertex, xml};
+use super::{Graph, Vertex};
+use crate::view::style::{svg_header, xml};
 
 const BOX_HEIGHT: u64 = 40;
 const ROW: u64 = 92;
@@ -33,16 +34,12 @@ pub(super) fn draw(graph: &Graph, name: &str) -> String {
     let title = format!("{name}: dependency graph");
     let desc =
         format!("{} items in {} layers; arrows point to dependencies", positions.len(), graph.layers().len());
-    let mut out = String::new();
+    let mut out = svg_header(width, height, &title, &desc, STYLE);
     let _ = writeln!(
         out,
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{height}\" viewBox=\"0 0 {width} {height}\" \
-         role=\"img\" aria-labelledby=\"title desc\">\n<title id=\"title\">{}</title>\n<desc id=\"desc\">{}</desc>\n<style>{STYLE}</style>\n\
-         <defs><marker id=\"tip\" viewBox=\"0 0 8 8\" refX=\"7\" refY=\"4\" markerWidth=\"7\" markerHeight=\"7\" orient=\"auto\">\
+        "<defs><marker id=\"tip\" viewBox=\"0 0 8 8\" refX=\"7\" refY=\"4\" markerWidth=\"7\" markerHeight=\"7\" orient=\"auto\">\
          <path class=\"tip\" d=\"M0 0L8 4L0 8z\"/></marker></defs>\n<rect class=\"bg\" width=\"100%\" height=\"100%\"/>\n\
          <text class=\"h\" x=\"{MARGIN}\" y=\"28\">{}</text>",
-        xml(&title),
-        xml(&desc),
         xml(&title),
     );
     for (from, to) in &graph.edges {
@@ -70,16 +67,12 @@ fn boxed(out: &mut String, vertex: &Vertex, position: BoxPosition) {
     let BoxPosition { x, y, width } = position;
     let radius = if vertex.kind == "component" { 10 } else { 2 };
     let middle = x + width / 2;
-    let (label, detail) = (xml(&vertex.label), xml(&vertex.detail));
+    let (kind, label, detail) = (vertex.kind, xml(&vertex.label), xml(&vertex.detail));
     let _ = writeln!(
         out,
-        "<g><title>{}: {}, {}</title><rect class=\"box {}\" x=\"{x}\" y=\"{y}\" width=\"{width}\" height=\"{BOX_HEIGHT}\" rx=\"{radius}\"/>\
+        "<g><title>{kind}: {label}, {detail}</title><rect class=\"box {kind}\" x=\"{x}\" y=\"{y}\" width=\"{width}\" height=\"{BOX_HEIGHT}\" rx=\"{radius}\"/>\
          <text x=\"{middle}\" y=\"{}\" text-anchor=\"middle\">{label}</text>\
          <text class=\"dim\" x=\"{middle}\" y=\"{}\" text-anchor=\"middle\">{detail}</text></g>",
-        xml(vertex.kind),
-        xml(&vertex.label),
-        xml(&vertex.detail),
-        vertex.kind,
         y + 17,
         y + 32,
     );

@@ -11,7 +11,7 @@ use castrum_planner::plan::{Blocked, StepId, StepReason, Subject};
 
 use crate::view::Opts;
 use crate::view::blocked::{group_waits, wait_lines};
-use crate::view::style::{Tone, bytes, counted, duration};
+use crate::view::style::{Text, Tone, bytes, counted, duration};
 
 /// How many waits and transfers are shown at once.
 const WAITS: usize = 3;
@@ -19,11 +19,12 @@ const TRANSFERS: usize = 3;
 
 #[derive(Debug, Default)]
 pub(super) struct State {
-    nodes: usize,
+    /// The number of declared nodes; 0 if unknown.
+    pub(super) nodes: usize,
     verb: String,
-    started: Timestamp,
+    pub(super) started: Timestamp,
     now: Timestamp,
-    running: bool,
+    pub(super) running: bool,
     steps: BTreeMap<StepId, (Timestamp, StepReason)>,
     transfers: BTreeMap<StepId, Transfer>,
     machines: BTreeSet<NodeName>,
@@ -34,7 +35,8 @@ pub(super) struct State {
     failures: usize,
     /// The steps that are being retried, with the time of the first failure or of the last printed one.
     retried: BTreeMap<StepId, Timestamp>,
-    print_failure: bool,
+    /// Whether the most recently recorded failure should be printed.
+    pub(super) print_failure: bool,
 }
 
 /// A retried failure is printed only after this long, because a booting machine refuses the first few
@@ -51,14 +53,6 @@ struct Transfer {
 impl State {
     pub(super) fn new(nodes: usize) -> Self {
         Self { nodes, ..Self::default() }
-    }
-
-    pub(super) fn started(&self) -> Timestamp {
-        self.started
-    }
-
-    pub(super) fn is_running(&self) -> bool {
-        self.running
     }
 
     pub(super) fn advance_to(&mut self, now: Timestamp) {
@@ -84,26 +78,21 @@ impl State {
                 self.steps.remove(id);
                 self.transfers.remove(id);
             }
+            // Waits that an event shows to be over are dropped now, instead of at the next `Waiting` event.
             EventKind::NodeReachable { node } => {
                 self.reachable.insert(node.clone());
+                self.blocked.retain(|wait| wait.node.as_ref() != Some(node));
             }
-            EventKind::ComponentPhase { node, component, phase, .. } => self.phase(node, component, *phase),
+            EventKind::ComponentPhase { node, component, phase, .. } => {
+                self.phase(node, component, *phase);
+                if *phase == Phase::Healthy {
+                    let subject = Subject::Component { component: component.clone(), node: node.clone() };
+                    self.blocked.retain(|wait| wait.subject != subject);
+                }
+            }
             EventKind::Waiting { blocked } => self.blocked.clone_from(blocked),
             EventKind::MarkedFailed { .. } => self.failures += 1,
             EventKind::RunFinished { .. } => self.running = false,
-            _ => {}
-        }
-        self.forget_stale(&event.kind);
-    }
-
-    /// Drops the waits that an event shows to be over, instead of displaying them until the next heartbeat.
-    fn forget_stale(&mut self, kind: &EventKind) {
-        match kind {
-            EventKind::NodeReachable { node } => self.blocked.retain(|one| one.node.as_ref() != Some(node)),
-            EventKind::ComponentPhase { node, component, phase: Phase::Healthy, .. } => {
-                let subject = Subject::Component { component: component.clone(), node: node.clone() };
-                self.blocked.retain(|one| one.subject != subject);
-            }
             _ => {}
         }
     }
@@ -114,11 +103,6 @@ impl State {
         if self.print_failure {
             *since = at;
         }
-    }
-
-    /// Whether the most recently recorded failure should be printed.
-    pub(super) fn should_print_failure(&self) -> bool {
-        self.print_failure
     }
 
     fn step_done(&mut self, id: &StepId) {
@@ -155,17 +139,11 @@ impl State {
             0 => parts.push(format!("{} reachable", counted(self.reachable.len(), "node"))),
             nodes => parts.push(format!("{}/{nodes} reachable", self.reachable.len())),
         }
-        for (phase, count) in self.by_phase.iter().rev().filter(|(_, count)| **count > 0) {
-            parts.push(format!("{count} {phase}"));
-        }
-        for (count, word) in [(self.steps.len(), "in progress"), (self.failures, "failed")] {
-            if count > 0 {
-                parts.push(format!("{count} {word}"));
-            }
-        }
-        if !self.retried.is_empty() {
-            parts.push(format!("{} retrying", self.retried.len()));
-        }
+        let phases = self.by_phase.iter().rev().map(|(phase, count)| (*count, phase.as_str()));
+        let steps =
+            [(self.steps.len(), "in progress"), (self.failures, "failed"), (self.retried.len(), "retrying")];
+        let counts = phases.chain(steps).filter(|(count, _)| *count > 0);
+        parts.extend(counts.map(|(count, label)| format!("{count} {label}")));
         parts.join(" | ")
     }
 
@@ -188,15 +166,15 @@ impl State {
 
     /// Returns the periodic status for non-terminal output.
     pub(super) fn heartbeat(&self, opts: &Opts) -> String {
-        let mut text = crate::view::style::Text::default();
+        // Use a finite width even in a log, so that this repeated status does not list every item.
+        let mut text = Text::new(&Opts { width: opts.limit(opts.width), ..*opts });
         let elapsed = format!("+{}", duration(self.now.since(self.started)));
         text.line(&format!("{elapsed:>8}  {}", self.summary()));
         for (id, transfer) in self.transfers.iter().take(TRANSFERS) {
             text.line(&format!("  {}", transfer.line(id, 100, self.now)));
         }
-        // The heartbeat repeats, so it stays a summary even in a log of unlimited width.
-        wait_lines(&mut text, &self.blocked, WAITS, &Opts { width: opts.limit(opts.width), ..*opts });
-        text.0
+        wait_lines(&mut text, &self.blocked, WAITS);
+        text.out
     }
 }
 

@@ -74,7 +74,7 @@ fn unmet_conditions_report_the_pending_nodes() {
 }
 
 #[test]
-fn quorum_is_a_majority() {
+fn quorum_condition_is_met_only_while_most_masters_are_healthy() {
     let mut case = small();
     for (count, open) in [(1, true), (2, false)] {
         let known = case.observed.nodes.get_mut(&node(&format!("masters-{count}"))).unwrap();

@@ -19,7 +19,12 @@ use castrum_planner::lock::{Lock, StateChange};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Blocked, FailureArea, FailureReason, Plan, PlanFailure, Subject, WaitReason};
 
+use crate::view::changes::Changes;
 use crate::view::{ClusterView, Opts};
+
+pub(super) fn no_changes() -> Changes<'static> {
+    Changes { components: &[], machines: &[], disruption: Box::leak(Box::default()) }
+}
 
 /// The base time of the fixtures: 2026-01-02 03:04:05 UTC.
 pub(super) const T: u64 = 1_767_323_045_000;
@@ -96,7 +101,7 @@ pub(super) struct Case {
 }
 
 impl Case {
-    pub(super) fn world(&self) -> ClusterView<'_> {
+    pub(super) fn cluster(&self) -> ClusterView<'_> {
         let Self { desired, observed, plan, lock, stack } = self;
         ClusterView { desired, observed, plan, lock, stack }
     }

@@ -10,20 +10,19 @@ use castrum_model::preflight::{self, PreflightFailure, PreflightReport};
 use castrum_planner::forecast::forecast;
 use castrum_planner::lock::StateChange;
 use castrum_planner::plan::{Action, FailureArea, FailureReason, Plan, PlanFailure, Step, StepReason};
-use castrum_planner::safety::DisruptionReport;
+use clap::ValueEnum as _;
 use insta::assert_snapshot;
 
-use super::fixtures::{NOW, blank, make_healthy, node, opts, small};
+use super::fixtures::{NOW, blank, make_healthy, no_changes, node, opts, small};
 use super::timelines::apply_events;
 use crate::view::Opts;
-use crate::view::changes::Changes;
 use crate::view::condition::WaitCondition;
 use crate::view::events::{EventFilter, events_ndjson, events_text};
 use crate::view::explain_wait::{WaitQuery, waits_json, waits_text};
 use crate::view::get::{Filter, ListKind, get_json, get_text};
 use crate::view::graph::{GraphFormat, graph_text};
 use crate::view::plan::{plan_json, plan_text};
-use crate::view::preflight::{is_clear, preflight_json, preflight_text};
+use crate::view::preflight::{Preflight, preflight_json, preflight_text};
 use crate::view::run_summary::{RunSummary, destroyed_text, finish_text};
 use crate::view::status::{node_json, node_text, status_json, status_text};
 use crate::view::style::{json_text, yaml};
@@ -32,53 +31,50 @@ const GROUPS: &[(&str, &str, u32)] =
     &[("masters", "master", 3), ("agents", "agent", 2), ("public", "public-agent", 1)];
 
 #[test]
-fn a_first_plan() {
+fn first_plan_lists_every_round() {
     let mut case = blank(GROUPS);
     case.desired.apply(StateChange::Reset);
     let forecast = forecast(&case.desired, &case.observed, NOW).unwrap();
-    assert_snapshot!(plan_text(
-        &forecast,
-        Changes::default(),
-        &DisruptionReport::default(),
-        &case.observed,
-        &opts(100)
-    ));
-    let json = plan_json(&forecast, Changes::default(), &DisruptionReport::default(), &case.observed);
+    assert_snapshot!(plan_text(&forecast, no_changes(), &case.observed, &opts(100)));
+    let json = plan_json(&forecast, no_changes(), &case.observed);
     assert_eq!(json["summary"]["create"], 8);
     assert_snapshot!("a_first_plan_in_numbers", json_text(&json["summary"]));
 }
 
 #[test]
-fn plan_with_failures() {
+fn plan_lists_failures_and_remaining_waits() {
     let case = small();
     let forecast = forecast(&case.desired, &case.observed, NOW).unwrap();
-    assert_snapshot!(plan_text(
-        &forecast,
-        Changes::default(),
-        &DisruptionReport::default(),
-        &case.observed,
-        &opts(100)
-    ));
+    assert_snapshot!(plan_text(&forecast, no_changes(), &case.observed, &opts(100)));
 }
 
 #[test]
-fn status() {
+fn status_shows_nodes_components_and_problems() {
     let case = small();
-    assert_snapshot!(status_text(&case.world(), &opts(110)));
-    assert_snapshot!("status_narrow", status_text(&case.world(), &opts(40)));
-    assert_snapshot!("status_json", json_text(&status_json(&case.world(), NOW)));
+    assert_snapshot!(status_text(&case.cluster(), &opts(110)));
+    assert_snapshot!("status_narrow", status_text(&case.cluster(), &opts(40)));
+    assert_snapshot!("status_json", json_text(&status_json(&case.cluster(), NOW)));
 }
 
 #[test]
-fn waits() {
+fn status_of_a_cluster_without_resources_says_that_it_does_not_exist() {
+    let mut case = blank(GROUPS);
+    case.observed = castrum_planner::observed::Observed::default();
+    case.plan = castrum_planner::planner::plan(&case.desired, &case.observed, NOW).unwrap();
+    let text = status_text(&case.cluster(), &opts(110));
+    assert!(text.contains("destroyed or not created yet"), "{text}");
+}
+
+#[test]
+fn explain_wait_details_each_matching_wait() {
     let case = small();
     let query = |about, run| WaitQuery { about, blueprint: "c.yaml", run };
-    let all = waits_text(&case.world(), query(None, true), &opts(110));
-    let narrow = waits_text(&case.world(), query(Some("public-1"), true), &opts(50));
-    let none = waits_text(&case.world(), query(Some("agents-1"), true), &opts(110));
+    let all = waits_text(&case.cluster(), query(None, true), &opts(110));
+    let narrow = waits_text(&case.cluster(), query(Some("public-1"), true), &opts(50));
+    let none = waits_text(&case.cluster(), query(Some("agents-1"), true), &opts(110));
     assert_snapshot!(format!("{all}== public-1\n{narrow}== agents-1\n{none}"));
-    assert_snapshot!("waits_json", json_text(&waits_json(&case.world(), query(None, true), NOW)));
-    let by_component = waits_json(&case.world(), query(Some("edge"), true), NOW);
+    assert_snapshot!("waits_json", json_text(&waits_json(&case.cluster(), query(None, true), NOW)));
+    let by_component = waits_json(&case.cluster(), query(Some("edge"), true), NOW);
     assert_eq!(by_component["waits"].as_array().map(Vec::len), Some(1));
 }
 
@@ -86,12 +82,12 @@ fn waits() {
 fn waits_suggest_apply_when_no_run_is_active() {
     let mut case = small();
     let query = |about| WaitQuery { about, blueprint: "c.yaml", run: false };
-    let waits = waits_text(&case.world(), query(None), &opts(110));
+    let waits = waits_text(&case.cluster(), query(None), &opts(110));
     let action = Action::EndReplacement { node: node("agents-1") };
     case.plan.steps = vec![Step::new(action, StepReason::MachineGone)];
-    let due = waits_text(&case.world(), query(Some("agents-1")), &opts(110));
+    let due = waits_text(&case.cluster(), query(Some("agents-1")), &opts(110));
     assert_snapshot!(format!("{waits}== agents-1\n{due}"));
-    let json = waits_json(&case.world(), query(None), NOW);
+    let json = waits_json(&case.cluster(), query(None), NOW);
     let needed: Vec<_> = json["waits"].as_array().unwrap().iter().map(|wait| &wait["needs_apply"]).collect();
     assert_eq!(
         (&json["steps"], &json["run"], needed),
@@ -100,57 +96,56 @@ fn waits_suggest_apply_when_no_run_is_active() {
 }
 
 #[test]
-fn one_node() {
+fn node_status_shows_components_and_checks() {
     let case = small();
-    assert_snapshot!(node_text(&case.world(), &node("public-1"), &opts(110)).unwrap());
-    assert_snapshot!("one_paused_node", node_text(&case.world(), &node("agents-2"), &opts(110)).unwrap());
-    assert!(node_text(&case.world(), &node("agents-3"), &opts(110)).is_none());
-    assert_eq!(node_json(&case.world(), &node("public-1"), NOW).unwrap()["healthy"], false);
-    assert!(node_json(&case.world(), &node("agents-3"), NOW).is_none());
+    assert_snapshot!(node_text(&case.cluster(), &node("public-1"), &opts(110)).unwrap());
+    assert_snapshot!("one_paused_node", node_text(&case.cluster(), &node("agents-2"), &opts(110)).unwrap());
+    assert!(node_text(&case.cluster(), &node("agents-3"), &opts(110)).is_none());
+    assert_eq!(node_json(&case.cluster(), &node("public-1"), NOW).unwrap()["healthy"], false);
+    assert!(node_json(&case.cluster(), &node("agents-3"), NOW).is_none());
 }
 
 #[test]
-fn every_list() {
+fn get_renders_every_kind_of_list() {
     let case = small();
     let mut text = String::new();
-    for subject in ListKind::ALL {
-        let list = get_text(subject, &case.world(), &Filter::default(), &opts(120));
+    for subject in ListKind::value_variants().iter().copied() {
+        let list = get_text(subject, &case.cluster(), &Filter::default(), &opts(120));
         let _ = write!(text, "== {subject}\n{list}");
     }
     assert_snapshot!(text);
 }
 
 #[test]
-fn lists_of_some_nodes() {
+fn get_filters_by_role_group_and_site() {
     let case = small();
     let agents = Filter { role: Some(castrum_model::names::Role::Agent), ..Filter::default() };
     let nowhere = Filter { site: Some("there".parse().unwrap()), ..Filter::default() };
     let public = Filter { group: Some("public".parse().unwrap()), ..Filter::default() };
     let mut text = String::new();
     for (name, filter) in [("agents", &agents), ("public", &public), ("nowhere", &nowhere)] {
-        for subject in ListKind::ALL {
-            let list = get_text(subject, &case.world(), filter, &opts(120));
+        for subject in ListKind::value_variants().iter().copied() {
+            let list = get_text(subject, &case.cluster(), filter, &opts(120));
             let _ = write!(text, "== {subject} of {name}\n{list}");
         }
     }
     assert_snapshot!(text);
-    assert_snapshot!("lists_yaml", yaml(&get_json(ListKind::Firewall, &case.world(), &public, NOW)));
+    assert_snapshot!("lists_yaml", yaml(&get_json(ListKind::Firewall, &case.cluster(), &public, NOW)));
 }
 
 #[test]
-fn events() {
+fn events_are_rendered_and_filtered_by_node_and_run() {
     let events = apply_events();
     assert_snapshot!(events_text(&events, &EventFilter::default(), &opts(100)));
     let of_node = EventFilter { node: Some(node("agents-1")), ..EventFilter::default() };
     assert_snapshot!("events_of_a_node", events_text(&events, &of_node, &opts(100)));
-    let failed = EventFilter { kind: Some("step-failed".to_owned()), ..EventFilter::default() };
-    assert_eq!(events_ndjson(&events, &failed).lines().count(), 1);
+    assert_eq!(events_ndjson(&events, &EventFilter::default()).lines().count(), events.len());
     let other = EventFilter { run: Some("none".to_owned()), ..EventFilter::default() };
     assert_eq!(events_text(&events, &other, &opts(100)), "");
 }
 
 #[test]
-fn graphs() {
+fn graph_is_rendered_in_every_format() {
     let case = small();
     for (name, format) in [
         ("dot", GraphFormat::Dot),
@@ -163,7 +158,7 @@ fn graphs() {
 }
 
 #[test]
-fn apply_summary() {
+fn apply_summary_shows_failures_and_next_commands() {
     let mut case = small();
     case.plan.failures.push(PlanFailure {
         subject: castrum_planner::plan::Subject::AgentUpdate { node: node("public-1") },
@@ -177,16 +172,16 @@ fn apply_summary() {
     });
     let events = apply_events();
     let finish =
-        RunSummary { world: case.world(), events: &events, blueprint: "my clusters/demo.yaml", code: 30 };
+        RunSummary { cluster: case.cluster(), events: &events, blueprint: "my clusters/demo.yaml", code: 30 };
     assert_snapshot!(finish_text(&finish, &opts(110)));
     case = blank(GROUPS);
     make_healthy(&mut case);
-    let finish = RunSummary { world: case.world(), events: &[], blueprint: "cluster.yaml", code: 0 };
+    let finish = RunSummary { cluster: case.cluster(), events: &[], blueprint: "cluster.yaml", code: 0 };
     assert_snapshot!("successful_apply_summary", finish_text(&finish, &opts(110)));
 }
 
 #[test]
-fn a_destroy() {
+fn destroy_summary_lists_what_was_not_deleted() {
     let case = small();
     let done = destroyed_text(&Plan::default(), &case.desired.name, 0, &opts(100));
     let left = destroyed_text(&small().plan, &case.desired.name, 30, &opts(100));
@@ -196,8 +191,8 @@ fn a_destroy() {
 #[test]
 fn colour_only_adds_escape_codes() {
     let case = small();
-    let plain = status_text(&case.world(), &opts(110));
-    let coloured = status_text(&case.world(), &crate::view::Opts { color: true, ..opts(110) });
+    let plain = status_text(&case.cluster(), &opts(110));
+    let coloured = status_text(&case.cluster(), &crate::view::Opts { color: true, ..opts(110) });
     assert!(coloured.contains("\u{1b}[31m"));
     let mut stripped = coloured;
     for code in ["0", "1", "2", "31", "32", "33", "36"] {
@@ -214,13 +209,14 @@ fn views_render_an_empty_cluster() {
     case.stack.components.clear();
     case.lock.pins.components.clear();
     case.observed = castrum_planner::observed::Observed::default();
-    let world = case.world();
-    let mut text = status_text(&world, &opts(100));
-    for subject in ListKind::ALL {
-        text += &get_text(subject, &world, &Filter::default(), &opts(100));
-        assert!(get_json(subject, &world, &Filter::default(), NOW)["items"].is_array());
+    let cluster = case.cluster();
+    let mut text = status_text(&cluster, &opts(100));
+    for subject in ListKind::value_variants().iter().copied() {
+        text += &get_text(subject, &cluster, &Filter::default(), &opts(100));
+        assert!(get_json(subject, &cluster, &Filter::default(), NOW)["items"].is_array());
     }
-    text += &finish_text(&RunSummary { world, events: &[], blueprint: "cluster.yaml", code: 0 }, &opts(100));
+    text +=
+        &finish_text(&RunSummary { cluster, events: &[], blueprint: "cluster.yaml", code: 0 }, &opts(100));
     text += &graph_text(&case.desired, &case.stack, GraphFormat::Dot);
     assert!(graph_text(&case.desired, &case.stack, GraphFormat::Svg).ends_with("</svg>\n"));
     assert!(!WaitCondition::Healthy.evaluate(&case.desired, &case.observed, NOW).met);
@@ -233,10 +229,10 @@ fn status_warns_about_expiring_certificates() {
     let year = 365 * 86_400_000;
     for (days, expected) in [(31, ""), (29, "expires in 29d"), (1, "expires in 1d 0h"), (0, "has expired")] {
         let now = Timestamp(NOW.0 - 600_000 + year - days * 86_400_000);
-        let text = status_text(&case.world(), &Opts { now, ..opts(110) });
+        let text = status_text(&case.cluster(), &Opts { now, ..opts(110) });
         assert_eq!(text.contains("Certificates"), !expected.is_empty(), "{text}");
         assert!(text.contains(expected), "{text}");
-        let json = status_json(&case.world(), now);
+        let json = status_json(&case.cluster(), now);
         let expiry = &json["nodes"][0]["certificates"]["components"]["expiry"];
         assert_eq!(
             *expiry,
@@ -250,7 +246,7 @@ fn status_warns_about_expiring_certificates() {
         );
     }
     case.observed.nodes.clear();
-    assert!(!status_text(&case.world(), &opts(110)).contains("Certificates"));
+    assert!(!status_text(&case.cluster(), &opts(110)).contains("Certificates"));
     // An agent with an expired certificate cannot connect, so the expiry comes from the keyring.
     let (certificate, until) = (None, Timestamp(NOW.0 - 1));
     let ended = NodeCertificate {
@@ -263,11 +259,11 @@ fn status_warns_about_expiring_certificates() {
     };
     let keys = PublicKeys { nodes: [(node("agents-1"), ended)].into(), ..PublicKeys::default() };
     case.desired = case.desired.with_keys(keys);
-    assert_snapshot!("status_with_an_expired_certificate", status_text(&case.world(), &opts(110)));
+    assert_snapshot!("status_with_an_expired_certificate", status_text(&case.cluster(), &opts(110)));
 }
 
 #[test]
-fn preflight() {
+fn preflight_lists_site_and_node_failures() {
     let mut case = small();
     let failure = |subject, severity, text: &str, hint: &str| PreflightFailure {
         category: subject,
@@ -289,16 +285,16 @@ fn preflight() {
         "it has 900 MiB of memory",
         "give the machine more memory",
     );
-    for (name, failures, holds) in [
+    for (name, failures, blocks_install) in [
         ("masters-1", vec![ports, memory.clone()], true),
         ("masters-2", vec![memory], false),
         ("agents-1", vec![], false),
     ] {
-        let of = case.desired.preflight[&case.desired.nodes[&node(name)].role].digest.clone();
+        let digest = case.desired.preflight[&case.desired.nodes[&node(name)].role].digest.clone();
         let heartbeat = case.observed.nodes.get_mut(&node(name)).unwrap().heartbeat.as_mut().unwrap();
         let at = Timestamp(heartbeat.status.at.0 - 3_000);
         let report =
-            PreflightReport { requirements_digest: of, at, attempt: 4, failures, blocks_install: holds };
+            PreflightReport { requirements_digest: digest, at, attempt: 4, failures, blocks_install };
         std::sync::Arc::make_mut(&mut heartbeat.status).preflight = Some(report);
     }
     let site = SiteFailure {
@@ -306,27 +302,35 @@ fn preflight() {
         message: "no `/dev/kvm`".into(),
         hint: Some("load the module".into()),
     };
-    assert_snapshot!(preflight_text(&case.world(), &[site], None, &opts(100)));
-    let json = preflight_json(&case.world(), &[], Some(&node("masters-1")), NOW);
+    assert_snapshot!(preflight_text(&Preflight::new(case.cluster(), &[site], None, NOW), &opts(100)));
+    let json = preflight_json(&Preflight::new(case.cluster(), &[], Some(&node("masters-1")), NOW));
     assert_snapshot!("preflight_json", json_text(&json));
-    assert!(!is_clear(&case.world(), &[], None) && is_clear(&case.world(), &[], Some(&node("masters-2"))));
+    assert!(
+        !Preflight::new(case.cluster(), &[], None, NOW).is_clear()
+            && Preflight::new(case.cluster(), &[], Some(&node("masters-2")), NOW).is_clear()
+    );
 }
 
 #[test]
 fn unmeasured_node_of_an_existing_cluster_fails_preflight_with_a_reason() {
     let mut case = blank(GROUPS);
-    assert!(is_clear(&case.world(), &[], None), "there is no cluster yet");
+    assert!(Preflight::new(case.cluster(), &[], None, NOW).is_clear(), "there is no cluster yet");
     make_healthy(&mut case);
-    assert!(is_clear(&case.world(), &[], None), "nodes that run components have passed preflight");
+    assert!(
+        Preflight::new(case.cluster(), &[], None, NOW).is_clear(),
+        "nodes that run components have passed preflight"
+    );
     case.observed.nodes.remove(&node("agents-2"));
     case.observed.record_deletion(&case.desired.nodes[&node("public-1")].machine);
     case.observed.nodes.remove(&node("public-1"));
     for (name, text) in [("agents-2", "never reported"), ("public-1", "no machine")] {
         let name = node(name);
-        assert!(!is_clear(&case.world(), &[], Some(&name)));
-        let json = preflight_json(&case.world(), &[], Some(&name), NOW);
+        assert!(!Preflight::new(case.cluster(), &[], Some(&name), NOW).is_clear());
+        let json = preflight_json(&Preflight::new(case.cluster(), &[], Some(&name), NOW));
         assert!(json["nodes"][0]["unmeasured"]["message"].as_str().unwrap().contains(text), "{json:#}");
-        assert!(preflight_text(&case.world(), &[], Some(&name), &opts(100)).contains(text));
+        assert!(
+            preflight_text(&Preflight::new(case.cluster(), &[], Some(&name), NOW), &opts(100)).contains(text)
+        );
     }
-    assert!(is_clear(&case.world(), &[], Some(&node("agents-1"))));
+    assert!(Preflight::new(case.cluster(), &[], Some(&node("agents-1")), NOW).is_clear());
 }

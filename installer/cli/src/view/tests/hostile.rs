@@ -5,11 +5,10 @@ use castrum_model::names::Timestamp;
 use castrum_model::status::Phase;
 use castrum_planner::event::EventKind;
 use castrum_planner::plan::{Forecast, Progress, StepId, StepReason};
-use castrum_planner::safety::DisruptionReport;
+use clap::ValueEnum as _;
 
-use super::fixtures::{Case, NOW, component, hostile, node, opts};
+use super::fixtures::{Case, NOW, component, hostile, no_changes, node, opts};
 use super::timelines::{at, phase};
-use crate::view::changes::Changes;
 use crate::view::condition::WaitCondition;
 use crate::view::events::{EventFilter, events_ndjson, events_text};
 use crate::view::explain_wait::{WaitQuery, waits_json, waits_text};
@@ -25,7 +24,7 @@ use crate::view::timeline::{timeline, timeline_json, timeline_svg, timeline_text
 /// override, zero-width characters and a closing XML tag.
 const EVIL: &str = "\u{1b}]0;owned\u{7}\u{1b}[2J\u{9b}31m\u{90}q\u{9c}\r\n\u{8}\u{7f}\u{202e}evil\u{200b}\u{feff}</text><script>\"'\\";
 
-const QUESTION: WaitQuery<'_> = WaitQuery { about: None, blueprint: EVIL, run: false };
+const QUERY: WaitQuery<'_> = WaitQuery { about: None, blueprint: EVIL, run: false };
 
 /// Whether a terminal interprets or hides `char`.
 pub(super) fn is_terminal_control(char: char) -> bool {
@@ -41,23 +40,20 @@ fn assert_sanitized(view: &str, text: &str) {
 }
 
 fn texts(case: &Case) -> Vec<(String, String)> {
-    let (world, opts) = (case.world(), opts(90));
+    let (cluster, opts) = (case.cluster(), opts(90));
     let forecast = Forecast { rounds: vec![case.plan.clone()], progress: Progress::Partial };
-    let finish = RunSummary { world, events: &events(), blueprint: EVIL, code: 30 };
+    let finish = RunSummary { cluster, events: &events(), blueprint: EVIL, code: 30 };
     let mut texts = vec![
-        (
-            "plan".to_owned(),
-            plan_text(&forecast, Changes::default(), &DisruptionReport::default(), &case.observed, &opts),
-        ),
+        ("plan".to_owned(), plan_text(&forecast, no_changes(), &case.observed, &opts)),
         ("destroyed".to_owned(), destroyed_text(&case.plan, &case.desired.name, 30, &opts)),
-        ("status".to_owned(), status_text(&world, &opts)),
+        ("status".to_owned(), status_text(&cluster, &opts)),
         ("finish".to_owned(), finish_text(&finish, &opts)),
         ("events".to_owned(), events_text(&events(), &EventFilter::default(), &opts)),
         ("ndjson".to_owned(), events_ndjson(&events(), &EventFilter::default())),
-        ("node".to_owned(), node_text(&world, &node("public-1"), &opts).unwrap()),
+        ("node".to_owned(), node_text(&cluster, &node("public-1"), &opts).unwrap()),
     ];
-    for subject in ListKind::ALL {
-        texts.push((subject.to_string(), get_text(subject, &world, &Filter::default(), &opts)));
+    for subject in ListKind::value_variants().iter().copied() {
+        texts.push((subject.to_string(), get_text(subject, &cluster, &Filter::default(), &opts)));
     }
     let timeline = timeline(&events(), Some(&case.stack)).unwrap();
     texts.push(("timeline".to_owned(), timeline_text(&timeline, &opts)));
@@ -65,15 +61,19 @@ fn texts(case: &Case) -> Vec<(String, String)> {
     for format in [GraphFormat::Dot, GraphFormat::Mermaid, GraphFormat::Svg, GraphFormat::Json] {
         texts.push((format!("graph {format:?}"), graph_text(&case.desired, &case.stack, format)));
     }
-    texts.push(("waits".to_owned(), waits_text(&world, QUESTION, &opts)));
+    texts.push(("waits".to_owned(), waits_text(&cluster, QUERY, &opts)));
     let mut values = vec![
-        plan_json(&forecast, Changes::default(), &DisruptionReport::default(), &case.observed),
-        status_json(&world, NOW),
-        node_json(&world, &node("public-1"), NOW).unwrap(),
+        plan_json(&forecast, no_changes(), &case.observed),
+        status_json(&cluster, NOW),
+        node_json(&cluster, &node("public-1"), NOW).unwrap(),
         timeline_json(&timeline),
-        waits_json(&world, QUESTION, NOW),
+        waits_json(&cluster, QUERY, NOW),
     ];
-    values.extend(ListKind::ALL.map(|subject| get_json(subject, &world, &Filter::default(), NOW)));
+    values.extend(
+        ListKind::value_variants()
+            .iter()
+            .map(|&subject| get_json(subject, &cluster, &Filter::default(), NOW)),
+    );
     for value in values {
         texts.push(("json".to_owned(), json_text(&value)));
         texts.push(("json as it is".to_owned(), value.to_string()));
@@ -119,16 +119,17 @@ fn all_views_sanitize_untrusted_text() {
         assert_sanitized(&view, &text);
         assert!(!view.contains("svg") || !text.contains("<script"), "{view}");
     }
-    let status = status_text(&case.world(), &opts(0));
+    let status = status_text(&case.cluster(), &opts(0));
     assert!(status.contains("evil"), "the printable text is still shown:\n{status}");
 }
 
 #[test]
 fn wait_for_output_is_sanitized() {
     let case = hostile(EVIL);
-    for gate in ["healthy", "quorum", "node/public-1/healthy", "component/engine", "role/agent"] {
-        let awaited = gate.parse::<WaitCondition>().unwrap().evaluate(&case.desired, &case.observed, NOW);
-        assert_sanitized(gate, &format!("{}{}", awaited.awaited, awaited.last_seen));
+    for condition in ["healthy", "quorum", "node/public-1/healthy", "component/engine", "role/agent"] {
+        let awaited =
+            condition.parse::<WaitCondition>().unwrap().evaluate(&case.desired, &case.observed, NOW);
+        assert_sanitized(condition, &format!("{}{}", awaited.awaited, awaited.last_seen));
     }
     assert_sanitized("error", &EVIL.parse::<WaitCondition>().unwrap_err().to_string());
     assert_sanitized("error", &EVIL.parse::<ListKind>().unwrap_err().to_string());
@@ -149,7 +150,6 @@ fn progress_display_writes_only_its_own_escape_sequences() {
         for event in events() {
             screen.on_event(&event);
         }
-        screen.line(EVIL);
         screen.tick(Timestamp(NOW.0));
         drop(screen);
         let mut text = out.text().replace("\r\u{1b}[2K", "").replace("\u{1b}[1B", "");

@@ -8,10 +8,9 @@ use castrum_planner::plan::{
     Action, Blocked, Forecast, Plan, Progress, Step, StepId, StepReason, WaitReason,
 };
 use castrum_planner::planner::plan;
-use castrum_planner::safety::DisruptionReport;
+use clap::ValueEnum as _;
 
-use super::fixtures::{Case, NOW, blank, make_healthy, node, opts};
-use crate::view::changes::Changes;
+use super::fixtures::{Case, NOW, blank, make_healthy, no_changes, node, opts};
 use crate::view::condition::WaitCondition;
 use crate::view::explain_wait::{WaitQuery, waits_text};
 use crate::view::get::{Filter, ListKind, get_text};
@@ -78,7 +77,7 @@ fn waits() -> Vec<Blocked> {
 }
 
 #[test]
-fn a_large_plan_is_short() {
+fn plan_for_ten_thousand_nodes_fits_in_few_lines() {
     let case = large();
     let first = plan(&case.desired, &case.observed, NOW).unwrap();
     let second = Plan { steps: publications(&case), blocked: waits(), ..Plan::default() };
@@ -86,46 +85,48 @@ fn a_large_plan_is_short() {
         rounds: vec![first, second.clone(), Plan { steps: Vec::new(), ..second }],
         progress: Progress::Pending,
     };
-    let text =
-        plan_text(&forecast, Changes::default(), &DisruptionReport::default(), &case.observed, &opts(100));
+    let text = plan_text(&forecast, no_changes(), &case.observed, &opts(100));
     assert!(text.lines().count() < 40, "{text}");
     assert!(text.contains("reconfigure agents-1..agents-9990 (9990 nodes)"), "{text}");
-    assert!(text.contains("engine on agents-1..agents-9990 wait for their checks to pass"), "{text}");
-    plan_json(&forecast, Changes::default(), &DisruptionReport::default(), &case.observed);
+    assert!(
+        text.contains("engine instances on agents-1..agents-9990 wait for their checks to pass"),
+        "{text}"
+    );
+    plan_json(&forecast, no_changes(), &case.observed);
 }
 
 #[test]
-fn a_large_status_is_short() {
+fn status_of_ten_thousand_nodes_fits_in_few_lines() {
     let mut case = large();
     make_healthy(&mut case);
-    let healthy = status_text(&case.world(), &opts(120));
+    let healthy = status_text(&case.cluster(), &opts(120));
     assert!(healthy.lines().count() < 20, "{healthy}");
     assert!(healthy.contains("9990 nodes healthy"), "{healthy}");
     for number in 1..=500 {
         case.observed.nodes.remove(&node(&format!("agents-{number}")));
     }
     case.plan.blocked = waits();
-    let unhealthy = status_text(&case.world(), &opts(120));
+    let unhealthy = status_text(&case.cluster(), &opts(120));
     assert!(
         unhealthy.lines().count() < 70 && unhealthy.contains("460 more that are not healthy"),
         "{unhealthy}"
     );
     let each =
-        waits_text(&case.world(), WaitQuery { about: None, blueprint: "c.yaml", run: true }, &opts(100));
+        waits_text(&case.cluster(), WaitQuery { about: None, blueprint: "c.yaml", run: true }, &opts(100));
     assert!(each.lines().count() < 250 && each.contains("more waits; `castrum explain wait NODE`"), "{each}");
-    let finish = RunSummary { world: case.world(), events: &[], blueprint: "cluster.yaml", code: 30 };
+    let finish = RunSummary { cluster: case.cluster(), events: &[], blueprint: "cluster.yaml", code: 30 };
     let end = finish_text(&finish, &opts(120));
     assert!(end.lines().count() < 90, "{end}");
-    status_json(&case.world(), NOW);
+    status_json(&case.cluster(), NOW);
 }
 
 #[test]
 fn lists_graphs_and_conditions_handle_ten_thousand_nodes() {
     let mut case = large();
     make_healthy(&mut case);
-    let world = case.world();
-    for subject in ListKind::ALL {
-        let text = get_text(subject, &world, &Filter::default(), &opts(120));
+    let cluster = case.cluster();
+    for subject in ListKind::value_variants().iter().copied() {
+        let text = get_text(subject, &cluster, &Filter::default(), &opts(120));
         let expected = match subject {
             ListKind::Nodes => 10_001,
             ListKind::Checks => 1 + 5 * 4 + 9_990 * 2 + 5 * 3,

@@ -237,7 +237,7 @@ fn dropping_the_screen_mid_run_leaves_a_clean_terminal() {
     for event in &apply_events()[..20] {
         screen.on_event(event);
     }
-    screen.line("a warning\u{1b}[2J");
+    screen.on_event(&at(50_000, EventKind::Notice { text: "a warning\u{1b}[2J".to_owned() }));
     screen.tick(Timestamp(T + 60_000));
     drop(screen);
     let mut terminal = Terminal::new(80);
@@ -252,7 +252,7 @@ fn dropping_the_screen_mid_run_leaves_a_clean_terminal() {
 }
 
 #[test]
-fn a_log_has_plain_lines_and_heartbeats() {
+fn progress_without_a_terminal_prints_plain_lines_and_periodic_status() {
     let (out, mut screen) = screen(false, 80);
     for event in apply_events() {
         screen.on_event(&event);
@@ -265,7 +265,7 @@ fn a_log_has_plain_lines_and_heartbeats() {
 #[test]
 fn json_screen_prints_every_event() {
     let out = Out::default();
-    let mut screen = JsonScreen::new(Box::new(out.clone()));
+    let mut screen = JsonScreen(out.clone());
     let events = apply_events();
     for event in &events {
         screen.on_event(event);

@@ -125,7 +125,7 @@ pub(super) fn waiting(ms: u64) -> Event {
 }
 
 #[test]
-fn a_run_that_ended() {
+fn finished_run_is_drawn_as_text_json_and_svg() {
     let case = small();
     let timeline = timeline(&apply_events(), Some(&case.stack)).unwrap();
     assert_snapshot!(timeline_text(&timeline, &opts(100)));
@@ -150,7 +150,7 @@ fn critical_path_follows_dependencies() {
 }
 
 #[test]
-fn a_run_that_was_killed() {
+fn killed_run_is_drawn_with_unfinished_spans() {
     let events: Vec<_> = apply_events().into_iter().filter(|event| event.at.0 < T + 13_000).collect();
     let timeline = timeline(&events, None).unwrap();
     assert_eq!(timeline.code, None);
@@ -160,7 +160,7 @@ fn a_run_that_was_killed() {
 }
 
 #[test]
-fn every_prefix_of_a_run_can_be_drawn() {
+fn timeline_is_drawn_wherever_the_event_log_ends() {
     let events = apply_events();
     assert!(timeline(&[], None).is_none());
     for count in 1..events.len() {

@@ -3,7 +3,7 @@
 //! Events do not record why a span started. The span's kind determines its possible dependencies, and the one
 //! that ended last is taken as the cause.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use castrum_config::stack::Stack;
 use castrum_model::names::Timestamp;
@@ -16,6 +16,7 @@ const SLACK_MS: u64 = 60;
 /// An upper bound on the length of the critical path.
 const MAX_PATH_LEN: usize = 200;
 
+/// The index of a lane, and of a span in that lane.
 type SpanIndex = (usize, usize);
 
 /// All completed spans, indexed by end time.
@@ -28,19 +29,14 @@ struct CompletedSpans<'a> {
 pub(super) fn chain(timeline: &Timeline, stack: Option<&Stack>) -> Vec<Link> {
     let mut ended = CompletedSpans { timeline, stack, by_end: BTreeMap::new() };
     for (at, lane) in timeline.lanes.iter().enumerate() {
-        for (index, span) in
-            lane.spans.iter().enumerate().filter(|(_, span)| span.outcome == SpanOutcome::Done)
-        {
+        let done = lane.spans.iter().enumerate().filter(|(_, span)| span.outcome == SpanOutcome::Done);
+        for (index, span) in done {
             ended.by_end.entry(span.end).or_default().push((at, index));
         }
     }
     let mut indexes: Vec<SpanIndex> = Vec::new();
-    let mut visited = BTreeSet::new();
     let mut next = ended.last();
-    while let Some(index) = next {
-        if !visited.insert(index) || indexes.len() >= MAX_PATH_LEN {
-            break;
-        }
+    while let Some(index) = next.filter(|index| indexes.len() < MAX_PATH_LEN && !indexes.contains(index)) {
         indexes.push(index);
         next = ended.before(index);
     }
@@ -65,7 +61,7 @@ impl CompletedSpans<'_> {
         (&self.timeline.lanes[lane], &self.timeline.lanes[lane].spans[span])
     }
 
-    /// Returns the span that ended last. Ties go to the greatest span kind, so components win.
+    /// Returns the span that ended last. Among spans that ended together, a component is preferred.
     fn last(&self) -> Option<SpanIndex> {
         let (_, indexes) = self.by_end.iter().next_back()?;
         indexes.iter().copied().max_by_key(|index| self.at(*index).1.kind)
@@ -75,22 +71,19 @@ impl CompletedSpans<'_> {
     fn before(&self, index: SpanIndex) -> Option<SpanIndex> {
         let (lane, span) = self.at(index);
         let until = Timestamp(span.start.0.saturating_add(SLACK_MS));
-        for (_, indexes) in self.by_end.range(..=until).rev() {
-            let fits = |other: &&SpanIndex| {
-                let (other_lane, candidate) = self.at(**other);
-                **other != index
-                    && candidate.start < span.start.max(Timestamp(1))
-                    && self.may_depend_on(lane, span, other_lane, candidate)
-            };
-            let best = indexes.iter().filter(fits).max_by_key(|other| {
-                let (other_lane, candidate) = self.at(**other);
-                (other_lane.name == lane.name, candidate.length())
-            });
-            if let Some(found) = best {
-                return Some(*found);
-            }
-        }
-        None
+        let is_cause = |other: &SpanIndex| {
+            let (other_lane, candidate) = self.at(*other);
+            *other != index
+                && candidate.start < span.start.max(Timestamp(1))
+                && self.may_depend_on(lane, span, other_lane, candidate)
+        };
+        // Among spans that ended at the same time, prefer one on the same node, then the longest.
+        let preference = |other: &SpanIndex| {
+            let (other_lane, candidate) = self.at(*other);
+            (other_lane.name == lane.name, candidate.length())
+        };
+        let mut latest_first = self.by_end.range(..=until).rev();
+        latest_first.find_map(|(_, indexes)| indexes.iter().copied().filter(is_cause).max_by_key(preference))
     }
 
     /// Whether `span` can have waited for `other`.
@@ -107,10 +100,9 @@ impl CompletedSpans<'_> {
             Kind::Step if matches!(span.step, Some(StepId::Ensure { .. })) => other_lane.name.is_empty(),
             Kind::Step => true,
             // A component waits for its manifest, which in turn waits for the component's dependencies.
-            Kind::Component if same => match other.kind {
-                Kind::Component => self.requires(&span.label, &other.label),
-                _ => true,
-            },
+            Kind::Component if same => {
+                other.kind != Kind::Component || self.requires(&span.label, &other.label)
+            }
             Kind::Component => {
                 let joins = span.label == other.label && self.has_membership(&span.label);
                 other.kind == Kind::Component && (joins || self.requires(&span.label, &other.label))

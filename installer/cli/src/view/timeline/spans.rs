@@ -35,15 +35,8 @@ pub(super) fn read(events: &[Event]) -> Option<Timeline> {
             kind => reader.record(kind, event.at),
         }
     }
-    Some(Timeline {
-        run: clean(&first.run),
-        verb,
-        started: first.at,
-        ended: last,
-        code,
-        lanes: reader.close(last),
-        critical: Vec::new(),
-    })
+    let (run, lanes) = (clean(&first.run), reader.close(last));
+    Some(Timeline { run, verb, started: first.at, ended: last, code, lanes, critical: Vec::new() })
 }
 
 impl Reader {
@@ -60,26 +53,25 @@ impl Reader {
         }
     }
 
-    fn push(&mut self, lane: &str, kind: Kind, label: String, start: Timestamp, end: Timestamp) -> usize {
+    /// Adds an open span to `lane`, and returns its index and the span.
+    fn push(&mut self, lane: &str, kind: Kind, label: String, start: Timestamp) -> (usize, &mut Span) {
         let spans = self.lanes.entry(lane.to_owned()).or_default();
-        let phases = Vec::new();
-        spans.push(Span { kind, label, step: None, start, end, outcome: SpanOutcome::Open, phases });
-        spans.len() - 1
+        let (index, phases) = (spans.len(), Vec::new());
+        spans.push(Span { kind, label, step: None, start, end: start, outcome: SpanOutcome::Open, phases });
+        (index, &mut spans[index])
     }
 
     fn begin(&mut self, id: &StepId, at: Timestamp) {
         let lane = id.node().map(String::from).unwrap_or_default();
-        // The lane already names the node.
+        // Omit the node name from the label where possible, because the lane already shows it.
         let (kind, label) = match id {
             StepId::Ensure { .. } if !lane.is_empty() => (Kind::Machine, "machine".to_owned()),
             StepId::Publish { generation, .. } => (Kind::Step, format!("publish generation {generation}")),
             StepId::Remove { .. } => (Kind::Step, clean(&id.to_string())),
             _ => (Kind::Step, clean(id.describe("").trim_end())),
         };
-        let index = self.push(&lane, kind, label, at, at);
-        if let Some(spans) = self.lanes.get_mut(&lane) {
-            spans[index].step = Some(id.clone());
-        }
+        let (index, span) = self.push(&lane, kind, label, at);
+        span.step = Some(id.clone());
         self.steps.insert(id.clone(), (lane, index));
     }
 
@@ -87,9 +79,9 @@ impl Reader {
         let Some((lane, index)) = self.steps.remove(id) else { return };
         let Some(span) = self.lanes.get_mut(&lane).and_then(|spans| spans.get_mut(index)) else { return };
         (span.end, span.outcome) = (at, outcome);
-        let begun = matches!(outcome, SpanOutcome::Done)
+        let starts_boot = matches!(outcome, SpanOutcome::Done)
             && (span.kind == Kind::Machine || matches!(id, StepId::Enroll { .. }));
-        if begun && !lane.is_empty() {
+        if starts_boot && !lane.is_empty() {
             // The boot starts at machine creation if that happened in this run, and otherwise at enrollment.
             self.boot_started.entry(lane).or_insert(at);
         }
@@ -97,10 +89,8 @@ impl Reader {
 
     fn end_boot(&mut self, node: &str, at: Timestamp) {
         let Some(boot_started) = self.boot_started.remove(node) else { return };
-        let index = self.push(node, Kind::Boot, "boot".to_owned(), boot_started, at);
-        if let Some(span) = self.lanes.get_mut(node).and_then(|spans| spans.get_mut(index)) {
-            span.outcome = SpanOutcome::Done;
-        }
+        let (_, span) = self.push(node, Kind::Boot, "boot".to_owned(), boot_started);
+        (span.end, span.outcome) = (at, SpanOutcome::Done);
     }
 
     fn phase(&mut self, node: &str, component: &str, phase: Phase, at: Timestamp) {
@@ -110,7 +100,7 @@ impl Reader {
         if known.is_none() && phase == Phase::Healthy {
             return;
         }
-        let index = known.unwrap_or_else(|| self.push(node, Kind::Component, component.to_owned(), at, at));
+        let index = known.unwrap_or_else(|| self.push(node, Kind::Component, component.to_owned(), at).0);
         let Some(span) = self.lanes.get_mut(node).and_then(|spans| spans.get_mut(index)) else { return };
         span.phases.push((phase, at));
         span.end = at;
@@ -127,7 +117,7 @@ impl Reader {
         for (node, boot_started) in std::mem::take(&mut self.boot_started) {
             let spans = self.lanes.get(&node);
             if !spans.is_some_and(|spans| spans.iter().any(|span| span.kind == Kind::Component)) {
-                self.push(&node, Kind::Boot, "boot".to_owned(), boot_started, last);
+                self.push(&node, Kind::Boot, "boot".to_owned(), boot_started);
             }
         }
         let mut lanes: Vec<Lane> = self.lanes.into_iter().map(|(name, spans)| Lane { name, spans }).collect();
@@ -138,15 +128,15 @@ impl Reader {
                 span.outcome = if failing { SpanOutcome::Failed } else { SpanOutcome::Open };
             }
         }
-        let mut begun: BTreeMap<String, Timestamp> = BTreeMap::new();
+        let mut group_starts: BTreeMap<String, Timestamp> = BTreeMap::new();
         for lane in &lanes {
             let first = lane.spans.iter().map(|span| span.start).min().unwrap_or(last);
-            let group = begun.entry(natural(&lane.name).0.to_owned()).or_insert(first);
+            let group = group_starts.entry(natural(&lane.name).0.to_owned()).or_insert(first);
             *group = (*group).min(first);
         }
         // The cluster-wide lane comes first, then the groups by start time.
         lanes.sort_by(|a, b| {
-            let key = |lane: &Lane| (!lane.name.is_empty(), begun.get(natural(&lane.name).0).copied());
+            let key = |lane: &Lane| (!lane.name.is_empty(), group_starts.get(natural(&lane.name).0).copied());
             (key(a), natural(&a.name)).cmp(&(key(b), natural(&b.name)))
         });
         for lane in &mut lanes {

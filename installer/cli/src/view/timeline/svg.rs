@@ -1,6 +1,5 @@
 //! Draws a timeline as a standalone SVG without scripts, with light and dark colours.
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use castrum_engine::text::utc;
@@ -9,14 +8,12 @@ use castrum_model::status::Phase;
 use unicode_width::UnicodeWidthStr as _;
 
 use super::{Kind, Lane, Span, SpanOutcome, Timeline};
-use crate::view::graph::xml;
-use crate::view::names::natural;
-use crate::view::style::duration;
+use crate::view::style::{duration, svg_header, xml};
 
 /// With more nodes than this, components share their node's row.
-const DETAILED: usize = 20;
+const MAX_NODES_WITH_COMPONENT_ROWS: usize = 20;
 /// With more nodes than this, those of a group share one row.
-const SINGLE: usize = 60;
+const MAX_NODE_ROWS: usize = 60;
 
 const LEFT: u64 = 190;
 const CHART: u64 = 900;
@@ -31,14 +28,12 @@ const STYLE: &str = "\
 @media (prefers-color-scheme:dark){.bg{fill:#0d1117}text{fill:#e6edf3}.dim{fill:#8b949e}.grid{stroke:#30363d}\
 .machine{fill:#a371f7}.boot{fill:#388bfd}.step{fill:#6e7681}.start{fill:#d29922}.check,.all{fill:#3fb950}.fail,.crit{stroke:#f85149}}";
 
-/// A row of the picture.
 struct Row {
     label: String,
     indent: bool,
     bars: Vec<SvgBar>,
 }
 
-/// A bar of a row.
 struct SvgBar {
     class: &'static str,
     open: bool,
@@ -48,23 +43,15 @@ struct SvgBar {
     critical: bool,
 }
 
-/// Renders a timeline as SVG.
 pub fn timeline_svg(timeline: &Timeline) -> String {
     let rows = rows(timeline);
-    let chain = chain_lines(timeline);
+    let chain = critical_path_lines(timeline);
     let bottom = TOP + ROW * rows.len() as u64;
     let height = bottom + 70 + 16 * chain.len() as u64;
     let width = LEFT + CHART + 90;
     let title = format!("{} {}: {}", timeline.verb, timeline.run, duration(timeline.total()));
-    let mut out = String::new();
-    let _ = writeln!(
-        out,
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{height}\" viewBox=\"0 0 {width} {height}\" \
-         role=\"img\" aria-labelledby=\"title desc\">\n<title id=\"title\">{}</title>\n<desc id=\"desc\">{}</desc>\n<style>{STYLE}</style>\n\
-         <rect class=\"bg\" width=\"100%\" height=\"100%\"/>",
-        xml(&title),
-        xml(&description(timeline)),
-    );
+    let mut out = svg_header(width, height, &title, &description(timeline), STYLE);
+    out.push_str("<rect class=\"bg\" width=\"100%\" height=\"100%\"/>\n");
     let _ = writeln!(out, "<text class=\"h\" x=\"12\" y=\"24\">{}</text>", xml(&title));
     let _ = writeln!(out, "<text class=\"dim\" x=\"12\" y=\"42\">{}</text>", xml(&description(timeline)));
     legend(&mut out);
@@ -74,12 +61,8 @@ pub fn timeline_svg(timeline: &Timeline) -> String {
     }
     for (at, line) in chain.iter().enumerate() {
         let class = if at == 0 { "" } else { " class=\"dim\"" };
-        let _ = writeln!(
-            out,
-            "<text{class} x=\"12\" y=\"{}\">{}</text>",
-            bottom + 46 + 16 * at as u64,
-            xml(line)
-        );
+        let y = bottom + 46 + 16 * at as u64;
+        let _ = writeln!(out, "<text{class} x=\"12\" y=\"{y}\">{}</text>", xml(line));
     }
     out.push_str("</svg>\n");
     out
@@ -93,16 +76,11 @@ fn description(timeline: &Timeline) -> String {
     format!("{} nodes, started at {}, {end}", timeline.nodes().count(), utc(timeline.started))
 }
 
-fn chain_lines(timeline: &Timeline) -> Vec<String> {
+fn critical_path_lines(timeline: &Timeline) -> Vec<String> {
     let line = |link| {
-        let (lane, span): (&Lane, &Span) = timeline.span(link);
-        let location = if lane.name.is_empty() { String::new() } else { format!(" on {}", lane.name) };
-        format!(
-            "+{}  {}{location}, {}",
-            duration(span.start.since(timeline.started)),
-            span.label,
-            duration(span.length())
-        )
+        let (lane, span) = timeline.span(link);
+        let offset = duration(span.start.since(timeline.started));
+        format!("+{offset}  {}{}, {}", span.label, lane.location(), duration(span.length()))
     };
     let lines = timeline.critical.iter().map(line);
     let head = (!timeline.critical.is_empty()).then(|| "Critical path:".to_owned());
@@ -111,25 +89,20 @@ fn chain_lines(timeline: &Timeline) -> Vec<String> {
 
 fn rows(timeline: &Timeline) -> Vec<Row> {
     let count = timeline.nodes().count();
-    if count > SINGLE {
-        let mut groups: BTreeMap<&str, Vec<&Lane>> = BTreeMap::new();
-        for (_, lane) in timeline.nodes() {
-            groups.entry(natural(&lane.name).0).or_default().push(lane);
-        }
-        return groups.into_iter().map(|(name, lanes)| group_row(name, &lanes)).collect();
+    if count > MAX_NODE_ROWS {
+        return timeline.groups().into_iter().map(|(name, lanes)| group_row(name, &lanes)).collect();
     }
     let mut rows = Vec::new();
     for (at, lane) in timeline.lanes.iter().enumerate() {
         let critical =
             |index: usize| timeline.critical.iter().any(|link| (link.lane, link.span) == (at, index));
-        rows.extend(lane_rows(lane, count <= DETAILED, &critical));
+        rows.extend(lane_rows(lane, count <= MAX_NODES_WITH_COMPONENT_ROWS, &critical));
     }
     rows
 }
 
 fn group_row(name: &str, lanes: &[&Lane]) -> Row {
-    let spans = lanes.iter().flat_map(|lane| lane.spans.iter().cloned()).collect();
-    let all = Lane { name: name.to_owned(), spans };
+    let all = Lane::merged(name.to_owned(), lanes);
     Row { label: format!("{name} ({})", lanes.len()), indent: false, bars: summary(&all) }
 }
 
@@ -166,7 +139,7 @@ fn lane_rows(lane: &Lane, detailed: bool, critical: &dyn Fn(usize) -> bool) -> V
 
 fn bars(lane: &Lane, span: &Span, critical: bool) -> Vec<SvgBar> {
     let open = span.outcome == SpanOutcome::Open;
-    let name = if lane.name.is_empty() { String::new() } else { format!(" on {}", lane.name) };
+    let name = lane.location();
     if span.kind != Kind::Component {
         let class = match (span.outcome, span.kind) {
             (SpanOutcome::Failed, _) if lane.failed(span) => "fail",
@@ -177,18 +150,11 @@ fn bars(lane: &Lane, span: &Span, critical: bool) -> Vec<SvgBar> {
         let title = format!("{}{name}: {}", span.label, duration(span.length()));
         return vec![SvgBar { class, open, from: span.start, to: span.end, title, critical }];
     }
-    let ends = span.phases.iter().skip(1).map(|(_, at)| *at).chain([span.end]);
-    let parts = span.phases.iter().zip(ends).filter(|((phase, _), _)| *phase != Phase::Healthy);
-    parts
-        .map(|((phase, from), to)| SvgBar {
-            class: class(*phase),
-            open,
-            from: *from,
-            to,
-            title: format!("{}{name}: {phase} for {}", span.label, duration(to.since(*from))),
-            critical,
-        })
-        .collect()
+    let bar = |(phase, from, to): (Phase, Timestamp, Timestamp)| {
+        let title = format!("{}{name}: {phase} for {}", span.label, duration(to.since(from)));
+        SvgBar { class: class(phase), open, from, to, title, critical }
+    };
+    span.startup_phases().map(bar).collect()
 }
 
 fn class(phase: Phase) -> &'static str {
@@ -221,12 +187,8 @@ fn draw(out: &mut String, timeline: &Timeline, row: &Row, y: u64) {
         let (top, height) = if bar.class == "step" { (ROW - 6, 4) } else { (3, ROW - 6) };
         let (top, width) = (y + top, (to - from).max(2));
         let geometry = format!("x=\"{from}\" y=\"{top}\" width=\"{width}\" height=\"{height}\"");
-        let _ = writeln!(
-            out,
-            "<rect class=\"{}{open}\" {geometry}><title>{}</title></rect>",
-            bar.class,
-            xml(&bar.title)
-        );
+        let (class, title) = (bar.class, xml(&bar.title));
+        let _ = writeln!(out, "<rect class=\"{class}{open}\" {geometry}><title>{title}</title></rect>");
         if bar.critical {
             let _ = writeln!(out, "<rect class=\"crit\" {geometry}/>");
         }
@@ -235,17 +197,13 @@ fn draw(out: &mut String, timeline: &Timeline, row: &Row, y: u64) {
 
 fn grid(out: &mut String, timeline: &Timeline, bottom: u64) {
     let total = timeline.total().max(1);
-    for tenth in 0..=5 {
-        let at = Timestamp(timeline.started.0 + total * tenth / 5);
+    for fifth in 0..=5 {
+        let at = Timestamp(timeline.started.0 + total * fifth / 5);
         let x = x(timeline, at);
+        let (top, y, label) = (TOP - 4, bottom + 16, duration(at.since(timeline.started)));
+        let _ = writeln!(out, "<line class=\"grid\" x1=\"{x}\" y1=\"{top}\" x2=\"{x}\" y2=\"{bottom}\"/>");
         let _ =
-            writeln!(out, "<line class=\"grid\" x1=\"{x}\" y1=\"{}\" x2=\"{x}\" y2=\"{bottom}\"/>", TOP - 4);
-        let _ = writeln!(
-            out,
-            "<text class=\"dim\" x=\"{x}\" y=\"{}\" text-anchor=\"middle\">{}</text>",
-            bottom + 16,
-            duration(at.since(timeline.started))
-        );
+            writeln!(out, "<text class=\"dim\" x=\"{x}\" y=\"{y}\" text-anchor=\"middle\">{label}</text>");
     }
 }
 
@@ -262,12 +220,12 @@ fn legend(out: &mut String) {
         ("crit", "critical path"),
     ];
     let mut x = 12;
-    for (class, words) in entries {
+    for (class, label) in entries {
         let _ = writeln!(
             out,
-            "<rect class=\"{class}\" x=\"{x}\" y=\"54\" width=\"12\" height=\"12\"/><text class=\"dim\" x=\"{}\" y=\"64\">{words}</text>",
+            "<rect class=\"{class}\" x=\"{x}\" y=\"54\" width=\"12\" height=\"12\"/><text class=\"dim\" x=\"{}\" y=\"64\">{label}</text>",
             x + 17
         );
-        x += 30 + 7 * words.len();
+        x += 30 + 7 * label.len();
     }
 }

@@ -1,7 +1,5 @@
 //! Draws a timeline as text. Letters mark the activities, so it is readable without colour.
 
-use std::collections::BTreeMap;
-
 use castrum_engine::text::utc;
 use castrum_model::names::Timestamp;
 use castrum_model::status::Phase;
@@ -9,7 +7,7 @@ use unicode_width::UnicodeWidthStr as _;
 
 use super::{Kind, Lane, Span, SpanOutcome, Timeline};
 use crate::view::Opts;
-use crate::view::names::{natural, ranges};
+use crate::view::names::ranges;
 use crate::view::style::{Text, Tone, counted, duration, paint, wrap};
 
 /// How much is shown of each node.
@@ -22,23 +20,26 @@ pub(crate) enum Detail {
 }
 
 /// With more nodes than this, components have no lines of their own.
-const DETAILED: usize = 12;
+const MAX_NODES_WITH_COMPONENT_ROWS: usize = 12;
 /// With more nodes than this, those of a group share one line.
-const SINGLE: usize = 60;
+const MAX_NODE_ROWS: usize = 60;
 
 const LEGEND: &str = "m create machine  b boot until heartbeat  = components  | healthy  > unfinished";
 const PHASES: &str = "f fetching  p preparing  w waiting  s starting  j joining  c checks  x failing";
 
-/// Renders a timeline as text.
 pub fn timeline_text(timeline: &Timeline, opts: &Opts) -> String {
-    let mut text = Text::default();
+    let mut text = Text::new(opts);
     text.line(&headline(timeline, opts));
-    let detail = if timeline.nodes().count() > DETAILED { Detail::Nodes } else { Detail::Components };
+    let detail = if timeline.nodes().count() > MAX_NODES_WITH_COMPONENT_ROWS {
+        Detail::Nodes
+    } else {
+        Detail::Components
+    };
     text.line("");
-    text.0.push_str(&bars(timeline, detail, opts));
+    text.out.push_str(&bars(timeline, detail, opts));
     text.line("");
-    text.0.push_str(&critical_lines(timeline, opts));
-    text.0
+    text.out.push_str(&critical_lines(timeline, opts));
+    text.out
 }
 
 /// Returns the headline: the run's id, duration and result.
@@ -63,23 +64,22 @@ struct Bar {
 /// Renders the bars of every lane and the legend.
 pub(crate) fn bars(timeline: &Timeline, detail: Detail, opts: &Opts) -> String {
     let width = if opts.width == 0 { 120 } else { opts.width.max(40) };
-    let name_width = if timeline.nodes().count() > SINGLE { 24 } else { 18 }.min(width / 3);
+    let name_width = if timeline.nodes().count() > MAX_NODE_ROWS { 24 } else { 18 }.min(width / 3);
     let scale = Scale { timeline, cells: width.saturating_sub(name_width + 12).max(10) };
     let mut lines = Vec::new();
-    if timeline.nodes().count() > SINGLE {
-        lines.extend(groups(timeline).iter().map(|(name, lanes)| scale.group(name, lanes)));
+    if timeline.nodes().count() > MAX_NODE_ROWS {
+        lines.extend(timeline.groups().iter().map(|(name, lanes)| scale.group(name, lanes)));
     } else {
-        for (_, lane) in timeline.nodes() {
+        for lane in timeline.nodes() {
             lines.push(scale.node(lane, lane.has_problem()));
             if detail == Detail::Components {
-                lines.extend(
-                    lane.components().into_iter().map(|(label, spans)| scale.component(label, &spans)),
-                );
+                let components = lane.components();
+                lines.extend(components.iter().map(|(label, spans)| scale.component(label, spans)));
             }
         }
     }
     let names = lines.iter().map(|line| line.name.width()).fold(name_width, usize::max);
-    let mut text = Text::default();
+    let mut text = Text::new(opts);
     text.line(&scale.axis(names));
     for line in lines {
         let cells: String = line.cells.iter().collect();
@@ -92,17 +92,10 @@ pub(crate) fn bars(timeline: &Timeline, detail: Detail, opts: &Opts) -> String {
     if detail == Detail::Components {
         text.line(&paint(opts.color, Tone::Dim, &wrap(PHASES, width, 0)));
     }
-    text.0
+    text.out
 }
 
-fn groups(timeline: &Timeline) -> BTreeMap<String, Vec<&Lane>> {
-    let mut groups: BTreeMap<String, Vec<&Lane>> = BTreeMap::new();
-    for (_, lane) in timeline.nodes() {
-        groups.entry(natural(&lane.name).0.to_owned()).or_default().push(lane);
-    }
-    groups
-}
-
+/// Maps timestamps to the character cells of a bar.
 struct Scale<'a> {
     timeline: &'a Timeline,
     cells: usize,
@@ -128,13 +121,9 @@ impl Scale<'_> {
         format!("{} 0{total:>width$}", " ".repeat(names), width = self.cells.saturating_sub(1))
     }
 
-    fn blank(&self) -> Vec<char> {
-        vec!['.'; self.cells]
-    }
-
-    /// A node's machine, boot, and the time until the last of its components was healthy.
+    /// Draws a node's bar: machine creation, boot, and the time until the last of its components was healthy.
     fn node(&self, lane: &Lane, bad: bool) -> Bar {
-        let mut cells = self.blank();
+        let mut cells = vec!['.'; self.cells];
         self.fill(&mut cells, lane);
         let end = lane.spans.iter().map(|span| span.end).max().unwrap_or(self.timeline.started);
         let took = duration(end.since(self.timeline.started));
@@ -157,27 +146,19 @@ impl Scale<'_> {
     }
 
     fn group(&self, name: &str, lanes: &[&Lane]) -> Bar {
-        let spans = lanes.iter().flat_map(|lane| lane.spans.iter().cloned()).collect();
-        let all = Lane { name: format!("{name} ({})", lanes.len()), spans };
+        let all = Lane::merged(format!("{name} ({})", lanes.len()), lanes);
         self.node(&all, lanes.iter().any(|lane| lane.has_problem()))
     }
 
     /// Draws a component's bar. A component has several spans if it was updated again after becoming healthy.
     fn component(&self, label: &str, spans: &[&Span]) -> Bar {
-        let mut cells = self.blank();
+        let mut cells = vec!['.'; self.cells];
         for span in spans {
-            let ends = span.phases.iter().skip(1).map(|(_, at)| *at).chain([span.end]);
-            for ((phase, from), to) in span.phases.iter().zip(ends) {
-                if *phase != Phase::Healthy {
-                    self.paint(&mut cells, *from, to, letter(*phase));
-                }
+            for (phase, from, to) in span.startup_phases() {
+                self.paint(&mut cells, from, to, letter(phase));
             }
-            self.paint(
-                &mut cells,
-                span.end,
-                span.end,
-                if span.outcome == SpanOutcome::Done { '|' } else { '>' },
-            );
+            let end_marker = if span.outcome == SpanOutcome::Done { '|' } else { '>' };
+            self.paint(&mut cells, span.end, span.end, end_marker);
         }
         let took = spans.iter().map(|span| span.length()).sum();
         let bad = spans.last().is_some_and(|span| span.outcome == SpanOutcome::Failed);
@@ -200,27 +181,24 @@ fn letter(phase: Phase) -> char {
 
 /// Renders the critical path and the nodes with failed or unfinished work.
 pub(crate) fn critical_lines(timeline: &Timeline, opts: &Opts) -> String {
-    let mut text = Text::default();
+    let mut text = Text::new(opts);
     if !timeline.critical.is_empty() {
         text.line(&paint(opts.color, Tone::Bold, "Critical path:"));
     }
     for link in &timeline.critical {
         let (lane, span) = timeline.span(link);
-        let location = if lane.name.is_empty() { String::new() } else { format!(" on {}", lane.name) };
-        let idle = if link.idle >= 1000 {
-            format!(", after {} of waiting", duration(link.idle))
-        } else {
-            String::new()
-        };
+        let location = lane.location();
+        let idle = (link.idle >= 1000).then(|| format!(", after {} of waiting", duration(link.idle)));
+        let idle = idle.unwrap_or_default();
         let at = format!("+{}", duration(span.start.since(timeline.started)));
         let row = format!("{at:>9}  {:>7}  {}{location}{idle}", duration(span.length()), span.label);
-        text.line(&wrap(&row, opts.width, 20));
+        text.wrapped(20, &row);
     }
-    let open: Vec<_> = timeline.nodes().filter(|(_, lane)| lane.has_problem()).collect();
+    let open: Vec<_> = timeline.nodes().filter(|lane| lane.has_problem()).collect();
     if !open.is_empty() {
-        let names = ranges(open.iter().map(|(_, lane)| lane.name.as_str()), opts.limit(6));
+        let names = ranges(open.iter().map(|lane| lane.name.as_str()), opts.limit(6));
         let line = format!("{} with failed or unfinished work: {names}", counted(open.len(), "node"));
-        text.line(&paint(opts.color, Tone::Warn, &wrap(&line, opts.width, 2)));
+        text.styled(Tone::Warn, 2, &line);
     }
-    text.0
+    text.out
 }

@@ -53,40 +53,28 @@ impl Drop for RawModeGuard {
 /// Keyboard input, read by a thread that exits when this value is dropped. A plain blocking read would keep
 /// the process alive until the next key press.
 pub(super) struct Input {
-    chunks: mpsc::Receiver<Bytes>,
-    stop: StopGuard,
+    pub(super) chunks: mpsc::Receiver<Bytes>,
+    /// The write end of a pipe that the reading thread watches. Closing the pipe stops the thread.
+    pub(super) stop: OwnedFd,
 }
-
-/// The end of a pipe that the reading thread watches; closing it stops the thread.
-pub(super) struct StopGuard(
-    #[expect(dead_code, reason = "the descriptor exists only to be closed on drop")] OwnedFd,
-);
 
 impl Input {
     pub(super) fn read(fd: OwnedFd) -> io::Result<Self> {
         let (watched, stop) = pipe_with(PipeFlags::CLOEXEC)?;
         let (sender, chunks) = mpsc::channel(4);
-        std::thread::Builder::new().name("typed".to_owned()).spawn(move || pump(&fd, &watched, &sender))?;
-        Ok(Self { chunks, stop: StopGuard(stop) })
-    }
-
-    /// The next keys; `None` at the end of the input.
-    pub(super) async fn next(&mut self) -> Option<Bytes> {
-        self.chunks.recv().await
-    }
-
-    /// Returns the input channel, and the guard that keeps the reader thread running.
-    pub(super) fn into_chunks(self) -> (mpsc::Receiver<Bytes>, StopGuard) {
-        (self.chunks, self.stop)
+        std::thread::Builder::new()
+            .name("stdin".to_owned())
+            .spawn(move || read_until_stopped(&fd, &watched, &sender))?;
+        Ok(Self { chunks, stop })
     }
 }
 
-fn pump(fd: &OwnedFd, watched: &OwnedFd, sender: &mpsc::Sender<Bytes>) {
+fn read_until_stopped(fd: &OwnedFd, watched: &OwnedFd, sender: &mpsc::Sender<Bytes>) {
     let mut buffer = vec![0; BUFFER_SIZE];
     loop {
-        let mut waits = [PollFd::new(fd, PollFlags::IN), PollFd::new(watched, PollFlags::empty())];
-        match poll(&mut waits, None) {
-            Ok(_) if !waits[1].revents().is_empty() => return,
+        let mut descriptors = [PollFd::new(fd, PollFlags::IN), PollFd::new(watched, PollFlags::empty())];
+        match poll(&mut descriptors, None) {
+            Ok(_) if !descriptors[1].revents().is_empty() => return,
             Ok(_) => {}
             Err(Errno::INTR) => continue,
             Err(_) => return,

@@ -154,7 +154,7 @@ fn node_certificate_is_valid_for_a_year_and_backdated() {
     let keyring = keyring();
     let issued = issue(&keyring, &JoiningNode::new().csr(), NOW);
     let at = |time| check(&keyring, &issued.der, "masters-1", KeyUsage::server_auth(), time);
-    // Check a slow clock first. The CA was also created at `NOW`.
+    // Backdating covers a clock that is minutes slow, but not one that is more than a day slow.
     assert_eq!(at(NOW - 9 * 60), Ok(()));
     assert!(at(NOW - 25 * 60 * 60).is_err());
     assert_eq!(at(NOW + 364 * DAY), Ok(()));
@@ -236,9 +236,12 @@ fn swap(bytes: &[u8], old: &[u8], new: &[u8]) -> Vec<u8> {
 
 #[test]
 fn only_p256_and_ed25519_keys_are_accepted() {
-    let of = |algorithm| JoiningNode { key: KeyPair::generate_for(algorithm).expect("a key") };
-    assert!(NodeKey::from_der(&of(&PKCS_ED25519).csr()).is_ok());
-    assert!(matches!(NodeKey::from_der(&of(&PKCS_ECDSA_P384_SHA384).csr()), Err(IssueError::RequestKey)));
+    let node_with = |algorithm| JoiningNode { key: KeyPair::generate_for(algorithm).expect("a key") };
+    assert!(NodeKey::from_der(&node_with(&PKCS_ED25519).csr()).is_ok());
+    assert!(matches!(
+        NodeKey::from_der(&node_with(&PKCS_ECDSA_P384_SHA384).csr()),
+        Err(IssueError::RequestKey)
+    ));
 }
 
 #[test]

@@ -154,7 +154,7 @@ fn replaced_machine_cannot_rejoin() {
 }
 
 #[test]
-fn a_node_that_joined_gets_new_certificates_for_its_key_only() {
+fn enrolled_node_gets_new_certificates_only_for_its_enrolled_key() {
     let (mut keyring, token) = offered();
     let (node, late) = (JoiningNode::new(), EXPIRES + 300 * DAY);
     let before = keyring.renew(&identity("masters-1"), NOW, &rng());

@@ -173,7 +173,7 @@ fn updates_reuse_the_key_that_the_passphrase_protects() {
 }
 
 #[test]
-fn a_keyring_in_the_old_format_is_reported_as_such() {
+fn keyring_in_format_version_1_gives_the_old_format_error() {
     let old = b"{\"format\":\"castrum-keyring\",\"format_version\":1}\nAAAA\n";
     let error = KeyringFixture::new().with_keyring().open_corrupted(|_| old.to_vec());
     assert!(matches!(error, KeyringError::OldFormat { .. }), "{error}");
@@ -293,7 +293,7 @@ fn a_file_with_any_byte_changed_is_refused() {
 }
 
 #[test]
-fn a_change_that_fails_leaves_the_file_alone() {
+fn failed_update_does_not_modify_the_file() {
     let fixture = KeyringFixture::new().with_keyring();
     offer(&fixture.file(), "masters-1").expect("a token");
     let before = fs::read(fixture.path()).expect("a file");

@@ -57,7 +57,7 @@ fn host_key_proofs_from_the_script_verify() {
     let mut keyring = keyring();
     let token = keyring.offer_token(&name("masters-1"), 1, NOW + HOUR, NOW).expect("a token");
     let (dir, keys) = machine(&token);
-    // Twice, since a boot script may be run again.
+    // Run the script twice, because a boot script may be run again.
     for _ in 0..2 {
         let output = run(dir.path());
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

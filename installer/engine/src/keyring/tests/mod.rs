@@ -15,6 +15,7 @@ use castrum_model::names::{ClusterId, NodeName, Role};
 use castrum_model::trust::{JoinRequest, JoinStatement, JoinToken, Nonce};
 use rcgen::{CertificateParams, KeyPair};
 use ring::rand::SystemRandom;
+use rustls_pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 
 use super::*;
 
@@ -22,6 +23,22 @@ const NOW: u64 = 1_800_000_000;
 const HOUR: u64 = 3600;
 const DAY: u64 = 24 * HOUR;
 const HOST_KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIHvH";
+
+impl Keyring {
+    fn ssh_public_line(&self) -> Result<String, IssueError> {
+        self.public_line_of(&self.contents.ssh_seed)
+    }
+}
+
+impl ClientIdentity {
+    fn chain(&self) -> Vec<CertificateDer<'static>> {
+        vec![CertificateDer::from(self.certificate.der.clone())]
+    }
+
+    fn private_key(&self) -> PrivateKeyDer<'static> {
+        PrivatePkcs8KeyDer::from(self.key.bytes().to_vec()).into()
+    }
+}
 
 fn rng() -> SystemRandom {
     SystemRandom::new()

@@ -20,7 +20,7 @@ impl TokenProcess {
         let child = Command::new(std::env::current_exe().expect("the test binary"))
             .args([
                 "--exact",
-                "keyring::tests::processes::a_process_that_offers_tokens",
+                "keyring::tests::processes::child_process_that_issues_tokens",
                 "--ignored",
                 "--nocapture",
             ])
@@ -41,7 +41,7 @@ impl TokenProcess {
 
 impl Drop for TokenProcess {
     fn drop(&mut self) {
-        // Fails only if it has ended already.
+        // Killing fails only if the process has already exited.
         self.0.kill().ok();
         self.0.wait().ok();
     }
@@ -49,7 +49,7 @@ impl Drop for TokenProcess {
 
 #[test]
 #[ignore = "helper that the other tests in this file run as a child process"]
-fn a_process_that_offers_tokens() {
+fn child_process_that_issues_tokens() {
     let variable = |name| std::env::var(name).expect("set by the test that starts this");
     let file = file::file_in(Path::new(&variable(DIR)));
     for number in 0..variable(COUNT).parse().expect("a number") {

@@ -55,16 +55,17 @@ fn renewal_keeps_the_key_and_records_the_issue_time() {
 }
 
 #[test]
-fn only_a_key_that_joined_gets_another_certificate() {
+fn renewal_is_refused_unless_the_stored_key_is_the_enrolled_key() {
     let (mut keyring, _) = joined();
     keyring.offer_token(&name("agents-2"), 1, NOW + HOUR, NOW).expect("a token");
     for node in ["agents-2", "agents-3"] {
         let refused = keyring.renew(&identity(node), NOW, &rng());
         assert!(matches!(refused, Err(EnrollError::NotEnrolled(_))), "{node}");
     }
-    // A key in the record that is not the one that joined.
-    let of = |keyring: &Keyring, node| keyring.enrollment(&name(node)).and_then(|record| record.key.clone());
-    let other = of(&keyring, "agents-1").expect("a key").public_key;
+    // Replace the stored public key with that of another node.
+    let enrolled_key =
+        |keyring: &Keyring, node| keyring.enrollment(&name(node)).and_then(|record| record.key.clone());
+    let other = enrolled_key(&keyring, "agents-1").expect("a key").public_key;
     let record =
         keyring.contents.enrollments.get_mut(&name("masters-1")).and_then(|record| record.key.as_mut());
     record.expect("a key").public_key = other;

@@ -27,7 +27,7 @@ fn run(dir: &Path, commands: &str) {
         .env("SHELL", "/bin/sh");
     let mut child = script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("`script` runs");
     let mut terminal = child.stdin.take().expect("a pipe");
-    // The write fails if the commands need no passphrase and have already finished.
+    // Ignore a write error, which means that the commands finished without needing the passphrase.
     writeln!(terminal, "{PASSPHRASE}").ok();
     let output = child.wait_with_output().expect("`script` ends");
     assert!(output.status.success(), "{commands}\n{}", String::from_utf8_lossy(&output.stdout));

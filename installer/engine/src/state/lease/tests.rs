@@ -6,6 +6,12 @@ use super::*;
 
 const LENGTH: u64 = 30_000;
 
+impl LeaseTerm {
+    fn is_valid(&self, now: MonotonicTime) -> bool {
+        now < self.ends_at()
+    }
+}
+
 fn lease(id: &str) -> Lease {
     let at = Timestamp(0);
     let holder = LockHolder { run: "run".into(), pid: 1, verb: "apply".into() };
@@ -40,9 +46,9 @@ fn unrenewed_lease_expires_after_its_full_duration() {
 }
 
 #[test]
-fn token_grows_on_handover_and_count_on_every_write() {
+fn fencing_token_grows_when_the_holder_changes_and_count_grows_on_every_write() {
     let ended = |broken| LeaseEnd { who: "x".into(), broken };
-    let heads = [
+    let records = [
         LeaseRecord::new(),
         LeaseRecord::new().taken(|_| lease("a")),
         LeaseRecord::new().taken(|_| lease("a")).renewed(Timestamp(1)),
@@ -53,12 +59,12 @@ fn token_grows_on_handover_and_count_on_every_write() {
             .free(ended(true))
             .taken(|_| lease("b")),
     ];
-    assert_eq!(heads.clone().map(|head| head.token), [0, 1, 1, 2, 3]);
-    assert_eq!(heads.map(|head| head.count), [0, 1, 2, 3, 4]);
+    assert_eq!(records.clone().map(|record| record.token), [0, 1, 1, 2, 3]);
+    assert_eq!(records.map(|record| record.count), [0, 1, 2, 3, 4]);
 }
 
 #[test]
-fn term_ends_a_sixth_early_and_never_shrinks() {
+fn holder_stops_five_sixths_of_a_lease_after_its_newest_renewal() {
     let term = LeaseTerm::new(LENGTH, MonotonicTime(100)).renewed(MonotonicTime(50));
     assert_eq!((term.renew_at(), term.ends_at()), (MonotonicTime(10_100), MonotonicTime(25_100)));
     assert!(term.is_valid(MonotonicTime(25_099)) && !term.is_valid(MonotonicTime(25_100)));
@@ -91,7 +97,7 @@ struct PendingRequest {
 enum ActorAction {
     Nothing,
     Read,
-    /// Writes the record if the stored count still equals the number.
+    /// Writes the record if the stored count still equals the `u64` (a compare-and-swap).
     Write(Box<LeaseRecord>, u64),
 }
 
@@ -135,15 +141,15 @@ impl Actor {
                 (self.term, self.watch) = (None, LeaseWatcher::default());
                 ActorAction::Nothing
             }
-            (Some(term), Some(head)) if clock >= term.renew_at() => {
-                ActorAction::Write(Box::new(head.renewed(Timestamp(now))), head.count)
+            (Some(term), Some(record)) if clock >= term.renew_at() => {
+                ActorAction::Write(Box::new(record.renewed(Timestamp(now))), record.count)
             }
             (Some(_), _) => ActorAction::Nothing,
             (None, None) => ActorAction::Read,
-            (None, Some(head)) => match self.watch.observe(head, clock) {
+            (None, Some(record)) => match self.watch.observe(record, clock) {
                 LeaseVerdict::Free | LeaseVerdict::Expired => {
-                    let next = head.taken(|token| lease(&format!("{token}-{name}")));
-                    ActorAction::Write(Box::new(next), head.count)
+                    let next = record.taken(|token| lease(&format!("{token}-{name}")));
+                    ActorAction::Write(Box::new(next), record.count)
                 }
                 LeaseVerdict::Alive => {
                     self.watch = LeaseWatcher::default();
@@ -156,15 +162,15 @@ impl Actor {
 
     /// Processes a response.
     fn handle_response(&mut self, request: PendingRequest) -> Option<LeaseRecord> {
-        let head = request.answer?;
+        let record = request.answer?;
         if let ActorAction::Write(next, _) = &request.action {
-            match (self.term, head == **next) {
+            match (self.term, record == **next) {
                 (Some(term), true) => self.term = Some(term.renewed(request.sent)),
                 (None, true) => self.term = Some(LeaseTerm::new(LENGTH, request.sent)),
                 (_, false) => (self.term, self.watch) = (None, LeaseWatcher::default()),
             }
         }
-        Some(head)
+        Some(record)
     }
 }
 
@@ -183,10 +189,10 @@ fn arrive(store: &mut LeaseRecord, request: &mut PendingRequest, now: u64) {
 
 impl Actor {
     /// Handles a response or timeout, then sends the next request.
-    fn act(&mut self, name: usize, now: u64, fault_plan: &mut impl Iterator<Item = Faults>) {
-        let back = |request: &PendingRequest| request.answered.is_some_and(|at| now >= at);
+    fn step(&mut self, name: usize, now: u64, fault_plan: &mut impl Iterator<Item = Faults>) {
+        let is_answered = |request: &PendingRequest| request.answered.is_some_and(|at| now >= at);
         let lost = |request: &PendingRequest| request.answered.is_none() && now >= request.arrives + 5_000;
-        if let Some(request) = self.request.take_if(|request| back(request)) {
+        if let Some(request) = self.request.take_if(|request| is_answered(request)) {
             self.last_record = self.handle_response(request);
         } else if self.request.take_if(|request| lost(request)).is_some() && !self.thinks_it_holds_lease(now)
         {
@@ -198,7 +204,7 @@ impl Actor {
         }
         let action = self.next(name, now);
         if !matches!(action, ActorAction::Nothing) {
-            let faults = fault_plan.next().expect("they repeat");
+            let faults = fault_plan.next().expect("the fault plan repeats endlessly");
             let arrives = now + faults.request_delay;
             let answered = (!faults.lost).then_some(arrives + faults.response_delay);
             self.request =
@@ -221,7 +227,7 @@ fn simulate(speeds: Vec<(u64, u64)>, fault_plan: Vec<Faults>) -> impl Iterator<I
                 arrive(&mut store, request, now);
             }
             if now >= actor.paused_until {
-                actor.act(name, now, &mut fault_plan);
+                actor.step(name, now, &mut fault_plan);
             }
         }
         (now, (0..actors.len()).filter(|name| actors[*name].thinks_it_holds_lease(now)).collect())
@@ -241,7 +247,7 @@ proptest! {
         fault_plan in prop::collection::vec(faults(), 60..200),
     ) {
         for (now, holders) in simulate(speeds, fault_plan) {
-            prop_assert!(holders.len() <= 1, "{holders:?} both hold at {now}");
+            prop_assert!(holders.len() <= 1, "{holders:?} hold the lease together at {now} ms");
         }
     }
 
@@ -249,10 +255,10 @@ proptest! {
     #[test]
     fn without_faults_one_actor_acquires_and_keeps_the_lease(
         speeds in speeds(),
-        ways in prop::collection::vec((1..500_u64, 1..500_u64), 60..200),
+        delays in prop::collection::vec((1..500_u64, 1..500_u64), 60..200),
     ) {
         let no_faults = |(request_delay, response_delay)| Faults { request_delay, response_delay, lost: false, pause: 0 };
-        let holders: Vec<_> = simulate(speeds, ways.into_iter().map(no_faults).collect())
+        let holders: Vec<_> = simulate(speeds, delays.into_iter().map(no_faults).collect())
             .skip_while(|(_, holders)| holders.is_empty())
             .collect();
         let first = holders.first().ok_or_else(|| TestCaseError::fail("no actor acquired the lease"))?;

@@ -8,7 +8,7 @@ use castrum_model::names::{ComponentName, Role, Timestamp};
 use proptest::prelude::*;
 use serde_json::json;
 
-use crate::effects::model::apply;
+use crate::tests::model::apply;
 use crate::{Action, Attempt, ComponentFacts, NodeFacts, decide};
 
 const NOW: Timestamp = Timestamp(1_000_000);
@@ -141,15 +141,15 @@ proptest! {
     /// After any sequence of granted and lost requests, the node reaches the last desired availability and
     /// requests no other.
     #[test]
-    fn node_converges_to_the_last_desired_availability(wishes in proptest::collection::vec((0..3_usize, 0..4_u8, 0..4_u32), 1..12)) {
+    fn node_converges_to_the_last_desired_availability(requests in proptest::collection::vec((0..3_usize, 0..4_u8, 0..4_u32), 1..12)) {
         let mut state = member(AvailabilityRequest::NotRequested, None);
-        for (wish, luck, workload) in wishes {
-            let desired = AVAILABILITIES[wish];
+        for (availability_index, outcome, workload) in requests {
+            let desired = AVAILABILITIES[availability_index];
             let (requests, reported) = requests_and_status(Role::Agent, desired, state.clone());
             prop_assert!(requests.iter().all(|ask| *ask == desired) && BTreeSet::from_iter(&requests).len() == requests.len());
             prop_assert!(reported.is_some() || (desired.is_active() && state.availability_request.confirms(desired)));
             // The request is granted, or its response is lost, or it has not been sent yet.
-            state.availability_request = match (requests.is_empty(), luck) {
+            state.availability_request = match (requests.is_empty(), outcome) {
                 (false, 0 | 1) => AvailabilityRequest::Granted(desired),
                 (false, 2) => AvailabilityRequest::Unconfirmed,
                 _ => state.availability_request,

@@ -60,7 +60,7 @@ impl FakeComponent {
 }
 
 /// Serves the fake component, one request per connection.
-pub(in crate::actions) async fn serve(pool: Arc<Mutex<FakeComponent>>) -> String {
+pub(in crate::actions) async fn serve(component: Arc<Mutex<FakeComponent>>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
@@ -70,7 +70,7 @@ pub(in crate::actions) async fn serve(pool: Arc<Mutex<FakeComponent>>) -> String
             let text = String::from_utf8_lossy(&text[..read]).into_owned();
             let line = text.split(" HTTP").next().unwrap().to_owned();
             let body = text.split("\r\n\r\n").nth(1).unwrap_or_default();
-            let (status, answer) = pool.lock().unwrap().respond(&line, body);
+            let (status, answer) = component.lock().unwrap().respond(&line, body);
             let answer = answer.to_string();
             let head = format!(
                 "HTTP/1.1 {status} X\r\ncontent-length: {}\r\nconnection: close\r\n\r\n",
@@ -89,7 +89,7 @@ pub(in crate::actions) fn calls(host: &str) -> AvailabilityCalls {
         body: None,
         accept: std::collections::BTreeSet::new(),
     };
-    let [active, cordoned, drained] = ["on", "held", "off"].map(str::to_owned);
+    let [active, cordoned, drained] = ["on", "paused", "off"].map(str::to_owned);
     AvailabilityCalls {
         members: MemberLookup {
             call: call("GET", "/list?of=${node}"),
@@ -117,7 +117,7 @@ pub(in crate::actions) fn calls(host: &str) -> AvailabilityCalls {
     }
 }
 
-pub(in crate::actions) fn pool(
+pub(in crate::actions) fn fake_component(
     members: &[(&'static str, &str)],
     conflicts: u32,
 ) -> Arc<Mutex<FakeComponent>> {
@@ -126,20 +126,25 @@ pub(in crate::actions) fn pool(
     Arc::new(Mutex::new(FakeComponent { members, conflicts, ..FakeComponent::default() }))
 }
 
-async fn set_in(pool: &Arc<Mutex<FakeComponent>>, want: Availability) -> Result<(), AvailabilityError> {
-    let host = serve(Arc::clone(pool)).await;
-    set(None, &calls(&host), &"agents-1".parse().unwrap(), want).await
+async fn set_in(
+    component: &Arc<Mutex<FakeComponent>>,
+    desired: Availability,
+) -> Result<(), AvailabilityError> {
+    let host = serve(Arc::clone(component)).await;
+    NodeMembers { tls: None, calls: &calls(&host), node: &"agents-1".parse().unwrap() }
+        .set_availability(desired)
+        .await
 }
 
 #[tokio::test]
 async fn updates_one_field_of_each_matching_member_and_keeps_the_rest() {
-    let pool = pool(&[("new", "on"), ("old", "off")], 0);
-    set_in(&pool, Availability::Drained).await.unwrap();
-    let pool = pool.lock().unwrap();
+    let component = fake_component(&[("new", "on"), ("old", "off")], 0);
+    set_in(&component, Availability::Drained).await.unwrap();
+    let component = component.lock().unwrap();
     let off = json!({ "work": "off", "role": "worker" });
-    assert_eq!(pool.members, [("new", 8, off.clone()), ("old", 7, off)]);
+    assert_eq!(component.members, [("new", 8, off.clone()), ("old", 7, off)]);
     assert_eq!(
-        pool.requests,
+        component.requests,
         ["GET /list?of=agents-1", "POST /members/new/7"],
         "a member that is already drained is not updated"
     );
@@ -147,10 +152,10 @@ async fn updates_one_field_of_each_matching_member_and_keeps_the_rest() {
 
 #[tokio::test]
 async fn conflicting_update_is_retried_a_limited_number_of_times() {
-    let conflicts = pool(&[("new", "on")], 2);
+    let conflicts = fake_component(&[("new", "on")], 2);
     set_in(&conflicts, Availability::Cordoned).await.unwrap();
-    assert_eq!(conflicts.lock().unwrap().members[0].2["work"], "held");
-    let never = pool(&[("new", "on")], 99);
+    assert_eq!(conflicts.lock().unwrap().members[0].2["work"], "paused");
+    let never = fake_component(&[("new", "on")], 99);
     let error = set_in(&never, Availability::Cordoned).await.unwrap_err();
     assert!(matches!(error, AvailabilityError::Call(CallError::Refused { status: 409, .. })), "{error}");
     assert_eq!(never.lock().unwrap().requests.len(), 6);
@@ -158,6 +163,6 @@ async fn conflicting_update_is_retried_a_limited_number_of_times() {
 
 #[tokio::test]
 async fn unknown_member_is_an_error() {
-    let error = set_in(&pool(&[], 0), Availability::Active).await.unwrap_err();
+    let error = set_in(&fake_component(&[], 0), Availability::Active).await.unwrap_err();
     assert_eq!(error.to_string(), "there is no member `agents-1`");
 }

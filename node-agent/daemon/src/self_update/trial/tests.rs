@@ -64,8 +64,12 @@ fn systemd_unit_restores_the_previous_agent_after_failed_starts() {
     let failed = old.failed_update().unwrap();
     assert_eq!(failed.agent, blob("new").digest);
     assert!(failed.reason.contains("after 3 starts"), "{}", failed.reason);
-    assert_eq!(old.needed_update(&blob("new")).unwrap(), None, "it is not tried again");
-    assert_eq!(node.opened("old").needed_update(&blob("new")).unwrap(), None, "nor by the next process");
+    assert_eq!(old.needed_update(&blob("new")).unwrap(), None, "the failed binary is not tried again");
+    assert_eq!(
+        node.opened("old").needed_update(&blob("new")).unwrap(),
+        None,
+        "the next agent process does not retry the failed binary either"
+    );
     assert_eq!(old.needed_update(&blob("third")).unwrap(), Some(blob("third")));
     assert_eq!(
         node.opened("old").needed_update(&blob("new")).unwrap(),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use aws_sdk_ec2::types::{IpPermission, IpRange, Ipv6Range, PrefixListId, UserIdGroupPair};
 use castrum_model::names::Digest;
-use castrum_provider::FirewallSpec;
+use castrum_model::network::Port;
 
 /// The description of every rule that Castrum creates, which distinguishes manually added rules.
 pub(crate) const RULE_DESCRIPTION: &str = "castrum";
@@ -21,9 +21,7 @@ pub(crate) struct Rule {
 /// The source of the traffic that a rule allows.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Source {
-    /// An IPv4 range.
     V4(String),
-    /// An IPv6 range.
     V6(String),
     /// The instances in a security group.
     Group(String),
@@ -32,13 +30,16 @@ pub(crate) enum Source {
 }
 
 impl Rule {
-    /// All ports of all protocols.
+    pub(crate) fn for_port(port: Port, source: Source) -> Self {
+        let (protocol, number) = (port.protocol.as_str().to_owned(), port.number.into());
+        Self { protocol, from: number, to: number, source }
+    }
+
     pub(crate) fn everything(source: Source) -> Self {
         Self { protocol: "-1".to_owned(), from: -1, to: -1, source }
     }
 }
 
-/// A set of rules.
 pub(crate) type Rules = BTreeSet<Rule>;
 
 impl std::fmt::Display for Rule {
@@ -52,47 +53,30 @@ impl std::fmt::Display for Rule {
     }
 }
 
-/// The rules that a firewall should have. `sources` returns the resolved sources of the rule at an index.
-pub(crate) fn desired(spec: &FirewallSpec, sources: impl Fn(usize) -> Vec<Source>) -> Rules {
-    let rules = spec.rules.iter().enumerate().flat_map(|(number, rule)| {
-        let port = i32::from(rule.port.number);
-        let protocol = rule.port.protocol.as_str().to_owned();
-        sources(number).into_iter().map(move |source| Rule {
-            protocol: protocol.clone(),
-            from: port,
-            to: port,
-            source,
-        })
-    });
-    rules.collect()
-}
-
 /// The existing rules, each with whether Castrum created it.
 pub(crate) fn present(permissions: &[IpPermission]) -> Vec<(Rule, bool)> {
-    let marked = |text: Option<&str>| text.is_some_and(|text| text.starts_with(RULE_DESCRIPTION));
-    let rules_of = |permission: &IpPermission| {
-        let v4 = permission
-            .ip_ranges()
-            .iter()
-            .map(|it| (it.cidr_ip().map(|at| Source::V4(at.to_owned())), it.description()));
-        let v6 = permission.ipv6_ranges().iter();
-        let v6 = v6.map(|it| (it.cidr_ipv6().map(|at| Source::V6(at.to_owned())), it.description()));
-        let groups = permission.user_id_group_pairs().iter();
-        let groups =
-            groups.map(|it| (it.group_id().map(|at| Source::Group(at.to_owned())), it.description()));
-        let lists = permission.prefix_list_ids().iter();
-        let lists =
-            lists.map(|it| (it.prefix_list_id().map(|at| Source::List(at.to_owned())), it.description()));
-        let sources = v4.chain(v6).chain(groups).chain(lists);
-        let rule = |source| Rule {
-            protocol: permission.ip_protocol().unwrap_or("-1").to_owned(),
-            from: permission.from_port().unwrap_or(-1),
-            to: permission.to_port().unwrap_or(-1),
-            source,
+    let mut rules = Vec::new();
+    for permission in permissions {
+        let mut add = |source: Option<Source>, description: Option<&str>| {
+            let protocol = permission.ip_protocol().unwrap_or("-1").to_owned();
+            let (from, to) = (permission.from_port().unwrap_or(-1), permission.to_port().unwrap_or(-1));
+            let ours = description.is_some_and(|text| text.starts_with(RULE_DESCRIPTION));
+            rules.extend(source.map(|source| (Rule { protocol, from, to, source }, ours)));
         };
-        sources.filter_map(|(source, text)| Some((rule(source?), marked(text)))).collect::<Vec<_>>()
-    };
-    permissions.iter().flat_map(rules_of).collect()
+        for range in permission.ip_ranges() {
+            add(range.cidr_ip.clone().map(Source::V4), range.description());
+        }
+        for range in permission.ipv6_ranges() {
+            add(range.cidr_ipv6.clone().map(Source::V6), range.description());
+        }
+        for pair in permission.user_id_group_pairs() {
+            add(pair.group_id.clone().map(Source::Group), pair.description());
+        }
+        for list in permission.prefix_list_ids() {
+            add(list.prefix_list_id.clone().map(Source::List), list.description());
+        }
+    }
+    rules
 }
 
 /// A short digest of a set of rules.
@@ -109,16 +93,16 @@ pub(crate) fn permissions(rules: impl Iterator<Item = Rule>) -> Vec<IpPermission
         let permission =
             permission.set_from_port((!all).then_some(rule.from)).set_to_port((!all).then_some(rule.to));
         let permission = match rule.source {
-            Source::V4(at) => {
-                permission.ip_ranges(IpRange::builder().cidr_ip(at).description(RULE_DESCRIPTION).build())
+            Source::V4(id) => {
+                permission.ip_ranges(IpRange::builder().cidr_ip(id).description(RULE_DESCRIPTION).build())
             }
-            Source::V6(at) => permission
-                .ipv6_ranges(Ipv6Range::builder().cidr_ipv6(at).description(RULE_DESCRIPTION).build()),
-            Source::Group(at) => permission.user_id_group_pairs(
-                UserIdGroupPair::builder().group_id(at).description(RULE_DESCRIPTION).build(),
+            Source::V6(id) => permission
+                .ipv6_ranges(Ipv6Range::builder().cidr_ipv6(id).description(RULE_DESCRIPTION).build()),
+            Source::Group(id) => permission.user_id_group_pairs(
+                UserIdGroupPair::builder().group_id(id).description(RULE_DESCRIPTION).build(),
             ),
-            Source::List(at) => permission.prefix_list_ids(
-                PrefixListId::builder().prefix_list_id(at).description(RULE_DESCRIPTION).build(),
+            Source::List(id) => permission.prefix_list_ids(
+                PrefixListId::builder().prefix_list_id(id).description(RULE_DESCRIPTION).build(),
             ),
         };
         permission.build()
@@ -128,26 +112,19 @@ pub(crate) fn permissions(rules: impl Iterator<Item = Rule>) -> Vec<IpPermission
 
 #[cfg(test)]
 mod tests {
-    use castrum_model::network::{Port, Protocol};
-    use castrum_provider::{FirewallRule, TrafficSource};
+    use castrum_model::network::Protocol;
 
     use super::*;
 
-    fn spec(ports: &[u16]) -> FirewallSpec {
-        let rule = |number: &u16| FirewallRule {
-            port: Port { number: *number, protocol: Protocol::Tcp },
-            from: TrafficSource::Anywhere,
-        };
-        FirewallSpec { network: "n".into(), rules: ports.iter().map(rule).collect() }
-    }
-
-    fn world(_: usize) -> Vec<Source> {
-        vec![Source::V4("0.0.0.0/0".to_owned()), Source::V6("::/0".to_owned())]
+    fn open_to_all(ports: &[u16]) -> Rules {
+        let sources = [Source::V4("0.0.0.0/0".to_owned()), Source::V6("::/0".to_owned())];
+        let ports = ports.iter().map(|number| Port { number: *number, protocol: Protocol::Tcp });
+        ports.flat_map(|port| sources.clone().map(|source| Rule::for_port(port, source))).collect()
     }
 
     #[test]
     fn rules_round_trip_through_the_ec2_types() {
-        let rules = desired(&spec(&[80, 443]), world);
+        let rules = open_to_all(&[80, 443]);
         assert_eq!(rules.len(), 4);
         let existing = present(&permissions(rules.clone().into_iter()));
         assert!(existing.iter().all(|(_, ours)| *ours));
@@ -163,8 +140,8 @@ mod tests {
         let existing = present(&[merged]);
         assert!(existing.iter().all(|(_, ours)| !ours), "a rule without Castrum's description is foreign");
         let existing: Rules = existing.into_iter().map(|(rule, _)| rule).collect();
-        assert_eq!(digest(&existing), digest(&desired(&spec(&[80]), world)));
-        assert_ne!(digest(&existing), digest(&desired(&spec(&[81]), world)));
+        assert_eq!(digest(&existing), digest(&open_to_all(&[80])));
+        assert_ne!(digest(&existing), digest(&open_to_all(&[81])));
     }
 
     #[test]

@@ -11,7 +11,7 @@ use castrum_model::names::{ClusterId, Digest, ResourcePath};
 use castrum_provider::Failure;
 use futures_util::future::try_join_all;
 
-use crate::failure::{api_error, not_ready};
+use crate::failure::{SdkResult, not_ready};
 use crate::labels::{OwnerTags, Tags};
 use crate::list::{OwnedObject, Scope};
 use crate::site::AwsProvider;
@@ -44,7 +44,6 @@ pub(crate) struct Balancers {
     pub(crate) targets: Vec<OwnedObject<Targets>>,
 }
 
-/// Converts tags to the ELB API type.
 pub(crate) fn elb_tags(tags: &Tags) -> Vec<Tag> {
     tags.iter().map(|(key, value)| Tag::builder().key(*key).value(value).build()).collect()
 }
@@ -65,67 +64,57 @@ pub(crate) async fn list(aws: &AwsProvider, scope: Scope<'_>) -> Result<Balancer
         Scope::All => prefix(&aws.cluster),
         Scope::One(path) => name(&aws.cluster, path),
     };
-    let (balancers, targets) = tokio::try_join!(balancers(aws, &name_prefix), targets(aws, &name_prefix))?;
+    let (mut balancers, mut targets) = tokio::try_join!(
+        async {
+            let pages = aws.elb.describe_load_balancers().into_paginator().items().send();
+            pages.try_collect().await.classify("DescribeLoadBalancers")
+        },
+        async {
+            let pages = aws.elb.describe_target_groups().into_paginator().items().send();
+            pages.try_collect().await.classify("DescribeTargetGroups")
+        },
+    )?;
+    let has_prefix = |name: Option<&str>| name.is_some_and(|name| name.starts_with(&name_prefix));
+    balancers.retain(|balancer| has_prefix(balancer.load_balancer_name()));
+    targets.retain(|group| has_prefix(group.target_group_name()));
     let arns = balancers.iter().filter_map(LoadBalancer::load_balancer_arn);
     let arns: Vec<String> =
         arns.chain(targets.iter().filter_map(TargetGroup::target_group_arn)).map(str::to_owned).collect();
     let mut labels = labels(aws, &arns).await?;
-    labels.retain(|_, label| match scope {
-        Scope::All => label.path.site == aws.site,
-        Scope::One(path) => label.path == *path,
-    });
-    // Names are unique in a region, so a copy with our tags has another name than the one derived from its path.
+    labels.retain(|_, label| scope.includes(aws, &label.path));
+    // Require the name that derives from the path, which excludes copies that merely have our tags.
     let ours = |arn: Option<String>, found: Option<&str>, suffix: &str| {
         let id = arn?;
         let label = labels.get(&id)?;
         (found?.strip_suffix(suffix)? == name(&aws.cluster, &label.path)).then(|| (label.clone(), id))
     };
-    let balancers = balancers
-        .into_iter()
-        .filter_map(|it| Some((ours(it.load_balancer_arn.clone(), it.load_balancer_name(), "")?, it)));
-    let balancers = balancers.map(|((label, id), it)| async move {
+    let balancers = balancers.into_iter().filter_map(|inner| {
+        Some((ours(inner.load_balancer_arn.clone(), inner.load_balancer_name(), "")?, inner))
+    });
+    let balancers = balancers.map(|((label, id), inner)| async move {
         let listeners = listeners(aws, &id).await?;
-        Ok::<_, Failure>(OwnedObject { label, id, inner: Balancer { inner: it, listeners } })
+        Ok::<_, Failure>(OwnedObject { label, id, inner: Balancer { inner, listeners } })
     });
-    let targets = targets.into_iter().filter_map(|it| {
-        let protocol = it.protocol()?.as_str().get(..1)?.to_lowercase();
-        let suffix = format!("-{protocol}{}", it.port()?);
-        Some((ours(it.target_group_arn.clone(), it.target_group_name(), &suffix)?, it))
+    let targets = targets.into_iter().filter_map(|inner| {
+        let protocol = inner.protocol()?.as_str().get(..1)?.to_lowercase();
+        let suffix = format!("-{protocol}{}", inner.port()?);
+        Some((ours(inner.target_group_arn.clone(), inner.target_group_name(), &suffix)?, inner))
     });
-    let targets = targets.map(|((label, id), it)| async move {
+    let targets = targets.map(|((label, id), inner)| async move {
         let machines = registered(aws, &id).await?;
-        Ok::<_, Failure>(OwnedObject { label, id, inner: Targets { inner: it, machines } })
+        Ok::<_, Failure>(OwnedObject { label, id, inner: Targets { inner, machines } })
     });
     let (balancers, targets) = tokio::try_join!(try_join_all(balancers), try_join_all(targets))?;
     Ok(Balancers { balancers, targets })
-}
-
-async fn balancers(aws: &AwsProvider, name_prefix: &str) -> Result<Vec<LoadBalancer>, Failure> {
-    let call = aws.elb.describe_load_balancers().into_paginator().items().send();
-    let found: Result<Vec<LoadBalancer>, _> = call.collect().await;
-    let mut found = found.map_err(api_error("DescribeLoadBalancers"))?;
-    found.retain(|it| it.load_balancer_name().is_some_and(|name| name.starts_with(name_prefix)));
-    Ok(found)
-}
-
-async fn targets(aws: &AwsProvider, name_prefix: &str) -> Result<Vec<TargetGroup>, Failure> {
-    let call = aws.elb.describe_target_groups().into_paginator().items().send();
-    let found: Result<Vec<TargetGroup>, _> = call.collect().await;
-    let mut found = found.map_err(api_error("DescribeTargetGroups"))?;
-    found.retain(|it| it.target_group_name.as_deref().is_some_and(|name| name.starts_with(name_prefix)));
-    Ok(found)
 }
 
 async fn labels(aws: &AwsProvider, arns: &[String]) -> Result<BTreeMap<String, OwnerTags>, Failure> {
     let mut labels = BTreeMap::new();
     for batch in arns.chunks(BATCH) {
         let call = aws.elb.describe_tags().set_resource_arns(Some(batch.to_vec()));
-        let found = match call.send().await.map_err(api_error("DescribeTags")) {
+        let Some(found) = call.send().await.tolerate("DescribeTags", ELB_NOT_FOUND)? else {
             // An object was deleted after it was listed, so the caller must list again.
-            Err(fault) if fault.has_code(ELB_NOT_FOUND) => {
-                return Err(not_ready("load balancers changed while they were being listed".to_owned()));
-            }
-            found => found?,
+            return Err(not_ready("load balancers changed while they were being listed".to_owned()));
         };
         for described in found.tag_descriptions() {
             let tags = described.tags().iter().filter_map(|tag| Some((tag.key()?, tag.value()?)));
@@ -140,20 +129,14 @@ async fn labels(aws: &AwsProvider, arns: &[String]) -> Result<BTreeMap<String, O
 
 async fn listeners(aws: &AwsProvider, balancer: &str) -> Result<Vec<Listener>, Failure> {
     let call = aws.elb.describe_listeners().load_balancer_arn(balancer).into_paginator().items().send();
-    let found: Result<Vec<Listener>, _> = call.collect().await;
-    match found.map_err(api_error("DescribeListeners")) {
-        Err(fault) if fault.has_code(ELB_NOT_FOUND) => Ok(Vec::new()),
-        found => Ok(found?),
-    }
+    Ok(call.try_collect().await.tolerate("DescribeListeners", ELB_NOT_FOUND)?.unwrap_or_default())
 }
 
 /// The instances that are registered with a target group, healthy or not, except draining ones.
 pub(crate) async fn registered(aws: &AwsProvider, targets: &str) -> Result<BTreeSet<String>, Failure> {
     let call = aws.elb.describe_target_health().target_group_arn(targets);
-    let found = match call.send().await.map_err(api_error("DescribeTargetHealth")) {
-        Err(fault) if fault.has_code(ELB_NOT_FOUND) => return Ok(BTreeSet::new()),
-        found => found?,
-    };
+    let found = call.send().await.tolerate("DescribeTargetHealth", ELB_NOT_FOUND)?;
+    let Some(found) = found else { return Ok(BTreeSet::new()) };
     let existing = found.target_health_descriptions().iter().filter(|described| {
         let state = described.target_health().and_then(|health| health.state());
         state != Some(&TargetHealthStateEnum::Draining)
@@ -161,22 +144,17 @@ pub(crate) async fn registered(aws: &AwsProvider, targets: &str) -> Result<BTree
     Ok(existing.filter_map(|described| described.target()?.id.clone()).collect())
 }
 
-/// Registers an instance with a target group.
 pub(crate) async fn register(aws: &AwsProvider, targets: &str, machine: &str) -> Result<(), Failure> {
     let target = TargetDescription::builder().id(machine).build();
     let call = aws.elb.register_targets().target_group_arn(targets).targets(target);
-    call.send().await.map_err(api_error("RegisterTargets"))?;
+    call.send().await.classify("RegisterTargets")?;
     Ok(())
 }
 
-/// Deregisters an instance from a target group.
 pub(crate) async fn deregister(aws: &AwsProvider, targets: &str, machine: &str) -> Result<(), Failure> {
     let target = TargetDescription::builder().id(machine).build();
     let call = aws.elb.deregister_targets().target_group_arn(targets).targets(target);
-    match call.send().await.map_err(api_error("DeregisterTargets")) {
-        Err(fault) if fault.has_code(ELB_NOT_FOUND) || fault.has_code(&["InvalidTarget*"]) => Ok(()),
-        done => done.map(drop).map_err(Failure::from),
-    }
+    call.send().await.tolerate("DeregisterTargets", &[ELB_NOT_FOUND, &["InvalidTarget*"]].concat()).map(drop)
 }
 
 #[cfg(test)]

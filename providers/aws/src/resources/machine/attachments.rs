@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use aws_sdk_ec2::types::{Instance, Volume};
+use aws_sdk_ec2::types::Instance;
 use castrum_model::names::{Digest, ResourceKind};
 use castrum_provider::{EnsureRequest, Failure, MachineSpec};
 
-use crate::failure::{api_error, invalid, not_owned, not_ready};
+use crate::failure::{SdkResult, invalid, not_owned, not_ready};
 use crate::list::{OwnedObject, Scope};
 use crate::resources::address::{self, ADDRESS};
 use crate::resources::firewall::GROUP;
@@ -47,7 +47,7 @@ fn digest_ids<'a>(ids: impl Iterator<Item = &'a str>) -> String {
 impl AttachmentDigests {
     /// The digests for an instance that is attached as declared.
     pub(crate) fn of(attached_ids: &AttachmentIds, instance: &Instance) -> Self {
-        // An instance without declared firewalls has the VPC's default security group.
+        // If no firewall is declared, expect the current group, which is the VPC's default one.
         let groups = groups_of(instance);
         let desired: BTreeSet<&str> = attached_ids.groups.iter().map(String::as_str).collect();
         Self {
@@ -63,7 +63,7 @@ impl AttachmentDigests {
         format!("f:{} a:{} v:{} b:{}", self.firewalls, self.address, self.volumes, self.targets)
     }
 
-    /// Whether the state tag allows that the instance is registered with target groups.
+    /// Whether the instance may be registered with target groups, judging by its state tag.
     pub(crate) fn may_have_targets(text: Option<&str>) -> bool {
         text.is_none_or(|text| !text.contains(&format!("b:{}", digest_ids(std::iter::empty()))))
     }
@@ -93,7 +93,7 @@ pub(crate) fn drift(instance: &OwnedObject<Instance>, related: RelatedListings<'
     let Some(text) = instance.label.state.as_deref() else {
         return vec!["its attachments are not complete yet"];
     };
-    let differs = |key: &str, now: String| !text.contains(&format!("{key}:{now}"));
+    let differs = |key: &str, actual: String| !text.contains(&format!("{key}:{actual}"));
     let mut found = Vec::new();
     if differs("f", digest_ids(groups_of(&instance.inner).into_iter())) {
         found.push("its firewalls differ from the declared ones");
@@ -149,26 +149,17 @@ pub(crate) async fn ensure(
     instance: &OwnedObject<Instance>,
     attached_ids: &AttachmentIds,
 ) -> Result<bool, Failure> {
-    let mut changed = ensure_groups(aws, instance, attached_ids).await?;
+    let desired: BTreeSet<&str> = attached_ids.groups.iter().map(String::as_str).collect();
+    let mut changed = !desired.is_empty() && desired != groups_of(&instance.inner);
+    if changed {
+        let groups = Some(attached_ids.groups.clone());
+        let call = aws.ec2.modify_instance_attribute().instance_id(&instance.id).set_groups(groups);
+        call.send().await.classify("ModifyInstanceAttribute")?;
+    }
     changed |= ensure_address(aws, instance, attached_ids).await?;
     changed |= ensure_volumes(aws, instance, attached_ids).await?;
     changed |= ensure_targets(aws, instance, attached_ids).await?;
     Ok(changed)
-}
-
-async fn ensure_groups(
-    aws: &AwsProvider,
-    instance: &OwnedObject<Instance>,
-    attached_ids: &AttachmentIds,
-) -> Result<bool, Failure> {
-    let desired: BTreeSet<&str> = attached_ids.groups.iter().map(String::as_str).collect();
-    if desired.is_empty() || desired == groups_of(&instance.inner) {
-        return Ok(false);
-    }
-    let groups = Some(attached_ids.groups.clone());
-    let call = aws.ec2.modify_instance_attribute().instance_id(&instance.id).set_groups(groups);
-    call.send().await.map_err(api_error("ModifyInstanceAttribute"))?;
-    Ok(true)
 }
 
 async fn ensure_address(
@@ -195,7 +186,7 @@ async fn ensure_address(
         }
         _ => {
             let call = aws.ec2.associate_address().allocation_id(desired).instance_id(&instance.id);
-            call.allow_reassociation(false).send().await.map_err(api_error("AssociateAddress"))?;
+            call.allow_reassociation(false).send().await.classify("AssociateAddress")?;
             Ok(true)
         }
     }
@@ -213,18 +204,18 @@ async fn ensure_volumes(
     attached_ids: &AttachmentIds,
 ) -> Result<bool, Failure> {
     let existing: Vec<&str> = volumes_of(&instance.inner).collect();
-    let mut changed = false;
-    if existing.iter().any(|id| !attached_ids.volumes.iter().any(|desired| desired == id)) {
+    let is_undeclared = |id: &&str| !attached_ids.volumes.iter().any(|desired| desired == id);
+    let undeclared: Vec<&str> = existing.iter().copied().filter(is_undeclared).collect();
+    let mut changed = !undeclared.is_empty();
+    if changed {
         let ours = aws.volumes(Scope::All).await?;
-        for id in existing.iter().filter(|id| !attached_ids.volumes.iter().any(|desired| desired == *id)) {
-            if !ours.iter().any(|volume| volume.id == **id && volume.label.path.kind == ResourceKind::Volume)
-            {
+        for id in undeclared {
+            if !ours.iter().any(|volume| volume.id == id && volume.label.path.kind == ResourceKind::Volume) {
                 let text =
                     format!("volume {id} is attached to {} but does not belong to this cluster", instance.id);
                 return Err(not_owned(text).with_hint("detach the volume manually"));
             }
             volume::detach(aws, id, &instance.id).await?;
-            changed = true;
         }
     }
     for (number, id) in attached_ids.volumes.iter().enumerate() {
@@ -243,15 +234,11 @@ async fn ensure_volumes(
 
 async fn attach_volume(aws: &AwsProvider, id: &str, instance: &str, device: &str) -> Result<(), Failure> {
     let call = aws.ec2.attach_volume().volume_id(id).instance_id(instance).device(device);
-    match call.send().await.map_err(api_error("AttachVolume")) {
-        Err(fault) if fault.has_code(&["VolumeInUse"]) => {}
-        attached => drop(attached?),
-    }
+    call.send().await.tolerate("AttachVolume", &["VolumeInUse"])?;
     let mut backoff = Backoff::new();
     loop {
-        let found =
-            aws.ec2.describe_volumes().volume_ids(id).send().await.map_err(api_error("DescribeVolumes"))?;
-        match found.volumes().first().and_then(|volume: &Volume| volume::attached_instance(volume)) {
+        let found = aws.ec2.describe_volumes().volume_ids(id).send().await.classify("DescribeVolumes")?;
+        match found.volumes().first().and_then(volume::attached_instance) {
             Some(holder) if holder == instance => return Ok(()),
             Some(holder) => return Err(not_ready(format!("the volume {id} is still attached to {holder}"))),
             None => backoff.wait(|| format!("the volume {id} is being attached")).await?,

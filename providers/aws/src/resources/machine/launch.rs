@@ -13,7 +13,7 @@ use castrum_model::names::Role;
 use castrum_model::resource::MachineSettings;
 use castrum_provider::{EnsureRequest, Failure, MachineSpec, UserData};
 
-use crate::failure::{api_error, invalid, not_ready};
+use crate::failure::{SdkResult, TOKEN_MISMATCH, invalid, not_listed, not_ready};
 use crate::images::{resolve_image, root_volume_of};
 use crate::labels::{pending, tagged};
 use crate::list::{INSTANCE, OwnedObject, Scope};
@@ -22,7 +22,7 @@ use crate::resources::machine::{alive, instance_types, live};
 use crate::resources::volume::gib;
 use crate::settings::Settings;
 use crate::site::{AwsProvider, MAX_TOKEN_ATTEMPTS};
-use crate::wait::Backoff;
+use crate::wait::relist_while;
 
 fn is_spot(settings: &Settings, role: Role) -> bool {
     settings.spot && role != Role::Master
@@ -62,14 +62,11 @@ fn encode_user_data(request: &EnsureRequest) -> Result<String, Failure> {
         return Err(not_ready(text).with_hint("the next refresh detects the missing machine and creates it"));
     };
     if text.len() > USER_DATA_LIMIT {
-        let size = text.len();
-        let text = format!(
-            "the user data of `{}` has {size} bytes, but EC2 accepts at most {USER_DATA_LIMIT}",
-            request.path
-        );
-        return Err(
-            invalid(text).with_hint("shorten the boot configuration that the blueprint adds to its nodes")
-        );
+        let (path, size) = (&request.path, text.len());
+        let text =
+            format!("the user data of `{path}` has {size} bytes, but EC2 accepts at most {USER_DATA_LIMIT}");
+        let hint = "shorten the boot configuration that the blueprint adds to its nodes";
+        return Err(invalid(text).with_hint(hint));
     }
     Ok(BASE64_STANDARD.encode(text))
 }
@@ -118,16 +115,8 @@ async fn build_run_instances(
 
 /// The lowest token sequence number above those of all terminated instances.
 fn next_token_sequence<'a>(prefix: &str, dead: impl Iterator<Item = &'a Instance>) -> u32 {
-    let sequences = dead.filter_map(|it| it.client_token()?.strip_prefix(prefix)?.parse::<u32>().ok());
+    let sequences = dead.filter_map(|old| old.client_token()?.strip_prefix(prefix)?.parse::<u32>().ok());
     sequences.max().map_or(0, |last| last + 1)
-}
-
-/// The outcome of `RunInstances` with one client token.
-enum LaunchOutcome {
-    /// The instance exists.
-    Launched,
-    /// The token belongs to a terminated instance, so the next token must be tried.
-    TokenSpent,
 }
 
 /// Launches the instance. `dead` lists terminated instances of the same resource, whose client tokens cannot
@@ -145,56 +134,43 @@ pub(crate) async fn launch(
     let first = next_token_sequence(prefix, dead.iter().map(|instance| &instance.inner));
     for attempt in first..first + MAX_TOKEN_ATTEMPTS {
         let token = aws.token(request, INSTANCE, attempt);
-        match send(aws, request, call.clone().client_token(&token), &token).await? {
-            LaunchOutcome::Launched => return Ok(()),
-            LaunchOutcome::TokenSpent => {}
+        if try_token(aws, request, call.clone(), &token).await? {
+            return Ok(());
         }
     }
     Err(not_ready(format!("`{}` was recently created and deleted too many times", request.path)))
 }
 
-async fn send(
+/// Launches with one client token. Returns whether the instance exists now; `false` means that the token
+/// belongs to a terminated instance, so the next token must be tried.
+async fn try_token(
     aws: &AwsProvider,
     request: &EnsureRequest,
     call: RunInstancesFluentBuilder,
     token: &str,
-) -> Result<LaunchOutcome, Failure> {
-    let response = match call.send().await.map_err(api_error("RunInstances")) {
-        Err(fault) if fault.has_code(&["IdempotentInstanceTerminated"]) => {
-            return Ok(LaunchOutcome::TokenSpent);
-        }
-        // User data differs between runs. An earlier call with this token launched the instance, but its
-        // response was lost.
-        Err(fault) if fault.has_code(&["IdempotentParameterMismatch"]) => None,
+) -> Result<bool, Failure> {
+    let response = match call.client_token(token).send().await.classify("RunInstances") {
+        Err(error) if error.has_code(&["IdempotentInstanceTerminated"]) => return Ok(false),
+        // Treat a mismatch as an earlier launch whose response was lost. The parameters differ because each
+        // run generates new user data.
+        Err(error) if error.has_code(TOKEN_MISMATCH) => None,
         response => response?.instances.unwrap_or_default().into_iter().next(),
     };
-    let id = response.as_ref().and_then(Instance::instance_id);
+    let (path, id) = (&request.path, response.as_ref().and_then(Instance::instance_id));
     if response.as_ref().is_some_and(|instance| !alive(instance)) {
-        return Ok(LaunchOutcome::TokenSpent);
+        return Ok(false);
     }
     if let Some(id) = id {
-        aws.record_created(&request.path, INSTANCE, id);
+        aws.record_created(path, INSTANCE, id);
     }
-    let mut backoff = Backoff::new();
-    loop {
-        let listed = aws.instances(Scope::One(&request.path)).await?;
-        if !live(&listed).is_empty() {
-            return Ok(LaunchOutcome::Launched);
-        }
-        let dead = |instance: &OwnedObject<Instance>| {
-            Some(&*instance.id) == id || instance.inner.client_token() == Some(token)
-        };
-        if listed.iter().any(dead) {
-            return Ok(LaunchOutcome::TokenSpent);
-        }
-        if !backoff.wait_for_listing(aws).await {
-            break;
-        }
+    let has_token =
+        |old: &OwnedObject<Instance>| Some(&*old.id) == id || old.inner.client_token() == Some(token);
+    let is_missing = |all: &Vec<OwnedObject<Instance>>| live(all).is_empty() && !all.iter().any(has_token);
+    let listed = relist_while(aws, is_missing, || aws.instances(Scope::One(path))).await?;
+    if is_missing(&listed) && !aws.is_token_spent(token) {
+        return Err(not_listed("instance", path));
     }
-    if aws.is_token_spent(token) {
-        return Ok(LaunchOutcome::TokenSpent);
-    }
-    Err(not_ready(format!("the instance of `{}` is not yet listed by AWS", request.path)))
+    Ok(!live(&listed).is_empty())
 }
 
 #[cfg(test)]

@@ -5,8 +5,8 @@ use aws_sdk_ec2::types::InstanceStateName;
 use castrum_model::names::ResourcePath;
 use castrum_provider::{Failure, FailureClass, PowerControl, PowerState};
 
-use crate::failure::api_error;
-use crate::resources::machine::{find, power};
+use crate::failure::SdkResult;
+use crate::resources::machine::{find, power, start_instance, state};
 use crate::site::AwsProvider;
 use crate::wait::Backoff;
 
@@ -17,8 +17,7 @@ impl PowerControl for AwsProvider {
     }
 
     async fn set(&self, machine: &ResourcePath, desired: PowerState) -> Result<(), Failure> {
-        let lock = self.lock_of(machine);
-        let _guard = lock.lock().await;
+        let _guard = self.lock(machine).await;
         match desired {
             PowerState::On => start(self, machine).await,
             PowerState::Off => stop(self, machine, false).await,
@@ -30,8 +29,7 @@ impl PowerControl for AwsProvider {
     }
 
     async fn kill(&self, machine: &ResourcePath) -> Result<(), Failure> {
-        let lock = self.lock_of(machine);
-        let _guard = lock.lock().await;
+        let _guard = self.lock(machine).await;
         stop(self, machine, true).await
     }
 }
@@ -40,11 +38,10 @@ async fn start(aws: &AwsProvider, machine: &ResourcePath) -> Result<(), Failure>
     let (mut backoff, mut requested) = (Backoff::new(), false);
     loop {
         let instance = find(aws, machine).await?;
-        match instance.inner.state().and_then(|state| state.name()) {
+        match state(&instance.inner) {
             Some(InstanceStateName::Running) => return Ok(()),
             Some(InstanceStateName::Stopped) if !requested => {
-                let call = aws.ec2.start_instances().instance_ids(&instance.id);
-                call.send().await.map_err(api_error("StartInstances"))?;
+                start_instance(aws, &instance.id).await?;
                 requested = true;
             }
             _ => {}
@@ -58,14 +55,14 @@ async fn stop(aws: &AwsProvider, machine: &ResourcePath, force: bool) -> Result<
     let (mut backoff, mut requested) = (Backoff::new(), false);
     loop {
         let instance = find(aws, machine).await?;
-        let state = instance.inner.state().and_then(|state| state.name());
+        let state = state(&instance.inner);
         if state == Some(&InstanceStateName::Stopped) {
             return Ok(());
         }
         // A forced stop also applies to an instance that is stuck in `stopping`.
         if !requested && (state == Some(&InstanceStateName::Running) || force) {
             let call = aws.ec2.stop_instances().instance_ids(&instance.id).force(force);
-            call.send().await.map_err(api_error("StopInstances"))?;
+            call.send().await.classify("StopInstances")?;
             requested = true;
         }
         backoff.wait(|| format!("`{machine}` is not off yet")).await?;

@@ -4,13 +4,13 @@ use aws_sdk_ec2::types::{NatGateway, NatGatewayState, ResourceType};
 use castrum_model::names::{ResourceKind, ResourcePath};
 use castrum_provider::{EnsureRequest, Failure};
 
-use crate::failure::{NOT_FOUND, api_error, ignore_not_found, not_ready};
+use crate::failure::{NOT_FOUND, SdkResult, TOKEN_MISMATCH, not_listed, not_ready};
 use crate::labels::pending;
 use crate::list::{OwnedObject, Scope};
 use crate::resources::address::ADDRESS;
 use crate::site::{AwsProvider, MAX_TOKEN_ATTEMPTS};
 use crate::status::{StatusBuilder, split_duplicates};
-use crate::wait::Backoff;
+use crate::wait::{Backoff, relist_while};
 
 pub(crate) const GATEWAY: &str = "nat-gateway";
 
@@ -49,9 +49,9 @@ fn choose(gateways: Gateways, subnet: &str) -> (Option<OwnedObject<NatGateway>>,
 }
 
 /// Notes that all of `gateways` will be deleted.
-pub(crate) fn note_surplus(gateways: &Gateways, found: &mut StatusBuilder) {
+pub(crate) fn note_surplus(gateways: &Gateways, status: &mut StatusBuilder) {
     for gateway in gateways {
-        found.surplus("NAT gateway", &gateway.id);
+        status.surplus("NAT gateway", &gateway.id);
     }
 }
 
@@ -61,21 +61,21 @@ pub(crate) fn status_of(
     path: &ResourcePath,
     subnet: &str,
     gateways: &Gateways,
-    found: &mut StatusBuilder,
+    status: &mut StatusBuilder,
 ) {
     let (primary, others) = choose(gateways.clone(), subnet);
     match primary {
         Some(gateway) if available(&gateway.inner) => aws.cache_id(path, GATEWAY, &gateway.id),
-        Some(_) => found.add_problem("its NAT gateway is being created"),
+        Some(_) => status.add_problem("its NAT gateway is being created"),
         None => match others.iter().find(|gateway| has_failed(&gateway.inner)) {
             Some(failed) => {
                 let reason = failed.inner.failure_message().unwrap_or("no reason given");
-                found.add_problem(format!("its gateway failed: {reason}"));
+                status.add_problem(format!("its gateway failed: {reason}"));
             }
-            None => found.add_problem("its gateway is missing"),
+            None => status.add_problem("its gateway is missing"),
         },
     }
-    note_surplus(&others, found);
+    note_surplus(&others, status);
 }
 
 /// Creates the gateway if `address` is set, and deletes undeclared gateways. Returns whether anything
@@ -86,13 +86,13 @@ pub(crate) async fn ensure(
     subnet: &str,
     address: Option<&str>,
 ) -> Result<bool, Failure> {
-    let now = live(aws.nat_gateways(Scope::One(&request.path)).await?);
+    let existing = live(aws.nat_gateways(Scope::One(&request.path)).await?);
     let Some(address) = address else {
-        remove(aws, &now).await?;
-        return Ok(!now.is_empty());
+        remove(aws, &existing).await?;
+        return Ok(!existing.is_empty());
     };
     let allocation_id = aws.resolve(&aws.path(ResourceKind::Address, address), ADDRESS).await?;
-    let (mut primary, mut others) = choose(now, subnet);
+    let (mut primary, mut others) = choose(existing, subnet);
     // The address of a gateway cannot change, so a new address in the spec replaces the gateway.
     others
         .extend(primary.take_if(|gateway| allocation(&gateway.inner).is_some_and(|id| id != allocation_id)));
@@ -119,39 +119,25 @@ async fn create(
         let tags = pending(ResourceType::Natgateway, &aws.tags(request, GATEWAY));
         let call = aws.ec2.create_nat_gateway().subnet_id(subnet).allocation_id(allocation_id);
         let call = call.tag_specifications(tags).client_token(aws.token(request, GATEWAY, attempt));
-        let id = match call.send().await.map_err(api_error("CreateNatGateway")) {
-            // The token was used for an earlier gateway with another address or subnet.
-            Err(fault) if fault.has_code(&["IdempotentParameterMismatch"]) => continue,
-            response => response?.nat_gateway.and_then(|gateway| gateway.nat_gateway_id).unwrap_or_default(),
+        // Try the next client token if this one was used with other parameters, or its gateway is gone.
+        let Some(response) = call.send().await.tolerate("CreateNatGateway", TOKEN_MISMATCH)? else {
+            continue;
         };
-        // If the gateway is deleted or never appears, the token is spent, so try the next token.
-        let mut backoff = Backoff::new();
-        loop {
-            let listed = aws.nat_gateways(Scope::One(path)).await?;
-            let known = listed.iter().any(|gateway| gateway.id == id);
-            if let Some(gateway) = split_duplicates(live(listed), available).0 {
-                return Ok(gateway);
-            }
-            if known || !backoff.wait_for_listing(aws).await {
-                break;
-            }
+        let id = response.nat_gateway.and_then(|gateway| gateway.nat_gateway_id).unwrap_or_default();
+        let is_missing =
+            |all: &Gateways| all.iter().all(|gateway| gateway.id != id && is_gone(&gateway.inner));
+        let listed = relist_while(aws, is_missing, || aws.nat_gateways(Scope::One(path))).await?;
+        if let Some(gateway) = split_duplicates(live(listed), available).0 {
+            return Ok(gateway);
         }
     }
-    Err(not_ready(format!("the NAT gateway of `{path}` is not yet listed by AWS")))
+    Err(not_listed("NAT gateway", path))
 }
 
 async fn state(aws: &AwsProvider, id: &str) -> Result<Option<NatGateway>, Failure> {
-    match aws
-        .ec2
-        .describe_nat_gateways()
-        .nat_gateway_ids(id)
-        .send()
-        .await
-        .map_err(api_error("DescribeNatGateways"))
-    {
-        Err(fault) if fault.has_code(NOT_FOUND) => Ok(None),
-        found => Ok(found?.nat_gateways.unwrap_or_default().into_iter().next()),
-    }
+    let call = aws.ec2.describe_nat_gateways().nat_gateway_ids(id);
+    let found = call.send().await.tolerate("DescribeNatGateways", NOT_FOUND)?;
+    Ok(found.and_then(|found| found.nat_gateways?.into_iter().next()))
 }
 
 async fn wait_available(aws: &AwsProvider, path: &ResourcePath, id: &str) -> Result<(), Failure> {
@@ -160,8 +146,8 @@ async fn wait_available(aws: &AwsProvider, path: &ResourcePath, id: &str) -> Res
         match state(aws, id).await? {
             Some(gateway) if available(&gateway) => return Ok(()),
             Some(gateway) if has_failed(&gateway) => {
-                let why = gateway.failure_message().unwrap_or("no reason given");
-                return Err(not_ready(format!("the gateway of `{path}` failed: {why}")));
+                let reason = gateway.failure_message().unwrap_or("no reason given");
+                return Err(not_ready(format!("the gateway of `{path}` failed: {reason}")));
             }
             _ => backoff.wait(|| format!("the NAT gateway of `{path}` is still being created")).await?,
         }
@@ -172,11 +158,12 @@ async fn wait_available(aws: &AwsProvider, path: &ResourcePath, id: &str) -> Res
 pub(crate) async fn remove(aws: &AwsProvider, gateways: &Gateways) -> Result<(), Failure> {
     for gateway in gateways {
         let call = aws.ec2.delete_nat_gateway().nat_gateway_id(&gateway.id);
-        ignore_not_found(call.send().await.map_err(api_error("DeleteNatGateway")).map(drop))?;
+        call.send().await.tolerate("DeleteNatGateway", NOT_FOUND)?;
     }
     for gateway in gateways {
         let mut backoff = Backoff::new();
-        while state(aws, &gateway.id).await?.is_some_and(|it| it.state() != Some(&NatGatewayState::Deleted)) {
+        while state(aws, &gateway.id).await?.is_some_and(|nat| nat.state() != Some(&NatGatewayState::Deleted))
+        {
             backoff.wait(|| format!("NAT gateway {} is still being deleted", gateway.id)).await?;
         }
         aws.mark_deleted(&gateway.id);

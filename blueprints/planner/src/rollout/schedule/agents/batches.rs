@@ -1,6 +1,6 @@
 //! Batch rollback: when one agent rolls a change back and recovers, the other agents of its batch are rolled back too.
 //!
-//! A node that is also unhealthy without the change, is unreachable, or did not drain in time does not trigger a rollback.
+//! No batch rollback is triggered by a node that stays unhealthy without the change, is unreachable, or did not drain in time.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use castrum_model::status::{RollbackTarget, RolledBack};
 
 use super::AgentScheduler;
 use crate::cluster::nodes::{NodeUpdate, all_healthy, is_ready, next_generation};
-use crate::rollout::schedule::{ScheduleContext, ScheduleHold};
+use crate::rollout::schedule::{Holds, ScheduleContext};
 
 /// An instruction for a node to roll back with its batch.
 pub(crate) struct BatchRollback<'a> {
@@ -34,32 +34,32 @@ impl<'a> AgentScheduler<'_, 'a> {
             |node: &&&NodeName| context.updates.get(**node).is_some_and(NodeUpdate::is_fully_published);
         let in_progress =
             self.taken_down.iter().filter(is_published).filter_map(|node| rollback_target(context, node));
-        let concurrent = in_progress.map(|way| way.batch.name.clone()).collect();
+        let overlapping = in_progress.map(|target| target.batch.name.clone()).collect();
         Some(Batch {
             name: format!("{first}@{}", next_generation(&context.node_states[*first])),
-            overlapping: concurrent,
+            overlapping,
         })
     }
 
-    /// Returns the nodes that must roll back, and adds those that must wait for their turn to `refused`.
+    /// Returns the nodes that must roll back, and adds those that must wait for their turn to `holds`.
     pub(super) fn schedule_rollbacks(
         &mut self,
-        refused: &mut BTreeMap<&'a NodeName, ScheduleHold>,
+        holds: &mut Holds<'a>,
     ) -> BTreeMap<&'a NodeName, BatchRollback<'a>> {
         let context = self.context;
         let rollbacks = due_rollbacks(context);
         let others_updating = self.busy.iter().any(|node| !context.progress.is_stuck(node));
         for node in rollbacks.keys().copied() {
-            let away = self.busy.difference(&self.serving).count();
-            let full = away >= context.desired.limits.max_unavailable as usize;
-            let turn = if others_updating || full || self.busy.contains(node) {
+            let unavailable = self.busy.difference(&self.serving).count();
+            let full = unavailable >= context.desired.limits.max_unavailable as usize;
+            let admission = if others_updating || full || self.busy.contains(node) {
                 Err(self.wait_for_others())
             } else {
                 self.check_group_capacity(node).and_then(|()| self.check_public_capacity(node))
             };
-            match turn {
+            match admission {
                 Ok(()) => self.begin(node),
-                Err(refusal) => drop(refused.insert(node, *refusal)),
+                Err(hold) => drop(holds.insert(node, *hold)),
             }
         }
         rollbacks
@@ -72,7 +72,7 @@ fn due_rollbacks<'a>(context: &ScheduleContext<'a>) -> BTreeMap<&'a NodeName, Ba
     if failures.is_empty() || desired.only.is_some() || !desired.state.restores().is_empty() {
         return BTreeMap::new();
     }
-    let runs_it = |(node, update): &(&NodeName, &NodeUpdate<'_>)| {
+    let runs_change = |(node, update): &(&NodeName, &NodeUpdate<'_>)| {
         let node_state = &context.node_states[*node];
         let idle = update.published && is_ready(desired, node_state) && !context.progress.is_stuck(node);
         // A node that has not applied its rollback yet still runs the desired release. Keep it listed, or its
@@ -88,7 +88,7 @@ fn due_rollbacks<'a>(context: &ScheduleContext<'a>) -> BTreeMap<&'a NodeName, Ba
             failures.find(|(_, rollback)| rollback.at_fault().any(|(name, _)| before.contains_key(name)))?;
         Some((node, BatchRollback { cause, to: before }))
     };
-    context.updates(|role| role != Role::Master).filter(runs_it).filter_map(to_rollback).collect()
+    context.updates(|role| role != Role::Master).filter(runs_change).filter_map(to_rollback).collect()
 }
 
 /// For each batch, the nodes that were unhealthy with the change and recovered after rolling back.
@@ -100,8 +100,8 @@ fn failures_by_batch<'a>(
         let rollback = update.failed.filter(|rollback| {
             rollback.reason.component().is_some() && all_healthy(&context.node_states[node])
         });
-        if let Some((rollback, way)) = rollback.zip(rollback_target(context, node)) {
-            failures.entry(&way.batch.name).or_default().push((node, rollback));
+        if let Some((rollback, target)) = rollback.zip(rollback_target(context, node)) {
+            failures.entry(&target.batch.name).or_default().push((node, rollback));
         }
     }
     failures

@@ -1,16 +1,14 @@
 //! Stops a change from reaching further agents after it has failed on one.
 
-use castrum_model::names::{NodeName, Role, Timestamp};
+use castrum_model::names::{NodeName, Timestamp};
 use castrum_model::status::RolledBack;
 
 use super::{CanaryState, canary_state_of, shares_change};
-use crate::cluster::nodes::{
-    AgentChange, NodeState, NodeUpdate, describe_health, failed_agent_update, is_retry_pending,
-};
+use crate::cluster::nodes::{AgentChange, NodeState, NodeUpdate, failed_agent_update, is_retry_pending};
 use crate::plan::{CanaryFailure, WaitReason};
 use crate::rollout::schedule::{ScheduleContext, ScheduleHold};
 
-/// An agent on which a change has failed.
+/// An agent node on which a change has failed.
 pub(super) struct UpdateFailure<'a> {
     node: &'a NodeName,
     kind: FailureKind<'a>,
@@ -19,20 +17,16 @@ pub(super) struct UpdateFailure<'a> {
 enum FailureKind<'a> {
     /// The node rolled its components back.
     RolledBack(&'a RolledBack),
-    /// The agent's self-update failed, and it runs the previous binary.
+    /// The node agent's self-update failed, and it runs the previous binary.
     AgentUpdateFailed,
     /// The node became unreachable before its bake time ended. Holds the time of its last heartbeat.
     Unreachable(Timestamp),
 }
 
-/// All agents on which the desired change has failed.
+/// All agent nodes on which the desired change has failed.
 pub(super) fn all<'a>(context: &ScheduleContext<'a>) -> Vec<UpdateFailure<'a>> {
-    let agents = context.nodes(|role| role != Role::Master);
-    agents
-        .filter_map(|(node, node_state)| {
-            Some(UpdateFailure { node, kind: failure_kind(context, node, node_state)? })
-        })
-        .collect()
+    let failure = |(node, state)| Some(UpdateFailure { node, kind: failure_kind(context, node, state)? });
+    context.agents().filter_map(failure).collect()
 }
 
 fn failure_kind<'a>(
@@ -48,13 +42,13 @@ fn failure_kind<'a>(
         return failed_agent_update(context.desired, heartbeat).map(|_| FailureKind::AgentUpdateFailed);
     }
     // A node that was already unreachable received no change, so the change did not fail on it.
-    let last_heartbeat_at = node_state.observed?.heartbeat.as_ref()?.at;
+    let last_heartbeat_at = node_state.last_heartbeat()?.at;
     matches!(canary_state_of(context, node), CanaryState::Baking(..))
         .then_some(FailureKind::Unreachable(last_heartbeat_at))
 }
 
 impl UpdateFailure<'_> {
-    /// Whether `node` would receive the change that failed here.
+    /// Whether `node` would receive the change that failed on this agent.
     pub(super) fn blocks(
         &self,
         context: &ScheduleContext<'_>,
@@ -74,29 +68,17 @@ impl UpdateFailure<'_> {
     }
 
     /// The wait that this failure imposes on other nodes.
-    pub(super) fn refusal(&self, context: &ScheduleContext<'_>) -> Box<ScheduleHold> {
+    pub(super) fn hold(&self, context: &ScheduleContext<'_>) -> Box<ScheduleHold> {
         let node = self.node;
-        let failure = match self.kind {
-            FailureKind::RolledBack(_) => CanaryFailure::RolledBack,
-            FailureKind::AgentUpdateFailed => CanaryFailure::AgentRolledBack,
-            FailureKind::Unreachable(_) => CanaryFailure::Unreachable,
+        let (failure, failing_since) = match self.kind {
+            FailureKind::RolledBack(_) => (CanaryFailure::RolledBack, None),
+            FailureKind::AgentUpdateFailed => (CanaryFailure::AgentRolledBack, None),
+            FailureKind::Unreachable(since) => (CanaryFailure::Unreachable, Some(since)),
         };
-        let heartbeat = context.node_states[node].heartbeat;
         let unreachable = || "its agent has been unreachable since it received the change".to_owned();
-        Box::new(ScheduleHold {
-            last_seen: Some(
-                heartbeat.map_or_else(unreachable, |heartbeat| {
-                    describe_health(&context.desired.renderer, heartbeat)
-                }),
-            ),
-            failing_since: match self.kind {
-                FailureKind::Unreachable(last_heartbeat_at) => Some(last_heartbeat_at),
-                FailureKind::RolledBack(_) | FailureKind::AgentUpdateFailed => None,
-            },
-            ..*ScheduleHold::new(
-                WaitReason::FailedCanary { node: node.clone(), failure },
-                !context.progress.is_stuck(node),
-            )
-        })
+        let last_seen = Some(context.describe_health(node).unwrap_or_else(unreachable));
+        let waits_for = WaitReason::FailedCanary { node: node.clone(), failure };
+        let can_progress = !context.progress.is_stuck(node);
+        Box::new(ScheduleHold { waits_for, last_seen, can_progress, wake: None, failing_since })
     }
 }

@@ -19,7 +19,7 @@ pub fn begin(manifest: &Manifest, facts: &mut NodeFacts, action: &Action) {
 /// Applies the changes that `action` makes when it succeeds. Runs no checks; a start clears the check results
 /// of the process and its dependents.
 pub fn apply(manifest: &Manifest, facts: &mut NodeFacts, action: &Action) {
-    super::apply_to_files(manifest, facts, action);
+    crate::apply_to_files(manifest, facts, action);
     match action {
         Action::Preflight { requirements_digest, .. } => {
             let (requirements_digest, at) = (requirements_digest.clone(), Timestamp(0));

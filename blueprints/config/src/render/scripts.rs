@@ -1,0 +1,87 @@
+//! Renders a component's backup and membership scripts for one node.
+
+use std::collections::BTreeMap;
+
+use castrum_model::manifest::{Blob, ComponentManifest, MemberOperation, RestoreManifest};
+use castrum_model::membership::{MemberChange, MemberLists, PendingMemberChange};
+use castrum_model::names::ComponentName;
+
+use super::{ClusterContext, NodeContext, RenderError, Rendered, Renderer, Session};
+use crate::stack::{BackupScripts, ScriptKind};
+
+impl Renderer {
+    /// Whether `name` supports membership changes, and therefore has a recorded member list.
+    pub fn has_member_list(&self, name: &ComponentName) -> bool {
+        self.component(name).is_some_and(|component| component.members.is_some())
+    }
+
+    /// The components that have a member list, in boot order.
+    pub fn components_with_member_list(&self) -> Vec<&ComponentName> {
+        let mut names: Vec<_> = self.components.keys().filter(|name| self.has_member_list(name)).collect();
+        names.sort_by_key(|name| (self.wave(name), *name));
+        names
+    }
+
+    /// Whether an existing member runs a script for this change. If not, the affected node makes the change
+    /// itself.
+    pub fn has_member_script(&self, name: &ComponentName, change: MemberChange) -> bool {
+        self.member_script(name, change).is_some()
+    }
+
+    fn member_script(&self, name: &ComponentName, change: MemberChange) -> Option<&String> {
+        self.component(name)?.members.as_ref()?.template(change)
+    }
+
+    pub fn backup(&self, name: &ComponentName) -> Option<&BackupScripts> {
+        self.component(name)?.backup.as_ref()
+    }
+
+    /// Renders a backup script of the component `name` for one node; `None` if the component has no backup scripts.
+    pub fn script(
+        &self,
+        name: &ComponentName,
+        kind: ScriptKind,
+        node: &NodeContext<'_>,
+        cluster: &ClusterContext<'_>,
+    ) -> Result<Option<String>, RenderError> {
+        let Some(scripts) = self.backup(name) else { return Ok(None) };
+        self.expander(name, node, cluster).file(scripts.template(kind)).map(Some)
+    }
+}
+
+impl Session<'_> {
+    /// Renders the pending member operations that `member_lists` assign to `node`.
+    pub fn member_operations(
+        &self,
+        member_lists: &MemberLists,
+        node: &NodeContext<'_>,
+    ) -> Result<BTreeMap<ComponentName, MemberOperation>, RenderError> {
+        let mut operations = BTreeMap::new();
+        for (name, list) in member_lists {
+            let pending = list.change.as_ref().filter(|pending| pending.executor == *node.name);
+            let Some(PendingMemberChange { kind, node: member, address, .. }) = pending.cloned() else {
+                continue;
+            };
+            let Some(template) = self.renderer.member_script(name, kind) else { continue };
+            let script = self.renderer.expander(name, node, self.cluster).file(template)?;
+            let operation = MemberOperation { serial: list.serial, kind, node: member, address, script };
+            operations.insert(name.clone(), operation);
+        }
+        Ok(operations)
+    }
+
+    /// Returns `rendered` with an instruction to restore the component's data on `node` from `snapshot`.
+    pub fn with_restore(
+        &self,
+        rendered: &Rendered,
+        node: &NodeContext<'_>,
+        id: &str,
+        snapshot: &Blob,
+    ) -> Result<Rendered, RenderError> {
+        let name = &rendered.manifest.name;
+        let script = self.renderer.script(name, ScriptKind::Restore, node, self.cluster)?;
+        let Some(script) = script else { return Ok(rendered.clone()) };
+        let restore = RestoreManifest { id: id.to_owned(), snapshot: snapshot.clone(), script };
+        Ok(Rendered::new(ComponentManifest { restore: Some(restore), ..(*rendered.manifest).clone() }))
+    }
+}
