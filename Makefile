@@ -8,13 +8,17 @@ DIST := $(TARGET)/dist
 # It would replace the wrapper that links the agent statically (.cargo/config.toml).
 unexport RUSTC_WRAPPER
 DEMO ?= blueprints/examples/local.yaml
+VM_PROVIDERS := castrum-provider-libvirt castrum-provider-metal
+export CASTRUM_BMC_VENV := $(abspath $(TARGET)/bmc-venv)
 
 # The providers that have a `test-provider-NAME` target. `make test-providers PROVIDERS=aws` selects some.
-PROVIDERS ?= local aws
+PROVIDERS ?= local libvirt metal aws
 
-.PHONY: demo clean-demo build build-quick build-aws agent bench setup setup-test format deny lint lint-aws list-providers \
-	test test-providers test-e2e test-soak test-all \
-	test-unit test-sim test-smoke test-provider-local test-provider-aws test-scenarios test-soak-sim test-soak-mutants test-soak-aws
+.PHONY: demo demo-libvirt demo-metal clean-demo clean-demo-libvirt clean-demo-metal \
+	build build-quick build-quick-vm build-aws agent imager bench setup setup-test setup-vm format deny lint lint-aws list-providers \
+	test test-providers test-e2e test-vm test-soak test-all \
+	test-unit test-sim test-smoke test-provider-local test-provider-libvirt test-provider-metal test-provider-aws \
+	test-scenarios test-scenarios-vm test-soak-sim test-soak-mutants test-soak-aws
 # Compiling the AWS SDK takes 8 GiB, and tests on real nodes need all CPUs.
 .NOTPARALLEL:
 
@@ -27,6 +31,13 @@ demo: setup build-quick
 clean-demo:
 	$(DIST)/castrum destroy $(DEMO) --yes
 
+# Each has its own testbed of virtual machines. They are emulated, unless you add KVM=1.
+demo-libvirt demo-metal: demo-%: setup-vm build-quick-vm
+	tests/vm/demo.sh $(DIST)/castrum $* $(if $(KVM),--kvm)
+
+clean-demo-libvirt clean-demo-metal: clean-%:
+	tests/vm/testbed.sh down $*
+
 setup:
 	@tests/packages.sh build demo
 
@@ -35,22 +46,32 @@ build-quick:
 	cargo build --profile quick --package castrum --package castrum-agent
 	install -D --strip -t $(DIST) $(TARGET)/quick/castrum $(TARGET)/quick/castrum-agent
 
+# The same, with the providers `libvirt` and `metal`.
+VM_PROGRAMS := castrum castrum-agent castrum-imager $(VM_PROVIDERS)
+build-quick-vm:
+	cargo build --profile quick $(VM_PROGRAMS:%=--package %)
+	install -D --strip -t $(DIST) $(VM_PROGRAMS:%=$(TARGET)/quick/%)
+
 # Fully optimized, for production use.
-build: agent
-	cargo build --release --package castrum
-	install -D $(TARGET)/release/castrum $(DIST)/castrum
+build: agent imager
+	cargo build --release --package castrum $(VM_PROVIDERS:%=--package %)
+	install -D -t $(DIST) $(addprefix $(TARGET)/release/,castrum $(VM_PROVIDERS))
 
 # One small static file that runs on any distribution.
 agent:
 	RUSTFLAGS="-C target-feature=+crt-static" cargo build --package castrum-agent --profile agent --target $(TRIPLE)
 	install -D $(TARGET)/$(TRIPLE)/agent/castrum-agent $(DIST)/castrum-agent
 
+imager:
+	cargo build --release --package castrum-imager
+	install -D -t $(DIST) $(TARGET)/release/castrum-imager
+
 AWS := castrum-provider-aws
 build-aws:
 	cargo build --package $(AWS)
 	install -D --strip $(TARGET)/debug/$(AWS) $(DIST)/$(AWS)
 
-bench: build
+bench: setup-vm build
 	cargo run --release --package castrum-tests --bin bench
 
 ## Test suites. Each one runs its steps in sequence and prints their durations.
@@ -61,16 +82,19 @@ test:
 	$(SUITE) setup-test lint test-unit test-sim test-smoke
 
 test-providers:
-	$(SUITE) setup-test lint $(if $(filter aws,$(PROVIDERS)),lint-aws) $(PROVIDERS:%=test-provider-%)
+	$(SUITE) setup-test $(if $(filter libvirt metal,$(PROVIDERS)),setup-vm) lint $(if $(filter aws,$(PROVIDERS)),lint-aws) $(PROVIDERS:%=test-provider-%)
 
 test-e2e:
 	$(SUITE) setup-test lint agent test-scenarios
+
+test-vm:
+	$(SUITE) setup-test setup-vm lint agent imager test-scenarios-vm
 
 test-soak:
 	$(SUITE) setup-test lint lint-aws test-soak-sim test-soak-mutants test-soak-aws
 
 test-all:
-	$(SUITE) test test-providers test-e2e test-soak
+	$(SUITE) test test-providers test-e2e test-vm test-soak
 
 list-providers:
 	@echo $(PROVIDERS)
@@ -79,7 +103,11 @@ list-providers:
 
 setup-test:
 	@tests/packages.sh build demo test
-	@tests/aws/peer.sh $(TARGET)/moto-venv >/dev/null
+	@tests/venv.sh $(TARGET)/moto-venv tests/aws/requirements.txt >/dev/null
+
+setup-vm:
+	@tests/packages.sh build demo vm
+	@tests/venv.sh $(CASTRUM_BMC_VENV) tests/vm/requirements.txt >/dev/null
 
 # Not part of the gate. It needs `cargo install cargo-deny`.
 deny:
@@ -98,10 +126,12 @@ TESTED := $(abspath $(TARGET)/tested)
 test-%: export CASTRUM_BIN := $(TESTED)/castrum
 test-%: export CASTRUM_PROVIDER_AWS := $(TESTED)/$(AWS)
 
-# Builds and lints all binaries and tests, except the cloud providers.
+# Builds and lints all binaries and tests, except the cloud providers. `cargo test` builds only the programs that have
+# integration tests. Naming a test makes `cargo build` use the same dependency features.
 lint: format
 	$(CARGO_TEST) --no-run --lib --bins --test '*'
-	install -D --strip -t $(TESTED) $(TARGET)/debug/castrum $(TARGET)/debug/castrum-agent
+	$(CARGO) build $(VM_PROVIDERS:%=--bin %) --test testbed
+	install -D --strip -t $(TESTED) $(VM_PROGRAMS:%=$(TARGET)/debug/%)
 
 lint-aws:
 	$(CARGO) build --package $(AWS) --all-targets
@@ -121,6 +151,9 @@ test-smoke: lint
 test-provider-local: lint
 	$(CARGO_TEST) --test nodes
 
+test-provider-libvirt test-provider-metal: test-provider-%: lint
+	$(CARGO_TEST) --test testbed -- $*:: --test-threads 3
+
 test-provider-aws: lint lint-aws
 	$(CARGO_TEST) --package $(AWS)
 	$(CARGO_TEST) --test aws -- --test-threads 3
@@ -129,6 +162,11 @@ test-provider-aws: lint lint-aws
 test-scenarios: lint agent
 	install -D -t $(TESTED)/release $(TESTED)/castrum $(DIST)/castrum-agent
 	CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- $(SMOKE:%=--skip %) $(ONLY)
+
+# Emulated machines need the optimized agent and imager, and all CPUs. ONLY=mixed selects a test by name.
+test-scenarios-vm: lint agent imager
+	install -D -t $(TESTED)/release $(addprefix $(TESTED)/,castrum $(VM_PROVIDERS)) $(DIST)/castrum-agent $(DIST)/castrum-imager
+	CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- --ignored --nocapture --test-threads 1 vm::$(ONLY)
 
 test-soak-sim: lint
 	$(CARGO_TEST) --test sim -- --ignored

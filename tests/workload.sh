@@ -1,6 +1,7 @@
 #!/bin/bash
 # workload.sh CASTRUM BLUEPRINT: checks that a healthy cluster runs workloads. A service with two replicas on private
-# agents must respond through the edge proxy, and a one-off job must complete. A second run reuses the service.
+# agents must respond through the edge proxy, and a one-off job must complete. Without a public agent, the job runs on
+# every agent and requests both replicas over the overlay network. A second run reuses the service.
 set -euo pipefail
 [[ $# == 2 ]] || { echo "usage: $0 CASTRUM BLUEPRINT" >&2; exit 64; }
 castrum=$1 blueprint=$2
@@ -42,10 +43,17 @@ cat >"$work/hello" <<'HELLO'
 echo "hello from $(/bin/busybox hostname)" >/www/index.html
 exec /bin/busybox httpd -f -p 8080 -h /www
 HELLO
+cat >"$work/probe" <<'PROBE'
+for address; do
+    until printf 'GET / HTTP/1.0\r\n\r\n' | /bin/busybox nc -w 3 "${address%/*}" 8080 | /bin/busybox grep -q 'hello from'; do
+        /bin/busybox sleep 1
+    done
+done
+PROBE
 cat >"$work/Dockerfile" <<'DOCKERFILE'
 FROM scratch
 COPY busybox /bin/busybox
-COPY hello /hello
+COPY hello probe /
 WORKDIR /www
 STOPSIGNAL SIGKILL
 CMD ["/bin/busybox", "sh", "/hello"]
@@ -53,19 +61,19 @@ DOCKERFILE
 [[ -n $busybox ]] && "$busybox" true || fail "busybox not found; install the package busybox-static"
 cp "$busybox" "$work/busybox"
 # The tag is a content hash and the registry is unreachable, so only the image built here can run.
-tag=$(cat "$work/Dockerfile" "$work/hello" "$work/busybox" | sha256sum | cut -c1-12)
+tag=$(cat "$work/Dockerfile" "$work/hello" "$work/probe" "$work/busybox" | sha256sum | cut -c1-12)
 image=localhost/castrum-hello:$tag
 
 mapfile -t masters < <(nodes master name)
 mapfile -t agents < <(nodes agent name)
 mapfile -t edges < <(nodes public-agent address)
-[[ ${#masters[@]} -gt 0 && ${#agents[@]} -gt 0 && ${#edges[@]} -gt 0 ]] ||
-    fail "this test needs a master, a private agent and a public agent; there are ${#masters[@]}, ${#agents[@]} and ${#edges[@]}"
+[[ ${#masters[@]} -gt 0 && ${#agents[@]} -gt 0 ]] ||
+    fail "this test needs a master and a private agent; there are ${#masters[@]} and ${#agents[@]}"
 
 # Build the image from scratch on every node that may run it.
 for agent in "${agents[@]}"; do
     if ! on "$agent" "sudo $docker image inspect $image >/dev/null 2>&1" </dev/null; then
-        tar -C "$work" -c Dockerfile hello busybox | on "$agent" "sudo $docker build --quiet --tag $image -" >/dev/null ||
+        tar -C "$work" -c Dockerfile hello probe busybox | on "$agent" "sudo $docker build --quiet --tag $image -" >/dev/null ||
             fail "the image was not built on $agent"
     fi
 done
@@ -121,13 +129,19 @@ done
 
 # Run a one-off job. Remove it afterwards, so that the next run can create it again.
 swarm "service rm castrum-test-job >/dev/null 2>&1" || true
-swarm "service create $common --name castrum-test-job --mode replicated-job --restart-condition none \
-    $image /bin/busybox true" >/dev/null || fail "the job was not created"
+job="--mode replicated-job $image /bin/busybox true" tasks=1
+if ((${#edges[@]} == 0)); then
+    ids=$(swarm "service ps hello --filter desired-state=running --quiet" | xargs)
+    addresses=$(swarm "inspect --format '{{index (index .NetworksAttachments 0).Addresses 0}}' $ids" | xargs)
+    job="--mode global-job --network castrum $image /bin/busybox sh /probe $addresses" tasks=${#agents[@]}
+fi
+swarm "service create $common --name castrum-test-job --restart-condition none $job" >/dev/null || fail "the job was not created"
 complete() {
     seen=$(swarm "service ps castrum-test-job --format '{{.Name}} on {{.Node}}: {{.CurrentState}} {{.Error}}'")
     [[ $seen != *": Failed "* && $seen != *": Rejected "* ]] || fail "the job has failed: $seen"
-    [[ $seen == *": Complete "* ]]
+    (($(grep -c ': Complete ' <<<"$seen") >= tasks))
 }
 await 180 "the job to complete" complete
 swarm "service rm castrum-test-job" >/dev/null
-printf '%-10s %s\n' job "completed on $(sed 's/.* on \(.*\): Complete.*/\1/' <<<"$seen" | head -1)"
+printf '%-10s %s\n' job "completed on $(sed 's/.* on \(.*\): Complete.*/\1/' <<<"$seen" | sort | xargs)"
+((${#edges[@]} > 0)) || printf '%-10s %s\n' answers "from $addresses to every agent"

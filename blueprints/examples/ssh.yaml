@@ -19,7 +19,7 @@ groups:
   workers:
     role: agent
     machines:
-      # An alias of `~/.ssh/config`.
+      # A host alias from `~/.ssh/config`.
       - { address: worker-one }
       - address: worker-two.example.org
         port: 2222

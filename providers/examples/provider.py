@@ -1,10 +1,13 @@
 #!/usr/bin/env python3
-# An example provider. Its machines are entries of a JSON file, which the setting `state` names; `seconds` is how long
-# creating one takes. It needs only Python 3: link it as `castrum-provider-example` into a directory in PATH.
+# An example provider. Its machines are entries of a JSON file, which the setting `state` names.
+# It needs only Python 3: link it as `castrum-provider-example` into a directory in PATH.
 import fcntl, json, os, sys, time, uuid
 
 KINDS = ["network", "machine"]
 CAPABILITIES = {"kinds": KINDS, "user_data": True, "power": True}
+SITE_SCHEMA = {"type": "object", "additionalProperties": False, "properties": {
+    "state": {"type": "string", "description": "The path of the JSON file that holds the resources."},
+    "seconds": {"type": "number", "minimum": 0, "default": 0, "description": "How long creating a resource takes."}}}
 
 class Failed(Exception): pass
 
@@ -25,7 +28,9 @@ def ensure(resources, call, save):
         created = {"address": "192.0.2.1", "created_at": int(time.time() * 1000), "incarnation": old["id"]}
         new["machine"] = {**old.setdefault("machine", {**created, "power": "on"}), "power": "on"}
     save()  # record the resource first, so that a retry finds and completes it
-    if not old["ready"]: time.sleep(float(hello["settings"].get("seconds", 0)))
+    if not old["ready"]:
+        send("progress", id=call["id"], message=f"creating the {kind}")
+        time.sleep(hello["settings"].get("seconds", 0))
     resources[path] = new
     return {"change": "created" if not old["ready"] else "unchanged" if new == old else "changed", "resource": new}
 
@@ -40,13 +45,6 @@ def power(resources, call, save):
     machine["power"] = call.get("power", "off")
 
 METHODS = {"preflight": lambda *_: [], "observe": observe, "ensure": ensure, "remove": remove, "power": power}
-
-def validate(settings):
-    def problem(key, value):
-        if key not in ("state", "seconds"): return f"provider `example` has no setting `{key}`"
-        if key == "state" and type(value) is not str: return "`state` must be a path"
-        if key == "seconds" and type(value) not in (int, float): return "`seconds` must be a number"
-    return [{"path": [key], "message": text} for key in settings if (text := problem(key, settings[key]))]
 
 def perform(call):
     method = METHODS.get(call["method"].split("-")[0]) or fail("unsupported", "unknown method")
@@ -70,8 +68,8 @@ def respond(call):
     send("response", id=call["id"], result={"resources": {}, "unobserved": [unobserved]})  # never report it as absent
 
 hello = json.loads(sys.stdin.readline() or sys.exit())
-if hello["contract"] != 1: sys.exit(send("reject", failure={"class": "unsupported", "message": "expected version 1"}))
-if "validate" in hello: sys.exit(send("validated", problems=validate(hello["settings"])))
-send("hello", contract=1, provider="example", version="1", capabilities=CAPABILITIES)
+if hello["contract"] != 2: sys.exit(send("reject", failure={"class": "unsupported", "message": "expected version 2"}))
+if "validate" in hello: sys.exit(send("validated", schema={"site": SITE_SCHEMA}, problems=[]))
+send("hello", contract=2, provider="example", version="1", capabilities=CAPABILITIES)
 while (message := json.loads(sys.stdin.readline() or '{"type": "shutdown"}'))["type"] != "shutdown":
     if message["type"] == "call": respond(message)  # calls run synchronously, so there is nothing to cancel

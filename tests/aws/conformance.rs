@@ -40,13 +40,11 @@ async fn aws_provider_passes_the_conformance_suite() {
     let dir = tempfile::tempdir().unwrap();
     let candidate = Aws { program: write_wrapper(&emulator, dir.path(), &[]) };
     let before = emulator.account().await;
+    let clusters = [ClusterId::from_bytes([7; 6]), ClusterId::from_bytes([8; 6])];
     let config = SuiteConfig {
-        site: site(),
-        clusters: [ClusterId::from_bytes([7; 6]), ClusterId::from_bytes([8; 6])],
-        nodes: ["check-1", "check-2"].map(|name| (name.parse().unwrap(), None)).to_vec(),
         zones: vec!["eu-central-1a".to_owned()],
         image: Some(IMAGE.to_owned()),
-        timeout: Duration::from_mins(1),
+        ..SuiteConfig::new(site(), clusters, Duration::from_mins(1))
     };
     let suite = Suite::new(&candidate, &config);
     let began = Instant::now();

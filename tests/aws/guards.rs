@@ -166,7 +166,7 @@ async fn foreign_copies_with_the_cluster_tags_survive_apply_and_destroy() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn duplicate_volume_is_reported_and_deleted_only_if_it_never_held_data() {
+async fn duplicate_volume_is_deleted_only_if_its_creation_never_completed() {
     let harness = MotoCluster::new(Emulator::start(), small(1)).await;
     let path = VOLUME.parse().unwrap();
     let request = EnsureRequest { spec: harness.desired().resources[&path].clone(), path, user_data: None };

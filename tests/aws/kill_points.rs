@@ -24,7 +24,7 @@ const CALL_PHASES: [&str; 3] = ["before", "effect", "answer"];
 const RETRY_TIMEOUT: Duration = Duration::from_mins(1);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Whether to test every kill point, not just one of each kind.
+/// Whether to test every kill point. By default, only the first of each API action and phase is tested.
 pub fn all_points() -> bool {
     std::env::var_os("CASTRUM_ALL_POINTS").is_some_and(|value| value == "1" || value == "each")
 }

@@ -132,7 +132,8 @@ fn assert_outcome(client: &Client, requests: &[Request<'_>], expected: &str) {
     }
 }
 
-/// Asserts that a client that verifies the master's name, role or address rejects the agent's certificate.
+/// Asserts that the agent node cannot impersonate a master: a client that expects the master's name, role or
+/// address rejects the agent's certificate.
 fn assert_cannot_serve_as(agent: &Node, master: &Node) {
     let identities = [
         ("-verify_hostname", node_dns(&master.name.parse().expect("a valid name"))),

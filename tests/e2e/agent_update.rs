@@ -18,7 +18,7 @@ const BROKEN_AGENT: &str =
     "#!/bin/sh\ncase \"$*\" in *check*) exit 0;; esac\necho 'this agent is broken' >&2\nexit 1\n";
 
 #[test]
-fn node_agents_self_update_and_a_broken_update_rolls_back() {
+fn node_agent_update_and_its_rollback_restart_no_component() {
     let world = TestCluster::new("agent-update", SMALL, "timeouts: { ready: 60s }\n");
     world.apply_ok();
     let (units, first) = (component_invocations(&world), agent_digests(&world));

@@ -69,8 +69,8 @@ fn service_stays_available_while_all_docker_engines_restart() {
     world.destroy_ok();
 }
 
-/// Makes Docker fail with the new setting on the public canary. The private agent in the same batch is
-/// healthy, but must roll back too.
+/// Makes a new setting break Docker on the first public agent that gets it. The private agent in the same
+/// batch is healthy, but must roll back too.
 fn assert_batch_rolls_back(world: &TestCluster) {
     let (config, drop_in_dir) =
         ("/opt/castrum/active/docker/config/daemon.json", "/run/systemd/system/castrum-docker.service.d");

@@ -9,7 +9,7 @@ use crate::world::{ExistingHosts, SMALL, TestCluster, poll_until};
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(2);
 
 #[test]
-fn existing_hosts_form_a_cluster_and_destroy_restores_them() {
+fn destroy_returns_existing_hosts_to_their_state_before_apply() {
     let (world, hosts) = TestCluster::on_existing_hosts("existing", SMALL);
     let machines = 1..=world.nodes().len();
     let before: Vec<_> = machines.clone().map(|number| stable_inventory(&hosts, number)).collect();

@@ -30,7 +30,7 @@ const LIMITS: &str = "rollout: { minReady: 1s }\ntimeouts: { heartbeat: 10s, rea
 const MAX_WRITE_GAP: Duration = Duration::from_secs(15);
 /// Time for a node to become healthy after a partition heals.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
-/// Exit codes for a general failure, a preflight failure, a stalled rollout and a partial success.
+/// Exit codes for a general failure, a failed preflight check, a failed health check and a partial success.
 const FAILED: i32 = 1;
 const PREFLIGHT: i32 = 11;
 const HEALTH: i32 = 23;

@@ -31,4 +31,5 @@ mod team;
 mod trust;
 mod unauthorized_node;
 mod user_data;
+mod vm;
 mod world;

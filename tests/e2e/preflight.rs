@@ -22,7 +22,7 @@ const SMALL_MOUNT: &str = "/var/lib/castrum/containerd";
 const EMPTY_HOSTS_FILE: &str = "/var/lib/castrum/hosts";
 
 #[test]
-fn preflight_failures_have_hints_and_fixed_machines_join() {
+fn machines_that_fail_preflight_get_no_components_until_they_are_fixed() {
     let world = TestCluster::new("preflight", GROUPS, "");
     let applying = world.start(&["apply", "--yes"]);
     let machines = Machines::await_created(&world);

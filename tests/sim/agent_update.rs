@@ -42,7 +42,7 @@ fn names(updated: &[(NodeName, Timestamp)]) -> BTreeSet<&str> {
 }
 
 #[test]
-fn agent_update_reaches_masters_one_at_a_time_and_agents_in_batches() {
+fn node_agent_update_reaches_every_node_and_only_one_master_at_a_time() {
     on_sim(async {
         let harness = Harness::new(small(5), Settings::default());
         harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");

@@ -22,7 +22,7 @@ fn pinned(availability: Availability, fixture: &PlanFixture) -> PinnedAvailabili
     }
 }
 
-/// A converged cluster in which `agents-1` should have the availability `want`.
+/// A converged cluster in which the lock file now asks for `availability` on `agents-1`.
 fn with_desired_availability(availability: Availability) -> PlanFixture {
     let mut fixture = PlanFixture::converged(&small(2));
     let pinned = pinned(availability, &fixture);
@@ -68,7 +68,7 @@ fn cordon_changes_only_the_availability_in_the_node_manifest() {
 }
 
 #[test]
-fn cordon_is_forgotten_once_the_node_is_undeclared_and_deleted() {
+fn cordon_is_dropped_from_the_lock_file_once_the_node_is_undeclared_and_deleted() {
     let converged = PlanFixture::converged(&small(2));
     let unobserved =
         UnobservedSite { site: castrum_tests::cluster::site(), kind: None, reason: "no response".to_owned() };
@@ -221,7 +221,7 @@ fn is_drained(outcome: &castrum_engine::reconcile::Outcome, node: &str) -> bool 
 }
 
 #[test]
-fn parallel_drain_is_idempotent_and_restarts_nothing() {
+fn draining_and_uncordoning_several_nodes_restarts_no_component() {
     on_sim(async {
         let harness = Harness::new(small(3), slow(4_000));
         harness.apply().await.expect("manifests render");

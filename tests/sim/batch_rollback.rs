@@ -59,7 +59,7 @@ async fn apply_expecting(harness: &Harness, expected: Progress) -> Outcome {
     outcome
 }
 
-/// The numbers of the public agents whose runtime changed.
+/// The numbers (N in `edges-N`) of the public agents whose runtime changed.
 fn changed(before: &Observed, after: &Observed) -> Vec<u32> {
     let runs = |observed: &Observed, number: u32| {
         let heartbeat =
@@ -201,7 +201,7 @@ fn batch_keeps_the_change_if_the_failed_node_stays_unhealthy_after_its_rollback(
 }
 
 #[test]
-fn node_that_cannot_drain_keeps_the_change_and_is_not_retried() {
+fn batch_rollback_is_given_up_on_nodes_that_cannot_drain() {
     on_sim(async {
         let (mut harness, before) = before_a_change_that_fails_on("edges-3").await;
         cancel_before_rollback(&harness).await;

@@ -38,7 +38,7 @@ fn store(harness: &Harness) -> MemberList {
     harness.project.lock().state.members()["store"].clone()
 }
 
-/// How often the machine of a node was created.
+/// How often the machine of a node was created since event recording began.
 fn times_created(harness: &Harness, node: &str) -> usize {
     let events = harness.world.events();
     events
@@ -155,7 +155,7 @@ fn losing_the_only_master_during_a_rename_ends_the_run_with_a_failure() {
 }
 
 #[test]
-fn failing_upgrade_gate_times_out_and_does_not_block_replacing_a_lost_member() {
+fn hung_master_is_replaced_although_an_upgrade_gate_fails_on_the_others() {
     on_sim(async {
         let mut harness = converged_cluster(&Settings::default()).await;
         let mut settings = Settings::default();
@@ -165,7 +165,7 @@ fn failing_upgrade_gate_times_out_and_does_not_block_replacing_a_lost_member() {
         harness.project.change(|lock| lock.state.request_replacement(&name("masters-2")));
         let outcome = apply(&harness).await;
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
-        assert_eq!(times_created(&harness, "masters-2"), 1, "the hung master was not replaced");
+        assert_eq!(times_created(&harness, "masters-2"), 1, "the hung master should be replaced");
         let waits = &outcome.plan.blocked;
         assert!(waits.iter().any(|wait| wait.waits_for.to_string().contains("check")), "{waits:#?}");
     });
@@ -218,7 +218,7 @@ fn agents_are_created_while_a_master_machine_fails_to_create() {
 }
 
 #[test]
-fn unobserved_resources_are_not_recreated_or_awaited_and_their_disks_are_kept() {
+fn resources_that_cannot_be_listed_are_neither_recreated_nor_awaited() {
     let cluster = small(2).cloud();
     let mut fixture = PlanFixture::converged(&cluster);
     let hidden = |kind| UnobservedSite { site: site(), kind: Some(kind), reason: "no response".to_owned() };
@@ -226,8 +226,12 @@ fn unobserved_resources_are_not_recreated_or_awaited_and_their_disks_are_kept() 
     fixture.observed.resources.retain(|path, _| path.kind != ResourceKind::LoadBalancer);
     let plan = fixture.plan();
     assert_eq!((plan.steps.len(), plan.progress()), (0, Progress::Partial), "{plan:#?}");
+}
 
-    // The disks of undeclared agents are kept, because their machines may still exist.
+#[test]
+fn disks_of_undeclared_agents_are_kept_while_machines_cannot_be_listed() {
+    let cluster = small(2).cloud();
+    let hidden = |kind| UnobservedSite { site: site(), kind: Some(kind), reason: "no response".to_owned() };
     let mut fixture = PlanFixture::converged(&cluster);
     fixture.desired =
         small(1).cloud().desired().with_bootstrap_nodes(fixture.desired.state.bootstrap_nodes());

@@ -44,7 +44,7 @@ fn master_with_a_missing_machine_is_removed_only_after_its_heartbeat_times_out()
 }
 
 #[test]
-fn dependents_of_a_failed_resource_are_not_awaited() {
+fn run_does_not_wait_for_resources_that_depend_on_a_failed_one() {
     let lost = |kind, resource: &str| {
         let mut fixture = PlanFixture::empty(&small(1).cloud());
         let path = ResourcePath { site: site(), kind, name: resource.to_owned() };

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::availability::DecommissionStep;
 use castrum_model::names::{NodeName, Role};
-use castrum_model::resource::ExistingMachine;
+use castrum_model::resource::{ExistingMachine, ListedHost};
 use castrum_model::status::Phase;
 use castrum_planner::forecast::forecast;
 use castrum_planner::lock::{Lock, declared_nodes};
@@ -119,8 +119,10 @@ fn with_existing_hosts(mut cluster: Cluster, group: &str, addresses: &[&str]) ->
         host_key: None,
     });
     let group = cluster.blueprint.groups.get_mut(group).expect("a group");
-    (group.machines, group.count) =
-        (machines.collect(), u32::try_from(addresses.len()).expect("the count fits in u32"));
+    (group.machines, group.count) = (
+        machines.map(ListedHost::Ssh).collect(),
+        u32::try_from(addresses.len()).expect("the count fits in u32"),
+    );
     cluster
 }
 
@@ -145,7 +147,7 @@ fn masters_on_unlisted_existing_hosts_are_removed() {
 }
 
 #[test]
-fn existing_host_keeps_its_node_name_when_reordered_and_leaves_when_unlisted() {
+fn node_name_of_an_existing_host_follows_its_address_not_its_list_position() {
     let before = on_existing_hosts(&["x", "y", "z"]);
     let mut fixture = PlanFixture::converged(&before);
     let mut lock = before.lock.clone();
@@ -173,7 +175,8 @@ fn existing_host_keeps_its_node_name_when_reordered_and_leaves_when_unlisted() {
 fn existing_host_is_identified_by_its_private_address() {
     let mut cluster = on_existing_hosts(&["x", "y"]);
     let listed = |cluster: &mut Cluster, number: usize, address: &str| {
-        let machine = &mut cluster.blueprint.groups.get_mut("agents").expect("a group").machines[number];
+        let host = &mut cluster.blueprint.groups.get_mut("agents").expect("a group").machines[number];
+        let ListedHost::Ssh(machine) = host else { panic!("an SSH host") };
         machine.address = address.to_owned();
         machine.private_address = Some(format!("10.0.0.{}", number + 1).parse().expect("an address"));
     };

@@ -68,7 +68,7 @@ fn warning_texts(report: &DisruptionReport) -> Vec<&str> {
 }
 
 #[test]
-fn no_master_of_three_is_changed_while_one_is_down() {
+fn store_change_is_refused_while_one_of_three_masters_is_down() {
     let mut fixture = store_changes(3);
     assert!(check_plan(&fixture).is_safe());
     pause(&mut fixture, "masters-3");
@@ -97,7 +97,7 @@ fn no_master_of_three_is_changed_while_one_is_down() {
 }
 
 #[test]
-fn five_masters_must_tolerate_one_more_failure_throughout() {
+fn change_of_five_masters_is_refused_if_it_leaves_no_margin_for_another_failure() {
     let mut fixture = store_changes(5);
     assert!(warning_texts(&check_plan(&fixture)).is_empty() && check_plan(&fixture).is_safe());
     pause(&mut fixture, "masters-4");

@@ -29,7 +29,7 @@ fn failed_subjects(outcome: &castrum_engine::reconcile::Outcome) -> BTreeSet<Str
 }
 
 #[test]
-fn three_masters_and_agents_converge_and_the_second_apply_has_no_steps() {
+fn second_apply_on_a_newly_created_cluster_has_no_steps() {
     for settings in [Settings::instant(), Settings::default()] {
         on_sim(async {
             let harness = Harness::new(small(3), settings);
@@ -62,7 +62,7 @@ fn runs_are_deterministic_for_each_seed() {
 }
 
 #[test]
-fn bootstrap_node_is_pinned_first_and_bootstraps_once() {
+fn bootstrap_node_is_recorded_in_the_lock_file_before_it_starts_the_component() {
     on_sim(async {
         let harness = Harness::new(small(2), Settings::default());
         let (_, recorder) = harness.apply().await.expect("manifests render");
@@ -355,7 +355,7 @@ fn node_retries_a_component_that_fails_to_start() {
 }
 
 #[test]
-fn unobserved_site_is_never_changed() {
+fn run_changes_nothing_in_a_site_whose_resources_cannot_be_listed() {
     on_sim(async {
         let mut harness = Harness::new(small(1), Settings::default());
         harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");

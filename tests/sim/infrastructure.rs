@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 
 use castrum_model::names::{ResourceKind, ResourcePath};
-use castrum_model::resource::ResourceSpec;
+use castrum_model::resource::{Disk, ResourceSpec};
+use castrum_planner::desired::resolve;
 use castrum_planner::plan::{Action, Progress};
 use castrum_provider_sim::{Faults, Settings};
 use castrum_tests::assertions::assert_converged;
@@ -59,12 +60,17 @@ fn firewall_rules_are_derived_from_the_stack() {
 }
 
 #[test]
-fn private_agents_use_a_private_subnet_and_masters_are_spread() {
+fn private_agent_gets_the_private_subnet_of_its_zone_and_no_fixed_address() {
     let cluster = cloud(3);
     let ResourceSpec::Machine(agent) = spec(&cluster, "here/machine/agents-2") else { panic!("a machine") };
     assert_eq!(agent.attached.subnet.as_deref(), Some("private-b"));
     assert_eq!((agent.attached.address, agent.zone.as_deref()), (None, Some("b")));
     assert_eq!(agent.attached.volumes, ["agents-2-1-b"]);
+}
+
+#[test]
+fn master_gets_a_public_subnet_a_fixed_address_and_a_placement_group() {
+    let cluster = cloud(3);
     let ResourceSpec::Machine(master) = spec(&cluster, "here/machine/masters-1") else { panic!("a machine") };
     assert_eq!(master.attached.address.as_deref(), Some("masters-1"));
     assert_eq!(master.attached.placement.as_deref(), Some("masters"));
@@ -145,4 +151,32 @@ fn a_site_with_subnets_and_without_zones_is_refused() {
     let refused = castrum_planner::desired::resolve(blueprint, stack, lock, &capabilities);
     let message = refused.expect_err("there is no zone").to_string();
     assert!(message.contains("sites.here.settings.zones"), "{message}");
+}
+
+#[test]
+fn volumes_attach_without_subnets_and_follow_the_zones_of_the_provider() {
+    let mut cluster = small(3);
+    let agents = cluster.blueprint.groups.get_mut("agents").expect("a group");
+    agents.disks = vec![Disk { size_gib: 10, mount: "/data".to_owned() }];
+    let volumes = |zones: &[&str]| {
+        let capabilities = cluster.capabilities(|provider| {
+            provider.kinds.push(ResourceKind::Volume);
+            provider.zones = zones.iter().map(ToString::to_string).collect();
+        });
+        let desired =
+            resolve(&cluster.blueprint, &cluster.stack, &cluster.lock, &capabilities).expect("it resolves");
+        let mut names = Vec::new();
+        for (path, spec) in desired.resources.iter() {
+            let ResourceSpec::Machine(machine) = spec else { continue };
+            for name in &machine.attached.volumes {
+                let path = ResourcePath { kind: ResourceKind::Volume, name: name.clone(), ..path.clone() };
+                let ResourceSpec::Volume(volume) = &desired.resources[&path] else { panic!("a volume") };
+                assert_eq!(volume.zone, machine.zone.clone().unwrap_or_default());
+                names.push(path.name);
+            }
+        }
+        names
+    };
+    assert_eq!(volumes(&[]), ["agents-1-1", "agents-2-1", "agents-3-1"]);
+    assert_eq!(volumes(&["a", "b"]), ["agents-1-1-a", "agents-2-1-b", "agents-3-1-a"]);
 }

@@ -294,7 +294,8 @@ fn expired_certificates_are_replaced_without_waiting_for_healthy_peers() {
     }
     let all = ["publish masters-1", "publish masters-2", "publish masters-3"];
     assert_eq!(published(&fixture), all, "the masters would otherwise deadlock");
-    // Once the certificates are replaced, unhealthy stores no longer justify changing masters together.
+    // Once the certificates are replaced, masters change one at a time again, even if their stores are
+    // unhealthy.
     for node in fixture.nodes() {
         let credentials =
             fixture.desired.keys.credentials(&node).map(|credentials| credentials.digest.clone());
@@ -304,7 +305,7 @@ fn expired_certificates_are_replaced_without_waiting_for_healthy_peers() {
 }
 
 #[test]
-fn node_fails_only_if_it_does_not_install_the_keys_it_received() {
+fn key_installation_times_out_only_on_a_node_that_was_sent_the_new_keys() {
     let mut fixture = PlanFixture::converged(&test_cluster());
     let (authorities, verify_keys) = (vec!["CA 1".to_owned()], vec!["key 1".to_owned()]);
     fixture.desired = fixture.desired.with_keys(PublicKeys {

@@ -14,6 +14,8 @@ mod docs;
 mod drain;
 mod engine;
 mod forecasts;
+mod hosts;
+mod images;
 mod infrastructure;
 mod keys;
 mod kills;

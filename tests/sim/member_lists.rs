@@ -22,7 +22,7 @@ fn component(text: &str) -> ComponentName {
 }
 
 #[test]
-fn masters_are_not_changed_while_undeclared_members_count_for_quorum() {
+fn config_change_of_masters_waits_until_failing_undeclared_members_are_removed() {
     let converged = PlanFixture::converged(&with_masters(5));
     let mut fewer = with_masters(3).set("store", "quota", json!(11));
     fewer.lock.state.copy_membership(&converged.desired.state);
@@ -81,7 +81,7 @@ fn unreachable_leaving_member_is_removed_before_a_healthy_one() {
 }
 
 #[test]
-fn missing_member_is_added_even_if_a_dependent_component_lists_it() {
+fn adding_a_store_member_waits_for_checks_on_the_existing_members_only() {
     let converged = PlanFixture::converged(&with_masters(3));
     let mut cluster = with_masters(3);
     cluster.lock.state.copy_membership(&converged.desired.state);

@@ -157,10 +157,7 @@ fn masters_change_one_at_a_time_and_agents_in_bounded_batches() {
     fixture.set_phase("masters-3", "store", Phase::Failing);
     assert_eq!(changes(&fixture, "masters"), ["publish masters-3@5"], "the unhealthy master may be changed");
     fixture.set_phase("masters-2", "store", Phase::Failing);
-    assert_eq!(
-        fixture.waits_for("change of masters-1"),
-        "other nodes of the same role to be healthy after their change"
-    );
+    assert_eq!(fixture.waits_for("change of masters-1"), "other nodes to be healthy after their change");
 }
 
 #[test]
@@ -543,7 +540,7 @@ fn node_is_not_converged_until_it_accepts_its_manifest() {
 }
 
 #[test]
-fn upload_continues_on_the_master_that_has_some_blobs() {
+fn missing_blobs_are_uploaded_only_to_the_master_that_already_has_some() {
     let mut fixture = PlanFixture::converged(&small(1));
     for (master, blobs) in [("masters-1", 0), ("masters-2", 2), ("masters-3", 0)] {
         fixture.edit_status(master, |status| {

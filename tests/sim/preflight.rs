@@ -111,7 +111,7 @@ fn failed_nodes(fixture: &PlanFixture) -> Vec<String> {
 }
 
 #[test]
-fn node_that_most_peers_cannot_reach_is_marked_as_failed() {
+fn node_that_several_peers_cannot_reach_is_marked_as_failed_instead_of_those_peers() {
     let mut fixture = PlanFixture::converged(&small(3));
     let all = ["masters-1", "masters-3", "agents-1"];
     report_unreachable_peers(

@@ -126,7 +126,7 @@ fn component_is_not_enabled_before_its_snapshot_is_uploaded() {
 }
 
 #[test]
-fn engine_version_is_found_in_the_packages_of_another_component() {
+fn data_format_version_is_found_in_the_packages_of_another_component() {
     let mut cluster = small(1);
     let (architecture, sha256) = ("amd64".to_owned(), Digest::of(b"x"));
     let (component_name, version) = ("engine".to_owned(), "20.10.24+dfsg1-1".to_owned());
@@ -202,7 +202,7 @@ fn store_is_restored_on_all_masters_before_the_pool_is_restored() {
 }
 
 #[test]
-fn store_and_pool_are_restored_in_one_run_after_losing_all_masters() {
+fn one_run_restores_all_stateful_components_after_losing_all_masters() {
     on_sim(async {
         let harness = converged_cluster(2).await;
         for master in MASTERS {

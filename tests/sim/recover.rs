@@ -83,7 +83,7 @@ fn confidence_in_a_machine_label_depends_on_what_its_node_agent_reports() {
 }
 
 #[test]
-fn findings_list_both_observed_and_missing_resources() {
+fn recover_reports_surplus_missing_unreachable_and_duplicate_machines() {
     let mut fixture = PlanFixture::converged(&small(2));
     let mut probes = matching_probes(&fixture);
     let mut extra = fixture.observed.resources[&machine("agents-1")].clone();

@@ -525,7 +525,7 @@ fn moved_machine_is_not_created_while_its_old_site_is_unobserved() {
 }
 
 #[test]
-fn recorded_machine_specs_are_compared_with_observed_machines() {
+fn replacement_marks_follow_which_observed_machines_differ_from_the_blueprint() {
     let cluster = small(3);
     let mut fixture = PlanFixture::converged(&cluster);
     let fixed = [MachineProperty::Cpus].into();

@@ -228,7 +228,7 @@ fn backup(cluster: &ClusterId, version: &str) -> Backup {
 }
 
 #[test]
-fn restore_is_abandoned_after_losing_most_members() {
+fn pending_restore_is_abandoned_once_a_majority_of_masters_has_no_machine() {
     let mut fixture = PlanFixture::converged(&small(1));
     fixture.desired.state.begin_restore(&store(), restore("one"), false);
     let abandoned = |fixture: &PlanFixture| abandoned_restores(&fixture.desired, &fixture.observed);

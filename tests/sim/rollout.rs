@@ -377,7 +377,7 @@ fn bad_change_reaches_only_the_canary_which_rolls_back() {
 }
 
 #[test]
-fn after_a_rollback_a_new_change_needs_no_retry_and_a_revert_restarts_nothing() {
+fn after_a_rollback_a_fixed_or_reverted_setting_converges_without_the_retry_flag() {
     for page in ["good", "welcome"] {
         on_sim(async {
             let mut harness = Harness::new(test_cluster(), Settings::default());
@@ -399,7 +399,7 @@ fn after_a_rollback_a_new_change_needs_no_retry_and_a_revert_restarts_nothing() 
 }
 
 #[test]
-fn rolled_back_change_is_retried_only_if_the_failed_component_changes() {
+fn rolled_back_node_gets_a_new_manifest_only_once_its_failed_component_is_edited() {
     on_sim(async {
         let mut harness = Harness::new(test_cluster(), Settings::default());
         harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
@@ -433,7 +433,7 @@ fn rolled_back_change_is_retried_only_if_the_failed_component_changes() {
 }
 
 #[test]
-fn failed_batch_stops_the_rollout_and_healthy_nodes_keep_the_change() {
+fn failed_batch_stops_the_rollout_without_undoing_earlier_batches() {
     on_sim(async {
         let cluster = || test_cluster().limits(|limits| limits.max_unavailable = 1);
         let mut harness = Harness::new(cluster(), Settings::default());
@@ -577,7 +577,7 @@ fn rollout_converges_in_clusters_with_few_or_no_private_agents() {
 }
 
 #[test]
-fn unhealthy_master_waits_for_a_restarting_master_but_not_for_an_unhealthy_one() {
+fn change_of_an_unhealthy_master_waits_for_a_restarting_peer_but_not_for_a_broken_one() {
     let is_changed = |settling_component: &str, published_ago: &[(&str, u64)]| {
         let mut fixture = changed(
             &PlanFixture::converged(&test_cluster()),

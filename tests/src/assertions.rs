@@ -8,7 +8,7 @@ use castrum_provider_sim::{JoinMode, SimEvent, SimEventKind};
 
 use crate::harness::Harness;
 
-/// The component states that each node of a converged cluster reports.
+/// The expected value of `World::summary` for a converged cluster: each node's components, all healthy.
 pub fn converged_summary(harness: &Harness) -> BTreeMap<NodeName, Vec<String>> {
     let desired = harness.desired();
     let line = |name: &ComponentName| {
@@ -38,8 +38,8 @@ pub fn assert_no_duplicates(harness: &Harness) {
     assert!(audit.bootstrapped_twice.is_empty(), "{:?}", audit.bootstrapped_twice);
 }
 
-/// Asserts that no component was enabled before its dependencies were healthy on its node or on a quorum of
-/// masters.
+/// Asserts that no component was enabled before its dependencies were healthy on its node and, for quorum
+/// components, on a majority of masters. Also asserts that no node joined a component before its bootstrap.
 pub fn assert_dependency_order(harness: &Harness, events: &[SimEvent]) {
     let desired = harness.desired();
     let renderer = &desired.renderer;
@@ -130,7 +130,7 @@ pub fn min_serving_nodes(harness: &Harness, role: Role, before: &[&str], after: 
     fewest
 }
 
-/// The nodes that received a manifest, in order and without duplicates.
+/// The nodes for which a manifest was published, in order and without duplicates.
 pub fn published_nodes(events: &[SimEvent]) -> Vec<String> {
     let mut nodes: Vec<String> = Vec::new();
     for event in events.iter().filter(|event| matches!(event.kind, SimEventKind::Published(..))) {

@@ -22,7 +22,7 @@ pub fn ec2() -> BTreeMap<CallClass, RateLimit> {
     ])
 }
 
-/// Only the per-machine bucket, which is the binding limit when each call creates many machines.
+/// Only EC2's per-machine token bucket, which is the binding limit when each call creates many machines.
 pub fn ec2_machines() -> BTreeMap<CallClass, RateLimit> {
     BTreeMap::from([(CallClass::Machine, RateLimit { capacity: 1_000, refill_per_second: 2.0 })])
 }

@@ -25,7 +25,7 @@ pub const SITE: &str = "here";
 /// The site setting that makes the simulator support all cloud resource kinds.
 const CLOUD: &str = "cloud";
 
-/// The name of the only site.
+/// The name of the default site.
 pub fn site() -> SiteName {
     SITE.parse().expect("a valid name")
 }
@@ -42,7 +42,7 @@ impl Cluster {
                 .components
                 .insert(component.clone(), LockedComponent { bundle, ..LockedComponent::default() });
         }
-        let sim = Site { provider: "sim".to_owned(), settings: BTreeMap::new() };
+        let sim = Site { provider: "sim".to_owned(), image: None, settings: BTreeMap::new() };
         let blueprint = Blueprint {
             name,
             sites: BTreeMap::from([(site(), sim)]),
@@ -69,6 +69,7 @@ impl Cluster {
             zones: Vec::new(),
             open_ports: Vec::new(),
             labels: BTreeMap::new(),
+            settings: BTreeMap::new(),
             machines: Vec::new(),
         };
         self.blueprint.groups.insert(name.parse().expect("a valid name"), group);
@@ -90,7 +91,7 @@ impl Cluster {
         self
     }
 
-    /// Switches to a two-zone site that supports all cloud resource kinds, and gives each agent a data disk.
+    /// Switches to a two-zone site with all cloud resource kinds, and a data disk per private agent node.
     #[must_use]
     pub fn cloud(mut self) -> Self {
         let settings = [(CLOUD, Value::Bool(true)), ("zones", json!(["a", "b"]))];
@@ -116,19 +117,24 @@ impl Cluster {
 
     /// Resolves the desired state with another lock file.
     pub fn desired_with(&self, lock: &Lock) -> Desired {
+        resolve(&self.blueprint, &self.stack, lock, &self.capabilities(|_| {}))
+            .expect("the cluster can be resolved")
+    }
+
+    /// The simulator's capabilities for each site, after `change`.
+    pub fn capabilities(&self, change: impl FnOnce(&mut Capabilities)) -> BTreeMap<SiteName, Capabilities> {
         let simple = |kind: &ResourceKind| matches!(kind, ResourceKind::Network | ResourceKind::Machine);
         let supported =
             |kind: &ResourceKind| simple(kind) || (self.is_cloud() && *kind != ResourceKind::Image);
-        let capabilities = Capabilities {
+        let mut capabilities = Capabilities {
             provider: "sim".to_owned(),
             kinds: ResourceKind::ALL.into_iter().filter(supported).collect(),
             user_data: true,
             power: true,
             ..Capabilities::default()
         };
-        let capabilities =
-            self.blueprint.sites.keys().map(|site| (site.clone(), capabilities.clone())).collect();
-        resolve(&self.blueprint, &self.stack, lock, &capabilities).expect("the cluster can be resolved")
+        change(&mut capabilities);
+        self.blueprint.sites.keys().map(|site| (site.clone(), capabilities.clone())).collect()
     }
 }
 

@@ -32,7 +32,7 @@ pub struct IdleUsage {
     pub threads: f64,
 }
 
-/// Starts the agent binary in a temporary directory, as a joined node without a manifest, and measures it.
+/// Starts the node agent in a temporary directory, joined but without a manifest, and measures it idle.
 pub fn agent(binary: &Path) -> Outcome<IdleUsage> {
     let root = tempfile::tempdir()?;
     let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port();

@@ -78,7 +78,7 @@ impl Harness {
         Self::with_world(world, cluster, settings)
     }
 
-    /// Creates a harness on an existing world. `settings` override those of the site.
+    /// Creates a harness on an existing world. `settings` configure the simulated provider.
     pub fn with_world(world: Arc<World>, cluster: Cluster, settings: Settings) -> Self {
         let settings = Settings { cloud: cluster.is_cloud(), ..settings };
         let sim =
@@ -152,7 +152,7 @@ impl Harness {
         Ok(outcome)
     }
 
-    /// Runs `apply` and drops it after `millis` milliseconds unless it has finished.
+    /// Runs `apply` and abandons it, as a kill would, after `millis` virtual milliseconds if not finished.
     pub async fn apply_stopped_after(&self, millis: u64) {
         let (engine, _, _canceller) = self.engine();
         let clock = self.world.clock();
@@ -186,7 +186,7 @@ impl MemoryProject {
         Self { lock: Mutex::new(lock), keyring, member_lists: Mutex::default(), clock, disk_full }
     }
 
-    /// Simulates a full disk: writes fail while `full` is set.
+    /// Simulates a full CLI disk: while set, writes of keys, bootstrap nodes and member lists fail.
     pub fn set_disk_full(&self, full: bool) {
         self.disk_full.store(full, Ordering::Relaxed);
     }
@@ -212,7 +212,7 @@ impl MemoryProject {
         self.keyring.change(self.now(), change);
     }
 
-    /// Starts tracking keys for every node that joins `world`.
+    /// Creates the first fake keys. From then on, each node that joins `world` gets a certificate record.
     pub fn track_keys(&self, world: &Arc<World>) {
         self.keyring.track(world);
     }

@@ -1,5 +1,5 @@
-//! An in-memory keyring that tracks joined nodes through the stages of a key rotation. Keys are plain labels,
-//! not secrets.
+//! An in-memory keyring that tracks joined nodes through the stages of a key rotation. Each key is a readable
+//! placeholder such as `CA 1`, not a real key.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -65,7 +65,7 @@ impl Keyring {
         state.record_stage(now);
     }
 
-    /// Issues a certificate from the current CA, unless another run has already renewed it.
+    /// Issues a certificate from the current CA if a renewal is due. Otherwise returns the existing one.
     pub(crate) fn renew(&self, node: &NodeName, now: Timestamp) -> NodeCertificate {
         let mut state = self.state();
         if state.keys.renewal_due(node, now).is_none() {
@@ -85,7 +85,7 @@ impl Keyring {
         certificate.clone()
     }
 
-    /// Advances the rotation by one stage. Fails if a node is not ready for the next stage.
+    /// Ends the stage `from`, if current. Fails to end `Reissue` while a node has an old CA's certificate.
     pub(crate) fn advance(
         &self,
         from: RotationStage,

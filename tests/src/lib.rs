@@ -6,6 +6,7 @@ pub mod cluster;
 pub mod fixture;
 pub mod footprint;
 pub mod harness;
+pub mod imaging;
 pub mod interceptor;
 pub mod keyring;
 pub mod makespan;
@@ -13,6 +14,7 @@ pub mod moto;
 pub mod simulation;
 pub mod stack;
 pub mod state;
+pub mod testbed;
 
 use std::io::Write as _;
 

@@ -12,7 +12,7 @@ use crate::clouds;
 use crate::cluster::Cluster;
 use crate::harness::{Harness, on_sim};
 
-/// The cost of creating machines. Times are in seconds of virtual time.
+/// The time (in simulated seconds) and API calls that creating all machines took, and their lower bounds.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Makespan {
     /// The time until the last machine was created.

@@ -1,5 +1,5 @@
-//! A small test stack shaped like a real one: a quorum store, runtimes, a pool that one node bootstraps and
-//! all others join, and components that depend on the pool.
+//! A small test stack shaped like a real one: a quorum store, container runtimes, a pool that one node
+//! bootstraps and all others join, and components that depend on the pool.
 
 use castrum_config::stack::{Stack, StackFiles};
 

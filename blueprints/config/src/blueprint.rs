@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use castrum_model::names::{ClusterName, GroupName, Role, SiteName};
 use castrum_model::network::Port;
 use castrum_model::preflight::PreflightCategory;
-use castrum_model::resource::{Disk, ExistingMachine, Size};
+use castrum_model::resource::{Disk, ImageSource, ListedHost, Size};
+use castrum_model::settings::Settings;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -54,6 +55,10 @@ impl Blueprint {
 pub struct Site {
     /// The provider's name: `local`, `ssh`, `sim`, or that of an executable `castrum-provider-NAME`.
     pub provider: String,
+    /// The image that machines boot from, instead of the provider's own. A path is as written, until the engine makes it
+    /// absolute.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image: Option<ImageSource>,
     pub settings: BTreeMap<String, Value>,
 }
 
@@ -65,13 +70,16 @@ pub struct Group {
     pub count: u32,
     pub size: Size,
     pub disks: Vec<Disk>,
-    /// The zones over which the nodes are spread round-robin. If empty, the provider chooses.
+    /// The zones for round-robin placement. If empty, all zones of a site with subnets, else none.
     pub zones: Vec<String>,
     /// Ports to open to the outside, in addition to the stack's ports.
     pub open_ports: Vec<Port>,
     pub labels: BTreeMap<String, String>,
-    /// Existing hosts, for providers that do not create machines. If set, `count` is their number.
-    pub machines: Vec<ExistingMachine>,
+    /// Provider-specific settings for the group's machines.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub settings: Settings,
+    /// The hosts, all of one kind, for providers that do not create machines. If set, `count` is their number.
+    pub machines: Vec<ListedHost>,
 }
 
 /// A user-defined health check: a script that nodes run periodically.
@@ -122,8 +130,8 @@ pub struct Limits {
     /// `timeouts.boot`: the time from machine creation to the first heartbeat, after which the node is marked
     /// as failed.
     pub boot_seconds: u32,
-    /// `timeouts.ready`: the time for a started component to pass its checks, after which the node is marked
-    /// as failed.
+    /// `timeouts.ready`: the time for a started component to pass its checks, after which the component is
+    /// reported as failed on that node.
     pub ready_seconds: u32,
     /// `timeouts.heartbeat`: the time without a heartbeat after which a node is unreachable.
     pub heartbeat_seconds: u32,
@@ -132,7 +140,7 @@ pub struct Limits {
     /// `rollout.maxUnavailable`: how many agent nodes may be updated at once. Masters are always updated one
     /// at a time.
     pub max_unavailable: u32,
-    /// `rollout.minReady`: how long the first updated agent of a group must stay healthy before the others follow.
+    /// `rollout.minReady`: how long a group's first updated agent node must stay healthy before the rest.
     pub min_ready_seconds: u32,
     /// `rollout.minAvailable`: how many public agents must keep serving during a rollout. `None` means all
     /// but one.
@@ -157,7 +165,7 @@ impl Default for Limits {
 impl Limits {
     /// Returns the longest time that a run waits for a single condition, in seconds.
     pub fn longest_wait_seconds(&self) -> u32 {
-        // A run waits for a canary for up to three times `rollout.minReady`.
+        // The last master to upgrade waits for the others for up to this long.
         let canary_wait = self.ready_seconds.saturating_add(self.min_ready_seconds.saturating_mul(3));
         let drain_wait = self.ready_seconds.saturating_add(self.drain_seconds);
         self.boot_seconds.max(self.heartbeat_seconds).max(canary_wait).max(drain_wait)
@@ -176,7 +184,7 @@ pub struct Access {
     pub authorized_keys: Vec<String>,
 }
 
-/// The object store location that holds the keyring, the journal and the lease.
+/// The object store location that holds the keyring, the journal and the lease (the lock between commands).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateBackendConfig {
     pub store: ObjectStoreKind,

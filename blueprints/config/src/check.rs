@@ -49,6 +49,9 @@ pub fn check(document: &Document) -> Result<ValidatedBlueprint, Findings> {
         validator.access();
         validator.unsupported_access();
         validator.state();
+        for site in &raw.sites {
+            validator.image(site);
+        }
         for group in &raw.groups {
             validator.group(group);
         }
@@ -118,7 +121,7 @@ impl<'a> Validator<'a> {
     fn unused_sites(&mut self) {
         let mut unused = self.sites.clone();
         for group in &self.raw.groups {
-            // Warn about nothing if a group has no valid site: it may be intended for any of them.
+            // Report no site as unused if a group has no valid site: the group may be meant for any of them.
             let Some(site) = self.site(group) else { return };
             unused.remove(site.name.as_str());
         }
@@ -128,7 +131,30 @@ impl<'a> Validator<'a> {
         }
     }
 
-    /// Returns a group's site, if it can be determined.
+    /// Checks that a site's image, if it has one, has either a `url` or a `path`, but not both.
+    fn image(&mut self, site: &RawSite) {
+        let name = site.name.as_str();
+        let has = |key: &'static str| self.document.contains(steps!["sites", name, "image", key]);
+        match (has("url"), has("path"), has("sha256")) {
+            (true, true, _) => {
+                let message = "an image cannot have both a `url` and a `path`";
+                self.key_error(
+                    Code::Conflict,
+                    steps!["sites", name, "image", "path"],
+                    message,
+                    "remove one of them",
+                );
+            }
+            (false, false, true) => {
+                let message = format!("`sites.{name}.image` needs a `url` or a `path`");
+                let hint = "add the location of the file that has this `sha256`";
+                self.error(Code::MissingKey, steps!["sites", name, "image"], &message, hint);
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns the site that a group names, or the only site if it names none. Otherwise `None`.
     fn site(&self, group: &RawGroup) -> Option<&'a RawSite> {
         match (&group.site, self.raw.sites.as_slice()) {
             (FieldValue::Absent, [only]) => Some(only),
@@ -141,19 +167,17 @@ impl<'a> Validator<'a> {
         self.site(group)?.provider.as_deref()
     }
 
-    /// Returns a group's node count, if it can be determined.
+    /// Returns a group's `count`, else its number of `machines`, else 1. `None` if an input is invalid.
     fn count(&self, group: &RawGroup) -> Option<u32> {
         match (&group.machines, &group.count) {
             (_, FieldValue::Valid(count)) => Some(*count),
             (FieldValue::Valid(machines), FieldValue::Absent) => u32::try_from(machines.len()).ok(),
-            (FieldValue::Absent, FieldValue::Absent) => {
-                (self.provider(group)? != machines::PROVIDER).then_some(1)
-            }
+            (FieldValue::Absent, FieldValue::Absent) => self.provider(group).map(|_| 1),
             _ => None,
         }
     }
 
-    /// Returns the total node count of the matching roles, if it can be determined.
+    /// Sums the node counts of the matching roles. `None` if a role or a needed count is invalid.
     fn total(&self, matches_role: impl Fn(Role) -> bool) -> Option<u64> {
         let count = |group: &RawGroup| if matches_role(group.role?) { self.count(group) } else { Some(0) };
         self.raw.groups.iter().map(|group| count(group).map(u64::from)).sum()
@@ -234,7 +258,7 @@ impl<'a> Validator<'a> {
         }
     }
 
-    /// Rejects a `minAvailable` that leaves no public agent free to be updated.
+    /// Rejects a `minAvailable` that is not below the number of public agents, unless there are none.
     fn min_available(&mut self) {
         let Some(minimum) = self.raw.limits.min_available.map(u64::from) else { return };
         let Some(all) = self.total(|role| role == Role::PublicAgent) else { return };
@@ -265,7 +289,13 @@ impl<'a> Validator<'a> {
             self.error(Code::BadValue, steps!["state", "lease"], &message, &hint);
         }
         let plain_http_host = state.endpoint.as_deref().and_then(|endpoint| endpoint.strip_prefix("http://"));
-        if plain_http_host.is_some_and(|host| !host.starts_with("127.") && !host.starts_with("localhost")) {
+        let is_loopback = |host: &str| {
+            host == "localhost" || host.parse().is_ok_and(|ip: std::net::Ipv4Addr| ip.is_loopback())
+        };
+        if plain_http_host
+            .and_then(|rest| rest.split([':', '/']).next())
+            .is_some_and(|host| !is_loopback(host))
+        {
             let message = "the journal and the lock file are sent to this endpoint unencrypted";
             self.warn(steps!["state", "endpoint"], message, "use `https://`");
         }
@@ -275,8 +305,8 @@ impl<'a> Validator<'a> {
     fn blueprint(&self) -> Option<Blueprint> {
         let raw = self.raw;
         let sites = raw.sites.iter().map(|site| {
-            let provider = site.provider.clone()?;
-            Some((site.name.parse().ok()?, Site { provider, settings: site.settings.clone() }))
+            let (provider, image) = (site.provider.clone()?, site.image.clone());
+            Some((site.name.parse().ok()?, Site { provider, image, settings: site.settings.clone() }))
         });
         let groups =
             raw.groups.iter().map(|group| Some((group.name.parse().ok()?, self.build_group(group)?)));

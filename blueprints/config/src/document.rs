@@ -34,7 +34,7 @@ use source::Span;
 use tree::Node;
 use types::Shape;
 
-/// The maximum size of a blueprint in bytes. Callers need to read at most one byte more.
+/// The maximum size of a blueprint in bytes. Reading one more byte is enough to detect an oversized file.
 pub const BYTES_LIMIT: usize = 1024 * 1024;
 
 /// A parsed blueprint file with its syntax, type and key diagnostics.
@@ -79,12 +79,12 @@ impl Document {
         &self.source.file
     }
 
-    /// Returns the diagnostics from parsing, without cross-field validation.
+    /// Returns the syntax, type and key diagnostics. Those of cross-field validation are not included.
     pub fn findings(&self) -> Findings {
         self.diagnostics.clone().into_findings(&self.source.file)
     }
 
-    /// Whether the text could be parsed as YAML, even if it is not a valid blueprint.
+    /// Whether the text is one YAML document within the size limits, even if it is not a valid blueprint.
     pub fn is_yaml(&self) -> bool {
         self.root.is_some()
     }
@@ -108,7 +108,7 @@ impl Document {
         diagnostics.into_findings(&self.source.file)
     }
 
-    /// Whether the text has a value at `steps`.
+    /// Whether the file itself has a value at the key path `steps`. Defaults do not count.
     pub(crate) fn contains(&self, steps: &[Step<'_>]) -> bool {
         let Some(root) = &self.root else { return false };
         steps.iter().try_fold(root, |node, step| Some(node.child(*step)?.0)).is_some()
@@ -138,7 +138,7 @@ impl Document {
     }
 }
 
-/// Whether `text` is a valid zone name.
+/// Whether `text` is a well-formed availability zone name.
 pub(crate) fn is_zone(text: &str) -> bool {
     formats::StringFormat::Zone.accepts(text)
 }

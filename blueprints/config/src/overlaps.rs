@@ -56,7 +56,8 @@ pub fn overlaps(
 fn listed_machines(blueprint: &Blueprint, ranges: &[ContainerRange]) -> Vec<Problem> {
     let mut problems = Vec::new();
     for (name, group) in &blueprint.groups {
-        for (index, machine) in group.machines.iter().enumerate() {
+        for (index, host) in group.machines.iter().enumerate() {
+            let Some(machine) = host.ssh() else { continue };
             let fields =
                 [("address", machine.address.parse().ok()), ("privateAddress", machine.private_address)];
             for (field, address) in fields {

@@ -75,7 +75,7 @@ pub struct ClusterContext<'a> {
 }
 
 impl<'a> ClusterContext<'a> {
-    /// Creates the context from the nodes with known addresses, sorted by name.
+    /// Creates the context from the nodes with known addresses, which the caller must have sorted by name.
     pub fn new(nodes: &'a [NodeContext<'a>]) -> Self {
         let masters = nodes.iter().filter(|node| node.role == Role::Master);
         let masters = masters.map(NodeContext::value).collect();
@@ -142,7 +142,7 @@ pub struct RenderInputs {
 /// The values from the lock file that rendering needs for one component.
 #[derive(Debug, Clone)]
 pub struct ComponentInputs {
-    /// How often the component's cluster has been bootstrapped.
+    /// How often the component's cluster was bootstrapped again: 0 after the first bootstrap.
     pub epoch: u64,
     pub bundle: Option<Blob>,
     /// Earlier bundles that a node must not roll back to.
@@ -168,7 +168,7 @@ struct PreparedComponent {
 }
 
 impl Renderer {
-    /// Parses every template.
+    /// Creates a renderer, and parses every template of the stack. Fails at the first syntax error.
     pub fn new(blueprint: &Blueprint, stack: &Stack, inputs: &RenderInputs) -> Result<Self, RenderError> {
         let mut templates = Handlebars::new();
         templates.set_strict_mode(true);
@@ -200,7 +200,7 @@ impl Renderer {
         &self.components[name].component.requires
     }
 
-    /// Whether dependents of `name` need only a majority of its nodes to be healthy.
+    /// Whether `name` is a quorum component such as etcd, whose dependents need a healthy majority of it.
     pub fn is_quorum(&self, name: &ComponentName) -> bool {
         self.components[name].component.quorum
     }
@@ -214,7 +214,7 @@ impl Renderer {
         self.components[name].inputs.epoch
     }
 
-    /// Sets the epoch of the component `name`, which grows each time that its cluster is bootstrapped again.
+    /// Sets the epoch of the component `name`: how often its cluster was bootstrapped again.
     pub fn set_epoch(&mut self, name: &ComponentName, epoch: u64) {
         if let Some(prepared) = self.components.get_mut(name) {
             prepared.inputs.epoch = epoch;
@@ -234,12 +234,12 @@ impl Renderer {
         self.components[name].inputs.bundle.as_ref()
     }
 
-    /// Earlier bundles of `name` that no node may roll back to once all nodes have been upgraded.
+    /// The bundles of `name` from before an irreversible upgrade that is still being rolled out.
     pub fn retired_bundles(&self, name: &ComponentName) -> &BTreeSet<Digest> {
         &self.components[name].inputs.retired_bundles
     }
 
-    /// The wave of the component `name` in the boot order, starting at 1.
+    /// The stage of `name` in the boot order: 1 without dependencies, else one more than their highest.
     pub fn wave(&self, name: &ComponentName) -> u32 {
         self.components[name].wave
     }
@@ -293,13 +293,13 @@ impl Renderer {
         TemplateExpander { templates: &self.templates, component: name, context }
     }
 
-    /// Returns the name and description of each upgrade gate of `name` that runs on masters.
+    /// The name and description of each check of `name` that must pass before a master is changed.
     pub fn upgrade_gates(&self, name: &ComponentName) -> impl Iterator<Item = (&str, &str)> {
         let gates = self.checks(name).filter(|check| check.upgrade_gate && runs_on(check, Role::Master));
         gates.map(|check| (check.name.as_str(), check.description.as_str()))
     }
 
-    /// Whether `check` counts towards the health of `name`. Upgrade gates do not.
+    /// Whether `check` counts towards the health of `name`: true unless it only gates master changes.
     pub fn is_health_check(&self, name: &ComponentName, check: &str) -> bool {
         !self.checks(name).any(|declared| declared.upgrade_gate && declared.name == check)
     }
@@ -308,8 +308,8 @@ impl Renderer {
         self.components.keys()
     }
 
-    /// Renders each component for sample nodes of every group, to find undefined variables without a cluster.
-    /// Backup and member scripts are not rendered.
+    /// Renders each component for up to 7 sample nodes per group, to find undefined variables without a
+    /// cluster. Backup and member scripts are not rendered.
     pub fn check_templates(&self, blueprint: &Blueprint) -> Result<(), RenderError> {
         // Seven nodes per group are enough to list every master.
         let mut samples = Vec::new();
@@ -501,8 +501,8 @@ impl TemplateExpander<'_> {
             MembershipRole::Bootstrap => (&membership.bootstrap, None),
             MembershipRole::None => (&[], None),
         };
-        // Until a bootstrap node is chosen, use the previous epoch, so that existing members stay members and
-        // no node bootstraps.
+        // Until a bootstrap node is chosen, use the previous epoch (bootstrap count), so that existing
+        // members stay members and no node bootstraps.
         let epoch = if chosen { epoch } else { epoch.saturating_sub(1) };
         let is_rebootstrap = chosen && epoch > 0;
         // Give joining nodes the leave calls too, so that they can undo a partial join and retry.
@@ -573,7 +573,7 @@ fn inline_templates(component: &Component) -> BTreeSet<String> {
     texts
 }
 
-/// Whether a template, check or call of the component mentions `variable` inside a `{{ }}`.
+/// Whether the component's own templates, checks or calls mention `variable`. Partials are not searched.
 fn mentions(component: &Component, templates: &BTreeMap<String, String>, variable: &str) -> bool {
     let paths = component.config.values().chain(component.bootstrap_config.values()).chain(&component.unit);
     let files = paths.filter_map(|path| templates.get(path));

@@ -65,7 +65,7 @@ mod tests {
     use castrum_model::preflight::Lookup;
 
     #[test]
-    fn every_stack_is_valid_and_its_waves_begin_at_one() {
+    fn every_built_in_stack_is_valid() {
         for name in NAMES {
             let stack = Stack::read(&files(name).expect("a stack")).expect("valid");
             assert_eq!(stack.name, name);

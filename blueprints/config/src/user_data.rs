@@ -1,7 +1,7 @@
 //! Renders the cloud-init user data that configures a new machine on first boot.
 //!
 //! The only secret in it is the one-time join token. A node that the CLI enrolls over SSH uses the token only
-//! to authenticate its host keys. All other nodes also get the configuration to fetch the agent from the
+//! to authenticate its host keys. All other nodes also get the configuration to fetch the node agent from the
 //! artifact store and to join. The document is serialized as JSON, which is valid YAML, so no custom quoting
 //! is needed.
 
@@ -33,8 +33,8 @@ pub struct BootDisk {
     pub mount: String,
 }
 
-/// Returns the existing volumes that a machine mounts as additional disks. Providers without volume resources
-/// create the disks with the machine.
+/// The machine's additional disks whose volume resource exists. Empty for a provider without volume
+/// resources, which creates the disks with the machine.
 pub fn disks(
     machine: &ResourcePath,
     spec: &MachineSpec,
@@ -58,7 +58,7 @@ pub struct UserDataInputs<'a> {
     pub authorized_keys: Vec<String>,
     pub token: &'a JoinToken,
     pub disks: Vec<BootDisk>,
-    /// The configuration for a node that fetches the agent itself. `None` if the CLI installs the agent over
+    /// The configuration for a machine that fetches the node agent itself. `None` if the CLI installs it over
     /// SSH.
     pub boot_config: Option<&'a BootConfig>,
 }
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn user_data_is_cloud_config_and_within_the_limit_of_every_cloud() {
+    fn large_user_data_is_yaml_that_fits_the_limit_of_every_cloud() {
         let token = JoinToken::parse(&"ab".repeat(32)).expect("a token");
         let (boot, node) = (boot(), "agents-1".parse().expect("a name"));
         let keys = vec!["ssh-ed25519 AAAA".to_owned(); 8];

@@ -55,7 +55,7 @@ pub struct PinnedAvailability {
     /// The drain timeout in seconds; `None` uses the blueprint's `timeouts.drain`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout_seconds: Option<u32>,
-    /// Whether to continue if tasks still run after the timeout.
+    /// Whether a drain counts as finished, instead of failed, if tasks still run after the timeout.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
 }

@@ -8,7 +8,7 @@ use crate::network::AGENT_PORT;
 
 pub const BOOT_FILE: &str = "/var/lib/castrum/boot.json";
 
-/// The path of a node's join token; the agent removes it once it has its certificate.
+/// The path of a node's join token; the node agent removes it once it has its certificate.
 pub const TOKEN_FILE: &str = "/var/lib/castrum/token";
 
 /// The staging directory in which a re-enrolling node prepares its new identity. Its layout mirrors the root
@@ -43,11 +43,11 @@ pub struct BootConfig {
     pub ca: String,
     /// The Ed25519 public key that verifies manifests, in base64.
     pub verify_key: String,
-    /// The digest of the agent binary, which a machine may download without a certificate.
+    /// The digest of the node agent binary, which a machine may download without a certificate.
     pub agent: Option<Digest>,
     pub api_port: u16,
-    /// The CA certificates of lost keyrings, in PEM. Components may still present certificates from these
-    /// CAs. The agent API does not trust them.
+    /// The CA certificates of keyrings that the operator lost, in PEM. Components may still present
+    /// certificates from these CAs. The node agent's API does not trust them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former_cas: Vec<String>,
     /// During a key rotation: the second CA certificate that every node trusts, in PEM.

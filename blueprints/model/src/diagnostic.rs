@@ -21,8 +21,8 @@ impl Severity {
     }
 }
 
-/// Formats user input for a message: in backticks, truncated, and without terminal control characters. Hides
-/// input that may be a secret.
+/// Formats user input for a message: in backticks, truncated, and without terminal control characters. A
+/// private key or a URL with credentials is replaced by a description. Other secrets are not detected.
 pub fn quote(text: &str) -> String {
     if text.contains("PRIVATE KEY") {
         return "a private key".to_owned();
@@ -41,7 +41,7 @@ pub fn has_url_credentials(text: &str) -> bool {
     })
 }
 
-/// The first 60 characters of `text`, made safe for a terminal.
+/// The first 60 characters of `text`, made safe for a terminal, with an ellipsis if there are more.
 pub fn clip(text: &str) -> String {
     let mut out: String = text.chars().take(60).map(sanitize_char).collect();
     if text.chars().nth(60).is_some() {
@@ -66,7 +66,7 @@ pub fn is_unprintable(c: char) -> bool {
         || matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{feff}')
 }
 
-/// Limits the search for a spelling suggestion, because a hostile file could declare very many names.
+/// How many names a spelling suggestion considers, because a hostile file could declare very many.
 const MAX_CANDIDATES: usize = 200;
 
 /// The name in `known` that is closest to `input`, if any is close enough to be a typo.

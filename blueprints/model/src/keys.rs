@@ -88,8 +88,8 @@ impl PublicKeys {
         let (mut authorities, mut verify_keys) = (self.authorities.clone(), self.verify_keys.clone());
         // Until the first rotation, the SSH login key comes from the user data.
         let mut login_keys = if keys_changed { self.login_keys.clone() } else { Vec::new() };
-        // Keep the node's credentials unchanged until it has a certificate from the new CA, so that it
-        // restarts only once.
+        // Keep the old CA and keys first in the lists until the node has a certificate from the new CA. Its
+        // credentials then change only once, so it restarts only once.
         if self.stage == RotationStage::Reissue
             && self.nodes.get(node).is_some_and(|record| !record.from_current_ca)
         {
@@ -103,7 +103,7 @@ impl PublicKeys {
         Some(Arc::new(credentials.with_digest()))
     }
 
-    /// Why the node's certificate is due for renewal; `None` if it is not due.
+    /// Why the node's certificate is due for renewal; `None` if it is not due, unknown or not renewable.
     pub fn renewal_due(&self, node: &NodeName, now: Timestamp) -> Option<Renewal> {
         let record = self.nodes.get(node).filter(|record| record.renewable)?;
         if self.stage == RotationStage::Reissue && !record.from_current_ca {
@@ -115,8 +115,8 @@ impl PublicKeys {
         (record.due_at(node) <= now && !self.needs_rotation()).then_some(Renewal::Age)
     }
 
-    /// Whether a key rotation must come before any renewal, because components still use certificates from a lost
-    /// keyring. Such components reject certificates from the new CA until a rotation makes them trust both CAs.
+    /// Whether a key rotation must precede routine renewals, because components still use certificates from a
+    /// lost keyring. They reject certificates from the new CA until a rotation makes them trust both CAs.
     pub fn needs_rotation(&self) -> bool {
         self.stage == RotationStage::Steady && !self.former_cas.is_empty()
     }
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn component_digest_ignores_manifest_and_login_keys() {
+    fn component_digest_ignores_keys_that_components_do_not_read() {
         let node = name("agents-1");
         let one = keys(RotationStage::Overlap).credentials(&node).expect("credentials");
         let mut other = (*one).clone();

@@ -4,6 +4,7 @@
 
 pub mod availability;
 pub mod boot;
+pub mod boot_log;
 pub mod call;
 pub mod diagnostic;
 pub mod keys;

@@ -27,23 +27,24 @@ use crate::network::Port;
 use crate::preflight::Preflight;
 pub use signed::{HeaderError, ManifestHeader, SignedManifest};
 
-/// The manifest format version. An agent rejects a version that it does not know.
+/// The manifest format version. A node agent rejects a version that it does not know.
 pub const MANIFEST_FORMAT: u32 = 1;
 
-/// The directory in which the agent unpacks component bundles, with all versions side by side.
+/// The directory in which the node agent unpacks component bundles, with all versions side by side.
 pub const STORE_DIR: &str = "/opt/castrum/store";
 /// The symlink to the active release, which one rename switches atomically. The layout is
 /// `ACTIVE_DIR/<component>/{store,config,unit}`.
 pub const ACTIVE_DIR: &str = "/opt/castrum/active";
-/// The agent's state directory: state file, keys and artifact store.
+/// The node agent's state directory: state file, keys and artifact store.
 pub const STATE_DIR: &str = "/var/lib/castrum";
 /// The directory for bootstrap config, which a process reads only at its first start. It has one subdirectory
 /// per component.
 pub const BOOTSTRAP_CONFIG_DIR: &str = "/var/lib/castrum/first";
-/// The node's certificates and key: `ca.crt`, `node.crt`, `node.key`; also `admin-ca.crt` on masters and `local.pem` on agents.
+/// The node's certificates and key: `ca.crt`, `node.crt`, `node.key`; also `admin-ca.crt` on masters and
+/// `local.pem` on agent nodes.
 pub const PKI_DIR: &str = "/var/lib/castrum/pki";
 
-/// The incarnation in a placeholder manifest. No machine has this incarnation.
+/// The machine ID (`incarnation`) in a placeholder manifest. No real machine has it.
 const NO_MACHINE: &str = "none";
 
 /// The complete desired state of one node.
@@ -60,9 +61,9 @@ pub struct Manifest {
     /// memberships.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub incarnation: Option<String>,
-    /// Grows with every change of content.
+    /// The manifest's sequence number for this node. It grows with every change of content.
     pub generation: u64,
-    /// The digest of all fields except `generation` and `bake`. Only [`Self::with_digest`] computes it.
+    /// The digest of all fields except `generation`, `bake` and the components' `bootstrap_config`.
     pub content: Digest,
     pub agent: Blob,
     /// The masters, sorted by name. The node fetches manifests and blobs from them and sends them its status.
@@ -91,8 +92,8 @@ pub struct Manifest {
     /// For a batch rollback: the components to revert, with their digests from before the node's last change.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub batch_rollback: BTreeMap<ComponentName, Digest>,
-    /// The components that the node should run now, in boot order. A component is listed once its boot wave (its
-    /// stage in the cluster's dependency order) has started.
+    /// The components that the node should run now, in boot order. A component is listed once its
+    /// dependencies in the cluster are healthy, and stays listed if they fail later.
     pub components: Vec<Arc<ComponentManifest>>,
 }
 
@@ -106,19 +107,19 @@ pub struct MemberOperation {
     /// The node to add, promote or remove.
     pub node: NodeName,
     pub address: IpAddr,
-    /// The script that makes the change. The agent runs it as root with `sh -eu`, passing the node's name and
-    /// address, and retries it until it succeeds. It runs only while the component is healthy on this node.
+    /// The script that makes the change. While the component is healthy on this node, the node agent runs it
+    /// as root with `sh -eu` and the target's name and address, and retries it until it succeeds.
     pub script: String,
 }
 
 /// How long a node watches a change before it keeps the change or rolls it back. Times are in seconds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BakePolicy {
-    /// The time within which all components that ran before the change must be healthy again.
+    /// The seconds within which all components that ran before the change must be healthy again.
     pub ready_timeout: u32,
-    /// How long the components must stay healthy before the node keeps the change.
+    /// How many seconds the components must stay healthy before the node keeps the change.
     pub min_healthy: u32,
-    /// The time allowed to drain the node before a component that runs tasks is restarted; 0 disables
+    /// The seconds allowed to drain the node before a component that runs tasks is restarted; 0 disables
     /// draining.
     #[serde(default)]
     pub drain_timeout: u32,
@@ -135,8 +136,8 @@ pub struct BakePolicy {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Batch {
     pub name: String,
-    /// Earlier batches that were still draining a node when this batch started. If one of those batches is rolled
-    /// back, this batch is rolled back too.
+    /// Earlier batches that still had a node out of service when this batch started. If one of those batches
+    /// is rolled back, this batch is rolled back too.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub overlapping: BTreeSet<String>,
 }
@@ -231,7 +232,7 @@ pub struct Peer {
 #[serde(deny_unknown_fields)]
 pub struct ComponentManifest {
     pub name: ComponentName,
-    /// The component's position in the boot order.
+    /// The component's stage in the boot order. Its dependencies are in lower stages.
     pub wave: u32,
     /// The components on the same node that must run before this one.
     pub requires: BTreeSet<ComponentName>,
@@ -246,8 +247,8 @@ pub struct ComponentManifest {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub reload: BTreeSet<String>,
     /// Files that the process reads only at its first start, by path in the component's bootstrap config
-    /// directory. The agent writes them before every start. No digest covers them, because they do not affect
-    /// a running process.
+    /// directory. The node agent writes them before every start. No digest covers them, because they do not
+    /// affect a running process.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub bootstrap_config: BTreeMap<String, String>,
     /// The rendered systemd unit `castrum-<name>.service`.
@@ -276,7 +277,7 @@ pub struct ComponentManifest {
 
 /// Caches the digests that a node compares with its state file in every round.
 ///
-/// A test pins their values, because an agent that computed them differently would restart running
+/// A test pins their values, because a node agent that computed them differently would restart running
 /// components.
 #[derive(Default)]
 pub struct DigestCache {
@@ -305,7 +306,7 @@ impl std::fmt::Debug for DigestCache {
 }
 
 impl ComponentManifest {
-    /// The checks that must pass for the component to be healthy. Upgrade gates are excluded.
+    /// The checks that must pass for the component to be healthy: all except those that only gate a rollout.
     pub fn health_checks(&self) -> impl Iterator<Item = &Check> {
         self.checks.iter().filter(|check| !check.upgrade_gate)
     }
@@ -360,16 +361,16 @@ pub struct RestoreManifest {
     /// Identifies the restore, so that the node performs it only once.
     pub id: String,
     pub snapshot: Blob,
-    /// The restore script. The agent runs it as root with `sh -eu` while the component is stopped, passing
-    /// the snapshot path and `id`.
+    /// The restore script. The node agent runs it as root with `sh -eu` while the component is stopped,
+    /// passing the snapshot path and `id`.
     pub script: String,
 }
 
-/// A content-addressed file: a zstd-compressed tar archive.
+/// A content-addressed file: a component bundle, the node agent binary or a snapshot to restore.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Blob {
     pub digest: Digest,
-    /// The archive's size in bytes.
+    /// The file's size in bytes.
     pub size: u64,
 }
 
@@ -391,11 +392,11 @@ pub struct MembershipManifest {
     pub calls: Vec<Call>,
     /// The node that provides the outputs used in the call bodies; `None` on the bootstrap node.
     pub outputs_from: Option<Peer>,
-    /// The cluster's epoch, which grows with each re-bootstrap. A member of an earlier epoch leaves before it
-    /// joins.
+    /// How often the component's cluster was bootstrapped again. A node that joined at a lower count leaves
+    /// before it joins.
     #[serde(default, skip_serializing_if = "is_first_epoch")]
     pub epoch: u64,
-    /// The calls that leave the cluster of an earlier epoch, or undo a partial join, in order.
+    /// The calls that leave the cluster from before a re-bootstrap, or undo a partial join, in order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub leave: Vec<Call>,
     /// The TCP ports that are free again once the node has left the component's cluster.
@@ -484,7 +485,7 @@ pub struct OutputManifest {
 /// The longest pause between two runs of a failing check, in seconds, whatever its interval.
 pub const FAILING_CHECK_SECONDS: u32 = 30;
 
-/// A health check or upgrade gate that a node runs periodically.
+/// A check that a node runs periodically: a health check, or a precondition for changing a master.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Check {
     /// Unique within the component.

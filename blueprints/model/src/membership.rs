@@ -30,8 +30,8 @@ pub struct MemberList {
     pub change: Option<PendingMemberChange>,
 }
 
-/// One member of a component. A replacement machine with the same node name has a different address and is a
-/// different member.
+/// One member of a component. A replacement machine is a different member even though it has the same node
+/// name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Member {
@@ -69,7 +69,7 @@ pub struct PendingMemberChange {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MemberChange {
-    /// Add a member, as a learner if the component supports learners.
+    /// Add a member as a non-voting learner. A `Promote` follows.
     Add,
     Promote,
     Remove,
@@ -148,8 +148,8 @@ impl MemberList {
     }
 }
 
-/// Stores `next` if it directly follows the stored list (compare-and-swap on `serial`). Returns `false` if
-/// another update came first.
+/// Stores `next` if it directly follows the stored list (compare-and-swap on `serial`). Returns whether
+/// `next` is now stored, which includes a repeat of the same update.
 pub fn pin_member_list(member_lists: &mut MemberLists, component: &ComponentName, next: &MemberList) -> bool {
     let stored = member_lists.get(component);
     let follows = stored.map_or(next.serial == 0, |stored| stored.serial + 1 == next.serial);
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn member_is_added_promoted_and_removed() {
+    fn member_list_advances_by_one_change_at_a_time() {
         let component: ComponentName = "store".parse().expect("a name");
         let address: IpAddr = "10.0.0.2".parse().expect("an address");
         let change = |kind| PendingMemberChange { executor: name("a-1"), kind, node: name("a-2"), address };

@@ -1,7 +1,7 @@
 //! Typed identifiers, so that a node name cannot be passed where a component name is expected.
 //!
-//! All names follow the DNS label rule (RFC 1123, section 2.1), so they are valid as host names, unit names
-//! and cloud labels without escaping.
+//! Names are DNS labels (RFC 1123, section 2.1) of at most 40 characters that begin with a letter, so they
+//! are valid as host names, unit names and cloud labels without escaping.
 
 use std::borrow::Borrow;
 use std::fmt;

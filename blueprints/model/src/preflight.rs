@@ -6,7 +6,7 @@
 //! plan: wait, or fail the node ◀── status: PreflightReport ◀── evaluate_requirements
 //! ```
 //!
-//! The stack declares the requirements, the agent measures, and this module decides what is a failure. A
+//! The stack declares the requirements, the node agent measures, and this module decides what is a failure. A
 //! value that could not be measured is a failure. Each failure has a hint. The planner separately compares
 //! the CLI's clock with the nodes' clocks.
 
@@ -152,7 +152,7 @@ impl PreflightReport {
         self.errors().filter_map(|failure| failure.peer.as_ref())
     }
 
-    /// One line with the first error and the number of further errors.
+    /// One line with the first error and the number of further errors; `None` if there are only warnings.
     pub fn summary(&self) -> Option<String> {
         let first = self.errors().next()?;
         let message = format!("{}: {}", first.category, first.message);
@@ -163,7 +163,7 @@ impl PreflightReport {
     }
 }
 
-/// The agent's measurements of its machine. A missing value could not be measured.
+/// The node agent's measurements of its machine. A missing value could not be measured.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Measurements {
     /// Whether the node has no components yet. Conflicts, disks, ports and peers are checked only on such a node,
@@ -188,7 +188,7 @@ pub struct Measurements {
 /// Measured connectivity between this node and one peer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PeerMeasurement {
-    /// Why the peer's agent was unreachable; `None` if it responded.
+    /// Why the peer's node agent was unreachable; `None` if it responded.
     pub agent_error: Option<String>,
     /// How far the peer's clock is ahead of this node's, in milliseconds.
     pub ahead_ms: i64,

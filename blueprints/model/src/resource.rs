@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::names::{Digest, NodeName, ResourceKind, ResourcePath, Role, SiteName, Timestamp};
 use crate::network::Port;
+use crate::settings::Settings;
 
 /// The features that a provider supports, as input for the planner.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,7 +16,7 @@ use crate::network::Port;
 pub struct Capabilities {
     pub provider: String,
     pub kinds: Vec<ResourceKind>,
-    /// Whether machines read user data. If not, the CLI installs the agent over SSH.
+    /// Whether machines read user data. If not, the CLI installs the node agent over SSH.
     pub user_data: bool,
     pub power: bool,
     /// How long an observation may miss a creation or deletion, in milliseconds; 0 if the provider's API is
@@ -34,6 +35,30 @@ pub struct Capabilities {
     /// The site settings that apply to new machines of each role. Changing one replaces the machines of that role.
     #[serde(default)]
     pub machine_settings: BTreeMap<Role, MachineSettings>,
+    /// Whether machines can boot from an [`ImageSource`].
+    #[serde(default)]
+    pub image_sources: bool,
+    /// Whether the provider can read a machine's console and boot stages.
+    #[serde(default)]
+    pub console: bool,
+    /// Whether the provider can select the device for a machine's next boot.
+    #[serde(default)]
+    pub boot_device: bool,
+    /// The site's zones, over which the planner spreads the machines of groups that name none.
+    #[serde(default)]
+    pub zones: Vec<String>,
+    /// What the plan must tell the operator before a node's machine is created or removed.
+    #[serde(default)]
+    pub warnings: BTreeMap<NodeName, MachineWarnings>,
+}
+
+/// Destructive side effects of creating or removing a machine, such as `overwrites the data on the root disk`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MachineWarnings {
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub create: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remove: Option<String>,
 }
 
 /// Site settings that only take effect when a machine is created, such as the instance type: values by setting name.
@@ -120,8 +145,14 @@ impl ResourceSpec {
     }
 
     /// The digest that providers and the planner compare to detect a changed spec.
+    ///
+    /// An image's location is not covered, because its `sha256` identifies it wherever the file is.
     pub fn digest(&self) -> Digest {
-        Digest::of_json(self)
+        let Self::Image(ImageSpec { release, source: Some(source) }) = self else {
+            return Digest::of_json(self);
+        };
+        let source = Some(ImageSource { location: String::new(), sha256: source.sha256.clone() });
+        Digest::of_json(&Self::Image(ImageSpec { release: release.clone(), source }))
     }
 }
 
@@ -134,6 +165,33 @@ fn named<'a>(kind: ResourceKind, names: impl IntoIterator<Item = &'a String>) ->
 pub struct ImageSpec {
     /// The operating system release, as in `debian-12`.
     pub release: String,
+    /// The file to boot from; `None`: the provider supplies an image of the release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<ImageSource>,
+}
+
+impl ImageSpec {
+    /// The provider's own image of `release`.
+    pub fn of_release(release: &str) -> Self {
+        Self { release: release.to_owned(), source: None }
+    }
+}
+
+/// A vendor's disk image, raw or qcow2, that has cloud-init installed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImageSource {
+    /// An `http://` or `https://` URL, or an absolute path.
+    pub location: String,
+    /// The digest that the file must have.
+    pub sha256: Digest,
+}
+
+impl ImageSource {
+    /// The path of the file; `None` if the location is a URL.
+    pub fn path(&self) -> Option<&str> {
+        let is_url = ["http://", "https://"].iter().any(|scheme| self.location.starts_with(scheme));
+        (!is_url).then_some(&self.location)
+    }
 }
 
 /// A private network for all nodes of the cluster in this site.
@@ -151,7 +209,7 @@ pub struct SubnetSpec {
     pub network: String,
     pub zone: String,
     pub egress: Egress,
-    /// The public address of a NAT gateway in this subnet, which private subnets route through.
+    /// The name of the address resource for a NAT gateway in this subnet. `None` means no gateway.
     pub gateway: Option<String>,
 }
 
@@ -234,7 +292,7 @@ pub struct LoadBalancerSpec {
 pub struct Attachments {
     pub subnet: Option<String>,
     pub firewalls: Vec<String>,
-    /// The machine's static public address.
+    /// The name of the address resource that gives the machine a static public address.
     pub address: Option<String>,
     pub key: Option<String>,
     pub placement: Option<String>,
@@ -262,13 +320,62 @@ pub struct MachineSpec {
     pub image: Option<String>,
     /// Ports reachable from outside the cluster.
     pub open_ports: Vec<Port>,
-    /// How to reach the machine, if it is an existing host.
+    /// How to reach the machine, if it is a bring-your-own host that the provider does not create.
     pub existing: Option<ExistingMachine>,
     #[serde(default, skip_serializing_if = "Attachments::is_empty")]
     pub attached: Attachments,
     /// The provider's [`Capabilities::machine_settings`] for this role, so that the digest covers them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: MachineSettings,
+    /// The group's provider-specific `settings` from the blueprint.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub group_settings: Settings,
+    /// The physical host to install, if the provider has an inventory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<InventoryHost>,
+}
+
+/// A host that a group lists under `machines`, and on which the provider installs the operating system.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InventoryHost {
+    /// Identifies the host in the cluster, whatever its position in the list. For example, `rack1-u07`.
+    pub name: String,
+    /// Provider-specific settings, such as the BMC's address. Secrets appear only as references.
+    #[serde(default)]
+    pub settings: Settings,
+}
+
+/// An entry of a group's `machines`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum ListedHost {
+    Ssh(ExistingMachine),
+    Inventory(InventoryHost),
+}
+
+impl ListedHost {
+    pub fn ssh(&self) -> Option<&ExistingMachine> {
+        match self {
+            Self::Ssh(machine) => Some(machine),
+            Self::Inventory(_) => None,
+        }
+    }
+
+    pub fn inventory(&self) -> Option<&InventoryHost> {
+        match self {
+            Self::Ssh(_) => None,
+            Self::Inventory(host) => Some(host),
+        }
+    }
+
+    /// Whether both entries have the same SSH endpoint or the same inventory name.
+    pub fn is_same_host(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Ssh(one), Self::Ssh(other)) => one.endpoint() == other.endpoint(),
+            (Self::Inventory(one), Self::Inventory(other)) => one.name == other.name,
+            _ => false,
+        }
+    }
 }
 
 /// One resource as the provider observed it.
@@ -277,11 +384,11 @@ pub struct ObservedResource {
     /// The resource's path, read from its label.
     pub path: ResourcePath,
     pub id: String,
-    /// The digest of the spec that the resource was created from; `None` if the provider does not report it.
+    /// The digest of the spec that was last applied to the resource; `None` if the provider reports none.
     pub spec: Option<Digest>,
     /// Whether the resource is fully created and not being deleted.
     pub ready: bool,
-    /// Why the resource is not ready.
+    /// Why the resource is not ready. On a ready resource: that another one has the same label.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -343,7 +450,7 @@ pub struct Disk {
 /// A machine that exists already, reached over SSH.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExistingMachine {
-    /// A host name or an address; an alias of `~/.ssh/config` works too.
+    /// A host name, an IP address, or a `Host` alias defined in `~/.ssh/config`.
     pub address: String,
     /// The address by which the other nodes reach the machine, if that differs from `address`.
     pub private_address: Option<IpAddr>,
@@ -358,8 +465,8 @@ pub struct ExistingMachine {
 }
 
 impl ExistingMachine {
-    /// The SSH host and port. Together they identify the machine, because several machines may share one
-    /// address.
+    /// The SSH host and port that identify the machine, since several machines may share one address. An
+    /// unset port counts as 22, whatever `~/.ssh/config` says.
     pub fn endpoint(&self) -> (String, u16) {
         (self.address.to_ascii_lowercase(), self.port.unwrap_or(22))
     }

@@ -9,6 +9,9 @@ use serde_json::Value;
 use crate::diagnostic::{did_you_mean, quote};
 use crate::network::{parse_cidr, reserved};
 
+/// The values of a `settings` map in the blueprint, by key.
+pub type Settings = BTreeMap<String, Value>;
+
 /// An invalid setting.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettingProblem {

@@ -10,33 +10,33 @@ use crate::names::{ClusterId, ComponentName, Digest, NodeName, Timestamp};
 use crate::preflight::PreflightReport;
 use crate::trust::Validity;
 
-/// The state of one node, as reported by its agent.
+/// The state of one node, as reported by its node agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
     /// The version of the status format, currently 1.
     pub format_version: u32,
     pub cluster: ClusterId,
     pub node: NodeName,
-    /// Identifies the machine that the agent runs on. Changes when the machine is replaced.
+    /// Identifies the node's machine. Changes when the machine is replaced.
     pub incarnation: String,
     pub agent_version: String,
-    /// The digest of the running agent binary.
+    /// The digest of the running node agent binary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agent: Option<Digest>,
-    /// An agent update that failed; the node continues with its previous agent.
+    /// A node agent update that failed; the node continues with the previous binary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed_agent_update: Option<FailedAgentUpdate>,
     /// The kernel's boot ID, which changes on every reboot.
     pub boot_id: String,
-    /// Grows with every status that one agent process sends. Statuses are ordered by `started_at`, then `sequence`.
+    /// Grows with every status of one node agent process. Statuses are ordered by `started_at`, then this.
     pub sequence: u64,
-    /// When the agent process started, by the node's clock.
+    /// When the node agent process started, by the node's clock.
     pub started_at: Timestamp,
     /// When the status was created, by the node's clock.
     pub at: Timestamp,
     /// The generation of the accepted manifest; 0 before the first one.
     pub generation: u64,
-    /// The content digest of the accepted manifest.
+    /// The content digest of the manifest in effect: the accepted one, or the last good one after a rollback.
     pub content: Option<Digest>,
     pub components: BTreeMap<ComponentName, ComponentStatus>,
     /// The blobs that the node has verified and serves.
@@ -44,7 +44,7 @@ pub struct NodeStatus {
     /// The validity period of each certificate that the node presents or trusts.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub certificates: BTreeMap<CertificateUse, Validity>,
-    /// The digest of the credentials that the agent was started with; `None` if the agent still uses the
+    /// The digest of the credentials that the node agent was started with; `None` if it still uses the
     /// credentials that the node joined with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<Digest>,
@@ -70,7 +70,7 @@ pub struct NodeStatus {
 }
 
 impl NodeStatus {
-    /// The status of an agent that started at `now` (wall clock) and has observed nothing yet.
+    /// The status of a node agent that started at `now` (wall clock) and has observed nothing yet.
     pub fn initial(
         cluster: ClusterId,
         node: NodeName,
@@ -110,7 +110,7 @@ impl NodeStatus {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum CertificateUse {
-    /// The certificate that the agent presents.
+    /// The certificate that the node agent presents.
     Agent,
     /// The certificate that the node's components present.
     Components,
@@ -136,7 +136,7 @@ pub struct RollbackTarget {
     pub before: BTreeMap<ComponentName, Digest>,
 }
 
-/// A change that a node rolled back because it did not become healthy.
+/// A change that a node rolled back because it did not become healthy, or was not drained in time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RolledBack {
     /// The generation that introduced the change.
@@ -167,7 +167,7 @@ pub enum RollbackReason {
     /// A component kept crashing, or did not become healthy in time.
     Unhealthy {
         component: ComponentName,
-        /// The component's last phase; `None` if the agent never began to start the component.
+        /// The component's last phase; `None` if the node agent never began to start the component.
         phase: Option<Phase>,
         /// What the component was waiting for in that phase, or why it failed.
         note: Option<String>,
@@ -214,7 +214,7 @@ impl std::fmt::Display for RollbackReason {
 /// The state of one component on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ComponentStatus {
-    /// The [`digest`](crate::manifest::ComponentManifest::digest) of the applied component.
+    /// The [`digest`](crate::manifest::ComponentManifest::digest) that the node runs or is converging to.
     pub applied: Digest,
     pub phase: Phase,
     pub since: Timestamp,
@@ -236,8 +236,8 @@ pub struct ComponentStatus {
     /// The serial of the last member operation (adding, promoting or removing a member) that this node completed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_member_operation: Option<u64>,
-    /// The epoch of the cluster that the node is a member of; 0 for the first epoch, or if the node is not a
-    /// member.
+    /// How often the component's cluster had been bootstrapped again when the node joined it. Also 0 if the
+    /// node is not a member.
     #[serde(default, skip_serializing_if = "crate::manifest::is_first_epoch")]
     pub epoch: u64,
 }
@@ -254,9 +254,9 @@ pub enum Phase {
     Waiting,
     Starting,
     Joining,
-    /// The component is running, and some check has not passed yet.
+    /// The component is running, and some health check has not passed yet.
     Settling,
-    /// The component is running, and every check passes.
+    /// The component is running, and every health check passes.
     Healthy,
     /// The component's unit failed, or a check that passed before now fails.
     Failing,
@@ -324,7 +324,7 @@ impl std::fmt::Display for Verdict {
     }
 }
 
-/// An agent update that failed on a node. The node retries the same binary only after a manifest has named a
+/// A node agent update that failed. The node retries the same binary only after a manifest has named a
 /// different one in between.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailedAgentUpdate {

@@ -2,7 +2,7 @@
 //!
 //! User data contains a one-time [`JoinToken`], which is never sent back. The node proves possession of the
 //! token twice: for its SSH host keys ([`verify_host_key`]) and for its own key pair ([`JoinStatement`]).
-//! Every MAC starts with its own label, and every field is length-prefixed, so two different statements never
+//! Every MAC starts with its own label and delimits its fields unambiguously, so different statements never
 //! have the same encoding.
 
 mod validity;
@@ -123,13 +123,13 @@ hex_bytes!(
     VerifyingKey, 32, "verifying key"
 );
 
-/// The cluster, node, incarnation and expiry that a join token is bound to.
+/// The values that a join token is bound to.
 #[derive(Debug, Clone, Copy)]
 pub struct JoinClaims<'a> {
     pub cluster: &'a ClusterId,
     /// The only node that may join with the token.
     pub node: &'a NodeName,
-    /// The node's incarnation, which grows when its machine is replaced.
+    /// Distinguishes the node's machines: the number grows when the machine is replaced.
     pub incarnation: u64,
     /// When the token expires, in Unix seconds.
     pub expires: u64,

@@ -1,4 +1,4 @@
-//! The agent API, used between agents and by the CLI: HTTP/1.1 and JSON over mutual TLS.
+//! The node agent's API, used between nodes and by the CLI: HTTP/1.1 and JSON over mutual TLS.
 //!
 //! | request | caller | response |
 //! |---|---|---|
@@ -96,7 +96,7 @@ pub struct PublishResponse {
 /// them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeRequest {
-    /// The ports that the caller's components will use. The caller's agent listens on them during the probe.
+    /// The ports that the caller's components will use. Its node agent listens on them during the probe.
     pub ports: Vec<ServedPort>,
     /// The packet size in bytes that must pass; 0 for no requirement.
     pub mtu: u32,
@@ -107,7 +107,7 @@ pub struct ProbeRequest {
 pub struct ProbeResponse {
     /// The responder's time when the request arrived.
     pub at: Timestamp,
-    /// The responder's ports that the caller must reach. The flag is `true` if the responder's agent is
+    /// The responder's ports that the caller must reach. The flag is `true` if the responder's node agent is
     /// listening on the port for the probe, and `false` if the component uses it or is about to.
     pub ports: Vec<(Port, bool)>,
     /// The results of probing the caller's ports from the responder.

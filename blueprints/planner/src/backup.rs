@@ -77,7 +77,6 @@ pub fn healthy_masters<'a>(
     masters(desired).filter(move |name| is_healthy(observed.heartbeat(name), &component))
 }
 
-/// The masters, in order of name.
 pub fn masters(desired: &Desired) -> impl Iterator<Item = &NodeName> {
     desired.masters().map(|(name, _)| name)
 }
@@ -102,8 +101,8 @@ pub fn script(
     desired.renderer.script(component, kind, own, &cluster)
 }
 
-/// The pinned version of the package that determines the component's data format, in whichever component it
-/// is installed. Falls back to the stack's version.
+/// The pinned version of the package that determines the component's data format (its "engine"). The package
+/// may belong to another component. Falls back to the stack's version.
 pub fn engine_version(desired: &Desired, pins: &Pins, component: &ComponentName) -> String {
     let engine = desired.renderer.backup(component).and_then(|scripts| scripts.engine.as_deref());
     let own = pins.components.get(component).into_iter();
@@ -113,8 +112,8 @@ pub fn engine_version(desired: &Desired, pins: &Pins, component: &ComponentName)
     package.map(|package| package.version.clone()).or_else(stack).unwrap_or_default()
 }
 
-/// The engine version that `node` runs. During an upgrade or after a rollback, this may be the previous
-/// version.
+/// The version of the data-format package (such as `etcd-server`) that `node` runs: the previous pin until
+/// the node has applied the upgrade, else the current pin.
 pub fn running_version(
     desired: &Desired,
     observed: &Observed,
@@ -194,7 +193,7 @@ pub enum RestoreRefusal {
     UnobservedSite { site: SiteName },
 }
 
-/// Checks whether `backup` may be restored. `from` names another cluster whose backups are also accepted.
+/// Refuses a backup that is of a newer engine version, unsupported, or from a foreign cluster except `from`.
 pub fn check_restorable(
     backup: &Backup,
     desired: &Desired,

@@ -11,8 +11,8 @@ use castrum_model::preflight::{
 
 use crate::observed::Observed;
 
-/// Reports skewed clocks, worst first. If most nodes agree on another time, the local clock is reported,
-/// without a peer. With `ignored`, every failure is only a warning.
+/// Reports skewed clocks, worst first. If a majority of the reporting nodes agree on another time, the CLI's
+/// clock is reported first, with `peer: None`. With `ignored`, every failure is only a warning.
 pub fn check_clock_skew(observed: &Observed, ignored: bool) -> Vec<PreflightFailure> {
     let ahead_ms = |name| {
         observed.heartbeat(name).map(|heartbeat| (name, difference(heartbeat.status.at.0, heartbeat.at.0)))

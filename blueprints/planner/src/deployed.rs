@@ -12,8 +12,8 @@ use crate::observed::Observed;
 use crate::plan::{Action, Forecast};
 use crate::rollout::manifests::desired_manifests;
 
-/// Compares the status of each node with the manifest that `forecast` publishes to it. If the forecast publishes none, the
-/// status is compared with the manifest that the node is waiting for.
+/// Compares the status of each node with the last manifest that `forecast` publishes to it. If that changes
+/// no running component, or none is published, compares with the node's desired manifest instead.
 pub fn compare(desired: &Desired, observed: &Observed, forecast: &Forecast) -> DeployedVersions {
     let status_of = |name: &NodeName| Some(&observed.heartbeat(name)?.status);
     let steps = forecast.rounds.iter().flat_map(|round| &round.steps);
@@ -54,7 +54,7 @@ pub fn compare(desired: &Desired, observed: &Observed, forecast: &Forecast) -> D
 }
 
 impl DeployedVersions {
-    /// Counts the components of one node against its desired manifest.
+    /// Counts each component that the node reports as up to date or differing, compared with `manifest`.
     fn add_node(&mut self, name: &NodeName, group: &GroupName, status: &NodeStatus, manifest: &Manifest) {
         let keys_change =
             manifest.credentials.as_ref().map(|keys| &keys.digest) != status.credentials.as_ref();

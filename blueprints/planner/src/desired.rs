@@ -19,7 +19,7 @@ use castrum_model::names::{
 };
 use castrum_model::network::{ContainerRange, Port};
 use castrum_model::preflight::{Conflict, Preflight, PreflightCategory};
-use castrum_model::resource::{Capabilities, ExistingMachine, ResourceSpec};
+use castrum_model::resource::{Capabilities, ListedHost, MachineWarnings, ResourceSpec};
 
 use crate::lock::{
     ClusterState, Lock, NodeLifecycle, Pins, StateChange, irreversibly_upgraded_bundles, node_ordinals,
@@ -27,6 +27,7 @@ use crate::lock::{
 };
 use crate::observed::Observed;
 use crate::requirements::for_role;
+pub(crate) use infrastructure::image_name;
 use infrastructure::{AGENT, Infrastructure};
 
 /// The desired state of the cluster.
@@ -44,10 +45,12 @@ pub struct Desired {
     pub container_ranges: Arc<[ContainerRange]>,
     /// The state from the lock file. A run and a forecast advance it with [`Desired::apply`].
     pub state: ClusterState,
-    /// If set, the plan changes only this node's availability.
+    /// If set, the plan only cordons, drains or uncordons this node.
     pub only: Option<NodeName>,
-    /// Existing hosts that are no longer declared and may still need to be released.
-    pub undeclared_hosts: BTreeMap<ResourcePath, ExistingMachine>,
+    /// Listed hosts that are no longer declared and may still need to be released.
+    pub undeclared_hosts: BTreeMap<ResourcePath, ListedHost>,
+    /// The destructive side effects of creating or removing each machine, as its provider reports them.
+    pub warnings: Arc<BTreeMap<ResourcePath, MachineWarnings>>,
     pub agent: Blob,
     pub limits: Limits,
     /// SSH public keys that may log in to the machines that Castrum created.
@@ -62,7 +65,7 @@ pub struct Desired {
 }
 
 impl Desired {
-    /// Applies `change` to the state. Manifests contain the epoch of their component, so the renderer is updated too.
+    /// Applies `change` to the state, and passes each new epoch (bootstrap count) on to the renderer.
     pub fn apply(&mut self, change: StateChange) {
         self.state.apply(change);
         let names = self.renderer.names();
@@ -143,10 +146,29 @@ impl Desired {
         Self { keys: Arc::new(keys), ..self }
     }
 
-    /// Restricts planning to the availability of one node.
+    /// Restricts planning to cordoning, draining or uncordoning one node.
     #[must_use]
     pub fn only(self, node: NodeName) -> Self {
         Self { only: Some(node), ..self }
+    }
+
+    /// The observed machines on the SSH or inventory host that is listed for `path`. May include `path`.
+    pub(crate) fn host_users<'a>(
+        &self,
+        path: &ResourcePath,
+        observed: &'a Observed,
+    ) -> Vec<&'a ResourcePath> {
+        let Some(ResourceSpec::Machine(spec)) = self.resources.get(path) else { return Vec::new() };
+        if let Some(host) = &spec.existing {
+            let on_host = observed.resources.values().filter(|resource| resource.id == host.address);
+            return on_host.map(|resource| &resource.path).collect();
+        }
+        let Some(host) = &spec.host else { return Vec::new() };
+        let on_host = self
+            .undeclared_hosts
+            .iter()
+            .filter(|(_, former)| former.inventory().is_some_and(|former| former.name == host.name));
+        on_host.filter_map(|(path, _)| Some(&observed.resources.get(path)?.path)).collect()
     }
 
     /// The node's zone, if it has one.
@@ -177,7 +199,7 @@ pub struct DesiredNode {
     pub machine: ResourcePath,
     /// The site of its next machine. It differs from the site of `machine` while the node moves.
     pub next_site: SiteName,
-    /// Whether the machine reads user data. If not, the CLI installs the agent over SSH.
+    /// Whether the machine reads user data. If not, or on a master, the CLI installs the agent over SSH.
     pub user_data: bool,
     /// Labels for workloads.
     pub labels: BTreeMap<String, String>,
@@ -200,6 +222,8 @@ pub enum ResolveError {
     UnknownSite { site: SiteName },
     #[error("site `{site}` has no zones to create subnets in: list them in `sites.{site}.settings.zones`")]
     NoZones { site: SiteName },
+    #[error("provider `{provider}` cannot boot machines from an image file: remove `sites.{site}.image`")]
+    ImageUnsupported { site: SiteName, provider: String },
     #[error("failed to render the stack")]
     Render(#[from] RenderError),
 }
@@ -223,8 +247,8 @@ pub fn resolve(
         let image = provider.image_names.then(|| pinned_image(pins, site)).transpose()?;
         resources.append(&mut infrastructure.resources());
         for (name, group) in blueprint.groups.iter().filter(|(_, group)| group.site == *site) {
-            for (ordinal, existing) in node_ordinals(&pins.sites, name, group) {
-                resources.extend(infrastructure.machine(name, group, ordinal, existing, image));
+            for (ordinal, host) in node_ordinals(&pins.sites, name, group) {
+                resources.extend(infrastructure.machine(name, group, ordinal, host, image));
                 let node_name = NodeName::of(name, ordinal);
                 let node = DesiredNode {
                     role: group.role,
@@ -254,6 +278,7 @@ pub fn resolve(
         state: lock.state.clone(),
         only: None,
         undeclared_hosts: undeclared.collect(),
+        warnings: Arc::new(machine_warnings(capabilities)),
         agent,
         limits: blueprint.limits,
         authorized_keys: blueprint.access.authorized_keys.clone(),
@@ -262,6 +287,16 @@ pub fn resolve(
         eventually_consistent_sites: eventually_consistent.map(|(site, _)| site.clone()).collect(),
         renderer,
     })
+}
+
+/// The warnings of all providers, by the path of the machine.
+pub fn machine_warnings(
+    capabilities: &BTreeMap<SiteName, Capabilities>,
+) -> BTreeMap<ResourcePath, MachineWarnings> {
+    let warnings = capabilities.iter().flat_map(|(site, provider)| {
+        provider.warnings.iter().map(|(node, warnings)| (ResourcePath::machine(site, node), warnings.clone()))
+    });
+    warnings.collect()
 }
 
 /// The ports that will be in use on each machine of a site, by resource path.

@@ -50,7 +50,7 @@ pub fn plan_destroy(observed: &Observed, now: Timestamp) -> Plan {
     plan
 }
 
-/// Adds the step that deletes `path`. If the step has failed before, it waits for its retry or is recorded as a failure.
+/// Adds the step that deletes `path`, or a wait while it backs off, or a failure once retries have ended.
 fn add_removal(plan: &mut Plan, path: &ResourcePath, observed: &Observed, now: Timestamp) {
     let step = Step::new(Action::Remove { path: path.clone() }, StepReason::Destroy);
     let Some(failure) = observed.failures.get(&step.id) else { return plan.steps.push(step) };

@@ -49,8 +49,8 @@ impl<'a> Draft<'a> {
         self.plan
     }
 
-    /// Marks all waits as stalled if the plan is deadlocked: no step runs, and every remaining wait needs a
-    /// step to end it. If the plan has no failure yet, reports the root causes as failures.
+    /// Marks all waits as stalled (unable to end in this run) if no step runs and no wait can end without
+    /// one. If the plan has no failure yet, reports the root causes as failures.
     pub(crate) fn detect_deadlock(&mut self) {
         let can_end_by_itself = |blocked: &Blocked| !blocked.stalled && !blocked.condition.needs_step();
         let idle = self.plan.steps.is_empty() && self.observed.publishing.is_empty();
@@ -62,18 +62,24 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Whether the step failed permanently or exceeded its retry timeout, so that this run does not retry it.
+    /// Whether the step failed permanently or has been failing for `timeouts.boot`, which ends retries.
     pub(crate) fn has_failed_permanently(&self, id: &StepId) -> bool {
         self.observed.failures.get(id).is_some_and(|failure| !self.may_retry(failure))
+    }
+
+    /// Whether the step is in the plan so far, or waits for a retry.
+    pub(crate) fn is_pending(&self, id: &StepId) -> bool {
+        self.observed.failures.get(id).is_some_and(|failure| self.may_retry(failure))
+            || self.plan.steps.iter().any(|step| step.id == *id)
     }
 
     fn may_retry(&self, failure: &StepFailure) -> bool {
         let timeout_ms = u64::from(self.desired.limits.boot_seconds) * 1000;
         let within_timeout = self.now.since(failure.first) < timeout_ms.max(1);
-        failure.retry_at.is_some() && within_timeout
+        failure.retry_at.is_some() && (within_timeout || failure.is_retrying)
     }
 
-    /// Adds a step. If the step has failed before, it waits for its retry or is recorded as a failure.
+    /// Adds a step, or a wait while it backs off, or a failure once it is no longer retried.
     pub(crate) fn step(&mut self, action: Action, reason: StepReason) {
         let step = Step::new(action, reason);
         let Some(failure) = self.observed.failures.get(&step.id) else { return self.plan.steps.push(step) };
@@ -103,13 +109,13 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Records a wait. The wait is stalled if its node is marked as failed.
+    /// Records a wait. If its node is marked as failed, the wait is stalled: it cannot end in this run.
     pub(crate) fn wait(&mut self, wait: Wait) {
         let stalled = wait.node.as_ref().is_some_and(|node| self.failed_nodes.contains(node));
         self.plan.blocked.push(wait.into_blocked(stalled));
     }
 
-    /// Records a wait, which is stalled unless `can_progress` is set.
+    /// Records a wait. It is stalled (cannot end in this run) if `can_progress` is false or its node failed.
     pub(crate) fn wait_or_stall(&mut self, wait: Wait, can_progress: bool) {
         if can_progress { self.wait(wait) } else { self.stall(wait) }
     }
@@ -121,7 +127,7 @@ impl<'a> Draft<'a> {
         with_steps.chain(waiting.filter_map(|blocked| blocked.node.clone())).collect()
     }
 
-    /// Marks the waits recorded so far as stalled if their condition matches.
+    /// Marks the waits recorded so far whose condition matches as unable to end in this run.
     pub(crate) fn stall_waits(&mut self, matches: impl Fn(&Condition) -> bool) {
         for blocked in &mut self.plan.blocked {
             blocked.stalled |= matches(&blocked.condition);
@@ -138,7 +144,7 @@ impl<'a> Draft<'a> {
         self.plan.blocked.push(wait.into_blocked(true));
     }
 
-    /// Records that the subject of `wait` has failed, and that the wait will not end in this run.
+    /// Records a failure of the subject of `wait`, and stalls the wait. Does not mark the node as failed.
     pub(crate) fn fail(&mut self, wait: Wait, reason: FailureReason, area: FailureArea) {
         self.add_failure(wait.subject.clone(), reason, wait.since, area);
         self.stall(wait);

@@ -3,6 +3,7 @@
 //! The journal stores one event per line as JSON. [`EventKind::RunFinished`] is always the last event of a
 //! run, so a run without one was killed.
 
+use castrum_model::boot_log::{BootDiagnosis, BootStage};
 use castrum_model::names::{ClusterId, ComponentName, NodeName, Timestamp};
 use castrum_model::status::Phase;
 use serde::{Deserialize, Serialize};
@@ -45,6 +46,21 @@ pub enum EventKind {
         done: u64,
         total: u64,
     },
+    /// A provider has reported what it is doing for a step.
+    StepActivity {
+        #[serde(serialize_with = "with_text")]
+        id: StepId,
+        message: String,
+        /// Whether the message differs from an earlier one only in its numbers, such as a byte count.
+        is_update: bool,
+    },
+    /// The machine of a step has reached a stage of its boot.
+    BootStage {
+        #[serde(serialize_with = "with_text")]
+        id: StepId,
+        stage: BootStage,
+        message: String,
+    },
     /// A step has succeeded.
     StepDone {
         #[serde(serialize_with = "with_text")]
@@ -80,6 +96,8 @@ pub enum EventKind {
     Waiting { blocked: Vec<Blocked> },
     /// A node, step or resource was marked as failed.
     MarkedFailed { failure: PlanFailure },
+    /// How far the machine of a failed node has booted. Emitted at the end of the run.
+    BootFailed { node: NodeName, boot: BootDiagnosis },
     /// An informational message for the operator.
     Notice { text: String },
     /// The operator interrupted the run, so no new step starts.

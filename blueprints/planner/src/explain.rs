@@ -20,7 +20,7 @@ pub struct WaitExplanation {
     /// When the condition is checked next. `None` if changes are reported immediately, or if it is no longer
     /// checked.
     pub next_check: Option<Timestamp>,
-    /// How many seconds a run waits before it reports a failure. `None` if the wait has no timeout.
+    /// After how many seconds the wait fails. `None` if it has no timeout or cannot end in this run.
     pub timeout_seconds: Option<u32>,
     /// A phrase that describes the event that would end the wait.
     pub unblocks: String,
@@ -176,7 +176,7 @@ impl Blocked {
     }
 }
 
-/// When the first failing check of a component runs again, by the CLI's clock.
+/// The earliest time, by the CLI's clock, at which a failing check of the component runs again.
 fn next_run(desired: &Desired, heartbeat: &Heartbeat, component: &ComponentName) -> Option<Timestamp> {
     let status = heartbeat.status.components.get(component)?;
     let intervals = desired.renderer.check_intervals(component);

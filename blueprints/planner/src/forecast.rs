@@ -1,6 +1,6 @@
 //! Previews a run by calling the planner round after round and assuming that every step succeeds.
 //!
-//! The preview uses the same planner as `apply`, so it shows every round and cannot disagree with the run.
+//! The preview uses the same planner as `apply`, so a run differs only if the cluster behaves differently.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -33,7 +33,7 @@ pub struct ForecastOutcome {
     pub observed: Observed,
 }
 
-/// Forecasts all rounds, up to the first one that has no steps.
+/// Forecasts rounds until no step is left, even after waiting, or until `MAX_ROUNDS` is reached.
 pub fn forecast(desired: &Desired, observed: &Observed, now: Timestamp) -> Result<Forecast, RenderError> {
     forecast_outcome(desired, observed, now).map(|outcome| outcome.forecast)
 }
@@ -70,7 +70,7 @@ pub fn forecast_outcome(
     }
 }
 
-/// Whether a wait can end just by time passing.
+/// Whether a wait is for a canary, an upgrade gate or members, which simulated time can end.
 fn ends_with_time(wait: &Blocked) -> bool {
     matches!(
         wait.condition,
@@ -90,7 +90,7 @@ struct SimulatedCluster {
 }
 
 impl SimulatedCluster {
-    /// Simulates the passing of time: healthy nodes complete their bake time, and passing checks pass again.
+    /// Pretends that time has passed: healthy nodes have been healthy for long, and passing checks ran again.
     fn let_time_pass(&mut self) {
         self.before_first_wait = false;
         let (now, nodes) = (self.now, &mut self.observed.nodes);
@@ -189,8 +189,7 @@ impl SimulatedCluster {
         IpAddr::V4(Ipv4Addr::new(198, 18 + (second & 1), high, low))
     }
 
-    /// Simulates a heartbeat from every running machine that has sent none. Returns whether there was such a
-    /// machine.
+    /// Simulates a heartbeat from every running machine that has sent none. Returns whether there was any.
     fn simulate_first_heartbeats(&mut self) -> bool {
         let is_silent = |(name, node): &(&NodeName, &DesiredNode)| {
             let is_on =
@@ -243,7 +242,7 @@ impl SimulatedCluster {
     }
 }
 
-/// The status that a node reports once it has reached the requested availability.
+/// The status that a node reports once it is cordoned or drained. `None` for an active node.
 fn reached(want: Availability) -> Option<AvailabilityStatus> {
     let workload = (want == Availability::Drained).then_some(0);
     (!want.is_active()).then_some(AvailabilityStatus { desired: want, reached: true, workload, note: None })

@@ -19,8 +19,9 @@ pub(crate) use applied_config::irreversibly_upgraded_bundles;
 pub use applied_config::{
     AppliedConfig, AppliedConfigs, Attribute, IrreversibleChange, IrreversibleChanges, component_configs,
 };
+pub(crate) use applied_machines::group_zones;
 pub use applied_machines::{MachineConfig, MachineConfigs, machine_configs};
-pub use hosts::{declared_nodes, existing_machines, undeclared_hosts};
+pub use hosts::{declared_hosts, declared_nodes, existing_machines, inventory, undeclared_hosts};
 pub(crate) use hosts::{highest_ordinal, node_ordinals, site_machines};
 pub use lifecycle::NodeLifecycle;
 pub use pins::{LockedComponent, LockedImage, LockedStack, Pins};
@@ -49,7 +50,7 @@ impl Lock {
         Self { format_version: LOCK_FORMAT, pins, state: ClusterState::default() }
     }
 
-    /// Forgets the sites and nodes of a destroyed cluster. The cluster ID, the epochs and the package pins remain.
+    /// Forgets the sites, images and state of a destroyed cluster. Its ID, epochs and package pins stay.
     pub fn reset(&mut self) {
         self.pins.sites.clear();
         // Image IDs are only valid in the account and region that are no longer pinned.

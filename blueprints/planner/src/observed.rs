@@ -52,7 +52,7 @@ pub struct Observed {
 /// The observed state of one node.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct ObservedNode {
-    /// When this run powered the machine on. Earlier statuses are ignored.
+    /// When this run created or powered on the machine. Earlier statuses are ignored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub powered_on_at: Option<Timestamp>,
     /// Whether the node's machine was re-created during this run.
@@ -65,16 +65,15 @@ pub struct ObservedNode {
     pub heartbeat: Option<Heartbeat>,
     /// The node's newest manifest that is stored on a master.
     pub published: Option<ManifestVersion>,
-    /// When that manifest was first known to be stored.
+    /// When the CLI first knew that the `published` manifest was stored on a master.
     pub published_at: Option<Timestamp>,
     /// When `published` replaced an earlier manifest. `None` if it is the first one that the CLI has seen.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub republished_at: Option<Timestamp>,
-    /// The newest manifest itself, for masters only. Member operations are published together with its
-    /// components.
+    /// The full `published` manifest, kept for masters only, so that member operations can be added to it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub manifest: Option<Arc<Manifest>>,
-    /// The components that a manifest has enabled on the node. They stay enabled.
+    /// The components that any manifest has enabled on the node's current machine. The set only grows.
     pub enabled: BTreeSet<ComponentName>,
     /// The blobs that this run uploaded to the node and that the node has not reported yet.
     pub uploaded: BTreeSet<Digest>,
@@ -121,7 +120,7 @@ pub struct Heartbeat {
 }
 
 impl Heartbeat {
-    /// Converts a time from the node's clock to the CLI's clock.
+    /// Converts a past time from the node's clock to the CLI's. The result is never after this heartbeat.
     pub fn to_local_time(&self, at: Timestamp) -> Timestamp {
         Timestamp(self.at.0.saturating_sub(self.status.at.since(at)))
     }
@@ -136,11 +135,13 @@ pub struct StepFailure {
     pub failures_by_call: BTreeMap<String, u32>,
     /// When the step may be retried, or `None` if the error is permanent.
     pub retry_at: Option<Timestamp>,
+    /// Whether a retry is running. The step has not failed permanently until that retry ends.
+    pub is_retrying: bool,
     /// The last error, on one line.
     pub message: String,
 }
 
-/// An upper bound on the provider API calls of one step.
+/// How many distinct provider API calls of one step get their own failure count.
 const MAX_CALLS_PER_STEP: u32 = 32;
 
 /// One failed attempt of a step. `call` is the provider API call that failed, if known.
@@ -172,7 +173,7 @@ impl Observed {
         self.unobserved.iter().any(|unobserved| unobserved.site == *site)
     }
 
-    /// Records a node's status that is `age_ms` old. Returns `false` if it is not newer than the stored one.
+    /// Records a status that was sent `age_ms` ago. Returns `false` if it is a repeat or is out of date.
     pub fn record_status(&mut self, status: NodeStatus, age_ms: u64, now: Timestamp) -> bool {
         let at = Timestamp(now.0.saturating_sub(age_ms));
         let entry = self.nodes.entry(status.node.clone()).or_default();
@@ -263,7 +264,7 @@ impl Observed {
         self.listening_since.unwrap_or(self.taken_at)
     }
 
-    /// Records the newest manifest that a master stores for a node.
+    /// Records a node's manifest as stored on a master. Ignored unless its generation is the highest so far.
     pub fn record_published(&mut self, node: &NodeName, published: ManifestVersion, now: Timestamp) {
         let entry = self.nodes.entry(node.clone()).or_default();
         if entry.published.as_ref().is_none_or(|stored| stored.generation < published.generation) {
@@ -342,8 +343,8 @@ impl Observed {
         entry.reset_for_new_machine();
     }
 
-    /// How often a step has failed at one provider API call. A failure at a different call counts as
-    /// progress. Each call has its own count, so the backoff still grows eventually.
+    /// How often a step has failed at one provider API call, for the backoff. Each call has its own count, so
+    /// a failure at a new call gets a short backoff again.
     pub fn failure_count(&self, step: &StepId, call: Option<&str>) -> u32 {
         let Some(failure) = self.failures.get(step) else { return 0 };
         // A provider may give every call a unique name, so the total number of attempts counts too.
@@ -361,6 +362,7 @@ impl Observed {
             .filter(|call| counts.len() < MAX_CALLS_PER_STEP as usize || counts.contains_key(call));
         *counts.entry(call.unwrap_or_default()).or_default() += 1;
         failure.retry_at = failed.retry_at;
+        failure.is_retrying = false;
         failure.message = failed.message;
     }
 

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Work that depends on a value that is not known yet is reported as blocked and is planned in a later round. A failed node
-//! is reported, and does not block the other nodes.
+//! is reported, and work that does not depend on it continues.
 
 use castrum_config::render::RenderError;
 use castrum_model::names::Timestamp;
@@ -14,7 +14,7 @@ use crate::desired::Desired;
 use crate::draft::Draft;
 use crate::infra::{enrollment, removal, resources};
 use crate::observed::Observed;
-use crate::plan::Plan;
+use crate::plan::{Action, EnsureStep, Plan, Step, StepReason};
 use crate::rollout::manifests::RenderCache;
 use crate::rollout::{self, artifacts, availability, keys};
 
@@ -45,10 +45,26 @@ impl Planner {
         let uploads = artifacts::plan(&mut draft, &node_states);
         rollout::plan(&mut draft, &node_states, uploads, &to_decommission, &mut self.rendered)?;
         draft.detect_deadlock();
-        let plan = draft.finish();
+        let mut plan = draft.finish();
+        for step in &mut plan.steps {
+            step.warning = warning(step, desired, observed);
+        }
         Ok(match &desired.only {
             Some(node) => availability::restrict_to_node(plan, node, &desired.agent),
             None => plan,
         })
+    }
+}
+
+/// The provider's warning for a step that creates or removes a machine, or resumes its unfinished creation.
+fn warning(step: &Step, desired: &Desired, observed: &Observed) -> Option<String> {
+    match &step.action {
+        Action::Ensure(EnsureStep { path, .. }) => {
+            let is_ready = observed.resources.get(path).is_some_and(|machine| machine.ready);
+            let creates = !is_ready && step.reason != StepReason::PoweredOff;
+            desired.warnings.get(path).filter(|_| creates)?.create.clone()
+        }
+        Action::Remove { path } => desired.warnings.get(path)?.remove.clone(),
+        _ => None,
     }
 }

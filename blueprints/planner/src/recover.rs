@@ -1,4 +1,4 @@
-//! Rediscovers a cluster by comparing the providers' labels with the identity that each machine reports.
+//! Plans `castrum recover`: compares each machine's provider label with the identity that its agent reports.
 //!
 //! ```text
 //! label ────┐                         certain: both agree         missing: declared, but not found
@@ -6,8 +6,8 @@
 //! identity ─┘                         ambiguous: they disagree
 //! ```
 //!
-//! A CA is accepted only if most machines report it, so that one compromised machine cannot choose whom the
-//! others trust.
+//! A CA is accepted if it is the local keyring's, or if a majority of this cluster's answering machines trust
+//! it or once did. A machine that trusts any other CA is ambiguous, and recovery then changes nothing.
 
 mod readmit;
 
@@ -115,7 +115,7 @@ pub struct OldCaNodes {
 }
 
 impl ProbeResults {
-    /// The CAs that a majority of the answering machines know, plus the local keyring's CA.
+    /// The CAs that a majority of the cluster's answering machines trust or once did, plus the local CA.
     pub fn accepted_cas(&self, cluster: &ClusterId) -> BTreeSet<Digest> {
         let identities = self.answers.values().filter_map(|answer| match answer {
             ProbeResult::Identified(identity) if identity.cluster == *cluster => Some(identity),
@@ -164,7 +164,7 @@ pub fn is_refused(desired: &Desired, findings: &[Finding]) -> bool {
     findings.iter().filter(declared).any(|finding| finding.confidence == Confidence::Ambiguous)
 }
 
-/// The nodes whose agents trust a CA other than the local keyring's.
+/// The nodes that trust a CA other than the local keyring's, and those that could not be queried.
 pub fn old_ca_nodes(desired: &Desired, observed: &Observed, probes: &ProbeResults) -> OldCaNodes {
     let mut nodes = OldCaNodes::default();
     for (name, node) in desired.nodes.iter() {

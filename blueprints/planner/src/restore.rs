@@ -33,7 +33,7 @@ pub(crate) fn rejoins(desired: &Desired, differing: &[&ComponentName]) -> bool {
     differing.iter().any(|name| is_rebootstrapped(name) || restored_dependency(desired, name).is_some())
 }
 
-/// Whether the node has its up-to-date manifest and has joined the restored component.
+/// Whether the node's desired manifest is published, and it runs component `name` up to date and healthy.
 fn has_joined(update: Option<&NodeUpdate<'_>>, node_state: &NodeState<'_>, name: &ComponentName) -> bool {
     let published = update.is_some_and(|update| update.published && !update.differing.contains(&name));
     published && members::is_healthy(node_state.heartbeat, name)
@@ -54,7 +54,7 @@ pub(crate) fn plan(
                 return restores::has_restored(node_state, name, restore)
                     && members::is_healthy(node_state.heartbeat, name);
             }
-            // A node that cannot join now will do so later, when it sees the new epoch.
+            // Do not wait for a node that cannot join now: it rejoins once it sees the new bootstrap count.
             let joins_later = node_state.failed || outlook.is_stuck(node);
             !restore_progress.is_closed(name)
                 && (joins_later || has_joined(updates.get(node), node_state, name))
@@ -87,8 +87,8 @@ pub(crate) fn plan(
     }
 }
 
-/// Whether the restore must wait for this node. A node without a machine gets a new, empty one, and a master
-/// that is not a member is added afterwards.
+/// Whether the restore must wait for this node: it runs the component, still has its machine and, if it is a
+/// master, is a member. Other nodes join after the restore.
 fn must_participate(
     draft: &Draft<'_>,
     node: &NodeName,
@@ -149,7 +149,7 @@ pub(crate) fn replace_lost_bootstrap_nodes(draft: &mut Draft<'_>, node_states: &
         let available = joined().filter(|(_, state)| !restores::is_excluded(draft, state, name));
         let component = name.clone();
         if available.clone().count() * 2 > joined().count() + 1 {
-            // The members may have to elect a leader first.
+            // If none is healthy yet, do nothing: the members may have to elect a leader first.
             if let Some((other, _)) =
                 available.clone().find(|(_, state)| members::is_healthy(state.heartbeat, name))
             {

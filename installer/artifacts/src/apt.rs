@@ -26,7 +26,7 @@ impl Apt {
         self
     }
 
-    /// Returns the output of `apt-get --print-uris install` for `packages`.
+    /// Lets apt select what `packages` need, installing nothing. Returns its `--print-uris` output.
     pub(crate) async fn solve(&self, cache: &Cache, packages: &[String]) -> Result<String> {
         let args = ["-qq", "-y", "--no-install-recommends", "--print-uris", "install"];
         self.run(cache, "apt-get", &with_packages(&args, packages), None).await
@@ -49,7 +49,7 @@ impl Apt {
         self.run(cache, "/usr/lib/apt/apt-helper", &args, None).await.map(drop)
     }
 
-    /// Runs `apt-get update`. Fails if the package list of any source is missing.
+    /// Runs `apt-get update`. Fails if the package list of any source cannot be downloaded.
     pub(crate) async fn update(&self, cache: &Cache) -> Result<()> {
         let args = ["-qq", "-o", "APT::Update::Error-Mode=any", "update"];
         self.run(cache, "apt-get", &args, None).await.map(drop)

@@ -12,7 +12,7 @@ use tempfile::NamedTempFile;
 
 const TEMP_SUFFIX: &str = ".new";
 
-/// Creates or replaces `path`. Missing directories are created, and the umask applies to `mode`.
+/// Atomically creates or replaces `path`. Creates missing directories; the umask applies to `mode`.
 pub fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     persist(stage(path, bytes, mode)?, path)
 }
@@ -29,7 +29,7 @@ pub fn stage(path: &Path, bytes: &[u8], mode: u32) -> io::Result<NamedTempFile> 
     Ok(file)
 }
 
-/// Renames `file` to `path`, replacing an existing file. Both must be on the same file system.
+/// Syncs `file` and durably renames it to `path`, replacing any file there. Both must be on one file system.
 pub fn persist(file: NamedTempFile, path: &Path) -> io::Result<()> {
     file.as_file().sync_all()?;
     file.persist(path)?;
@@ -43,7 +43,7 @@ pub fn persist_new(file: NamedTempFile, path: &Path) -> io::Result<()> {
     File::open(directory_of(path))?.sync_all()
 }
 
-/// Removes the temporary files that killed writers of `path` left behind. The caller must exclude other writers.
+/// Removes all temporary files of `path`, which killed writers leave behind. No other writer may be running.
 pub fn remove_leftovers(path: &Path) -> io::Result<()> {
     let prefix = temp_prefix(path);
     for entry in fs::read_dir(directory_of(path))? {

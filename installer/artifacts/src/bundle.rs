@@ -19,13 +19,13 @@ use super::{
     ArtifactError, ArtifactSpec, Cache, Listener, Progress, Result, Stage, fetch, pack, paths, unpack,
 };
 
-/// Increment this whenever the same inputs start to produce different bundle bytes.
+/// Part of the cache key. Increment it whenever the same inputs start to produce different bundle bytes.
 const FORMAT: u32 = 1;
 
 /// Documentation directories, which bundles omit because no binary needs them at run time.
 const DOCUMENTATION: [&str; 4] = ["usr/share/doc", "usr/share/man", "usr/share/locale", "usr/share/lintian"];
 
-/// Packs a component's files into one blob in the cache, or returns the cached bundle for the same inputs.
+/// Packs a component's already fetched files into a cached blob, unless one exists for the same inputs.
 pub async fn bundle(
     cache: &Cache,
     component: &ComponentName,
@@ -53,7 +53,7 @@ pub async fn bundle(
     }
 }
 
-/// Bundles all components, one per CPU at a time. Components with the same inputs share one bundle.
+/// Bundles all components, with as many in parallel as there are CPUs. Equal inputs share one bundle.
 pub async fn bundle_all(
     cache: &Cache,
     specs: &BTreeMap<ComponentName, ArtifactSpec>,
@@ -75,7 +75,7 @@ pub async fn bundle_all(
     Ok(bundles.into_iter().flatten().collect())
 }
 
-/// The digest of all inputs that determine a bundle's bytes.
+/// The digest of a bundle's inputs: source, file content, package hashes, and the format and zstd settings.
 fn cache_key(spec: &ArtifactSpec, packages: &[LockedPackage]) -> Digest {
     #[derive(Serialize)]
     struct BundleInputs<'a> {

@@ -36,7 +36,7 @@ impl Cache {
         Ok(cache)
     }
 
-    /// The default cache directory: `$XDG_CACHE_HOME/castrum` or `~/.cache/castrum`.
+    /// `$XDG_CACHE_HOME/castrum`, else `~/.cache/castrum`, else `/var/cache/castrum`.
     pub fn default_root() -> PathBuf {
         let absolute = |name: &str| env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
         absolute("XDG_CACHE_HOME")
@@ -45,7 +45,7 @@ impl Cache {
             .join("castrum")
     }
 
-    /// Returns the blob with this digest if it is cached.
+    /// Returns the digest and size of the cached file with this digest, if it exists. It is not re-hashed.
     pub fn blob(&self, digest: &Digest) -> Option<Blob> {
         let size = fs::metadata(self.blob_path(digest)).ok().filter(fs::Metadata::is_file)?.len();
         Some(Blob { digest: digest.clone(), size })
@@ -81,7 +81,7 @@ impl Cache {
         Ok(dir)
     }
 
-    /// Returns the directory for the apt sources and package lists of a Debian release.
+    /// Creates and returns the cache directory for the apt sources and package lists of a Debian release.
     pub(crate) fn release_dir(&self, release: &str) -> Result<PathBuf> {
         let dir = self.root.join("apt/releases").join(release);
         create_dir(&dir.join("lists/partial"))?;

@@ -10,10 +10,10 @@ use object::{Endianness, ReadCache};
 /// A glibc version as (major, minor), such as 2.36.
 pub(crate) type Version = (u32, u32);
 
-/// Bounds the work on a hostile file. No real program needs this many symbol versions.
+/// How many required symbol versions are read per file; the rest is ignored. Only a hostile file has more.
 const MAX_ENTRIES: usize = 4096;
 
-/// The newest glibc version that a file requires. `None` if the file is not 64-bit ELF or does not use glibc.
+/// The minimum glibc version that a file needs. `None` if the file is not 64-bit ELF or does not use glibc.
 pub(crate) fn needed_libc(file: impl Read + Seek) -> Option<Version> {
     let data = &ReadCache::new(file);
     let header = FileHeader64::<Endianness>::parse(data).ok()?;

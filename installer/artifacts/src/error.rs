@@ -44,7 +44,7 @@ pub enum ArtifactError {
     Unauthenticated { detail: String },
     #[error("checksum mismatch for `{name}`: the sha256 is {found}, expected {expected}")]
     WrongDigest { name: String, expected: Digest, found: Digest },
-    /// Apt failed for any other reason.
+    /// An apt command failed with output that matches none of the known causes.
     #[error("`{command}` failed: {detail}")]
     Apt { command: String, detail: String },
     #[error("source file `{path}` of component `{component}` is not in the stack directory")]

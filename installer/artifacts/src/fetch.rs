@@ -15,9 +15,9 @@ use tokio::time::{self, MissedTickBehavior};
 use super::packages::parse_file_name;
 use super::{Apt, ArtifactError, ArtifactSpec, Cache, Listener, Progress, Result, Stage};
 
-/// Maximum number of concurrent downloads.
+/// Maximum number of concurrent download jobs. A job is one tarball or one batch of packages.
 const DOWNLOADS: usize = 3;
-/// Maximum number of apt invocations that share the package downloads. Each uses one connection.
+/// How many `apt-get download` processes a large package download is split across. Each uses one connection.
 const APT_CALLS: usize = 2;
 /// Download size in bytes from which a second apt invocation pays off. An invocation costs about a second of
 /// CPU time.
@@ -64,7 +64,7 @@ fn missing_archives(cache: &Cache, specs: &BTreeMap<ComponentName, ArtifactSpec>
     each.into_values().cloned().collect()
 }
 
-/// Splits packages into one batch per apt invocation, each with about the same number of bytes.
+/// Splits packages into [`APT_CALLS`] batches of similar size, or one below [`PARALLEL_THRESHOLD_BYTES`].
 fn batches(mut packages: Vec<LockedPackage>) -> Vec<Vec<LockedPackage>> {
     let total: u64 = packages.iter().map(|package| package.size).sum();
     let calls = if total < PARALLEL_THRESHOLD_BYTES { 1 } else { APT_CALLS };
@@ -165,7 +165,7 @@ async fn with_progress<T>(
     }
 }
 
-/// Finds the packages that apt has downloaded into `dir`, with each file's path and current size.
+/// Finds the files of `packages` in `dir`, including partial downloads, with their paths and current sizes.
 fn files_in<'p>(dir: &Path, packages: &'p [LockedPackage]) -> BTreeMap<&'p LockedPackage, (PathBuf, u64)> {
     let Ok(entries) = dir.read_dir() else { return BTreeMap::new() };
     let found = |path: PathBuf| {

@@ -45,7 +45,7 @@ pub use spec::{ArtifactSpec, artifact_specs};
 /// Progress of downloading, unpacking or packing one artifact.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Progress {
-    /// The component or package name.
+    /// The name of the component, the package or the downloaded tarball.
     pub artifact: String,
     pub stage: Stage,
     /// Bytes processed so far.

@@ -103,8 +103,8 @@ fn parse_depends(text: &str) -> Vec<Vec<String>> {
         .collect()
 }
 
-/// Returns `roots` and their transitive dependencies in `chosen`, skipping dependencies that `provided`
-/// satisfies.
+/// Returns `roots` and their transitive dependencies in `chosen`, skipping dependencies that are `provided`,
+/// that is, already installed on the nodes.
 ///
 /// `Err` names a dependency that no package in `chosen` satisfies.
 pub(crate) fn closure<'a>(
@@ -220,7 +220,7 @@ Depends: perl-base:any
     }
 
     #[test]
-    fn closure_omits_provided_packages_and_their_dependencies() {
+    fn dependency_closure_omits_what_the_nodes_already_provide() {
         let chosen = chosen(APT_CACHE_OUTPUT);
         let roots = ["etcd-server".to_owned()];
         let names = |provided: &[&str]| {

@@ -1,8 +1,8 @@
 //! Paths inside a bundle. They are relative to the bundle root and have no leading slash, `.` or `..`. The
 //! root is the empty string.
 
-/// Normalizes a tar entry's name and strips `strip` leading components. `Err` is the rule that the name
-/// violates.
+/// Normalizes a tar entry's name and strips `strip` leading components; `None` if nothing is left. `Err` is
+/// the rule that the name violates.
 pub(crate) fn normalize_entry_path(name: &[u8], strip: u32) -> Result<Option<String>, &'static str> {
     let name = std::str::from_utf8(name).map_err(|_| "is not UTF-8")?;
     if name.starts_with('/') {
@@ -57,7 +57,7 @@ pub(crate) fn relative(path: &str, destination: &str) -> String {
     if parts.is_empty() { ".".to_owned() } else { parts.join("/") }
 }
 
-/// The parent directory of `path`.
+/// The parent directory of `path`; the empty string for a top-level entry.
 pub(crate) fn parent(path: &str) -> &str {
     path.rsplit_once('/').map_or("", |(parent, _)| parent)
 }

@@ -12,7 +12,7 @@ use castrum_model::os::SUITE;
 use super::cache::lock_dir;
 use super::{Apt, ArtifactError, Cache, Result};
 
-/// Whether to refresh apt's package lists.
+/// Whether to refresh Castrum's own package lists, which exist only for releases other than the nodes'.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ListFreshness {
     /// Use the cached lists, and download them only if there are none.
@@ -22,9 +22,9 @@ pub enum ListFreshness {
 }
 
 impl Apt {
-    /// Returns an `Apt` that takes packages from `release`, or a clone of `self` for `None` and for the
-    /// nodes' release. The machine's own package lists are never updated; the operator does that with
-    /// `apt-get update`.
+    /// Returns an `Apt` that prefers packages from the Debian release `release`, or a clone of `self` for
+    /// `None` and for the nodes' release. The machine's own package lists are never updated; the operator
+    /// does that with `apt-get update`.
     pub async fn for_release(
         &self,
         cache: &Cache,
@@ -63,7 +63,7 @@ impl Apt {
         .fold(self.clone(), |apt, (item, value)| apt.with_option(item, value))
     }
 
-    /// Copies the machine's apt sources into `dir` and adds the suites of `release`.
+    /// Copies the machine's apt sources into `dir`, adding the suites of `release`. Fails if none was added.
     async fn write_sources(&self, cache: &Cache, release: &str, dir: &Path) -> Result<()> {
         let mut added_release = false;
         for (at, path) in self.source_files(cache).await?.into_iter().enumerate() {
@@ -111,7 +111,7 @@ fn no_release(release: &str, error: ArtifactError) -> ArtifactError {
     if missing { ArtifactError::NoRelease { release: release.to_owned() } } else { error }
 }
 
-/// The suite of `release` that corresponds to a suite of the nodes' release.
+/// Maps the nodes' suite, or its `-updates` or `-security` suite, to that of `release`; otherwise `None`.
 fn matching_suite(suite: &str, release: &str) -> Option<String> {
     let rest = suite.strip_prefix(SUITE)?;
     matches!(rest, "" | "-updates" | "-security").then(|| format!("{release}{rest}"))
@@ -138,7 +138,7 @@ fn add_release_to_deb822(text: &str, release: &str) -> String {
     out
 }
 
-/// Adds a matching line for `release` after each source in one-line format.
+/// After each `deb` line with a suite of the nodes' release, adds a copy for the same suite of `release`.
 fn add_release_to_one_line_sources(text: &str, release: &str) -> String {
     let mut out = String::new();
     for line in text.lines() {

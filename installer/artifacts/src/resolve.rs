@@ -16,11 +16,11 @@ const SOLVERS: usize = 2;
 /// The packages that apt selected, by name.
 type Solution = BTreeMap<String, SelectedPackage>;
 
-/// Pins the packages of every spec, sorted by name. Tarball and file sources get an empty list, because the
-/// stack itself pins them.
+/// Pins the exact packages of each component, dependencies included, sorted by name. Tarball and file sources
+/// get an empty list, because the stack itself pins them.
 ///
-/// All packages of a release are solved together, so all components get the same versions. If components
-/// conflict, each one is solved separately.
+/// All packages of a Debian release are solved together, so all components get the same versions. If
+/// components conflict, each one is solved separately.
 pub async fn resolve(
     apt: &Apt,
     cache: &Cache,
@@ -34,7 +34,7 @@ pub async fn resolve(
         }
     }
     let mut pinned: BTreeMap<ComponentName, BTreeMap<String, LockedPackage>> = BTreeMap::new();
-    // The nodes' release (`None`) sorts first, so its packages take precedence.
+    // The nodes' Debian release (`None`) sorts first, so its version wins if both supply a package.
     for (release, parts) in releases {
         let apt = apt.for_release(cache, release.as_deref(), lists).await?;
         for (component, packages) in resolve_parts(&apt, cache, &parts).await? {
@@ -79,7 +79,7 @@ async fn resolve_parts(
     Ok(pinned)
 }
 
-/// Returns one solution under `None` if all components can be solved together, otherwise one per component.
+/// Returns one joint solution under the key `None`, or one per component if their packages conflict.
 async fn solve_all(
     apt: &Apt,
     cache: &Cache,

@@ -24,15 +24,15 @@ pub struct ArtifactSpec {
 }
 
 impl ArtifactSpec {
-    /// The digest that the lock file stores with the pins. If it changes, the component is resolved again.
+    /// The digest of all fields but `release`. If the lock file has another, the pins are resolved again.
     pub fn digest(&self) -> Digest {
         // The provided packages affect only Debian package sources.
         let provided = matches!(self.source, Source::Deb(_)).then_some(&self.provided);
         Digest::of_json(&(&self.source, provided, &self.content))
     }
 
-    /// Splits the spec by Debian release. Returns two specs if `native` packages must come from the nodes'
-    /// release, otherwise one. If both specs resolve a package, the first spec's version is used.
+    /// Splits the spec by Debian release. Returns two specs if some packages are `native`, that is, must come
+    /// from the nodes' release; otherwise one. If both resolve a package, the first spec's version is used.
     pub(crate) fn split_by_release(&self) -> Vec<Self> {
         let (Source::Deb(deb), Some(release)) = (&self.source, &self.release) else {
             return vec![self.clone()];

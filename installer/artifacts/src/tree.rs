@@ -14,7 +14,7 @@ use castrum_model::os::LIBC;
 use super::elf::needed_libc;
 use super::{ArtifactError, Result, paths};
 
-/// Size limit of a bundle. A larger one indicates an attack or a mistake.
+/// Size limit of a bundle's uncompressed files. A larger one indicates an attack or a mistake.
 const MAX_BYTES: u64 = 8 << 30;
 const MAX_NODES: usize = 1_000_000;
 const SETUID_OR_SETGID: u32 = 0o6000;
@@ -35,7 +35,7 @@ pub(crate) struct Content {
     pub(crate) size: u64,
 }
 
-/// Patterns that select the paths of a bundle.
+/// Selects the paths of a bundle: those under a `keep` pattern (all, if none) and under no `drop` pattern.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Filter {
     pub(crate) keep: Vec<String>,
@@ -52,7 +52,7 @@ impl Filter {
 /// Why an entry cannot be added to a tree.
 #[derive(Debug)]
 pub(crate) enum EntryError {
-    /// The entry violates the given rule.
+    /// The entry is forbidden. Holds the reason, such as "has a setuid or setgid bit".
     Rule(&'static str),
     /// The named package already added different content at this path.
     Conflict(String),
@@ -70,7 +70,7 @@ pub(crate) struct Tree {
     /// All files of the current package, including filtered ones, because a hard link may refer to any of
     /// them.
     current: HashMap<String, (u32, Content)>,
-    /// Directories that are not empty in some package, before filtering.
+    /// Directories that a package ships non-empty, even if the filter excludes all of their entries.
     parents: HashSet<String>,
     spool: Spool,
 }
@@ -92,7 +92,7 @@ impl Tree {
         self.insert(path, Node::Dir { mode: mode & 0o1777 })
     }
 
-    /// Adds a file with the content of `bytes`, and returns its size.
+    /// Spools `bytes`, adds the file unless the filter excludes it, and returns its size either way.
     pub(crate) fn add_file(&mut self, path: String, mode: u32, bytes: impl Read) -> Result<u64, EntryError> {
         let content = self.spool.append(bytes)?;
         self.current.insert(path.clone(), (mode, content));
@@ -172,7 +172,7 @@ impl Tree {
         paths::ancestors(path).filter_map(|ancestor| self.nodes.get(ancestor)).find(|(node, _)| !is_dir(node))
     }
 
-    /// Adds a symlink that the stack declares. `target` is relative to the symlink's directory.
+    /// Adds a symlink that the stack declares. Fails if `path` is taken or `target` is not in the bundle.
     pub(crate) fn add_declared_link(&mut self, path: &str, target: &str) -> Result<(), &'static str> {
         let path = paths::normalize_entry_path(path.as_bytes(), 0)?.ok_or("is the bundle root")?;
         let destination = paths::destination(&path, target)?;

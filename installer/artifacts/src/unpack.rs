@@ -157,7 +157,7 @@ fn add_entry(
     let path = mapping.bundle_path(&original);
     let mode = entry.header().mode().map_err(EntryError::Read)?;
     match entry.header().entry_type() {
-        // Skips top-level symlinks such as `bin`, which a merged `/usr` makes redundant.
+        // Skips top-level symlinks such as `bin -> usr/bin`, which every node already has.
         EntryType::Symlink if path != original && !original.contains('/') => Ok(()),
         EntryType::Directory => tree.add_dir(path, mode),
         EntryType::Symlink => {

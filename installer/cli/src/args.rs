@@ -3,6 +3,7 @@
 mod backup;
 mod conflicts;
 mod keys;
+mod machine;
 
 use std::path::PathBuf;
 
@@ -14,6 +15,7 @@ use crate::view::graph::GraphFormat;
 pub use backup::{Backup, BackupCommand, BackupCreate, BackupVerify, Restore};
 pub use conflicts::reject_ignored;
 pub use keys::{AdminCert, Keys, KeysCommand};
+pub use machine::{BootDevice, Console, Image, ImageBuild, ImageTarget, Power, PowerStart, PowerStop};
 
 /// Provision and operate a cluster on any infrastructure from one blueprint file.
 #[derive(Debug, Parser)]
@@ -118,9 +120,12 @@ pub enum Command {
     Timeline(Timeline),
     /// Print the dependency graph
     Graph(Graph),
-    /// Access, cordon, drain or replace a node
+    /// Access, cordon, drain, replace or power-cycle a node
     #[command(subcommand)]
     Node(Node),
+    /// Build the image that virtual machines and physical hosts boot
+    #[command(subcommand)]
+    Image(Image),
     /// List providers, or run the conformance checks against one
     #[command(subcommand)]
     Provider(Provider),
@@ -158,6 +163,9 @@ pub struct Explain {
     pub path: Option<String>,
     /// With `wait`: show only this node or component
     pub subject: Option<String>,
+    /// Describe this provider's settings, such as `sites.settings` (the default) or `groups.machines.settings`
+    #[arg(long, value_name = "NAME")]
+    pub provider: Option<String>,
     #[command(flatten)]
     pub blueprint: BlueprintOption,
 }
@@ -394,6 +402,11 @@ pub enum Node {
         #[arg(long, default_value_t = 200)]
         lines: u32,
     },
+    /// Show the console output of a node's machine
+    Console(Console),
+    /// Power a node's machine on or off, or restart it
+    #[command(subcommand)]
+    Power(Power),
     /// Stop scheduling new workloads on a node; running workloads stay
     Cordon(Cordon),
     /// Cordon a node and move its workloads to other nodes
@@ -470,7 +483,7 @@ pub struct ProviderCheck {
     /// Site setting; the value is parsed as JSON if possible, otherwise used as a string
     #[arg(long = "setting", value_name = "KEY=VALUE", conflicts_with = "blueprint")]
     pub settings: Vec<String>,
-    /// Read the settings and existing hosts from a site in this blueprint
+    /// Read the settings, image and hosts from a site in this blueprint
     #[arg(long, value_name = "FILE", requires = "site")]
     pub blueprint: Option<PathBuf>,
     /// With `--blueprint`: name of the site to use
@@ -479,6 +492,9 @@ pub struct ProviderCheck {
     /// Setting that makes the site unreachable, to check that its resources are not reported as deleted
     #[arg(long, value_name = "KEY=VALUE")]
     pub unreachable: Vec<String>,
+    /// Run only this check; can be repeated
+    #[arg(long = "check", value_name = "NAME")]
+    pub checks: Vec<String>,
     /// Skip the prompt for the provider's name
     #[arg(short, long, visible_alias = "auto-approve")]
     pub yes: bool,
@@ -521,6 +537,8 @@ impl Node {
             Self::Ssh { blueprint, .. } | Self::Logs { blueprint, .. } | Self::Uncordon { blueprint, .. } => {
                 &blueprint.file
             }
+            Self::Console(console) => &console.blueprint.file,
+            Self::Power(power) => &power.target().blueprint.file,
             Self::Replace(replace) => &replace.blueprint.file,
             Self::Cordon(cordon) | Self::Drain(Drain { cordon, .. }) => &cordon.blueprint.file,
         }

@@ -11,7 +11,7 @@ use crate::view::style;
 
 /// The command succeeded.
 pub const SUCCESS: u8 = 0;
-/// The command succeeded and found differences.
+/// With `--detailed-exitcode` or `fmt --check`: the command worked, and there are changes to make.
 pub const DIFFERENCES: u8 = 2;
 
 /// Prints `error` and returns its exit code.

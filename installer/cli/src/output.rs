@@ -15,13 +15,13 @@ use crate::args::{Format, Global};
 use crate::view::progress::{HumanScreen, JsonScreen, ScreenOpts};
 use crate::view::{Opts, style};
 
-/// The width of a terminal that does not report its size.
+/// The width to assume if the terminal's size cannot be read.
 const WIDTH: usize = 100;
 
 /// The first error from writing to standard output.
 static WRITE_ERROR: OnceLock<io::Error> = OnceLock::new();
 
-/// Writes data to standard output.
+/// Writes data to standard output. A write error is not returned, but kept for [`write_error`].
 pub(super) fn print(text: &str) {
     let mut out = io::stdout().lock();
     if let Err(error) = out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
@@ -56,7 +56,7 @@ impl Listener for YamlEvents {
     }
 }
 
-/// Writes a human-readable message to standard error.
+/// Writes `text` to standard error without adding a newline. Write errors are ignored.
 pub(super) fn note(text: &str) {
     if !text.is_empty() {
         let mut err = io::stderr().lock();

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use castrum_engine::cancel::Cancel;
 use castrum_engine::clock::SystemClock;
 use castrum_engine::events::Listener;
-use castrum_engine::ops::{Activity, Confirmation, Error, ErrorClass, Frontend, Report};
+use castrum_engine::ops::{Activity, Confirmation, Error, ErrorClass, Frontend, PowerAction, Report};
 use castrum_model::names::ResourcePath;
 use castrum_provider::Clock;
 
@@ -50,12 +50,12 @@ impl<'a> Terminal<'a> {
         self.global.output == Format::Table
     }
 
-    /// Prompts for `yes`, unless `--yes` was given.
+    /// Unless `--yes` was given, asks `question` and fails if the user does not type `yes`.
     fn prompt_yes(&self, question: &str) -> Result<(), Error> {
         self.prompt_for(&format!("{question} Type `yes` to continue: "), "yes")
     }
 
-    /// Prompts for `expected`, unless `--yes` was given. Fails at once if there is no terminal to prompt on.
+    /// Unless `--yes` was given, prompts once. Fails if the answer is not `expected` or stdin is no terminal.
     fn prompt_for(&self, prompt: &str, expected: &str) -> Result<(), Error> {
         if self.yes {
             return Ok(());
@@ -94,7 +94,7 @@ impl Frontend for Terminal<'_> {
             Report::Recovery { findings, has_keyring, is_final, now } => match global.output {
                 Format::Table => print(&findings_text(findings, &opts(global, now))),
                 format if is_final => print_json(&findings_json(findings, has_keyring), format),
-                // Print a single line, because the run's events follow in the same stream, one per line.
+                // Print single-line JSON, because the run's events follow in the same stream, one per line.
                 _ => print(&style::json_line(&findings_json(findings, has_keyring))),
             },
             Report::ProviderCheck(outcome) if self.is_table() => {
@@ -113,6 +113,11 @@ impl Frontend for Terminal<'_> {
                 name.as_str(),
             ),
             Confirmation::Drain(node) => self.prompt_yes(&format!("This stops the workloads on {node}.")),
+            Confirmation::Power(options) => {
+                let stops = if options.force { "cuts the power of" } else { "shuts down" };
+                let starts = if options.action == PowerAction::Cycle { " and starts it again" } else { "" };
+                self.prompt_yes(&format!("This {stops} {}{starts}, without draining it.", options.node))
+            }
             Confirmation::Forget(name) => self.prompt_yes(&format!(
                 "Castrum will stop tracking any cluster resources that remain in `{name}`."
             )),

@@ -92,7 +92,7 @@ fn blueprint_edits_during_the_prompt_are_not_overwritten() {
 }
 
 #[test]
-fn the_prompt_shows_the_plan_with_json_output_too() {
+fn plan_is_shown_before_the_prompt_even_if_the_output_format_is_json() {
     let cluster = TestDir::applied();
     let (output, code) = cluster.run_and_confirm(&["scale", "agents=1", "-o", "json"], || ());
     assert_eq!(code, Some(0), "{output}");
@@ -158,17 +158,17 @@ fn upgrade_without_newer_images_applies_no_other_changes() {
 #[test]
 fn key_rotation_is_refused_while_machine_changes_are_pending() {
     let cluster = TestDir::applied();
-    for (count, outcome) in [(1, "deleted"), (3, "created")] {
+    for (count, outcome) in [(1, "delete"), (3, "create")] {
         cluster.write_blueprint(&SMALL.replace("agent, count: 2", &format!("agent, count: {count}")));
         let output = cluster.run(&["keys", "rotate", "--yes"], 24).1;
-        assert!(output.contains(&format!("to be {outcome} first")), "{output}");
+        assert!(output.contains(&format!("would {outcome} the machine")), "{output}");
     }
     cluster.write_blueprint(SMALL);
     cluster.run(&["keys", "rotate", "--yes"], 0);
 }
 
 #[test]
-fn apply_after_destroy_succeeds_without_the_old_keyring_key() {
+fn destroyed_cluster_can_be_recreated_after_deleting_a_keyring_whose_key_is_lost() {
     let cluster = TestDir::applied();
     cluster.run(&["node", "drain", "agents-1", "--yes"], 0);
     cluster.run(&["destroy", "--yes"], 0);
@@ -214,7 +214,7 @@ fn redeclaring_a_half_decommissioned_agent_uncordons_it() {
 }
 
 #[test]
-fn a_unit_that_never_starts_fails_apply_early_and_every_view_shows_its_log() {
+fn log_of_a_crashing_unit_is_shown_by_apply_status_and_explain_wait() {
     let cluster = TestDir(tempfile::tempdir().expect("a directory"));
     let broken =
         SMALL.replace("newestImage: image-1", "components: { docker: { start: 0, failingStarts: 1000 } }");

@@ -66,10 +66,17 @@ fn every_command_has_help() {
         "node",
         "node ssh",
         "node logs",
+        "node console",
+        "node power",
+        "node power on",
+        "node power off",
+        "node power cycle",
         "node cordon",
         "node drain",
         "node uncordon",
         "node replace",
+        "image",
+        "image build",
         "provider",
         "provider list",
         "provider check",
@@ -124,7 +131,7 @@ fn invalid_blueprint_reports_every_error_with_its_position() {
 }
 
 #[test]
-fn errors_show_the_cause_location_and_a_hint() {
+fn common_mistakes_give_the_expected_error_text_and_exit_code() {
     let dir = new_project(SMALL);
     let cases: [(&[&str], i32); 11] = [
         (&["status"], 1),
@@ -319,7 +326,7 @@ fn keyring_can_be_reencrypted_with_a_passphrase_or_a_key() {
 }
 
 #[test]
-fn forbidden_changes_are_refused_and_others_show_their_impact() {
+fn forbidden_setting_change_blocks_the_whole_apply_until_it_is_reverted() {
     let world = tempfile::tempdir().expect("a directory");
     let site = format!("provider: sim, settings: {{ state: {} }}", world.path().join("world.json").display());
     let small = SMALL.replace("provider: sim", &site);

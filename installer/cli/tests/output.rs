@@ -78,7 +78,7 @@ fn json_output_includes_blueprint_errors_for_every_command() {
 }
 
 #[test]
-fn corrupt_lock_file_and_journal_are_reported() {
+fn corrupt_lock_file_is_reported_with_a_hint() {
     let dir = new_project(SMALL);
     std::fs::write(dir.path().join("castrum.lock"), "<<<<<<< HEAD\n").expect("written");
     for args in [&["status"][..], &["apply", "--yes"], &["destroy", "--yes"]] {
@@ -90,6 +90,12 @@ fn corrupt_lock_file_and_journal_are_reported() {
             stderr(&output)
         );
     }
+}
+
+#[test]
+fn events_reports_skipped_journal_lines_even_with_a_corrupt_lock_file() {
+    let dir = new_project(SMALL);
+    std::fs::write(dir.path().join("castrum.lock"), "<<<<<<< HEAD\n").expect("written");
     std::fs::create_dir_all(dir.path().join(".castrum")).expect("a directory");
     std::fs::write(dir.path().join(".castrum/journal.jsonl"), "rubbish\n").expect("written");
     let output = castrum(dir.path(), &["events"]).output().expect("castrum runs");
@@ -97,7 +103,7 @@ fn corrupt_lock_file_and_journal_are_reported() {
 }
 
 #[test]
-fn unknown_stacks_and_components_are_reported() {
+fn unknown_stack_is_reported_with_its_position() {
     for stack in ["nosuch", "./nosuch"] {
         let dir = new_project(&SMALL.replace("swarm", stack));
         let output = castrum(dir.path(), &["plan"]).output().expect("castrum runs");
@@ -105,6 +111,10 @@ fn unknown_stacks_and_components_are_reported() {
         let prefix = "cluster.yaml:6:16: error: ";
         assert!(stderr(&output).starts_with(prefix), "{}", stderr(&output));
     }
+}
+
+#[test]
+fn node_logs_rejects_an_unknown_component() {
     let dir = new_project(SMALL);
     let output =
         castrum(dir.path(), &["node", "logs", "masters-1", "nosuch"]).output().expect("castrum runs");
@@ -131,7 +141,7 @@ fn shell(dir: &Path, script: &str) -> Output {
 }
 
 #[test]
-fn validate_and_fmt_read_pipes_and_other_commands_explain_why_not() {
+fn only_validate_and_fmt_accept_a_piped_blueprint() {
     let check = "checks: { own: { description: It works., run: own.sh } }\n";
     let dir = new_project(&format!("{SMALL}{check}").replace("name: small", "name:    small"));
     std::fs::write(dir.path().join("own.sh"), "#!/bin/sh\n").expect("written");
@@ -173,7 +183,7 @@ fn piped_output_is_complete() {
 }
 
 #[test]
-fn a_run_survives_closed_pipes() {
+fn commands_succeed_when_stdout_and_stderr_are_closed_pipes() {
     let dir = new_project(SMALL);
     for args in
         [&["apply", "--yes", "-vvv"][..], &["apply", "--yes", "-o", "json"], &["events"], &["validate"]]

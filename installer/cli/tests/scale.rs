@@ -180,7 +180,7 @@ fn machines_are_replaced_if_the_provider_cannot_update_them_in_place() {
 }
 
 #[test]
-fn role_change_replaces_machines_if_the_old_role_is_recorded() {
+fn changing_the_role_of_a_group_replaces_its_machines() {
     let declared = |agents: &str, edges: &str| {
         let groups =
             format!("agents: {{ role: {agents}, count: 2 }}\n  edges: {{ role: {edges}, count: 1 }}");
@@ -335,7 +335,7 @@ fn pending_replacement_can_be_cancelled() {
 }
 
 #[test]
-fn started_or_required_replacement_cannot_be_cancelled() {
+fn replacement_cannot_be_cancelled_once_started_or_while_the_blueprint_needs_it() {
     let cluster = applied(REPLACEMENT_BLUEPRINT);
     let cancel = |node: &str| cluster.run(&["node", "replace", node, "--cancel"], 24).1;
     // The provider fails to delete agents-1, so its replacement starts but cannot finish.

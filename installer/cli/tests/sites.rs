@@ -92,7 +92,7 @@ fn one_edit_moves_nodes_to_a_new_site_and_removes_the_old_one() {
 }
 
 #[test]
-fn renaming_the_only_site_is_refused_but_destroy_still_works() {
+fn renamed_site_is_refused_by_plan_and_apply_but_not_by_destroy() {
     let cluster = TestDir::applied(THREE_MASTERS);
     cluster.write_blueprint(&THREE_MASTERS.replace("here:", "there:"));
     for args in [&["plan"][..], &["apply", "--yes"]] {
@@ -162,7 +162,8 @@ fn unreachable_removed_site_is_reported_until_castrum_forget() {
             "{args:?}"
         );
     }
-    pin(serde_json::json!({ "provider": "sim", "settings": { "unknown": "value" } }));
+    // The provider cannot be opened, because all simulated sites must share one state file.
+    pin(serde_json::json!({ "provider": "sim", "settings": { "state": "another-world.json" } }));
     for args in [&["status"][..], &["apply", "--yes"], &["destroy", "--yes"]] {
         let output = cluster.run(args, 10);
         assert!(output.contains("`castrum forget there`"), "{args:?}: {output}");

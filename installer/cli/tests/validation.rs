@@ -177,7 +177,11 @@ fn external_provider_validates_its_settings_or_the_user_is_warned() {
     let example = include_str!("../../../providers/examples/provider.py");
     install(example);
     for command in ["validate", "plan", "status", "destroy"] {
-        assert_exit(&run(command), 10, &["cluster.yaml:3:73: error: `seconds` must be a number"]);
+        assert_exit(
+            &run(command),
+            10,
+            &["cluster.yaml:3:73: error: `soon` is not a valid value for `seconds`"],
+        );
     }
     install(&example.replace("if \"validate\" in hello", "if False"));
     assert_exit(&run("validate"), 0, &["does not implement validation"]);

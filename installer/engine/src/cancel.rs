@@ -31,7 +31,7 @@ impl Cancel {
         (Canceller(sender), Self { requests, lease_guard: None })
     }
 
-    /// Makes the token also fire when the lease is lost.
+    /// Makes the token also fire when the lease on the remote state is lost.
     #[must_use]
     pub fn with_lease_guard(self, lease_guard: Option<Arc<LeaseGuard>>) -> Self {
         Self { lease_guard, ..self }
@@ -54,7 +54,7 @@ impl Cancel {
         }
     }
 
-    /// Waits until an immediate exit is requested.
+    /// Waits for the second cancellation request (a second Ctrl-C). A lost lease does not count.
     pub async fn wait_for_force(&self) {
         self.wait_for_requests(2).await;
     }

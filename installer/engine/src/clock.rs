@@ -6,7 +6,6 @@ use async_trait::async_trait;
 use castrum_model::names::Timestamp;
 use castrum_provider::Clock;
 
-/// The system's clock.
 #[derive(Debug, Clone, Copy)]
 pub struct SystemClock;
 

@@ -1,4 +1,4 @@
-//! Resolves each component's packages and bundle, and the agent binary, and pins them in the lock file.
+//! Resolves each component's packages and bundle, and the node agent binary, and pins them in the lock file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -19,7 +19,6 @@ use castrum_provider::Failure;
 use crate::events::Events;
 use crate::reconcile::Sites;
 
-/// An error from pinning.
 #[derive(Debug, thiserror::Error)]
 pub enum PinError {
     /// An artifact could not be resolved, downloaded or bundled.
@@ -33,7 +32,7 @@ pub enum PinError {
     BundleMismatch { component: ComponentName, built: Digest, pinned: Digest },
 }
 
-/// Pins everything that is not pinned yet, and fills the cache with all pinned artifacts.
+/// Pins the local agent binary and each new or changed component, and caches all pinned bundles.
 pub async fn pin(
     stack: &Stack,
     sources: &BTreeMap<ComponentName, ArtifactSpec>,
@@ -91,7 +90,7 @@ async fn resolve_step(
     Ok(components.collect())
 }
 
-/// Pins the image of every site whose provider offers images. An existing pin is not updated.
+/// Pins an image for each site whose provider offers images. Keeps a pin unless it is for another OS release.
 pub async fn pin_images(sites: &Sites, pins: &mut Pins) -> Result<(), PinError> {
     let has_images = |site: &SiteName| sites.0.get(site).is_some_and(|provider| provider.images().is_some());
     pins.images.retain(|site, image| has_images(site) && image.release == RELEASE);
@@ -121,14 +120,14 @@ pub async fn pin_newest_images(sites: &Sites, pins: &mut Pins) -> Result<BTreeSe
     Ok(changed)
 }
 
-/// The locally installed agent binary, which `apply` would pin.
+/// The digest and size of the local node agent binary, which `apply` would pin; `None` if unreadable.
 pub fn local_agent() -> Option<Blob> {
     let mut file = File::open(agent_binary().ok()?).ok()?;
     let (digest, size) = digest_of(&mut file).ok()?;
     Some(Blob { digest, size })
 }
 
-/// Pins and caches the locally installed agent binary.
+/// Pins and caches the node agent binary from `CASTRUM_AGENT`, or from next to this executable.
 pub fn pin_agent(pins: &mut Pins, cache: &Cache) -> Result<(), PinError> {
     pins.agent = Some(cache.import_file(&agent_binary()?)?);
     Ok(())
@@ -153,7 +152,7 @@ fn unpinned(
     new.collect()
 }
 
-/// Downloads the packages of every bundle that is not in the cache, then builds and pins those bundles.
+/// Downloads, builds and pins every uncached bundle. Fails if a rebuilt bundle differs from its pin.
 async fn bundle_missing(
     sources: &BTreeMap<ComponentName, ArtifactSpec>,
     pins: &mut Pins,
@@ -221,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pinned_component_keeps_its_release_until_upgraded() {
+    fn pinned_component_keeps_its_release_when_its_source_is_edited() {
         let files = |paths: &str| {
             let mut files = stacks::files("swarm").expect("the stack is built in");
             let text = files.get_mut("stack.yaml").expect("the stack");

@@ -54,7 +54,7 @@ pub(crate) fn denied(error: &dyn std::error::Error) -> Failure {
     Failure::new(FailureClass::Denied, chain(error))
 }
 
-/// Names the class of a change and, unless it is reversible, how far it can be undone.
+/// Names the class of a change, plus its reversibility unless the change is reversible or forbidden.
 pub fn change_class(class: ChangeClass, undo: Reversibility) -> String {
     match (class, undo) {
         (ChangeClass::Forbidden, _) | (_, Reversibility::Reversible) => class.as_str().to_owned(),

@@ -26,9 +26,9 @@ use castrum_model::status::{Phase, RollbackReason};
 use super::decide::{Decision, awaits_drain};
 use super::facts::{Action, NodeFacts};
 
-/// The change fails early after this many failed attempts to start a process.
+/// A baking change fails early once a process start has been tried this often and the last try failed.
 const MAX_START_ATTEMPTS: u32 = 3;
-/// The change fails early after systemd has restarted a process this many times.
+/// A baking change fails early once systemd has restarted an unhealthy process this often during the bake.
 const MAX_RESTARTS: u32 = 5;
 
 /// The longest interval between two evaluations of a baking change, in milliseconds.
@@ -36,15 +36,15 @@ const EVALUATION_INTERVAL_MS: u64 = 4_000;
 /// A longer gap between two evaluations counts as only this many milliseconds, because the agent was not
 /// running.
 const MAX_COUNTED_GAP_MS: u64 = 10_000;
-/// The time that checks get to pass again, in milliseconds: after the first long gap, or after a healthy
-/// component turns unhealthy.
+/// The time that checks get to pass again, in milliseconds: after the agent's first long pause, or after a
+/// component turns unhealthy when all had been healthy.
 const RECHECK_MS: u64 = 30_000;
 
 /// The timers of a change that is baking. Times are monotonic.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Bake {
     since: Timestamp,
-    /// When the bake last waited for the node to drain.
+    /// When the bake last waited for the node to drain. If set, the ready timeout counts from here.
     drained: Option<Timestamp>,
     /// Since when all components have been healthy; `None` while one is not.
     healthy_since: Option<Timestamp>,
@@ -52,7 +52,7 @@ pub struct Bake {
     relapsed: Option<Timestamp>,
     /// When the change was last evaluated.
     evaluated_at: Option<Timestamp>,
-    /// Whether the checks have already been given extra time after a gap.
+    /// Whether the one-time [`RECHECK_MS`] extension after a pause of the agent has been used.
     rechecked: bool,
     /// Each component's restart count at the first evaluation. The change did not cause those restarts.
     restarts: BTreeMap<ComponentName, u32>,
@@ -63,15 +63,15 @@ pub struct Bake {
 pub enum BakeOutcome {
     /// The change is still baking. Evaluate it again at this time at the latest.
     Pending(Timestamp),
-    /// All components stayed healthy for long enough, so the node keeps the change.
+    /// All components stayed healthy for the policy's `min_healthy`, so the node keeps the change.
     Passed,
     /// The change failed, and the node rolls back.
     Failed(RollbackReason),
-    /// The change failed but cannot be rolled back, so the node keeps it and stays unhealthy.
+    /// The change failed but cannot be rolled back, so the node keeps it and stops baking.
     FailedIrreversibly(RollbackReason),
 }
 
-/// The components of `before` that `next` changes, with their digests in `next`.
+/// The components that are in both manifests and differ, with their digests in `next`.
 pub fn changed_components(before: &Manifest, next: &Manifest) -> BTreeMap<ComponentName, Digest> {
     let changed = next.components.iter().filter(|component| {
         before.component(&component.name).is_some_and(|previous| previous.digest != component.digest)
@@ -95,8 +95,8 @@ impl Bake {
         Self { since: now, ..Self::default() }
     }
 
-    /// Evaluates `next` on a node that was healthy with `before`. Components that are new in `next` are
-    /// ignored.
+    /// Decides whether the change from `before` to `next` has passed, has failed or keeps baking. The health
+    /// of components that are new in `next` is ignored.
     pub fn evaluate(
         &mut self,
         before: &Manifest,
@@ -117,7 +117,7 @@ impl Bake {
         }
     }
 
-    /// Shifts the timers so that a long gap since the last evaluation does not count.
+    /// Caps a gap between evaluations at [`MAX_COUNTED_GAP_MS`]. After the first, [`RECHECK_MS`] remain.
     fn skip_gap(&mut self, ready_timeout_ms: u64, now: Timestamp) {
         let last = self.evaluated_at.replace(now).unwrap_or(self.since);
         let skipped = now.since(last).saturating_sub(MAX_COUNTED_GAP_MS);
@@ -184,8 +184,8 @@ impl Bake {
         if end <= now { failed(cause, decision) } else { BakeOutcome::Pending(end) }
     }
 
-    /// The time at which an unhealthy component fails the change. A node that was already healthy gets a
-    /// bounded extension for transient failures, such as a leader election.
+    /// The time at which an unhealthy component fails the change. A relapse after all were healthy, as in a
+    /// leader election, gets [`RECHECK_MS`], up to twice `min_healthy` past the ready timeout.
     fn deadline(&self, policy: &BakePolicy) -> Timestamp {
         let ready_by = self.drained.unwrap_or(self.since).plus(u64::from(policy.ready_timeout) * 1000);
         let last = ready_by.plus(u64::from(policy.min_healthy) * 2000);
@@ -200,7 +200,7 @@ impl Bake {
         start_failed || facts.components.get(name).is_some_and(|state| keeps_crashing(state.unit.restarts))
     }
 
-    /// Waits for the node to drain before any restart, and fails the change after the drain timeout.
+    /// The outcome while restarts wait for the node to drain: pending, or failed after `seconds`.
     fn await_drain(&mut self, seconds: u32, decision: &Decision, now: Timestamp) -> BakeOutcome {
         (self.drained, self.healthy_since) = (Some(now), None);
         let end = self.since.plus(u64::from(seconds) * 1000);
@@ -214,8 +214,8 @@ impl Bake {
     }
 }
 
-/// Whether an irreversible upgrade has begun: the old process has stopped, and the cluster no longer accepts
-/// its version.
+/// Whether an upgrade that the policy lists as irreversible has begun: the component's bundle changes, and
+/// its old process no longer runs.
 fn is_irreversible(before: &Manifest, next: &Manifest, facts: &NodeFacts) -> bool {
     next.bake.iter().flat_map(|policy| &policy.irreversible).any(|name| {
         let Some((before, next)) = before.component(name).zip(next.component(name)) else {

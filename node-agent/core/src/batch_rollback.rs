@@ -24,8 +24,8 @@ pub fn rollback_target(pre_batch: &Manifest, next: &Manifest) -> Option<Rollback
     is_compatible.then(|| RollbackTarget { batch, before: changed_components(next, pre_batch) })
 }
 
-/// Whether the node still needs `pre_batch` after accepting `next`: `next` rolls back to it, or has the same
-/// rollback `target`.
+/// Whether the node still needs `pre_batch` after accepting `next`: `next` requests a batch rollback, or its
+/// own rollback target equals `target`, that of the manifest it replaces.
 pub fn needs_pre_batch_manifest(
     pre_batch: &Manifest,
     target: Option<&RollbackTarget>,
@@ -35,8 +35,8 @@ pub fn needs_pre_batch_manifest(
         || (target.is_some() && rollback_target(pre_batch, next).as_ref() == target)
 }
 
-/// Replaces the components that `manifest` rolls back with their versions from `pre_batch`. If one is missing
-/// there, `manifest` is returned unchanged.
+/// Replaces the components that `manifest` rolls back with their versions from `pre_batch`. If `pre_batch`
+/// lacks any component's desired digest, `manifest` is returned unchanged.
 pub fn apply_batch_rollback(manifest: Arc<Manifest>, pre_batch: Option<&Manifest>) -> Arc<Manifest> {
     let Some(pre_batch) = pre_batch.filter(|_| !manifest.batch_rollback.is_empty()) else { return manifest };
     let pre_batch_version = |component: &Arc<ComponentManifest>| {

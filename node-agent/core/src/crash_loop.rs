@@ -12,7 +12,7 @@ use crate::facts::{NodeFacts, UnitSnapshot, UnitState};
 
 /// A crash loop has at least this many consecutive crashes.
 const LOOP_CRASHES: u32 = 5;
-/// A crash loop lasts at least this many milliseconds.
+/// Quick crashes count as a loop only once they have gone on for this many milliseconds.
 const LOOP_MS: u64 = 20_000;
 /// A process that stays up for this many milliseconds resets the crash count.
 const STABLE_MS: u64 = 15_000;
@@ -34,7 +34,7 @@ struct History {
 }
 
 impl Crashes {
-    /// Records the current state of the units. Returns the components whose log should be read.
+    /// Records the units' state. Returns those whose log to read: after crashes 1 to 5, then every tenth.
     pub(crate) fn observe(
         &mut self,
         manifest: &Manifest,
@@ -68,7 +68,7 @@ impl Crashes {
         crashed.map(|history| history.started.plus(STABLE_MS)).filter(|stable| *stable > now).min()
     }
 
-    /// Stores the last log lines of a component, unless it has become healthy since they were requested.
+    /// Stores a component's last log lines, unless it has since become healthy or been reconfigured.
     pub(crate) fn set_log(&mut self, name: &ComponentName, log: Vec<String>) {
         if let Some(history) = self.units.get_mut(name) {
             history.log = log;
@@ -86,7 +86,7 @@ impl Crashes {
 }
 
 impl History {
-    /// Returns whether the unit was started again since the last call.
+    /// Updates the crash count. Returns whether the unit was restarted since the last call.
     fn observe(&mut self, unit: &UnitSnapshot, now: Timestamp) -> bool {
         if unit.invocation.is_none() || unit.invocation == self.invocation {
             let is_down = unit.state == UnitState::Failed || unit.awaits_restart;

@@ -127,7 +127,7 @@ impl Decider<'_> {
     }
 
     /// Schedules the downloads, config, account and directories that the component needs before activation.
-    /// Returns whether all are in place.
+    /// Returns whether all were already in place.
     fn prepare(&mut self, component: &ComponentManifest) -> bool {
         let mut due = Vec::new();
         let mut phase = Phase::Preparing;
@@ -181,8 +181,8 @@ impl Decider<'_> {
         false
     }
 
-    /// Stops the components that are no longer in the manifest, in reverse boot order. Returns whether all of
-    /// them are gone.
+    /// Stops the components that are no longer in the manifest, in reverse boot order, once the files of all
+    /// others are `prepared`. Returns whether none is left.
     fn remove_obsolete(&mut self, prepared: bool) -> bool {
         let desired: BTreeSet<&ComponentName> = self.manifest.components.iter().map(|c| &c.name).collect();
         let facts = self.facts;
@@ -206,8 +206,8 @@ impl Decider<'_> {
         false
     }
 
-    /// Installs the node's credentials before any process that reads them starts. Returns whether they are
-    /// current.
+    /// Schedules the installation of the manifest's certificates and keys, if they differ from the node's.
+    /// Returns whether they are already installed.
     fn install_credentials(&mut self) -> bool {
         let Some(credentials) = &self.manifest.credentials else { return true };
         let is_current = self.facts.credentials.as_ref() == Some(&credentials.digest);
@@ -217,8 +217,8 @@ impl Decider<'_> {
         is_current
     }
 
-    /// Activates the manifest's release and makes systemd reload its unit files. Returns whether both are
-    /// done.
+    /// Schedules the next of two steps: activate the manifest's release, then make systemd reload its unit
+    /// files. Returns whether both are already done.
     fn activate(&mut self) -> bool {
         let is_desired = |release: &String| is_release_of(self.manifest, release);
         let mut with_unit = self.manifest.components.iter().filter(|c| c.unit.is_some());
@@ -238,7 +238,7 @@ impl Decider<'_> {
         false
     }
 
-    /// Starts the component if needed, joins its cluster, and reports its phase.
+    /// Schedules the component's next step (restore, start, restart, reload or join), and sets its phase.
     fn run(&mut self, component: &ComponentManifest, switched: bool, unprepared: &BTreeSet<&ComponentName>) {
         let not_installed = ComponentFacts::default();
         let state = self.facts.components.get(&component.name).unwrap_or(&not_installed);
@@ -289,8 +289,8 @@ impl Decider<'_> {
         }
     }
 
-    /// Handles a component without a process. Its dependencies must be healthy at first; afterwards they only
-    /// need to run.
+    /// Sets the phase of a component without a process. It waits for its dependencies to be healthy; once it
+    /// has been healthy itself, they only need to run.
     fn run_without_unit(&mut self, component: &ComponentManifest, state: &ComponentFacts) {
         if matches!(state.unit.state, UnitState::Active | UnitState::Activating) {
             // A new manifest may remove the component's unit, and then the old process must stop.
@@ -323,7 +323,7 @@ impl Decider<'_> {
         self.set_phase(&component.name, phase, note);
     }
 
-    /// Describes the first dependency of the component that is not satisfied.
+    /// Describes the first direct dependency that is missing from the manifest or fails `is_satisfied`.
     fn unmet_dependency(
         &self,
         component: &ComponentManifest,
@@ -368,8 +368,8 @@ impl Decider<'_> {
         self.set_phase(name, phase, Some(note));
     }
 
-    /// Reports a component as healthy only after its process has stayed up long enough to rule out a crash
-    /// loop.
+    /// Marks a component whose checks pass as healthy. If its process has crashed before or has no health
+    /// checks, first waits for a minimum uptime.
     fn await_stable(&mut self, component: &ComponentManifest, state: &ComponentFacts, was_healthy: bool) {
         let stable_time = stable_at(component, state);
         if stable_time <= self.now {
@@ -380,7 +380,7 @@ impl Decider<'_> {
         self.set_phase(&component.name, phase, Some(restart_note(state, "the process has just started")));
     }
 
-    /// Deletes files that neither the active release nor the previous one uses.
+    /// Schedules the deletion of unused blobs, and of releases other than the active and previous one.
     fn collect_garbage(&mut self) {
         let facts = self.facts;
         let generation =
@@ -437,8 +437,8 @@ impl Decider<'_> {
     }
 }
 
-/// Whether preflight blocks the installation: the node has no components, and its checks have failed or not
-/// run yet.
+/// Whether preflight blocks the installation: no component is installed yet, and the preflight checks have
+/// not run yet or found an error. Errors about peers that the manifest lists as failed do not count.
 pub fn preflight_blocks_install(manifest: &Manifest, facts: &NodeFacts) -> bool {
     let Some(preflight) = &manifest.preflight else { return false };
     let report = facts.preflight.as_ref().filter(|report| report.requirements_digest == preflight.digest);
@@ -453,7 +453,7 @@ pub fn is_running_current(component: &ComponentManifest, state: &ComponentFacts)
         && state.unit.started_with.as_ref() == Some(&component.process_digest())
 }
 
-/// Describes how often systemd has restarted the process, or returns `never_restarted`.
+/// A note on how often systemd has restarted the process, or the argument `never_restarted` if never.
 fn restart_note(state: &ComponentFacts, never_restarted: &str) -> String {
     match state.unit.restarts {
         0 => never_restarted.to_owned(),
@@ -471,7 +471,7 @@ fn unmet_check(component: &ComponentManifest, state: &ComponentFacts) -> Option<
     })
 }
 
-/// The time from which the component's process counts as stable.
+/// When the process will have been up for long enough to count as healthy; 0 if it need not wait.
 fn stable_at(component: &ComponentManifest, state: &ComponentFacts) -> Timestamp {
     let min_uptime = match state.unit.restarts {
         _ if component.unit.is_none() => return Timestamp(0),

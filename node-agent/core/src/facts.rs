@@ -17,9 +17,9 @@ use crate::decide::is_running_current;
 pub struct NodeFacts {
     /// The verified blobs that the node has.
     pub blobs: BTreeSet<Digest>,
-    /// Blobs that are never deleted: the agent's own binaries.
+    /// Blobs that garbage collection must keep: the agent's own binaries.
     pub pinned: BTreeSet<Digest>,
-    /// The unpacked components, by [`store_name`].
+    /// The names of the directories with unpacked component bundles; see [`store_name`].
     pub stores: BTreeSet<String>,
     /// The installed config trees, by [`config_name`].
     pub configs: BTreeSet<String>,
@@ -73,7 +73,7 @@ impl NodeFacts {
         self.components.get(&component.name).is_some_and(|state| is_running_current(component, state))
     }
 
-    /// Whether the component is installed and its process, if any, is running, regardless of its checks.
+    /// Whether the component is installed and its process, if any, runs with the manifest's inputs.
     pub(crate) fn is_up(&self, component: &ComponentManifest) -> bool {
         self.components.contains_key(&component.name)
             && (component.unit.is_none() || self.is_running_current(component))
@@ -95,7 +95,7 @@ pub struct ComponentFacts {
     pub unit: UnitFacts,
     /// Whether the node is a member of the component's cluster.
     pub member: bool,
-    /// How often that cluster had been bootstrapped again when the node joined it.
+    /// Which bootstrap of that cluster the node joined: 0 for the first, 1 after one re-bootstrap, etc.
     #[serde(default)]
     pub epoch: u64,
     /// The epoch of a join or restore that began and is not known to have succeeded. The node may be a member
@@ -110,9 +110,9 @@ pub struct ComponentFacts {
     /// The process digest with which the component was last healthy.
     pub healthy_with: Option<Digest>,
     pub restored: Option<CompletedRestore>,
-    /// The serial of the last member operation that this node completed.
+    /// The serial number of the last request to add, promote or remove a member that this node completed.
     pub last_member_operation: Option<u64>,
-    /// The last result of each check since its process was started.
+    /// The last result of each check since the component's process was started.
     pub checks: BTreeMap<String, CheckResult>,
 }
 
@@ -187,7 +187,7 @@ pub enum UnitState {
     Unknown,
 }
 
-/// An operation that the agent performs on its node. Every action is idempotent.
+/// An operation that the node agent performs. Every action is idempotent.
 ///
 /// `process` is the [`ComponentManifest::process_digest`] that the process runs with afterwards.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -270,13 +270,13 @@ impl Action {
         }
     }
 
-    /// Whether the action starts, restarts or reloads a process. Such an action is complete only once the
-    /// component is healthy.
+    /// Whether the action starts, restarts or reloads a process. Its backoff keeps growing, even after a
+    /// success, until the component is healthy.
     pub fn starts(&self) -> bool {
         matches!(self, Self::Start { .. } | Self::Restart { .. } | Self::ReloadUnit { .. })
     }
 
-    /// The component whose cluster this action joins, and the epoch of that cluster.
+    /// The component whose cluster this `Join` or `Restore` enters, and that cluster's epoch. Else `None`.
     pub fn joins(&self, manifest: &Manifest) -> Option<(&ComponentName, u64)> {
         let (Self::Join { component } | Self::Restore { component, .. }) = self else { return None };
         Some((component, manifest.component(component)?.membership.as_ref()?.epoch))
@@ -294,12 +294,12 @@ impl Action {
             || self.locked_component().is_some_and(|component| other.locked_component() == Some(component))
     }
 
-    /// Whether the action is a step of switching the whole node to new files.
+    /// Whether the action installs credentials, activates a release, or makes systemd reload its units.
     pub(crate) fn switches_node(&self) -> bool {
         matches!(self, Self::InstallCredentials { .. } | Self::Activate { .. } | Self::Reload { .. })
     }
 
-    /// The component whose process or membership the action changes.
+    /// The component whose process or membership the action changes; `None` for preparing or node-wide ones.
     fn locked_component(&self) -> Option<&ComponentName> {
         let only_files = matches!(
             self,
@@ -340,7 +340,7 @@ impl Action {
     }
 }
 
-/// An action that failed, or that has not made its component healthy yet.
+/// The record of an action that was run, successfully or not. It determines the backoff before a repeat.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attempt {
     pub action: Action,
@@ -351,7 +351,7 @@ pub struct Attempt {
     pub error: Option<String>,
 }
 
-/// Milliseconds to wait after the `count`-th try of `action`.
+/// Milliseconds to wait after the `count`-th try of `action`. Doubles with each try, up to a cap.
 pub fn backoff(action: &Action, count: u32) -> u64 {
     let (initial_ms, max_ms): (u64, u64) = match action {
         Action::Start { .. } | Action::Restart { .. } | Action::ReloadUnit { .. } => (200, 30_000),

@@ -34,9 +34,9 @@ use crate::state::{ComponentState, NodeState};
 
 pub use manifests::Rejection;
 
-/// How long a successful action delays an identical one, in milliseconds.
+/// How long a successful action other than a start counts towards the backoff of a repeat, in milliseconds.
 const REMEMBER_SUCCESS_MS: u64 = 60_000;
-/// How long a restarted agent may keep the previous status while it observes the node again, in milliseconds.
+/// How many milliseconds a restarted node agent may keep the previous status while it observes the node.
 const WARM_UP_MS: u64 = 5_000;
 
 /// What [`NodeMachine`] needs from its driver: the node's identity, signature checks and durable storage.
@@ -49,7 +49,7 @@ pub trait Backend: Debug {
 
     fn node(&self) -> &NodeName;
 
-    /// Distinguishes this host from earlier and later hosts with the same node name.
+    /// An ID that distinguishes this host from earlier and later hosts with the same node name.
     fn incarnation(&self) -> String;
 
     /// Whether a key that the node trusts signed the manifest. This agent need not be able to parse it.
@@ -108,16 +108,16 @@ pub struct Round {
     pub facts: NodeFacts,
     /// The actions that are due, and the phase of each component.
     pub decision: Decision,
-    /// The state of the change that was baking at the start of the round.
+    /// How this round judged the baking change; `None` if no change was baking.
     pub bake: Option<BakeOutcome>,
-    /// Components that crashed. The driver reads their logs and passes them to [`NodeMachine::set_log`].
+    /// Components that just crashed. The driver passes their last log lines to [`NodeMachine::set_log`].
     pub read_logs: Vec<ComponentName>,
     /// When to run the next round, unless an event comes first.
     pub wake_at: Option<Timestamp>,
     units: BTreeMap<ComponentName, UnitSnapshot>,
 }
 
-/// The state machine of one agent process.
+/// The state machine of one node agent process.
 #[derive(Debug, Clone)]
 pub struct NodeMachine<B: Backend> {
     backend: B,

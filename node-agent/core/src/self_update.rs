@@ -6,13 +6,13 @@ use castrum_model::manifest::Blob;
 use castrum_model::names::Digest;
 use castrum_model::status::FailedAgentUpdate;
 
-/// Whether the agent needs to update itself.
+/// Whether the node agent needs to update itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AgentUpdate<'a> {
     UpToDate,
     /// The running agent should replace itself with this binary.
     Required(&'a Blob),
-    /// The update to the desired agent has already failed, so the running agent continues.
+    /// An earlier update to this same binary failed. It is not retried, and the running agent continues.
     Failed(&'a FailedAgentUpdate),
 }
 

@@ -19,7 +19,7 @@ pub const STATE_FORMAT: u32 = 1;
 /// The persistent state of a node. `E` is the [`Envelope`](crate::Envelope) in which manifests are stored.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct NodeState<E> {
-    /// [`STATE_FORMAT`].
+    /// The [`STATE_FORMAT`] that this state was written in.
     pub format_version: u32,
     /// The accepted manifest.
     pub manifest: Option<E>,
@@ -70,7 +70,7 @@ pub struct ComponentState {
     pub intent: Option<StartIntent>,
     /// Whether the node is a member of the component's cluster.
     pub member: bool,
-    /// How often that cluster had been bootstrapped again when the node joined it.
+    /// Which bootstrap of that cluster the node joined: 0 for the first, 1 after one re-bootstrap, etc.
     #[serde(default)]
     pub epoch: u64,
     /// The epoch of a join or restore that began and is not known to have succeeded. The node may be a member already.
@@ -94,12 +94,12 @@ pub struct ComponentState {
 pub struct StartIntent {
     /// The process digest to start with.
     pub process: Digest,
-    /// The invocation ID that the unit had before.
+    /// The unit's systemd invocation ID before the start was requested; `None` if it had none.
     pub before: Option<String>,
 }
 
 impl ComponentState {
-    /// Determines from the unit's current state whether the intended start happened.
+    /// Clears `intent`, and records the start if the unit has a new invocation ID.
     pub(crate) fn resolve_intent(&mut self, unit: &UnitSnapshot) {
         // Leave the intent unresolved while the old process is exiting: the start may still follow.
         if unit.state == UnitState::Deactivating {

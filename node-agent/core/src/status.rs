@@ -3,8 +3,8 @@
 use castrum_model::names::Timestamp;
 use castrum_model::status::NodeStatus;
 
-/// The first status of a new agent process. It repeats `last`, the previous process's status, unless the machine has
-/// rebooted since.
+/// The first status of a new node agent process. It keeps the manifest and component state of `last`, the
+/// previous process's status, unless the machine has rebooted since.
 pub fn resume_status(initial: NodeStatus, last: Option<NodeStatus>) -> NodeStatus {
     let same_boot = |last: &NodeStatus| {
         (&last.boot_id, &last.cluster, &last.node, &last.incarnation)

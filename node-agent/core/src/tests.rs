@@ -426,7 +426,7 @@ fn upgrade_gate_does_not_affect_health() {
 }
 
 #[test]
-fn restart_resets_the_checks_of_dependents() {
+fn restart_discards_the_check_results_of_dependents() {
     let components = || {
         let mut top = component("top", 3, &["middle"], 1);
         top.unit = None;
@@ -465,7 +465,7 @@ fn restoring(generation: u64, role: Role, id: Option<&str>) -> Manifest {
 }
 
 #[test]
-fn restore_runs_once_while_the_process_is_stopped_and_only_masters_keep_the_snapshot() {
+fn restore_runs_once_per_id_while_the_process_is_stopped() {
     let has = |facts: &NodeFacts| facts.blobs.contains(&Digest::of(b"snapshot"));
     for role in [Role::Master, Role::Agent] {
         let mut facts = NodeFacts::default();

@@ -57,7 +57,7 @@ pub enum ActionError {
     Join(#[from] JoinError),
     #[error("failed to restore the component's data")]
     Restore(#[source] ScriptError),
-    /// A script that may be bootstrapping the component's cluster is still running, so the node cannot leave.
+    /// Waiting for the component's scripts to end failed; one may still be bootstrapping its cluster.
     #[error("failed to leave the previously bootstrapped cluster")]
     Leave(#[source] ScriptError),
     #[error("failed to change the component's member list")]
@@ -66,10 +66,9 @@ pub enum ActionError {
     Availability(#[from] MasterRequestError),
     #[error("failed to access the artifact store")]
     ArtifactStore(#[from] ArtifactStoreError),
-    /// Installing new credentials failed. The node keeps its current ones.
     #[error("failed to install new credentials")]
     Credentials(#[from] CredentialsError),
-    /// The manifest changed after the action was decided.
+    /// The manifest changed after the action was decided, and no longer contains the named item.
     #[error("the manifest no longer contains `{0}`")]
     Outdated(String),
     #[error("failed to run a blocking disk task")]
@@ -86,7 +85,7 @@ pub struct ActionExecutor {
 }
 
 impl ActionExecutor {
-    /// Measures the machine for the requirements in `manifest`. `is_fresh` means that nothing is installed yet.
+    /// Takes the preflight measurements. Peers are probed only if `is_fresh` (nothing is installed yet).
     pub async fn measure(&self, manifest: &Manifest, is_fresh: bool) -> Result<Measurements, ActionError> {
         let Context { identity, cluster, listeners, .. } = &*self.context;
         let requirements =

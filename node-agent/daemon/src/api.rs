@@ -46,7 +46,7 @@ pub use heartbeat::{report, wait_until_serving};
 pub use manifest_watch::follow;
 pub use server::serve;
 
-/// The minimum age for garbage collection. A new blob often belongs to a manifest that has not arrived yet.
+/// Garbage collection spares younger blobs, which often belong to a manifest that has not arrived yet.
 const GC_MIN_AGE: Duration = Duration::from_hours(1);
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -64,10 +64,10 @@ pub type PeerFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, String>> + Se
 
 /// The operations that peers can request from this node's components.
 pub trait PeerService: Send + Sync {
-    /// Returns the roles that may read an output, or `None` if this node has no such output.
+    /// The roles that may read a component's output (such as a join token); `None` for an unknown output.
     fn roles(&self, component: &ComponentName, name: &str) -> Option<BTreeSet<Role>>;
 
-    /// Reads an output. The error message never contains the value.
+    /// Queries the local component for an output, such as a join token. Errors never contain the value.
     fn read(&self, component: ComponentName, name: String) -> PeerFuture<'_, Value>;
 
     fn set_availability(
@@ -77,7 +77,7 @@ pub trait PeerService: Send + Sync {
         availability: Availability,
     ) -> PeerFuture<'_, ()>;
 
-    /// Removes all members with the name `node` except the one with the member ID `keep`.
+    /// Removes the entries of `node` from the component's member list, except the one with the ID `keep`.
     fn remove_stale_members(
         &self,
         component: ComponentName,
@@ -85,7 +85,7 @@ pub trait PeerService: Send + Sync {
         keep: String,
     ) -> PeerFuture<'_, ()>;
 
-    /// Decommissions a node in all components, and returns its remaining members and workloads.
+    /// Applies the mode `step` to `node` in components that support draining, and sums up what remains.
     fn decommission(&self, node: NodeName, step: DecommissionStep) -> PeerFuture<'_, DecommissionProgress>;
 }
 
@@ -98,7 +98,7 @@ pub struct Limits {
     /// The timeout for request headers, which also limits idle connections.
     pub header_timeout: Duration,
     pub body: Duration,
-    /// How long a client may stall without reading the response.
+    /// How long a client may stop reading a response before it is disconnected.
     pub stall_timeout: Duration,
     /// The maximum number of authenticated connections.
     pub member_connections: usize,
@@ -110,14 +110,14 @@ pub struct Limits {
     /// The maximum number of concurrent blob downloads by authenticated callers.
     pub blobs: usize,
     /// The maximum number of concurrent blob downloads by unauthenticated callers. A separate limit keeps
-    /// them from starving members.
+    /// them from starving the cluster's nodes.
     pub anonymous_blobs: usize,
-    /// The rate limit for join requests. Bursts of eight times this number are allowed.
+    /// The rate limit for join requests from all callers together. Bursts may be eight times as large.
     pub joins_per_second: u32,
     pub probes: usize,
     pub joins_pending: usize,
     pub joins_per_node: usize,
-    /// The size limit for a join request, in bytes.
+    /// The size limit for a join request or a preflight probe request, in bytes.
     pub join_body: usize,
     /// The size limit for a status report, in bytes.
     pub status_body: usize,
@@ -226,8 +226,8 @@ impl Context {
         self.cluster.client.json(peer, Call::get(&path, OUTPUT_TIMEOUT)).await
     }
 
-    /// Updates the masters and the agent binary from the newest manifest. The masters from the last
-    /// enrollment are kept as a fallback, because all masters in the manifest may be lost.
+    /// Records the list of masters and the agent binary's digest from the newest manifest. The masters from
+    /// the last enrollment are kept as a fallback, because all masters in the manifest may be lost.
     pub fn update_from_manifest(&self, masters: &[Peer], agent: &Digest) {
         let enrolled = self.identity.masters.iter().filter(|peer| !masters.contains(peer));
         self.cluster.masters.replace(&masters.iter().chain(enrolled).cloned().collect::<Vec<_>>());
@@ -241,7 +241,7 @@ impl Context {
         self.agents.all().into_iter().chain(running).chain(self.identity.agent.clone()).collect()
     }
 
-    /// Waits until a master acknowledges a status that was reported after the node was first observed.
+    /// Waits until a master (on a master: its own relay) accepts a status other than the initial one.
     pub async fn wait_until_acknowledged(&self) {
         // `wait_for` cannot fail, because `self` owns the sender.
         drop(self.acknowledged.subscribe().wait_for(|number| *number > 0).await);
@@ -253,8 +253,8 @@ impl Context {
         *lock(&self.preflight) = requirements.map(|preflight| (preflight, is_fresh));
     }
 
-    /// Removes unused blobs older than an hour. Keeps the blobs in `keep`, the agent binaries and, on a master, the
-    /// blobs of relayed manifests.
+    /// Removes blobs older than an hour, except those in `keep`, the downloadable agent binaries and, on a
+    /// master, the blobs of relayed manifests.
     pub fn collect_garbage(&self, keep: &BTreeSet<Digest>) -> Result<(), ArtifactStoreError> {
         let mut keep = keep.clone();
         keep.extend(self.agent_binaries());

@@ -111,7 +111,7 @@ impl ArtifactStore {
         }
     }
 
-    /// Re-hashes a blob and returns its path. A corrupt blob is removed so that it is downloaded again.
+    /// Re-hashes a blob and returns its path. A corrupt blob is an error, and is removed to be fetched again.
     pub(crate) fn verify(&self, digest: &Digest) -> Result<PathBuf, ArtifactStoreError> {
         let path = self.path(digest);
         if digest_of(&path)? == *digest {

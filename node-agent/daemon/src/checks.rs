@@ -24,9 +24,9 @@ use assertion::AssertionResult;
 use history::Change;
 pub use history::CheckHistory;
 
-/// The first retry delay after a failed check. It doubles with each failure.
+/// The first retry delay after a failed check. It doubles with each failure, at most to the check's interval.
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// The longest retry delay for a check that has never passed.
+/// The longest retry delay for a check that has not passed since its task was started.
 const MAX_STARTUP_DELAY: Duration = Duration::from_secs(2);
 
 /// A check to run against specific invocations of a component and its dependencies.
@@ -77,8 +77,8 @@ impl CheckRunner {
         Self { tls, running: BTreeMap::new(), history, started: 0, sender, receiver }
     }
 
-    /// Runs exactly the given checks. Unchanged checks keep running. All others are stopped and their results
-    /// discarded.
+    /// Makes `scheduled` the set of running checks. Unchanged checks keep running, new or changed ones start
+    /// without a result, and the rest are stopped.
     pub fn sync(&mut self, scheduled: Vec<(ComponentName, ScheduledCheck)>) {
         let mut before = std::mem::take(&mut self.running);
         for (component, scheduled) in scheduled {
@@ -93,7 +93,7 @@ impl CheckRunner {
         self.receiver.recv().await.expect("the runner holds a sender")
     }
 
-    /// Records a check result, unless its task has been replaced.
+    /// Records a check result, unless the task that produced it has since been stopped or replaced.
     pub fn record(&mut self, CheckReport { key, task_id, result }: CheckReport) {
         let Some(running) = self.running.get_mut(&key).filter(|running| running.task_id == task_id) else {
             return;
@@ -111,7 +111,7 @@ impl CheckRunner {
         running.result = Some(CheckResult { verdict, since, at: now, output, is_leader });
     }
 
-    /// The latest results of `checks`, except those from another definition of the check or from other `invocations`.
+    /// The latest results of `checks`, omitting any from an older definition or from other `invocations`.
     pub fn fresh_results(
         &self,
         component: &ComponentName,
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn results_update_and_are_discarded_when_the_process_restarts() {
+    async fn check_results_are_discarded_when_the_process_restarts() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("there");
         let etcd: ComponentName = "etcd".parse().unwrap();
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn history_survives_a_restart_and_resets_if_corrupt() {
+    async fn check_history_survives_an_agent_restart_unless_its_file_is_corrupt() {
         let dir = tempfile::tempdir().unwrap();
         let (path, history_path) = (dir.path().join("there"), dir.path().join("history.json"));
         let run_agent = || async {

@@ -1,4 +1,4 @@
-//! HTTPS client for the API of other agents. The server must present the certificate of the node that is called.
+//! HTTPS client for the API of other node agents. The server must present the called node's certificate.
 
 mod masters;
 
@@ -23,7 +23,7 @@ pub(crate) use masters::MasterSelector;
 /// The default limit for a response body, in bytes.
 const RESPONSE_LIMIT: usize = 64 * 1024;
 
-/// The TLS configuration and the port for calls to other agents.
+/// The TLS configuration and the port for calls to other node agents.
 #[derive(Debug)]
 pub(crate) struct Client {
     pub(crate) tls: Arc<ClientConfig>,
@@ -55,7 +55,7 @@ impl Client {
     }
 }
 
-/// Parses the body of a 2xx response. `to` names the server in errors.
+/// Parses a 2xx response as JSON; any other status is an error. `to` names the server in errors.
 pub(crate) fn parse_json<T: DeserializeOwned>(to: &str, response: &HttpResponse) -> Result<T, HttpError> {
     check_status(to, response)?;
     serde_json::from_slice(&response.body)
@@ -112,7 +112,7 @@ impl Connection {
         call: Call<'_>,
     ) -> Result<HttpResponse, HttpError> {
         let endpoint = client.endpoint(peer)?;
-        // Taken out, so that a failed or cancelled call leaves no half-used connection behind.
+        // Take the connection out of `self`, so that a failed or cancelled call does not leave it half-used.
         let open = self.open.take().filter(|(to, connection)| to == peer && connection.is_open());
         with_timeout(call.timeout, &endpoint.name, async {
             let mut connection = match open {

@@ -19,10 +19,10 @@ use crate::relay::Relay;
 
 const HOLDERS_TIMEOUT: Duration = Duration::from_secs(10);
 const NODES_TIMEOUT: Duration = Duration::from_secs(2);
-/// The limit for a master's list of nodes, in bytes.
+/// The size limit for a master's response to `GET /v1/nodes`, in bytes.
 const NODES_LIMIT: usize = 256 * 1024;
 
-/// The timeout for a change request, during which the master may have to retry its calls to the component.
+/// The timeout for asking one master to update this node's entries in a component's member list.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Why a request to the masters failed.
@@ -35,7 +35,7 @@ pub enum MasterRequestError {
     Refused(#[source] HttpError),
 }
 
-/// This node's view of the cluster.
+/// This node's access to the masters: the API client, the master list and, on a master, its own relay.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     pub(crate) node: NodeName,
@@ -46,7 +46,7 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Requests that a master set this node's availability in the cluster of `component`.
+    /// Asks a master to cordon, drain or uncordon this node in the cluster of `component`.
     pub(crate) async fn request_availability(
         &self,
         component: &ComponentName,
@@ -55,7 +55,7 @@ impl Cluster {
         self.put(&format!("/v1/availability/{component}/{}", self.node), &availability).await
     }
 
-    /// Requests that a master remove all members with this node's name except the one with the ID `keep`.
+    /// Asks a master to remove this node's entries from the component's member list, except the ID `keep`.
     pub(crate) async fn request_stale_member_removal(
         &self,
         component: &ComponentName,

@@ -47,12 +47,12 @@ use status::StatusPublisher;
 pub use status::first_status;
 use workload::WorkloadCounter;
 
-/// The pause after a failed round, in milliseconds.
+/// The longest wait for the next round after a failed one, in milliseconds.
 const RETRY_ROUND_MS: u64 = 5_000;
-/// How often a master deletes unused blobs while its manifest does not change, in milliseconds.
+/// How often a master deletes unused blobs, in milliseconds. It also does so after each new manifest.
 const COLLECT_EVERY_MS: u64 = 3_600_000;
-/// How long a snapshot is kept after the last manifest stops referencing it. Another node may be about to
-/// restore from it.
+/// How long a backup snapshot is kept after the last manifest stops referencing it. Another node may be about
+/// to restore from it.
 const SNAPSHOT_GRACE: Duration = Duration::from_secs(15);
 
 /// Why a round failed.
@@ -122,7 +122,7 @@ impl Converger {
         converger
     }
 
-    /// Converges until `stop` completes, another agent takes over, or the credentials change. Components keep running.
+    /// Converges until `stop` completes, an agent update is ready, or the credentials change.
     pub async fn run(
         mut self,
         mut manifests: watch::Receiver<Option<SignedManifest>>,
@@ -196,7 +196,7 @@ impl Converger {
         self.executor.systemd.watch(self.machine.watched_components());
     }
 
-    /// Runs one round. Returns when to run the next one, unless an event comes first.
+    /// Observes the node, starts due actions and publishes the status. Returns when to do so again.
     fn round(&mut self) -> Option<Timestamp> {
         let now = now();
         if let Some(signed) = self.machine.take_unsaved(now.monotonic) {
@@ -368,7 +368,7 @@ impl Converger {
     }
 }
 
-/// The components whose remaining workloads must be counted, because a master has drained this node in them.
+/// The components in which this non-master is confirmed as drained, each with the call that lists its tasks.
 fn workloads_to_count(round: &Round) -> BTreeMap<&ComponentName, &Call> {
     let wants_drained =
         round.decision.availability.as_ref().is_some_and(|status| status.desired == Availability::Drained);

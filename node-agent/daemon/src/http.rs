@@ -115,7 +115,7 @@ enum Connect {
 }
 
 impl Endpoint {
-    /// The endpoint of another agent at `address`, whose certificate must be valid for `server`.
+    /// The endpoint of another node agent at `address`, whose certificate must be valid for `server`.
     pub(crate) fn for_agent(
         tls: &Arc<ClientConfig>,
         address: SocketAddr,
@@ -191,7 +191,7 @@ impl HttpConnection {
         let built = http1::Builder::new().max_buf_size(BUFFER).handshake(TokioIo::new(stream)).await;
         let (sender, connection) =
             built.map_err(|source| HttpError::Exchange { to: endpoint.name.clone(), source })?;
-        // A connection error also reaches any pending request, so it can be dropped here.
+        // A connection error also reaches any pending request, so the error is ignored here.
         let driver = Task::spawn(async { drop(connection.await) });
         Ok(Self { name: endpoint.name.clone(), host: endpoint.host.clone(), sender, _driver: driver })
     }
@@ -220,7 +220,7 @@ impl HttpConnection {
         self.sender.send_request(request).await.map_err(|source| self.connection_error(source))
     }
 
-    /// Sends a request, and reads a response body of at most `max_bytes`.
+    /// Sends a request, and reads the whole response. A body larger than `max_bytes` is an error.
     pub(crate) async fn round_trip(
         &mut self,
         method: Method,

@@ -37,7 +37,7 @@ use crate::paths::Paths;
 
 /// The size of the TLS session cache. It is small because a node has few peers.
 const SESSION_CACHE_SIZE: usize = 16;
-/// The certificate and key of a re-enrolled agent. They share one file so that both change atomically.
+/// The node agent's certificate and key after `castrum recover`, in one file so that both change atomically.
 pub(crate) const REENROLLED_FILE: &str = "agent.pem";
 
 /// Why loading or using the node's identity failed.
@@ -95,11 +95,11 @@ pub struct Identity {
     pub cluster: ClusterId,
     pub node: NodeName,
     pub role: Role,
-    /// Distinguishes successive machines with the same node name.
+    /// The number that distinguishes successive machines with the same node name; a replacement's is higher.
     pub incarnation: u64,
     /// The masters at the time the machine was enrolled.
     pub masters: Vec<Peer>,
-    /// The digest of the agent binary that the machine was installed with.
+    /// The digest of the node agent binary that the machine was installed with.
     pub agent: Option<Digest>,
     pub api_port: u16,
     /// The signing CA and, during key rotation, the other CA.
@@ -114,7 +114,7 @@ pub struct Identity {
 /// The node's TLS configurations.
 #[derive(Debug, Clone)]
 pub struct Tls {
-    /// For calls to other agents.
+    /// The client configuration for calls to other node agents.
     pub client: Arc<ClientConfig>,
     /// For the node's own API. Client certificates are optional; each route authorizes its callers.
     pub server: Arc<ServerConfig>,
@@ -159,7 +159,7 @@ impl Identity {
         Paths::new(&self.root)
     }
 
-    /// Returns the node's cluster address, which is the source address of its route to a master.
+    /// This node's IP address: the source address of its route to the first master in the boot config.
     pub fn address(&self) -> io::Result<IpAddr> {
         let master = self.masters.first().ok_or_else(|| io::Error::other("no master is known"))?;
         let any: SocketAddr = match master.address {

@@ -26,7 +26,7 @@ impl Paths {
         &self.root
     }
 
-    /// The directory for the agent's own state.
+    /// The directory for the node agent's state. Components keep their data below it too.
     pub fn state(&self) -> PathBuf {
         self.at("/var/lib/castrum")
     }
@@ -58,7 +58,7 @@ impl Paths {
         self.at(&format!("{AGENT_FILE}.previous"))
     }
 
-    /// Records the agent binary that is in its trial boot, and how often it was started.
+    /// The file that names a just-updated agent binary and counts its starts, until its trial has passed.
     pub fn trial(&self) -> PathBuf {
         self.state().join("agent.trial")
     }
@@ -67,7 +67,7 @@ impl Paths {
         self.state().join("agent.failed")
     }
 
-    /// The manifest that a new agent binary is checked against.
+    /// The manifest that a new agent binary must accept before it replaces the running one.
     pub fn offered_manifest(&self) -> PathBuf {
         self.state().join("offered.json")
     }

@@ -1,7 +1,7 @@
 //! Measures whether the machine meets the stack's requirements.
 //!
-//! [`judge`](castrum_model::preflight::judge) evaluates the result. A value that cannot be measured is omitted, which fails its
-//! requirement.
+//! [`castrum_model::preflight::evaluate_requirements`] evaluates the result. A value that cannot be measured
+//! is omitted, which fails its requirement.
 
 mod kernel;
 mod listeners;
@@ -28,9 +28,9 @@ pub use listeners::ProbeListeners;
 const MIB: u64 = 1 << 20;
 const LOOKUP_TIMEOUT_SECONDS: &str = "3";
 
-/// Measures everything that `requirements` refers to. `address` is the node's cluster address, and
-/// `probe_ports` are ports that this agent itself listens on. This function blocks on the disk and the
-/// resolver.
+/// Measures this machine for `requirements`; disks, ports and conflicts only if `is_fresh` (nothing is
+/// installed). `probe_ports`, which this agent itself listens on, count as free. This function blocks on the
+/// disk and the resolver.
 pub fn measure(
     paths: &Paths,
     requirements: &Requirements,
@@ -91,7 +91,7 @@ fn disk(dir: &Path) -> Option<DiskMeasurement> {
     })
 }
 
-/// Resolves a name or an address with `getent`, because a static binary cannot use the system resolver.
+/// Resolves the host name, or reverse-resolves `address`, with `getent` (a static binary has no NSS).
 fn resolve(lookup: Lookup, address: Option<IpAddr>) -> Result<String, String> {
     let query = match lookup {
         Lookup::HostName => rustix::system::uname().nodename().to_string_lossy().into_owned(),

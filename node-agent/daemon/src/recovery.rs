@@ -39,7 +39,7 @@ pub enum ReenrollError {
     Read(#[source] io::Error),
     #[error("failed to load the node state")]
     NodeState(#[from] StateFileError),
-    /// The re-signed manifest does not match the node's current one.
+    /// The re-signed manifest fails verification, differs from the current one, or cannot be saved.
     #[error("rejected the re-signed manifest of this node")]
     OwnManifest(#[source] Rejection<StateFile>),
     /// A relayed manifest is not signed by the new key.

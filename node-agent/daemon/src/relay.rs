@@ -77,7 +77,7 @@ impl Relay {
         Ok(Self { identity, state: Mutex::new(state), cursor })
     }
 
-    /// Stores a manifest if it is correctly signed and newer than the stored one.
+    /// Stores a correctly signed, newer manifest. Repeating the stored one is a no-op; any other is an error.
     pub(crate) fn publish(&self, signed: &SignedManifest) -> Result<(), PublishError> {
         // The signature check is the expensive part, so it runs outside the lock.
         let head = self.identity.verify_signature(signed).map_err(PublishError::Unverified)?;
@@ -110,8 +110,8 @@ impl Relay {
         Some(lock(&self.state).manifests.read(node))
     }
 
-    /// Records a status received from `from`. The JSON is forwarded unchanged, including fields that this
-    /// agent does not know.
+    /// Records a node's status, unless a later one has arrived. Fails if its machine was replaced. Watchers
+    /// get `json` unchanged, including fields that this version does not know.
     pub(crate) fn record_status(
         &self,
         status: &NodeStatus,
@@ -138,8 +138,8 @@ impl Relay {
         lock(&self.state).manifests.blobs()
     }
 
-    /// Returns the snapshots that no manifest has referenced for `unreferenced_for`. Each is returned only
-    /// once.
+    /// Returns the backup snapshots that manifests stopped referencing at least `unreferenced_for` ago. Each
+    /// is returned only once.
     pub(crate) fn take_unused_snapshots(&self, unreferenced_for: Duration) -> BTreeSet<Digest> {
         lock(&self.state).manifests.take_unused_snapshots(unreferenced_for)
     }
@@ -149,7 +149,7 @@ impl Relay {
         lock(&self.state).manifests.snapshot_readers(digest)
     }
 
-    /// Registers a join request, and waits up to `max_wait` for the decision.
+    /// Queues a join request, and waits up to `max_wait` for the CLI's decision; `Pending` if none comes.
     pub(crate) async fn join(
         &self,
         request: JoinRequest,

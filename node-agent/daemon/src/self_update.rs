@@ -76,8 +76,8 @@ impl SelfUpdateError {
     }
 }
 
-/// Downloads and stages the binary `blob`, and runs its compatibility check against `signed`. The trial boot
-/// can start afterwards.
+/// Downloads and stages the new agent binary `blob`, and has it check that it can use the node's state and
+/// the manifest `signed`. The running agent is not replaced yet.
 pub async fn prepare(
     executor: &ActionExecutor,
     signed: &SignedManifest,

@@ -24,7 +24,7 @@ use crate::paths::Paths;
 use crate::self_update::trial::{self, SelfUpdateState};
 use crate::state_file::{StateFile, StateFileError};
 
-/// Why the agent cannot run.
+/// Why the node agent cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum ServiceError {
     #[error("failed to load the node's identity")]
@@ -39,11 +39,11 @@ pub enum ServiceError {
     Api(#[from] ApiError),
     #[error("failed to listen on port {port}")]
     Listen { port: u16, source: io::Error },
-    #[error("failed to start the runtime")]
+    #[error("failed to start the async runtime")]
     Runtime(#[source] io::Error),
 }
 
-/// Runs the agent until it receives SIGTERM or SIGINT. Components keep running afterwards.
+/// Runs the node agent until SIGTERM, SIGINT, a self-update or new credentials. Components keep running.
 pub fn run(paths: &Paths) -> Result<(), ServiceError> {
     let level = std::env::var("CASTRUM_LOG").ok().and_then(|level| level.parse().ok());
     tracing_subscriber::fmt()
@@ -100,8 +100,8 @@ async fn serve(paths: &Paths) -> Result<(), ServiceError> {
     Ok(())
 }
 
-/// Follows the masters' manifests. A newly updated agent first proves that it can communicate. Until then it
-/// applies no manifest, because after a rollback the previous agent might not understand that manifest.
+/// Polls for this node's manifests. After a self-update, first waits until a master has its status and its
+/// API responds, because after a rollback the previous binary might not understand a newer manifest.
 async fn pass_trial_and_follow(
     context: Arc<Context>,
     trial: Option<Paths>,

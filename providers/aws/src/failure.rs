@@ -29,7 +29,7 @@ impl From<ApiError> for Failure {
     }
 }
 
-/// The error code for a client token that an earlier call used with other parameters.
+/// The error code for an idempotency token that an earlier call used with other parameters.
 pub(crate) const TOKEN_MISMATCH: &[&str] = &["IdempotentParameterMismatch"];
 /// Error code patterns for a resource that does not exist.
 pub(crate) const NOT_FOUND: &[&str] = &["*.NotFound*", "*NotFound", "*.Unknown", "*NotFoundException"];
@@ -117,7 +117,7 @@ const ERROR_CLASSES: &[(&str, FailureClass, Option<&str>)] = &[
 ///
 /// From "Request throttling for the Amazon EC2 API"
 /// (docs.aws.amazon.com/ec2/latest/devguide/ec2-api-throttling.html) and the equivalent page for load
-/// balancers, whose actions also share a bucket that gains ten tokens per second.
+/// balancers, whose actions also share a token bucket that gains ten tokens per second.
 const TOKEN_REFILL_MS: &[(&str, u64)] = &[
     ("DescribeInstances", 100),
     ("DescribeNetworkInterfaces", 100),
@@ -197,7 +197,7 @@ fn service_failure(operation: &str, code: Option<&str>, text: Option<&str>, stat
     failure
 }
 
-/// The failure of a call that received no response.
+/// The failure of a call without a response: `Denied` if credentials are missing, else `Transient`.
 fn transport_failure(operation: &str, error: &(dyn Error + 'static)) -> Failure {
     let mut last = String::new();
     let mut cause = Some(error);
@@ -250,7 +250,7 @@ impl<T, E: ProvideErrorMetadata + Error + 'static> SdkResult<T> for Result<T, Sd
     }
 }
 
-/// The failure for an object that was created but is missing from listings.
+/// The retryable `NotReady` failure for an object that was created but is missing from listings.
 pub(crate) fn not_listed(object: &str, path: &ResourcePath) -> Failure {
     not_ready(format!("the {object} of `{path}` is not yet listed by AWS"))
 }
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn quota_errors_name_the_quota_and_throttling_errors_set_a_delay() {
+    fn limit_errors_say_which_quota_to_raise_or_how_long_to_wait() {
         for (code, quota) in [
             ("VcpuLimitExceeded", "L-1216C47A"),
             ("AddressLimitExceeded", "L-0263D0A3"),
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_report_only_the_code_and_message() {
+    fn error_message_omits_the_encoded_authorization_details() {
         let text = "You are not authorized. Encoded authorization failure message: 0123456789abcdef";
         let failure = service_failure("CreateVpc", Some("UnauthorizedOperation"), Some(text), 403);
         assert_eq!(failure.message, "CreateVpc failed: UnauthorizedOperation: You are not authorized.");

@@ -16,7 +16,7 @@ const DEFAULT_RELEASE: &str = "debian-12";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RootVolume {
     pub(crate) device: String,
-    /// The minimum size in GiB.
+    /// The size of the image's root volume in GiB. An instance's root disk cannot be smaller.
     pub(crate) gib: i32,
 }
 
@@ -39,7 +39,7 @@ fn newest(images: &[Image]) -> Option<String> {
     dated.max().map(|(_, id)| id.to_owned())
 }
 
-/// The AMI for a machine: the given id, or the newest image of the default release.
+/// The AMI id `named`, or else the newest match of the site's `image` setting or the default release.
 pub(crate) async fn resolve_image(aws: &AwsProvider, named: Option<&str>) -> Result<String, Failure> {
     if let Some(id) = named {
         return Ok(id.to_owned());
@@ -52,7 +52,7 @@ pub(crate) async fn resolve_image(aws: &AwsProvider, named: Option<&str>) -> Res
     Ok(id)
 }
 
-/// The root volume of an image. The result is cached.
+/// The root device name and size of an AMI, cached. Fails if the AMI is not available in the region.
 pub(crate) async fn root_volume_of(aws: &AwsProvider, id: &str) -> Result<RootVolume, Failure> {
     if let Some(root) = aws.cache().root_volumes.get(id) {
         return Ok(root.clone());

@@ -1,4 +1,4 @@
-//! The contract's labels as AWS tags. Every created object is tagged, and later found by its tags.
+//! The provider contract's labels as AWS tags. Objects are tagged at creation and found by their tags.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use aws_sdk_ec2::types::{ResourceType, Tag, TagSpecification};
 use castrum_model::names::{ClusterId, Digest, ResourcePath};
 use castrum_provider::{CLUSTER_LABEL, RESOURCE_LABEL};
 
-/// The tag for the digest of the spec that a resource was created from.
+/// The tag for the digest of the spec that was last applied to a resource.
 const SPEC: &str = "castrum-spec";
 /// The tag that identifies one AWS object within a resource that consists of several.
 const PART: &str = "castrum-part";
@@ -67,7 +67,7 @@ impl OwnerTags {
         self.id.as_deref() == Some(PENDING)
     }
 
-    /// Whether Castrum wrote these tags to the resource `id`. False for copied tags.
+    /// Whether the ID tag is `id` or still pending. False for tags copied from a completed object.
     pub(crate) fn belongs_to(&self, id: &str) -> bool {
         self.is_pending() || self.id.as_deref() == Some(id)
     }
@@ -92,7 +92,7 @@ impl OwnerTags {
         })
     }
 
-    /// Whether the object already has the given spec, state, part and name tags.
+    /// Whether the object has each spec, state, part and name tag that `tags` contains.
     pub(crate) fn matches(&self, tags: &Tags) -> bool {
         let actual = [
             (SPEC, self.spec.as_ref().map(ToString::to_string)),

@@ -135,13 +135,13 @@ impl AwsProvider {
     pub(crate) async fn instances(&self, scope: Scope<'_>) -> Listing<Instance> {
         let mut found = self.describe_instances(self.filters(scope)).await?;
         for instance in &mut found {
-            // Correct a stale state, but keep the instance listed so that its client token is not reused.
+            // Override a stale state. Keep the instance listed, so that its idempotency token is not reused.
             if instance.instance_id().is_some_and(|id| self.cache().terminated.contains(id)) {
                 instance.state = Some(InstanceState::builder().name(InstanceStateName::Terminated).build());
             }
         }
         let mut instances = owned(self, scope, found, |item| (item.tags(), item.instance_id()));
-        // While the ID tag is pending, the client token distinguishes the instance from a clone.
+        // While the ID tag is pending, only the launch's idempotency token tells our instance from a clone.
         let has_our_token = |item: &Instance| {
             item.client_token().is_some_and(|token| token.contains(&format!("-{INSTANCE}-")))
         };
@@ -149,7 +149,7 @@ impl AwsProvider {
         Ok(instances)
     }
 
-    /// Fails with `NotReady` if any live instance, whoever owns it, matches `condition` and so uses `path`.
+    /// Fails with `NotReady` ("`path` is in use") if any owner's running or stopped instance matches.
     pub(crate) async fn require_no_instance(
         &self,
         path: &ResourcePath,

@@ -1,4 +1,5 @@
-//! Lists all resources of the site, with one concurrent listing per AWS type. A failed listing hides only its own kinds.
+//! Lists all resources of the site, with one concurrent listing per AWS type. If one fails, only the kinds
+//! that need it are reported as unobserved.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +22,7 @@ fn paths<T>(kind: ResourceKind, parts: &[OwnedObject<T>]) -> BTreeSet<ResourcePa
     parts.iter().map(|part| &part.label.path).filter(|path| path.kind == kind).cloned().collect()
 }
 
-/// The parts of one resource.
+/// The AWS objects in `parts` that belong to the resource at `path`.
 fn parts_of<T: Clone>(path: &ResourcePath, parts: &[OwnedObject<T>]) -> Vec<OwnedObject<T>> {
     parts.iter().filter(|part| part.label.path == *path).cloned().collect()
 }

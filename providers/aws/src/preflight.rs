@@ -19,7 +19,7 @@ use crate::site::AwsProvider;
 /// Error codes for missing IAM permissions.
 const DENIED: &[&str] = &["UnauthorizedOperation", "AccessDenied*"];
 
-/// Runs all checks and returns the failures.
+/// Runs the account checks and checks that each of `machines` can be launched. Returns the failures.
 pub(crate) async fn check(aws: &AwsProvider, machines: &[MachineSpec]) -> Vec<Failure> {
     let mut findings = match zones(aws).await {
         Ok(findings) => findings,
@@ -125,7 +125,7 @@ async fn check_permissions(aws: &AwsProvider) -> Vec<Failure> {
         volume.classify("CreateVolume").err(),
         instance.classify("RunInstances").err(),
     ];
-    // A dry run always fails. Any error other than a denial means that the call was authorized.
+    // A dry run always returns an error, even if it is allowed. Report only permission errors.
     let denied = errors.into_iter().flatten().filter(|error| error.has_code(DENIED));
     denied.map(|error| with_default_hint(error.into())).collect()
 }

@@ -16,7 +16,7 @@ use crate::wait::Backoff;
 use crate::{observe, preflight};
 
 impl AwsProvider {
-    /// Creates or updates the resource, then waits until it is ready.
+    /// Creates or updates the resource, then polls until it is ready. Fails with `NotReady` after 10 minutes.
     async fn ensure_resource(&self, request: &EnsureRequest) -> Result<(Change, ObservedResource), Failure> {
         let change = match &request.spec {
             ResourceSpec::Network(spec) => network::ensure(self, request, spec).await,
@@ -62,6 +62,7 @@ impl Provider for AwsProvider {
             machine_settings: Role::ALL
                 .map(|role| (role, launch::machine_settings(&self.settings, role)))
                 .into(),
+            ..Capabilities::default()
         }
     }
 
@@ -82,7 +83,7 @@ impl Provider for AwsProvider {
                 resource: ObservedResource { spec: Some(request.spec.digest()), ..observed },
             }),
             Err(failure) => {
-                // A cached id may refer to a deleted object, so make the next call look it up again.
+                // A dependency's cached id may be stale, so make the next call look it up again.
                 if !matches!(failure.class, FailureClass::Throttled | FailureClass::Transient) {
                     for (kind, name) in request.spec.dependencies() {
                         self.forget(&self.path(kind, name));

@@ -8,48 +8,38 @@ use castrum_model::settings::SettingProblem;
 use castrum_provider::Failure;
 use ipnet::IpNet;
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::failure::invalid;
 
-/// Every setting, with a description of its valid values.
-const KNOWN: [(&str, &str); 11] = [
-    ("admin", "a list of address ranges such as `[203.0.113.0/24]`"),
-    ("cidr", "an IPv4 range such as `10.20.0.0/16`"),
-    ("endpoint", "a URL that begins with `https://` or `http://`"),
-    ("gateways", "`single` or `per-zone`"),
-    (
-        "image",
-        "a `name`, and the owner as `owner`: a 12-digit account ID, `self`, `amazon` or `aws-marketplace`",
-    ),
-    ("instanceProfile", "the name of an IAM instance profile"),
-    (
-        "instanceType",
-        "an instance type such as `m7i.large`, or a map from `master`, `agent` or `public-agent` to an instance type",
-    ),
-    ("region", "a region such as `eu-central-1`"),
-    ("spot", "`true` to run agents on spot instances, or `false`"),
-    ("stale", "a whole number of milliseconds, 0 or more"),
-    ("zones", "a list of availability zones such as `[eu-central-1a]`"),
-];
-/// EC2 is eventually consistent: a new object may be missing from listings for this many milliseconds.
+/// The default of `stale`: for how many milliseconds a new object may be missing from EC2's listings.
 const STALE_MS: u64 = 10_000;
 /// The AWS account that publishes the official Debian images.
 const DEBIAN_ACCOUNT: &str = "136693071363";
 
-/// A site's settings.
-#[derive(Debug, Clone, PartialEq)]
+/// A site's settings. Castrum itself reads `cidr` and `gateways`, and rejects unknown keys.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub(crate) struct Settings {
+    /// Read by [`admin_ranges`].
+    #[serde(skip)]
     pub(crate) admin: Vec<IpNet>,
     pub(crate) endpoint: Option<String>,
     pub(crate) image: Option<ImageName>,
     pub(crate) instance_profile: Option<String>,
+    #[serde(default)]
     pub(crate) instance_type: InstanceTypes,
     pub(crate) region: Option<String>,
+    #[serde(default)]
     pub(crate) spot: bool,
+    #[serde(rename = "stale", default = "default_stale_ms")]
     pub(crate) stale_ms: u64,
+    #[serde(default)]
     pub(crate) zones: Vec<String>,
+}
+
+fn default_stale_ms() -> u64 {
+    STALE_MS
 }
 
 /// Selects AMIs by owner and name.
@@ -91,75 +81,36 @@ impl InstanceTypes {
 }
 
 impl Settings {
-    /// Reads the settings of a site. Fails with the first problem.
     pub(crate) fn read(settings: &BTreeMap<String, Value>) -> Result<Self, Failure> {
-        let (settings, problems) = Self::parse(settings);
-        match problems.into_iter().next() {
-            Some(SettingProblem { message, hint, .. }) => Err(Failure { hint, ..invalid(message) }),
-            None => Ok(settings),
-        }
+        let admin = admin_ranges(settings)
+            .map_err(|problem| Failure { hint: problem.hint, ..invalid(problem.message) })?;
+        let parsed: Self = serde_json::from_value(json!(settings)).map_err(|error| {
+            invalid(format!("the settings of provider `aws` are not valid: {error}"))
+                .with_hint("run `castrum validate` for details")
+        })?;
+        Ok(Self { admin, ..parsed })
     }
+}
 
-    /// Reads the settings of a site, and lists those that are unknown, missing or of the wrong type.
-    pub(crate) fn parse(settings: &BTreeMap<String, Value>) -> (Self, Vec<SettingProblem>) {
-        let problems = SettingProblem::unknown("provider `aws`", settings, &KNOWN.map(|(name, _)| name));
-        let mut reader = Reader { settings, problems };
-        let parsed = Self {
-            admin: reader.admin(),
-            endpoint: reader.value("endpoint"),
-            image: reader.value("image"),
-            instance_profile: reader.value("instanceProfile"),
-            instance_type: reader.value("instanceType").unwrap_or_default(),
-            region: reader.value("region"),
-            spot: reader.value("spot").unwrap_or_default(),
-            stale_ms: reader.value("stale").unwrap_or(STALE_MS),
-            zones: reader.value("zones").unwrap_or_default(),
+/// The `admin` ranges: sorted, without duplicates, and with the host bits cleared as EC2 does.
+pub(crate) fn admin_ranges(settings: &BTreeMap<String, Value>) -> Result<Vec<IpNet>, SettingProblem> {
+    const HINT: &str = "list the address ranges from which you run Castrum, as in `admin: [203.0.113.7/32]`";
+    let Some(listed) = settings.get("admin").and_then(Value::as_array).filter(|listed| !listed.is_empty())
+    else {
+        let text = "setting `admin` of provider `aws` is missing, so the machines would be unreachable";
+        return Err(SettingProblem::new("admin", text, HINT));
+    };
+    let mut ranges = BTreeSet::new();
+    for text in listed.iter().map(|range| range.as_str().unwrap_or_default()) {
+        // `ipnet` accepts leading zeros, which other programs read as octal. `IpAddr` rejects them.
+        let has_address = text.split_once('/').is_some_and(|(address, _)| address.parse::<IpAddr>().is_ok());
+        let Some(range) = text.parse::<IpNet>().ok().filter(|_| has_address) else {
+            let text = format!("`{text}` in setting `admin` of provider `aws` is not a valid address range");
+            return Err(SettingProblem::new("admin", text, HINT));
         };
-        (parsed, reader.problems)
+        ranges.insert(range.trunc());
     }
-}
-
-/// The problem of an invalid value. It names the setting, the value and what is expected.
-pub(crate) fn malformed(name: &str, value: &Value) -> SettingProblem {
-    let expected = KNOWN.iter().find(|(known, _)| *known == name).map_or("", |(_, expected)| expected);
-    SettingProblem::malformed(name, value, expected)
-}
-
-/// Reads typed values from a settings map and collects the problems.
-struct Reader<'a> {
-    settings: &'a BTreeMap<String, Value>,
-    problems: Vec<SettingProblem>,
-}
-
-impl Reader<'_> {
-    fn value<T: DeserializeOwned>(&mut self, name: &str) -> Option<T> {
-        let value = self.settings.get(name).filter(|value| !value.is_null())?;
-        T::deserialize(value).inspect_err(|_| self.problems.push(malformed(name, value))).ok()
-    }
-
-    /// The `admin` ranges: sorted, without duplicates, and with the host bits cleared as EC2 does.
-    fn admin(&mut self) -> Vec<IpNet> {
-        const HINT: &str =
-            "list the address ranges from which you run Castrum, as in `admin: [203.0.113.7/32]`";
-        if self.settings.get("admin").is_none_or(|value| value.is_null() || *value == json!([])) {
-            let text = "setting `admin` of provider `aws` is missing, so the machines would be unreachable";
-            self.problems.push(SettingProblem::new("admin", text, HINT));
-        }
-        let mut ranges = BTreeSet::new();
-        for text in self.value::<Vec<String>>("admin").unwrap_or_default() {
-            // `ipnet` accepts leading zeros, which other programs read as octal. `IpAddr` rejects them.
-            let has_address =
-                text.split_once('/').is_some_and(|(address, _)| address.parse::<IpAddr>().is_ok());
-            if has_address && let Ok(range) = text.parse::<IpNet>() {
-                ranges.insert(range.trunc());
-            } else {
-                let text =
-                    format!("`{text}` in setting `admin` of provider `aws` is not a valid address range");
-                self.problems.push(SettingProblem::new("admin", text, HINT));
-            }
-        }
-        ranges.into_iter().collect()
-    }
+    Ok(ranges.into_iter().collect())
 }
 
 #[cfg(test)]
@@ -208,9 +159,7 @@ mod tests {
             (json!({ "admin": ["203.0.113.7"] }), "`203.0.113.7`", "admin: [203.0.113.7/32]"),
             (json!({ "admin": ["203.0.113.7/33"] }), "`203.0.113.7/33`", "admin: ["),
             (json!({ "admin": ["010.0.0.0/8"] }), "`010.0.0.0/8`", "admin: ["),
-            (json!({ "admin": ["0.0.0.0/0"], "regoin": "x" }), "`regoin`", "did you mean `region`?"),
-            (json!({ "admin": ["0.0.0.0/0"], "spot": "yes" }), "`spot`", "spot instances"),
-            (json!({ "admin": ["0.0.0.0/0"], "image": { "owner": "x" } }), "`image`", "the owner"),
+            (json!({ "admin": ["0.0.0.0/0"], "spot": "yes" }), "expected a boolean", "castrum validate"),
         ] {
             let failure = read(&wrong).expect_err("the settings are invalid");
             assert_eq!(failure.class, FailureClass::Invalid);

@@ -43,7 +43,7 @@ pub(crate) struct Cache {
     recently_created: BTreeMap<(ResourcePath, &'static str), Instant>,
     /// The ids that this process deleted. Listings may still show them, and AWS never reuses ids.
     pub(crate) deleted_ids: BTreeSet<String>,
-    /// The instances that this process has observed as terminated.
+    /// The instances that `remove` saw terminate. Stale listings may still show them as running.
     pub(crate) terminated: BTreeSet<String>,
     /// When each client token was first found to belong to an object that is not listed.
     unlisted_tokens: BTreeMap<String, Instant>,
@@ -106,7 +106,7 @@ impl AwsProvider {
         self.identity.get_or_try_init(read).await.cloned()
     }
 
-    /// Waits until no other call of this process is changing the resource.
+    /// Takes the in-process lock of one resource, which serializes the calls that change it.
     pub(crate) async fn lock(&self, path: &ResourcePath) -> OwnedMutexGuard<()> {
         let mutex = Arc::clone(self.cache().locks.entry(path.clone()).or_default());
         mutex.lock_owned().await
@@ -121,7 +121,7 @@ impl AwsProvider {
         labels::tags(&self.cluster, &request.path, &request.spec.digest(), part)
     }
 
-    /// The client token for creating a part. The same part and attempt always give the same token.
+    /// The idempotency token for creating a part. The same resource, part and attempt give the same token.
     pub(crate) fn token(&self, request: &EnsureRequest, part: &str, attempt: u32) -> String {
         format!("{}-{part}-{attempt}", idempotency_key(&self.cluster, &request.path))
     }
@@ -177,7 +177,7 @@ impl AwsProvider {
         Err(not_ready(format!("the {part} of `{path}` was just created and is not yet listed by AWS")))
     }
 
-    /// Whether the token's object has been unlisted for so long that it must have been deleted.
+    /// Whether six consistency windows have passed since the first call for `token`, so its object is gone.
     pub(crate) fn is_token_spent(&self, token: &str) -> bool {
         let since = *self.cache().unlisted_tokens.entry(token.to_owned()).or_insert_with(Instant::now);
         since.elapsed() >= self.consistency_window() * 6

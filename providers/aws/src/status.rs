@@ -68,7 +68,7 @@ impl StatusBuilder {
         self.add_problem(format!("its {kind} {id} is not needed and will be deleted"));
     }
 
-    /// Notes a duplicate of a resource that holds data. It is only deleted if its creation was never completed.
+    /// Notes a duplicate instance or volume. It will only be deleted if its creation was never completed.
     pub(crate) fn stateful_duplicate<T>(&mut self, other: &OwnedObject<T>) {
         if other.label.is_pending() {
             self.duplicates(std::slice::from_ref(other));

@@ -8,14 +8,14 @@ use tokio::time::sleep;
 use crate::failure::not_ready;
 use crate::site::AwsProvider;
 
-/// Exponential backoff between polls, capped at a few seconds.
+/// Exponential backoff between polls, from 100 ms to at most 5 s.
 pub(crate) struct Backoff {
     next: Duration,
     spent: Duration,
 }
 
-/// The maximum total wait for one operation, in addition to the caller's deadline. Load balancers take
-/// several minutes.
+/// The longest total wait for one operation, unless the caller's deadline ends it earlier. Load balancers
+/// take several minutes.
 const MAX_WAIT: Duration = Duration::from_mins(10);
 
 impl Backoff {

@@ -20,8 +20,8 @@ use tokio::time::Instant;
 use crate::client::connection::{Connection, LogContext, ProcessPipes};
 use crate::protocol::{Hello, Method, WireEnsureRequest, describe_json_error};
 use crate::{
-    Capabilities, EnsureRequest, EnsureResponse, Failure, ImageLookup, MachineSpec, Observation,
-    PowerControl, PowerState, Provider, RemoveOutcome, now,
+    BootDevice, BootLog, Capabilities, Console, EnsureRequest, EnsureResponse, Failure, ImageLookup,
+    MachineSpec, Observation, PowerControl, PowerState, Provider, RemoveOutcome, now,
 };
 
 /// Starts a process that serves a provider.
@@ -36,7 +36,7 @@ pub trait Launcher: Send + Sync {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CallTimeouts {
     pub handshake: Duration,
-    /// Timeout for observing, power control, image lookup and preflight.
+    /// Timeout for observing, power control, console reads, image lookup and preflight.
     pub query: Duration,
     /// Timeout for creating, updating or removing a resource.
     pub mutation: Duration,
@@ -55,7 +55,7 @@ impl Default for CallTimeouts {
 /// How long a process may take to exit after a shutdown request.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A provider that runs in a child process. Dropping this value kills the process.
+/// A provider that runs in a child process. Dropping this value kills the process and its helper processes.
 pub struct ProcessProvider {
     launcher: Box<dyn Launcher>,
     hello: Hello,
@@ -74,7 +74,7 @@ struct ProcessState {
 }
 
 impl ProcessProvider {
-    /// Starts the provider for one site of one cluster and reads its capabilities.
+    /// Launches the provider process for one site of one cluster, and reads its capabilities.
     pub async fn start(
         launcher: impl Launcher + 'static,
         hello: Hello,
@@ -116,7 +116,7 @@ impl ProcessProvider {
         }
     }
 
-    /// Returns the connection, restarting the process if it has exited.
+    /// Returns the open connection. If the process has exited, tries once to start a new one.
     async fn connection(&self) -> Result<Arc<Connection>, Failure> {
         let requested_at = Instant::now();
         let mut process = self.process.lock().await;
@@ -210,6 +210,10 @@ impl Provider for ProcessProvider {
         self.capabilities.power.then_some(self)
     }
 
+    fn console(&self) -> Option<&dyn Console> {
+        self.capabilities.console.then_some(self)
+    }
+
     fn images(&self) -> Option<&dyn ImageLookup> {
         self.capabilities.image_names.then_some(self)
     }
@@ -242,5 +246,19 @@ impl PowerControl for ProcessProvider {
 
     async fn kill(&self, machine: &ResourcePath) -> Result<(), Failure> {
         self.call(Method::PowerKill { machine: machine.clone() }, self.timeouts.query).await
+    }
+
+    async fn set_boot_device(&self, machine: &ResourcePath, device: BootDevice) -> Result<(), Failure> {
+        self.call(Method::SetBootDevice { machine: machine.clone(), device }, self.timeouts.query).await
+    }
+}
+
+#[async_trait]
+impl Console for ProcessProvider {
+    async fn read(&self, machine: &ResourcePath) -> Result<BootLog, Failure> {
+        let log: BootLog =
+            self.call(Method::Console { machine: machine.clone() }, self.timeouts.query).await?;
+        let console = log.console.iter().map(|line| self.context.redactor.redact(line)).collect();
+        Ok(BootLog { console, ..log })
     }
 }

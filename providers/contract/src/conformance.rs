@@ -5,6 +5,7 @@
 //! To test interruption, the suite kills the provider's process mid-call, or drops the call if the provider
 //! runs in-process.
 
+mod boot;
 mod check;
 mod fixtures;
 mod lifecycle;
@@ -13,19 +14,21 @@ mod power;
 mod suite;
 mod tested;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use castrum_model::names::{ClusterId, NodeName, SiteName};
 use castrum_model::resource::ExistingMachine;
+use castrum_model::settings::Settings;
 use serde::Serialize;
 
 pub use check::Check;
 pub use suite::Suite;
 use tested::TestedProvider;
 
-use crate::{Failure, FailureClass, ProcessProvider, Provider};
+use crate::{Failure, FailureClass, ImageSource, InventoryHost, ProcessProvider, Provider};
 
 /// Opens instances of the provider under test, all for the same site.
 #[async_trait]
@@ -68,12 +71,36 @@ pub struct SuiteConfig {
     pub clusters: [ClusterId; 2],
     /// At least two nodes, each with an existing host if the provider does not create machines.
     pub nodes: Vec<(NodeName, Option<ExistingMachine>)>,
-    /// The site's zones, if any. The checks use the first.
+    /// The host of each node, if the provider has an inventory. The checks overwrite the disks of these hosts.
+    pub hosts: BTreeMap<NodeName, InventoryHost>,
+    /// The provider-specific group settings of each node that has any.
+    pub group_settings: BTreeMap<NodeName, Settings>,
+    /// The site's zones. The checks use the first, or else the first zone in the provider's capabilities.
     pub zones: Vec<String>,
     /// The id of the machine image, if the provider boots machines from its own images.
     pub image: Option<String>,
+    /// The file to boot from; `None`: the provider supplies the image.
+    pub image_source: Option<ImageSource>,
     /// The timeout for one check. Retryable calls are repeated for a quarter of this time.
     pub timeout: Duration,
+}
+
+impl SuiteConfig {
+    /// A configuration with the nodes `check-1` and `check-2`, for a provider that needs nothing else.
+    pub fn new(site: SiteName, clusters: [ClusterId; 2], timeout: Duration) -> Self {
+        let nodes = ["check-1", "check-2"].into_iter().filter_map(|name| Some((name.parse().ok()?, None)));
+        Self {
+            site,
+            clusters,
+            nodes: nodes.collect(),
+            hosts: BTreeMap::new(),
+            group_settings: BTreeMap::new(),
+            zones: Vec::new(),
+            image: None,
+            image_source: None,
+            timeout,
+        }
+    }
 }
 
 /// The result of one check.
@@ -110,6 +137,10 @@ fn skipped(reason: impl Into<String>) -> Verdict {
 /// Fails the check with `reason` unless `condition` holds.
 fn require(condition: bool, reason: impl Into<String>) -> CheckResult {
     if condition { Ok(()) } else { Err(failed(reason)) }
+}
+
+fn require_ok<T>(action: &str, result: Result<T, Failure>) -> CheckResult<T> {
+    result.map_err(|failure| failed(format!("{action} failed: {failure}")))
 }
 
 fn failed_with<T>(result: &Result<T, Failure>, class: FailureClass) -> bool {

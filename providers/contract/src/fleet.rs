@@ -1,8 +1,8 @@
 //! The engine's interfaces to node agents ([`Fleet`]) and to time ([`Clock`]).
 //!
-//! They are not part of the provider protocol, and a real provider implements neither. They are defined in this crate because
-//! both of their implementers depend on it: the engine (SSH, the agent API and the system clock) and the simulator
-//! (in-process nodes and virtual time).
+//! They are not part of the provider protocol, and a real provider implements neither. They are defined in
+//! this crate because both of their implementers depend on it: the engine (SSH, the node agent API and the
+//! system clock) and the simulator (in-process nodes and virtual time).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -101,7 +101,7 @@ pub struct Publication {
 /// An event about a node.
 #[derive(Debug, Clone, PartialEq)]
 pub enum FleetEvent {
-    /// A node's status report and its age in milliseconds.
+    /// A node's status report, and the age of that report in milliseconds.
     Status(Box<NodeStatus>, u64),
     /// A master reports that it stores this version of the node's manifest.
     Published(NodeName, ManifestVersion),

@@ -11,8 +11,10 @@ mod client;
 pub mod conformance;
 mod failure;
 mod fleet;
+mod progress;
 mod protocol;
 mod resource;
+mod secret;
 mod server;
 
 use std::time::SystemTime;
@@ -20,19 +22,22 @@ use std::time::SystemTime;
 use async_trait::async_trait;
 use castrum_model::names::{ClusterId, ResourcePath, Timestamp};
 
+pub use castrum_model::boot_log::{BootLog, BootStage, StageTime};
 pub use client::connection::{LogContext, ProcessHandle, ProcessPipes};
 pub use client::executable::{EXECUTABLE_PREFIX, Executable};
 pub use client::validation::validate;
 pub use client::{CallTimeouts, Launcher, ProcessProvider};
 pub use failure::{Failure, FailureClass};
 pub use fleet::{Clock, Enrollment, Fleet, FleetEvent, NodeEndpoint, Publication, SimulatedSite};
-pub use protocol::{CONTRACT_VERSION, Hello, Validation, ValidationRequest};
+pub use progress::{Progress, ProgressUpdate};
+pub use protocol::{CONTRACT_VERSION, Hello, SettingsSchema, Validation, ValidationRequest};
 pub use resource::{
-    Attachments, Capabilities, Change, Egress, EnsureRequest, EnsureResponse, FirewallRule, FirewallSpec,
-    ImageSpec, KeySpec, LoadBalancerSpec, MachineSpec, NetworkSpec, Observation, ObservedMachine,
-    ObservedResource, PowerState, RemoveOutcome, ResourceSpec, SubnetSpec, TrafficSource, UnobservedSite,
-    UserData, VolumeSpec,
+    Attachments, BootDevice, Capabilities, Change, Egress, EnsureRequest, EnsureResponse, FirewallRule,
+    FirewallSpec, ImageSource, ImageSpec, InventoryHost, KeySpec, LoadBalancerSpec, MachineSpec,
+    MachineWarnings, NetworkSpec, Observation, ObservedMachine, ObservedResource, PowerState, RemoveOutcome,
+    ResourceSpec, SubnetSpec, TrafficSource, UnobservedSite, UserData, VolumeSpec,
 };
+pub use secret::{Secret, SecretRef};
 pub use server::{ProviderMetadata, ServeError, run, serve};
 
 /// Manages the infrastructure of one site of one cluster.
@@ -59,6 +64,11 @@ pub trait Provider: Send + Sync {
 
     /// Power control for machines, if supported.
     fn power(&self) -> Option<&dyn PowerControl> {
+        None
+    }
+
+    /// Console output and boot stages of machines, if supported.
+    fn console(&self) -> Option<&dyn Console> {
         None
     }
 
@@ -90,6 +100,17 @@ pub trait PowerControl: Send + Sync {
     async fn set(&self, machine: &ResourcePath, desired: PowerState) -> Result<(), Failure>;
     /// Cuts the power immediately, without a graceful shutdown.
     async fn kill(&self, machine: &ResourcePath) -> Result<(), Failure>;
+    /// Selects the device for the machine's next boot. Required if [`Capabilities::boot_device`] is set.
+    async fn set_boot_device(&self, _machine: &ResourcePath, _device: BootDevice) -> Result<(), Failure> {
+        Err(Failure::new(FailureClass::Unsupported, "this provider cannot select a boot device"))
+    }
+}
+
+/// Reads a machine's console without logging in to the machine.
+#[async_trait]
+pub trait Console: Send + Sync {
+    /// The stages and the console output of the machine's latest boot, also if that boot failed.
+    async fn read(&self, machine: &ResourcePath) -> Result<BootLog, Failure>;
 }
 
 /// Resolves OS release names to the provider's image ids.
@@ -104,6 +125,9 @@ pub trait ImageLookup: Send + Sync {
 pub const CLUSTER_LABEL: &str = "castrum-cluster";
 /// The label that holds a resource's path within its cluster.
 pub const RESOURCE_LABEL: &str = "castrum-resource";
+
+/// Separates the parts of a site identity, such as one per hypervisor. A site may gain parts, but not lose any.
+pub const IDENTITY_SEPARATOR: &str = " + ";
 
 /// The current system time, for timestamps on resources and observations.
 pub fn now() -> Timestamp {

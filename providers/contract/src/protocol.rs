@@ -5,20 +5,23 @@
 pub(crate) mod framing;
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
-use castrum_model::names::{ClusterId, Digest, ResourceKind, ResourcePath, Role, SiteName};
+use castrum_model::names::{
+    ClusterId, Digest, GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName,
+};
 use castrum_model::resource::MachineSettings;
-use castrum_model::settings::SettingProblem;
+use castrum_model::settings::{SettingProblem, Settings};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
-    CLUSTER_LABEL, Capabilities, EnsureRequest, Failure, MachineSpec, PowerState, RESOURCE_LABEL,
-    ResourceSpec, UserData, idempotency_key,
+    BootDevice, CLUSTER_LABEL, Capabilities, EnsureRequest, Failure, InventoryHost, MachineSpec,
+    MachineWarnings, PowerState, ProgressUpdate, RESOURCE_LABEL, ResourceSpec, UserData, idempotency_key,
 };
 
 /// The contract version that this crate implements.
-pub const CONTRACT_VERSION: u32 = 1;
+pub const CONTRACT_VERSION: u32 = 2;
 
 /// The first message to a provider, which selects the cluster and the site.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -29,13 +32,19 @@ pub struct Hello {
     pub site: SiteName,
     /// The site's `settings` from the blueprint.
     #[serde(default)]
-    pub settings: BTreeMap<String, Value>,
+    pub settings: Settings,
+    /// The site's inventory, including hosts that left the blueprint and may not be released yet.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub hosts: BTreeMap<NodeName, InventoryHost>,
+    /// The blueprint's directory, where relative paths in settings start; `None`: the working directory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub base_dir: Option<PathBuf>,
 }
 
 impl Hello {
     /// Creates a `hello` with this crate's contract version.
     pub fn new(cluster: ClusterId, site: SiteName, settings: BTreeMap<String, Value>) -> Self {
-        Self { contract: CONTRACT_VERSION, cluster, site, settings }
+        Self { contract: CONTRACT_VERSION, cluster, site, settings, hosts: BTreeMap::new(), base_dir: None }
     }
 }
 
@@ -71,6 +80,16 @@ pub(crate) struct WireCapabilities {
     identity: bool,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     machine_settings: BTreeMap<Role, MachineSettings>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    image_sources: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    console: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    boot_device: bool,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    zones: Vec<String>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    warnings: BTreeMap<NodeName, MachineWarnings>,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
@@ -80,14 +99,24 @@ fn is_zero(millis: &u64) -> bool {
 
 impl WireCapabilities {
     pub(crate) fn from_capabilities(capabilities: &Capabilities) -> Self {
-        let kinds = capabilities.kinds.iter().map(|kind| kind.as_str().to_owned()).collect();
-        let Capabilities { user_data, power, stale_ms, image_names, identity, .. } = *capabilities;
-        let machine_settings = capabilities.machine_settings.clone();
-        let immutable = capabilities.immutable.iter().map(|property| property.as_str().to_owned()).collect();
-        Self { kinds, user_data, power, stale_ms, image_names, immutable, identity, machine_settings }
+        Self {
+            kinds: capabilities.kinds.iter().map(|kind| kind.as_str().to_owned()).collect(),
+            user_data: capabilities.user_data,
+            power: capabilities.power,
+            stale_ms: capabilities.stale_ms,
+            image_names: capabilities.image_names,
+            immutable: capabilities.immutable.iter().map(|property| property.as_str().to_owned()).collect(),
+            identity: capabilities.identity,
+            machine_settings: capabilities.machine_settings.clone(),
+            image_sources: capabilities.image_sources,
+            console: capabilities.console,
+            boot_device: capabilities.boot_device,
+            zones: capabilities.zones.clone(),
+            warnings: capabilities.warnings.clone(),
+        }
     }
 
-    /// Drops unknown resource kinds and properties, because this version can never request them.
+    /// Converts to `Capabilities`. Drops unknown resource kinds and properties, which are never requested.
     pub(crate) fn to_capabilities(&self, provider: &str) -> Capabilities {
         let known = |kind: &ResourceKind| self.kinds.iter().any(|name| name == kind.as_str());
         Capabilities {
@@ -100,6 +129,11 @@ impl WireCapabilities {
             immutable: self.immutable.iter().filter_map(|name| name.parse().ok()).collect(),
             identity: self.identity,
             machine_settings: self.machine_settings.clone(),
+            image_sources: self.image_sources,
+            console: self.console,
+            boot_device: self.boot_device,
+            zones: self.zones.clone(),
+            warnings: self.warnings.clone(),
         }
     }
 }
@@ -123,6 +157,13 @@ pub(crate) enum Method {
         power: PowerState,
     },
     PowerKill {
+        machine: ResourcePath,
+    },
+    SetBootDevice {
+        machine: ResourcePath,
+        device: BootDevice,
+    },
+    Console {
         machine: ResourcePath,
     },
     Preflight {
@@ -170,8 +211,8 @@ impl WireEnsureRequest {
         }
     }
 
-    /// Returns `None` if the digest does not match, which means that the spec has fields that this version
-    /// would silently ignore.
+    /// Converts to an `EnsureRequest`. Returns `None` if the spec's digest differs from the one sent, which
+    /// means that the spec has fields that this version would silently ignore.
     pub(crate) fn into_request(self) -> Option<EnsureRequest> {
         let user_data = self.user_data.map(UserData::new);
         (self.spec.digest() == self.digest).then_some(EnsureRequest {
@@ -192,7 +233,7 @@ pub(crate) enum ClientMessage<'a> {
     Validate {
         #[serde(flatten)]
         hello: &'a Hello,
-        validate: Value,
+        validate: WireValidationRequest,
     },
     Call {
         id: u64,
@@ -211,10 +252,23 @@ pub(crate) enum ClientMessage<'a> {
 #[serde(tag = "type", rename_all = "kebab-case")]
 pub(crate) enum ServerMessage<'a> {
     Hello(HelloResponse),
-    Validated(Validation),
-    Reject { failure: &'a Failure },
-    Response { id: u64, result: &'a Value },
-    Failure { id: u64, failure: &'a Failure },
+    Validated(Box<Validation>),
+    Reject {
+        failure: &'a Failure,
+    },
+    Progress {
+        id: u64,
+        #[serde(flatten)]
+        update: &'a ProgressUpdate,
+    },
+    Response {
+        id: u64,
+        result: &'a Value,
+    },
+    Failure {
+        id: u64,
+        failure: &'a Failure,
+    },
 }
 
 /// Encodes a message as one line of JSON.
@@ -234,13 +288,59 @@ pub struct ValidationRequest {
     pub settings: BTreeMap<String, Value>,
     /// Every zone that the site's settings or its groups name.
     pub zones: Vec<String>,
+    /// The provider-specific `settings` of the site's groups.
+    pub groups: BTreeMap<GroupName, Settings>,
+    /// The inventory hosts of the site's groups.
+    pub hosts: Vec<InventoryHost>,
+}
+
+/// The field `validate` of a `hello`: a [`ValidationRequest`] without the site's settings, which the `hello` has.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct WireValidationRequest {
+    zones: Vec<String>,
+    groups: BTreeMap<GroupName, Settings>,
+    hosts: Vec<InventoryHost>,
+}
+
+impl WireValidationRequest {
+    pub(crate) fn new(request: &ValidationRequest) -> Self {
+        Self { zones: request.zones.clone(), groups: request.groups.clone(), hosts: request.hosts.clone() }
+    }
+
+    pub(crate) fn into_request(self, settings: Settings) -> ValidationRequest {
+        ValidationRequest { settings, zones: self.zones, groups: self.groups, hosts: self.hosts }
+    }
+}
+
+/// JSON Schemas for a provider's `settings` maps. `castrum validate` checks a blueprint against them, and
+/// `castrum explain` prints their descriptions.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SettingsSchema {
+    /// For `sites.NAME.settings`; `None`: the provider has no site settings.
+    pub site: Option<Value>,
+    /// For `groups.NAME.settings`; `None`: the provider has no group settings.
+    pub group: Option<Value>,
+    /// For `groups.NAME.machines[].settings`. A provider with this schema has an inventory: each of its groups must
+    /// list hosts by name.
+    pub host: Option<Value>,
 }
 
 /// A provider's verdict on a site's settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Validation {
-    /// Every unknown, malformed or missing setting.
+    #[serde(default)]
+    pub schema: SettingsSchema,
+    /// The problems in the site's settings that the schema cannot express.
     pub problems: Vec<SettingProblem>,
+    /// The problems in the settings of inventory hosts that the schema cannot express, by host name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub host_problems: BTreeMap<String, Vec<SettingProblem>>,
+    /// The IPv4 ranges, in CIDR notation, that contain the addresses of the site's nodes, as far as the settings
+    /// determine them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ranges: Vec<String>,
     /// The IPv4 range from which the provider picks the network of a site without `cidr`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default_pool: Option<String>,
@@ -257,6 +357,7 @@ mod tests {
 
     #[test]
     fn capabilities_round_trip_and_unknown_values_are_dropped() {
+        let warnings = MachineWarnings { create: Some("overwrites the disk".to_owned()), remove: None };
         let original = Capabilities {
             provider: "example".to_owned(),
             kinds: vec![ResourceKind::Network, ResourceKind::Machine],
@@ -267,6 +368,11 @@ mod tests {
             immutable: MachineProperty::ALL.into(),
             identity: true,
             machine_settings: [(Role::PublicAgent, [("spot".to_owned(), "true".to_owned())].into())].into(),
+            image_sources: true,
+            console: true,
+            boot_device: true,
+            zones: vec!["a".to_owned()],
+            warnings: [("agents-1".parse().expect("a name"), warnings)].into(),
         };
         let mut wire = serde_json::to_value(WireCapabilities::from_capabilities(&original)).expect("JSON");
         wire["immutable"].as_array_mut().expect("a list").push("colour".into());

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use castrum_model::names::{ResourcePath, SiteName, Timestamp};
 pub use castrum_model::resource::{
-    Attachments, Capabilities, Egress, FirewallRule, FirewallSpec, ImageSpec, KeySpec, LoadBalancerSpec,
-    MachineSpec, NetworkSpec, ObservedMachine, ObservedResource, PowerState, ResourceSpec, SubnetSpec,
-    TrafficSource, UnobservedSite, VolumeSpec,
+    Attachments, Capabilities, Egress, FirewallRule, FirewallSpec, ImageSource, ImageSpec, InventoryHost,
+    KeySpec, LoadBalancerSpec, MachineSpec, MachineWarnings, NetworkSpec, ObservedMachine, ObservedResource,
+    PowerState, ResourceSpec, SubnetSpec, TrafficSource, UnobservedSite, VolumeSpec,
 };
 use serde::{Deserialize, Serialize};
 
@@ -91,4 +91,14 @@ pub enum Change {
 pub enum RemoveOutcome {
     Removed,
     Absent,
+}
+
+/// The device that a machine boots from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum BootDevice {
+    Disk,
+    Network,
+    /// A physical drive, or the BMC's virtual media.
+    Cd,
 }

@@ -2,7 +2,7 @@
 //!
 //! The server builds the provider from the `hello` message, or rejects the message and exits. It then runs
 //! calls concurrently, each until it completes, times out or is cancelled. On `shutdown` or at the end of the
-//! input, it drops the running calls and exits.
+//! input, it drops the running calls and then the provider, which stops its helper processes, and exits.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -19,9 +19,9 @@ use tokio::time::timeout;
 use crate::protocol::framing::{LINE_LIMIT, LineError, next_line, write_lines};
 use crate::protocol::{
     CONTRACT_VERSION, Hello, HelloResponse, Method, ServerMessage, VERSION_HINT, WireCapabilities,
-    describe_json_error, encode,
+    WireValidationRequest, describe_json_error, encode,
 };
-use crate::{Failure, FailureClass, Provider, Validation, ValidationRequest};
+use crate::{Failure, FailureClass, Progress, ProgressUpdate, Provider, Validation, ValidationRequest};
 
 /// The name, version and settings validator of a provider executable.
 #[derive(Debug, Clone, Copy)]
@@ -53,6 +53,8 @@ impl From<LineError> for ServeError {
 
 /// How long to wait for queued responses to be written before exiting.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait for cancelled tasks to end. A task that is inside a blocking call cannot be cancelled.
+const CANCEL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Serves one provider on standard input and output until the input ends. A provider's `main` needs to call
 /// nothing else.
@@ -69,8 +71,8 @@ where
         }
     };
     let served = runtime.block_on(serve(info, build, tokio::io::stdin(), tokio::io::stdout()));
-    // A pending read of standard input cannot be cancelled, so do not wait for it.
-    runtime.shutdown_background();
+    // This drops the provider's background tasks, which may own helper processes.
+    runtime.shutdown_timeout(CANCEL_TIMEOUT);
     match served {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -111,12 +113,12 @@ where
     F: Future<Output = Result<P, Failure>>,
 {
     let Some(first) = next_line(&mut reader, &mut Vec::new(), LINE_LIMIT).await? else { return Ok(()) };
-    let (hello, zones_to_validate) = read_hello(&first)?;
+    let (hello, to_validate) = read_hello(&first)?;
     let built = if hello.contract != CONTRACT_VERSION {
         Err(version_mismatch(info, hello.contract))
-    } else if let Some(zones) = zones_to_validate {
-        let validation = (info.validate)(&ValidationRequest { settings: hello.settings, zones });
-        let _ = outbox.send(encode(&ServerMessage::Validated(validation)));
+    } else if let Some(request) = to_validate {
+        let validation = (info.validate)(&request.into_request(hello.settings));
+        let _ = outbox.send(encode(&ServerMessage::Validated(Box::new(validation))));
         return Ok(());
     } else {
         build(hello).await
@@ -137,31 +139,34 @@ where
     let mut dispatcher =
         Dispatcher { provider: Arc::new(provider), outbox, running: JoinSet::new(), calls: BTreeMap::new() };
     let mut line = Vec::new();
-    loop {
+    let ended = loop {
         tokio::select! {
-            read = next_line(&mut reader, &mut line, LINE_LIMIT) => match read? {
-                Some(line) if dispatcher.handle_line(&line) => {}
-                _ => return Ok(()),
+            read = next_line(&mut reader, &mut line, LINE_LIMIT) => match read {
+                Ok(Some(line)) if dispatcher.handle_line(&line) => {}
+                other => break other.map(drop),
             },
             Some(done) = dispatcher.running.join_next() => dispatcher.finish_call(done),
         }
-    }
+    };
+    // Running calls share the provider, so it is only dropped with the dispatcher if they have ended.
+    let _ = timeout(CANCEL_TIMEOUT, dispatcher.running.shutdown()).await;
+    Ok(ended?)
 }
 
-/// Parses the `hello` message. Also returns the zones to validate, if the message asks for validation only.
-fn read_hello(line: &[u8]) -> Result<(Hello, Option<Vec<String>>), ServeError> {
+/// Parses the `hello` message, and its field `validate` if the message asks for validation only.
+fn read_hello(line: &[u8]) -> Result<(Hello, Option<WireValidationRequest>), ServeError> {
     let value: Value = serde_json::from_slice(line)
         .map_err(|error| ServeError::InvalidHello(describe_json_error(&error)))?;
     if value["type"] != "hello" {
         return Err(ServeError::InvalidHello("the first message has another type".to_owned()));
     }
-    let zones = value.get("validate").map(|request| Vec::deserialize(&request["zones"]).unwrap_or_default());
     // Another contract version may have a different `hello` format, so report the version.
     let version = value["contract"].as_u64().map(|version| format!("contract version {version}, "));
-    let hello = serde_json::from_value(value).map_err(|error| {
-        ServeError::InvalidHello(version.unwrap_or_default() + &describe_json_error(&error))
-    })?;
-    Ok((hello, zones))
+    let malformed = |error: serde_json::Error| {
+        ServeError::InvalidHello(version.clone().unwrap_or_default() + &describe_json_error(&error))
+    };
+    let to_validate = value.get("validate").map(WireValidationRequest::deserialize).transpose();
+    Ok((Hello::deserialize(&value).map_err(malformed)?, to_validate.map_err(malformed)?))
 }
 
 fn version_mismatch(info: ProviderMetadata, version: u32) -> Failure {
@@ -217,8 +222,15 @@ impl<P: Provider + 'static> Dispatcher<P> {
             Err(_) => return self.respond(id, &Err(invalid("failed to parse the call".to_owned()))),
         };
         let provider = Arc::clone(&self.provider);
+        // The sender is weak, so that a reporter that outlives its call does not delay the exit.
+        let outbox = self.outbox.downgrade();
+        let report = move |update: ProgressUpdate| {
+            if let Some(outbox) = outbox.upgrade() {
+                let _ = outbox.send(encode(&ServerMessage::Progress { id, update: &update }));
+            }
+        };
         let work = async move {
-            let done = timeout(deadline, perform(&*provider, method)).await;
+            let done = timeout(deadline, Progress::scope(report, perform(&*provider, method))).await;
             let late = || Failure::new(FailureClass::Transient, "the call exceeded its deadline");
             (id, done.unwrap_or_else(|_| Err(late())))
         };
@@ -265,6 +277,7 @@ async fn perform(provider: &impl Provider, method: Method) -> Result<Value, Fail
         || provider.power().ok_or_else(|| unsupported("this provider does not support power control"));
     let images =
         || provider.images().ok_or_else(|| unsupported("this provider does not support image lookup"));
+    let console = || provider.console().ok_or_else(|| unsupported("this provider cannot read a console"));
     match method {
         Method::Observe => value(provider.observe().await),
         Method::Ensure { request } => {
@@ -276,6 +289,8 @@ async fn perform(provider: &impl Provider, method: Method) -> Result<Value, Fail
         Method::PowerState { machine } => value(power()?.state(&machine).await?),
         Method::PowerSet { machine, power: desired } => value(power()?.set(&machine, desired).await?),
         Method::PowerKill { machine } => value(power()?.kill(&machine).await?),
+        Method::SetBootDevice { machine, device } => value(power()?.set_boot_device(&machine, device).await?),
+        Method::Console { machine } => value(console()?.read(&machine).await?),
         Method::Preflight { machines } => value(provider.preflight(&machines).await),
         Method::FindImage { release } => value(images()?.find(&release).await?),
         Method::Unknown => Err(unsupported("unknown method")),

@@ -5,10 +5,11 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use castrum_model::names::{ClusterId, ResourceKind, ResourcePath};
-use castrum_model::settings::SettingProblem;
+use castrum_model::settings::{SettingProblem, Settings};
 use castrum_provider::{
     CallTimeouts, Capabilities, EnsureRequest, EnsureResponse, Executable, Failure, FailureClass, Hello,
-    Observation, ProcessProvider, Provider, ProviderMetadata, RemoveOutcome, Validation, ValidationRequest,
+    InventoryHost, Observation, ProcessProvider, Provider, ProviderMetadata, RemoveOutcome, SettingsSchema,
+    Validation, ValidationRequest,
 };
 
 /// When this environment variable is set, the test binary acts as the provider.
@@ -99,13 +100,31 @@ fn provider(dir: &tempfile::TempDir) -> Executable {
 
 fn reject_every_setting(request: &ValidationRequest) -> Validation {
     let problems = SettingProblem::unknown(&request.zones.join("+"), &request.settings, &[]);
-    Validation { problems, default_pool: Some("10.0.0.0/8".to_owned()) }
+    let host_problems = request
+        .hosts
+        .iter()
+        .map(|host| (host.name.clone(), SettingProblem::unknown("host", &host.settings, &[])));
+    Validation {
+        schema: SettingsSchema {
+            group: Some(serde_json::json!(request.groups)),
+            ..SettingsSchema::default()
+        },
+        problems,
+        host_problems: host_problems.collect(),
+        ranges: vec!["10.1.0.0/24".to_owned()],
+        default_pool: Some("10.0.0.0/8".to_owned()),
+    }
 }
 
 fn settings_are_validated_by_the_executable() {
     let dir = tempfile::tempdir().expect("a directory");
-    let settings = [("bastion".to_owned(), "jump".into())].into();
-    let request = ValidationRequest { settings, zones: vec!["a".to_owned(), "b".to_owned()] };
+    let settings: Settings = [("bastion".to_owned(), "jump".into())].into();
+    let request = ValidationRequest {
+        zones: vec!["a".to_owned(), "b".to_owned()],
+        groups: [("agents".parse().expect("a name"), settings.clone())].into(),
+        hosts: vec![InventoryHost { name: "r1-u07".to_owned(), settings: settings.clone() }],
+        settings,
+    };
     let validation = run(castrum_provider::validate(&provider(&dir), &hello().site, &request));
     assert_eq!(validation, Ok(reject_every_setting(&request)));
 }
@@ -153,9 +172,9 @@ fn provider_exits_at_end_of_input() {
     let binary = std::env::current_exe().expect("this program");
     for (input, code) in [
         ("", 0),
-        ("{\"type\":\"hello\",\"contract\":1,\"cluster\":\"070707070707\",\"site\":\"here\"}\n", 0),
+        ("{\"type\":\"hello\",\"contract\":2,\"cluster\":\"070707070707\",\"site\":\"here\"}\n", 0),
         ("no greeting\n", 1),
-        ("{\"type\":\"hello\",\"contract\":2,\"cluster\":\"070707070707\",\"site\":\"here\"}\n", 1),
+        ("{\"type\":\"hello\",\"contract\":1,\"cluster\":\"070707070707\",\"site\":\"here\"}\n", 1),
     ] {
         let mut child = Command::new(&binary)
             .env(PROVIDER_MODE_VAR, "1")

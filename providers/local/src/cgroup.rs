@@ -71,14 +71,14 @@ impl Cgroup {
         read(&self.dir.join("cgroup.freeze")).trim() == "1"
     }
 
-    /// Freezes or thaws every process and waits for completion.
+    /// Freezes or thaws every process of the node, and waits up to `CGROUP_TIMEOUT` for completion.
     pub(crate) fn freeze(&self, frozen: bool) -> Result<()> {
         let value = if frozen { "1" } else { "0" };
         self.write("cgroup.freeze", value)?;
         self.wait_event(&format!("frozen {value}"))
     }
 
-    /// Kills every process, frozen or not, and waits until they are gone.
+    /// Kills every process of the node, frozen or not, and waits up to `CGROUP_TIMEOUT` until they are gone.
     pub(crate) fn kill(&self) -> Result<()> {
         if !self.dir.exists() {
             return Ok(());
@@ -119,7 +119,7 @@ impl Cgroup {
         fs::write(&file, value).map_err(error::file("write", &file))
     }
 
-    /// Waits until `cgroup.events` contains `line`. The kernel signals changes to the file through `poll`.
+    /// Waits until `cgroup.events` contains `line` or the cgroup is gone. Fails after `CGROUP_TIMEOUT`.
     fn wait_event(&self, line: &str) -> Result<()> {
         let path = self.dir.join("cgroup.events");
         let deadline = Instant::now() + CGROUP_TIMEOUT;

@@ -6,10 +6,10 @@ use ipnet::Ipv4Net;
 use serde::{Deserialize as _, Deserializer, Serializer};
 use sha2::{Digest as _, Sha256};
 
-/// The offset of the first node address. The bridge address and a reserve come before it.
+/// The offset of the first node address in a range. Lower addresses are for the bridge, or reserved.
 const FIRST_NODE: u32 = 10;
 
-/// Candidate number `attempt` for `seed`: a range in 10.0.0.0/8 that is large enough for `nodes`.
+/// A pseudo-random range in 10.0.0.0/8 that is large enough for `nodes`, derived from `seed` and `attempt`.
 pub(crate) fn candidate(seed: &str, nodes: u32, attempt: u32) -> Ipv4Net {
     let prefix = (9..=24).rev().find(|prefix| capacity(*prefix) >= nodes).unwrap_or(9);
     let digest = Sha256::digest(format!("{seed}\0{attempt}"));
@@ -27,7 +27,7 @@ pub(crate) fn has_capacity(range: Ipv4Net, nodes: u32) -> bool {
     range.prefix_len() <= 24 && capacity(range.prefix_len()) >= nodes
 }
 
-/// The host's address on the bridge: the first address of `range`.
+/// The host's address on the bridge: the first usable address of `range`, such as 10.1.2.1.
 pub(crate) fn bridge_address(range: Ipv4Net) -> Ipv4Addr {
     Ipv4Addr::from(range.network().to_bits() + 1)
 }
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn candidate_range_is_deterministic_and_varies_by_attempt() {
+    fn candidate_address_range_depends_only_on_its_inputs() {
         assert_eq!(candidate("a", 5, 0), candidate("a", 5, 0));
         assert_ne!(candidate("a", 5, 0), candidate("a", 5, 1));
         assert_ne!(candidate("a", 5, 0), candidate("b", 5, 0));

@@ -29,10 +29,6 @@ fn io_class(error: &io::Error) -> FailureClass {
     }
 }
 
-pub(crate) fn command(program: &str, output: &str) -> Failure {
-    Failure::new(FailureClass::Transient, format!("`{program}` failed: {output}"))
-}
-
 pub(crate) fn parse(source: &str, error: &serde_json::Error) -> Failure {
     let hint = format!("if the file is damaged, move `{source}` away and apply again");
     invalid(format!("failed to parse `{source}`: {error}"), hint)

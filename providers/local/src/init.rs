@@ -23,7 +23,7 @@ use crate::process::Process;
 use crate::store::write_atomically;
 use crate::sys;
 
-/// Devices that a node shares with the host. The last two are optional.
+/// Devices that a node shares with the host. One that the host lacks is skipped.
 const DEVICES: [&str; 8] = ["null", "zero", "full", "random", "urandom", "tty", "fuse", "net/tun"];
 
 /// The flags for file systems of the kernel, which hold no programs or devices.

@@ -3,6 +3,7 @@
 use std::net::Ipv4Addr;
 use std::process::Command;
 
+use castrum_image::run;
 use castrum_model::names::{ClusterId, ResourcePath};
 use castrum_provider::{CLUSTER_LABEL, RESOURCE_LABEL};
 use ipnet::Ipv4Net;
@@ -11,14 +12,13 @@ use serde::de::DeserializeOwned;
 
 use crate::cidr;
 use crate::error::{self, Result};
-use crate::process::{capture_stdout, run_with_input};
 
 /// A network link on the host. The alias comes from `ip -j link`, and the addresses from `ip -j address`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Link {
     pub ifname: String,
-    /// Holds the ownership labels.
+    /// The link's alias, in which Castrum stores the cluster and the resource that own the link.
     pub ifalias: Option<String>,
     pub flags: Vec<String>,
     addr_info: Vec<AddressInfo>,
@@ -95,10 +95,7 @@ pub(crate) fn routed_ranges(except: &str) -> Result<Vec<Ipv4Net>> {
 
 /// Runs several commands in one `ip` process, stopping at the first error.
 pub(crate) fn batch(commands: &[String]) -> Result<()> {
-    let result = run_with_input(Command::new("ip").args(["-batch", "-"]), &(commands.join("\n") + "\n"));
-    result
-        .map_err(error::spawn("ip"))?
-        .map_err(|stderr| error::command("ip -batch", &stderr.trim().replace('\n', "; ")))
+    run(Command::new("ip").args(["-batch", "-"]), &(commands.join("\n") + "\n")).map(drop)
 }
 
 /// Deletes the link `name`. Returns whether it existed.
@@ -111,7 +108,7 @@ pub(crate) fn delete(name: &str) -> Result<bool> {
 }
 
 fn json<T: DeserializeOwned>(args: &[&str]) -> Result<T> {
-    serde_json::from_str(&capture_stdout("ip", args)?)
+    serde_json::from_str(&run(Command::new("ip").args(args), "")?)
         .map_err(|error| error::parse(&format!("ip {}", args.join(" ")), &error))
 }
 

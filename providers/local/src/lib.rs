@@ -10,7 +10,6 @@
 //! Resources are discovered from the host: records in the state directory (written before anything is
 //! created), link aliases and cgroups. All names derive from the cluster id and the resource path.
 
-mod apt;
 mod cgroup;
 mod cidr;
 mod error;
@@ -31,17 +30,34 @@ mod sys;
 
 use std::path::PathBuf;
 
-use castrum_model::settings::{SettingProblem, check_prefix};
-use castrum_provider::{Validation, ValidationRequest};
+use castrum_image::ImageCache;
+use castrum_model::settings::check_prefix;
+use castrum_provider::{SettingsSchema, Validation, ValidationRequest};
 pub use init::maybe_run_node_init;
 pub use observe::leftovers;
 pub use provider::LocalProvider;
+use serde_json::json;
 
-/// Checks the settings of a `local` site. The only setting is `cidr`.
+/// Returns the schema of a `local` site's settings, and the problems that the schema cannot express.
 pub fn validate(request: &ValidationRequest) -> Validation {
-    let mut problems = SettingProblem::unknown("provider `local`", &request.settings, &["cidr"]);
-    problems.extend(request.settings.get("cidr").and_then(|cidr| check_prefix("cidr", cidr, 9..=24)));
-    Validation { problems, default_pool: Some("10.0.0.0/8".to_owned()) }
+    let site = json!({
+        "type": "object",
+        "additionalProperties": false,
+        "properties": {
+            "cidr": {
+                "type": "string",
+                "description": "The IPv4 range of the nodes, from /9 to /24. Defaults to a free range in 10.0.0.0/8.",
+                "examples": ["10.20.0.0/24"],
+            },
+        },
+    });
+    let cidr = request.settings.get("cidr");
+    Validation {
+        schema: SettingsSchema { site: Some(site), ..SettingsSchema::default() },
+        problems: cidr.and_then(|cidr| check_prefix("cidr", cidr, 9..=24)).into_iter().collect(),
+        default_pool: Some("10.0.0.0/8".to_owned()),
+        ..Validation::default()
+    }
 }
 
 /// The provider's directories on the host and its launcher binary.
@@ -53,6 +69,12 @@ pub struct LocalOptions {
     pub image_cache: PathBuf,
     /// A binary whose `main` calls [`maybe_run_node_init`] first. Defaults to the running binary.
     pub launcher: PathBuf,
+}
+
+impl LocalOptions {
+    fn images(&self) -> ImageCache {
+        ImageCache::new(self.image_cache.clone())
+    }
 }
 
 impl Default for LocalOptions {

@@ -11,14 +11,14 @@ use ipnet::Ipv4Net;
 
 use crate::cgroup::Cgroup;
 use crate::error::{self, Result};
-use crate::image::{self, Recipe};
+use crate::image;
 use crate::launch::{NodeSpec, launch};
 use crate::network::link_name;
 use crate::store::{DirLock, MachineDetails, Record, ResourceDetails, Store};
 use crate::{cidr, ip, power, preflight, seed};
 
-/// Container engines store data here. Their overlays cannot be nested in the node's overlay, so this is a
-/// bind mount.
+/// The node's data directory, which container engines also use. Their overlays cannot be nested in the node's
+/// overlay, so this is a bind mount.
 const DATA: &str = "/var/lib/castrum";
 
 /// Creates the machine if needed and starts it.
@@ -30,6 +30,8 @@ pub(crate) fn ensure(store: &Store, request: &EnsureRequest, spec: &MachineSpec)
         if old.complete {
             return update_and_start(store, request, old.clone());
         }
+    } else {
+        reject_unrecorded_content(&store.dir(&request.path)?)?;
     }
     let record = match old.map_or_else(|| write_initial_record(store, request, spec), Ok) {
         Ok(record) => record,
@@ -60,7 +62,7 @@ pub(crate) fn remove(store: &Store, path: &ResourcePath) -> Result<RemoveOutcome
     Ok(RemoveOutcome::Removed)
 }
 
-/// Starts a stopped machine. Does nothing if it is running.
+/// Starts a stopped machine. Does nothing if it is running or paused.
 pub(crate) fn start(store: &Store, record: &Record) -> Result<()> {
     let ResourceDetails::Machine(details) = &record.details else { return Err(not_a_machine(&record.path)) };
     let cgroup = Cgroup::of(&store.cluster, &record.path)?;
@@ -115,7 +117,7 @@ fn reject_image_change(old: &Record, request: &EnsureRequest) -> Result<()> {
     Ok(())
 }
 
-/// Fails if a directory without a record has content. The record is written first, so such content is foreign.
+/// Fails if `dir`, which has no record, has content. A record is written first, so that content is not ours.
 fn reject_unrecorded_content(dir: &Path) -> Result<()> {
     let entries = fs::read_dir(dir).map_err(error::file("list", dir))?;
     if entries.flatten().any(|entry| entry.file_name() != "record.new") {
@@ -185,7 +187,7 @@ fn mac_of(store: &Store, path: &ResourcePath) -> String {
     format!("02:{}", pairs.join(":"))
 }
 
-/// Creates the machine's disk, discarding anything that an interrupted call left.
+/// Creates the machine's overlay and data directories and its seed, discarding an interrupted call's work.
 fn create_disk(
     store: &Store,
     request: &EnsureRequest,
@@ -215,7 +217,7 @@ fn create_disk(
     Ok(record)
 }
 
-/// Creates directories with mode 755, regardless of the umask.
+/// Creates each directory of the relative path `below` in `dir`, with mode 755 regardless of the umask.
 fn create_dirs(dir: &Path, below: &Path) -> Result<()> {
     let mut path = dir.to_owned();
     for part in below.components() {
@@ -269,16 +271,16 @@ fn node_spec(store: &Store, record: &Record, details: &MachineDetails, cgroup: &
 /// The image's root file system, rebuilt if the cache was cleared.
 fn image_dir(store: &Store, details: &MachineDetails) -> Result<PathBuf> {
     let (cache, digest) = (&store.options.image_cache, &details.image);
-    let rootfs = image::rootfs(cache, digest);
+    let rootfs = store.options.images().locate(digest).rootfs();
     if rootfs.is_dir() {
         return Ok(rootfs);
     }
     for record in store.records(ResourceKind::Image)? {
         if let ResourceSpec::Image(spec) = &record.spec
             && record.details == (ResourceDetails::Image { digest: digest.clone() })
-            && Recipe::of(spec)?.digest() == *digest
+            && image::recipe(spec)?.digest() == *digest
         {
-            image::ensure(cache, &Recipe::of(spec)?)?;
+            store.options.images().build(&image::recipe(spec)?, &|activity| tracing::info!(activity))?;
             return Ok(rootfs);
         }
     }

@@ -20,7 +20,7 @@ pub(crate) fn link_name(prefix: &str, cluster: &ClusterId, path: &ResourcePath) 
     format!("{prefix}{}", Digest::of(format!("{cluster}\0{path}").as_bytes()).short())
 }
 
-/// Creates or repairs the bridge.
+/// Creates or repairs the cluster's bridge. Keeps an existing address range, and otherwise picks one.
 pub(crate) fn ensure(store: &Store, request: &EnsureRequest, spec: &NetworkSpec) -> Result<(Change, Record)> {
     // Lock host-wide, so that two clusters cannot choose the same range.
     let _range_lock = DirLock::acquire(&store.options.state_root)?;

@@ -12,7 +12,7 @@ use crate::cgroup::{self, Cgroup};
 use crate::error::Result;
 use crate::ip::{self, Link};
 use crate::store::{Record, ResourceDetails, Store, cluster_dir};
-use crate::{LocalOptions, image, network, power};
+use crate::{LocalOptions, network, power};
 
 /// The resource kinds that this provider supports.
 pub(crate) const KINDS: [ResourceKind; 3] =
@@ -63,7 +63,7 @@ pub(crate) fn observe(store: &Store) -> Observation {
 pub(crate) fn status_of(store: &Store, record: &Record, links: &[Link]) -> Result<ObservedResource> {
     let (id, intact, machine) = match &record.details {
         ResourceDetails::Image { digest } => {
-            (digest.to_string(), image::rootfs(&store.options.image_cache, digest).is_dir(), None)
+            (digest.to_string(), store.options.images().locate(digest).exists(), None)
         }
         ResourceDetails::Network { bridge, .. } => {
             (bridge.clone(), network::bridge_matches_record(store, record, links), None)
@@ -124,8 +124,8 @@ fn mounts_below(dir: &Path) -> Vec<String> {
     mount_points.filter(|mount_point| Path::new(mount_point).starts_with(dir)).map(str::to_owned).collect()
 }
 
-/// Resources that have a directory, a labelled link or a cgroup. Any one of these is enough to find a
-/// resource.
+/// The paths of this site's resources of `kind`. Any one trace counts: a directory, a labelled network link
+/// or a cgroup.
 fn paths_of(store: &Store, kind: ResourceKind, links: &[Link]) -> Result<BTreeSet<ResourcePath>> {
     let path = |name: String| ResourcePath { site: store.site.clone(), kind, name };
     let mut paths: BTreeSet<ResourcePath> = store.names(kind)?.into_iter().map(path).collect();

@@ -24,7 +24,7 @@ pub(crate) fn state(cgroup: &Cgroup, dir: &Path) -> PowerState {
     }
 }
 
-/// Asks systemd to shut down, and kills the node after a timeout.
+/// Asks the node's systemd to shut down, and kills the node if it still runs after [`SHUTDOWN`].
 pub(crate) fn stop(cgroup: &Cgroup, dir: &Path) -> Result<()> {
     if cgroup.is_frozen() {
         cgroup.freeze(false)?;

@@ -9,12 +9,12 @@ use castrum_provider::Failure;
 use crate::error::{self, Result};
 use crate::{LocalOptions, cgroup};
 
-/// Each node's systemd uses several inotify instances. With the kernel default of 128, the 22nd node exits
-/// silently.
+/// The host's `fs.inotify.max_user_instances` that nodes need. Each node's systemd uses several; with the
+/// kernel default of 128, the 22nd node exits silently.
 const INOTIFY_INSTANCES: u64 = 8192;
 const INOTIFY_FILE: &str = "/proc/sys/fs/inotify/max_user_instances";
 
-/// The free space that is required. An image takes about 0.3 GiB, and a node's disk starts at 0.01 GiB.
+/// The free space required for the state and image directories. An image takes 0.3 GiB, a node 0.01 GiB.
 const FREE_GIB: u64 = 3;
 
 /// Required executables, each with its Debian package.
@@ -53,7 +53,7 @@ pub(crate) fn check(options: &LocalOptions) -> Vec<Failure> {
     found
 }
 
-/// Raises the limit on inotify instances where it is too low for many nodes.
+/// Raises the host-wide limit on inotify instances to [`INOTIFY_INSTANCES`], if it is lower.
 pub(crate) fn raise_inotify_limit() -> Result<()> {
     let read = || fs::read_to_string(INOTIFY_FILE).ok()?.trim().parse::<u64>().ok();
     let Some(limit) = read().filter(|limit| *limit < INOTIFY_INSTANCES) else { return Ok(()) };
@@ -126,7 +126,7 @@ fn check_dir(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// If iptables filters bridged frames and its `FORWARD` policy is `DROP`, nodes cannot reach each other.
+/// Fails if iptables filters bridged frames with a `FORWARD` policy of `DROP`, which isolates the nodes.
 fn check_bridge_filter() -> Result<()> {
     let filtered = fs::read_to_string("/proc/sys/net/bridge/bridge-nf-call-iptables").unwrap_or_default();
     if filtered.trim() != "1" {

@@ -1,16 +1,12 @@
-//! Runs programs, and identifies processes by pid and start time, because pids are reused.
+//! Identifies processes by pid and start time, because pids are reused.
 
 use std::fs;
-use std::io::{self, Write as _};
 use std::os::fd::OwnedFd;
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use serde::{Deserialize, Serialize};
-
-use crate::error::{self, Result};
 
 /// A process that cannot be mistaken for a later one with the same pid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,26 +51,6 @@ impl Process {
 pub(crate) fn wait_for_exit(process: &OwnedFd, limit: Duration) -> bool {
     let mut fds = [PollFd::new(process, PollFlags::IN)];
     matches!(poll(&mut fds, limit.try_into().ok().as_ref()), Ok(1..))
-}
-
-/// Runs a program in the C locale and returns its stdout.
-pub(crate) fn capture_stdout(program: &str, args: &[&str]) -> Result<String> {
-    let output =
-        Command::new(program).args(args).env("LC_ALL", "C").output().map_err(error::spawn(program))?;
-    if !output.status.success() {
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        return Err(error::command(&format!("{program} {}", args.join(" ")), stderr.trim()));
-    }
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
-}
-
-/// Runs `command` with `input` on its stdin. If the command fails, the inner error is its stderr.
-pub(crate) fn run_with_input(command: &mut Command, input: &str) -> io::Result<Result<(), String>> {
-    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
-    let written = child.stdin.take().is_some_and(|mut stdin| stdin.write_all(input.as_bytes()).is_ok());
-    let output = child.wait_with_output()?;
-    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    Ok(if output.status.success() && written { Ok(()) } else { Err(stderr) })
 }
 
 #[cfg(test)]

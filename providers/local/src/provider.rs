@@ -6,7 +6,7 @@ use castrum_model::names::{ClusterId, ResourceKind, ResourcePath, SiteName};
 use castrum_model::resource::MachineProperty;
 use castrum_provider::{
     Capabilities, EnsureRequest, EnsureResponse, Failure, FailureClass, Observation, PowerControl,
-    PowerState, Provider, RemoveOutcome, ResourceSpec,
+    PowerState, Progress, Provider, RemoveOutcome, ResourceSpec,
 };
 
 use crate::cgroup::Cgroup;
@@ -36,9 +36,9 @@ impl LocalProvider {
         })?
     }
 
-    fn ensure_blocking(&self, request: &EnsureRequest) -> Result<EnsureResponse> {
+    fn ensure_blocking(&self, request: &EnsureRequest, progress: &Progress) -> Result<EnsureResponse> {
         let (change, record) = match &request.spec {
-            ResourceSpec::Image(spec) => image::ensure_resource(&self.store, request, spec)?,
+            ResourceSpec::Image(spec) => image::ensure_resource(&self.store, request, spec, progress)?,
             ResourceSpec::Network(spec) => network::ensure(&self.store, request, spec)?,
             ResourceSpec::Machine(spec) => machine::ensure(&self.store, request, spec)?,
             other => {
@@ -50,7 +50,7 @@ impl LocalProvider {
         Ok(EnsureResponse { change, resource })
     }
 
-    /// Locks a completely created machine and returns its record and cgroup.
+    /// Locks a machine and returns its record and cgroup. Fails if it is missing or only partly created.
     fn machine(&self, path: &ResourcePath) -> Result<(DirLock, Record, Cgroup)> {
         if path.kind != ResourceKind::Machine {
             return Err(machine::not_a_machine(path));
@@ -93,7 +93,7 @@ impl Provider for LocalProvider {
             kinds: observe::KINDS.to_vec(),
             user_data: true,
             power: true,
-            // Disk directories are mounted when a node starts, in list order.
+            // Disks cannot change, because the directory behind each is named by its position in the list.
             immutable: [MachineProperty::Disks].into(),
             identity: true,
             ..Capabilities::default()
@@ -110,8 +110,8 @@ impl Provider for LocalProvider {
     }
 
     async fn ensure(&self, request: &EnsureRequest) -> Result<EnsureResponse> {
-        let request = request.clone();
-        self.blocking(move |this| this.ensure_blocking(&request)).await
+        let (request, progress) = (request.clone(), Progress::current());
+        self.blocking(move |this| this.ensure_blocking(&request, &progress)).await
     }
 
     async fn remove(&self, path: &ResourcePath) -> Result<RemoveOutcome> {

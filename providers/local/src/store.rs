@@ -68,7 +68,7 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    /// The record of a completely created resource. The creation time is taken from `old` if there is one.
+    /// Builds a record that is marked complete, without saving it. It keeps the creation time of `old`.
     pub(crate) fn new_record(
         &self,
         request: &EnsureRequest,
@@ -100,12 +100,12 @@ impl Store {
             return Ok(self.site_dir().join(path.kind.as_str()).join(&path.name));
         }
         Err(error::invalid(
-            format!("`{path}` cannot be a resource of site `{}`", self.site),
+            format!("resource `{path}` has an invalid name, or is not in site `{}`", self.site),
             "use a-z, 0-9, `-`, `_` and `.` in names",
         ))
     }
 
-    /// Reads the record of `path`. Fails if the record belongs to another cluster or resource.
+    /// Reads the record of `path`; `None` if there is none. Fails if it names another cluster or resource.
     pub(crate) fn read(&self, path: &ResourcePath) -> Result<Option<Record>> {
         let file = self.dir(path)?.join(RECORD);
         let Some(text) = if_exists(fs::read(&file)).map_err(error::file("read", &file))? else {
@@ -205,7 +205,7 @@ pub(crate) fn write_atomically(path: &Path, content: &[u8]) -> Result<()> {
     file.sync_data().and_then(|()| fs::rename(&new, path)).map_err(error::file("write", path))
 }
 
-/// An exclusive `flock` on a directory, released when the holder exits.
+/// An exclusive `flock` on a directory, released on drop or when the process exits.
 ///
 /// A missing directory is created with access for root only, because node disks contain setuid binaries.
 #[derive(Debug)]
@@ -227,7 +227,7 @@ impl DirLock {
         }
     }
 
-    /// Waits for the lock on `dir`. Returns `None` if the directory does not exist.
+    /// Waits for the lock on `dir`. Returns `None` if the directory does not exist or is removed meanwhile.
     pub(crate) fn existing(dir: &Path) -> Result<Option<Self>> {
         let Some(file) = if_exists(File::open(dir)).map_err(error::file("open", dir))? else {
             return Ok(None);

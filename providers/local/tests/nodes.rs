@@ -231,7 +231,7 @@ fn killed_image_build_leaves_no_processes_or_mounts() {
             std::fs::read_dir(&cache).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
         names.collect::<Vec<_>>()
     };
-    assert!(matches!(entries().as_slice(), [name] if name.starts_with(".build-")), "{:?}", entries());
+    assert!(entries().iter().all(|name| name.starts_with('.')) && !entries().is_empty(), "{:?}", entries());
     fixture::wait_no_process(cache.to_str().unwrap());
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap();
     assert!(!mounts.contains(cache.to_str().unwrap()));

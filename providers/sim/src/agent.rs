@@ -19,7 +19,7 @@ use crate::quorum::Quorum;
 use crate::resources::ResourceStore;
 use crate::settings::{Range, Settings};
 
-/// One node, together with the parts of the world that its agent can see and change.
+/// One node, together with the parts of the world that its node agent can see and change.
 pub(crate) struct NodeContext<'a> {
     pub(crate) cluster: &'a ClusterId,
     pub(crate) resources: &'a ResourceStore,
@@ -35,10 +35,10 @@ pub(crate) struct NodeContext<'a> {
 /// The most reconcile rounds at one instant. An action that succeeds without any effect would otherwise loop
 /// forever.
 const MAX_ROUNDS: u32 = 500;
-/// The interval between runs of a failing check, in milliseconds.
+/// The minimum interval between runs of a failing check, in milliseconds.
 const FAILING_CHECK_INTERVAL_MS: u64 = 1_000;
-/// The interval between check runs of a healthy component with upgrade gates, in milliseconds. Other healthy
-/// components are not checked again.
+/// The interval between check runs of a healthy component with upgrade gates (checks that only block
+/// upgrades), in milliseconds. Other healthy components are not checked again.
 const HEALTHY_CHECK_INTERVAL_MS: u64 = 5_000;
 
 impl NodeContext<'_> {
@@ -65,7 +65,7 @@ impl NodeContext<'_> {
         Now { monotonic: self.now, wall: self.node.clock(self.now) }
     }
 
-    /// Runs reconcile rounds until nothing more happens at this instant, then publishes the status.
+    /// Runs reconcile rounds until the node is idle or [`MAX_ROUNDS`] is reached, then publishes the status.
     pub(crate) fn converge(&mut self) {
         if !self.node.is_running() {
             return;
@@ -147,7 +147,7 @@ impl NodeContext<'_> {
         (millis == 0).then_some(job)
     }
 
-    /// Ends a job, unless it was cancelled: applies its effect to the host and reports the result to the agent.
+    /// Ends a job, unless it was cancelled: reports its result to the node agent, and applies it on success.
     fn finish(&mut self, job: u64) {
         let Some(Job { action, manifest }) = self.node.run.jobs.remove(&job) else { return };
         let error = self.failure_of(&action, &manifest);
@@ -163,7 +163,7 @@ impl NodeContext<'_> {
         }
     }
 
-    /// Why the action fails, if it does.
+    /// The simulated error with which the action ends; `None` if it succeeds.
     fn failure_of(&mut self, action: &Action, manifest: &Manifest) -> Option<String> {
         let faults = self.node.faults;
         match action {
@@ -248,7 +248,7 @@ impl NodeContext<'_> {
         }
     }
 
-    /// A master has set the node's availability. The tasks of a drained node end one by one.
+    /// Simulates a master setting the node's availability. On a drained node, the tasks then end one by one.
     fn set_availability(&mut self, component: &ComponentName, desired: Availability) {
         self.log_event(|| SimEventKind::AvailabilitySet(component.clone(), desired));
         if desired == Availability::Drained {
@@ -259,8 +259,8 @@ impl NodeContext<'_> {
         }
     }
 
-    /// Performs one decommissioning step, and returns the remaining members and tasks. The tasks of a node
-    /// that is down are not awaited.
+    /// Applies `step` in each drainable component, and counts the memberships and tasks left. `Cordon` and
+    /// `Cancel` only count. `Drain` removes the node once it has no tasks or is down, `Force` at once.
     pub(crate) fn decommission(&mut self, step: DecommissionStep) -> DecommissionProgress {
         let manifest = self.node.core.manifest().cloned();
         let components = manifest.iter().flat_map(|manifest| &manifest.components);
@@ -304,7 +304,7 @@ impl NodeContext<'_> {
         }
     }
 
-    /// Schedules the checks that the agent would run, and drops all others. Returns whether any ran instantly.
+    /// Schedules the checks that the node agent would run, and drops others. Returns whether any ran at once.
     fn sync_checks(&mut self, round: &Round) -> bool {
         let (mut previous, mut checked) = (std::mem::take(&mut self.node.run.checks), false);
         for component in &round.manifest.components {

@@ -39,7 +39,7 @@ pub enum SimEventKind {
     FaultsChanged(NodeFaults),
     /// The masters accepted a manifest for the node, with this generation and these components.
     Published(u64, Vec<ComponentName>),
-    /// The masters accepted a manifest of this generation for a different machine with the node's name.
+    /// The masters accepted a manifest of this generation that names another machine with this node name.
     PublishedForOtherMachine(u64),
     /// The node accepted the manifest of this generation.
     ManifestAccepted(u64),
@@ -48,13 +48,13 @@ pub enum SimEventKind {
     Restarting(ComponentName, Option<Digest>, Digest),
     /// A process is about to be started.
     Starting(ComponentName),
-    /// An action of the agent failed, with this error.
+    /// An action of the node agent failed, with this error.
     Failed(Action, String),
     /// A process was started or restarted.
     Started(ComponentName),
     /// The node bootstrapped or joined a component's cluster.
     Joined(ComponentName, JoinMode),
-    /// The agent attempted an update to this binary. The old agent resumes if the new one fails to start.
+    /// The node agent attempted an update to this binary. The old one resumes if the new one fails to start.
     AgentUpdateAttempted(Digest),
     /// A master set the node's availability in a component.
     AvailabilitySet(ComponentName, Availability),
@@ -62,7 +62,7 @@ pub enum SimEventKind {
     Decommissioned(DecommissionStep),
     /// The node added, promoted or removed the member with this name and address.
     MembersChanged(ComponentName, MemberChange, NodeName, IpAddr),
-    /// Every check of a component is ok, for the first time since its process was started.
+    /// All health checks of a component pass, after they had failed or had not run yet.
     Healthy(ComponentName),
 }
 

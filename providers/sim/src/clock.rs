@@ -12,7 +12,7 @@ use tokio::time::Instant;
 /// When every simulated world begins: 2030-01-01 00:00 UTC.
 pub const EPOCH: Timestamp = Timestamp(1_893_456_000_000);
 
-/// A runtime with a paused clock, which jumps ahead whenever all tasks are waiting for a timer.
+/// A tokio runtime with a paused clock, which jumps ahead whenever all tasks are waiting for a timer.
 pub fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build()
 }

@@ -12,7 +12,7 @@ pub(crate) enum NodeEvent {
     RequestJoin,
     /// The node requests its manifest from the masters.
     PullManifest,
-    /// The agent attempts an update to this binary.
+    /// The node agent attempts an update to this binary.
     UpdateAgent(Digest),
     /// The job with this ID ends.
     FinishJob(u64),
@@ -20,7 +20,7 @@ pub(crate) enum NodeEvent {
     RunChecks(ComponentName),
     /// A task of a component's workload ends on a drained node.
     EndTask(ComponentName),
-    /// The time has come at which the agent asked to run its next round.
+    /// The timer that the node agent set for its next reconcile round fires.
     Wake,
     /// The node's status reaches the masters.
     ReportStatus,
@@ -30,7 +30,7 @@ pub(crate) enum NodeEvent {
 #[derive(Debug, Clone)]
 pub(crate) struct ScheduledEvent {
     pub(crate) node: NodeName,
-    /// The event is dropped if the machine has lost power or was replaced since.
+    /// The node's boot count at scheduling. The event is dropped if a power loss or replacement changed it.
     pub(crate) boot_count: u64,
     pub(crate) event: NodeEvent,
 }

@@ -37,7 +37,7 @@ struct Cursor {
 const LOGIN_TRIES: u32 = 200;
 /// The pause between login attempts, in milliseconds.
 const LOGIN_PAUSE_MS: u64 = 100;
-/// The interval at which masters report heartbeats, in milliseconds.
+/// The interval at which the CLI gets every reporting node's status, even if unchanged, in milliseconds.
 const HEARTBEAT_MS: u64 = 5_000;
 
 impl World {
@@ -66,7 +66,7 @@ impl SimFleet {
         self.world.clock.sleep(millis).await;
     }
 
-    /// Waits for a booting machine, like repeated SSH login attempts.
+    /// Waits while the machine is booting, like repeated SSH login attempts. Gives up silently after 20 s.
     async fn until_up(&self, name: &NodeName) {
         for _ in 0..LOGIN_TRIES {
             let boots =
@@ -251,7 +251,7 @@ fn upload_blob(state: &mut WorldState, name: &NodeName, blob: &Blob) -> Result<(
     Ok(())
 }
 
-/// Deletes snapshots from the masters once no manifest names them, because they contain unencrypted data.
+/// Deletes the snapshots of `replaced` that no stored manifest names from the reachable masters.
 fn delete_unused_snapshots(state: &mut WorldState, replaced: &Manifest) {
     let named: BTreeSet<Digest> =
         state.stored.values().flat_map(|stored| snapshots(&stored.manifest)).collect();

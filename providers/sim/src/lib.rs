@@ -34,8 +34,6 @@ pub use audit::{Audit, JoinMode, SimEvent, SimEventKind};
 pub use clock::{EPOCH, runtime};
 pub use node::NodeFaults;
 pub use persistence::WorldError;
-pub use settings::{
-    CallClass, ComponentBehavior, Faults, Latencies, Range, RateLimit, Settings, SettingsError, validate,
-};
+pub use settings::{CallClass, ComponentBehavior, Faults, Latencies, Range, RateLimit, Settings, validate};
 pub use site::{Sim, SimError};
 pub use world::World;

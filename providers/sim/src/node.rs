@@ -40,9 +40,14 @@ pub struct NodeFaults {
 pub(crate) struct Node {
     pub(crate) machine: ResourcePath,
     pub(crate) role: Role,
-    /// The boot config from the node's user data; `None` if the CLI installs the agent over SSH.
+    /// The boot config from the node's user data; `None` if the CLI installs the node agent over SSH.
     pub(crate) boot: Option<BootConfig>,
     pub(crate) system: OsState,
+    /// When the latest boot began, and when it ended.
+    #[serde(default)]
+    pub(crate) powered_at: Timestamp,
+    #[serde(default)]
+    pub(crate) booted_at: Option<Timestamp>,
     pub(crate) agent: AgentState,
     /// Whether the machine is paused. The provider reports this.
     pub(crate) paused: bool,
@@ -55,12 +60,12 @@ pub(crate) struct Node {
     pub(crate) units: BTreeMap<ComponentName, Unit>,
     /// For each component that is draining this node, the number of workload tasks that still run.
     pub(crate) tasks: BTreeMap<ComponentName, u32>,
-    /// The digest of the running agent binary.
+    /// The digest of the running node agent binary.
     #[serde(default)]
     pub(crate) agent_binary: Option<Digest>,
     #[serde(default)]
     pub(crate) failed_agent_update: Option<FailedAgentUpdate>,
-    /// The time of the last heartbeat. Valid only while the node is not reporting.
+    /// When the node stopped reporting. Meaningless while it reports.
     pub(crate) last_heartbeat: Timestamp,
     #[serde(skip)]
     pub(crate) faults: NodeFaults,
@@ -78,7 +83,7 @@ pub(crate) enum OsState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AgentState {
     Absent,
-    /// The agent is running and has no certificate yet.
+    /// The node agent is running and has no certificate yet.
     Joining,
     Running,
 }
@@ -176,11 +181,11 @@ pub(crate) struct VolatileState {
     /// The components for which the end of a task is scheduled.
     pub(crate) ending: BTreeSet<ComponentName>,
     pub(crate) wake_at: Option<Timestamp>,
-    /// The agent binary of the update in progress.
+    /// The node agent binary of the self-update in progress.
     pub(crate) pending_agent: Option<Digest>,
     /// Events that came due while the node was frozen.
     pub(crate) deferred: Vec<NodeEvent>,
-    /// The agent's current status. The masters see it once it has been reported.
+    /// The node agent's current status. The masters see it once it has been reported.
     pub(crate) status: Option<NodeStatus>,
     pub(crate) report_scheduled: bool,
     /// The value of `Peers::version` when the node's last status reached the masters; 0 if none has.
@@ -202,6 +207,8 @@ impl Node {
             role,
             boot: user_data.and_then(boot_config),
             system: OsState::Booting,
+            powered_at: Timestamp(0),
+            booted_at: None,
             agent: AgentState::Absent,
             paused: false,
             hung: false,
@@ -230,12 +237,12 @@ impl Node {
         self.paused || self.hung
     }
 
-    /// Whether the agent is running and the machine is not frozen.
+    /// Whether the node agent has joined, and its machine is up and not frozen.
     pub(crate) fn is_running(&self) -> bool {
         self.agent == AgentState::Running && self.system == OsState::Up && !self.is_frozen()
     }
 
-    /// Whether the node's status reaches the CLI. A master needs only inbound connectivity for that.
+    /// Whether the node's status reaches the CLI. That takes outbound connectivity or, on a master, inbound.
     pub(crate) fn is_reporting(&self) -> bool {
         let reached = self.role == Role::Master && !self.faults.unreachable;
         self.is_running() && (!self.faults.cut_off || reached)
@@ -261,7 +268,7 @@ impl Node {
         self.run.ending.clear();
     }
 
-    /// Starts a new agent process, which has only the saved state. Starts in progress continue, because systemd performs them.
+    /// Starts a new node agent process from the saved state. Only unit starts continue: systemd runs them.
     pub(crate) fn start_agent(&mut self, cluster: &ClusterId, now: Timestamp) {
         self.run.jobs.retain(|_, job| job.action.starts());
         self.run.checks.clear();
@@ -296,7 +303,7 @@ impl Node {
         unit
     }
 
-    /// Tells the agent how the units that it started have fared, and returns the host's state for its next round.
+    /// Resolves the node agent's pending unit starts, and returns the host's state for its next round.
     pub(crate) fn observe(&mut self, manifest: Arc<Manifest>) -> Observation {
         let Ok(()) = self.core.resolve_starts(|name| Some(snapshot(self.units.get(name))));
         let observe = |name: ComponentName| {
@@ -326,7 +333,7 @@ fn snapshot(unit: Option<&Unit>) -> UnitSnapshot {
     }
 }
 
-/// The agent's config in cloud-init user-data; `None` if the data has none.
+/// The node agent's boot config in cloud-init user data; `None` if the data has none.
 fn boot_config(user_data: &str) -> Option<BootConfig> {
     let document: Value = serde_json::from_str(user_data.strip_prefix("#cloud-config\n")?).ok()?;
     let files = document.get("write_files")?.as_array()?;

@@ -14,7 +14,7 @@ pub(crate) struct Peers {
     pub(crate) masters: BTreeMap<NodeName, BTreeSet<Digest>>,
     /// The reachable members of each component.
     pub(crate) members: BTreeMap<ComponentName, BTreeSet<NodeName>>,
-    /// The voters and learners of each quorum component.
+    /// The voters and learners of each replicated store, such as etcd.
     pub(crate) quorums: BTreeMap<ComponentName, Quorum>,
     /// The masters with both inbound and outbound connectivity.
     pub(crate) connected: BTreeSet<NodeName>,
@@ -42,7 +42,7 @@ impl Peers {
         self.version
     }
 
-    /// Makes a reachable master's blobs available. Nodes accept no blobs from a master that serves bad data.
+    /// If `node` is a reachable master, records the blobs that it serves: none, if it serves bad data.
     pub(crate) fn serve(&mut self, name: &NodeName, node: &Node) {
         if node.role == Role::Master && !node.faults.unreachable {
             let blobs = if node.faults.serves_bad_data { BTreeSet::new() } else { node.files.blobs.clone() };

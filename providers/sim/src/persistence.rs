@@ -54,8 +54,8 @@ pub(crate) struct WorldFile {
     save_duration: Duration,
 }
 
-/// The pause between two saves, as a multiple of the last save's duration. This limits saving to about 5% of
-/// the run time.
+/// The minimum time between two saves, as a multiple of the last save's duration. This limits saving to about
+/// 5% of the run time.
 const SAVE_PAUSE_FACTOR: u32 = 20;
 
 impl WorldFile {
@@ -92,7 +92,7 @@ impl WorldFile {
         if self.path == path { Ok(()) } else { Err(WorldError::OtherFile { path: self.path.clone() }) }
     }
 
-    /// Saves the world, unless it was saved very recently and `force` is not set.
+    /// Saves the world, unless [`SAVE_PAUSE_FACTOR`] forbids it and `force` is unset. Errors are only logged.
     pub(crate) fn save(&mut self, state: &WorldState, force: bool) {
         if !force && self.saved_at.is_some_and(|at| at.elapsed() < self.save_duration * SAVE_PAUSE_FACTOR) {
             return;

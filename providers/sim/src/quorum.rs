@@ -26,7 +26,7 @@ pub(crate) struct Quorum {
 }
 
 impl Quorum {
-    /// Records that a member's process has started.
+    /// Records that a member's process has started. A first start makes it a voter, unless it is a learner.
     pub(crate) fn record_start(&mut self, member: MemberId) {
         if self.started.insert(member.clone()) && !self.learners.contains(&member) {
             self.voters.insert(member);

@@ -17,7 +17,7 @@ pub enum CallClass {
     Observe,
     /// Creating or changing an image.
     Image,
-    /// Creating or changing a network resource.
+    /// Creating or changing any resource other than an image or a machine, such as a network.
     Network,
     /// Creating or changing a machine.
     Machine,

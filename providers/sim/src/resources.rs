@@ -12,11 +12,11 @@ use serde::{Deserialize, Serialize};
 /// The resources of all sites of a world.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct ResourceStore {
-    /// Resources by path. Idempotency keys should prevent more than one resource per path.
+    /// The resources at each path. A list with more than one entry is a duplicate, which the audit reports.
     pub(crate) by_path: BTreeMap<ResourcePath, Vec<Resource>>,
     /// How many resources were ever created. Resource IDs are derived from it.
     pub(crate) created: u64,
-    /// The number of dependents of each resource.
+    /// For each resource, how many others depend on it. Such a resource cannot be deleted.
     #[serde(default)]
     users: BTreeMap<ResourcePath, u32>,
     /// The address allocator of each site.
@@ -51,7 +51,7 @@ pub(crate) struct Machine {
     created_at: Timestamp,
 }
 
-/// Each site has 2^20 addresses of 10.0.0.0/8.
+/// The number of addresses in each site's part of 10.0.0.0/8, which is used if the site has no `cidr`.
 const HOSTS: u32 = 1 << 20;
 
 impl ResourceStore {
@@ -77,7 +77,7 @@ impl ResourceStore {
         self.by_path.get_mut(path)?.first_mut()
     }
 
-    /// Creates the resource, unless one with the same idempotency `key` exists. Returns the new resource's ID.
+    /// Creates the resource and returns its ID; `None` if it already exists with this idempotency `key`.
     pub(crate) fn create(
         &mut self,
         request: &EnsureRequest,
@@ -106,7 +106,7 @@ impl ResourceStore {
         Some(id)
     }
 
-    /// Updates the resource's spec. Returns whether the spec changed.
+    /// Updates the spec of an existing resource. Returns whether it exists and its spec changed.
     pub(crate) fn update(&mut self, request: &EnsureRequest) -> bool {
         let (spec, dependencies) = (request.spec.digest(), dependencies_of(request));
         let Some(resource) = self.find_mut(&request.path).filter(|old| old.spec != spec) else {

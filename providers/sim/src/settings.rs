@@ -6,13 +6,14 @@ use castrum_model::names::{ComponentName, NodeName};
 use castrum_model::network::{Ipv4Net, parse_cidr};
 use castrum_model::resource::MachineProperty;
 use castrum_model::settings::{SettingProblem, check_prefix};
-use castrum_provider::{Validation, ValidationRequest};
+use castrum_provider::{SettingsSchema, Validation, ValidationRequest};
 use serde_json::Value;
 
 pub use crate::rate_limit::{CallClass, RateLimit};
 use read::Reader;
 
 mod read;
+mod schema;
 
 /// The range from which a latency is drawn, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,29 +42,31 @@ pub struct Settings {
     pub image: bool,
     /// The newest provider image that machines boot from; `None` if the site offers no images.
     pub newest_image: Option<String>,
-    /// The identity that the site reports, if any.
+    /// The cloud account that the site's observations report as their `identity`, if any.
     pub account: Option<String>,
     /// The instance type of new machines. Changing it replaces them.
     pub instance_type: Option<String>,
     /// The properties that cannot be changed on an existing machine.
     pub fixed: BTreeSet<MachineProperty>,
-    /// Whether the site has cloud resources such as subnets, firewalls and addresses, which must exist before
-    /// their dependents.
+    /// Whether the site supports cloud resources such as subnets, firewalls and addresses, which must exist
+    /// before their dependents.
     pub cloud: bool,
+    /// Whether the site reports boot stages and has consoles.
+    pub console: bool,
     /// The file in which the world is saved between processes; `None` keeps it in memory only.
     pub state: Option<String>,
     /// The range that machine addresses start in. `None`: a part of 10.0.0.0/8.
     pub cidr: Option<Ipv4Net>,
     pub latency: Latencies,
-    /// The rate limit for all API calls; `None` for no limit.
+    /// The token bucket that rate-limits all API calls; `None` for no limit.
     pub bucket: Option<RateLimit>,
-    /// Additional rate limits for single classes of calls.
+    /// Additional token buckets, each of which rate-limits one class of API calls.
     pub buckets: BTreeMap<CallClass, RateLimit>,
     /// The machine quota; `None` for no limit.
     pub machines: Option<u64>,
     pub faults: Faults,
     pub components: BTreeMap<ComponentName, ComponentBehavior>,
-    /// The behavior of components that are not in `components`.
+    /// The behavior of components that are not in `components`, and the default timings of those that are.
     pub component: ComponentBehavior,
 }
 
@@ -103,7 +106,7 @@ pub struct Faults {
     pub after: f64,
     /// The probability that an observation of the site fails.
     pub unobserved: f64,
-    /// Names of resources for which the credentials have no permission.
+    /// Names of resources whose calls fail with a permission error.
     pub denied: BTreeSet<String>,
     /// The maximum age of observed data in milliseconds. The age is drawn separately for each resource.
     pub stale: u64,
@@ -112,7 +115,7 @@ pub struct Faults {
     pub hangs: BTreeSet<String>,
     /// Names of resources whose calls always fail with a transient error.
     pub dead: BTreeSet<String>,
-    /// Names of resources that this cluster does not own.
+    /// Names of resources whose calls fail because this cluster does not own them.
     pub foreign: BTreeSet<String>,
     /// Names of resources that are permanently in use, so that they cannot be deleted.
     pub held: BTreeSet<String>,
@@ -132,13 +135,13 @@ pub struct Faults {
 /// The simulated timing and faults of one component. Times are in milliseconds.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ComponentBehavior {
-    /// Fetching the component's bundle.
+    /// The time to fetch the component's bundle.
     pub fetch: Range,
-    /// Starting the component's systemd unit.
+    /// The time to start the component's systemd unit.
     pub start: Range,
-    /// From the component's start until its checks pass.
+    /// The time from the component's start until its checks first return a result.
     pub check: Range,
-    /// Joining the component's cluster, changing its members, or setting a node's availability.
+    /// The time to join the component's cluster, change its members, or set a node's availability.
     pub join: Range,
     /// The number of the component's tasks on each node.
     pub tasks: u32,
@@ -148,20 +151,12 @@ pub struct ComponentBehavior {
     pub failing_starts: u32,
     /// Nodes on which the component's health checks never pass.
     pub broken_on: BTreeSet<NodeName>,
-    /// Nodes on which the component's upgrade gates never pass.
+    /// Nodes on which the component's upgrade gates (checks that only block upgrades) never pass.
     pub alarmed_on: BTreeSet<NodeName>,
     /// Strings that make the component unhealthy if one of its config files or its systemd unit contains them.
     pub breaks_with: BTreeSet<String>,
     /// Nodes on which restoring the component's data fails.
     pub unrestorable_on: BTreeSet<NodeName>,
-}
-
-/// All problems in the settings of a simulated site.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the settings of the simulated site are not valid:\n{}", problems.join("\n"))]
-pub struct SettingsError {
-    /// One line per problem, starting with the path of the setting.
-    pub problems: Vec<String>,
 }
 
 impl Default for Latencies {
@@ -223,12 +218,9 @@ impl ComponentBehavior {
 }
 
 impl Settings {
-    /// Parses a site's settings. Unknown keys are errors.
-    pub fn read(settings: &BTreeMap<String, Value>) -> Result<Self, SettingsError> {
-        let (read, problems) = Reader::read_settings(settings, read_all);
-        let mut problems: Vec<String> = problems.into_iter().map(|problem| problem.message).collect();
-        problems.sort();
-        if problems.is_empty() { Ok(read) } else { Err(SettingsError { problems }) }
+    /// Reads a site's settings, which must match the schema that [`validate`] returns.
+    pub fn read(settings: &BTreeMap<String, Value>) -> Self {
+        read_all(Reader(&serde_json::json!(settings)))
     }
 
     /// A site where nothing takes time and nothing fails.
@@ -253,25 +245,25 @@ impl Settings {
     }
 }
 
-/// Checks the settings of a `sim` site.
+/// Returns the schema of a `sim` site's settings, and the problems that the schema cannot express.
 pub fn validate(request: &ValidationRequest) -> Validation {
-    let (settings, mut problems) = Reader::read_settings(&request.settings, read_all);
-    problems.extend(request.settings.get("cidr").and_then(|cidr| check_prefix("cidr", cidr, 8..=24)));
+    let cidr = request.settings.get("cidr");
+    let mut problems: Vec<_> = cidr.and_then(|cidr| check_prefix("cidr", cidr, 8..=24)).into_iter().collect();
     for name in ["zones", "gateways"] {
-        if request.settings.contains_key(name) && !settings.cloud {
+        if request.settings.contains_key(name) && !Settings::read(&request.settings).cloud {
             let message = format!("`{name}` has no effect on a simulated site without subnets");
             problems.push(SettingProblem::new(name, message, "remove it, or add `cloud: true`"));
         }
     }
-    Validation { problems, default_pool: None }
+    let schema = SettingsSchema { site: Some(schema::site()), ..SettingsSchema::default() };
+    Validation { schema, problems, ..Validation::default() }
 }
 
-fn read_all(top: &mut Reader<'_>) -> Settings {
-    // Accept and ignore these keys: blueprint resolution reads them, not the provider.
-    top.take("zones");
-    top.take("gateways");
-    let component = top.nested("component", |reader| read_component(reader, &ComponentBehavior::default()));
-    let component = component.unwrap_or_default();
+fn read_all(top: Reader<'_>) -> Settings {
+    let component = read_component(top.nested("component"), &ComponentBehavior::default());
+    let class_bucket = |(class, key)| Some((class, read_bucket(top.nested("buckets").nested(key))?));
+    let latency =
+        |key, default| top.range("latency").or_else(|| top.nested("latency").range(key)).unwrap_or(default);
     Settings {
         components: top.named("components", |reader| Some(read_component(reader, &component))),
         component,
@@ -282,43 +274,30 @@ fn read_all(top: &mut Reader<'_>) -> Settings {
         instance_type: top.text("instanceType"),
         fixed: top.list("fixed"),
         cloud: top.flag("cloud"),
+        console: top.flag("console"),
         state: top.text("state"),
-        cidr: top.take("cidr").and_then(Value::as_str).and_then(parse_cidr),
-        latency: read_latency(top).unwrap_or_default(),
-        bucket: top.nested("bucket", read_bucket).flatten(),
-        buckets: top.nested("buckets", read_buckets).unwrap_or_default(),
+        cidr: top.text("cidr").as_deref().and_then(parse_cidr),
+        latency: Latencies::from_fn(latency),
+        bucket: read_bucket(top.nested("bucket")),
+        buckets: CallClass::ALL.into_iter().filter_map(class_bucket).collect(),
         machines: top.integer("machines"),
-        faults: top.nested("faults", read_faults).unwrap_or_default(),
+        faults: read_faults(top.nested("faults")),
     }
 }
 
-fn read_latency(top: &mut Reader<'_>) -> Option<Latencies> {
-    if !top.is_map("latency") {
-        return top.range("latency").map(Latencies::all);
-    }
-    top.nested("latency", |reader| Latencies::from_fn(|key, default| reader.range(key).unwrap_or(default)))
+fn read_bucket(reader: Reader<'_>) -> Option<RateLimit> {
+    Some(RateLimit {
+        capacity: reader.integer("capacity")?,
+        refill_per_second: reader.number("refillPerSecond")?,
+    })
 }
 
-fn read_bucket(reader: &mut Reader<'_>) -> Option<RateLimit> {
-    let capacity = reader.integer::<u32>("capacity").filter(|capacity| *capacity > 0);
-    let refill = reader.positive("refillPerSecond");
-    if capacity.is_none() || refill.is_none() {
-        reader.report_map("`capacity` and `refillPerSecond` are both required and must be greater than 0");
-    }
-    Some(RateLimit { capacity: capacity?, refill_per_second: refill? })
-}
-
-fn read_buckets(reader: &mut Reader<'_>) -> BTreeMap<CallClass, RateLimit> {
-    let read = |(class, key)| Some((class, reader.nested(key, read_bucket)??));
-    CallClass::ALL.into_iter().filter_map(read).collect()
-}
-
-fn read_faults(reader: &mut Reader<'_>) -> Faults {
+fn read_faults(reader: Reader<'_>) -> Faults {
     Faults {
         freezes: reader.named("freezes", |freeze| freeze.integer("after")),
-        before: reader.probability("before"),
-        after: reader.probability("after"),
-        unobserved: reader.probability("unobserved"),
+        before: reader.number("before").unwrap_or(0.0),
+        after: reader.number("after").unwrap_or(0.0),
+        unobserved: reader.number("unobserved").unwrap_or(0.0),
         denied: reader.list("denied"),
         stale: reader.integer("stale").unwrap_or(0),
         hangs: reader.list("hangs"),
@@ -332,7 +311,7 @@ fn read_faults(reader: &mut Reader<'_>) -> Faults {
     }
 }
 
-fn read_component(reader: &mut Reader<'_>, defaults: &ComponentBehavior) -> ComponentBehavior {
+fn read_component(reader: Reader<'_>, defaults: &ComponentBehavior) -> ComponentBehavior {
     ComponentBehavior {
         failing_starts: reader.integer("failingStarts").unwrap_or(defaults.failing_starts),
         tasks: reader.integer("tasks").unwrap_or(defaults.tasks),
@@ -352,7 +331,7 @@ fn read_component(reader: &mut Reader<'_>, defaults: &ComponentBehavior) -> Comp
 mod tests {
     use super::*;
 
-    fn read(text: &str) -> Result<Settings, SettingsError> {
+    fn read(text: &str) -> Settings {
         Settings::read(&serde_json::from_str(text).expect("JSON"))
     }
 
@@ -369,8 +348,7 @@ mod tests {
                 "component": {"start": 5},
                 "components": {"etcd": {"check": [1, 2], "failingStarts": 2, "tasks": 3, "end": 9, "brokenOn": ["masters-2"], "alarmedOn": ["masters-1", "masters-3"],
                                "breaksWith": ["level = 9"], "unrestorableOn": ["masters-2"]}}}"#,
-        )
-        .expect("valid");
+        );
         assert_eq!((settings.seed, settings.image, settings.machines), (7, true, Some(5)));
         assert_eq!(settings.latency.machine, Range::between(100, 200));
         assert_eq!(settings.latency.boot, Range::exactly(50));
@@ -391,29 +369,7 @@ mod tests {
             [1, 2, 1, 1]
         );
         assert_eq!((etcd.tasks, etcd.end), (3, Range::exactly(9)));
-        assert_eq!(read(r#"{"latency": 0}"#).expect("valid").latency, Latencies::all(Range::exactly(0)));
-        assert_eq!(read("{}").expect("valid"), Settings::default());
-    }
-
-    #[test]
-    fn unknown_settings_are_errors_with_suggestions() {
-        let error = read(r#"{"sead": 1, "latency": {"mashine": 1}, "components": {"etcd": {"starts": 1}}}"#)
-            .expect_err("unknown");
-        assert_eq!(
-            error.problems,
-            [
-                "settings.components.etcd.starts: there is no such setting; did you mean `start`?",
-                "settings.latency.mashine: there is no such setting; did you mean `machine`?",
-                "settings.sead: there is no such setting; did you mean `seed`?",
-            ]
-        );
-    }
-
-    #[test]
-    fn values_of_the_wrong_type_are_errors() {
-        let wrong = r#"{"seed": "x", "latency": {"boot": [5, 1]}, "faults": {"before": 1.5}, "bucket": {"capacity": 0},
-                        "components": {"Etcd": {}}}"#;
-        let error = read(wrong).expect_err("wrong");
-        assert_eq!(error.problems.len(), 5, "{error}");
+        assert_eq!(read(r#"{"latency": 0}"#).latency, Latencies::all(Range::exactly(0)));
+        assert_eq!(read("{}"), Settings::default());
     }
 }

@@ -8,8 +8,9 @@ use async_trait::async_trait;
 use castrum_model::names::{NodeName, ResourceKind, ResourcePath, Role, SiteName};
 use castrum_model::resource::{MachineSpec, ObservedResource, ResourceSpec};
 use castrum_provider::{
-    Capabilities, Change, EnsureRequest, EnsureResponse, Failure, FailureClass, ImageLookup, Observation,
-    PowerControl, PowerState, Provider, RemoveOutcome, SimulatedSite, UserData, idempotency_key,
+    BootLog, BootStage, Capabilities, Change, Console, EnsureRequest, EnsureResponse, Failure, FailureClass,
+    ImageLookup, Observation, PowerControl, PowerState, Progress, Provider, RemoveOutcome, SimulatedSite,
+    StageTime, UserData, idempotency_key,
 };
 use serde_json::Value;
 
@@ -19,15 +20,13 @@ use crate::node::Node;
 use crate::persistence::{WorldError, resume};
 use crate::rate_limit::CallClass;
 use crate::resources::{ResourceHistory, dependencies_of};
-use crate::settings::{Range, Settings, SettingsError};
+use crate::settings::{Range, Settings};
 use crate::state::{SiteState, WorldState};
 use crate::world::World;
 
 /// Why a simulated site cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum SimError {
-    #[error(transparent)]
-    Settings(#[from] SettingsError),
     /// The file that the `state` setting names cannot be used.
     #[error("failed to load the simulation state")]
     World(#[from] WorldError),
@@ -48,7 +47,7 @@ impl Sim {
         site: SiteName,
         settings: &BTreeMap<String, Value>,
     ) -> Result<Self, SimError> {
-        Self::with(world, site, Settings::read(settings)?)
+        Self::with(world, site, Settings::read(settings))
     }
 
     /// Opens `site` with parsed settings. If the site already exists, its settings are replaced.
@@ -106,7 +105,7 @@ impl Sim {
         result
     }
 
-    /// Applies the faults that affect every call for the resource `name`.
+    /// Hangs forever or returns an error if the site's `faults` list the resource `name` for that.
     async fn inject_resource_faults(&self, verb: &str, name: &str) -> Result<(), Failure> {
         let faults = &self.settings.faults;
         if faults.hangs.contains(name) {
@@ -153,7 +152,7 @@ impl Sim {
         observed
     }
 
-    /// Creates or updates the resource. A new resource is ready after `delay_ms`.
+    /// Creates or updates the resource, and powers on a machine that is off. A new one takes `delay_ms`.
     fn create_or_update(
         &self,
         state: &mut WorldState,
@@ -223,11 +222,13 @@ impl Provider for Sim {
             kinds,
             user_data: true,
             power: true,
+            console: self.settings.console,
             stale_ms,
             image_names: self.settings.newest_image.is_some(),
             immutable: self.settings.fixed.clone(),
             identity: self.settings.account.is_some(),
             machine_settings: Role::ALL.into_iter().filter_map(instance_type).collect(),
+            ..Capabilities::default()
         }
     }
 
@@ -269,6 +270,9 @@ impl Provider for Sim {
         let (path, world) = (&request.path, &self.world);
         let call = self.call(class, Some(path), |state, delay| self.create_or_update(state, request, delay));
         let change = call.await?;
+        if self.settings.console && kind == ResourceKind::Machine && change == Change::Created {
+            Progress::current().reached(BootStage::Power, "simulated: the machine was started");
+        }
         let ready_at = world.with_state(|state| Some(state.resources.find(path)?.ready_at));
         world.clock.sleep(ready_at.unwrap_or_default().since(world.now())).await;
         let observed = world.with_state(|state| Some(state.resources.find(path)?.observe(path, state.time)));
@@ -301,6 +305,10 @@ impl Provider for Sim {
 
     fn power(&self) -> Option<&dyn PowerControl> {
         Some(self)
+    }
+
+    fn console(&self) -> Option<&dyn Console> {
+        self.settings.console.then_some(self)
     }
 
     fn images(&self) -> Option<&dyn ImageLookup> {
@@ -344,6 +352,25 @@ impl PowerControl for Sim {
 
     async fn kill(&self, machine: &ResourcePath) -> Result<(), Failure> {
         self.set(machine, PowerState::Off).await
+    }
+}
+
+#[async_trait]
+impl Console for Sim {
+    async fn read(&self, machine: &ResourcePath) -> Result<BootLog, Failure> {
+        self.world.with_state(|state| {
+            power_of(state, machine)?;
+            let Some(node) = machine.node().and_then(|name| state.nodes.get(&name)) else {
+                return Ok(BootLog::default());
+            };
+            let stages = vec![
+                StageTime { stage: BootStage::Power, at: Some(node.powered_at) },
+                StageTime { stage: BootStage::CloudInit, at: node.booted_at },
+            ];
+            let mut console = vec!["simulated: booting from the root disk".to_owned()];
+            console.extend(node.booted_at.map(|_| format!("{} login:", machine.name)));
+            Ok(BootLog { stages, console })
+        })
     }
 }
 

@@ -1,4 +1,5 @@
-//! The state of the simulated world, and the lifecycle of its machines: boot, join, agent update, freeze and power loss.
+//! The state of the simulated world, and the lifecycle of its machines: boot, join, update, freeze, power
+//! loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -46,9 +47,9 @@ pub(crate) struct WorldState {
     pub(crate) lingering: BTreeSet<ResourcePath>,
 }
 
-/// The time to download, verify and start a new agent, in milliseconds.
+/// The time to download, verify and start a new node agent binary, in milliseconds.
 const AGENT_UPDATE_MS: u64 = 1_500;
-/// The delay before retrying the download of an agent that no master has, in milliseconds.
+/// The delay before retrying the download of a node agent binary that no master has, in milliseconds.
 const AGENT_FETCH_RETRY_MS: u64 = 1_000;
 
 /// The settings and rate limiters of one site.
@@ -140,10 +141,10 @@ impl WorldState {
         Some(NodeContext { cluster, resources, name, node, peers, queue, settings, event_log, now: *time })
     }
 
-    /// Schedules the node's boot, starting in `after` milliseconds.
+    /// Schedules the node's boot, starting in `after` milliseconds. A node in `never_boots` stays booting.
     pub(crate) fn boot(&mut self, name: &NodeName, after: u64) {
         let Some(node) = self.nodes.get_mut(name) else { return };
-        node.system = OsState::Booting;
+        (node.system, node.powered_at, node.booted_at) = (OsState::Booting, self.time, None);
         let Some(SiteState { settings, .. }) = self.sites.get(&node.machine.site) else { return };
         if !settings.faults.never_boots.contains(name) {
             let millis = settings.rng().within(settings.latency.boot, ("boot", name, node.run.boot_count));
@@ -153,7 +154,7 @@ impl WorldState {
 
     fn booted(&mut self, name: &NodeName) {
         let (now, Some(node)) = (self.time, self.nodes.get_mut(name)) else { return };
-        node.system = OsState::Up;
+        (node.system, node.booted_at) = (OsState::Up, Some(now));
         match node.agent {
             AgentState::Running => self.start_agent(name),
             AgentState::Absent if node.boot.is_none() => {}
@@ -167,8 +168,8 @@ impl WorldState {
         }
     }
 
-    /// Handles a join request. It succeeds only if a master serves the agent binary and a CLI run is
-    /// connected.
+    /// Approves the node's join request if it reaches a master, a master serves the agent binary, and a CLI
+    /// run is connected. Otherwise the request waits to be retried.
     fn request_join(&mut self, name: &NodeName) {
         let Some(node) = self.nodes.get_mut(name) else { return };
         let Some(boot) = node.boot.as_ref().filter(|_| node.agent == AgentState::Joining) else { return };
@@ -183,7 +184,7 @@ impl WorldState {
         self.approve_join(name);
     }
 
-    /// Approves the node's join request and starts its agent.
+    /// Approves the node's join request and starts its node agent.
     pub(crate) fn approve_join(&mut self, name: &NodeName) {
         let (now, Some(node)) = (self.time, self.nodes.get_mut(name)) else { return };
         node.agent = AgentState::Running;
@@ -195,7 +196,7 @@ impl WorldState {
         self.start_agent(name);
     }
 
-    /// Starts a new agent process on the node, unless the machine is down or frozen.
+    /// Starts a new node agent process, unless the node has not joined, is down or is frozen.
     pub(crate) fn start_agent(&mut self, name: &NodeName) {
         let Some(node) = self.nodes.get_mut(name).filter(|node| node.is_running()) else { return };
         node.start_agent(&self.cluster, self.time);
@@ -237,7 +238,7 @@ impl WorldState {
         }
     }
 
-    /// Pulls the node's newest manifest from the masters. The node rejects an older one.
+    /// Offers the node its newest manifest, or first starts the node agent update that it requires.
     fn pull_manifest(&mut self, name: &NodeName) {
         let reaches = |node: &Node| node.is_running() && !node.faults.cut_off;
         if self.peers.masters.is_empty() || !self.nodes.get(name).is_some_and(reaches) {
@@ -265,7 +266,7 @@ impl WorldState {
         }
     }
 
-    /// Runs the node's agent until it has nothing more to do at this instant.
+    /// Runs the node agent until it has nothing more to do at this instant.
     pub(crate) fn converge(&mut self, name: &NodeName) {
         if let Some(mut context) = self.node_context(name) {
             context.converge();
@@ -296,8 +297,8 @@ impl WorldState {
         true
     }
 
-    /// Starts the new agent if a master serves it. The old agent's in-memory state is lost, and components
-    /// keep running.
+    /// Restarts the node agent with the new binary, or with the old one on a node in `bad_agents`. If no
+    /// master serves the binary, tries again later. Components keep running.
     fn finish_agent_update(&mut self, name: &NodeName, agent: Digest) {
         let Some(node) = self.nodes.get_mut(name).filter(|node| node.is_running()) else { return };
         if node.run.pending_agent.take().is_none_or(|pending| pending != agent) {
@@ -318,7 +319,7 @@ impl WorldState {
         self.start_agent(name);
     }
 
-    /// Applies `stop` to the node and disconnects it from its peers.
+    /// Applies `stop` (a hang, a pause or a power loss) to the node, and makes it unreachable for its peers.
     pub(crate) fn freeze(&mut self, name: &NodeName, stop: impl FnOnce(&mut Node)) {
         let (now, Some(node)) = (self.time, self.nodes.get_mut(name)) else { return };
         if node.is_reporting() {

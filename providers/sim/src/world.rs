@@ -25,11 +25,11 @@ pub struct World {
     pub(crate) clock: SimClock,
     /// Notified after every change.
     pub(crate) changed: Notify,
-    /// Whether the world was loaded from a file and its agents have not warmed up yet.
+    /// Whether the world was loaded from a file and [`Self::warm_up`] has not run yet.
     needs_warm_up: AtomicBool,
 }
 
-/// How long the agents of a loaded world run before the first observation, so that every check has a result.
+/// How many milliseconds a loaded world runs before the first observation, so that every check has a result.
 const WARM_UP_MS: u64 = 60_000;
 
 impl World {
@@ -65,7 +65,7 @@ impl World {
         Ok(())
     }
 
-    /// Advances time in a world that was just loaded, because real nodes keep running between two commands.
+    /// Skips [`WARM_UP_MS`] once after loading a world, as real nodes keep running between two commands.
     pub(crate) fn warm_up(&self) {
         if self.needs_warm_up.swap(false, Ordering::Relaxed) {
             self.clock.skip(WARM_UP_MS);
@@ -85,7 +85,7 @@ impl World {
         work(&mut state)
     }
 
-    /// Runs `work` on the state, then saves the world and notifies waiting tasks.
+    /// Runs `work` on the state, saves the world if it has a file and a save is due, and wakes waiting tasks.
     pub(crate) fn change<R>(&self, work: impl FnOnce(&mut WorldState) -> R) -> R {
         let result = self.with_state(|state| {
             let result = work(state);
@@ -152,7 +152,7 @@ impl World {
         })
     }
 
-    /// The incarnation and join time of every node that has joined.
+    /// The machine ID (incarnation) and join time of every node that has joined.
     pub fn joined_nodes(&self) -> BTreeMap<NodeName, (String, Timestamp)> {
         self.with_state(|state| {
             let joined = state.nodes.iter().filter(|(_, node)| node.agent == AgentState::Running);
@@ -189,7 +189,7 @@ impl World {
         });
     }
 
-    /// Kills a node's agent like `kill -9`. systemd starts a new one.
+    /// Kills the node agent like `kill -9`. systemd starts a new one.
     pub fn kill_agent(&self, node: &NodeName) {
         self.change(|state| state.start_agent(node));
     }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use castrum_model::names::{ClusterId, NodeName};
+use castrum_model::names::ClusterId;
 use castrum_provider::conformance::{Check, ProviderFactory, ProviderInstance, Suite, SuiteConfig, Verdict};
 use castrum_provider::{Failure, FailureClass};
 use castrum_provider_sim::{Faults, Latencies, Range, Settings, Sim, World, runtime};
@@ -40,15 +40,8 @@ impl ProviderFactory for Simulated {
 }
 
 fn verdicts(settings: Settings) -> BTreeMap<Check, Verdict> {
-    let node = |name: &str| -> (NodeName, _) { (name.parse().expect("a name"), None) };
-    let environment = SuiteConfig {
-        site: "here".parse().expect("a name"),
-        clusters: [ClusterId::from_bytes([7; 6]), ClusterId::from_bytes([8; 6])],
-        nodes: vec![node("check-1"), node("check-2")],
-        zones: vec!["a".to_owned()],
-        image: None,
-        timeout: Duration::from_hours(1),
-    };
+    let clusters = [ClusterId::from_bytes([7; 6]), ClusterId::from_bytes([8; 6])];
+    let environment = SuiteConfig::new("here".parse().expect("a name"), clusters, Duration::from_hours(1));
     let candidate = Simulated { settings, worlds: Mutex::default() };
     runtime().expect("a runtime").block_on(async {
         let suite = Suite::new(&candidate, &environment);
@@ -76,7 +69,7 @@ fn simulator_conforms_with_cloud_resources() {
 }
 
 #[test]
-fn simulator_conforms_with_images_high_latency_and_lost_responses() {
+fn simulator_conforms_with_slow_machines_or_lost_responses() {
     let latency = Latencies { machine: Range::between(20_000, 40_000), ..Latencies::default() };
     let faults = Faults { before: 0.1, after: 0.2, ..Faults::default() };
     let failed: Vec<_> = verdicts(Settings { image: true, latency, ..Settings::default() })

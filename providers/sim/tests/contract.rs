@@ -31,6 +31,8 @@ fn machine(memory_mib: u32) -> EnsureRequest {
         existing: None,
         attached: Attachments::default(),
         settings: [].into(),
+        group_settings: [].into(),
+        host: None,
     }));
     let user_data = Some(UserData::new("#cloud-config\n{}\n".to_owned()));
     EnsureRequest { path: path("here/machine/masters-1"), spec, user_data }
@@ -90,7 +92,7 @@ fn retry_after_a_lost_response_creates_no_duplicate() {
 }
 
 #[test]
-fn spec_changes_are_reported_and_user_data_is_read_only_at_creation() {
+fn ensure_reports_a_change_for_a_new_spec_but_not_for_new_user_data() {
     run(async {
         let world = world();
         let sim = site(&world, Settings::default());
@@ -125,7 +127,7 @@ fn unreachable_site_is_reported_as_unobserved_not_empty() {
 }
 
 #[test]
-fn failures_have_a_class() {
+fn each_simulated_failure_has_the_matching_failure_class() {
     run(async {
         let (world, machine) = (world(), machine(512));
         let class = async |settings| match site(&world, settings).ensure(&machine).await {
@@ -163,7 +165,7 @@ fn network_with_machines_cannot_be_deleted() {
 }
 
 #[test]
-fn power_state_persists_and_ensure_powers_a_machine_on() {
+fn machine_stays_in_its_power_state_until_it_is_set_or_ensure_powers_it_on() {
     run(async {
         let (world, machine) = (world(), machine(512));
         let sim = site(&world, Settings::default());
@@ -222,7 +224,7 @@ fn observations_are_eventually_consistent() {
 }
 
 #[test]
-fn per_resource_faults_affect_deletion() {
+fn faults_configured_for_a_resource_make_its_deletion_hang_fail_or_linger() {
     run(async {
         let world = world();
         let make = site(&world, Settings::default());

@@ -16,15 +16,15 @@ use castrum_transport::{
 pub struct SshOptions {
     /// The user's SSH configuration.
     pub config: ClientConfig,
-    /// Identities for machines that name no key.
+    /// The SSH keys to log in with. A machine's `key` in the blueprint replaces the key files among them.
     pub auth: Auth,
     /// The user's home directory, for key paths that start with `~/`.
     pub home: PathBuf,
     /// The timeout for connecting and authenticating, including jump hosts.
     pub connect: Duration,
-    /// The timeout for a script. It must allow a release to stop all of the host's services.
+    /// The timeout for a script. It must be long enough for releasing a host, which stops Castrum's services.
     pub script: Duration,
-    /// The maximum number of concurrent SSH sessions.
+    /// The maximum number of concurrent SSH sessions when all hosts are observed or checked.
     pub parallel: usize,
 }
 
@@ -46,7 +46,7 @@ impl SshOptions {
         }
     }
 
-    /// The route to a host. Values in the blueprint override the user's SSH configuration.
+    /// The SSH connection settings for a host, with jump hosts. The blueprint overrides `~/.ssh/config`.
     pub fn route(&self, machine: &ExistingMachine) -> Result<Route, SshError> {
         let auth = match &machine.key {
             None => self.auth.clone(),

@@ -8,11 +8,10 @@ use castrum_model::names::{ClusterId, Digest, ResourceKind, ResourcePath, Timest
 use castrum_model::network::{ContainerRange, Port};
 use castrum_model::preflight::{CONFLICTS_SCRIPT, Conflict};
 use castrum_model::resource::ExistingMachine;
-use castrum_model::settings::SettingProblem;
 use castrum_provider::{
     Capabilities, Change, EnsureRequest, EnsureResponse, Failure, FailureClass, MachineSpec, Observation,
-    ObservedMachine, ObservedResource, PowerState, Provider, RemoveOutcome, ResourceSpec, Validation,
-    ValidationRequest, now,
+    ObservedMachine, ObservedResource, PowerState, Provider, RemoveOutcome, ResourceSpec, SettingsSchema,
+    Validation, ValidationRequest, now,
 };
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
@@ -41,22 +40,27 @@ pub struct ExistingHosts {
     pub machines: BTreeMap<ResourcePath, ExistingMachine>,
     /// Hosts that were removed from the blueprint. They are only observed and released.
     pub former: BTreeMap<ResourcePath, ExistingMachine>,
-    /// Hosts that are already nodes. `preflight` ignores them while they are unreachable.
+    /// Hosts that are already nodes. `preflight` reports no error if it cannot log in to one of them.
     pub enrolled: BTreeSet<ResourcePath>,
     /// The ports that components will listen on, which must be free.
     pub listening: BTreeMap<ResourcePath, BTreeSet<Port>>,
-    /// Software that must not be installed.
+    /// The software that must not already be installed on each host.
     pub conflicts: BTreeMap<ResourcePath, Vec<Conflict>>,
     /// The IP ranges that containers use, which must not contain a host's address.
     pub container_ranges: Vec<ContainerRange>,
 }
 
-/// Checks the settings of an `ssh` site. The provider has none.
-pub fn validate(request: &ValidationRequest) -> Validation {
-    let hint = "remove it; set connection options under `machines` or in `~/.ssh/config` (`ProxyJump` for a bastion)";
-    let unknown = SettingProblem::unknown("provider `ssh`", &request.settings, &[]).into_iter();
-    let problems = unknown.map(|problem| SettingProblem { hint: Some(hint.to_owned()), ..problem }).collect();
-    Validation { problems, default_pool: None }
+/// Returns the schema of an `ssh` site, which allows no settings.
+pub fn validate(_: &ValidationRequest) -> Validation {
+    let site = serde_json::json!({
+        "type": "object",
+        "additionalProperties": false,
+        "description": "Set connection options under `machines` or in `~/.ssh/config` (`ProxyJump` for a bastion).",
+    });
+    Validation {
+        schema: SettingsSchema { site: Some(site), ..SettingsSchema::default() },
+        ..Validation::default()
+    }
 }
 
 impl SshProvider {
@@ -112,13 +116,13 @@ impl SshProvider {
         let output = run_script(&self.options, machine, RELEASE, &[self.cluster.as_str(), &resource]).await?;
         match output.text.split_once('\n').map(|(outcome, _)| outcome) {
             Some("removed") => Ok(RemoveOutcome::Removed),
-            // The host has another owner, so this resource does not exist on it.
+            // `refused`: another cluster or node has claimed the host, so this resource is absent.
             Some("absent" | "refused") => Ok(RemoveOutcome::Absent),
             _ => Err(unexpected(machine, &output.text)),
         }
     }
 
-    /// The failure for a claim that the host refused. `owner` is `None` if the owner file is invalid.
+    /// The failure for a host that is already claimed. `owner` is `None` if its owner file is invalid.
     fn not_owned(&self, path: &ResourcePath, machine: &ExistingMachine, owner: Option<Owner>) -> Failure {
         let (reason, hint) = match owner {
             Some(owner) if owner.cluster == self.cluster => (
@@ -130,7 +134,7 @@ impl SshProvider {
                 "destroy that cluster first",
             ),
             None => (
-                "has an owner label that cannot be read".to_owned(),
+                "has an owner file that cannot be parsed".to_owned(),
                 "inspect `/etc/castrum/owner` on the host, and remove the file if the host is unused",
             ),
         };
@@ -219,7 +223,7 @@ impl Provider for SshProvider {
         {
             return Ok(RemoveOutcome::Removed);
         }
-        // Search the other hosts: if the blueprint reordered them, one may be claimed under this path.
+        // The blueprint may have reordered the hosts, so look for another one claimed under this path.
         for (other, machine, output) in self.read_owners().await {
             if other != path && self.own_claim(&output?).is_some_and(|owner| owner.resource == *path) {
                 return self.release(path, machine).await;
@@ -265,7 +269,7 @@ fn preflight_failure(machine: &ExistingMachine, line: &str) -> Failure {
     }
     if let Some(path) = line.strip_prefix("file ") {
         let message = format!(
-            "on machine `{}`, `{path}` belongs to no cluster, and Castrum would overwrite or delete it",
+            "on machine `{}`, `{path}` exists although no cluster has claimed the machine; Castrum would overwrite or delete it",
             machine.address
         );
         return Failure::new(FailureClass::Unsupported, message).with_hint(
@@ -283,8 +287,8 @@ fn unexpected(machine: &ExistingMachine, text: &str) -> Failure {
         .with_hint("make sure that the user's login shell prints nothing on startup")
 }
 
-/// Adds a host to `resources`. If two hosts have the same path, keeps the ready one and mentions the other in
-/// its note.
+/// Adds a host to `resources`. If two hosts have the same path, keeps the one that answered (the first, if
+/// both or neither did), and mentions the other in its note.
 fn merge(resources: &mut BTreeMap<ResourcePath, ObservedResource>, found: ObservedResource) {
     match resources.get_mut(&found.path) {
         None => {

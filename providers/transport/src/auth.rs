@@ -22,9 +22,9 @@ pub struct Auth {
     keys: Vec<Arc<PrivateKey>>,
     agent: Option<PathBuf>,
     files: Vec<PathBuf>,
-    /// Whether the files were set explicitly instead of being the default key files.
+    /// Whether `files` was set explicitly, instead of holding OpenSSH's default key files.
     files_are_explicit: bool,
-    /// `IdentitiesOnly`.
+    /// Whether ssh-agent keys are offered only if they match one of `files` (OpenSSH's `IdentitiesOnly`).
     only_listed: bool,
 }
 
@@ -52,7 +52,7 @@ impl Auth {
         Self::for_user(&home, std::env::var_os("SSH_AUTH_SOCK").map(PathBuf::from))
     }
 
-    /// Offers `key` before all others.
+    /// Adds an in-memory key. Such keys are offered in the order added, before ssh-agent keys and key files.
     #[must_use]
     pub fn with_key(mut self, key: PrivateKey) -> Self {
         self.keys.push(Arc::new(key));
@@ -71,7 +71,7 @@ impl Auth {
         self
     }
 
-    /// Offers exactly these key files, in this order, instead of the current ones.
+    /// Replaces the list of key files. In-memory keys and ssh-agent keys are still offered.
     #[must_use]
     pub fn with_files(mut self, files: impl IntoIterator<Item = PathBuf>) -> Self {
         self.files = files.into_iter().collect();
@@ -79,7 +79,7 @@ impl Auth {
         self
     }
 
-    /// Applies a host's SSH configuration. Its key files follow explicitly set ones, or replace the defaults.
+    /// Applies a host's SSH settings. Its key files are appended to explicit ones, but replace the defaults.
     pub(crate) fn with_settings(mut self, settings: &HostSettings) -> Self {
         if !settings.identity_files.is_empty() {
             let explicit = if self.files_are_explicit { self.files.clone() } else { Vec::new() };
@@ -90,7 +90,7 @@ impl Auth {
         self
     }
 
-    /// Offers only those ssh-agent keys whose file is listed (`IdentitiesOnly`).
+    /// Skips ssh-agent keys that match none of the key files (OpenSSH's `IdentitiesOnly`).
     #[must_use]
     pub fn only_listed(mut self) -> Self {
         self.only_listed = true;
@@ -142,7 +142,7 @@ impl FileKey {
     }
 }
 
-/// One authentication attempt. Each `offer_` method returns whether the server accepted the login.
+/// One login, over all identities. Each `offer_` method returns whether the server accepted the login.
 struct Login<'a, H: Handler> {
     handle: &'a mut Handle<H>,
     user: &'a str,
@@ -153,7 +153,7 @@ struct Login<'a, H: Handler> {
 }
 
 impl<H: Handler> Login<'_, H> {
-    /// Offers ssh-agent keys whose file is listed, then its other keys, then key files that it lacks.
+    /// Offers ssh-agent keys (those of key files first, the rest unless `only_listed`), then key files.
     async fn offer_agent_keys_and_files(&mut self, auth: &Auth) -> bool {
         let mut files = Vec::new();
         for path in &auth.files {
@@ -254,7 +254,7 @@ impl<H: Handler> Login<'_, H> {
     }
 }
 
-/// Reads a key file. Returns `None` if neither the file nor its `.pub` exists.
+/// Reads a key file; `None` if neither it nor its `.pub` is readable. Fails if other users have access to it.
 fn read_file(path: &Path) -> Result<Option<FileKey>, String> {
     let Ok(text) = std::fs::read_to_string(path) else {
         let public = read_public(path).or_else(|| PublicKey::read_openssh_file(path).ok());

@@ -28,7 +28,7 @@ pub struct ClientConfig {
 struct Setting {
     /// The conditions of the enclosing `Host` or `Match` block, and of the blocks around each `Include`.
     conditions: Vec<Condition>,
-    /// In lower case.
+    /// The `ssh_config` keyword, in lower case.
     keyword: String,
     arguments: Vec<String>,
 }
@@ -49,11 +49,11 @@ pub struct HostSettings {
     pub user: Option<String>,
     pub identity_files: Vec<PathBuf>,
     pub identities_only: bool,
-    /// The ssh-agent socket. `None` keeps the default, and `Some(None)` disables the agent.
+    /// The ssh-agent socket. `None` keeps the default, and `Some(None)` disables ssh-agent.
     pub identity_agent: Option<Option<PathBuf>>,
     /// The jump hosts, in connection order.
     pub proxy_jump: Vec<String>,
-    /// Recorded only so that it can be rejected as unsupported.
+    /// `ProxyCommand` is unsupported: routing to the host fails if it is set without `ProxyJump`.
     pub proxy_command: Option<String>,
     /// `UserKnownHostsFile` and `GlobalKnownHostsFile`.
     pub known_hosts: Vec<PathBuf>,
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_value_wins_and_key_files_add_up() {
+    fn first_matching_value_wins_except_that_key_files_accumulate() {
         let text = "Host web* !web9\n  HostName=%h.example.org\n  Port 2222\n  IdentityFile \"~/.ssh/my key\"\n\
                     Host *\n  Port 22\n  User=any # comment\n  IdentityFile %d/.ssh/%u-%r@%n\n  IdentitiesOnly yes\n";
         let web = host(text, "web1");
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn known_hosts_agent_and_jump_host_settings_are_resolved() {
+    fn host_block_sets_known_hosts_files_ssh_agent_and_jump_hosts() {
         let text = "Host a\n UserKnownHostsFile /x/a ~/b\n HostKeyAlias c\n IdentityAgent none\n ProxyJump p,q\n\
                     StrictHostKeyChecking no\n";
         let a = host(text, "a");

@@ -39,7 +39,7 @@ pub enum SshError {
         /// The key as `TYPE BASE64`, for a `known_hosts` file or a blueprint.
         line: String,
     },
-    /// The machine may still be booting. See [`crate::HostKeyProof`].
+    /// The host key proof file cannot be read; the machine may still be booting. See [`crate::HostKeyProof`].
     #[error("`{address}` has not yet written the file that authenticates its host key {found}")]
     HostKeyProofMissing { address: String, found: String },
     #[error("`{address}` could not prove its host key {found}, possibly a man in the middle: {reason}")]
@@ -68,7 +68,7 @@ pub enum SshError {
     File { path: PathBuf, source: io::Error },
     #[error("{location}: {reason}")]
     Config {
-        /// File and line, or the host.
+        /// Where the invalid SSH setting is: `FILE:LINE`, or the host that it applies to.
         location: String,
         reason: String,
     },
@@ -79,7 +79,7 @@ pub enum SshError {
 /// The category of an SSH error, for callers that decide whether to retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SshErrorKind {
-    /// No SSH server responds at the address. A later attempt may succeed.
+    /// No SSH server responds, or a new machine has no host key proof yet. A later attempt may succeed.
     Unreachable,
     /// The host rejected all identities, or refused a request.
     Refused,

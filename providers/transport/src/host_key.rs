@@ -17,15 +17,15 @@ pub enum HostKeyPolicy {
     Pinned(Vec<PublicKey>),
     /// The host key must be listed in a `known_hosts` file.
     KnownHosts(KnownHosts),
-    /// The key is not known yet and is accepted provisionally. The host receives only a session-bound
-    /// public-key signature, and the session is returned only after the host's proof is verified.
+    /// The host key is not known yet. Any key is accepted for the login, which reveals no secret, but the
+    /// caller gets the session only after a file on the host has authenticated that key ([`HostKeyProof`]).
     Proven(Arc<dyn HostKeyProof>),
 }
 
 /// Files in the format of `known_hosts`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct KnownHosts {
-    /// Missing files are skipped.
+    /// The `known_hosts` files to search. Missing ones are skipped.
     pub files: Vec<PathBuf>,
     /// The name to look for in place of the host's (`HostKeyAlias`).
     pub alias: Option<String>,
@@ -35,8 +35,8 @@ pub struct KnownHosts {
 /// its join token.
 #[async_trait]
 pub trait HostKeyProof: Send + Sync {
-    /// `host_key` is a line as in `ssh_host_ed25519_key.pub` without comment, `proof` is the text of
-    /// [`castrum_model::trust::HOST_KEY_PROOF_FILE`]. The error says why the proof is invalid.
+    /// Checks that `proof`, the text of [`castrum_model::trust::HOST_KEY_PROOF_FILE`], authenticates
+    /// `host_key` (`TYPE BASE64`). The error says why it does not.
     async fn verify(&self, host_key: &str, proof: &str) -> Result<(), String>;
 }
 
@@ -67,7 +67,7 @@ fn is_verifiable(key: &PublicKey) -> bool {
 /// A policy resolved for one host, so that no files are read during the handshake.
 pub(crate) struct HostKeyCheck {
     address: String,
-    /// `None` if the key is accepted provisionally, as in [`HostKeyPolicy::Proven`].
+    /// The host's trusted and revoked keys; `None` under [`HostKeyPolicy::Proven`], where any key passes.
     recorded: Option<RecordedKeys>,
 }
 
@@ -91,15 +91,15 @@ impl HostKeyCheck {
         Ok(Self { address, recorded: Some(recorded) })
     }
 
-    /// The host key algorithms to offer. Restricting them to those of the recorded keys stops the host from
-    /// presenting a different key.
+    /// The host key algorithms to offer: those of the recorded keys, or all if there are none. This keeps a
+    /// host with several keys from presenting one that is not on record.
     pub(crate) fn algorithms(&self) -> Vec<Algorithm> {
         let trusted = self.recorded.as_ref().map_or(&[][..], |recorded| &recorded.trusted);
         let is_used = |algorithm: &Algorithm| trusted.iter().any(|key| key.algorithm() == *algorithm);
         VERIFIABLE.into_iter().filter(|algorithm| trusted.is_empty() || is_used(algorithm)).collect()
     }
 
-    /// Verifies `key` during the handshake. A provisional key is verified later, after authentication.
+    /// Verifies `key` during the handshake. Under [`HostKeyPolicy::Proven`], any key passes at this stage.
     pub(crate) fn check(&self, key: &PublicKey) -> Result<(), SshError> {
         let Some(RecordedKeys { trusted, revoked }) = &self.recorded else { return Ok(()) };
         let is_in = |keys: &[PublicKey]| keys.iter().any(|other| other.key_data() == key.key_data());

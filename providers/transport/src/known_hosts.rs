@@ -23,7 +23,7 @@ pub(crate) fn look_up(files: &[PathBuf], host: &str, port: u16) -> Result<Record
     for file in files {
         read_into(file, name, &mut known)?;
     }
-    // OpenSSH falls back to the entry without a port in the same way.
+    // If no entry names this port, use the host's entries without a port, as OpenSSH does.
     if known.trusted.is_empty() && port != 22 {
         for file in files {
             read_into(file, host, &mut known)?;

@@ -29,7 +29,7 @@ pub(crate) fn matches(pattern: &str, text: &str) -> bool {
     pattern[p..].iter().all(|&c| c == b'*')
 }
 
-/// Whether `text` matches one of `patterns` and none of those that begin with `!`.
+/// Whether `text` matches one of `patterns` and none of those that begin with `!`, ignoring ASCII case.
 pub(crate) fn list_matches<'a>(patterns: impl IntoIterator<Item = &'a str>, text: &str) -> bool {
     let text = text.to_ascii_lowercase();
     let mut matched = false;

@@ -55,9 +55,13 @@ mod tests {
     }
 
     #[test]
-    fn plain_arguments_are_not_quoted_and_nul_is_refused() {
+    fn arguments_are_quoted_only_where_needed() {
         assert_eq!(command_line(&["ls", "-l", "/opt/a b"]).unwrap(), "ls -l '/opt/a b'");
         assert_eq!(quote("").unwrap(), "''");
+    }
+
+    #[test]
+    fn argument_with_a_nul_byte_is_refused() {
         assert!(matches!(quote("a\0b"), Err(SshError::Argument)));
     }
 }

@@ -61,11 +61,11 @@ impl Route {
 /// Connection parameters for a machine, which override the user's SSH configuration.
 #[derive(Clone)]
 pub struct RouteRequest {
-    /// A host name, an address, or an alias of the configuration.
+    /// A host name, an IP address, or a `Host` alias from the SSH configuration.
     pub name: String,
     pub port: Option<u16>,
     pub user: Option<String>,
-    /// The identities; key files of the configuration are added.
+    /// The identities to offer. Key files from the SSH configuration replace default ones, or follow others.
     pub auth: Auth,
     /// How the host key is verified. `None` uses the configuration's `known_hosts` files.
     pub policy: Option<HostKeyPolicy>,
@@ -113,7 +113,7 @@ impl ClientConfig {
             let request = parse_jump(jump, auth.without_keys())
                 .ok_or_else(|| refuse("failed to parse a host in `ProxyJump`"))?;
             let jump_settings = self.host(&request.name, request.user.as_deref());
-            // Later jump hosts are reached through the previous one, so their own `ProxyJump` is ignored.
+            // Follow only the first jump host's own `ProxyJump`; the others are reached through it.
             if index == 0 {
                 hops = self.jumps_of(&request.name, &jump_settings, auth, depth)?;
             }

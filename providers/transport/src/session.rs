@@ -25,7 +25,7 @@ use crate::route::{Route, Target};
 use crate::session::connect::{Client, ConnectionInfo};
 use crate::session::stream::AbortOnDrop;
 
-/// How long a machine may take to open a channel or a tunnel.
+/// How long a machine may take to start a streamed command or a shell.
 const CHANNEL_OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An authenticated session. Clones share the connection, which ends when all clones and channels are dropped.
@@ -84,7 +84,7 @@ impl Session {
         Ok(format!("{sudo}sh -c {}", quote(script)?))
     }
 
-    /// Disconnects gracefully. All clones of the session are closed too.
+    /// Disconnects gracefully, and aborts the connection after at most 2 s. This closes all clones too.
     pub async fn close(&self) {
         let goodbye = self.0.handle.disconnect(russh::Disconnect::ByApplication, "", "en");
         if matches!(timeout(Duration::from_secs(1), goodbye).await, Ok(Ok(()))) {

@@ -38,14 +38,14 @@ pub struct ExistingHosts {
 
 impl ExistingHosts {
     /// Creates the hosts. Writes the ID file first, so that a later run can clean up if this one is killed.
-    pub(super) fn create(dir: &Path, machines: u32) -> Self {
+    pub fn create(dir: &Path, machines: u32) -> Self {
         let unique = format!("{} {:?}", dir.display(), std::time::SystemTime::now());
         let cluster: ClusterId = Digest::of(unique.as_bytes()).short().parse().expect("a valid id");
         fs::write(dir.join(HOSTS_ID_FILE), cluster.as_str()).expect("a note");
         let key = new_key(&dir.join(KEY));
         let addresses = block_on(async {
             let provider = local(&cluster);
-            let image = ResourceSpec::Image(ImageSpec { release: "debian-12".to_owned() });
+            let image = ResourceSpec::Image(ImageSpec::of_release("debian-12"));
             let network = ResourceSpec::Network(NetworkSpec { nodes: machines, cidr: None });
             for (kind, name, spec) in
                 [(ResourceKind::Image, "base", image), (ResourceKind::Network, "main", network)]
@@ -77,7 +77,7 @@ impl ExistingHosts {
     }
 
     /// Formats the hosts as entries of a group's `machines` list in a blueprint.
-    pub(super) fn blueprint_entries(&self, numbers: impl Iterator<Item = usize>) -> String {
+    pub fn blueprint_entries(&self, numbers: impl Iterator<Item = usize>) -> String {
         let listed = numbers.map(|number| {
             let host_key = self.exec(number, "cut -d' ' -f1,2 /etc/ssh/ssh_host_ed25519_key.pub");
             format!(
@@ -88,6 +88,13 @@ impl ExistingHosts {
             )
         });
         listed.collect::<Vec<_>>().join(", ")
+    }
+
+    /// Gives a host a default route through this machine. The `local` provider configures none.
+    pub fn add_default_route(&self, number: usize) {
+        let IpAddr::V4(address) = self.addresses[number - 1] else { panic!("hosts have IPv4 addresses") };
+        let [a, b, c, _] = address.octets();
+        self.exec(number, &format!("ip route add default via {a}.{b}.{c}.1"));
     }
 
     /// Runs a shell command as root on a host, bypassing Castrum and SSH, and returns its stdout.
@@ -217,6 +224,8 @@ fn machine(number: u32, key: &str) -> EnsureRequest {
         existing: None,
         attached: Attachments::default(),
         settings: [].into(),
+        group_settings: [].into(),
+        host: None,
     };
     let cloud_config = format!(
         "#cloud-config\nlocale: 'false'\nssh_genkeytypes: [ed25519]\nusers:\n- name: {USER}\n  shell: /bin/bash\n  \

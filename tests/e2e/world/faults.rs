@@ -149,7 +149,7 @@ impl TestCluster {
         }
     }
 
-    /// Moves the directories that the node agent writes to onto small file systems, until the node restarts.
+    /// Moves the node agent's directories, except large subdirectories, onto 16 MiB tmpfs until a reboot.
     pub fn shrink_disks(&self, node: &str) {
         self.exec(node, SHRINK_DISKS);
     }
@@ -159,7 +159,7 @@ impl TestCluster {
         self.exec(node, &format!("dd if=/dev/zero of={dir}/filled bs=64k 2>/dev/null; test -s {dir}/filled"));
     }
 
-    /// Frees the space that `fill_disk` used.
+    /// Deletes the file that `fill_disk` wrote in `dir`.
     pub fn free_disk(&self, node: &str, dir: &str) {
         self.exec(node, &format!("rm {dir}/filled"));
     }

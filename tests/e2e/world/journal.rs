@@ -26,7 +26,7 @@ impl FollowedRun {
         Self { run: start(), path, offset: read }
     }
 
-    /// Waits for the next event for which `find` returns a value. Panics if the run ends first.
+    /// Waits for the next event for which `find` returns a value. Panics if the run ends or times out first.
     #[track_caller]
     pub fn find<T>(&mut self, description: &str, find: impl Fn(&Event) -> Option<T>) -> T {
         let found = poll_fast_until(APPLY_TIMEOUT, description, || {

@@ -80,6 +80,12 @@ impl TestCluster {
         (world, hosts)
     }
 
+    /// Creates a project directory with this blueprint. Only `destroy` or the end of a testbed deletes the machines.
+    pub fn with_blueprint(name: &str, blueprint: &str) -> Self {
+        let (dir, slot) = project(name);
+        Self::with(dir, slot, &[], blueprint)
+    }
+
     fn with(dir: PathBuf, slot: ClusterSlot, groups: &[(&str, &str, u32)], blueprint: &str) -> Self {
         fs::write(dir.join("cluster.yaml"), blueprint).expect("a blueprint");
         let nodes =

@@ -13,7 +13,7 @@ use super::{TestCluster, ok_if, poll_until};
 const SCRIPT: &str = include_str!("monitor.py");
 const TIMEOUT: Duration = Duration::from_mins(2);
 
-/// Probes the masters and public agents ten times per second until it is dropped.
+/// A process that probes the masters and public agent nodes ten times per second, until finished or dropped.
 pub struct AvailabilityMonitor {
     child: Child,
     output_path: PathBuf,
@@ -36,7 +36,7 @@ pub struct AvailabilityStats {
 }
 
 impl AvailabilityMonitor {
-    /// Starts monitoring. A node that is later removed or changes its address counts as unavailable.
+    /// Starts probing and waits until all respond. A node later removed or readdressed counts as unavailable.
     pub fn start(world: &TestCluster) -> Self {
         let dir = world.dir().join("monitor");
         fs::create_dir_all(&dir).expect("a directory");

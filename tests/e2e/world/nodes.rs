@@ -11,7 +11,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_mins(2);
 pub type Units = BTreeMap<(String, String), String>;
 
 impl TestCluster {
-    /// Runs a command on a node.
+    /// Runs a command on a node, and returns its exit code and output even if it fails.
     pub fn try_ssh(&self, node: &str, command: &str) -> RunOutput {
         self.start(&["node", "ssh", node, "--", command]).wait(COMMAND_TIMEOUT)
     }
@@ -28,7 +28,7 @@ impl TestCluster {
         self.as_root(node, &format!("/opt/castrum/active/docker/store/usr/bin/docker {args}"))
     }
 
-    /// Runs a command as root. Bypasses SSH where possible, because a login takes longer than most commands.
+    /// Runs a command as root: through `nsenter` on a `local` machine, which is faster, else over SSH.
     fn as_root(&self, node: &str, command: &str) -> String {
         if self.machine_dir(node).is_dir() {
             self.exec(node, command)

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// Poll interval for short-lived conditions.
+/// The poll interval for catching a state that passes quickly.
 const FAST_POLL: Duration = Duration::from_millis(20);
-/// Poll interval for lasting conditions. A poll can take 100 ms of CPU time away from the nodes.
+/// The poll interval for a state that stays once reached. A poll can cost the nodes 100 ms of CPU time.
 const SLOW_POLL: Duration = Duration::from_millis(400);
 
 /// Polls `probe` until it returns `Ok`. Panics with the last `Err` after `within`.

@@ -19,7 +19,7 @@ use castrum_provider_local::{LocalOptions, LocalProvider};
 
 use super::{TestCluster, castrum_binary, poll_until};
 
-/// Runs a future to completion on a temporary runtime.
+/// Runs a future to completion on a temporary Tokio runtime.
 pub fn block_on<T>(work: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     runtime.expect("a runtime").block_on(work)
@@ -132,8 +132,8 @@ impl TestCluster {
         newest
     }
 
-    /// Waits until every node in `nodes` has a recent status that satisfies `fresh` and shows all components
-    /// healthy.
+    /// Waits until every node in `nodes` has a status, at most 10 s old, that satisfies `fresh` and shows all
+    /// components healthy. Panics after `within`.
     #[track_caller]
     pub fn await_healthy(&self, within: Duration, nodes: &[&str], fresh: impl Fn(&NodeStatus) -> bool) {
         poll_until(within, "healthy nodes", || {

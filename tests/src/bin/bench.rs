@@ -1,7 +1,8 @@
 //! `make bench`: measures the cost of planning and applying, and compares boot time with its critical path.
 //!
 //! Each case runs in its own process so that peak memory is measured separately. Goals are printed next to
-//! the measurements. With `--check`, a missed goal gives exit code 1.
+//! the measurements. With `--check`, a missed goal gives exit code 1. The argument `imaging` selects only the
+//! bare-metal measurements, which need root.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -19,7 +20,7 @@ use castrum_provider_sim::{ComponentBehavior, Latencies, Settings};
 use castrum_tests::cluster::Cluster;
 use castrum_tests::harness::{Harness, on_sim};
 use castrum_tests::state::DesiredFixture as _;
-use castrum_tests::{clouds, footprint, makespan, stack};
+use castrum_tests::{clouds, footprint, imaging, makespan, stack};
 
 type Error = Box<dyn std::error::Error>;
 
@@ -33,7 +34,13 @@ fn main() -> Result<(), Error> {
     {
         return run_case(case, size.parse()?, world.first());
     }
-    let goals_met = report()?;
+    let goals_met = if args.iter().any(|arg| arg == "imaging") {
+        let mut table = Table { met: true };
+        report_imaging(&mut table)?;
+        table.met
+    } else {
+        report()?
+    };
     if args.iter().any(|arg| arg == "--check") && !goals_met {
         return Err("a goal was missed".into());
     }
@@ -86,7 +93,17 @@ fn report() -> Result<bool, Error> {
         "ms",
         30.0,
     );
+    report_imaging(&mut table)?;
     Ok(table.met)
+}
+
+fn report_imaging(table: &mut Table) -> Result<(), Error> {
+    let times = imaging::write_times(&footprint::binary_path("castrum-imager"))?;
+    let label = format!("imager, 1 GiB: {:.2} s / {:.2} s for zstd -d | dd", times.imager, times.pipeline);
+    table.print_row(&label, times.imager / times.pipeline, "times", 1.3);
+    let memory = imaging::installer_memory(&footprint::binary_path("castrum"), 20)?;
+    table.print_row("installer's peak memory, 20 metal hosts at once", memory, "MiB", 150.0);
+    Ok(())
 }
 
 fn report_planning(table: &mut Table, dir: &Path) -> Result<(), Error> {
@@ -176,7 +193,7 @@ fn run_case(name: &str, nodes: u32, world: Option<&String>) -> Result<(), Error>
     Ok(())
 }
 
-/// A cluster of `nodes` nodes: five masters, and the rest spread over 49 groups of agents.
+/// A cluster of `nodes` nodes: five masters, and the rest spread over 49 groups of agent nodes.
 fn cluster(nodes: u32) -> Cluster {
     let mut cluster = Cluster::new(stack::stack()).group("masters", Role::Master, 5.min(nodes));
     let rest = nodes.saturating_sub(5);
@@ -303,8 +320,8 @@ fn bench_boot(nodes: u32) -> Measurements {
     named([("ratio", ratio), ("taken", taken as f64 / 1000.0), ("critical", critical as f64 / 1000.0)])
 }
 
-/// The longest chain of dependent delays, in milliseconds: observe, network, machine, boot, agent, then the
-/// components `runtime`, `engine`, `pool` and `edge` on a public agent.
+/// The longest chain of dependent delays, in milliseconds: observe, network, machine, boot, node agent, then
+/// the components `runtime`, `engine`, `pool` and `edge` on a public agent.
 ///
 /// The masters come first. They receive one bundle (the others upload in parallel) and bootstrap the pool
 /// that the other nodes join. Each wave is published, fetched, started, checked and reported.

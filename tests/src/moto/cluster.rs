@@ -99,7 +99,7 @@ fn write_executable(path: &Path, text: &str) {
     assert!(shell.wait().expect("sh ends").success(), "failed to write `{}`", path.display());
 }
 
-/// Starts the provider for a cluster.
+/// Starts the `aws` provider executable `binary` for a cluster, and performs the handshake.
 pub async fn provider(
     binary: &Path,
     cluster: &ClusterId,
@@ -235,7 +235,7 @@ impl MotoCluster {
         (engine.converge(self.desired()).await.expect("manifests render"), recorder)
     }
 
-    /// Repeats `apply` until it converges. Returns the last outcome and the number of runs.
+    /// Repeats `apply` until it converges, at most `MAX_RUNS` times. Returns the last outcome and run count.
     pub async fn apply_until_converged(&self) -> (Outcome, usize) {
         for run in 1..=MAX_RUNS {
             let (outcome, _) = self.apply().await;
@@ -252,7 +252,7 @@ impl MotoCluster {
         (engine.destroy().await, recorder)
     }
 
-    /// Repeats `destroy` until it converges. Returns the last outcome and the number of runs.
+    /// Repeats `destroy` until it converges, up to `MAX_RUNS` times. Returns the last outcome and run count.
     pub async fn destroy_until_gone(&self) -> (Outcome, usize) {
         for run in 1..=MAX_RUNS {
             let (outcome, _) = self.destroy().await;
@@ -264,7 +264,7 @@ impl MotoCluster {
     }
 }
 
-/// Adapts a blueprint to the `aws` provider: small machines, and a data disk for each agent.
+/// Adapts a blueprint to the `aws` provider: small machines, and a data disk for each private agent node.
 fn adapt_to_aws(blueprint: &mut Blueprint) {
     let site = blueprint.sites.get_mut(&site()).expect("the only site");
     "aws".clone_into(&mut site.provider);

@@ -82,8 +82,10 @@ pub(super) fn target() -> PathBuf {
 
 /// The Python interpreter of the emulator's virtual environment, which is installed on first use.
 fn python() -> PathBuf {
-    let output = Command::new(scripts_dir().join("peer.sh")).arg(target().join("moto-venv")).output();
-    let output = output.expect("tests/aws/peer.sh");
+    let output = Command::new(scripts_dir().join("../venv.sh"))
+        .args([target().join("moto-venv"), scripts_dir().join("requirements.txt")])
+        .output()
+        .expect("tests/venv.sh starts");
     assert!(
         output.status.success(),
         "failed to install the emulator: {}",
@@ -179,12 +181,12 @@ impl Emulator {
         self.control("POST", "reset", &Value::Null).await;
     }
 
-    /// Expires all client tokens.
+    /// Makes the emulator forget all idempotency tokens (`ClientToken`), so that a repeated call acts again.
     pub async fn expire_tokens(&self) {
         self.control("DELETE", "tokens", &Value::Null).await;
     }
 
-    /// Pauses the proxy at one call.
+    /// Sets a breakpoint: the proxy will pause when it reaches that call and phase. Does not wait for it.
     pub async fn pause_at(&self, stop: &Breakpoint) {
         self.control("POST", "hold", &json!({ "nth": stop.nth, "moment": stop.moment })).await;
     }

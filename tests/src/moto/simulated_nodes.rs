@@ -69,7 +69,7 @@ impl HybridProvider {
         MachinePairs { requests: lock(&self.requests).clone(), instance_ids: lock(&self.paired).clone() }
     }
 
-    /// Creates or updates the simulated node to match its machine.
+    /// Creates the simulated node of a machine, again if the instance changed, and copies the power state.
     async fn pair(&self, observed_resource: &mut ObservedResource) {
         let before = lock(&self.paired).get(&observed_resource.path).cloned();
         if before.as_ref() != Some(&observed_resource.id) {

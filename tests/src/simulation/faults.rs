@@ -27,7 +27,7 @@ pub(super) fn faulty_settings(base: &Settings, step: &ScenarioStep) -> Settings 
     Settings { faults, components, ..base.clone() }
 }
 
-/// Injects a timed fault, and clears it when its duration has passed.
+/// Injects a node or CLI disk fault at its time, and clears it if it has a duration. Ignores other faults.
 pub(super) async fn inject(harness: &Harness, fault: &Fault) {
     match fault {
         Fault::CliDiskFull(from, to) => {

@@ -12,7 +12,7 @@ use super::scenario::ScenarioCommand;
 use crate::assertions::converged_summary;
 
 impl ScenarioRunner {
-    /// Checks the final state of a step whose last run had no faults.
+    /// After a step's fault-free last run, checks that it converged and that another `apply` does nothing.
     pub(super) async fn check_final_state(&mut self, command: &ScenarioCommand) {
         let audit = self.harness.world.audit();
         if !audit.duplicates.is_empty() {

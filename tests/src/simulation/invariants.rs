@@ -115,7 +115,7 @@ impl InvariantChecker {
         })
     }
 
-    /// Processes the next event.
+    /// Updates the tracked node from a simulator event, and checks the invariants that the event affects.
     pub(super) fn on_event(&mut self, context: &StepContext<'_>, event: &SimEvent) {
         self.counters.events += 1;
         let SimEvent { at, node, kind } = event;
@@ -379,7 +379,7 @@ impl InvariantChecker {
         }
     }
 
-    /// Checks that a rollout does not take down all nodes of a group in one zone, if there are several.
+    /// Checks that a rollout does not take down all of a group's nodes in a zone that has two or more.
     fn check_zone(&mut self, context: &StepContext<'_>, node: &NodeName, down: &[NodeName]) {
         let group_and_zone = |name: &NodeName| {
             let node = context.desired.nodes.get(name)?;
@@ -431,7 +431,7 @@ impl InvariantChecker {
         tracked.last_impaired > known_at || (!tracked.is_isolated() && tracked.healthy.contains(component))
     }
 
-    /// Checks that a restart does not break quorum, as far as the CLI could know.
+    /// Checks that a restart keeps a serving majority of 3 or more voters, as far as the CLI could know.
     fn check_quorum(
         &mut self,
         context: &StepContext<'_>,
@@ -462,7 +462,7 @@ fn depends_on(renderer: &Renderer, component: &ComponentName, other: &ComponentN
         || renderer.requires(component).iter().any(|required| depends_on(renderer, required, other))
 }
 
-/// The latest time of a failure that the CLI must have known about at `now`.
+/// The time before which every failure must have been known to the CLI at `now`.
 fn known_before(desired: &Desired, now: Timestamp) -> Timestamp {
     let delay_ms = u64::from(desired.limits.heartbeat_seconds) * 1000 + DETECTION_DELAY_MS;
     Timestamp(now.0.saturating_sub(delay_ms))

@@ -80,7 +80,7 @@ const MAX_RUN_TIME: Duration = Duration::from_hours(2);
 const MAX_OPERATIONS: usize = 8_000;
 /// The time that the operator takes to start the next run, in milliseconds.
 const PAUSE_MS: u64 = 3_000;
-/// How often the same step may start in a fault-free run.
+/// How many times the same plan step may start in one fault-free run.
 const MAX_STEP_STARTS: usize = 3;
 
 /// The result of one engine run: how and when it ended, and its events.
@@ -237,7 +237,7 @@ impl ScenarioRunner {
         }
     }
 
-    /// Clears all faults.
+    /// Clears provider, CLI disk and node faults, and waits for drains. Powers on only undeclared nodes.
     async fn clear_faults(&mut self) {
         self.harness.set_settings(self.scenario.settings.clone());
         self.harness.project.set_disk_full(false);

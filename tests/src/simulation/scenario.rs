@@ -58,7 +58,7 @@ pub enum ScenarioCommand {
     SetAvailability(NodeName, Availability),
     /// Restores a component from a backup.
     Recover(&'static str),
-    /// Loses a machine permanently, so that `apply` re-creates it.
+    /// Destroys a machine without Castrum's knowledge, so that `apply` re-creates it.
     Lose(NodeName),
     /// Replaces the machine of a node.
     Replace(NodeName),
@@ -86,7 +86,7 @@ pub enum Fault {
     CliDiskFull(u64, u64),
     /// The CLI's clock is ahead by this many milliseconds.
     CliClockSkew(i64),
-    /// This value of the runtime's `level` setting breaks one node only.
+    /// The component `runtime` breaks on this node only, when its `level` setting has this value.
     BreaksOneNode(NodeName, u32),
     /// A fault hits a node at the given time.
     Node(NodeName, u64, InjectedNodeFault),
@@ -182,7 +182,7 @@ impl Scenario {
     }
 }
 
-/// The two names that the master group alternates between. `AGENT_GROUPS` is the same for agents.
+/// The two names that the master group alternates between. `AGENT_GROUPS` is the same for agent nodes.
 const MASTER_GROUPS: [&str; 2] = ["masters", "heads"];
 const AGENT_GROUPS: [&str; 2] = ["agents", "hands"];
 
@@ -194,7 +194,7 @@ impl ScenarioCommand {
 }
 
 impl ScenarioStep {
-    /// Whether the step changes the membership. Two concurrent CLIs would reject each other's changes.
+    /// Whether the step changes the set of masters. Two concurrent CLIs would reject each other's changes.
     fn changes_members(&self) -> bool {
         self.command.changes_masters() || self.loses_master()
     }
@@ -389,13 +389,13 @@ impl ClusterShape {
         step
     }
 
-    /// At random, makes a runtime configuration change break one agent node.
+    /// For half of the configuration changes to the `runtime` component, a fault that breaks one agent node.
     fn breaking_change_fault(&self, command: &ScenarioCommand, rng: &mut SeededRng) -> Option<Fault> {
         let ScenarioCommand::Configure("runtime", _, level) = command else { return None };
         rng.percent(50).then(|| Fault::BreaksOneNode(self.worker(rng), *level))
     }
 
-    /// Whether the cluster survives the permanent loss of a master during `step`.
+    /// Whether `step` may lose a master: 3 or more exist, none is lost, one CLI runs, and it is no install.
     fn can_lose(&self, step: &ScenarioStep) -> bool {
         let already_loses_master = step.loses_master();
         self.fewest_masters >= 3

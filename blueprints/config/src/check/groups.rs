@@ -116,7 +116,9 @@ impl Validator<'_> {
     /// Builds the validated group. Returns `None` only if the group has an error.
     pub(super) fn build_group(&self, group: &RawGroup) -> Option<Group> {
         let machines = match &group.machines {
-            FieldValue::Valid(machines) => machines.iter().cloned().collect::<Option<Vec<_>>>()?,
+            FieldValue::Valid(machines) => {
+                machines.iter().map(|host| host.valid().cloned()).collect::<Option<Vec<_>>>()?
+            }
             FieldValue::Absent => Vec::new(),
             FieldValue::Invalid => return None,
         };
@@ -129,6 +131,7 @@ impl Validator<'_> {
             zones: group.zones.clone(),
             open_ports: group.open_ports.iter().copied().collect::<Option<_>>()?,
             labels: group.labels.clone(),
+            settings: group.settings.clone(),
             machines,
         })
     }

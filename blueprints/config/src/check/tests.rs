@@ -57,7 +57,51 @@ fn count_defaults_to_the_number_of_machines() {
     let (blueprint, _) = valid_blueprint(include_str!("../../../examples/ssh.yaml"));
     let masters = &blueprint.groups["masters"];
     assert_eq!((masters.count, masters.machines.len()), (3, 3));
-    assert_eq!(blueprint.groups["workers"].machines[1].port, Some(2222));
+    assert_eq!(blueprint.groups["workers"].machines[1].ssh().and_then(|host| host.port), Some(2222));
+}
+
+#[test]
+fn host_list_holds_either_ssh_hosts_or_uniquely_named_inventory_hosts() {
+    let with_agents = |fields: &str| {
+        blueprint_with_groups(&format!(
+            "  m: {{ role: master, machines: [{{ name: u1 }}] }}\n  w: {{ role: agent, {fields} }}"
+        ))
+    };
+    let (blueprint, _) = valid_blueprint(&with_agents("machines: [{ name: u2, settings: { boot: pxe } }]"));
+    assert_eq!(blueprint.groups["w"].machines[0].inventory().expect("a host").settings["boot"], "pxe");
+    for (fields, code) in [
+        ("machines: [{ name: u1 }]", Code::DuplicateValue),
+        ("machines: [{ name: u2, address: h }]", Code::Conflict),
+        ("machines: [{ name: u2, user: me }]", Code::Conflict),
+        ("machines: [{ address: h, settings: {} }]", Code::Conflict),
+        ("machines: [{ name: u2 }, { address: h }]", Code::Conflict),
+        ("machines: [{ port: 22 }]", Code::MissingKey),
+        ("machines: [u2]", Code::WrongType),
+        ("machines: [{ name: u2 }], size: { cpus: 4 }", Code::Conflict),
+        ("machines: [{ name: u2 }], disks: [{ size: 1GiB, mount: /data }]", Code::Conflict),
+        ("machines: [{ name: u2 }], zones: [a]", Code::Conflict),
+    ] {
+        assert_eq!(codes(&with_agents(fields)), [code], "{fields}");
+    }
+}
+
+#[test]
+fn image_needs_a_digest_and_exactly_one_location() {
+    let with_image = |fields: &str| {
+        let site = format!("provider: sim, image: {{ {} }}", fields.replace("DIGEST", &"ab".repeat(32)));
+        blueprint_with_groups("  m: { role: master }").replace("provider: sim", &site)
+    };
+    let (blueprint, _) = valid_blueprint(&with_image("path: i.raw, sha256: DIGEST"));
+    assert_eq!(blueprint.sites["here"].image.as_ref().and_then(|image| image.path()), Some("i.raw"));
+    for (fields, code) in [
+        ("path: i.raw", Code::MissingKey),
+        ("sha256: DIGEST", Code::MissingKey),
+        ("path: i.raw, sha256: abc", Code::BadValue),
+        ("url: 'https://me:secret@h/i.raw', sha256: DIGEST", Code::BadValue),
+        ("url: 'https://h/i.raw', path: i.raw, sha256: DIGEST", Code::Conflict),
+    ] {
+        assert_eq!(codes(&with_image(fields)), [code], "{fields}");
+    }
 }
 
 #[test]
@@ -78,7 +122,7 @@ fn quorum_check_is_skipped_if_a_count_or_role_is_invalid() {
 }
 
 #[test]
-fn warns_about_a_single_master_and_no_agents() {
+fn lone_master_without_agents_gets_two_warnings() {
     let (_, warnings) = valid_blueprint(&blueprint_with_groups("  m: { role: master }"));
     assert_eq!(warnings.count(Severity::Warning), 2);
     assert!(!warnings.has_errors());

@@ -7,21 +7,28 @@ use serde_json::Value;
 use super::Validator;
 use crate::document::Code;
 use crate::document::path::steps;
-use crate::document::raw::RawGroup;
+use crate::document::raw::{FieldValue, RawGroup};
 
 /// Provider, group field, and the reason why the provider cannot apply the field.
-const UNSUPPORTED: [(&str, &str, &str); 5] = [
-    ("ssh", "size", "it uses the listed machines as they are"),
-    ("ssh", "disks", "it neither creates nor mounts disks"),
-    ("ssh", "zones", "it does not place machines"),
+const UNSUPPORTED: [(&str, &str, &str); 2] = [
     ("local", "size", "its nodes share the CPUs, memory and disk of this machine"),
     ("local", "zones", "all its nodes run on this machine"),
+];
+
+/// The group fields that no provider can apply to listed hosts, each with the reason.
+const UNSUPPORTED_ON_HOSTS: [(&str, &str); 3] = [
+    ("size", "it uses the listed machines as they are"),
+    ("disks", "it neither creates nor mounts disks"),
+    ("zones", "it does not place machines"),
 ];
 
 impl Validator<'_> {
     pub(super) fn unsupported_fields(&mut self, group: &RawGroup) {
         let Some(provider) = self.provider(group) else { return };
-        for (_, field, reason) in UNSUPPORTED.into_iter().filter(|(name, ..)| *name == provider) {
+        let lists_hosts = group.machines != FieldValue::Absent;
+        let by_provider = UNSUPPORTED.into_iter().filter(|(name, ..)| *name == provider && !lists_hosts);
+        let on_hosts = UNSUPPORTED_ON_HOSTS.into_iter().filter(|_| lists_hosts);
+        for (field, reason) in by_provider.map(|(_, field, reason)| (field, reason)).chain(on_hosts) {
             let path = steps!["groups", group.name.as_str(), field];
             if self.document.contains(path) {
                 let message = format!("provider `{provider}` does not support `{field}`: {reason}");
@@ -29,7 +36,7 @@ impl Validator<'_> {
             }
         }
         self.overridden_size(group);
-        let has_firewall = !matches!(provider, "ssh" | "local");
+        let has_firewall = !lists_hosts && provider != "local";
         if has_firewall && group.role == Some(Role::Agent) && !group.open_ports.is_empty() {
             self.warn(
                 steps!["groups", group.name.as_str(), "openPorts"],
@@ -56,8 +63,8 @@ impl Validator<'_> {
         }
     }
 
-    /// Reports `authorizedKeys` for groups on the `ssh` provider. The keys reach a machine in its user data, which
-    /// existing hosts never read.
+    /// Reports `authorizedKeys` on the `ssh` provider, whose hosts never read the user data that carries
+    /// them. It is an error if every group uses that provider, else a warning.
     pub(super) fn unsupported_access(&mut self) {
         let groups = &self.raw.groups;
         let on_ssh = groups.iter().filter(|group| self.provider(group) == Some("ssh")).count();

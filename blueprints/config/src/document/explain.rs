@@ -15,6 +15,9 @@ use crate::stacks;
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Explanation {
     pub path: String,
+    /// The provider whose schema defines the field, for provider-specific settings.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub provider: Option<String>,
     pub kind: String,
     pub required: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -76,7 +79,7 @@ struct Position {
 impl Position {
     fn step(self, step: &str, is_last: bool) -> Result<Self, String> {
         let Some(record) = self.record else {
-            // Below a field without fixed keys, only a free-form map accepts further steps.
+            // Below a free-form map such as `labels`, further path segments are ignored. A scalar has none.
             if self.field.is_some_and(|field| matches!(field.shape, Shape::Map(_))) {
                 return Ok(self);
             }
@@ -123,6 +126,7 @@ impl Position {
         Explanation {
             settings: if self.path == "stack.settings" { default_stack_settings() } else { BTreeMap::new() },
             path: self.path,
+            provider: None,
             kind: field.shape.kind(),
             required: field.presence == Presence::Required,
             default,
@@ -153,13 +157,19 @@ impl Explanation {
         }
         let _ = writeln!(out, "{}\n", wrapped(&self.description, 0));
         if !self.path.is_empty() {
-            let lines =
-                [("default", &self.default), ("if omitted", &self.if_omitted), ("allowed", &self.allowed)];
+            let lines = [
+                ("provider", &self.provider),
+                ("default", &self.default),
+                ("if omitted", &self.if_omitted),
+                ("allowed", &self.allowed),
+            ];
             for (label, text) in lines {
                 let Some(text) = text else { continue };
                 let _ = writeln!(out, "  {:13}{}", format!("{label}:"), wrapped(text, 15));
             }
-            let _ = writeln!(out, "  example:     {}", self.example);
+            if !self.example.is_empty() {
+                let _ = writeln!(out, "  example:     {}", self.example);
+            }
         }
         if !self.fields.is_empty() {
             self.render_fields(&mut out);
@@ -177,8 +187,11 @@ impl Explanation {
     fn render_fields(&self, out: &mut String) {
         let path_width = self.fields.iter().map(|field| field.path.len()).max().unwrap_or(0);
         let _ = writeln!(out, "{}fields (* = required):", if self.path.is_empty() { "" } else { "\n" });
-        for NestedField { path, kind, required, .. } in &self.fields {
+        for NestedField { path, kind, required, description } in &self.fields {
             let _ = writeln!(out, "{} {path:path_width$}  {kind}", if *required { "*" } else { " " });
+            if self.provider.is_some() && !description.is_empty() {
+                let _ = writeln!(out, "      {}", wrapped(description, 6));
+            }
         }
     }
 }

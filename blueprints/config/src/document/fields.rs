@@ -127,11 +127,46 @@ static SITE: Record = Record {
             example: "local",
         },
         Field {
+            key: "image",
+            shape: Shape::Record(&IMAGE),
+            presence: Presence::Optional("the provider supplies a Debian image"),
+            description: "A disk image with cloud-init, raw or qcow2, that the site's machines boot from. Give either \
+                 `url` or `path`. The provider must support it. A new `sha256` replaces the site's machines.",
+            example: "{ path: debian-12.qcow2, sha256: 9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08 }",
+        },
+        Field {
             key: "settings",
             shape: SETTINGS,
             presence: Presence::Default("{}"),
             description: "Provider-specific settings for this site.",
             example: "{ region: north }",
+        },
+    ],
+};
+
+static IMAGE: Record = Record {
+    title: "an image",
+    fields: &[
+        Field {
+            key: "url",
+            shape: Shape::Text(StringFormat::Url),
+            presence: Presence::Optional("`path` is required"),
+            description: "The URL from which the image is downloaded.",
+            example: "https://example.com/debian-12.qcow2",
+        },
+        Field {
+            key: "path",
+            shape: Shape::Text(StringFormat::File),
+            presence: Presence::Optional("`url` is required"),
+            description: "The path of the image file. A relative path starts at the blueprint's directory.",
+            example: "images/debian-12.qcow2",
+        },
+        Field {
+            key: "sha256",
+            shape: Shape::Text(StringFormat::Sha256),
+            presence: Presence::Required,
+            description: "The digest that the file must have.",
+            example: "9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08",
         },
     ],
 };
@@ -199,10 +234,19 @@ static GROUP: Record = Record {
             example: "{ tier: gold }",
         },
         Field {
+            key: "settings",
+            shape: SETTINGS,
+            presence: Presence::Default("{}"),
+            description: "Provider-specific settings for the group's machines. A change replaces the machines.",
+            example: "{ cpuModel: host-passthrough }",
+        },
+        Field {
             key: "machines",
             shape: Shape::List(&Shape::Record(&MACHINE)),
             presence: Presence::Optional("the provider creates the machines"),
-            description: "The existing hosts, for the `ssh` provider. The first entry is node 1.",
+            description: "The hosts, for a provider that does not create machines. An SSH host has an `address` and \
+                 already runs Linux. An inventory host has a `name` and `settings`, and the provider installs its \
+                 operating system. A host keeps its node name if the list is reordered.",
             example: "[{ address: 10.0.0.5 }]",
         },
     ],
@@ -261,8 +305,8 @@ static MACHINE: Record = Record {
         Field {
             key: "address",
             shape: Shape::Text(StringFormat::Host),
-            presence: Presence::Required,
-            description: "A host name, an IP address or a host alias from `~/.ssh/config`.",
+            presence: Presence::Optional("`name` is required"),
+            description: "An SSH host's name, IP address or alias from `~/.ssh/config`.",
             example: "10.0.0.5",
         },
         Field {
@@ -299,6 +343,21 @@ static MACHINE: Record = Record {
             presence: Presence::Optional("the machine must be in `known_hosts`"),
             description: "The machine's public host key.",
             example: "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIHBlOzfp2k9DkdtYB0UiZs6rGjJ4tCZs1Tt5FCBqeXfz",
+        },
+        Field {
+            key: "name",
+            shape: Shape::Text(StringFormat::Name),
+            presence: Presence::Optional("`address` is required"),
+            description: "An inventory host's name, which must be unique in the cluster.",
+            example: "rack1-u07",
+        },
+        Field {
+            key: "settings",
+            shape: SETTINGS,
+            presence: Presence::Default("{}"),
+            description: "Provider-specific settings for an inventory host. They are copied to the lock file, so a \
+                 secret must be a reference: `env:NAME` or `file:PATH`.",
+            example: "{ boot: pxe }",
         },
     ],
 };
@@ -546,7 +605,7 @@ fn renamed(key: &str) -> Option<String> {
     Some(format!("`{key}` was renamed to `{replacement}`"))
 }
 
-/// Returns a hint that names the sections in which the key `key` is valid.
+/// A hint that names the sections in which `key` is valid. `None` if it is unknown or only top-level.
 pub(crate) fn belongs_elsewhere(key: &str) -> Option<String> {
     let parents: Vec<String> = all()
         .into_iter()

@@ -6,7 +6,7 @@ use annotate_snippets::{AnnotationKind, Group, Level, Renderer, Snippet};
 use castrum_model::diagnostic::Severity;
 use serde::Serialize;
 
-use super::source::{Excerpt, Source, Span};
+use super::source::{Excerpt, HIDDEN_LINE, Source, Span};
 
 /// Diagnostics beyond this limit are only counted, because a malicious file could produce millions.
 const MAX_SHOWN: usize = 100;
@@ -29,6 +29,8 @@ pub enum Code {
     WrongType,
     /// An invalid value of the right type.
     BadValue,
+    /// An invalid setting whose value may be a secret. No diagnostic shows the line of the value.
+    BadSecret,
     BadName,
     UnknownReference,
     DuplicateValue,
@@ -83,6 +85,15 @@ impl Findings {
     /// Whether any diagnostic is an error, which makes the blueprint unusable.
     pub fn has_errors(&self) -> bool {
         self.list.iter().any(|finding| finding.severity == Severity::Error)
+    }
+
+    /// Removes the source text from every diagnostic on a line that has a `Code::BadSecret`.
+    pub fn hide_secrets(&mut self) {
+        let secrets = self.list.iter().filter(|finding| finding.code == Code::BadSecret);
+        let lines: Vec<usize> = secrets.map(|finding| finding.line).collect();
+        for finding in self.list.iter_mut().filter(|finding| lines.contains(&finding.line)) {
+            (finding.source, finding.caret, finding.width) = (HIDDEN_LINE.to_owned(), 0, 1);
+        }
     }
 
     /// Renders the diagnostics as text, each with position, message, source line and hint.
@@ -185,9 +196,9 @@ pub(crate) struct DiagnosticCollector {
 }
 
 impl DiagnosticCollector {
-    /// Adds an error. The closure is only called if the error will be shown.
+    /// Adds an error. Beyond `MAX_SHOWN` diagnostics it is only counted, and the closure is not called.
     ///
-    /// If the list is full of warnings, the error replaces the last one, so that warnings never hide all errors.
+    /// If the list is full of warnings, the error replaces the last one, so that they never hide all errors.
     pub(crate) fn add(&mut self, source: &Source, diagnostic: impl FnOnce() -> SpanDiagnostic) {
         if self.is_full() {
             self.omitted += 1;

@@ -1,6 +1,6 @@
 //! String formats: names, durations, sizes, ports and so on.
 //!
-//! Each format has a parser and a JSON Schema pattern. A property test checks that they agree.
+//! Each format has a parser and a JSON Schema pattern, which accepts at least what the parser accepts.
 
 use std::net::IpAddr;
 
@@ -39,6 +39,9 @@ pub(crate) enum StringFormat {
     Setting,
     StateUrl,
     Endpoint,
+    /// The URL of a file to download.
+    Url,
+    Sha256,
 }
 
 /// How a format appears in messages and in the JSON Schema.
@@ -92,7 +95,7 @@ impl StringFormat {
             Self::Host => (
                 "a host name or address",
                 "^[A-Za-z0-9_:]([A-Za-z0-9_.:%-]{0,251}[A-Za-z0-9_])?$",
-                "write a host name, an IP address or an alias of `~/.ssh/config`",
+                "write a host name, an IP address or a host alias from `~/.ssh/config`",
             ),
             Self::User => (
                 "a user name",
@@ -147,6 +150,16 @@ impl StringFormat {
                 "^https?://[A-Za-z0-9]([A-Za-z0-9.-]{0,251}[A-Za-z0-9])?(:[1-9][0-9]{0,4})?$",
                 "write `https://HOST` or `https://HOST:PORT`, without a user, a path or a trailing `/`",
             ),
+            Self::Url => (
+                "a URL",
+                "^https?://[!-?A-~]+$",
+                "write an `https://` or `http://` URL without spaces, `@` or credentials",
+            ),
+            Self::Sha256 => (
+                "a SHA-256 digest",
+                "^[0-9a-f]{64}$",
+                "write the 64 lower-case hex digits that `sha256sum` prints",
+            ),
         };
         FormatSpec { title, pattern, rule }
     }
@@ -183,6 +196,10 @@ impl StringFormat {
             }
             Self::StateUrl => parse_state_url(text).is_some(),
             Self::Endpoint => endpoint(text),
+            Self::Url => after_http_scheme(text).is_some_and(|rest| {
+                !rest.is_empty() && rest.bytes().all(|b| b.is_ascii_graphic() && b != b'@')
+            }),
+            Self::Sha256 => text.len() == 64 && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f')),
         }
     }
 }
@@ -199,16 +216,19 @@ pub(crate) fn parse_state_url(text: &str) -> Option<(ObjectStoreKind, &str, &str
     valid.then_some((store, bucket, prefix.unwrap_or_default()))
 }
 
+fn after_http_scheme(text: &str) -> Option<&str> {
+    text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"))
+}
+
 fn endpoint(text: &str) -> bool {
-    let rest = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
-    let Some(rest) = rest else { return false };
+    let Some(rest) = after_http_scheme(text) else { return false };
     let (host, port) = rest.split_once(':').map_or((rest, None), |(host, port)| (host, Some(port)));
     let inner = |b: u8| alphanumeric(b) || matches!(b, b'.' | b'-');
     matches_charset(host, 253, alphanumeric, inner)
         && port.is_none_or(|port| positive_integer(port, 5).is_some())
 }
 
-/// Parses a duration of at most one day into seconds.
+/// Parses a duration with one unit, such as `90s` or `5m`, into seconds. `None` if zero or over a day.
 pub fn seconds(text: &str) -> Option<u32> {
     let seconds = amount(text, 5, &[("s", 1), ("m", 60), ("h", 3600)])?;
     u32::try_from(seconds).ok().filter(|seconds| *seconds <= 86_400)
@@ -271,7 +291,7 @@ fn host(text: &str) -> bool {
     bytes.len() <= 253 && ends && bytes.iter().all(|b| inner(*b))
 }
 
-/// Whether `parts` is a relative path without `.` or `..` components.
+/// Whether `parts` is a relative path of at most 8 plain names. That excludes `..` and hidden files.
 fn is_safe_relative_path(parts: &str) -> bool {
     let part = |part: &str| {
         let first = |c: char| c.is_ascii_alphanumeric() || c == '_';

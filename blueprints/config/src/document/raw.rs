@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use castrum_model::names::Role;
 use castrum_model::network::Port;
 use castrum_model::preflight::PreflightCategory;
-use castrum_model::resource::{Disk, ExistingMachine, Size};
+use castrum_model::resource::{Disk, ExistingMachine, ImageSource, InventoryHost, ListedHost, Size};
+use castrum_model::settings::Settings;
 use serde_json::Value;
 
 use super::fields::BLUEPRINT;
@@ -37,6 +38,7 @@ pub(crate) struct RawBlueprint {
 pub(crate) struct RawSite {
     pub(crate) name: String,
     pub(crate) provider: Option<String>,
+    pub(crate) image: Option<ImageSource>,
     pub(crate) settings: BTreeMap<String, Value>,
 }
 
@@ -52,7 +54,9 @@ pub(crate) struct RawGroup {
     pub(crate) zones: Vec<String>,
     pub(crate) open_ports: Vec<Option<Port>>,
     pub(crate) labels: BTreeMap<String, String>,
-    pub(crate) machines: FieldValue<Vec<Option<ExistingMachine>>>,
+    pub(crate) settings: Settings,
+    /// An entry is `Absent` if it has neither an `address` nor a `name`.
+    pub(crate) machines: FieldValue<Vec<FieldValue<ListedHost>>>,
 }
 
 /// An optional field that may also be invalid.
@@ -62,6 +66,15 @@ pub(crate) enum FieldValue<T> {
     /// The field is invalid, and the error has been reported.
     Invalid,
     Valid(T),
+}
+
+impl<T> FieldValue<T> {
+    pub(crate) fn valid(&self) -> Option<&T> {
+        match self {
+            Self::Valid(value) => Some(value),
+            Self::Absent | Self::Invalid => None,
+        }
+    }
 }
 
 /// Reads the fields of one YAML map, and falls back to the defaults in the field table.
@@ -147,6 +160,7 @@ pub(crate) fn read(root: Option<&Node>) -> RawBlueprint {
     let sites = view.named("sites").into_iter().map(|(name, site)| RawSite {
         name,
         provider: site.owned("provider"),
+        image: read_image(site.record("image")),
         settings: site.map("settings", value),
     });
     let stack = view.record("stack");
@@ -167,6 +181,11 @@ pub(crate) fn read(root: Option<&Node>) -> RawBlueprint {
         access: Access { authorized_keys: view.record("access").texts("authorizedKeys") },
         state: read_state(view.record("state")),
     }
+}
+
+fn read_image(image: View<'_>) -> Option<ImageSource> {
+    let location = image.owned("url").or_else(|| image.owned("path"))?;
+    Some(ImageSource { location, sha256: image.read("sha256", |text| text.parse().ok())? })
 }
 
 fn read_check(check: View<'_>) -> Option<CustomCheck> {
@@ -203,7 +222,7 @@ fn read_group(name: String, group: View<'_>) -> RawGroup {
         None => FieldValue::Absent,
         Some(Kind::List(..)) => {
             let machines = group.views("machines", group.list("machines"));
-            FieldValue::Valid(machines.into_iter().map(read_machine).collect())
+            FieldValue::Valid(machines.into_iter().map(read_host).collect())
         }
         Some(_) => FieldValue::Invalid,
     };
@@ -224,8 +243,21 @@ fn read_group(name: String, group: View<'_>) -> RawGroup {
         zones: group.texts("zones"),
         open_ports: group.list("openPorts").map(|node| node.text().and_then(port)).collect(),
         labels: group.map("labels", |node| node.text().map(str::to_owned)),
+        settings: group.map("settings", value),
         machines,
     }
+}
+
+fn read_host(entry: View<'_>) -> FieldValue<ListedHost> {
+    let inventory =
+        |name| ListedHost::Inventory(InventoryHost { name, settings: entry.map("settings", value) });
+    let host = match (entry.node("address"), entry.node("name")) {
+        (Some(_), _) => read_machine(entry).map(ListedHost::Ssh),
+        (None, Some(_)) => entry.owned("name").map(inventory),
+        _ if entry.node.is_some_and(|node| matches!(node.kind, Kind::Map(..))) => return FieldValue::Absent,
+        _ => None,
+    };
+    host.map_or(FieldValue::Invalid, FieldValue::Valid)
 }
 
 fn read_machine(machine: View<'_>) -> Option<ExistingMachine> {

@@ -40,7 +40,7 @@ pub fn scaled(document: &Document, counts: &BTreeMap<String, u32>) -> Result<Str
     Ok(text)
 }
 
-/// Returns the byte range to replace and its replacement.
+/// Returns the byte range and the text that overwrite the group's `count`, or insert one if it has none.
 fn edit(document: &Document, group: &Node, count: u32) -> Option<((usize, usize), String)> {
     if let Some(Entry { value, .. }) = group.entry("count") {
         return Some(((value.span.start, value.span.end), count.to_string()));

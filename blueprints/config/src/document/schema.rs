@@ -1,6 +1,6 @@
 //! Generates the blueprint's JSON Schema, for editors, from the field table.
 //!
-//! The schema cannot express cross-field rules. Otherwise it rejects the same input as the parser.
+//! The schema is looser than the parser: it lacks cross-field rules and some limits, such as on durations.
 
 use serde_json::{Map as Object, Value, json};
 

@@ -3,6 +3,8 @@
 use castrum_model::diagnostic::{has_url_credentials, sanitize_char};
 
 const EXCERPT_CHARS: usize = 110;
+/// The excerpt of a line that may contain a secret.
+pub(super) const HIDDEN_LINE: &str = "(this line is not shown)";
 
 /// A byte range in the source text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -82,7 +84,7 @@ impl Source {
         let covered = self.slice(span).split(['\n', '\r']).next().unwrap_or("").trim_end().chars().count();
         // Never echo a line that may contain a private key or a password.
         if line_text.contains("PRIVATE KEY") || has_url_credentials(line_text) {
-            let text = "(this line is not shown)".to_owned();
+            let text = HIDDEN_LINE.to_owned();
             return Excerpt { line, column: before + 1, text, caret: 0, width: 1 };
         }
         let fits = line_text.chars().nth(EXCERPT_CHARS).is_none() || before <= EXCERPT_CHARS * 2 / 3;

@@ -91,7 +91,7 @@ fn every_field_default_is_valid() {
 }
 
 #[test]
-fn every_field_is_in_the_schema_and_explained() {
+fn every_field_description_reaches_the_schema_and_explain() {
     let schema = schema::schema();
     for (path, field) in fields::all() {
         let mut at = &schema;
@@ -172,11 +172,15 @@ fn every_field_changes_the_blueprint() {
     let base = "
 apiVersion: castrum/v1
 name: base
-sites: { here: { provider: sim }, rack: { provider: ssh }, there: { provider: sim } }
+sites:
+  here: { provider: sim }
+  rack: { provider: ssh }
+  there: { provider: metal, image: { path: i.raw, sha256: aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa } }
 groups:
   masters: { role: master, count: 3, site: here }
   workers: { role: agent, site: here, disks: [{ size: 1GiB, mount: /a }] }
   old: { role: agent, site: rack, machines: [{ address: h }] }
+  bare: { role: agent, site: there, machines: [{ name: u1 }] }
 checks: { c: { description: It passes., run: c.sh } }
 state: { url: \"s3://b/p\" }
 ";
@@ -185,6 +189,9 @@ state: { url: \"s3://b/p\" }
     let changes = [
         ("name", "name: base", "name: other"),
         ("sites.NAME.provider", "provider: sim", "provider: local"),
+        ("sites.NAME.image.url", "path: i.raw", "url: \"https://h/i.raw\""),
+        ("sites.NAME.image.path", "i.raw", "j.raw"),
+        ("sites.NAME.image.sha256", "sha256: a", "sha256: b"),
         ("sites.NAME.settings", "provider: sim", "provider: sim, settings: { a: 1 }"),
         ("groups.NAME.role", workers, "role: public-agent, site: here"),
         ("groups.NAME.site", workers, "role: agent, site: there"),
@@ -197,12 +204,15 @@ state: { url: \"s3://b/p\" }
         ("groups.NAME.disks[].mount", "mount: /a", "mount: /b"),
         ("groups.NAME.openPorts", "count: 3", "count: 3, openPorts: [1/udp]"),
         ("groups.NAME.labels", "count: 3", "count: 3, labels: { a: b }"),
+        ("groups.NAME.settings", "count: 3", "count: 3, settings: { a: b }"),
         ("groups.NAME.machines[].address", "address: h", "address: i"),
         ("groups.NAME.machines[].privateAddress", "address: h", "address: h, privateAddress: 10.0.0.1"),
         ("groups.NAME.machines[].port", "address: h", "address: h, port: 23"),
         ("groups.NAME.machines[].user", "address: h", "address: h, user: me"),
         ("groups.NAME.machines[].key", "address: h", "address: h, key: k"),
         ("groups.NAME.machines[].hostKey", "address: h", "address: h, hostKey: ssh-ed25519 AAAA"),
+        ("groups.NAME.machines[].name", "name: u1", "name: u2"),
+        ("groups.NAME.machines[].settings", "name: u1", "name: u1, settings: { a: b }"),
         ("stack.name", "groups:", "stack: { name: other }\ngroups:"),
         ("stack.release", "groups:", "stack: { release: trixie }\ngroups:"),
         ("stack.componentReleases", "groups:", "stack: { componentReleases: { etcd: trixie } }\ngroups:"),
@@ -293,7 +303,7 @@ proptest! {
     /// The schema's pattern never rejects a value that the parser accepts. For most formats they agree
     /// exactly.
     #[test]
-    fn schema_patterns_and_parsers_agree(format in proptest::sample::select(&STRING_FORMATS[..]), text in "[a-zA-Z0-9_./:@%=+ -]{0,45}|[0-9]{1,6}(s|m|h|GiB|MiB|/tcp|/udp)|(/[a-z._-]{1,4}){1,3}|ssh-rsa [A-Z=]{1,6}( a)?") {
+    fn schema_patterns_accept_every_value_that_the_parser_accepts(format in proptest::sample::select(&STRING_FORMATS[..]), text in "[a-zA-Z0-9_./:@%=+ -]{0,45}|[0-9]{1,6}(s|m|h|GiB|MiB|/tcp|/udp)|(/[a-z._-]{1,4}){1,3}|ssh-rsa [A-Z=]{1,6}( a)?") {
         let schema = json!({ "type": "string", "pattern": format.spec().pattern });
         let by_schema = jsonschema::is_valid(&schema, &json!(text));
         let by_parser = format.accepts(&text);

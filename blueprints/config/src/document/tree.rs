@@ -53,7 +53,7 @@ pub(crate) struct Entry {
 }
 
 impl Node {
-    /// Resolves a scalar's type. Returns `None` for lists and maps.
+    /// Resolves a scalar's type and value. A quoted scalar is text. Returns `None` for other nodes.
     pub(crate) fn scalar_value(&self) -> Option<ScalarValue> {
         match &self.kind {
             Kind::Scalar(text, ScalarStyle::Plain) => Some(ScalarValue::from_plain(text)),
@@ -92,8 +92,8 @@ impl Node {
     }
 }
 
-/// Builds the tree of `source` and adds errors to `diagnostics`. Returns `None` if the text is empty or not
-/// valid YAML.
+/// Builds the tree of `source` and adds errors to `diagnostics`. Returns `None` if the text is empty, is not
+/// valid YAML, has several documents or exceeds a limit.
 pub(crate) fn build(source: &Source, diagnostics: &mut DiagnosticCollector) -> Option<Node> {
     let mut options = options! {
         disallow_directives: true,

@@ -58,7 +58,7 @@ pub(crate) enum Presence {
 }
 
 impl Shape {
-    /// A map with user-defined keys that may be empty.
+    /// A map with user-defined keys. The map may be empty.
     pub(crate) const fn map(key: &'static str, key_format: StringFormat, value: &'static Self) -> Self {
         Self::Map(Map { key, key_format, value, min_entries: 0 })
     }
@@ -105,7 +105,7 @@ impl Shape {
         }
     }
 
-    /// Returns the path suffix through lists and maps to the nested record, and that record if there is one.
+    /// The path suffix, such as `.NAME` or `[]`, that leads to the nested record, and that record if any.
     pub(crate) fn inner(&self) -> (String, Option<&'static Record>) {
         match self {
             Self::Record(record) => (String::new(), Some(record)),

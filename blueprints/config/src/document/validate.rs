@@ -19,7 +19,7 @@ pub(crate) fn walk(source: &Source, node: &Node, shape: &Shape, diagnostics: &mu
     Walker { source, diagnostics, path: Vec::new() }.value(node, shape, at);
 }
 
-/// Returns the span that a diagnostic about `node` points at: a non-empty scalar itself, otherwise its key.
+/// The span that a diagnostic about `node` points at: its key if it is a list, a map or empty, else itself.
 pub(crate) fn diagnostic_span(node: &Node, key: Option<Span>) -> Span {
     match (&node.kind, key) {
         (Kind::List(..) | Kind::Map(..), Some(key)) => key,

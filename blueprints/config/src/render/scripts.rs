@@ -10,7 +10,7 @@ use super::{ClusterContext, NodeContext, RenderError, Rendered, Renderer, Sessio
 use crate::stack::{BackupScripts, ScriptKind};
 
 impl Renderer {
-    /// Whether `name` supports membership changes, and therefore has a recorded member list.
+    /// Whether `name` declares scripts that change its members, so that the lock file tracks its members.
     pub fn has_member_list(&self, name: &ComponentName) -> bool {
         self.component(name).is_some_and(|component| component.members.is_some())
     }
@@ -22,8 +22,8 @@ impl Renderer {
         names
     }
 
-    /// Whether an existing member runs a script for this change. If not, the affected node makes the change
-    /// itself.
+    /// Whether the component has a script for this kind of membership change, which an existing member runs.
+    /// If not, the affected node makes the change itself.
     pub fn has_member_script(&self, name: &ComponentName, change: MemberChange) -> bool {
         self.member_script(name, change).is_some()
     }
@@ -70,7 +70,7 @@ impl Session<'_> {
         Ok(operations)
     }
 
-    /// Returns `rendered` with an instruction to restore the component's data on `node` from `snapshot`.
+    /// Adds an instruction to restore the component's data from `snapshot`, if it has backup scripts.
     pub fn with_restore(
         &self,
         rendered: &Rendered,

@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn version_rules_forbid_large_steps_and_mark_irreversible_ones() {
+    fn version_change_is_classified_by_its_distance_and_direction() {
         let classify = |rule: VersionRule, from: &str, to: &str, not_migrated: bool| {
             let step = rule.classify(from, to, not_migrated);
             (step.class, step.reversibility)

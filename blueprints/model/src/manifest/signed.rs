@@ -47,7 +47,7 @@ pub struct ManifestHeader {
     pub role: Role,
     pub generation: u64,
     pub content: Digest,
-    /// The agent binary that the node should run, which can parse the full manifest.
+    /// The node agent binary that the node should run, which can parse the full manifest.
     pub agent: Blob,
     pub masters: Vec<Peer>,
     components: Vec<ComponentHeader>,
@@ -65,7 +65,7 @@ struct RestoreHeader {
 }
 
 impl ManifestHeader {
-    /// The blobs that the node needs, including the agent binary.
+    /// The blobs that the node needs, including the node agent binary.
     pub fn blobs(&self) -> impl Iterator<Item = &Blob> {
         let needed = self.components.iter().flat_map(|component| {
             component.bundle.iter().chain(component.restore.as_ref().map(|restore| &restore.snapshot))

@@ -12,7 +12,7 @@ use crate::network::{AGENT_PORT, Port};
 /// A machine that has less than the required memory, but at least this percentage of it, causes only a warning.
 /// A 2 GiB machine reports slightly less than 2 GiB.
 const MEMORY_TOLERANCE_PERCENT: u64 = 90;
-/// Bundles and data directories contain a few thousand files, and container images contain more.
+/// The free inodes that each checked file system needs. Bundles and data hold a few thousand files.
 const MIN_FREE_INODES: u64 = 10_000;
 /// The clock skew that causes a warning. Smaller differences may be request latency.
 pub const CLOCK_WARNING_MS: u64 = 3_000;
@@ -107,7 +107,7 @@ impl Evaluator<'_> {
         }
     }
 
-    /// Directories on the same file system share its free space.
+    /// Checks each file system against the summed requirements of the directories on it.
     fn disks(&mut self, measured: &BTreeMap<String, DiskMeasurement>) {
         let mut systems: BTreeMap<u64, (&DiskMeasurement, Vec<&str>, u64)> = BTreeMap::new();
         for (dir, required) in &self.requirements.disk_mib {

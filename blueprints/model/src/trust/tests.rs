@@ -54,7 +54,7 @@ fn token_matches_the_reference_hmac() {
 }
 
 #[test]
-fn token_round_trips_and_parse_errors_omit_the_input() {
+fn token_parser_accepts_only_a_whole_token_without_echoing_bad_input() {
     let text = token().expose();
     assert_eq!(JoinToken::parse(&format!("{}\n", *text)).expect("a token").expose(), text);
     for bad in ["", "zz", &text[1..], &text[2..], &format!("{}00", *text), &"+".repeat(64)] {
@@ -111,7 +111,7 @@ fn host_keys_that_could_inject_known_hosts_entries_are_rejected() {
 }
 
 #[test]
-fn join_request_round_trips_and_malformed_json_is_rejected() {
+fn join_request_json_parses_only_with_well_formed_hex_fields() {
     let request = statement().prove(&token());
     let json = serde_json::to_string(&request).expect("json");
     assert!(!json.contains(token().expose().as_str()));

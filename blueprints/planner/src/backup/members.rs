@@ -1,8 +1,8 @@
 //! Finds the masters that are lost when a restore begins. The surviving masters restore the backup, and the
 //! lost ones are removed from the member lists.
 //!
-//! A master counts as lost only if its provider no longer lists its machine, so a node that may come back is
-//! never removed.
+//! A master counts as lost only if its provider no longer lists its machine, or lists one with another
+//! address. Being unreachable is not enough, because the node may come back.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ use crate::cluster::members::{has_all_member_lists, member_list};
 use crate::desired::Desired;
 use crate::observed::Observed;
 
-/// Whether all masters are lost, so that the cluster must be bootstrapped again.
+/// Whether no declared master has a machine. Fails if any site could not be observed.
 pub fn all_masters_lost(desired: &Desired, observed: &Observed) -> Result<bool, RestoreRefusal> {
     if let Some(unobserved) = observed.unobserved.first() {
         return Err(RestoreRefusal::UnobservedSite { site: unobserved.site.clone() });
@@ -22,8 +22,8 @@ pub fn all_masters_lost(desired: &Desired, observed: &Observed) -> Result<bool, 
     Ok(!desired.masters().any(|(_, node)| observed.resources.contains_key(&node.machine)))
 }
 
-/// The lost masters, if a restore of `components` can begin without them. The surviving masters restore the
-/// backup, and replacements are added afterwards.
+/// The members whose machine is gone. Fails if `components` cannot be restored without them, for example
+/// because a component that is not being restored has lost its majority.
 pub fn lost_members(
     components: &BTreeSet<ComponentName>,
     desired: &Desired,
@@ -62,8 +62,7 @@ pub fn abandoned_restores(desired: &Desired, observed: &Observed) -> BTreeSet<Co
     desired.state.restores().keys().filter(is_abandoned).cloned().collect()
 }
 
-/// The members whose machine was deleted or has a different address. A member that is no longer declared may
-/// still have its machine.
+/// The members, declared or not, whose machine was deleted or has a different address.
 fn members_without_machine<'a>(
     member_list: &'a MemberList,
     observed: &'a Observed,

@@ -93,8 +93,7 @@ impl ComponentComparison<'_> {
         if self.desired.unit.is_some() { ChangeClass::Restart } else { ChangeClass::Live }
     }
 
-    /// The impact of changing a config file. If the list of reloadable files changes too, the process is
-    /// restarted.
+    /// `Reload` if the file is reloadable and the reload list is unchanged, else [`Self::process_impact`].
     fn file_impact(&self, path: &str, before: &AppliedConfig) -> ChangeClass {
         let reloads = before.reload == self.desired.reload && self.desired.reload.contains(path);
         if reloads { self.process_impact().min(ChangeClass::Reload) } else { self.process_impact() }
@@ -117,8 +116,8 @@ impl ComponentComparison<'_> {
         Some(Difference::new(Attribute::Roles, class, reason).with_values(from, to).with_hint(hint))
     }
 
-    /// Whether a downgrade of any distance is safe. A quorum store keeps its data format until its last
-    /// member has upgraded. Other components migrate their data per node, so no node may have upgraded yet.
+    /// Whether a downgrade only undoes an unfinished upgrade: a member of a quorum store still runs the
+    /// older, desired version, or for other components (which migrate their data per node), every node does.
     fn can_downgrade(&self, deployment: &ComponentDeployment) -> bool {
         if self.component.quorum {
             return deployment.up_to_date > 0;
@@ -264,8 +263,8 @@ impl ComponentComparison<'_> {
         Difference::new(Attribute::Nodes, class, reason)
     }
 
-    /// The difference when the applied configuration was not recorded. The change is forbidden unless it
-    /// cannot harm data.
+    /// The difference when the applied configuration was not recorded. The change is forbidden if the
+    /// component has data directories, bootstrap calls or version rules.
     fn unrecorded(&self) -> Difference {
         let has_data = !self.desired.directories.is_empty()
             || self.desired.bootstrap.is_some()

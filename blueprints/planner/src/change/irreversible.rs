@@ -1,7 +1,7 @@
-//! Decides which irreversible changes need a backup first. Each change triggers only one backup.
+//! Decides which irreversible changes need a backup first.
 //!
-//! The backup is recorded in the state, because a run that resumes the change may be unable to take another
-//! one.
+//! The backup is recorded in the state and not repeated once a node has the change, because a run that
+//! resumes the change may be unable to take another one.
 
 use std::collections::BTreeSet;
 

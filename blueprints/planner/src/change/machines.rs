@@ -4,12 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_config::stack::ChangeClass;
-use castrum_model::names::{GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName};
+use castrum_model::names::{Digest, GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName};
 use castrum_model::resource::{Capabilities, INSTANCE_TYPE, MachineProperty, ResourceSpec, VolumeSpec};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use super::Difference;
-use crate::desired::Desired;
+use crate::desired::{Desired, image_name};
 use crate::lock::{
     Attribute, ClusterState, Lock, MachineConfig, MachineConfigs, NodeLifecycle, StateChange, highest_ordinal,
 };
@@ -58,7 +59,7 @@ impl MachineDiff {
             let Some(class) = differences.iter().map(|difference| difference.class).max() else { continue };
             let (role, name) = (comparison.former_role(), |n| NodeName::of(group, n));
             if from.site == to.site {
-                let all_differ = role.is_some() || from.settings != to.settings;
+                let all_differ = role.is_some() || !comparison.creation_differences().is_empty();
                 let differs = |n: &u32| {
                     all_differ
                         || MachineProperty::ALL
@@ -74,8 +75,8 @@ impl MachineDiff {
         diff
     }
 
-    /// Records the changes in `state`. A machine that already matches its desired spec is not replaced,
-    /// whatever the state records for its group.
+    /// Marks the affected machines for replacement, except those that already match their desired spec, and
+    /// records the desired configuration of each group as applied.
     pub fn record(&self, state: &mut ClusterState, desired: &Desired, observed: &Observed) {
         update_replacement_marks(state, desired, observed, &self.differing);
         self.record_previous_roles(state, desired, observed);
@@ -126,8 +127,8 @@ impl MachineDiff {
     }
 }
 
-/// Marks each of `nodes` for replacement if its machine differs from the desired spec. Otherwise cancels the
-/// replacement, unless the operator requested it.
+/// Marks each of `nodes` for replacement if its machine differs from the desired spec. If it matches, cancels
+/// the replacement, unless the operator requested it. Skips nodes without a machine.
 pub fn update_replacement_marks<'n>(
     state: &mut ClusterState,
     desired: &Desired,
@@ -185,7 +186,7 @@ pub struct ShrunkVolume {
     pub to_gib: u64,
 }
 
-/// The first volume that would have to shrink. No plan can do that: a volume outlives a replacement of its machine.
+/// The first volume that would have to shrink. Replacing its machine cannot do that: the volume is kept.
 pub fn shrunk_volume(
     applied: &MachineConfigs,
     desired: &Desired,
@@ -254,11 +255,25 @@ impl Comparison<'_> {
         shrinks_volume || (site.immutable.contains(&property) && !self.is_overridden(property))
     }
 
-    /// The role that the machines were created with, if a role change replaces them. `None` otherwise, and
-    /// for changes from or to master.
+    /// The previous role, if the group changes between private and public agent. Else `None`.
     fn former_role(&self) -> Option<Role> {
         let (from, to) = (self.from.role?, self.to.role?);
         (from != to && ![from, to].contains(&Role::Master)).then_some(from)
+    }
+
+    /// The differences in the image and the settings, which a provider reads only when it creates a machine.
+    fn creation_differences(&self) -> Vec<Difference> {
+        let (from, to) = (self.from, self.to);
+        let mut all = setting_differences("", &from.settings, &to.settings, String::clone);
+        let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        all.extend(setting_differences("settings.", &from.group_settings, &to.group_settings, text));
+        if from.image != to.image {
+            let name = |image: Option<&Digest>| image.map_or_else(|| "default".to_owned(), image_name);
+            let reason = format!("a machine keeps the image that it was created from: {REPLACED}");
+            let (from, to) = (name(from.image.as_ref()), name(to.image.as_ref()));
+            all.push(difference("image", ChangeClass::Recreate, reason).with_values(from, to));
+        }
+        all
     }
 
     fn differences(&self) -> Vec<Difference> {
@@ -275,14 +290,7 @@ impl Comparison<'_> {
             all.push(difference("site", ChangeClass::Recreate, reason).with_values(from, to));
             return all;
         }
-        let names: BTreeSet<&String> = from.settings.keys().chain(to.settings.keys()).collect();
-        for name in names.into_iter().filter(|name| from.settings.get(*name) != to.settings.get(*name)) {
-            let value = |config: &MachineConfig| {
-                config.settings.get(name).map_or("default", String::as_str).to_owned()
-            };
-            let reason = format!("this setting only applies when a machine is created: {REPLACED}");
-            all.push(difference(name, ChangeClass::Recreate, reason).with_values(value(from), value(to)));
-        }
+        all.extend(self.creation_differences());
         let values = |property| match property {
             MachineProperty::Cpus => (from.cpus.to_string(), to.cpus.to_string()),
             MachineProperty::Memory => (format!("{} MiB", from.memory_mib), format!("{} MiB", to.memory_mib)),
@@ -317,6 +325,23 @@ fn difference(property: &str, class: ChangeClass, reason: String) -> Difference 
     Difference::new(Attribute::Machine(property.to_owned()), class, reason)
 }
 
+/// One difference for each setting that was added, changed or removed. Its attribute is the setting's name after `prefix`.
+fn setting_differences<T: PartialEq>(
+    prefix: &str,
+    from: &BTreeMap<String, T>,
+    to: &BTreeMap<String, T>,
+    text: impl Fn(&T) -> String,
+) -> Vec<Difference> {
+    let names: BTreeSet<&String> = from.keys().chain(to.keys()).collect();
+    let changed = names.into_iter().filter(|name| from.get(*name) != to.get(*name)).map(|name| {
+        let [from, to] =
+            [from, to].map(|settings| settings.get(name).map_or_else(|| "default".to_owned(), &text));
+        let reason = format!("this setting only applies when a machine is created: {REPLACED}");
+        difference(&format!("{prefix}{name}"), ChangeClass::Recreate, reason).with_values(from, to)
+    });
+    changed.collect()
+}
+
 fn join_or_none(names: &[String]) -> String {
     if names.is_empty() { "none".to_owned() } else { names.join(", ") }
 }
@@ -325,7 +350,7 @@ fn join_or_none(names: &[String]) -> String {
 mod tests {
     use super::*;
     use crate::lock::LockedSite;
-    use castrum_model::resource::{ExistingMachine, MachineSettings};
+    use castrum_model::resource::{ListedHost, MachineSettings};
 
     fn group(text: &str) -> GroupName {
         text.parse().expect("a name")
@@ -346,6 +371,8 @@ mod tests {
             disk_sizes_gib: vec![10],
             zones,
             settings: MachineSettings::new(),
+            group_settings: BTreeMap::new(),
+            image: None,
         }
     }
 
@@ -417,8 +444,7 @@ mod tests {
     #[test]
     fn existing_hosts_are_compared_by_their_pinned_ordinals() {
         let mut lock = Lock::new("0123456789ab".parse().expect("an id"), "demo".parse().expect("a name"));
-        let machine: ExistingMachine =
-            serde_json::from_value(serde_json::json!({ "address": "x" })).expect("one");
+        let machine: ListedHost = serde_json::from_value(serde_json::json!({ "address": "x" })).expect("one");
         let hosts = ["agents-2", "agents-4"].map(|node| (node.parse().expect("a name"), machine.clone()));
         let site = LockedSite {
             provider: "ssh".to_owned(),

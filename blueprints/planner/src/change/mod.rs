@@ -38,9 +38,9 @@ pub use machines::{
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Difference {
     pub attribute: Attribute,
-    /// The applied value, if it is short enough to show.
+    /// The applied value. `None` if there was none, or if the attribute has no printable value.
     pub from: Option<String>,
-    /// The desired value, if it is short enough to show.
+    /// The desired value. `None` if the attribute has no printable value, as for a config file.
     pub to: Option<String>,
     pub class: ChangeClass,
     pub reversibility: Reversibility,
@@ -62,7 +62,7 @@ impl Difference {
         Self { from: Some(from.into()), to: Some(to.into()), ..self }
     }
 
-    /// Sets `hint` if the change is forbidden.
+    /// Sets `hint` if the change is forbidden, and clears it otherwise.
     fn with_hint(self, hint: impl Into<String>) -> Self {
         Self { hint: (self.class == ChangeClass::Forbidden).then(|| hint.into()), ..self }
     }
@@ -117,7 +117,7 @@ impl DeployedVersions {
         self.components.get(name).unwrap_or(&self.others)
     }
 
-    /// The components for which `node` does not run the desired configuration.
+    /// The components that `node` runs with a configuration other than the desired one.
     pub fn differing_on(&self, node: &NodeName) -> impl Iterator<Item = &ComponentName> {
         let differs = |deployment: &ComponentDeployment| {
             deployment.differing.values().any(|nodes| nodes.contains(node))
@@ -126,7 +126,8 @@ impl DeployedVersions {
     }
 }
 
-/// Compares the applied with the desired configurations. Returns the changed components in order of name.
+/// The components, by name, whose applied and desired configurations differ. Skips those that no node may
+/// run.
 pub fn changes(
     applied: &AppliedConfigs,
     stack: &Stack,

@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use castrum_config::blueprint::Blueprint;
 use castrum_model::names::SiteName;
 
-use crate::lock::{LockedSite, Pins, existing_machines, undeclared_hosts};
+use crate::lock::{LockedSite, Pins, declared_hosts, undeclared_hosts};
 use crate::observed::Observed;
 
 impl Pins {
     /// Pins the sites before anything is created in them. An unobserved site keeps its last applied settings.
     pub fn pin_sites(&mut self, blueprint: &Blueprint, observed: &Observed) {
         for (name, site) in &blueprint.sites {
-            let machines = existing_machines(blueprint, &self.sites, name);
+            let machines = declared_hosts(blueprint, &self.sites, name);
             let (provider, settings) = (site.provider.clone(), site.settings.clone());
             let mut next = LockedSite { provider, identity: None, settings, hosts: BTreeMap::new() };
             if let Some(pinned) = self.sites.remove(name) {

@@ -15,7 +15,7 @@ use crate::draft::Draft;
 use crate::observed::{Heartbeat, Observed};
 use crate::plan::{StepId, UpgradeGate, WaitReason};
 
-/// Whether every component with changeable membership has a recorded member list.
+/// Whether the stack has components with a member list, and the lock file records the list of each.
 pub(crate) fn has_all_member_lists(desired: &Desired) -> bool {
     let names = desired.renderer.components_with_member_list();
     !names.is_empty() && names.iter().all(|name| member_list(desired, name).is_some())
@@ -41,8 +41,8 @@ pub(crate) fn other_member_count(desired: &Desired, node: &NodeName) -> usize {
     desired.state.members().values().map(others).min().unwrap_or_default()
 }
 
-/// Whether the node appears in other nodes' configuration. A master appears only after it has become a member of
-/// every clustered component.
+/// Whether the node appears in other nodes' configuration. Agent nodes always do. Once member lists are
+/// recorded, a master does only if it is in all of them.
 pub(crate) fn is_listed_to_peers(desired: &Desired, name: &NodeName, node: &DesiredNode) -> bool {
     let is_member = |component: &&ComponentName| {
         member_list(desired, component).is_some_and(|list| list.members.contains_key(name))
@@ -52,7 +52,7 @@ pub(crate) fn is_listed_to_peers(desired: &Desired, name: &NodeName, node: &Desi
         || desired.renderer.components_with_member_list().iter().all(is_member)
 }
 
-/// Whether a master is in none of the recorded member lists, so that nothing depends on it yet.
+/// Whether the node is in no member list. `false` until all member lists are recorded.
 pub(crate) fn is_non_member(desired: &Desired, name: &NodeName) -> bool {
     has_all_member_lists(desired) && find_member(desired, name).is_none()
 }
@@ -100,7 +100,7 @@ pub(crate) fn awaits_membership(
     node.role == Role::Master && waits
 }
 
-/// When the pending member operation was published to `executor`, the member that carries it out.
+/// When the pending member operation was published to `executor`, the member that runs it. Else now.
 pub(crate) fn operation_requested_at(
     draft: &Draft<'_>,
     executor: Option<(&&NodeName, &NodeState<'_>)>,
@@ -124,12 +124,12 @@ pub(crate) fn member_list_step_id(component: &ComponentName, serial: u64) -> Ste
     StepId::SetMembers { component: component.clone(), serial }
 }
 
-/// The serial number for the initial member list. After a re-bootstrap, it continues from that of the emptied list.
+/// The serial number for the initial member list: 0, or one more than that of a list that was emptied.
 pub(crate) fn first_serial(desired: &Desired, name: &ComponentName) -> u64 {
     desired.state.members().get(name).map_or(0, |emptied| emptied.serial + 1)
 }
 
-/// Whether the node remains a master on its current machine.
+/// Whether the node is in `desired` as a master and is not marked for replacement.
 pub(crate) fn remains_master(desired: &Desired, node: &NodeName) -> bool {
     let declared = desired.nodes.get(node).filter(|node| node.role == Role::Master);
     declared.is_some_and(|node| !desired.is_replaced(&node.machine))
@@ -158,7 +158,7 @@ pub(crate) fn health(
     let has_other_address =
         |machine: &ObservedMachine| machine.address.is_some_and(|address| address != member.address);
     MemberHealth::Unhealthy(match machine(draft.desired, draft.observed, node).map(has_other_address) {
-        // Do not declare it dead: the provider's listing may be stale or incomplete.
+        // Not listed, but not known to be dead: the provider's listing may be stale or incomplete.
         None if heartbeat.is_some() || has_unobserved_site(draft.observed) => {
             format!("the machine of {node} was not observed")
         }
@@ -176,7 +176,7 @@ pub(crate) fn is_healthy(heartbeat: Option<&Heartbeat>, component: &ComponentNam
     component_status(heartbeat, component).is_some_and(|status| status.phase == Phase::Healthy)
 }
 
-/// The node's last heartbeat if it is recent, even if the node is no longer declared.
+/// The node's last heartbeat if it is within the heartbeat timeout, even if the node is no longer declared.
 pub(crate) fn recent_heartbeat<'a>(
     draft: &Draft<'a>,
     node_states: &NodeStates<'a>,
@@ -216,8 +216,8 @@ fn all_members(desired: &Desired) -> BTreeSet<&NodeName> {
     desired.state.members().values().flat_map(|list| list.members.keys()).collect()
 }
 
-/// Whether the node's machine can be deleted without affecting membership. A node that is being added may
-/// already be a member.
+/// Whether the node is not a member, a bootstrap node or the target of a pending membership change. A node
+/// that is being added is not safe to delete, because the component may have accepted it already.
 pub(crate) fn is_safe_to_delete(desired: &Desired, node: &NodeName) -> bool {
     let mut changes = desired.state.members().values().filter_map(|list| list.change.as_ref());
     find_member(desired, node).is_none()
@@ -233,7 +233,7 @@ pub(crate) struct UnmetUpgradeGate {
     pub(crate) detail: String,
 }
 
-/// The first unmet upgrade gate of `name` on a voting member, ignoring the member that is about to change.
+/// The first unmet upgrade gate of `name` on a reachable voting member other than `except`.
 pub(crate) fn unmet_upgrade_gate(
     draft: &Draft<'_>,
     node_states: &NodeStates<'_>,

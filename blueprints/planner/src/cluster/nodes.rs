@@ -6,7 +6,6 @@ use std::net::IpAddr;
 use castrum_config::render::Renderer;
 use castrum_model::availability::Availability;
 use castrum_model::names::{ComponentName, Digest, NodeName, ResourcePath, Role, Timestamp};
-use castrum_model::resource::ResourceSpec;
 use castrum_model::status::{
     CheckResult, ComponentStatus, FailedAgentUpdate, NodeStatus, Phase, RolledBack, UNIT_CHECK, Verdict,
 };
@@ -23,11 +22,11 @@ pub(crate) struct NodeState<'a> {
     pub(crate) node: &'a DesiredNode,
     /// The node's cluster address, once its machine has one.
     pub(crate) address: Option<IpAddr>,
-    /// The node's last heartbeat, if it is recent.
+    /// The node's last heartbeat, if it is within the heartbeat timeout and the node is usable.
     pub(crate) heartbeat: Option<&'a Heartbeat>,
     /// Everything else that was observed about the node.
     pub(crate) observed: Option<&'a ObservedNode>,
-    /// Whether this round publishes a manifest to the node.
+    /// Whether a step that publishes a manifest to the node is still running.
     pub(crate) publishing: bool,
     /// Whether the node is marked as failed, so that other nodes no longer wait for it.
     pub(crate) failed: bool,
@@ -91,8 +90,8 @@ pub(crate) struct NodeUpdate<'a> {
 }
 
 impl NodeUpdate<'_> {
-    /// Whether to publish the update: it changes the node agent or a component, is neither published nor
-    /// rolled back, and any new agent binary is uploaded.
+    /// Whether the update needs a turn in the rollout: it changes the node agent or a running component, is
+    /// neither published nor rolled back, and any new agent binary is uploaded.
     pub(crate) fn is_due(&self) -> bool {
         let has_changes = self.agent == AgentChange::Due || !self.differing.is_empty();
         !self.published && has_changes && self.agent != AgentChange::NotUploaded && self.failed.is_none()
@@ -103,13 +102,13 @@ impl NodeUpdate<'_> {
         self.published && self.complete
     }
 
-    /// Whether the node runs an outdated agent binary or component.
+    /// Whether the node runs an outdated node agent binary or component.
     pub(crate) fn is_behind(&self) -> bool {
         self.agent != AgentChange::None || !self.differing.is_empty()
     }
 }
 
-/// Whether the node's agent must be updated.
+/// Whether the node agent binary on a node must be updated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AgentChange {
     None,
@@ -120,7 +119,7 @@ pub(crate) enum AgentChange {
 
 pub(crate) type NodeUpdates<'a> = BTreeMap<&'a NodeName, NodeUpdate<'a>>;
 
-/// Whether the node has applied its latest published manifest.
+/// Whether the node is reachable and has applied its latest manifest, with no newer one being published.
 pub(crate) fn has_applied_manifest(node_state: &NodeState<'_>) -> bool {
     node_state.heartbeat.is_some() && !node_state.publishing && node_state.pending_manifest().is_none()
 }
@@ -132,13 +131,13 @@ pub(crate) fn is_updating(node_state: &NodeState<'_>) -> bool {
     node_state.publishing || node_state.heartbeat.is_some_and(changes)
 }
 
-/// Whether the node is reachable, has applied its manifest, is fully healthy, and has no failed agent update.
+/// Whether the node is reachable and healthy, has applied its manifest, and has no failed node agent update.
 pub(crate) fn is_ready(desired: &Desired, node_state: &NodeState<'_>) -> bool {
     let agent_ok = |heartbeat: &Heartbeat| failed_agent_update(desired, heartbeat).is_none();
     has_applied_manifest(node_state) && all_healthy(node_state) && node_state.heartbeat.is_some_and(agent_ok)
 }
 
-/// Whether all running components of the node are healthy, even if they are outdated.
+/// Whether the node is reachable and all components that it reports are healthy, even if outdated.
 pub(crate) fn all_healthy(node_state: &NodeState<'_>) -> bool {
     let is_healthy = |component: &ComponentStatus| component.phase == Phase::Healthy;
     node_state.heartbeat.is_some_and(|heartbeat| heartbeat.status.components.values().all(is_healthy))
@@ -226,7 +225,7 @@ pub(crate) fn failed_agent_update<'a>(
     heartbeat.status.failed_agent_update.as_ref().filter(|failed| failed.agent == desired.agent.digest)
 }
 
-/// The generation of the next manifest of a node.
+/// The generation (sequence number) for the node's next manifest: one above the highest known.
 pub(crate) fn next_generation(node_state: &NodeState<'_>) -> u64 {
     let published = node_state.published().map(|p| p.generation);
     let heartbeat = node_state.heartbeat.map(|heartbeat| heartbeat.status.generation);
@@ -263,7 +262,7 @@ pub(crate) fn last_enabled_components<'a>(
     (!enabled.is_empty()).then_some(enabled)
 }
 
-/// Since when the planner has been waiting for an enabled component to become healthy.
+/// When a component's ready timeout starts. It restarts each time the component reaches a further phase.
 pub(crate) fn waiting_since(node_state: &NodeState<'_>, name: &ComponentName, now: Timestamp) -> Timestamp {
     let since =
         node_state.observed.and_then(|observed| observed.furthest_phase.get(name)).map(|(_, since)| *since);
@@ -310,7 +309,7 @@ pub(crate) fn needs_expired_certificate_replaced(
         && !heartbeat.is_some_and(|heartbeat| has_desired_credentials(desired, node, &heartbeat.status))
 }
 
-/// Whether the node's certificate has expired and no replacement has been issued yet.
+/// Whether the node's certificate has expired and can be renewed, but has not been yet.
 pub(crate) fn has_expired_certificate(draft: &Draft<'_>, node: &NodeName) -> bool {
     let known = draft.desired.keys.nodes.get(node);
     known.is_some_and(|known| known.renewable && known.expires <= draft.now)
@@ -335,19 +334,19 @@ pub(crate) fn blobs_of<'a>(node_state: &NodeState<'a>) -> impl Iterator<Item = &
     node_state.heartbeat.into_iter().flat_map(|heartbeat| &heartbeat.status.blobs).chain(uploaded)
 }
 
-/// If `path` is declared on an existing host, returns the undeclared machine that still uses that host.
+/// If `path` is declared on a listed host, returns the undeclared machine that still uses that host.
 pub(crate) fn occupant<'a>(
     desired: &Desired,
     observed: &'a Observed,
     path: &ResourcePath,
 ) -> Option<&'a ResourcePath> {
-    let Some(ResourceSpec::Machine(spec)) = desired.resources.get(path) else { return None };
-    let host = spec.existing.as_ref().filter(|_| !observed.resources.contains_key(path))?;
-    let on_host = observed.resources.values().filter(|resource| resource.id == host.address);
-    on_host.map(|resource| &resource.path).find(|other| !desired.resources.contains_key(*other))
+    if observed.resources.contains_key(path) {
+        return None;
+    }
+    desired.host_users(path, observed).into_iter().find(|other| !desired.resources.contains_key(*other))
 }
 
-/// Infers the role of an undeclared node from the components that it runs.
+/// Infers an undeclared node's role from its role-exclusive components. Defaults to private agent.
 pub(crate) fn infer_role(desired: &Desired, heartbeat: &Heartbeat) -> Role {
     let renderer = &desired.renderer;
     let runs_component_exclusive_to = |role: Role| {

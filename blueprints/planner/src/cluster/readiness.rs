@@ -28,9 +28,9 @@ pub(crate) struct ClusterReadiness<'a> {
 
 #[derive(Default)]
 struct InstanceCounts {
-    /// The number of masters that run the component: total, failed and healthy.
+    /// The number of masters that should run the component: total, marked as failed, and healthy.
     masters: (usize, usize, usize),
-    /// The same counts for nodes that are not masters.
+    /// The number of agent nodes that should run the component: total, marked as failed, and healthy.
     others: (usize, usize, usize),
     /// When an instance last changed its phase.
     since: Timestamp,
@@ -71,19 +71,19 @@ impl<'a> ClusterReadiness<'a> {
         Self { components, blobs, uploads_stalled, addresses_missing, restores }
     }
 
-    /// Whether `name` runs on the masters, and its instance counts: total, failed and healthy.
+    /// Whether masters run `name`, and its counts (total, failed, healthy) there, or else on agent nodes.
     pub(crate) fn instance_counts(&self, name: &ComponentName) -> (bool, (usize, usize, usize)) {
         let counts = &self.components[name];
         if counts.masters.0 > 0 { (true, counts.masters) } else { (false, counts.others) }
     }
 
-    /// How many healthy instances a dependent component on another node needs.
+    /// How many instances must be healthy: a majority of a quorum store, else all non-failed (at least 1).
     pub(crate) fn needed(total: usize, failed: usize, quorum: bool) -> usize {
         let half = total / 2 + 1;
         if quorum { half } else { (total - failed).max(usize::from(total > 0)) }
     }
 
-    /// Whether `name` has a member that other nodes can join.
+    /// Whether `name` is healthy on its bootstrap node or on any master, so that other nodes can join.
     pub(crate) fn is_bootstrapped(&self, name: &ComponentName) -> bool {
         self.components[name].bootstrapped || self.components[name].masters.2 > 0
     }
@@ -155,7 +155,7 @@ pub(crate) fn dependency_wait_reason(
                 node: live.name.clone(),
             });
         }
-        // A component also waits for remote instances of a dependency that is clustered or does not run on
+        // Also wait for the instances on other nodes if the dependency is a quorum store or does not run on
         // this node.
         if (!here || renderer.is_quorum(required))
             && let Some(reason) = readiness.remote_wait_reason(required, renderer.is_quorum(required))

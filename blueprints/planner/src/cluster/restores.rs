@@ -75,7 +75,7 @@ impl RestoreProgress {
     }
 }
 
-/// Whether a node has restored every pending backup of the components that `name` requires.
+/// Whether the node has restored each dependency of `name` that restores on every node, as etcd does.
 ///
 /// The bootstrap node of `name` is only chosen after that. From then until it has restored `name`, the other
 /// masters get no manifest, so a quorum store that still needed them would never start.
@@ -100,8 +100,8 @@ pub(crate) fn has_restored(
         .is_some_and(|status| status.restored.as_ref() == Some(&restore.id))
 }
 
-/// Whether the node reports that it has joined the component that was bootstrapped from a backup. Older
-/// agents report no epoch.
+/// Whether the node has joined the component since it was last bootstrapped: it reports the current epoch
+/// (bootstrap count) or, as older node agents report none, the ID of the pending restore.
 pub(crate) fn has_joined_restored(
     desired: &Desired,
     heartbeat: Option<&Heartbeat>,
@@ -114,7 +114,7 @@ pub(crate) fn has_joined_restored(
     })
 }
 
-/// Whether the restore does not wait for this node, because it failed or its machine was deleted or replaced.
+/// Whether the node is lost to the restore: it failed, or its machine was deleted or replaced.
 pub(crate) fn is_excluded(draft: &Draft<'_>, node_state: &NodeState<'_>, name: &ComponentName) -> bool {
     let member = members::member_list(draft.desired, name)
         .and_then(|member_list| member_list.members.get(node_state.node.machine.name.as_str()));

@@ -16,15 +16,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_config::blueprint::{Blueprint, Group};
 use castrum_config::stack::{PortScope, ServicePort, Stack};
-use castrum_model::names::{GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName};
+use castrum_model::names::{Digest, GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName};
 use castrum_model::network::{AGENT_PORT, Port, Protocol};
 use castrum_model::os::RELEASE;
 use castrum_model::resource::{
-    Attachments, Capabilities, Egress, ExistingMachine, FirewallRule, FirewallSpec, ImageSpec, KeySpec,
-    LoadBalancerSpec, MachineSpec, NetworkSpec, ResourceSpec, SubnetSpec, TrafficSource, VolumeSpec,
+    Attachments, Capabilities, Egress, FirewallRule, FirewallSpec, ImageSource, ImageSpec, KeySpec,
+    ListedHost, LoadBalancerSpec, MachineSpec, NetworkSpec, ResourceSpec, SubnetSpec, TrafficSource,
+    VolumeSpec,
 };
 
 use super::ResolveError;
+use crate::lock::group_zones;
 
 // The names of the resources that exist once per site.
 const NETWORK: &str = "nodes";
@@ -55,6 +57,11 @@ impl<'a> Infrastructure<'a> {
         capabilities: &'a Capabilities,
     ) -> Result<Self, ResolveError> {
         let mut infrastructure = Self { blueprint, stack, site, capabilities, zones: Vec::new() };
+        let boots_sources = capabilities.image_sources && infrastructure.supports(ResourceKind::Image);
+        if infrastructure.image_source().is_some() && !boots_sources {
+            let provider = blueprint.sites[site].provider.clone();
+            return Err(ResolveError::ImageUnsupported { site: site.clone(), provider });
+        }
         if infrastructure.supports(ResourceKind::Subnet) {
             infrastructure.zones = blueprint.zones(site);
             if infrastructure.zones.is_empty() {
@@ -72,6 +79,15 @@ impl<'a> Infrastructure<'a> {
         self.blueprint.sites[self.site].settings.get(name)?.as_str()
     }
 
+    fn image_source(&self) -> Option<&ImageSource> {
+        self.blueprint.sites[self.site].image.as_ref()
+    }
+
+    /// The name of the site's image resource.
+    fn image(&self) -> String {
+        self.image_source().map_or_else(|| RELEASE.to_owned(), |source| image_name(&source.sha256))
+    }
+
     fn groups(&self) -> impl Iterator<Item = (&'a GroupName, &'a Group)> {
         let site = self.site;
         self.blueprint.groups.iter().filter(move |(_, group)| group.site == *site)
@@ -87,8 +103,9 @@ impl<'a> Infrastructure<'a> {
 
     /// All resources except machines and their volumes and addresses.
     pub(super) fn resources(&self) -> BTreeMap<ResourcePath, ResourceSpec> {
+        let image = ImageSpec { source: self.image_source().cloned(), ..ImageSpec::of_release(RELEASE) };
         let mut specs = vec![
-            (RELEASE.to_owned(), ResourceSpec::Image(ImageSpec { release: RELEASE.to_owned() })),
+            (self.image(), ResourceSpec::Image(image)),
             (NETWORK.to_owned(), ResourceSpec::Network(self.network())),
         ];
         if !self.zones.is_empty() {
@@ -118,7 +135,7 @@ impl<'a> Infrastructure<'a> {
         NetworkSpec { nodes, cidr }
     }
 
-    /// The public address of the gateway in each zone that has one.
+    /// The name of the NAT gateway's address resource, for each zone that has a gateway.
     fn gateways(&self) -> BTreeMap<&str, String> {
         let per_zone = self.setting("gateways") == Some("per-zone");
         let zones = self.zones.iter().take(if per_zone { self.zones.len() } else { 1 });
@@ -198,7 +215,7 @@ impl<'a> Infrastructure<'a> {
         rules
     }
 
-    /// The ports that a role's load balancer forwards.
+    /// The ports that a role's load balancer forwards: its groups' open ports. Empty without a balancer.
     fn balanced_ports(&self, role: Role) -> BTreeSet<Port> {
         if !self.supports(ResourceKind::LoadBalancer) || !self.has_role(role) {
             return BTreeSet::new();
@@ -233,19 +250,19 @@ impl<'a> Infrastructure<'a> {
         balancers
     }
 
-    /// A node's machine, with its own volumes and address.
+    /// The resources of one node: its machine, and any data volumes and public address.
     pub(super) fn machine(
         &self,
         name: &GroupName,
         group: &Group,
         ordinal: u32,
-        existing: Option<&ExistingMachine>,
+        host: Option<&ListedHost>,
         image: Option<&str>,
     ) -> BTreeMap<ResourcePath, ResourceSpec> {
         let (index, node) = (ordinal as usize - 1, NodeName::of(name, ordinal));
-        let zones = if group.zones.is_empty() { &self.zones } else { &group.zones };
+        let zones = group_zones(self.blueprint, group, self.capabilities);
         let zone = (!zones.is_empty()).then(|| zones[index % zones.len()].clone());
-        let own_image = self.supports(ResourceKind::Image).then(|| RELEASE.to_owned());
+        let own_image = self.supports(ResourceKind::Image).then(|| self.image());
         let attached = self.attachments(name, group, &node, zone.as_deref());
         let mut specs: Vec<_> =
             attached.address.iter().map(|name| (name.clone(), ResourceSpec::Address)).collect();
@@ -261,9 +278,11 @@ impl<'a> Infrastructure<'a> {
             zone,
             image: own_image.or_else(|| image.map(str::to_owned)),
             open_ports: self.open_ports(group).into_iter().collect(),
-            existing: existing.cloned(),
+            existing: host.and_then(ListedHost::ssh).cloned(),
             attached,
             settings: self.capabilities.machine_settings.get(&group.role).cloned().unwrap_or_default(),
+            group_settings: group.settings.clone(),
+            host: host.and_then(ListedHost::inventory).cloned(),
         };
         specs.push((node.to_string(), ResourceSpec::Machine(Box::new(spec))));
         self.with_paths(specs)
@@ -276,8 +295,13 @@ impl<'a> Infrastructure<'a> {
         node: &NodeName,
         zone: Option<&str>,
     ) -> Attachments {
+        // A volume cannot change zones, so the zone is part of its name. The old volume is deleted once it is
+        // detached.
+        let suffix = zone.map(|zone| format!("-{zone}")).unwrap_or_default();
+        let disks = (1..=group.disks.len()).map(|number| format!("{node}-{number}{suffix}"));
+        let volumes = disks.filter(|_| self.supports(ResourceKind::Volume)).collect();
         let Some(zone) = zone.filter(|_| self.supports(ResourceKind::Subnet)) else {
-            return Attachments::default();
+            return Attachments { volumes, ..Attachments::default() };
         };
         let if_supported = |kind, name: String| self.supports(kind).then_some(name);
         let is_private = group.role == Role::Agent && !self.gateways().is_empty();
@@ -286,9 +310,6 @@ impl<'a> Infrastructure<'a> {
             [COMMON_FIREWALL, role_firewall(group.role)].map(str::to_owned).into_iter().chain(group_rules);
         let is_master = group.role == Role::Master;
         let key = (!self.blueprint.access.authorized_keys.is_empty()).then(|| KEY.to_owned());
-        // A volume cannot change zones, so the zone is part of its name. The old volume is deleted once it is
-        // detached.
-        let disks = (1..=group.disks.len()).map(|number| format!("{node}-{number}-{zone}"));
         let balancers = BALANCERS.into_iter().filter(|(_, role, _)| *role == group.role);
         let balancers = balancers.filter(|(_, role, _)| !self.balanced_ports(*role).is_empty());
         Attachments {
@@ -298,7 +319,7 @@ impl<'a> Infrastructure<'a> {
             key: key.filter(|_| self.supports(ResourceKind::Key)),
             placement: if_supported(ResourceKind::Placement, MASTERS.to_owned())
                 .filter(|_| is_master && self.count(Role::Master) > 1),
-            volumes: disks.filter(|_| self.supports(ResourceKind::Volume)).collect(),
+            volumes,
             balancers: balancers.map(|(name, ..)| name.to_owned()).collect(),
         }
     }
@@ -309,7 +330,11 @@ type Balancer = (&'static str, Role, TrafficSource);
 const BALANCERS: [Balancer; 2] =
     [(MASTERS, Role::Master, TrafficSource::Admin), (PUBLIC, Role::PublicAgent, TrafficSource::Anywhere)];
 
-/// The name of a role's firewall.
+/// The name of the image resource for the file with this digest.
+pub(crate) fn image_name(sha256: &Digest) -> String {
+    format!("sha256-{}", sha256.short())
+}
+
 fn role_firewall(role: Role) -> &'static str {
     match role {
         Role::Master => MASTERS,

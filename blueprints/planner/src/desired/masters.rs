@@ -8,8 +8,8 @@ use castrum_model::names::{ComponentName, GroupName, NodeName, ResourcePath, Rol
 use super::{Desired, DesiredNode};
 use crate::observed::Observed;
 
-/// The undeclared masters that must stay masters for now, because the declared ones do not have enough votes
-/// yet. They add the new masters, and the other nodes reach the cluster through them until then.
+/// The undeclared masters that must stay for now: until the declared ones hold half of the votes, or are all
+/// voters. They add the new masters, and the other nodes reach the cluster through them until then.
 pub(super) fn still_needed(desired: &Desired, observed: &Observed) -> Vec<(NodeName, DesiredNode)> {
     let lists = || desired.state.members().values().filter(|list| !list.members.is_empty());
     let members = || lists().flat_map(|list| list.members.keys());

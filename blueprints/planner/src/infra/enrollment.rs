@@ -1,8 +1,9 @@
-//! Enrolls the agent on each machine, waits for its first status, and marks unreachable nodes as failed.
+//! Enrolls the node agent on each machine, waits for its first status, and fails unreachable nodes.
 
 use castrum_model::names::{ComponentName, NodeName, Timestamp};
 use castrum_model::resource::{ObservedMachine, PowerState};
 
+use super::resources::ensure_id;
 use crate::cluster::nodes::{self, NodeState, NodeStates};
 use crate::desired::DesiredNode;
 use crate::draft::{Draft, Wait};
@@ -12,7 +13,7 @@ use crate::plan::{
 };
 use crate::safety::preflight;
 
-/// Seconds to wait for a heartbeat before the agent is installed over SSH again.
+/// Seconds to wait for a first heartbeat before the node agent is installed over SSH again.
 const ENROLL_AGAIN_SECONDS: u32 = 20;
 
 pub(crate) fn plan<'a>(draft: &mut Draft<'a>) -> NodeStates<'a> {
@@ -27,7 +28,7 @@ pub(crate) fn plan<'a>(draft: &mut Draft<'a>) -> NodeStates<'a> {
         } else if let Some(machine) = machine {
             heartbeat = plan_node(draft, name, node, machine, observation);
         } else {
-            // The machine is gone, but keep its last heartbeat until the heartbeat timeout has passed.
+            // No machine is listed, but use the last heartbeat until the heartbeat timeout has passed.
             heartbeat = heartbeat
                 .filter(|heartbeat| !draft.overdue(heartbeat.at, draft.desired.limits.heartbeat_seconds));
         }
@@ -38,7 +39,7 @@ pub(crate) fn plan<'a>(draft: &mut Draft<'a>) -> NodeStates<'a> {
             (heartbeat, refused) = (None, true);
         }
         let (failed, publishing) = (draft.is_node_failed(name), observed.publishing.contains(name));
-        // Hide a refused node's address, so that other nodes do not look for a master there.
+        // Hide the address after an address or role conflict, so that no node looks for a master there.
         let address = machine.and_then(|machine| machine.address).filter(|_| !refused);
         node_states
             .insert(name, NodeState { node, address, heartbeat, observed: observation, publishing, failed });
@@ -126,6 +127,11 @@ fn plan_unreachable_node(
     machine: &ObservedMachine,
     observation: Option<&ObservedNode>,
 ) {
+    // A provider may need longer than `timeouts.boot` to finish a machine, such as a host whose installation it resumes.
+    let is_ready = draft.observed.resources.get(&node.machine).is_some_and(|resource| resource.ready);
+    if !is_ready && draft.is_pending(&ensure_id(&node.machine)) {
+        return;
+    }
     let since = observation.and_then(|observation| observation.awaited_since).unwrap_or(draft.now);
     if draft.overdue(since, draft.desired.limits.boot_seconds) {
         let failure = draft.observed.failures.get(&StepId::Enroll { node: name.clone() });
@@ -134,7 +140,7 @@ fn plan_unreachable_node(
     }
     let enrolled_at =
         observation.and_then(|observation| observation.enrolled_at).filter(|at| *at >= machine.created_at);
-    // An agent with an expired certificate cannot connect, so only SSH can deliver a new one.
+    // A node agent with an expired certificate cannot connect, so only SSH can deliver a new one.
     let expired =
         nodes::needs_expired_certificate_replaced(draft.desired, name, draft.observed.heartbeat(name));
     let enroll = (node.is_enrolled_over_ssh() || predates_all_masters(draft, machine) || expired)
@@ -161,8 +167,8 @@ fn plan_unreachable_node(
     }
 }
 
-/// Whether every master is newer than the machine. Its agent then knows only deleted masters and must be
-/// enrolled again.
+/// Whether every master is newer than the machine, and one has reported. The machine's node agent then knows
+/// only deleted masters and must be enrolled again.
 fn predates_all_masters(draft: &Draft<'_>, machine: &ObservedMachine) -> bool {
     let (desired, observed) = (draft.desired, draft.observed);
     let is_newer =

@@ -13,8 +13,8 @@ use crate::draft::Draft;
 use crate::observed::DecommissionStage;
 use crate::plan::{Action, FailureArea, FailureReason, StepId, StepReason, Subject, WaitReason};
 
-/// Deletes undeclared resources, and returns the machines whose nodes must be decommissioned first. A master
-/// is never deleted as a side effect, because that would risk the quorum.
+/// Deletes undeclared resources, and returns the machines whose nodes must be decommissioned first. A
+/// master's machine is kept until the master has been removed as a member.
 pub(crate) fn plan<'a>(draft: &mut Draft<'a>) -> Vec<&'a ResourcePath> {
     let (desired, observed) = (draft.desired, draft.observed);
     let users = users(draft);
@@ -28,6 +28,7 @@ pub(crate) fn plan<'a>(draft: &mut Draft<'a>) -> Vec<&'a ResourcePath> {
             let subject = Subject::Resource { path: path.clone() };
             draft.add_failure(subject, reason, observed.taken_at, FailureArea::Safety);
         } else if SITE_WIDE_KINDS.contains(&path.kind)
+            && !is_superseded_image(desired, path)
             && observed.machine_paths().any(|machine| machine.site == path.site)
         {
             // Do nothing yet: the image and the network are deleted after the site's last machine.
@@ -56,7 +57,7 @@ pub(crate) fn plan<'a>(draft: &mut Draft<'a>) -> Vec<&'a ResourcePath> {
     to_decommission
 }
 
-/// Deletes a resource that nothing depends on.
+/// Plans the deletion of `path` without checking for dependents. Records a failure if it has no ID.
 pub(crate) fn remove(draft: &mut Draft<'_>, path: &ResourcePath, reason: StepReason) {
     if draft.observed.resources[path].id.is_empty() {
         fail_removal(draft, path, FailureReason::MissingId);
@@ -70,7 +71,7 @@ fn fail_removal(draft: &mut Draft<'_>, path: &ResourcePath, reason: FailureReaso
     draft.add_failure(subject, reason, draft.observed.taken_at, FailureArea::Infrastructure);
 }
 
-/// The machine's node, if it is a member or a bootstrap node.
+/// The machine's node, if it is a member, is being added as one, or is a bootstrap node.
 fn member(draft: &Draft<'_>, path: &ResourcePath) -> Option<NodeName> {
     let name = path.node().filter(|_| members::has_all_member_lists(draft.desired))?;
     // If another machine has taken the node's name, that one is the member and this one may be deleted.
@@ -81,7 +82,7 @@ fn member(draft: &Draft<'_>, path: &ResourcePath) -> Option<NodeName> {
 
 pub(crate) fn await_member_removal(draft: &mut Draft<'_>, path: &ResourcePath, name: &NodeName) {
     let waits_for = WaitReason::MemberRemoval { node: name.clone() };
-    // Always stalled: if the removal can progress, the membership pass's own wait keeps the run going.
+    // This wait never keeps the run going by itself: the membership pass adds one that does, if it can.
     draft.stall(removal_wait(draft, path, waits_for, "the node is still a member"));
 }
 
@@ -89,7 +90,7 @@ fn wait_for_user(draft: &mut Draft<'_>, path: &ResourcePath, user: &ResourcePath
     let has_failed = [ensure_id(user), StepId::Remove { path: user.clone() }]
         .iter()
         .any(|id| draft.has_failed_permanently(id));
-    // Stall if `user` is a member's machine: the membership pass records whether its removal can progress.
+    // If `user` is a member's machine, only the membership pass's own wait may keep the run going.
     let can_progress = !has_failed && member(draft, user).is_none();
     let waits_for = WaitReason::ResourceUser { path: user.clone() };
     let wait = removal_wait(draft, path, waits_for, "that resource is not in its desired state yet");
@@ -127,7 +128,13 @@ fn users<'a>(draft: &Draft<'a>) -> BTreeMap<&'a SiteName, &'a ResourcePath> {
     users
 }
 
-/// Whether another machine now has the node's name, and so has replaced this one in the cluster.
+/// Whether `path` is an image and its site declares another one. Such an image waits only until no machine is outdated.
+fn is_superseded_image(desired: &Desired, path: &ResourcePath) -> bool {
+    let is_image = |other: &ResourcePath| other.site == path.site && other.kind == ResourceKind::Image;
+    is_image(path) && desired.resources.keys().any(is_image)
+}
+
+/// Whether the node with this machine's name now has a different machine, in another site.
 fn has_replacement(desired: &Desired, path: &ResourcePath) -> bool {
     desired.nodes.get(path.name.as_str()).is_some_and(|node| node.machine != *path)
 }

@@ -1,4 +1,5 @@
-//! Creates and updates resources in dependency order. The machines of masters come before all other machines.
+//! Creates and updates resources in dependency order. Machines that join through user data wait for the
+//! masters.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +39,7 @@ pub(crate) fn unobserved_reason(draft: &Draft<'_>, path: &ResourcePath) -> Optio
 
 /// The prerequisites of resources, computed once per plan.
 struct Prerequisites<'a> {
-    /// Whether the masters that are listed in other nodes' user data have addresses.
+    /// Whether the addresses of the masters, which new machines need in their user data, are known.
     masters_known: bool,
     /// The failure that forbids creating a missing master's machine, if any.
     refused: Option<FailureReason>,
@@ -74,7 +75,7 @@ impl<'a> Prerequisites<'a> {
             if !observation.is_some_and(|observation| observation.ready) {
                 let note = observation.and_then(|observation| observation.note.clone());
                 let unobserved = unobserved_reason(draft, path);
-                // Stall if unobserved: the site is observed again only once nothing else is left to do.
+                // If unobserved, give up for now: the site is only listed again once the run is idle.
                 let can_progress = unobserved.is_none() && !draft.has_failed_permanently(&ensure_id(path));
                 let last_seen = unobserved.or(note).unwrap_or_else(|| "not created yet".to_owned());
                 let site_wide = SITE_WIDE_KINDS.contains(&path.kind);
@@ -95,14 +96,14 @@ impl<'a> Prerequisites<'a> {
         let site_wide = is_machine.then(|| missing.values().find(|awaited| awaited.site_wide)).flatten();
         let dependencies = spec.dependencies();
         let pending = || dependencies.iter().filter_map(|dependency| missing.get(dependency));
-        // Report a stalled dependency before one that can still become ready.
+        // Prefer a dependency that cannot become ready in this run to one that still can.
         let stalled = || pending().find(|awaited| !awaited.can_progress);
         site_wide.or_else(stalled).or_else(|| pending().next()).cloned()
     }
 }
 
-/// Holds back the replacement of `name` until the resources that its new machine needs are ready. Returns the wait, and whether
-/// it can end in this run.
+/// The wait that delays the replacement of `name` until the resources for its new machine are ready, and
+/// whether it can end in this run. `None` if they are ready, or if the node is not being replaced.
 pub(crate) fn replacement_blocker(draft: &Draft<'_>, name: &NodeName) -> Option<(Wait, bool)> {
     let desired = draft.desired;
     let node = desired.nodes.get(name).filter(|node| desired.is_replaced(&node.machine))?;
@@ -114,7 +115,7 @@ pub(crate) fn replacement_blocker(draft: &Draft<'_>, name: &NodeName) -> Option<
     Some((Wait { subject: Subject::Replacement { node: name.clone() }, ..wait }, pending.can_progress))
 }
 
-/// Marks every resource that depends on a stalled one as stalled too.
+/// Clears `can_progress` on every resource that depends on one that cannot become ready in this run.
 fn propagate_stalls(desired: &Desired, missing: &mut Missing<'_>) {
     let is_stalled = |missing: &Missing<'_>, awaited: &PendingResource<'_>| {
         let needs = desired.resources[awaited.path].dependencies();
@@ -170,7 +171,7 @@ fn plan_machine(
         }
     }
     if !exists && let Some(site) = may_be_elsewhere(draft, path) {
-        // Do not create a possible duplicate. Stall: the site is observed again only once the run is idle.
+        // Do not risk a duplicate. Give up for now: the site is only listed again once the run is idle.
         let waits_for = WaitReason::OtherSite { site };
         return draft.stall(resource_wait(
             draft,
@@ -197,15 +198,15 @@ fn plan_machine(
     ensure(draft, path, spec, joins);
 }
 
-/// Whether the machine exists but the eventually consistent provider does not list it yet. A heartbeat after
-/// the observation proves that. Ensuring such a machine creates nothing.
+/// Whether the node sent a heartbeat after its eventually consistent site was listed, which proves that the
+/// machine exists even if the listing omits it. Ensuring such a machine creates nothing.
 fn is_listing_stale(draft: &Draft<'_>, path: &ResourcePath) -> bool {
     let heartbeat = || draft.observed.nodes.get(path.name.as_str())?.heartbeat.as_ref();
     draft.desired.eventually_consistent_sites.contains(&path.site)
         && heartbeat().is_some_and(|heartbeat| heartbeat.at > draft.observed.taken_at)
 }
 
-/// An unobserved site that may contain the machine of a node that has joined before.
+/// Another site that could not be observed, if the node has joined before and so may have a machine there.
 fn may_be_elsewhere(draft: &Draft<'_>, path: &ResourcePath) -> Option<SiteName> {
     let (desired, observed) = (draft.desired, draft.observed);
     let unobserved = observed.unobserved.iter().find(|unobserved| unobserved.site != path.site)?;
@@ -225,7 +226,7 @@ fn needs_member_removal(draft: &Draft<'_>, name: &NodeName) -> bool {
         && !members::is_safe_to_delete(draft.desired, name)
 }
 
-/// Whether too many members have lost their machines for a quorum to remain.
+/// Whether at least half of the members have lost their machines, so that no quorum remains.
 fn is_majority_gone(draft: &Draft<'_>) -> bool {
     let (present, all) = members::count_present_members(draft.desired, draft.observed);
     present <= all / 2
@@ -255,7 +256,7 @@ fn await_dead_member_removal(draft: &mut Draft<'_>, path: &ResourcePath, name: &
     } else {
         format!("{present} of {all} members have a machine")
     };
-    // Always stalled: if the removal can progress, the membership pass's own wait keeps the run going.
+    // This wait never keeps the run going by itself: the membership pass adds one that does, if it can.
     draft.stall(resource_wait(draft, path, WaitReason::DeadMemberRemoval { node: name.clone() }, &last_seen));
 }
 

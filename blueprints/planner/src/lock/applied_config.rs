@@ -115,7 +115,7 @@ pub struct AppliedConfig {
     /// The digest of the calls that bootstrap the component's cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bootstrap: Option<Digest>,
-    /// The digest of the parts that no process reads: checks, outputs, join calls and dependencies.
+    /// The digest of the parts whose change restarts nothing: checks, outputs, join calls and dependencies.
     pub metadata: Digest,
 }
 

@@ -6,8 +6,9 @@
 use std::collections::BTreeMap;
 
 use castrum_config::blueprint::{Blueprint, Group};
-use castrum_model::names::{GroupName, ResourceKind, Role, SiteName};
+use castrum_model::names::{Digest, GroupName, ResourceKind, Role, SiteName};
 use castrum_model::resource::{Capabilities, MachineSettings};
+use castrum_model::settings::Settings;
 use serde::{Deserialize, Serialize};
 
 /// The machine configuration of a group.
@@ -35,9 +36,15 @@ pub struct MachineConfig {
     /// The site settings that the machines were created with.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: MachineSettings,
+    /// The group's own `settings`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub group_settings: Settings,
+    /// The digest of the site's `image`; `None` for the provider's own image.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image: Option<Digest>,
 }
 
-/// The machine configuration of each group. For existing hosts, only site, role and count are recorded.
+/// The machine configuration of each group. For listed hosts, sizes, disks and zones are not recorded.
 pub type MachineConfigs = BTreeMap<GroupName, MachineConfig>;
 
 /// The desired machine configuration of each group of a blueprint.
@@ -47,9 +54,7 @@ pub fn machine_configs(
 ) -> MachineConfigs {
     let config_of = |group: &Group| {
         let provider = capabilities.get(&group.site);
-        // On a provider with subnets, a group without zones is spread over all zones of the site.
-        let spread = group.zones.is_empty()
-            && provider.is_some_and(|provider| provider.kinds.contains(&ResourceKind::Subnet));
+        let image = blueprint.sites.get(&group.site).and_then(|site| site.image.as_ref());
         let settings = provider.and_then(|provider| provider.machine_settings.get(&group.role));
         let config = MachineConfig {
             site: group.site.clone(),
@@ -60,16 +65,30 @@ pub fn machine_configs(
             disk_gib: group.size.disk_gib,
             disks: group.disks.iter().map(|disk| disk.mount.clone()).collect(),
             disk_sizes_gib: group.disks.iter().map(|disk| disk.size_gib).collect(),
-            zones: if spread { blueprint.zones(&group.site) } else { group.zones.clone() },
+            zones: provider
+                .map_or_else(|| group.zones.clone(), |provider| group_zones(blueprint, group, provider)),
             settings: settings.cloned().unwrap_or_default(),
+            group_settings: group.settings.clone(),
+            image: image.map(|image| image.sha256.clone()),
         };
         if group.machines.is_empty() { config } else { config.for_existing_hosts() }
     };
     blueprint.groups.iter().map(|(name, group)| (name.clone(), config_of(group))).collect()
 }
 
+/// The zones over which a group's machines are spread: its own, or else all zones of the site.
+pub(crate) fn group_zones(blueprint: &Blueprint, group: &Group, provider: &Capabilities) -> Vec<String> {
+    if !group.zones.is_empty() || !group.machines.is_empty() {
+        group.zones.clone()
+    } else if provider.kinds.contains(&ResourceKind::Subnet) {
+        blueprint.zones(&group.site)
+    } else {
+        provider.zones.clone()
+    }
+}
+
 impl MachineConfig {
-    /// Clears the properties that Castrum does not control on existing hosts.
+    /// Clears the properties that Castrum does not control on listed hosts.
     pub(crate) fn for_existing_hosts(self) -> Self {
         Self {
             cpus: 0,
@@ -78,7 +97,6 @@ impl MachineConfig {
             disks: Vec::new(),
             disk_sizes_gib: Vec::new(),
             zones: Vec::new(),
-            settings: MachineSettings::new(),
             ..self
         }
     }

@@ -47,7 +47,7 @@ pub enum NodeLifecycle {
 }
 
 impl NodeLifecycle {
-    /// The lifecycle of a node that is not marked for replacement.
+    /// The lifecycle of a node that is not being replaced. `None` if both arguments are `None`.
     pub(super) fn unmarked(
         previous_role: Option<Role>,
         decommissioned_at: Option<Timestamp>,

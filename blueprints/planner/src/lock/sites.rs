@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_config::blueprint::{Blueprint, Site};
 use castrum_model::names::{NodeName, SiteName};
-use castrum_model::resource::ExistingMachine;
+use castrum_model::resource::ListedHost;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -22,9 +22,9 @@ pub struct LockedSite {
     /// The provider settings of the site. They never contain credentials.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, Value>,
-    /// The site's existing hosts by node name, until they are released.
+    /// The site's listed hosts by node name, until they are released.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub hosts: BTreeMap<NodeName, ExistingMachine>,
+    pub hosts: BTreeMap<NodeName, ListedHost>,
 }
 
 impl LockedSite {
@@ -42,7 +42,7 @@ impl Pins {
 }
 
 impl Lock {
-    /// The names of the pinned sites and existing hosts that are no longer declared, or are declared
+    /// The names of the pinned sites and listed hosts that are no longer declared, or are declared
     /// differently.
     pub fn former(&self, blueprint: &Blueprint) -> BTreeSet<String> {
         let is_former = |(name, site): &(&SiteName, &LockedSite)| {

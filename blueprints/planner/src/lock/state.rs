@@ -42,7 +42,7 @@ pub struct ClusterState {
     backed_up_changes: IrreversibleChanges,
 }
 
-/// A restore in progress. It fixes the snapshot, so that every master gets the same one even if the run is interrupted.
+/// A restore in progress. Recording the snapshot gives every master the same one, even after an interruption.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PendingRestore {
@@ -62,7 +62,7 @@ pub enum StateChange {
     SetBootstrapNode { component: ComponentName, node: NodeName, replaces: Option<NodeName> },
     /// Records the members of a component, unless another run has changed them since `members` was derived from them.
     SetMembers { component: ComponentName, members: MemberList },
-    /// Starts a new epoch after all masters were lost: clears the bootstrap nodes and the members of every component.
+    /// Prepares a new bootstrap after all masters were lost: clears all bootstrap nodes and member lists.
     BeginEpoch,
     /// Begins a restore, and drops the `lost` members, whose machines are gone. All remaining members count as initial members
     /// of the restored component. With `bootstrap`, the component is bootstrapped again from the backup, in a new epoch.
@@ -72,13 +72,13 @@ pub enum StateChange {
         bootstrap: bool,
         lost: BTreeSet<NodeName>,
     },
-    /// Starts the restore with this `id` over, in a new epoch and with a new bootstrap node.
+    /// Starts the restore with this `id` over: changes its ID and clears the component's bootstrap node.
     RestartRestore { component: ComponentName, id: String },
     /// Forgets the restore with this `id`, which has finished or was abandoned.
     EndRestore { component: ComponentName, id: String },
-    /// Cordons or drains a node.
+    /// Records that the operator wants a node cordoned or drained.
     Cordon { node: NodeName, cordon: PinnedAvailability },
-    /// Lets a node take workload again.
+    /// Forgets the operator's cordon or drain of a node.
     Uncordon(NodeName),
     /// Marks a node's machine for replacement. If the operator `requested` it, this also lifts a cordon, which was meant for the
     /// old machine.
@@ -104,7 +104,7 @@ pub enum StateChange {
     RecordBackup(IrreversibleChanges),
     /// Records that the cluster has converged: every node has this configuration and its declared role.
     EndRollout { components: BTreeMap<ComponentName, AppliedConfig>, machines: MachineConfigs },
-    /// Forgets everything except the epochs, after the cluster was destroyed.
+    /// Forgets everything except the epochs (bootstrap counts), after the cluster was destroyed.
     Reset,
 }
 
@@ -154,7 +154,7 @@ impl ClusterState {
         &self.backed_up_changes
     }
 
-    /// How often a component was bootstrapped again. The number never decreases.
+    /// How often a component was bootstrapped again, alone or with the whole cluster. It never decreases.
     pub fn epoch(&self, component: &ComponentName) -> u64 {
         self.cluster_epoch + self.component_epochs.get(component).copied().unwrap_or_default()
     }
@@ -179,8 +179,8 @@ impl ClusterState {
         self.lifecycles.iter().filter_map(|(node, lifecycle)| Some((node, lifecycle.previous_role()?)))
     }
 
-    /// Makes one transition. A change whose precondition no longer holds, because another run was first, does nothing. A caller
-    /// that depends on the result reads the state afterwards.
+    /// Makes one transition. A change whose precondition no longer holds, because another run was first,
+    /// silently does nothing, so read the state afterwards if the result matters.
     pub fn apply(&mut self, change: StateChange) {
         match change {
             StateChange::SetMasters(masters) => self.masters = masters,

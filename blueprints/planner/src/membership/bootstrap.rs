@@ -10,8 +10,8 @@ use crate::cluster::restores;
 use crate::draft::Draft;
 use crate::plan::{Action, StepReason};
 
-/// Chooses the bootstrap node of each clustered component. The choice is recorded before the node is told to
-/// bootstrap.
+/// For each clustered component without a bootstrap node, chooses the first master that is ready to start it.
+/// The choice is recorded before the node is told to bootstrap.
 pub(crate) fn choose_bootstrap_nodes(
     draft: &mut Draft<'_>,
     node_states: &NodeStates<'_>,
@@ -39,7 +39,7 @@ pub(crate) fn choose_bootstrap_nodes(
 }
 
 /// Replaces each bootstrap node that is no longer a member or has lost its machine, because new nodes join
-/// through it. Returns whether a replacement was chosen.
+/// through it. Does nothing during a membership change or restore. Returns whether any was chosen.
 pub(crate) fn replace_bootstrap_nodes(draft: &mut Draft<'_>, node_states: &NodeStates<'_>) -> bool {
     let desired = draft.desired;
     if !members::has_all_member_lists(desired)
@@ -48,7 +48,7 @@ pub(crate) fn replace_bootstrap_nodes(draft: &mut Draft<'_>, node_states: &NodeS
     {
         return false;
     }
-    // Replace a dead bootstrap node before its removal, which may need the nodes that are waiting to join.
+    // Replace a dead bootstrap node while it is still a member: removing it may need nodes that wait to join.
     let (present, all) = members::count_present_members(desired, draft.observed);
     let is_dead = |name: &ComponentName, node: &NodeName, member: &Member| {
         present > all / 2 && members::health(draft, node_states, name, node, member) == MemberHealth::Dead

@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 
 use castrum_model::names::NodeName;
-use castrum_model::resource::ResourceSpec;
 
 use crate::cluster::members;
 use crate::desired::{Desired, DesiredNode};
@@ -93,14 +92,10 @@ pub fn masters_to_pin(
     }
 }
 
-/// The member with a different name that runs on the existing host declared for `node`.
+/// The member with a different name that runs on the host declared for `node`.
 fn member_on(desired: &Desired, observed: &Observed, node: &NodeName) -> Option<NodeName> {
-    let ResourceSpec::Machine(spec) = desired.resources.get(&desired.nodes[node].machine)? else {
-        return None;
-    };
-    let host = spec.existing.as_ref()?;
-    let on_host = observed.resources.values().filter(|resource| resource.id == host.address);
-    let mut names = on_host.filter_map(|resource| resource.path.name.parse::<NodeName>().ok());
+    let on_host = desired.host_users(&desired.nodes[node].machine, observed);
+    let mut names = on_host.into_iter().filter_map(|path| path.name.parse::<NodeName>().ok());
     names.find(|name| name != node && members::find_member(desired, name).is_some())
 }
 

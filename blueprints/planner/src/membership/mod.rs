@@ -90,7 +90,7 @@ fn record(draft: &mut Draft<'_>, component: &ComponentName, member_list: MemberL
     draft.step(Action::SetMembers { component: component.clone(), member_list }, reason);
 }
 
-/// Records all declared masters as the initial members.
+/// Plans a step that records the declared masters that have an address as the initial members of `name`.
 fn record_initial_members(draft: &mut Draft<'_>, node_states: &NodeStates<'_>, name: &ComponentName) {
     let initial_member = |address| Member { address, origin: MemberOrigin::Bootstrap, is_learner: false };
     let entry =
@@ -128,7 +128,7 @@ fn continue_change(
     let dead = |entry| members::health(draft, node_states, name, executor, entry) == MemberHealth::Dead;
     let lost = node_state.is_none_or(|node_state| node_state.failed || node_state.address.is_none())
         || member_list.members.get(executor).is_some_and(dead);
-    // Reassign the operation if its executor is lost, or rolled back to a manifest without it.
+    // Reassign if the member that runs the operation is lost, or rolled back to a manifest without it.
     if (lost || heartbeat.is_some_and(|heartbeat| heartbeat.status.rolled_back.is_some()))
         && let Some(other) = other_executor(node_states, name, member_list, pending)
     {
@@ -169,7 +169,7 @@ fn unhealthy_reason(health: MemberHealth) -> Option<String> {
     if let MemberHealth::Unhealthy(reason) = health { Some(reason) } else { None }
 }
 
-/// Another member that can execute the pending operation.
+/// A healthy voter that can take over the pending operation: neither its executor nor its target.
 fn other_executor(
     node_states: &NodeStates<'_>,
     name: &ComponentName,
@@ -225,7 +225,7 @@ fn substitute(
         {
             same_node
         }
-        // Keep removing an unreachable member: it cannot be part of a majority that removes another.
+        // Keep removing an unreachable member: keeping it would not help a majority to remove another.
         (MemberChange::Remove, _) if is_unreachable(&pending.node) => return None,
         (MemberChange::Remove, Some((false, MemberHealth::Healthy | MemberHealth::Unhealthy(_)))) => {
             let present = others.len() - missing.len();
@@ -264,7 +264,7 @@ fn is_idle(observation: &ObservedNode, name: &ComponentName) -> bool {
         && requested.is_none_or(|requested| done == Some(requested.serial))
 }
 
-/// Whether a master can execute a member operation: it has not just rolled back, and its manifest is known.
+/// Whether a master can execute a member operation: it is reachable, with no rollback or revoked manifest.
 fn can_execute(node_state: &NodeState<'_>) -> bool {
     let manifest = node_state.observed.and_then(|observation| observation.manifest.as_ref());
     let unknown = manifest.is_some_and(|manifest| manifest.is_placeholder());

@@ -97,13 +97,13 @@ impl<'a> ChangeSelector<'_, 'a> {
         })
     }
 
-    /// Whether the change removes an unhealthy member. Upgrade gates cannot pass then, so they are skipped.
+    /// Whether the change removes an unhealthy member. The stack's pre-change checks cannot pass then.
     fn removes_unhealthy_member(&self, change: &RequiredChange<'a>) -> bool {
         change.operation == MemberChange::Remove
             && self.health(change.component, &change.node, &change.entry) != MemberHealth::Healthy
     }
 
-    /// Removes a dead or unhealthy member, provided that a majority is healthy.
+    /// Begins to remove a dead or unhealthy member if a majority of voters is healthy. Else waits or fails.
     fn remove_unhealthy(&self, change: &RequiredChange<'a>) -> Selection<'a> {
         let member_list = &self.draft.desired.state.members()[change.component];
         let health = |node, entry| self.health(change.component, node, entry);
@@ -177,7 +177,7 @@ impl<'a> ChangeSelector<'_, 'a> {
             }
             _ => true,
         };
-        // Leave dependent components before their dependencies.
+        // Remove the node from dependent components before removing it from their dependencies.
         self.names.iter().rev().find_map(|component| {
             let member_list = members::member_list(desired, component)?;
             // Remove unhealthy members first, because the others must be healthy during a removal.
@@ -195,7 +195,7 @@ impl<'a> ChangeSelector<'_, 'a> {
         })
     }
 
-    /// The wait for resources and other members before `change` can begin, if any.
+    /// What `change` must wait for: replacement resources, an unhealthy member or an updating master.
     fn blocker(&self, change: &RequiredChange<'a>) -> Option<Selection<'a>> {
         if change.operation == MemberChange::Remove
             && let Some((wait, can_progress)) = resources::replacement_blocker(self.draft, &change.node)
@@ -220,7 +220,7 @@ impl<'a> ChangeSelector<'_, 'a> {
         let unhealthy = others
             .find_map(|(name, node, entry)| Some((node, unhealthy_reason(self.health(name, node, entry))?)));
         if let Some((node, reason)) = unhealthy {
-            // Stall if that member is lost or a site is unobserved: the member may never report again.
+            // Give up for this run if the unhealthy member cannot recover, or any site could not be listed.
             let can_progress = self.draft.observed.unobserved.is_empty() && !self.is_lost(node);
             let wait = self.wait(change, MemberCondition::OtherMembers, reason);
             return Some(Selection::Wait(wait, can_progress));
@@ -245,8 +245,8 @@ impl<'a> ChangeSelector<'_, 'a> {
         self.progress.is_stuck(node) || !self.may_report(node)
     }
 
-    /// Whether the node may still send a heartbeat in this run: its machine is declared and will be powered
-    /// on, or the heartbeat timeout has not passed yet.
+    /// Whether the node may still send a heartbeat in this run: its machine is declared, or the heartbeat
+    /// timeout has not passed since its last heartbeat or since listening began.
     fn may_report(&self, node: &NodeName) -> bool {
         let (observed, declared) = (self.draft.observed, &self.draft.desired.resources);
         let is_declared = |node_state: &NodeState<'_>| declared.contains_key(&node_state.node.machine);
@@ -257,7 +257,7 @@ impl<'a> ChangeSelector<'_, 'a> {
         self.node_states.get(node).is_some_and(is_declared) || listens || recent
     }
 
-    /// The wait for the component's upgrade gates on its voting members, if any is unmet.
+    /// The wait for a pre-change check (upgrade gate) that a voting member has not passed, if any.
     fn upgrade_gate_wait(&self, change: &RequiredChange<'a>) -> Option<Selection<'a>> {
         let unmet =
             members::unmet_upgrade_gate(self.draft, self.node_states, change.component, Some(&change.node))?;
@@ -267,7 +267,8 @@ impl<'a> ChangeSelector<'_, 'a> {
         Some(Selection::Wait(wait, can_progress))
     }
 
-    /// Begins the change. One member executes it, unless the new node joins by itself.
+    /// Begins the change on an executor, or stalls without one. With no script, just adds the node to the
+    /// list.
     fn begin(&self, change: &RequiredChange<'a>) -> Selection<'a> {
         let &RequiredChange { component, operation, ref node, ref entry } = change;
         let member_list = &self.draft.desired.state.members()[component];
@@ -291,8 +292,8 @@ impl<'a> ChangeSelector<'_, 'a> {
         Selection::Begin { component, member_list, reason }
     }
 
-    /// Chooses the executor: a declared, healthy member that has not rolled back, since a new manifest would
-    /// retry the rolled-back change.
+    /// Chooses another healthy voter to run the change. It must not have rolled back, since the manifest that
+    /// carries the operation would retry the rolled-back change.
     fn choose_executor(&self, change: &RequiredChange<'a>) -> Option<NodeName> {
         let is_eligible = |(node, entry): &(&NodeName, &Member)| {
             **node != change.node

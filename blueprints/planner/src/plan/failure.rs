@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{StepId, Subject, WaitReason, with_text};
 
-/// Explains why an agent with an expired certificate is unreachable.
+/// Explains why a node agent with an expired certificate is unreachable.
 pub(crate) const CERTIFICATE_EXPIRED: &str =
     "its certificate has expired, so it cannot connect: run `castrum apply` to install a new one";
 
@@ -29,13 +29,13 @@ pub struct PlanFailure {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum FailureArea {
-    /// A change was refused because it could lose the quorum.
+    /// A change was refused because it could lose or split the quorum.
     Safety,
     /// A machine does not meet the stack's requirements.
     Preflight,
     /// Creating machines and networks.
     Infrastructure,
-    /// Booting machines and enrolling agents.
+    /// Booting machines and enrolling their node agents.
     Boot,
     /// A change was rolled back, or a check that guards the rollout did not pass.
     Health,

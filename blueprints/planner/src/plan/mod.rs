@@ -35,7 +35,7 @@ pub struct Plan {
     pub failures: Vec<PlanFailure>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub deferred: Vec<DeferredChange>,
-    /// The latest time to plan again: when the next wait times out or a failed step may be retried.
+    /// The time by which to plan again: when the next wait times out or a failed step may be retried.
     pub wake_at: Option<Timestamp>,
 }
 
@@ -65,7 +65,7 @@ pub struct DeferredChange {
 pub enum Progress {
     /// Nothing is left to do and everything is healthy.
     Converged,
-    /// Nothing more can be done, but some work has failed or is stalled.
+    /// The run can do nothing more, and some work has failed or is still blocked.
     Partial,
     /// There are steps to run, or waits that can still end.
     Pending,
@@ -74,7 +74,7 @@ pub enum Progress {
 /// A preview of the remaining rounds of a run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Forecast {
-    /// The plan of each round; the last has no steps.
+    /// The plan of each round. The last has no steps, unless the forecast hit its round limit.
     pub rounds: Vec<Plan>,
     /// How close the cluster is to the desired state after the last round.
     pub progress: Progress,

@@ -22,11 +22,14 @@ pub struct Step {
     pub id: StepId,
     pub action: Action,
     pub reason: StepReason,
+    /// A destructive side effect that the provider announced, such as `overwrites the data on the root disk`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 impl Step {
     pub fn new(action: Action, reason: StepReason) -> Self {
-        Self { id: action.id(), action, reason }
+        Self { id: action.id(), action, reason, warning: None }
     }
 }
 
@@ -38,7 +41,7 @@ pub enum Action {
     Ensure(EnsureStep),
     /// Delete a resource at its provider.
     Remove { path: ResourcePath },
-    /// Install the agent over SSH at `address`, and issue its certificate.
+    /// Install the node agent over SSH at `address`, and issue its certificate.
     Enroll { node: NodeName, address: IpAddr },
     /// Enroll a node again over SSH, after the operator lost the cluster's keyring.
     Reenroll { node: NodeName, address: IpAddr },
@@ -56,7 +59,7 @@ pub enum Action {
     SetMembers { component: ComponentName, member_list: MemberList },
     /// End a restore that every node has applied.
     EndRestore { component: ComponentName, id: String },
-    /// Restart a restore whose bootstrap node was lost, together with the restored data.
+    /// Start a restore over, because its bootstrap node was lost before a majority had joined it.
     RestartRestore { component: ComponentName, id: String },
     /// Issue a new certificate for a node's key and cluster address. The node receives it with its next manifest.
     Renew { node: NodeName, address: IpAddr },
@@ -272,7 +275,9 @@ impl StepReason {
             Self::MemberChangeRequested { executor, change, node } => {
                 &format!("{executor} will {} {node}", change.as_str())
             }
-            Self::MemberChangeDone { executor } => &format!("{executor} has completed the member operation"),
+            Self::MemberChangeDone { executor } => {
+                &format!("{executor} has finished changing the member list")
+            }
             Self::MemberChangeSubstituted { executor, change, node, removed } => {
                 &format!("no member can {} {node} now, so {executor} will remove {removed}", change.as_str())
             }

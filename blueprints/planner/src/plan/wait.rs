@@ -61,7 +61,7 @@ pub enum Condition {
     Members { component: ComponentName },
     /// The node's turn in the rollout, while other nodes are updating or unhealthy.
     Turn,
-    /// The canary, or a node on which the change failed, to stay healthy with the change for the bake time.
+    /// The canary, or a node on which the change failed, to stay healthy with the change for long enough.
     Canary { node: NodeName },
     /// An upgrade gate: a check that must pass on one master before another is changed.
     UpgradeGate { node: NodeName, component: ComponentName, check: String },
@@ -384,7 +384,7 @@ impl WaitReason {
                 name(last)
             ),
             Self::UpgradeGate { gate } => &gate.describe(&name(&gate.node)),
-            Self::OtherNodes => "other nodes of the same role to be healthy after their change",
+            Self::OtherNodes => "other nodes to be healthy after their change",
             Self::MembershipChange => "the membership change on the masters to finish",
             Self::LeavingMember { node } => &format!("{node} to be removed as a member first"),
             Self::JoiningMembers { nodes } => &format!("{nodes} to become a member first"),
@@ -424,7 +424,7 @@ impl fmt::Display for WaitReason {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct DependencyHealth {
     pub component: ComponentName,
-    /// Whether the instances run on masters rather than on agents.
+    /// Whether the instances run on masters rather than on agent nodes.
     pub on_masters: bool,
     pub healthy: usize,
     pub total: usize,
@@ -457,7 +457,7 @@ impl fmt::Display for MemberCondition {
             Self::Majority => f.pad("a majority of the members to be healthy"),
             Self::OtherMembers => f.pad("every other member to be healthy"),
             Self::MasterRollout => f.pad("the rollout on the masters to finish"),
-            Self::Executor => f.pad("a member that has not just rolled back"),
+            Self::Executor => f.pad("a healthy member that has not just rolled back"),
             Self::UpgradeGate { gate } => f.pad(&gate.describe(gate.node.as_str())),
         }
     }
@@ -480,7 +480,7 @@ impl UpgradeGate {
     }
 }
 
-/// How a change failed on the node that got it first.
+/// How a change failed on an agent node that already received it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum CanaryFailure {

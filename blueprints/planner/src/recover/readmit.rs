@@ -1,7 +1,7 @@
-//! Plans the re-enrollment of nodes with a new keyring: masters one at a time, then agents in batches.
+//! Plans the re-enrollment of nodes with a new keyring: masters one by one, then agent nodes in batches.
 //!
-//! A node is done when its restarted agent reports that every previously healthy component passes its checks. If a
-//! master does not recover within `timeouts.ready`, no further node is changed.
+//! A node is done when its restarted node agent reports that every previously healthy component passes its
+//! checks. If a master does not recover within `timeouts.ready`, no further node is changed.
 
 use std::collections::BTreeSet;
 
@@ -194,7 +194,7 @@ fn step_id(name: &NodeName) -> StepId {
     StepId::Reenroll { node: name.clone() }
 }
 
-/// Why a re-enrolled node is not healthy yet, or `None` if it is.
+/// Why a node is not healthy yet, or `None` if it is. Ignores the `already_unhealthy` components.
 fn unhealthy_reason(
     observation: Option<&ObservedNode>,
     already_unhealthy: &BTreeSet<ComponentName>,

@@ -21,7 +21,7 @@ pub(crate) fn plan(draft: &mut Draft<'_>, node_states: &NodeStates<'_>) -> Uploa
     let masters = || nodes::masters(node_states).filter(|(_, state)| !state.failed);
     let has_failed = |node: &NodeName| draft.has_failed_permanently(&StepId::Upload { node: node.clone() });
     let stalled = masters().all(|(name, state)| state.heartbeat.is_some() && has_failed(name));
-    // Prefer the master that already has the most blobs. Other masters download from it.
+    // Prefer a master without a failed upload, then the one that has the most blobs. The others copy from it.
     let ranked = masters().filter_map(|(name, node_state)| {
         let stored: BTreeSet<&Digest> = blobs_of(node_state).collect();
         let count = required.iter().filter(|blob| stored.contains(&blob.digest)).count();

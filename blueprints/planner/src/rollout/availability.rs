@@ -9,13 +9,13 @@ use crate::cluster::nodes::ReachableNode;
 use crate::draft::{Draft, Wait};
 use crate::plan::{Action, Condition, FailureArea, FailureReason, Plan, Subject, WaitReason};
 
-/// The availability in `manifest`, if it differs from the node's current one.
+/// The cordon or drain state in `manifest`, if it differs from the one that the node last applied.
 pub(super) fn availability_change(status: &NodeStatus, manifest: &Manifest) -> Option<Availability> {
     let current = status.availability.as_ref().map_or(Availability::Active, |reported| reported.desired);
     (current != manifest.availability).then_some(manifest.availability)
 }
 
-/// Records a wait if the node has not reached the availability in its manifest.
+/// Waits for a cordon, drain or uncordon to finish. On timeout, fails, or just stops waiting if forced.
 pub(super) fn await_availability(draft: &mut Draft<'_>, live: &ReachableNode<'_>) {
     let Some(reported) = &live.heartbeat.status.availability else { return };
     if reported.reached || live.node_state.pending_manifest().is_some() {
@@ -43,8 +43,8 @@ pub(super) fn await_availability(draft: &mut Draft<'_>, live: &ReachableNode<'_>
     draft.fail(wait, reason, FailureArea::Platform);
 }
 
-/// When the availability timeout starts. It restarts when the node gets a new manifest or its components
-/// restart on a new machine.
+/// When the timeout of a cordon or drain starts: at the request, or later if the node got a new manifest or a
+/// drainable component changed its phase.
 fn wait_start(draft: &Draft<'_>, live: &ReachableNode<'_>, pinned: Option<&PinnedAvailability>) -> Timestamp {
     let requested_at = pinned.map(|pinned| pinned.since).or(live.published_at()).unwrap_or(live.heartbeat.at);
     let components = &live.heartbeat.status.components;
@@ -55,8 +55,8 @@ fn wait_start(draft: &Draft<'_>, live: &ReachableNode<'_>, pinned: Option<&Pinne
     phase_changes.chain(republished_at).fold(requested_at, Timestamp::max)
 }
 
-/// Reduces a plan to the work for one node's availability: its manifest, the upload of the agent binary, and
-/// its waits.
+/// Reduces a plan to the work that cordons, drains or uncordons `node`: its manifest, the upload of the agent
+/// binary, and its waits.
 pub(crate) fn restrict_to_node(mut plan: Plan, node: &NodeName, agent: &Blob) -> Plan {
     plan.steps.retain_mut(|step| match &mut step.action {
         Action::Publish { manifest, .. } => manifest.node == *node,

@@ -1,7 +1,7 @@
 //! Starts components in dependency order, and waits for them to become healthy.
 //!
-//! A component starts when its dependencies are healthy on the same node and on the masters (a majority for a quorum store).
-//! A started component is not stopped when a dependency fails later.
+//! A component starts once its dependencies are healthy: on the same node if they run there, else on the
+//! nodes that run them. A quorum store also needs a majority. A later failure stops no dependent.
 
 use castrum_model::names::ComponentName;
 use castrum_model::status::Phase;
@@ -61,7 +61,7 @@ pub(super) fn describe_generation(live: &ReachableNode<'_>) -> String {
     format!("{} is at generation {}", live.name, live.heartbeat.status.generation)
 }
 
-/// Records waits for a node's manifest and unhealthy components, and failures for those that timed out.
+/// Waits for a node's manifest and components. Fails on a timeout, crash loop or failed node agent update.
 pub(super) fn await_health(
     draft: &mut Draft<'_>,
     live: &ReachableNode<'_>,

@@ -25,7 +25,7 @@ struct DepartingNode<'a> {
     node: NodeName,
     created_at: Timestamp,
     cordoned: bool,
-    /// The role in which the node is serving, or `None` if it is down.
+    /// The node's role if it is powered on and reachable, even if unhealthy. Else `None`.
     serves: Option<Role>,
     /// The declared node that takes over this node's existing host.
     next_occupant: Option<&'a NodeName>,
@@ -127,7 +127,7 @@ fn decommission_all(draft: &mut Draft<'_>, departures: &[&DepartingNode<'_>]) {
     }
 }
 
-/// Whether the node has been removed from the platform, or the platform does not track nodes.
+/// Whether this run has removed the node from the orchestrator, or there is none to remove it from.
 pub(super) fn has_left(draft: &Draft<'_>, node: &str) -> bool {
     let desired = draft.desired;
     let can_drain = desired.renderer.names().any(|component| desired.renderer.has_availability(component));
@@ -227,7 +227,7 @@ impl<'n, 'a> NewNodes<'n, 'a> {
         !is_stuck && (exists || self.progressing.contains(name))
     }
 
-    /// Makes `subject` wait until the `awaited` nodes are ready. Returns whether that can happen in this run.
+    /// Makes `subject` wait for the `awaited` nodes. Returns whether any can become ready in this run.
     pub(crate) fn wait(
         &self,
         draft: &mut Draft<'_>,

@@ -17,9 +17,8 @@ use crate::draft::{Draft, Wait};
 use crate::plan::{Action, FailureArea, FailureReason, StepId, StepReason, Subject, WaitReason};
 use crate::safety::progress::ProgressAnalysis;
 
-/// Whether the change only restarts components that are already down because their certificate expired, so
-/// that it need not wait for its turn. It must wait if a quorum store, or every changed component, is still
-/// healthy.
+/// Whether the change may skip its turn: it replaces an expired certificate, at least one changed component
+/// is already down, and no changed quorum store is still healthy.
 pub(super) fn interrupts_nothing(
     desired: &Desired,
     live: &ReachableNode<'_>,
@@ -67,7 +66,7 @@ pub(super) fn advance_rotation(
         return;
     }
 
-    // Stall the waits below unless other work can progress: each lagging node already has its own wait.
+    // The waits below must not keep an otherwise idle run going: each lagging node has its own wait.
     let (can_progress, mut behind) = (draft.can_progress(), false);
     for (name, node_state) in node_states {
         let Some(last_seen) = lag_reason(desired, name, node_state, updates.get(name)) else { continue };
@@ -93,7 +92,7 @@ pub(super) fn advance_rotation(
     draft.step(Action::AdvanceKeyRotation { from }, reason);
 }
 
-/// Records a wait if the node has not applied the keys in its manifest.
+/// Records a wait if the node has applied its manifest but still uses the old keys. Fails after a timeout.
 pub(super) fn await_new_keys(draft: &mut Draft<'_>, live: &ReachableNode<'_>) {
     if live.node_state.pending_manifest().is_some()
         || has_desired_credentials(draft.desired, live.name, &live.heartbeat.status)

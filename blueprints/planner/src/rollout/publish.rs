@@ -49,8 +49,8 @@ pub(super) fn publish(
     let restore_due =
         content.components.iter().any(|r| restore::is_due(&r.manifest, reported.get(&r.manifest.name)));
     let awaits_restore = |name: &&ComponentName| match draft.desired.state.bootstrap_nodes().get(*name) {
-        // Without a bootstrap node, the manifest keeps the node in its current membership, so another restore
-        // can go first.
+        // With no bootstrap node chosen, the manifest does not make the node rejoin this component, so it can
+        // be published for the restore of another component.
         None if restore_due => false,
         bootstrap_node => readiness.restores.is_closed_to(name, bootstrap_node == Some(live.name)),
     };
@@ -88,7 +88,6 @@ pub(super) fn publish(
     add_publish_step(draft, live.node_state, manifest, reason);
 }
 
-/// Why a manifest is published to the node.
 fn reason(
     draft: &Draft<'_>,
     live: &ReachableNode<'_>,
@@ -202,7 +201,7 @@ fn non_disruptive_update(live: &ReachableNode<'_>, target: &Manifest) -> Option<
     Some((manifest.with_digest(), reason))
 }
 
-/// The components that are new on the node and depend on nothing that is about to change.
+/// The node's new components whose dependencies are unchanged. Empty if the node agent or the keys change.
 fn independent_new_components(current: &Manifest, target: &Manifest) -> Vec<Arc<ComponentManifest>> {
     if (&current.agent, &current.credentials) != (&target.agent, &target.credentials) {
         return Vec::new();
@@ -239,7 +238,7 @@ pub(super) fn has_stale_disruptive_manifest(desired: &Desired, node_state: &Node
     stores.any(|name| is_interrupted(desired, status, observation.manifest.as_deref(), name))
 }
 
-/// Whether the manifest interrupts a running component. An unknown manifest is assumed to.
+/// Whether the manifest changes the running component `name` or a dependency. An unknown one is assumed to.
 fn is_interrupted(
     desired: &Desired,
     status: &NodeStatus,
@@ -254,7 +253,7 @@ fn is_interrupted(
         || requires.iter().any(|required| is_interrupted(desired, status, manifest, required))
 }
 
-/// Revokes a master's unapplied manifest. `next` can be any valid manifest for the node.
+/// Revokes a master's unapplied manifest by publishing a placeholder, made from any valid manifest `next`.
 pub(super) fn revoke_manifest(draft: &mut Draft<'_>, node_state: &NodeState<'_>, next: &Manifest) {
     add_publish_step(draft, node_state, next.clone().into_placeholder(), StepReason::ManifestRevoked);
 }

@@ -30,7 +30,7 @@ const MARKED: &str = "its machine is marked for replacement";
 /// The nodes whose machines are being replaced.
 pub(crate) struct Replacements<'a> {
     pub(crate) due: BTreeSet<&'a NodeName>,
-    /// The marked nodes whose decommissioning has begun.
+    /// The marked nodes that this run has already cordoned or drained.
     pub(crate) begun: BTreeSet<&'a NodeName>,
     /// The unmarked nodes whose machine is missing, or is newer than every marked machine of their group.
     pub(crate) newer: BTreeSet<&'a NodeName>,
@@ -110,7 +110,7 @@ fn hold_back_master(draft: &mut Draft<'_>, name: &NodeName, node: &DesiredNode) 
         let reason = FailureReason::IrreplaceableMaster;
         draft.fail(wait(WaitReason::NoReplacement, reason.to_string()), reason, FailureArea::Safety);
     } else if !has_member_lists {
-        // Stall: the member lists are recorded by their own step or by a restore, not by this pass.
+        // Only another pass or a restore records the member lists, so this wait must not keep the run going.
         draft.stall(wait(WaitReason::MemberList, MARKED.to_owned()));
     } else if !members::is_safe_to_delete(desired, name) {
         await_member_removal(draft, &node.machine, name);

@@ -1,7 +1,8 @@
 //! Decides which nodes may be changed in this round.
 //!
-//! Masters go first, one at a time, so that no agent is newer than the masters that it depends on. Then one canary per group is
-//! changed, and then batches of agents. The schedule keeps no state: it is derived from the observed manifests and health.
+//! Masters go first, one at a time, so that no agent node is newer than they are. Then come one canary per
+//! group and batches of agent nodes. The schedule is stateless: it follows from observed manifests and
+//! health.
 
 pub(super) mod agents;
 pub(super) mod masters;
@@ -28,9 +29,9 @@ pub(crate) struct ScheduleHold {
     pub(crate) last_seen: Option<String>,
     /// Whether the awaited condition can still be met in this run.
     pub(crate) can_progress: bool,
-    /// The latest time to plan again.
+    /// The time by which to plan again.
     pub(crate) wake: Option<Timestamp>,
-    /// When the problem began, if the wait should be reported as a failure once it stalls.
+    /// If set, the wait becomes a failure once it can no longer end. This is when the problem began.
     pub(crate) failing_since: Option<Timestamp>,
 }
 
@@ -50,7 +51,7 @@ type Admission = Result<(), Box<ScheduleHold>>;
 pub(crate) struct Schedule<'a> {
     /// The nodes that must wait. All others may be changed now.
     pub(crate) holds: Holds<'a>,
-    /// The batch of the agents that are changed in this round.
+    /// The rollback batch of the agent nodes that are changed in this round.
     pub(crate) batch: Option<Batch>,
     /// The nodes that must roll back with their batch.
     pub(crate) batch_rollbacks: BTreeMap<&'a NodeName, BatchRollback<'a>>,
@@ -131,7 +132,7 @@ impl<'a> ScheduleContext<'a> {
         self.agents().filter(|(name, state)| matches(name, state)).map(|(name, _)| name).collect()
     }
 
-    /// Admits a change only if `awaited` is empty.
+    /// `Ok` if `awaited` is empty, else a wait for those nodes.
     fn wait_for(
         &self,
         awaited: impl Iterator<Item = (&'a NodeName, &'a NodeState<'a>)>,
@@ -174,7 +175,7 @@ impl<'a> ScheduleContext<'a> {
             || renderer.requires(name).iter().any(|required| self.depends_on(required, dependency))
     }
 
-    /// The components of a master that a change of `differing` interrupts.
+    /// The master-role components that are in `differing` or depend on one that is.
     fn interrupted(&self, differing: &[&ComponentName]) -> Vec<&'a ComponentName> {
         let components = self.desired.role_components[&Role::Master].iter();
         components.filter(|name| differing.iter().any(|changed| self.depends_on(name, changed))).collect()

@@ -56,7 +56,7 @@ fn started_since(observation: &ObservedNode, name: &ComponentName) -> Option<Tim
     started.map(|(_, since)| *since).or_else(|| healthy_since(observation, name))
 }
 
-/// Since when a condition has been true on a majority of the masters.
+/// Since when a condition has been true on a majority of the masters. `None` if it is not.
 fn on_most_masters(
     draft: &Draft<'_>,
     since: impl Fn(&ObservedNode) -> Option<Timestamp>,

@@ -29,7 +29,7 @@ use rules::RuleChecker;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[must_use]
 pub struct DisruptionReport {
-    /// How many points in the plan were checked.
+    /// How many rounds and deferred changes were checked.
     pub points_checked: usize,
     /// The disruptions that are unavoidable in a cluster of this size.
     pub warnings: Vec<DisruptionWarning>,
@@ -43,7 +43,7 @@ pub struct DisruptionReport {
 pub enum AvailabilityRule {
     /// Each replicated component runs on a majority of the masters.
     Quorum,
-    /// The quorum survives one more failure.
+    /// The quorum could survive the failure of one more master.
     OneMoreFailure,
     /// At least `rollout.minAvailable` public agents serve, and at least one while others are deleted.
     MinAvailable,
@@ -55,7 +55,7 @@ pub enum AvailabilityRule {
     Half,
     /// No zone loses its last serving node of a group, if changing one node at a time could avoid that.
     Zone,
-    /// At most `rollout.maxUnavailable` agents are changed at once.
+    /// At most `rollout.maxUnavailable` agent nodes are changed at once.
     Batch,
 }
 
@@ -183,7 +183,7 @@ impl<'a> ChangeImpact<'a> {
         self.dependents.get(name).into_iter().flatten().copied().chain([name])
     }
 
-    /// The components that are interrupted when the `changed` ones change.
+    /// The `changed` components that need a restart, plus their transitive dependents.
     fn interrupted(
         &self,
         changed: impl IntoIterator<Item = &'a ComponentName>,
@@ -216,7 +216,7 @@ impl<'a> ChangeImpact<'a> {
     }
 }
 
-/// The minimum number of nodes of a private group that must keep serving during a rollout.
+/// How many of a private group's `all` nodes must keep serving: half, rounded down, but at least one.
 pub(crate) fn min_serving_in_group(all: usize) -> usize {
     (all / 2).max(1)
 }

@@ -1,7 +1,8 @@
 //! Marks new nodes as failed when their preflight checks fail.
 //!
-//! A failed check between two nodes can be the fault of either. The node that is involved in the most failures is marked first,
-//! and this repeats until no failure is left. The remaining nodes ignore failures that involve a marked node.
+//! A failed check between two nodes can be the fault of either. The node with the most failing peers is
+//! marked first, and this repeats until no failure is left. The other nodes ignore failures that involve a
+//! marked node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,7 +34,7 @@ pub(crate) fn evaluate(draft: &mut Draft<'_>, node_states: &NodeStates<'_>) {
             fail_node(draft, node_states, name, reason(report, failure));
         }
     }
-    // The first node to report appears in the most failures, so wait for all reports before blaming any node.
+    // Blame no node until every report is final, or the first to report would seem the most at fault.
     let still_checking =
         blocked.keys().any(|name| !conclusive.contains_key(name) && !draft.is_node_failed(name));
     while let Some((name, failure)) =
@@ -78,7 +79,7 @@ fn blocking_report<'a>(draft: &Draft<'_>, node_state: &NodeState<'a>) -> Option<
     (report.blocks_install && report.requirements_digest == required.digest).then_some(report)
 }
 
-/// The peers whose connectivity failures do not fail this node's preflight checks.
+/// The peers whose failed checks the node may ignore: those marked as failed, or all once it is installing.
 pub(crate) fn excused_peers(draft: &Draft<'_>, node_state: &NodeState<'_>) -> BTreeSet<NodeName> {
     let heartbeat = node_state.heartbeat.or_else(|| node_state.last_heartbeat());
     let Some(report) = heartbeat.and_then(|heartbeat| heartbeat.status.preflight.as_ref()) else {

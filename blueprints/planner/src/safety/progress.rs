@@ -131,7 +131,7 @@ impl<'a> ProgressAnalysis<'a> {
         total.saturating_sub(lost) >= ClusterReadiness::needed(total, failed, quorum)
     }
 
-    /// Stalls a component on all nodes if it can no longer be bootstrapped.
+    /// Marks a component as unable to become ready on any node if it can no longer be bootstrapped.
     fn propagate_bootstrap_stall(
         &mut self,
         draft: &Draft<'a>,
@@ -182,7 +182,7 @@ fn has_elapsed(draft: &Draft<'_>, since: Timestamp, seconds: u32) -> bool {
     since.plus(u64::from(seconds) * 1000) <= draft.now
 }
 
-/// Whether the node should have applied its manifest by now.
+/// Whether a reachable node has left its published manifest unapplied for longer than the ready timeout.
 fn manifest_is_overdue(draft: &Draft<'_>, node_state: &NodeState<'_>) -> bool {
     let Some(observation) = node_state.heartbeat.and(node_state.observed) else { return false };
     let since = observation.published_at.unwrap_or(draft.now);

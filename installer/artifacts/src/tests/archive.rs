@@ -105,7 +105,7 @@ fn describe(packages: &[LockedPackage]) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn packages_are_pinned_fetched_and_cached() {
+async fn resolved_packages_are_downloaded_into_the_cache_only_once() {
     let archive = Archive::new(&SMALL);
     let packages = archive.resolve(&deb_spec(&["app"], &["base"])).await.unwrap();
     assert_eq!(describe(&packages), ["app 1:2.0-1+b1 all", "library 1.0~rc1 all"]);

@@ -67,7 +67,7 @@ usr/sbin/multi = usr/sbin/again
 }
 
 #[tokio::test]
-async fn bundles_are_reproducible_and_cached() {
+async fn same_files_give_the_same_bundle_regardless_of_entry_order_or_mtime() {
     let (one, other) = (TestCache::new(), TestCache::new());
     let spec = deb_spec(&["app"], &[]);
     let mut shuffled: Vec<_> = program().into_iter().map(|member| TarEntry { mtime: 5, ..member }).collect();
@@ -77,7 +77,12 @@ async fn bundles_are_reproducible_and_cached() {
     assert_eq!(first, second);
     let text = std::fs::read(one.cache.blob_path(&first.digest)).unwrap();
     assert_eq!((Digest::of(&text), text.len() as u64), (first.digest.clone(), first.size));
+}
 
+#[tokio::test]
+async fn cached_bundle_is_reused_without_its_packages() {
+    let (one, spec) = (TestCache::new(), deb_spec(&["app"], &[]));
+    let first = one.bundle_debs(&spec, &[("app", program())]).await.unwrap();
     // The package is deleted, so only the bundle cache can satisfy the next call.
     let package = one.add_package("app", &deb_of(&program()));
     std::fs::remove_file(one.cache.blob_path(&package.sha256)).unwrap();
@@ -89,7 +94,7 @@ async fn bundles_are_reproducible_and_cached() {
 }
 
 #[tokio::test]
-async fn keep_and_drop_filter_bundle_paths() {
+async fn keep_and_drop_patterns_select_the_paths_of_a_bundle() {
     let fixture = TestCache::new();
     let mut spec = deb_spec(&["app"], &[]);
     if let Source::Deb(deb) = &mut spec.source {

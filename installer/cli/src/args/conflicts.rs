@@ -29,6 +29,9 @@ pub fn reject_ignored(cli: &Cli, matches: &ArgMatches) -> Result<(), Error> {
         {
             reject("only `castrum explain wait` reads a blueprint", "remove `--file`")
         }
+        Command::Explain(args) if args.path.as_deref() == Some("wait") && args.provider.is_some() => {
+            reject("`castrum explain wait` does not describe a provider", "remove `--provider`")
+        }
         Command::Plan(Plan { out: Some(path), .. }) | Command::Timeline(Timeline { svg: Some(path), .. })
             if is_stream(path) =>
         {

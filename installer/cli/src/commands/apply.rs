@@ -35,7 +35,7 @@ pub async fn plan(args: &args::Plan, global: &Global) -> Result<u8, Error> {
     Ok(if args.detailed_exitcode && plan.has_differences() { exit::DIFFERENCES } else { exit::SUCCESS })
 }
 
-/// Runs `castrum apply` on a blueprint or a saved plan.
+/// Runs `castrum apply`. The file argument is either a blueprint or a plan saved by `plan --out`.
 pub fn apply(args: &args::Apply, global: &Global) -> Result<u8, Error> {
     let saved = SavedPlan::read(&args.file)?;
     let blueprint = saved.as_ref().map_or(&args.file, |saved| &saved.blueprint).clone();
@@ -100,7 +100,7 @@ pub async fn destroy(args: &args::Destroy, global: &Global) -> Result<u8, Error>
     Ok(run.code())
 }
 
-/// Prints the summary of an applied change and returns the exit code.
+/// Returns the run's exit code. With table output, first prints the run's summary on standard error.
 pub fn summarize(context: &Context, result: &ApplyResult, global: &Global) -> u8 {
     let ApplyResult { run, desired, lock, events } = result;
     if global.output == Format::Table {

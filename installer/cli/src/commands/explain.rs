@@ -1,13 +1,13 @@
-//! `castrum explain`: describes blueprint fields.
+//! `castrum explain`: describes blueprint fields and provider settings.
 
 use castrum_config::document::explain::{Explanation, explain};
 use castrum_config::document::schema;
-use castrum_engine::ops::{Error, ErrorClass};
+use castrum_engine::ops::{Error, ErrorClass, explain_settings};
 use serde_json::{Value, json};
 
 use crate::args::{self, Format, Global};
 use crate::exit;
-use crate::output::{print, print_json};
+use crate::output::{note, print, print_json};
 
 pub fn run(args: &args::Explain, global: &Global) -> Result<u8, Error> {
     if let Some(subject) = &args.subject {
@@ -15,13 +15,22 @@ pub fn run(args: &args::Explain, global: &Global) -> Result<u8, Error> {
         let hint = "give one field, or run `castrum explain wait NODE` to see what blocks a node";
         return Err(usage.hint(hint));
     }
-    let explanation = explain(args.path.as_deref().unwrap_or_default()).map_err(|error| {
-        let usage = Error::from_error(ErrorClass::Usage, &error);
-        if error.hint.is_empty() { usage } else { usage.hint(error.hint.clone()) }
-    })?;
+    let explanation = match &args.provider {
+        Some(provider) => explain_settings(provider, args.path.as_deref().unwrap_or("sites.settings"))?,
+        None => explain(args.path.as_deref().unwrap_or_default()).map_err(|error| {
+            let usage = Error::from_error(ErrorClass::Usage, &error);
+            if error.hint.is_empty() { usage } else { usage.hint(error.hint.clone()) }
+        })?,
+    };
     match global.output {
         Format::Table => print(&explanation.render()),
         format => print_json(&to_json(&explanation), format),
+    }
+    if args.provider.is_none()
+        && explanation.path.ends_with(".settings")
+        && !explanation.path.starts_with("stack")
+    {
+        note("\nAdd `--provider NAME` to see the settings of a provider.\n");
     }
     Ok(exit::SUCCESS)
 }

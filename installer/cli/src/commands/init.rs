@@ -30,16 +30,27 @@ fn template(name: &ClusterName, provider: &str) -> Result<String, Error> {
     if provider.parse::<SiteName>().is_err() {
         return Err(Error::new(ErrorClass::Usage, format!("`{provider}` is not a valid provider name")));
     }
-    let groups = if provider == "ssh" { EXISTING_HOST_GROUPS } else { PROVISIONED_GROUPS };
+    let groups = match provider {
+        "ssh" => EXISTING_HOST_GROUPS,
+        "metal" => PHYSICAL_HOST_GROUPS,
+        _ => PROVISIONED_GROUPS,
+    };
     let site = match provider {
         "local" => "Each node is a Debian container on this machine, which requires root",
         "ssh" => "The nodes are existing hosts, reached over SSH",
+        "libvirt" => "The nodes are virtual machines on a libvirt host",
+        "metal" => "The nodes are physical servers, which Castrum installs through their BMCs",
         "sim" => "The nodes are simulated, for trying out plans",
         _ => "This provider is a `castrum-provider-NAME` executable next to `castrum` or on PATH",
     };
     // Nodes of `local` share this machine, so they have no size.
     let groups = if provider == "local" { groups.replace(SIZE, "") } else { groups.to_owned() };
-    let template = if provider == "aws" { TEMPLATE.replace(SITE, AWS_SITE) } else { TEMPLATE.to_owned() };
+    let template = match provider {
+        "aws" => TEMPLATE.replace(SITE, AWS_SITE),
+        "libvirt" => TEMPLATE.replace(SITE, LIBVIRT_SITE),
+        "metal" => TEMPLATE.replace(SITE, METAL_SITE),
+        _ => TEMPLATE.to_owned(),
+    };
     Ok(template
         .replace("@groups@", &groups)
         .replace("@about@", site)
@@ -56,6 +67,21 @@ const AWS_SITE: &str = "  here:
       zones: [eu-central-1a, eu-central-1b]
       # CIDR ranges that may administer the cluster. Replace the example with your own address.
       admin: [203.0.113.7/32]
+";
+const LIBVIRT_SITE: &str = "  here:
+    provider: libvirt
+    settings:
+      uri: qemu:///system
+      # An existing storage pool. `virsh pool-list` shows the pools.
+      pool: default
+";
+const METAL_SITE: &str = "  here:
+    provider: metal
+    settings:
+      # This machine's interface on the servers' network.
+      interface: eno1
+      # The network has a DHCP server already. Otherwise, use `server`.
+      dhcp: proxy
 ";
 
 const TEMPLATE: &str = "\
@@ -131,6 +157,55 @@ groups:
       - { address: 192.0.2.31 }
 ";
 
+const PHYSICAL_HOST_GROUPS: &str = "\
+# Replace the example hosts with your own, and put the BMC password in the environment variable `BMC_PASSWORD`.
+# Castrum installs only on an empty disk, unless a host has `overwriteDisk: true`.
+groups:
+  # Masters run the quorum store and the control plane. Use 1, 3, 5 or 7; 3 tolerate one failure.
+  masters:
+    role: master
+    machines:
+      - name: server-1
+        settings:
+          # Redfish. For a self-signed certificate, add `certificateSha256`.
+          bmc:
+            url: https://198.51.100.11
+            username: admin
+            password: env:BMC_PASSWORD
+          # The port that boots from the network.
+          bootMac: \"52:54:00:12:34:01\"
+          network: { address: 192.0.2.11/24, gateway: 192.0.2.1, dns: [192.0.2.1] }
+      - name: server-2
+        settings:
+          bmc:
+            url: https://198.51.100.12
+            username: admin
+            password: env:BMC_PASSWORD
+          bootMac: \"52:54:00:12:34:02\"
+          network: { address: 192.0.2.12/24, gateway: 192.0.2.1, dns: [192.0.2.1] }
+      - name: server-3
+        settings:
+          bmc:
+            url: https://198.51.100.13
+            username: admin
+            password: env:BMC_PASSWORD
+          bootMac: \"52:54:00:12:34:03\"
+          network: { address: 192.0.2.13/24, gateway: 192.0.2.1, dns: [192.0.2.1] }
+  # Agents run workloads and are reachable only from inside the cluster.
+  agents:
+    role: agent
+    machines:
+      - name: server-4
+        settings:
+          # IPMI.
+          bmc:
+            url: ipmi://198.51.100.21
+            username: admin
+            password: env:BMC_PASSWORD
+          bootMac: \"52:54:00:12:34:04\"
+          network: { address: 192.0.2.21/24, gateway: 192.0.2.1, dns: [192.0.2.1] }
+";
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -139,7 +214,7 @@ mod tests {
     #[test]
     fn every_template_is_valid_and_formatted() {
         let name: ClusterName = "first".parse().expect("a name");
-        for provider in ["local", "ssh", "sim", "aws"] {
+        for provider in ["local", "ssh", "sim", "aws", "libvirt", "metal"] {
             let text = template(&name, provider).expect("a blueprint");
             let verdict = validate("cluster.yaml", text.as_bytes());
             assert_eq!(verdict.findings.list, [], "{provider}");

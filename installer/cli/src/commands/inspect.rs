@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use castrum_engine::ops::{self, Context, Error, ErrorClass, Inspection, Watcher};
+use castrum_engine::text::clean;
 use castrum_model::names::NodeName;
 use castrum_planner::lock::Lock;
 use castrum_planner::observed::Observed;
@@ -15,6 +16,7 @@ use crate::exit;
 use crate::output::{note, opts, print, print_json};
 use crate::terminal::Terminal;
 use crate::view::ClusterView;
+use crate::view::boot::boot_text;
 use crate::view::condition::{WaitCondition, WaitOutcome};
 use crate::view::explain_wait::{WaitQuery, is_about, waits_json, waits_text};
 use crate::view::get::{Filter, ListKind, get_json, get_text};
@@ -32,9 +34,21 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
         (Some(name), format) => {
             let node: NodeName = parse(name)?;
             let unknown = || undeclared("node", node.as_str());
-            match format {
-                Format::Table => print(&node_text(&cluster, &node, &opts(global, now)).ok_or_else(unknown)?),
-                format => print_json(&node_json(&cluster, &node, now).ok_or_else(unknown)?, format),
+            let boot = ops::diagnose_boot(&inspection, &node).await.unwrap_or_else(|error| {
+                note(&format!(
+                    "warning: failed to read the boot stages of {node}: {}\n",
+                    clean(&error.message)
+                ));
+                None
+            });
+            if format == Format::Table {
+                let opts = opts(global, now);
+                print(&node_text(&cluster, &node, &opts).ok_or_else(unknown)?);
+                print(&boot.map(|boot| boot_text(&node, &boot, &opts)).unwrap_or_default());
+            } else {
+                let mut document = node_json(&cluster, &node, now).ok_or_else(unknown)?;
+                document["boot"] = json!(boot);
+                print_json(&document, format);
             }
         }
     }
@@ -78,7 +92,7 @@ pub async fn get(args: &args::Get, global: &Global) -> Result<u8, Error> {
     Ok(exit::SUCCESS)
 }
 
-/// Rejects a misspelled group or site, which would otherwise give an empty list.
+/// Rejects a group that the blueprint lacks, or a site that both the blueprint and the lock file lack.
 fn check_filter(filter: &Filter, context: &Context, lock: Option<&Lock>) -> Result<(), Error> {
     let blueprint = &context.blueprint;
     let unknown =

@@ -4,10 +4,12 @@ mod apply;
 mod backup;
 mod explain;
 mod fmt;
+mod image;
 mod init;
 mod inspect;
 mod journal;
 mod keys;
+mod machine;
 mod node;
 mod provider;
 mod repair;
@@ -19,11 +21,10 @@ use std::str::FromStr;
 use castrum_engine::ops::{self, Context, Error, ErrorClass};
 use tokio::runtime::Runtime;
 
-use crate::args::{Cli, Command, Provider};
+use crate::args::{Cli, Command, Image, Provider};
 use crate::exit;
 use crate::output::{note, print};
 
-/// Runs the command that was parsed.
 pub fn run(cli: &Cli) -> Result<u8, Error> {
     let global = &cli.global;
     match &cli.command {
@@ -62,6 +63,7 @@ pub fn run(cli: &Cli) -> Result<u8, Error> {
         Command::WaitFor(args) => block_on(&args.blueprint.file, inspect::wait_for(args, global)),
         Command::Events(args) => block_on(&args.blueprint.file, journal::events(args, global)),
         Command::Node(args) => block_on(args.file(), node::run(args, global)),
+        Command::Image(Image::Build(args)) => image::build(args, global),
         Command::Provider(Provider::List) => run_on(ops::runtime_for_provider(None)?, provider::list(global)),
         Command::Provider(Provider::Check(args)) => {
             run_on(ops::runtime_for_provider(Some(&args.name))?, provider::check(args, global))
@@ -69,7 +71,7 @@ pub fn run(cli: &Cli) -> Result<u8, Error> {
     }
 }
 
-/// Runs an asynchronous command on the runtime that its blueprint needs.
+/// Runs a command on the Tokio runtime for its blueprint, which has virtual time if a site is simulated.
 fn block_on(blueprint: &Path, command: impl Future<Output = Result<u8, Error>>) -> Result<u8, Error> {
     run_on(ops::runtime_for_blueprint(blueprint)?, command)
 }

@@ -13,13 +13,12 @@ use castrum_transport::ExitStatus;
 use serde_json::json;
 
 use super::apply::summarize;
-use super::{load, parse};
+use super::{load, machine, parse};
 use crate::args::{self, Format, Global, Node};
 use crate::exit;
 use crate::output::{note, print_json};
 use crate::terminal::Terminal;
 
-/// Runs a `node` subcommand.
 pub async fn run(args: &Node, global: &Global) -> Result<u8, Error> {
     let file = args.file();
     let options = |node: &str, want, reason: &Option<String>| {
@@ -33,6 +32,8 @@ pub async fn run(args: &Node, global: &Global) -> Result<u8, Error> {
             let line = ops::log_command(&context, component.as_deref(), *lines, *follow)?;
             ssh(&context, node, &[line]).await
         }
+        Node::Console(args) => machine::console(args, global).await,
+        Node::Power(args) => Box::pin(machine::power(args, global)).await,
         Node::Cordon(args) => {
             let options = options(&args.node, Availability::Cordoned, &args.reason)?;
             set_availability(file, &options, Terminal::new(global)).await

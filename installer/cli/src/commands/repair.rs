@@ -31,6 +31,6 @@ pub fn forget(args: &args::Forget, global: &Global) -> Result<u8, Error> {
 
 pub fn unlock(args: &args::Unlock) -> Result<u8, Error> {
     let lease = ops::unlock(&Context::load(&args.blueprint.file)?, &args.id)?;
-    note(&format!("released the lease: {}\n", describe_lease(&lease)));
+    note(&format!("broke the lease of {}\n", describe_lease(&lease)));
     Ok(exit::SUCCESS)
 }

@@ -82,7 +82,7 @@ pub(super) mod tests {
     const GOOD: &str = include_str!("../../../../blueprints/examples/local.yaml");
 
     #[test]
-    fn valid_blueprint_is_reported_as_valid() {
+    fn valid_blueprint_is_summarized_with_its_node_counts() {
         let report = validate("cluster.yaml", GOOD.as_bytes());
         let line = "`cluster.yaml` is a valid blueprint: 3 masters, 1 agent and 1 public agent in 1 site\n";
         assert_eq!(report.render(), line);

@@ -31,7 +31,7 @@ pub fn inventory_text(inventory: &Observed, lock: &Lock) -> String {
     lines.join("\n") + "\n\n"
 }
 
-/// Lists the removals that are not steps of a plan because they are still blocked.
+/// Notes each deletion that the plan does not list because it has to wait, but that the run may still do.
 pub fn blocked_removals_text(removals: &BTreeSet<ResourcePath>) -> String {
     let line = |path: &ResourcePath| {
         format!("note: `{path}` will also be deleted if its removal is unblocked during the run\n")

@@ -36,7 +36,7 @@ pub fn backups_text(listed: &[BackupEntry], store: &str, opts: &Opts) -> String 
     table.render(opts)
 }
 
-/// Summarizes a backup's contents, omitting the hash.
+/// Formats the summary that the snapshot script printed, such as `revision 7`, without its `hash` entry.
 pub(super) fn contents_summary(backup: &Backup) -> String {
     let entries = backup.content.iter().filter(|(key, _)| *key != "hash");
     comma_list(entries.map(|(key, value)| format!("{key} {value}")))

@@ -16,16 +16,16 @@ pub(crate) struct WaitGroup {
     pub(crate) waits_for: String,
     /// The start of the longest wait.
     pub(crate) since: Timestamp,
-    /// The last observation of the longest wait.
+    /// What was last observed for the longest wait, as text.
     pub(crate) last_seen: String,
     pub(crate) count: usize,
-    /// Whether the waits cannot end in this run.
+    /// Whether the waits cannot end in this run, usually because they depend on something that has failed.
     pub(crate) stalled: bool,
     /// The subject with its verb, such as `change of masters-1 waits` or `nodes agents-1, agents-2 wait`.
     subject_and_verb: String,
 }
 
-/// Groups similar waits and sorts the groups, longest wait first.
+/// Groups similar waits, longest wait first. Groups that cannot end in this run come last.
 pub(crate) fn group_waits(blocked: &[Blocked], max_names: usize) -> Vec<WaitGroup> {
     let mut groups: BTreeMap<(bool, String, String), Vec<&Blocked>> = BTreeMap::new();
     for wait in blocked {
@@ -99,7 +99,7 @@ impl WaitGroup {
     }
 }
 
-/// Writes a section with the first `limit` wait groups, if there are any.
+/// Writes a section with the wait groups, if there are any. A terminal shows at most `limit` of them.
 pub(crate) fn wait_section(text: &mut Text, title: &str, blocked: &[Blocked], limit: usize) {
     if !blocked.is_empty() {
         text.heading(title);
@@ -107,7 +107,7 @@ pub(crate) fn wait_section(text: &mut Text, title: &str, blocked: &[Blocked], li
     }
 }
 
-/// Writes the first `limit` wait groups and a count of the rest.
+/// Writes one line per wait group. A terminal shows only the first `limit`, and a count of the other waits.
 pub(crate) fn wait_lines(text: &mut Text, blocked: &[Blocked], limit: usize) {
     let (waits, limit) = (group_waits(blocked, text.opts.limit(4)), text.opts.limit(limit));
     for wait in waits.iter().take(limit) {
@@ -120,7 +120,7 @@ pub(crate) fn wait_lines(text: &mut Text, blocked: &[Blocked], limit: usize) {
     }
 }
 
-/// Writes a section with the first `limit` failures, if there are any. Each is followed by its `hint`, if it has one.
+/// Writes a section with the failures and their hints, if any. A terminal shows at most `limit` failures.
 pub(crate) fn failure_section(
     text: &mut Text,
     failures: &[PlanFailure],

@@ -134,7 +134,7 @@ pub fn upgrade_json(pin_changes: &PinChanges, changes: Changes<'_>) -> Value {
 /// Writes one section for disruption warnings and one for violations. Empty sections are omitted.
 fn disruption_lines(text: &mut Text, report: &DisruptionReport) {
     if !report.warnings.is_empty() {
-        text.heading("Interrupted, because there is no redundancy");
+        text.heading("Will be interrupted, because there is no redundancy");
         for warning in &report.warnings {
             text.styled(Tone::Warn, 4, &format!("  ~ {}", clean(&warning.text)));
         }

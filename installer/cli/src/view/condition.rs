@@ -17,17 +17,17 @@ use super::style::{age, comma_list};
 /// A condition that `castrum wait-for` accepts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WaitCondition {
-    /// Every node is reachable, and all its components are healthy.
+    /// Every node is reachable, has applied its latest manifest, and has only healthy components.
     Healthy,
-    /// The node's agent is reachable.
+    /// The node agent has sent a heartbeat within the heartbeat timeout.
     Node(NodeName),
-    /// The node is reachable, and all its components are healthy.
+    /// Like `Healthy`, for one node.
     NodeHealthy(NodeName),
-    /// The component is healthy on every node that runs it.
+    /// The component is healthy on every node that runs it, and those have applied their latest manifest.
     Component(ComponentName),
-    /// Every node of the role is reachable and healthy.
+    /// Like `Healthy`, for the nodes of one role.
     Role(Role),
-    /// Every quorum store is healthy on a majority of its masters.
+    /// Every quorum component, such as etcd, is healthy on a majority of the declared masters.
     Quorum,
 }
 
@@ -91,7 +91,7 @@ pub struct WaitOutcome {
     pub met: bool,
     /// A description of the condition, with the progress if it is not met.
     pub awaited: String,
-    /// The latest relevant observation.
+    /// Why the first pending node does not meet the condition, or a node count if it is met.
     pub last_seen: String,
 }
 
@@ -162,7 +162,7 @@ impl Evaluator<'_> {
         (self.now.since(heartbeat.at) < timeout_ms).then_some(heartbeat)
     }
 
-    /// Returns why a node is unreachable, or `None` if it is reachable.
+    /// Says when the node last reported, or `None` if its last heartbeat is within the heartbeat timeout.
     fn unreachable_reason(&self, name: &NodeName) -> Option<String> {
         if self.recent_heartbeat(name).is_some() {
             return None;
@@ -174,7 +174,7 @@ impl Evaluator<'_> {
         })
     }
 
-    /// Returns why a node is not running its latest manifest. Such a node reports the health of its previous release.
+    /// Why the node does not run its latest manifest. `None` if it does, or if the node is unreachable.
     fn outdated_reason(&self, name: &NodeName) -> Option<String> {
         self.observed.nodes.get(name)?.pending_manifest()?;
         Some(match &self.recent_heartbeat(name)?.status.rolled_back {
@@ -183,7 +183,7 @@ impl Evaluator<'_> {
         })
     }
 
-    /// Returns why a component on a node is not healthy.
+    /// Why a component on a node is not known to be healthy. `None` if it is healthy.
     fn unhealthy(&self, name: &NodeName, component: &ComponentName) -> Option<String> {
         let Some(heartbeat) = self.recent_heartbeat(name) else { return self.unreachable_reason(name) };
         let Some(status) = heartbeat.status.components.get(component) else {
@@ -244,7 +244,7 @@ impl Evaluator<'_> {
     }
 }
 
-/// Combines the results of all nodes. Each node comes with the reason why it does not meet the condition, if any.
+/// Combines per-node results. The condition is met if there is a node and none has a reason for failing it.
 fn outcome<'a>(
     nodes: impl IntoIterator<Item = (&'a NodeName, Option<String>)>,
     awaited: &str,

@@ -32,11 +32,14 @@ fn concerns(kind: &EventKind, node: &NodeName) -> bool {
     match kind {
         EventKind::StepStarted { id, .. }
         | EventKind::StepProgress { id, .. }
+        | EventKind::StepActivity { id, .. }
+        | EventKind::BootStage { id, .. }
         | EventKind::StepDone { id, .. }
         | EventKind::StepFailed { id, .. } => id.node().as_ref() == Some(node),
         EventKind::NodeJoined { node: event_node }
         | EventKind::NodeRefused { node: event_node, .. }
         | EventKind::NodeReachable { node: event_node }
+        | EventKind::BootFailed { node: event_node, .. }
         | EventKind::ComponentPhase { node: event_node, .. } => event_node == node,
         EventKind::Waiting { blocked } => blocked.iter().any(|blocked| blocked.node.as_ref() == Some(node)),
         EventKind::MarkedFailed { failure } => failure.subject.node().as_ref() == Some(node),
@@ -59,7 +62,15 @@ pub fn event_line(event: &Event, started: Timestamp, opts: &Opts) -> Option<Stri
 
 fn sentence(kind: &EventKind, at: Timestamp) -> Option<(Tone, String)> {
     let (tone, text) = match kind {
-        EventKind::StepProgress { .. } => return None,
+        EventKind::StepProgress { .. } | EventKind::StepActivity { is_update: true, .. } => return None,
+        EventKind::StepActivity { id, message, .. } => (Tone::Dim, format!("{id}: {message}")),
+        EventKind::BootStage { id, stage, message } => {
+            let machine = id.node().map_or_else(|| id.to_string(), |node| node.to_string());
+            (Tone::Plain, format!("{machine} reached stage `{stage}`: {message}"))
+        }
+        EventKind::BootFailed { node, boot } => {
+            (Tone::Bad, format!("the boot of {node} stopped at stage `{}`", boot.stopped_at?))
+        }
         EventKind::RunStarted { command, cluster } => {
             (Tone::Bold, format!("{command} of cluster {cluster} started"))
         }

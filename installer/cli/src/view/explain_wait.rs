@@ -16,7 +16,7 @@ const MAX_SHOWN: usize = 20;
 /// The options of `castrum explain wait`.
 #[derive(Debug, Clone, Copy)]
 pub struct WaitQuery<'a> {
-    /// Only show waits of this node, component or subject.
+    /// Only show the waits that [`is_about`] matches with this text.
     pub about: Option<&'a str>,
     /// The blueprint path, used in suggested commands.
     pub blueprint: &'a str,
@@ -46,7 +46,7 @@ impl WaitQuery<'_> {
         steps.filter(|step| self.matches(&step.id.clone().into(), step.action.node().as_ref())).count()
     }
 
-    /// Whether the wait can only progress once the user runs `apply`.
+    /// Whether the wait needs `apply`: no run is in progress, and the node cannot end the wait by itself.
     fn needs_apply(&self, blocked: &Blocked) -> bool {
         !self.run && !blocked.condition.is_met_by_node()
     }

@@ -25,12 +25,12 @@ pub enum ListKind {
     Checks,
     /// The packet filter rules that the nodes need.
     Firewall,
-    /// The components, grouped into the waves in which they start.
+    /// The components, grouped into waves by dependency depth: each requires only those of earlier waves.
     Waves,
     /// The sources that may reach each port, by role.
     Ports,
     Packages,
-    /// The bootstrap node of each clustered component.
+    /// The node that first started each clustered component, and that the other nodes joined.
     BootstrapNodes,
 }
 
@@ -145,7 +145,7 @@ impl Filter {
             && self.site.as_ref().is_none_or(|site| *site == node.machine.site)
     }
 
-    /// The roles of the matching nodes.
+    /// The roles of the matching nodes. An empty filter gives all roles, even those that no node has.
     fn roles(&self, cluster: &ClusterView<'_>) -> BTreeSet<Role> {
         if self.matches_all() {
             return Role::ALL.into_iter().collect();

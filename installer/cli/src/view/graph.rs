@@ -39,7 +39,6 @@ pub(super) struct Vertex {
     pub(super) layer: u32,
 }
 
-/// The dependency graph.
 #[derive(Debug, Default)]
 pub(super) struct Graph {
     pub(super) vertices: Vec<Vertex>,
@@ -64,7 +63,7 @@ pub fn graph_text(desired: &Desired, stack: &Stack, format: GraphFormat) -> Stri
     }
 }
 
-/// The nodes of one group in one site.
+/// The nodes of one group, with the role, site and user data flag of the first of them.
 struct Members<'a> {
     role: Role,
     site: &'a SiteName,
@@ -140,7 +139,7 @@ impl Graph {
             for required in &component.requires {
                 self.edge(&id, &format!("component/{required}"));
             }
-            // Skip the edge to a node group if a required component already implies it.
+            // Link the component to each node group that runs it, unless a required component runs there too.
             let required = || component.requires.iter().filter_map(|name| stack.components.get(name));
             let implied = |role: &Role| required().any(|required| required.roles.contains(role));
             for (group, members) in groups {
@@ -178,7 +177,7 @@ fn dot(graph: &Graph, desired: &Desired) -> String {
                 "nodes" => "box3d",
                 _ => "box",
             };
-            // `quoted` would remove a line break, so two spaces stand in for it.
+            // Join with two spaces and turn them into `\n` after quoting, because `quoted` drops line breaks.
             let label = quoted(&format!("{}  {}", vertex.label, vertex.detail)).replace("  ", "\\n");
             let _ = writeln!(out, "    {} [label={label}, shape={shape}];", quoted(&vertex.id));
         }

@@ -43,13 +43,13 @@ pub(crate) struct NodeSummary<'a> {
     pub(crate) certificates: BTreeMap<CertificateUse, Validity>,
 }
 
-/// Whether a node's agent is reachable.
+/// Whether a node agent is reachable, judged by the age of its last heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AgentReachability {
     Reachable,
     /// The last heartbeat is older than the heartbeat timeout.
     Unreachable,
-    /// The node agent has never reported.
+    /// No master has a heartbeat from the node agent.
     Never,
 }
 
@@ -218,8 +218,8 @@ fn summarize<'a>(
     summary
 }
 
-/// Returns the validity of the node's certificate from the keyring, because a node with an expired
-/// certificate cannot connect to report it.
+/// The validity of the node's certificate according to the keyring. Used for a node without a heartbeat,
+/// because a node with an expired certificate cannot connect to report it.
 fn issued_certificate(cluster: &ClusterView<'_>, name: &NodeName) -> Option<(CertificateUse, Validity)> {
     let keys = cluster.desired.keys.nodes.get(name)?;
     Some((CertificateUse::Agent, Validity { from: keys.issued, until: keys.expires }))
@@ -239,8 +239,8 @@ fn power(cluster: &ClusterView<'_>, node: &DesiredNode) -> &'static str {
     }
 }
 
-/// Returns the most severe problem, in this order: plan failure, agent error, machine state, failing
-/// component, wait.
+/// Returns the first problem in this order: plan failure, node agent error or failed update, machine not
+/// running, unhealthy component, unreachable node agent, wait (only while some component is not healthy).
 fn problem(summary: &NodeSummary<'_>, by_node: &ByNode<'_>) -> Option<Problem> {
     let error = |text: String| Some(Problem { text: clean(&text), is_error: true });
     if let Some(failure) = by_node.failures.get(summary.name) {
@@ -301,7 +301,7 @@ pub(crate) fn phase_tone(phase: Phase, in_progress: Tone) -> Tone {
     }
 }
 
-/// The node counts of one component, by phase.
+/// On how many of its nodes one component is in each phase. `missing` nodes have not reported it.
 #[derive(Debug, Default)]
 pub(crate) struct ComponentCounts {
     pub(crate) total: usize,
@@ -323,7 +323,7 @@ impl ComponentCounts {
         }
         counts
     }
-    /// Summarizes the nodes on which the component is not healthy.
+    /// Formats the node count of each unhealthy phase, such as `1 failing, 2 not installed yet`.
     pub(crate) fn unhealthy_summary(&self) -> String {
         let others = self.others.iter().rev().map(|(phase, count)| format!("{count} {phase}"));
         let missing = (self.missing > 0).then(|| format!("{} not installed yet", self.missing));
@@ -331,8 +331,8 @@ impl ComponentCounts {
     }
 }
 
-/// Returns a component's pinned version. For Debian packages, this is the version of the package named after the
-/// component, or else of the first pinned package that the stack lists for the component.
+/// A component's pinned version, or a digest if it is not a Debian package. Of the packages that the stack
+/// lists for it, uses the first whose name contains the component's, or else the first.
 pub(crate) fn version(name: &ComponentName, stack: &Stack, lock: &Lock) -> Option<String> {
     let locked = lock.pins.components.get(name)?;
     match stack.components.get(name)?.source.as_ref()? {

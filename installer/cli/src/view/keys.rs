@@ -17,7 +17,7 @@ use super::{Opts, document};
 pub struct KeysView<'a> {
     /// The public keys and node certificates.
     pub keys: &'a PublicKeys,
-    /// The CAs that at least one node trusts.
+    /// The CAs that the keyring lists as still trusted, starting with the active one.
     pub authorities: &'a [KeyInfo],
     /// The keyring, which records the issued certificates.
     pub keyring: &'a Keyring,
@@ -87,7 +87,7 @@ impl KeysView<'_> {
         self.keys.nodes.keys().filter(|node| self.authority(node) == Some(authority)).count()
     }
 
-    /// Describes whether the node uses the credentials that it should.
+    /// Whether the node's reported credentials are `current` or `outdated`, or the node is `unreachable`.
     fn credentials_state(&self, node: &NodeName, node_keys: &NodeCertificate) -> (&'static str, Tone) {
         let heartbeat = self.observed.heartbeat(node);
         let Some(heartbeat) = heartbeat else { return ("unreachable", Tone::Warn) };

@@ -1,4 +1,4 @@
-//! The last journal lines of crashed units, as their nodes report them.
+//! The last systemd journal lines of crashed units, as their nodes report them.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::ClusterView;
 use super::style::Text;
 
-/// The end of the journal of one component on one node.
+/// The end of the systemd journal of one component on one node.
 #[derive(Debug, Serialize)]
 pub(crate) struct Log<'a> {
     node: &'a NodeName,

@@ -6,6 +6,7 @@
 pub mod approval;
 pub mod backup;
 mod blocked;
+pub mod boot;
 pub mod changes;
 pub mod condition;
 pub mod events;
@@ -13,6 +14,7 @@ pub mod explain_wait;
 pub mod get;
 pub mod graph;
 mod health;
+pub mod image;
 pub mod keys;
 mod logs;
 mod names;
@@ -53,7 +55,7 @@ pub(crate) fn document(kind: &str, mut fields: Value) -> Value {
 pub struct ClusterView<'a> {
     pub desired: &'a Desired,
     pub observed: &'a Observed,
-    /// The plan that leads from the observed to the desired state.
+    /// The steps that are due now, and what is waiting or has failed.
     pub plan: &'a Plan,
     pub lock: &'a Lock,
     pub stack: &'a Stack,

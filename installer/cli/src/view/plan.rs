@@ -22,7 +22,7 @@ use super::preflight::clock_lines;
 use super::style::{Text, Tone, bytes, comma_list, counted};
 use super::{Opts, document};
 
-/// The maximum number of wait groups and failures shown per round.
+/// The maximum number of items that a terminal shows in each section of waits, failures or warnings.
 const MAX_SHOWN: usize = 8;
 
 /// Renders the previewed rounds, the changes and the disruption report as text.
@@ -66,7 +66,7 @@ fn unobserved_lines(text: &mut Text, observed: &Observed) {
     }
 }
 
-/// Tracks each node's started components, agent version and availability across the previewed rounds, and
+/// Tracks each node's started components, node agent binary and availability across the previewed rounds, and
 /// counts the steps.
 #[derive(Default)]
 struct Tracker {
@@ -92,12 +92,12 @@ impl Tracker {
         tracker
     }
 
-    /// Returns the node's current agent digest if the manifest specifies a different one.
+    /// The digest of the current node agent binary if `manifest` replaces it, else `None`.
     fn agent_before(&self, manifest: &Manifest) -> Option<&Digest> {
         self.agents.get(&manifest.node).filter(|agent| **agent != manifest.agent.digest)
     }
 
-    /// Records a published manifest, and returns the sign and kind of its most significant change.
+    /// Records a planned manifest. Returns the sign (`+` or `~`) and kind of its most significant change.
     fn publish(&mut self, manifest: &Manifest) -> (char, LineKind) {
         let (node, agent, availability) = (&manifest.node, &manifest.agent.digest, manifest.availability);
         let agent_change =
@@ -125,6 +125,7 @@ struct Line {
     kind: LineKind,
     subjects: Vec<String>,
     reason: String,
+    warning: Option<String>,
 }
 
 /// The action of a line's steps, independent of the nodes or resources they affect.
@@ -163,18 +164,24 @@ struct Totals {
 
 fn lines(round: &Plan, tracker: &mut Tracker) -> Vec<Line> {
     let mut order: Vec<Line> = Vec::new();
-    let mut indexes: BTreeMap<(char, LineKind, String), usize> = BTreeMap::new();
+    let mut indexes: BTreeMap<_, usize> = BTreeMap::new();
     for step in &round.steps {
         let (sign, kind, subject) = describe(step, tracker);
-        // Omit the reason if the line already states it: started components, a new agent, or a cordon or drain.
+        // Omit the reason if the line states it: started components, a new node agent, or a cordon or drain.
         let reason = match &kind {
             LineKind::Start(_) => String::new(),
             LineKind::Available(_) if matches!(step.reason, StepReason::Availability { .. }) => String::new(),
             LineKind::Agent(_) if step.reason == StepReason::AgentChanged => String::new(),
             _ => clean(&step.reason.describe(step.action.node().as_ref())),
         };
-        let at = *indexes.entry((sign, kind.clone(), reason.clone())).or_insert_with(|| {
-            order.push(Line { sign, kind, subjects: Vec::new(), reason });
+        let at = *indexes.entry((sign, kind.clone(), reason.clone(), &step.warning)).or_insert_with(|| {
+            order.push(Line {
+                sign,
+                kind,
+                subjects: Vec::new(),
+                reason,
+                warning: step.warning.as_deref().map(clean),
+            });
             order.len() - 1
         });
         order[at].subjects.push(subject);
@@ -246,6 +253,9 @@ fn resource_kind(ensure: &EnsureStep) -> LineKind {
     if spec.existing.is_some() {
         return LineKind::Machine(format!("in {site} ({role}, existing host)"));
     }
+    if spec.host.is_some() {
+        return LineKind::Machine(format!("in {site} ({role}, inventory host)"));
+    }
     let (cpus, memory) = (counted(size.cpus as usize, "cpu"), bytes(size.memory_mib.saturating_mul(1 << 20)));
     let disks = match spec.disks.len() {
         0 => String::new(),
@@ -299,6 +309,9 @@ impl Line {
         };
         let reason = if self.reason.is_empty() { String::new() } else { format!(" -- {}", self.reason) };
         text.styled(tone, 4, &format!("  {} {}{reason}", self.sign, self.sentence(&text.opts)));
+        if let Some(warning) = &self.warning {
+            text.styled(Tone::Bad, 6, &format!("    warning: {warning}"));
+        }
     }
 }
 
@@ -403,5 +416,10 @@ fn step_json(step: &Step, tracker: &mut Tracker) -> Value {
     };
     let (node, area) = (step.action.node(), step.action.area());
     let (id, reason) = (WithText::new(&step.id), WithText::new(&step.reason));
-    json!({ "id": id, "change": change, "reason": reason, "node": node, "area": area, "detail": detail })
+    let mut fields =
+        json!({ "id": id, "change": change, "reason": reason, "node": node, "area": area, "detail": detail });
+    if let Some(warning) = &step.warning {
+        fields["warning"] = json!(warning);
+    }
+    fields
 }

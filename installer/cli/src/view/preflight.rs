@@ -39,8 +39,8 @@ impl<'a> Preflight<'a> {
         Self { cluster, sites, nodes, clocks }
     }
 
-    /// Whether preflight passes: no failure blocks installation, and every node of an existing cluster has
-    /// reported its preflight results.
+    /// Whether preflight passes: no failure blocks installation, and every selected node of an existing
+    /// cluster has reported its preflight results or already runs a healthy component.
     pub fn is_clear(&self) -> bool {
         let passes = |node| !is_blocked(&self.cluster, node) && unmeasured(&self.cluster, node).is_none();
         self.sites.is_empty()
@@ -53,8 +53,8 @@ fn is_blocked(cluster: &ClusterView<'_>, node: &NodeSummary<'_>) -> bool {
     report(cluster, node).is_some_and(|report| report.blocks_install)
 }
 
-/// Returns why a node has no preflight report, and a hint. Returns `None` if it has one, if the cluster does
-/// not exist yet, or if the node already runs a healthy component.
+/// Returns why a node has no preflight report, and a hint. `None` if it has a report, or needs none because
+/// the cluster does not exist yet or the node already runs a healthy component.
 fn unmeasured(cluster: &ClusterView<'_>, node: &NodeSummary<'_>) -> Option<(String, String)> {
     let observed = cluster.observed;
     let exists =
@@ -84,7 +84,7 @@ fn report<'a>(cluster: &ClusterView<'_>, node: &NodeSummary<'a>) -> Option<&'a P
     node.status?.preflight.as_ref().filter(|report| report.requirements_digest == request.digest)
 }
 
-/// Writes a section with the first `limit` clock skew failures.
+/// Writes a section with the clock skew errors and warnings, if any. A terminal shows at most `limit`.
 pub(super) fn clock_lines(text: &mut Text, clocks: &[PreflightFailure], limit: usize) {
     if clocks.is_empty() {
         return;

@@ -3,7 +3,7 @@
 //! On a terminal, `indicatif` redraws a block of status lines below the scrolling events. The cursor is never hidden, so a
 //! killed process leaves the terminal usable. A log gets the same status at each periodic `Waiting` event.
 //!
-//! Castrum computes transfer rates instead of `indicatif`, because they use event time, which is simulated on `sim`, and also appear in logs.
+//! Transfer rates are computed here, not by `indicatif`: they use event time, which may be simulated.
 
 mod state;
 
@@ -21,7 +21,7 @@ use super::events::event_line;
 use super::style::{fit, json_line, paint};
 use state::State;
 
-/// Above this node count, only failures get their own line.
+/// Above this node count, finished steps and nodes or components that come up get no line of their own.
 const VERBOSE_NODE_LIMIT: usize = 60;
 
 /// Options of a [`HumanScreen`].
@@ -77,7 +77,7 @@ impl Listener for HumanScreen {
     fn on_event(&mut self, event: &Event) {
         let mut inner = self.inner();
         inner.state.record(event);
-        // Log lines are not wrapped.
+        // Do not wrap lines if the output is not a live terminal.
         let width = if inner.bar.is_hidden() { 0 } else { (inner.width)() };
         let opts = Opts { width, color: inner.color, now: event.at };
         let mut lines = String::new();
@@ -97,7 +97,7 @@ impl Listener for HumanScreen {
 }
 
 impl Inner {
-    /// Whether an event gets its own line.
+    /// Whether to print a line for the event. Routine successes are printed only in small clusters.
     fn should_print(&self, kind: &EventKind) -> bool {
         let few = self.state.nodes <= VERBOSE_NODE_LIMIT;
         match kind {
@@ -108,7 +108,10 @@ impl Inner {
             | EventKind::Interrupted
             | EventKind::RunFinished { .. } => true,
             EventKind::StepFailed { .. } => self.state.print_failure,
-            EventKind::StepDone { .. } | EventKind::NodeReachable { .. } => few,
+            EventKind::StepActivity { .. }
+            | EventKind::BootStage { .. }
+            | EventKind::StepDone { .. }
+            | EventKind::NodeReachable { .. } => few,
             EventKind::ComponentPhase { phase, .. } => {
                 *phase == Phase::Failing || few && *phase == Phase::Healthy
             }
@@ -116,6 +119,7 @@ impl Inner {
             EventKind::StepStarted { .. }
             | EventKind::StepProgress { .. }
             | EventKind::NodeJoined { .. }
+            | EventKind::BootFailed { .. }
             | EventKind::Waiting { .. } => false,
         }
     }

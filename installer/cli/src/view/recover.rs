@@ -60,7 +60,7 @@ pub fn findings_json(findings: &[Finding], keyring: bool) -> Value {
     document("recover", fields)
 }
 
-/// Renders the result of distributing the new keyring to the nodes.
+/// Renders the result of installing the new keyring's keys on the nodes. `done`: all nodes have them.
 pub fn recovered_text(plan: &Plan, blueprint: &str, done: bool, opts: &Opts) -> String {
     let mut text = Text::new(opts);
     failure_section(&mut text, &plan.failures, MAX_SHOWN, |_| None);

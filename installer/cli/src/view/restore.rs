@@ -69,7 +69,7 @@ fn lost_masters_text(view: &RestorePreview<'_>) -> String {
     )
 }
 
-/// Describes the undeclared resources that the restore also removes.
+/// Names the undeclared nodes whose machines the restore also deletes.
 fn removals_text(view: &RestorePreview<'_>) -> String {
     if view.removed.is_empty() {
         return String::new();

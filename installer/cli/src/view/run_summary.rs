@@ -5,6 +5,7 @@ use castrum_planner::event::{Event, EventKind};
 use castrum_planner::plan::{FailureArea, FailureReason, Plan, PlanFailure, StepReason};
 
 use super::blocked::{failure_section, wait_section};
+use super::boot::failed_boot_sections;
 use super::health::{NodeSummary, nodes};
 use super::logs::log_sections;
 use super::names::ranges;
@@ -13,7 +14,6 @@ use super::style::{Text, Tone, counted, shell_word};
 use super::timeline::{Detail, bars, critical_lines, headline, timeline};
 use super::{ClusterView, Opts};
 
-/// The inputs of the end-of-run summary.
 #[derive(Debug, Clone, Copy)]
 pub struct RunSummary<'a> {
     /// The last observed state of the cluster.
@@ -28,6 +28,8 @@ pub struct RunSummary<'a> {
 const DEFAULT_BLUEPRINT: &str = "cluster.yaml";
 /// The maximum number of failures shown with their hints.
 const MAX_SHOWN: usize = 8;
+/// The maximum number of failed boots shown with their stages and console lines.
+const MAX_BOOTS_SHOWN: usize = 3;
 
 /// Renders the summary at the end of an `apply`.
 pub fn finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
@@ -51,6 +53,7 @@ pub fn finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
     let waiting: Vec<_> = cluster.plan.blocked.iter().filter(|blocked| !blocked.stalled).cloned().collect();
     wait_section(&mut text, "Still waiting", &waiting, MAX_SHOWN);
     log_sections(&mut text, cluster, &cluster.plan.blocked);
+    failed_boot_sections(&mut text, finish.events, MAX_BOOTS_SHOWN);
     text.heading("Next steps");
     let next = next_commands(finish, &all);
     let longest = next.iter().map(|(command, _)| command.len()).max().unwrap_or(0);
@@ -143,7 +146,12 @@ fn next_commands(finish: &RunSummary<'_>, all: &[NodeSummary<'_>]) -> Vec<(Strin
         if let Some(node) = unhealthy {
             let status = format!("castrum status{argument} --node {}", node.name);
             next.push((status, "show the checks of an unhealthy node"));
-            next.push((format!("castrum node logs {}{option}", node.name), "show its logs"));
+            let did_not_boot = |event: &Event| matches!(&event.kind, EventKind::BootFailed { node: failed, .. } if failed == node.name);
+            next.push(if finish.events.iter().any(did_not_boot) {
+                (format!("castrum node console {}{option}", node.name), "show its console")
+            } else {
+                (format!("castrum node logs {}{option}", node.name), "show its logs")
+            });
         }
         next.push((format!("castrum apply{argument}"), "resume; completed steps are not repeated"));
     }

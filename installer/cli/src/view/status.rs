@@ -21,7 +21,7 @@ use super::{ClusterView, Opts, document};
 pub(super) use node::{all_checks, description};
 pub use node::{node_json, node_text};
 
-/// The maximum number of node rows. In a larger cluster, the healthy nodes of a group share one row.
+/// Above this node count, a terminal shows one row per group of healthy nodes, and this many other nodes.
 const MAX_NODE_ROWS: usize = 40;
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// The maximum number of wait groups and failures shown.
@@ -119,7 +119,7 @@ fn row(node: &NodeSummary<'_>, opts: &Opts) -> Vec<Cell> {
     ]
 }
 
-/// Formats the node's current generation, and the published one if it is newer.
+/// Formats the manifest generation that the node runs, and a newer published one, as in `4>5`.
 pub(super) fn generation(node: &NodeSummary<'_>) -> String {
     let current = node.status.map(|status| status.generation);
     match (current, node.published) {
@@ -144,7 +144,7 @@ fn expiry_tone(validity: Validity, now: Timestamp) -> Tone {
     }
 }
 
-/// Formats the remaining validity, such as `90d`, `1d 3h` or `expired`.
+/// Formats a certificate's remaining validity, such as `90d`, `1d 3h` or `expired`.
 pub(super) fn remaining_validity(validity: Validity, now: Timestamp) -> String {
     let ms = validity.until.since(now);
     match (validity.expiry(now), ms / DAY_MS) {
@@ -154,7 +154,7 @@ pub(super) fn remaining_validity(validity: Validity, now: Timestamp) -> String {
     }
 }
 
-/// Writes a section for certificates that expire soon or have expired.
+/// Lists each node's first certificate to expire, if that is soon or in the past, and says how to renew.
 fn certificates(text: &mut Text, all: &[NodeSummary<'_>]) {
     let opts = text.opts;
     let soon = all.iter().filter_map(|node| {
@@ -240,7 +240,7 @@ pub(super) fn in_order<'a>(cluster: &ClusterView<'a>) -> Vec<&'a ComponentName> 
     names
 }
 
-/// The component's position in the start order. Components of one wave start together.
+/// The component's wave, which is its depth in the dependency graph. 0 if the stack does not have it.
 pub(super) fn wave(cluster: &ClusterView<'_>, name: &ComponentName) -> u32 {
     cluster.stack.waves.get(name).copied().unwrap_or(0)
 }

@@ -105,8 +105,8 @@ pub fn duration(ms: u64) -> String {
     }
 }
 
-/// Formats the time since `since` in whole seconds. Returns `None` for the zero timestamp, which means
-/// unknown.
+/// Formats the time since `since` like [`duration`], without tenths. Returns `None` for the zero timestamp,
+/// which means unknown.
 pub(crate) fn age(since: Timestamp, now: Timestamp) -> Option<String> {
     let ms = now.since(since);
     (since != Timestamp(0)).then(|| if ms < 10_000 { format!("{}s", ms / 1000) } else { duration(ms) })
@@ -167,7 +167,7 @@ pub(crate) fn shell_word(word: &str) -> String {
     }
 }
 
-/// Removes terminal control characters from every key and string in `value`.
+/// Passes every key and string in `value` through `clean`, which also joins lines and truncates long text.
 pub(crate) fn safe(value: Value) -> Value {
     match value {
         Value::String(text) => Value::String(clean(&text)),

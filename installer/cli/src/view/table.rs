@@ -1,4 +1,4 @@
-//! Borderless tables. Cells are never truncated: a narrow terminal drops optional columns, then wraps.
+//! Borderless tables. If one is too wide, optional columns are dropped, and the terminal wraps the rest.
 //!
 //! `comfy-table` aligns the plain text. Colour is added afterwards, because its own styling would require `crossterm`.
 
@@ -14,12 +14,11 @@ pub(crate) struct Cell {
     tone: Tone,
 }
 
-/// Creates an unstyled cell.
 pub(crate) fn cell(text: impl AsRef<str>) -> Cell {
     toned(Tone::Plain, text)
 }
 
-/// Creates a styled cell.
+/// Creates a cell in the colour of `tone`. The text is sanitized, and empty text becomes `-`.
 pub(crate) fn toned(tone: Tone, text: impl AsRef<str>) -> Cell {
     let text = clean(text.as_ref());
     Cell { text: if text.is_empty() { "-".to_owned() } else { text }, tone }
@@ -77,7 +76,7 @@ impl Table {
         }
         let mut out = String::new();
         for (line, row) in table.lines().zip(rows()) {
-            // The padding after the last cell is dropped.
+            // Copy the line cell by cell to colour each one. This drops the padding after the last cell.
             let mut rest = line.as_str();
             for cell in shown.iter().filter_map(|at| row.get(*at)) {
                 let (padding, after) = rest.split_once(&cell.text).unwrap_or_default();
@@ -91,7 +90,7 @@ impl Table {
     }
 }
 
-/// The width reserved for the last column. It holds messages of any length, which the terminal wraps.
+/// When deciding whether a table fits, the last column counts as at most this wide, because it can wrap.
 const LAST_COLUMN: u16 = 10;
 
 fn needed_width(widths: &[u16], shown: &[usize]) -> usize {

@@ -35,7 +35,7 @@ pub struct Timeline {
     pub(super) code: Option<u8>,
     /// The cluster-wide lane, followed by one lane per node.
     pub(super) lanes: Vec<Lane>,
-    /// The critical path, in chronological order.
+    /// The chain of spans that determined the run's duration, in chronological order.
     pub(super) critical: Vec<Link>,
 }
 
@@ -64,11 +64,11 @@ pub(super) struct Span {
 /// The kind of a timed activity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
-    /// The creation of a machine.
+    /// The creation or change of a machine.
     Machine,
-    /// The boot of a machine, until its agent's first heartbeat.
+    /// The boot of a machine, until the node agent's first heartbeat.
     Boot,
-    /// Any step other than the creation of a machine.
+    /// Any step other than the creation or change of a machine.
     Step,
     /// The start of a component, until the component was healthy.
     Component,
@@ -172,7 +172,7 @@ impl Lane {
         span.outcome == SpanOutcome::Failed && !self.spans.iter().any(is_successful_retry)
     }
 
-    /// Whether any span is unfinished or failed.
+    /// Whether any span is unfinished, or failed without a successful retry.
     pub(super) fn has_problem(&self) -> bool {
         self.spans.iter().any(|span| span.outcome == SpanOutcome::Open || self.failed(span))
     }

@@ -12,14 +12,14 @@ use rustix::process::Signal;
 use s3::S3Emulator;
 use team::{Checkout, Running, Team};
 
-/// Emulator rule that holds back a request in the middle of an `apply`: the lock file upload that pins the
-/// first bootstrap node.
+/// Emulator rule that delays a request in the middle of an `apply`: the upload of the lock file that records
+/// the first bootstrap node. The caller appends the rule's action.
 const MID_RUN: &str = "rule?part=lock/&skip=2&times=1&do=";
 
 const APPLY: [&str; 2] = ["apply", "--yes"];
 
-/// Starts an `apply` in `checkout` and waits until the emulator holds back its `MID_RUN` request. `how` is
-/// the rule's action.
+/// Starts an `apply` in `checkout` and waits until the emulator is delaying its `MID_RUN` request. `how` is
+/// the rule's action, such as `after` to delay only the response.
 fn start_stalled_apply(s3: &S3Emulator, checkout: &Checkout, how: &str) -> Running {
     s3.control(&format!("{MID_RUN}{how}"));
     let running = checkout.spawn(&APPLY);
@@ -56,7 +56,7 @@ fn checkouts_share_one_lock_file_keyring_and_journal() {
 }
 
 #[test]
-fn second_run_sees_the_lease_holder_and_can_unlock() {
+fn second_user_is_locked_out_until_they_break_the_lease_with_unlock() {
     let s3 = S3Emulator::start();
     let team = Team::with_emulator(s3.port, 6);
     let (ada, ben) = (team.checkout("ada"), team.checkout_with_own_simulator("ben"));
@@ -68,7 +68,7 @@ fn second_run_sees_the_lease_holder_and_can_unlock() {
     ben.run(&["unlock", "1-000000"])
         .assert(24, &["has no lease `1-000000`", "held by `castrum apply` from ada@"]);
     assert_eq!(s3.lease_json()["lease"]["id"], id.as_str(), "a wrong id breaks nothing");
-    ben.run(&["unlock", &id]).assert(0, &["released the lease: `castrum apply` from ada@"]);
+    ben.run(&["unlock", &id]).assert(0, &["broke the lease of `castrum apply` from ada@"]);
     assert!(s3.lease_json()["lease"].is_null());
     ben.run(&["unlock", &id]).assert(24, &["the state is not locked"]);
 

@@ -2,5 +2,6 @@
 # peer.sh DIR: runs the S3 emulator on a free local port. DIR is the Python virtual environment of the emulators.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
-python=$("$here/../../../../tests/aws/peer.sh" "$1")
+tests=$here/../../../../tests
+python=$("$tests/venv.sh" "$1" "$tests/aws/requirements.txt")
 exec "$python" "$here/peer.py"

@@ -11,7 +11,6 @@ use castrum_transport::SshError;
 use crate::keyring::KeyringError;
 use crate::state::StateError;
 
-/// An error from creating, verifying or reading a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     #[error("{component} is not healthy on any master")]
@@ -82,7 +81,6 @@ impl BackupError {
         }
     }
 
-    /// Returns the suggested next step for the user, if there is one.
     pub fn hint(&self) -> Option<String> {
         let hint = match self {
             Self::NoMaster { .. } => {

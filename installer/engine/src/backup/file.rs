@@ -114,14 +114,14 @@ pub(super) fn read_metadata(path: &Path, input: impl Read) -> Result<Backup, Bac
     Ok(open(path, input)?.metadata)
 }
 
-/// Decrypts a whole backup with the keys that the environment names for its cluster, and returns its metadata if it is intact.
+/// Decrypts a whole backup with the user's passphrases or key file. Returns its metadata if it is intact.
 pub fn authenticate(path: &Path, mut file: &File) -> Result<Backup, BackupError> {
     let cluster = read_metadata(path, file)?.cluster;
     file.rewind().map_err(BackupError::file(path))?;
     BackupReader::new(&unlocks(&cluster)?, path, file)?.read_all(|_| {})
 }
 
-/// The passphrases and keys that the environment names for the backups of `cluster`. The keyring is not needed.
+/// The secrets to try on backups of `cluster`: the environment's passphrases, then the cluster's key file.
 pub(super) fn unlocks(cluster: &ClusterId) -> Result<Vec<Unlock>, BackupError> {
     Ok(Unlock::for_backups(cluster, &|name| std::env::var_os(name))?)
 }
@@ -146,7 +146,7 @@ impl Checksum {
         self.hash.update(bytes);
     }
 
-    /// Compares the stream with the metadata. The error describes the difference.
+    /// Compares the stream's size and SHA-256 with the metadata. The error describes the difference.
     pub(super) fn compare(self, metadata: &Backup) -> Result<(), String> {
         if self.size != metadata.size {
             return Err(format!("got {} bytes, expected {}", self.size, metadata.size));

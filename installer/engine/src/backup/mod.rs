@@ -51,7 +51,7 @@ pub(crate) struct BackupContext<'a> {
 }
 
 impl BackupContext<'_> {
-    /// Creates a backup of `component` with the timestamp `now`. Test-restores it if `verify` is set.
+    /// Snapshots `component` on a healthy master, test-restores it if `verify`, and stores the backup.
     pub async fn create(
         &self,
         component: &ComponentName,
@@ -118,7 +118,8 @@ impl BackupContext<'_> {
         script.ok_or_else(|| BackupError::NoMaster { component: master.component.clone() })
     }
 
-    /// Streams a snapshot into an encrypted file, and checks its size and digest against the header.
+    /// Takes a snapshot on `master` and encrypts it into `file`. Fails unless it has the size and digest that
+    /// the master announced.
     async fn receive(
         &self,
         master: &ScriptRunner<'_>,
@@ -138,7 +139,8 @@ impl BackupContext<'_> {
         Ok(metadata)
     }
 
-    /// Restores a backup in a scratch directory on the master, and compares the result with `metadata`.
+    /// Restores a backup in a scratch directory on the master. Fails if the summary of the restored data
+    /// differs from the one in `metadata`.
     async fn test_restore(
         &self,
         metadata: &Backup,

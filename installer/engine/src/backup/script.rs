@@ -29,7 +29,7 @@ const STDERR_TAIL_BYTES: usize = 2000;
 /// The maximum size of a script's JSON output, in bytes.
 const MAX_JSON_BYTES: usize = 64 * 1024;
 
-/// Creates, locks and enters a scratch directory. Background processes of the script inherit the lock.
+/// Removes abandoned scratch directories, then creates, locks and enters a new one, which is deleted on exit.
 const SCRIPT_PROLOGUE: &str = "set -eu; umask 077; base=/var/lib/castrum/backup; exec 8>/run/castrum-backup.lock; flock 8; \
     for old in $base.scratch-*; do [ -d $old ] || continue; \
     if [ ! -e $old/.lock ] || flock --nonblock $old/.lock true; then rm -rf $old; fi; done; \
@@ -50,7 +50,6 @@ pub struct ScriptRunner<'a> {
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SnapshotHeader {
-    /// The size of the snapshot in bytes.
     pub size: u64,
     pub sha256: Digest,
     /// The summary that the snapshot script printed. A test restore must produce the same summary.

@@ -27,7 +27,6 @@ const TEMP_AFFIXES: (&str, &str) = (".castrum-backup-", ".new");
 /// The size of one part in a bucket, in bytes. Small enough for one request and for buffering in memory.
 const PART_SIZE: usize = 1 << 20;
 
-/// The location where backups are stored.
 #[derive(Debug, Clone)]
 pub enum BackupStore {
     Directory(PathBuf),
@@ -53,7 +52,7 @@ struct BackupIndex {
 }
 
 impl BackupStore {
-    /// Returns the directory `explicit_dir` if given, and otherwise the store next to the project's state.
+    /// The directory `explicit_dir` if given, else the state bucket if there is one, else `.castrum/backups`.
     pub fn for_project(project: &Project, explicit_dir: Option<&Path>) -> Self {
         match (explicit_dir, project.remote()) {
             (Some(dir), _) => Self::Directory(dir.to_owned()),
@@ -74,7 +73,7 @@ impl BackupStore {
         BackupError::Missing { name: name.to_owned(), store: self.name() }
     }
 
-    /// Creates a temporary file for a new backup. First removes temporary files left by crashed runs.
+    /// Creates a temporary file for a new backup. First removes those that crashed runs left behind.
     pub fn create_temp_file(&self) -> Result<NamedTempFile, BackupError> {
         let (Self::Directory(dir) | Self::Remote(_, dir)) = self;
         let create = || -> io::Result<NamedTempFile> {
@@ -88,7 +87,7 @@ impl BackupStore {
         create().map_err(BackupError::file(dir))
     }
 
-    /// Durably stores a temporary file under the backup's name.
+    /// Durably stores `draft` under the backup's name. In a bucket, first deletes all incomplete backups.
     pub fn commit(&self, draft: NamedTempFile, metadata: &Backup) -> Result<(), BackupError> {
         match self {
             Self::Directory(dir) => {
@@ -102,8 +101,8 @@ impl BackupStore {
         }
     }
 
-    /// Imports an authenticated backup file. Replaces a stored copy with different bytes, because that copy
-    /// may be damaged. Rewinds `source` first.
+    /// Copies an authenticated backup file into the store. A stored copy with the same metadata but different
+    /// bytes is replaced, because it may be damaged. Fails if another backup has the same name.
     pub fn import(&self, metadata: &Backup, mut source: File) -> Result<(), BackupError> {
         let exists = match self.metadata(&metadata.name) {
             Ok(stored) if stored == *metadata => true,
@@ -325,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn only_unlocked_temp_files_are_removed() {
+    fn temp_files_are_cleaned_up_unless_a_process_has_locked_them() {
         let dir = tempfile::tempdir().expect("a directory");
         let backups = BackupStore::Directory(dir.path().join("backups"));
         assert!(backups.list().expect("a missing directory counts as empty").is_empty());

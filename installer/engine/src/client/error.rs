@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use castrum_model::names::NodeName;
 
-/// An error from a call to a master's API.
 #[derive(Debug, thiserror::Error)]
 pub enum MasterApiError {
     #[error("failed to parse the {credential} as PEM")]

@@ -46,7 +46,7 @@ const DECOMMISSION_TIMEOUT: Duration = Duration::from_secs(45);
 /// before any node's heartbeat times out.
 const LONG_POLL_SECONDS: u64 = 10;
 const WATCH_TIMEOUT: Duration = Duration::from_secs(LONG_POLL_SECONDS + 5);
-/// The first watch response is large, because it contains the status of every node.
+/// The timeout of the first watch call, whose response has the status of every node.
 const FIRST_WATCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// The response size limit, which fits the statuses of several thousand nodes.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
@@ -115,7 +115,6 @@ impl ClientTls {
     }
 }
 
-/// The API client for one master.
 pub struct MasterClient {
     node: NodeName,
     dial: Arc<dyn Dial>,
@@ -156,7 +155,7 @@ impl MasterClient {
         self.get(format!("/v1/watch?after={after}&wait={LONG_POLL_SECONDS}"), timeout).await
     }
 
-    /// Sends manifests to the master. The response lists the rejected ones.
+    /// Sends manifests to the master, in batches. The response lists the nodes whose manifest it rejected.
     pub async fn publish(&self, manifests: &[SignedManifest]) -> Result<PublishResponse, MasterApiError> {
         let mut response = PublishResponse::default();
         for batch in batches(manifests).map_err(|source| self.invalid_request(source))? {
@@ -173,7 +172,7 @@ impl MasterClient {
         self.put("/v1/joins", body, CALL_TIMEOUT).await.map(drop)
     }
 
-    /// Requests a decommission step for a node, and returns how many of its memberships and workloads remain.
+    /// Has the master cordon, drain, force-remove or reactivate `node`. Returns what remains of it.
     pub async fn decommission(
         &self,
         node: &NodeName,
@@ -207,7 +206,7 @@ impl MasterClient {
         self.call(&Call { method: Method::PUT, path: path.to_owned(), body: Some(body), timeout }).await
     }
 
-    /// Performs a call and returns the body of a successful response.
+    /// Returns the body of a 2xx response. Retries once on a new connection if a pooled one was lost.
     async fn call(&self, call: &Call) -> Result<Bytes, MasterApiError> {
         let timed_out = |_| {
             // Drop the other pooled connections, because they may be dead too.

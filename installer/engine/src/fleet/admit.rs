@@ -11,8 +11,8 @@ use super::FleetShared;
 use crate::keyring::EnrollError;
 use crate::text::chain;
 
-/// Decides each join request. A request gets no decision if the keyring cannot be read; the node then
-/// retries.
+/// Approves each join request that the keyring verifies, and rejects the others. Gives no decision if the
+/// keyring is inaccessible or the node's token or address is unknown; the node then retries.
 pub(super) async fn decide(shared: &Arc<FleetShared>, requests: Vec<JoinRequest>) -> Vec<JoinDecision> {
     let mut decisions = Vec::new();
     for request in requests {

@@ -57,7 +57,7 @@ pub(super) struct MasterHandle {
     up: Arc<AtomicBool>,
 }
 
-/// Dials a master's API directly, and falls back to an SSH tunnel.
+/// Dials a master's API directly. Falls back to an SSH tunnel, unless the connection was actively refused.
 struct FallbackDialer {
     shared: Arc<FleetShared>,
     endpoint: NodeEndpoint,
@@ -137,7 +137,7 @@ async fn watch_loop(handle: MasterHandle, attempted: watch::Sender<bool>, retry_
 }
 
 impl MasterHandle {
-    /// Sends a reconnected master the manifests that it missed.
+    /// Sends a reconnected master this run's manifests that are newer than its own. Failures are only logged.
     async fn catch_up(&self, response: &WatchResponse) {
         let is_newer = |signed: &&SignedManifest| {
             response.published.get(&signed.node).is_none_or(|stored| stored.generation < signed.generation)
@@ -185,8 +185,8 @@ impl MasterHandle {
     }
 }
 
-/// Publishes manifests to every reachable master. The other masters receive them when they reconnect.
-/// Returns the reason for each node whose manifest was refused.
+/// Publishes manifests to the masters in `handles`, and fails if none answers. The other masters receive them
+/// when they reconnect. Returns the reason for each node whose manifest any master refused.
 pub(super) async fn publish(
     shared: &FleetShared,
     handles: Vec<MasterHandle>,

@@ -1,5 +1,5 @@
-//! Enrolls a node over SSH: uploads the agent, verifies its join token, installs its certificate and starts
-//! it.
+//! Enrolls a node over SSH: uploads the node agent, verifies the join token, installs the certificate and
+//! starts the service.
 //!
 //! ```text
 //! inspect ──▶ upload the agent if it differs ──▶ boot.json, unit, token ──▶ no certificate: prepare, admit, accept ──▶ start
@@ -26,7 +26,7 @@ use crate::text::denied;
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(1);
 const UPLOAD_TIMEOUT: Duration = Duration::from_mins(10);
 
-/// Restarts the agent. If it has been crashing since an earlier enrollment and still does, prints the end of its journal.
+/// Restarts the node agent. If it was in a crash loop and is in one again within 15 s, prints its log.
 const START_AGENT: &str = r#"set -e
 unit=castrum-agent.service
 is_crashing() { [ "$(systemctl show --property=NRestarts --value $unit)" -ge 5 ]; }
@@ -63,9 +63,9 @@ pub(super) struct EnrollSession<'a> {
     session: Session,
 }
 
-/// The credentials that already exist on a machine.
+/// Which credentials the node already has.
 pub(super) struct InstalledFiles {
-    /// The digest of the certificate file.
+    /// The digest of the node's certificate file. `None` if it has none.
     certificate: Option<String>,
     has_token: bool,
 }
@@ -75,7 +75,7 @@ impl<'a> EnrollSession<'a> {
         Ok(Self { shared, enrollment, session: shared.session(&enrollment.endpoint).await? })
     }
 
-    /// Runs `script` as root, and returns its standard output.
+    /// Runs `script` as root, and returns its stdout. Fails on a non-zero exit or after [`COMMAND_TIMEOUT`].
     pub(super) async fn run(&self, script: &str, stdin: impl Into<Stdin>) -> Result<Vec<u8>, Failure> {
         self.run_within(COMMAND_TIMEOUT, script, stdin.into()).await
     }
@@ -89,7 +89,7 @@ impl<'a> EnrollSession<'a> {
         Ok(output.stdout.to_vec())
     }
 
-    /// Uploads the agent binary unless the machine already has it, and reports the existing credentials.
+    /// Uploads the node agent unless the same binary is installed, and reports the existing credentials.
     pub(super) async fn install_agent(&self) -> Result<InstalledFiles, Failure> {
         let script = format!(
             "sha256sum {AGENT_FILE} 2>/dev/null | cut -c1-64; echo; \
@@ -120,8 +120,8 @@ impl<'a> EnrollSession<'a> {
         self.run_within(UPLOAD_TIMEOUT, &script, Stdin::reader(file)).await.map(drop)
     }
 
-    /// Writes the agent's boot config and systemd unit. An existing host has no user data, so it also gets
-    /// its join token here.
+    /// Writes the node agent's boot config and systemd unit. Without a certificate or a join token, a
+    /// pre-existing host gets a token here; a machine that a provider created fails.
     async fn configure(&self, installed: &InstalledFiles) -> Result<(), Failure> {
         let endpoint = &self.enrollment.endpoint;
         let node = &endpoint.peer.name;
@@ -148,7 +148,7 @@ impl<'a> EnrollSession<'a> {
         self.write_file(AGENT_UNIT_FILE, 644, AGENT_UNIT).await
     }
 
-    /// The text of the agent's boot config file.
+    /// The text of the node agent's `boot.json`.
     pub(super) fn boot_config(&self, record: &EnrollmentRecord) -> String {
         let Enrollment { endpoint, masters, agent } = self.enrollment;
         let FleetShared { trust, cluster, .. } = self.shared;
@@ -166,8 +166,8 @@ impl<'a> EnrollSession<'a> {
         self.run(&script, text).await.map(drop)
     }
 
-    /// Approves the agent's join request and installs the certificate. `extra_args` go before the agent's
-    /// subcommand.
+    /// Fetches the node's join request over SSH, verifies it with the keyring, and installs the certificate.
+    /// `extra_args` go before the `join` subcommand of `castrum-agent`.
     pub(super) async fn admit(&self, extra_args: &str) -> Result<(), Failure> {
         let endpoint = &self.enrollment.endpoint;
         let (node, address) = (&endpoint.peer.name, endpoint.peer.address);
@@ -186,8 +186,8 @@ impl<'a> EnrollSession<'a> {
         Ok(())
     }
 
-    /// Installs the most recently issued certificate if the node has a different one. A node with an expired
-    /// certificate cannot reach the masters, so it cannot get the new one from a manifest.
+    /// If the keyring holds a renewed certificate that the node lacks, installs it over SSH. A node with an
+    /// expired certificate cannot reach the masters, so it cannot get the new one from a manifest.
     async fn renew(&self, installed: &InstalledFiles) -> Result<(), Failure> {
         let node = &self.enrollment.endpoint.peer.name;
         let Some(newest) = self.shared.trust.renewed_certificate(node).map_err(|error| denied(&error))?

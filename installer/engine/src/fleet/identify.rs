@@ -41,7 +41,7 @@ pub struct IdentifyResults {
     pub answers: BTreeMap<ResourcePath, ProbeResult>,
     /// The open SSH sessions, by the node name in the machine's labels.
     pub sessions: BTreeMap<NodeName, Session>,
-    /// The incarnation and manifest found on each of those nodes.
+    /// The manifest and incarnation (which of the node's successive machines) found on those nodes.
     pub node_states: BTreeMap<NodeName, RecoveredNode>,
     /// Every CA certificate that the nodes reported, in PEM, by fingerprint.
     pub authorities: BTreeMap<Digest, String>,
@@ -49,12 +49,12 @@ pub struct IdentifyResults {
     pub unknown_host_keys: BTreeMap<ResourcePath, String>,
 }
 
-/// The fingerprint of a certificate in PEM.
+/// The SHA-256 of the DER form of a PEM certificate. `None` if `pem` is invalid.
 pub fn fingerprint(pem: &str) -> Option<Digest> {
     CertificateDer::from_pem_slice(pem.as_bytes()).ok().map(|der| Digest::of(&der))
 }
 
-/// Identifies all machines concurrently.
+/// Reads the cluster, node name, CAs and manifest of all machines over SSH, concurrently.
 pub async fn identify_all(
     options: &IdentifyOptions<'_>,
     machines: &BTreeMap<ResourcePath, NodeEndpoint>,
@@ -163,7 +163,7 @@ impl IdentifyResults {
     }
 }
 
-/// The only field of the agent's node state file that is needed here.
+/// The only field of the node agent's `state.json` that is needed here.
 #[derive(serde::Deserialize)]
 struct StoredNodeState {
     manifest: Option<SignedManifest>,
@@ -191,8 +191,8 @@ fn unhealthy_components(status: &NodeStatus) -> BTreeSet<ComponentName> {
     unhealthy.map(|(name, _)| name.clone()).collect()
 }
 
-/// Builds the identity of a machine whose agent is reachable. Such an agent already trusts our keyring, so no
-/// SSH login is needed.
+/// Builds a machine's identity from its reported status. A node that reports to us already trusts our
+/// keyring, so no SSH login is needed.
 pub fn identity_from_status(status: &NodeStatus, authority: Option<&Digest>) -> ProbeResult {
     ProbeResult::Identified(ReportedIdentity {
         cluster: status.cluster.clone(),

@@ -60,8 +60,8 @@ impl FleetShared {
         self.connect(endpoint, self.route(endpoint, keys)?).await.map_err(|error| classify(&error, true))
     }
 
-    /// Connects directly. If a node with only a private address is unreachable, tries each master as a jump
-    /// host.
+    /// Connects directly. If a node with the role `agent` and only a private address is unreachable, tries
+    /// each master as a jump host.
     async fn connect(&self, endpoint: &NodeEndpoint, direct: Route) -> Result<Session, SshError> {
         let opened = Session::open(&direct, CONNECT_TIMEOUT).await;
         let needs_jump_host = |error: &SshError| {
@@ -115,7 +115,7 @@ impl FleetShared {
         Ok(HostKeyPolicy::Proven(Arc::new(TokenHostKeyVerifier(token))))
     }
 
-    /// Fetches the host keys from the node's agent over mutual TLS.
+    /// Fetches the SSH host keys directly from the node agent over mutual TLS; `None` on any failure.
     async fn fetch_host_keys(&self, endpoint: &NodeEndpoint) -> Option<HostKeyPolicy> {
         let dialer = Arc::new(DirectDialer(SocketAddr::new(endpoint.address, AGENT_PORT)));
         let client = MasterClient::new(endpoint.peer.name.clone(), dialer, self.tls.clone())
@@ -143,7 +143,7 @@ impl HostKeyProof for TokenHostKeyVerifier {
     }
 }
 
-/// Classifies an SSH error. While a machine boots, its login user may not exist yet.
+/// Classifies an SSH error. With `booting`, an unreachable host or a refused login is only "not ready".
 pub(super) fn classify(error: &SshError, booting: bool) -> Failure {
     let class = match error.kind() {
         SshErrorKind::Unreachable | SshErrorKind::Refused if booting => FailureClass::NotReady,

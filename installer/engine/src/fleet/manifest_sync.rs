@@ -60,8 +60,8 @@ impl ManifestDistribution {
     }
 }
 
-/// Copies pending signed manifests to all masters. Failures are only logged, because nodes eventually switch
-/// masters on their own.
+/// Copies to every reachable master the manifests that some of them lack and that the node has not applied.
+/// Failures are only logged, because nodes eventually switch masters on their own.
 pub(super) async fn sync_manifests(
     shared: &FleetShared,
     handles: Vec<MasterHandle>,

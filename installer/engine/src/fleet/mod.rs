@@ -1,5 +1,5 @@
-//! Access to real nodes: SSH for installing the agent and uploading artifacts, and the agent API for
-//! everything else.
+//! Access to real nodes: SSH for installing the node agent and uploading artifacts, and the node agent's API
+//! for everything else.
 
 mod admit;
 mod connection;
@@ -49,7 +49,7 @@ struct FleetShared {
     snapshots: Snapshots,
     ssh: SshOptions,
     tls: ClientTls,
-    /// The newest manifest of each node that was published in this run.
+    /// Per node, the newest manifest that this run published. A master that reconnects receives these.
     latest: Mutex<BTreeMap<NodeName, SignedManifest>>,
     distribution: Mutex<ManifestDistribution>,
     sessions: AsyncMutex<BTreeMap<NodeName, Session>>,
@@ -59,7 +59,6 @@ struct FleetShared {
     updates_sender: mpsc::UnboundedSender<FleetEvent>,
 }
 
-/// Options of [`RealFleet::new`].
 pub struct FleetOptions {
     pub cluster: ClusterId,
     pub trust: Arc<Trust>,
@@ -105,7 +104,7 @@ impl RealFleet {
         lock(&self.connections).values().filter_map(MasterConnection::handle).collect()
     }
 
-    /// Reconnects to `node` without waiting for the backoff. Called once its agent is running.
+    /// If `node` is a master, reconnects without waiting for the backoff. Called once it is enrolled.
     fn reconnect_now(&self, node: &NodeName) {
         if let Some(connection) = lock(&self.connections).get(node) {
             connection.retry_now.notify_one();
@@ -127,7 +126,7 @@ impl RealFleet {
         lock(&self.shared.endpoints).extend(nodes.iter().map(|node| (node.peer.name.clone(), node.clone())));
     }
 
-    /// Opens an SSH session to a node.
+    /// Returns an SSH session to a node, reusing an open one if possible.
     pub async fn session(&self, endpoint: &NodeEndpoint) -> Result<Session, Failure> {
         self.shared.session(endpoint).await
     }
@@ -209,7 +208,7 @@ impl Fleet for RealFleet {
 }
 
 impl FleetShared {
-    /// The masters that accept the keyring's SSH key. Masters on existing hosts do not.
+    /// The masters that accept the keyring's SSH key: those that a provider created, not pre-existing hosts.
     fn masters(&self) -> Vec<NodeEndpoint> {
         let endpoints = lock(&self.endpoints);
         let masters = endpoints

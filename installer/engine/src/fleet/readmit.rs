@@ -20,10 +20,10 @@ use super::enroll::EnrollSession;
 use super::{FleetShared, lock};
 use crate::text::denied;
 
-/// The incarnation and manifest found on a node during recovery.
+/// What `recover` read from a node over SSH.
 #[derive(Debug, Clone)]
 pub struct RecoveredNode {
-    /// The incarnation that the node joined with.
+    /// The number of this machine among the node's successive machines. Recovery keeps it.
     pub incarnation: u64,
     pub manifest: Option<SignedManifest>,
 }

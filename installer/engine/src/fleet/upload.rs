@@ -1,4 +1,4 @@
-//! Uploads blobs to a master's artifact store. Each blob is streamed from its file, and the agent verifies it while writing.
+//! Uploads blobs to a master's artifact store over SSH. The node agent verifies each one while writing it.
 //!
 //! A backup snapshot is decrypted during the upload, so its plaintext never touches the local disk.
 

@@ -25,7 +25,7 @@ use super::secret::Secret;
 use super::{IssueError, Keyring};
 
 const DAY: u64 = 24 * 60 * 60;
-/// Certificates are backdated so that a machine with a slow clock can still connect and report the problem.
+/// Seconds by which certificates are backdated, so that a machine with a slow clock can still connect.
 const BACKDATED: u64 = DAY;
 const NODE_LIFETIME: u64 = 365 * DAY;
 const CLI_LIFETIME: u64 = DAY;
@@ -49,7 +49,7 @@ pub struct NodeIdentity {
 pub struct IssuedCertificate {
     pub der: Vec<u8>,
     pub pem: String,
-    /// Its serial number, in hexadecimal.
+    /// The certificate's serial number, in hexadecimal.
     pub serial: String,
     /// The expiry time in Unix seconds.
     pub not_after: u64,
@@ -59,7 +59,7 @@ pub struct IssuedCertificate {
 /// masters' reverse proxy for administrative APIs).
 pub struct ClientIdentity {
     pub certificate: IssuedCertificate,
-    /// ECDSA P-256, PKCS #8.
+    /// The private key: ECDSA P-256, in PKCS #8.
     pub(super) key: Secret,
 }
 
@@ -77,7 +77,7 @@ impl fmt::Debug for ClientIdentity {
 }
 
 impl Keyring {
-    /// Issues a client certificate with a new key for this run of the CLI.
+    /// Issues a client certificate with a new key for this run of the CLI. It is valid for up to a day.
     pub fn issue_installer(&self, now: u64, rng: &dyn SecureRandom) -> Result<ClientIdentity, IssueError> {
         let mut params = leaf_params("castrum installer");
         params.subject_alt_names = vec![dns(CLI_DNS)?];
@@ -130,15 +130,15 @@ impl Keyring {
             identity.addresses.iter().copied().chain([IpAddr::V4(Ipv4Addr::LOCALHOST)]).collect();
         params.subject_alt_names.extend(addresses.into_iter().map(SanType::IpAddress));
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-        // Give only masters client authentication, because components accept any client certificate from the
-        // cluster CA. The node agent API also accepts the other nodes' server certificates.
+        // Only masters get the `clientAuth` usage, because components accept any client certificate from the
+        // cluster CA. Other nodes can still call the agent API, which accepts `serverAuth` from clients too.
         if identity.role == Role::Master {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
         }
         self.issue(params, &key.0, IssuerName::Cluster, NODE_LIFETIME, now, rng)
     }
 
-    /// Signs a certificate for `key` that is valid for `lifetime` seconds from `now` (Unix seconds).
+    /// Signs a certificate for `key` that expires `lifetime` seconds after `now`, or with the CA if sooner.
     fn issue(
         &self,
         mut params: CertificateParams,
@@ -176,7 +176,7 @@ impl Keyring {
 enum IssuerName {
     /// The subject of the CA certificate, which all nodes and components trust.
     Cluster,
-    /// See [`admin_issuer`].
+    /// A separate name that only the admin router trusts; see [`admin_issuer`].
     Admin,
 }
 

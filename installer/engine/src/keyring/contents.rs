@@ -14,15 +14,15 @@ use super::secret::{Secret, base64_text};
 #[serde(deny_unknown_fields)]
 pub(super) struct Contents {
     pub(super) cluster: ClusterId,
-    /// Unix seconds.
+    /// When the keyring was created, in Unix seconds.
     pub(super) created: u64,
-    /// ECDSA P-256, PKCS #8.
+    /// The CA's private key: ECDSA P-256, in PKCS #8.
     pub(super) ca_key: Secret,
     #[serde(with = "base64_text")]
     pub(super) ca_certificate: Vec<u8>,
-    /// Unix seconds; no certificate outlives it.
+    /// When the CA certificate expires, in Unix seconds. No issued certificate outlives it.
     pub(super) ca_not_after: u64,
-    /// Ed25519, PKCS #8.
+    /// The private key that signs manifests: Ed25519, in PKCS #8.
     pub(super) signing_key: Secret,
     /// 32 random bytes that join tokens are derived from.
     pub(super) join_key: Secret,
@@ -49,7 +49,7 @@ pub(super) struct Contents {
 pub(super) enum Rotation {
     /// The new keys exist but do not sign yet.
     Overlap {
-        /// Unix seconds.
+        /// When the rotation began, in Unix seconds.
         begun: u64,
         next: NextKeys,
         /// `None` if the rotation was started by a Castrum version that did not rotate the SSH key.
@@ -59,7 +59,7 @@ pub(super) enum Rotation {
     /// The new keys sign. The only old secret that remains is the SSH key, because a node may have rolled
     /// back to a configuration that accepts only that key.
     Reissue {
-        /// Unix seconds.
+        /// When the rotation (not this stage) began, in Unix seconds.
         begun: u64,
         #[serde(with = "base64_text")]
         former_ca: Vec<u8>,
@@ -69,21 +69,21 @@ pub(super) enum Rotation {
     },
 }
 
-/// A stored join token, which cannot be derived from the current join key.
+/// A join token that is stored because the key that it was derived from has been replaced.
 #[derive(Serialize, Deserialize)]
 #[serde(transparent)]
 pub(super) struct StoredToken(#[serde(with = "exposed_token")] pub(super) JoinToken);
 
-/// Keys that do not sign yet.
+/// A newly generated CA and manifest signing key that are not in use yet.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct NextKeys {
-    /// ECDSA P-256, PKCS #8.
+    /// The CA's private key: ECDSA P-256, in PKCS #8.
     pub(super) ca_key: Secret,
     #[serde(with = "base64_text")]
     pub(super) ca_certificate: Vec<u8>,
-    /// Unix seconds.
+    /// When the CA certificate expires, in Unix seconds.
     pub(super) ca_not_after: u64,
-    /// Ed25519, PKCS #8.
+    /// The private key that signs manifests: Ed25519, in PKCS #8.
     pub(super) signing_key: Secret,
 }

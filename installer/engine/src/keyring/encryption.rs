@@ -61,7 +61,7 @@ const MAX_HEADER_LINES: usize = 32;
 
 /// The scrypt cost as log2(N). 17 takes 128 MiB and is OWASP's recommendation.
 const WORK_FACTOR: u8 = if cfg!(test) { 10 } else { 17 };
-/// A hostile file cannot make scrypt use more than 1 GiB.
+/// The highest accepted scrypt cost as log2(N), so that a hostile file cannot take more than 1 GiB.
 const MAX_WORK_FACTOR: u8 = 20;
 
 /// The kind of an encrypted file. One kind is never accepted as the other.
@@ -103,7 +103,7 @@ impl EncryptionKey {
         Zeroizing::new([self.identity.to_string().expose_secret(), "\n"].concat())
     }
 
-    /// Generates a key and encrypts it to `passphrase`. Runs scrypt.
+    /// Generates a key, along with a copy of it that is encrypted to `passphrase`. Runs scrypt.
     pub(super) fn generate_wrapped(passphrase: &SecretString) -> Self {
         let key = Self::generate();
         let mut recipient = scrypt::Recipient::new(passphrase.clone());
@@ -178,7 +178,7 @@ struct Verifier<'a> {
 }
 
 impl age::Identity for Verifier<'_> {
-    /// A single stanza cannot be authenticated.
+    /// Always declines: the MAC is in a separate stanza, so only `unwrap_stanzas` can check it.
     fn unwrap_stanza(&self, _: &Stanza) -> Option<Result<FileKey, DecryptError>> {
         None
     }
@@ -230,9 +230,10 @@ impl<R: BufRead, M: DeserializeOwned> EncryptedFile<R, M> {
         self.header.len()
     }
 
-    /// Authenticates the header, and returns the matching key and the content.
+    /// Authenticates the header, and returns the key that the file is encrypted to and a plaintext reader.
     ///
-    /// If none of `unlocks` yields a key, the error is that of the first one.
+    /// Uses only the first of `unlocks` (passphrases or key files) that provides any key for this file. If
+    /// none does, for example because every passphrase is wrong, returns the error of `unlocks[0]`.
     pub(crate) fn decrypt(self, unlocks: &[Unlock]) -> Result<(EncryptionKey, Plaintext<R>), KeyringError> {
         let Self { path, header, payload, .. } = self;
         let wrapped = stanza_args(&header, IDENTITY_TAG);

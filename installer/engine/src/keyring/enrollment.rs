@@ -177,7 +177,8 @@ impl Keyring {
         Ok(issued)
     }
 
-    /// Deletes the record of a removed node, which invalidates its token and key.
+    /// Deletes a node's record, so that it can neither join nor renew. Its certificate is not revoked.
+    /// Returns whether there was a record.
     pub fn forget(&mut self, node: &NodeName) -> bool {
         self.contents.tokens.remove(node);
         self.contents.enrollments.remove(node).is_some()

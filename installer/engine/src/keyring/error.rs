@@ -40,21 +40,22 @@ pub enum IssueError {
     NotReissued(NodeName),
 }
 
-/// The reason why a node's enrollment failed.
 #[derive(Debug, thiserror::Error)]
 pub enum EnrollError {
     #[error("no join token was issued for node `{0}`")]
     Unknown(NodeName),
     #[error("node `{from}` sent a join request for node `{requested}`")]
     OtherNode { requested: NodeName, from: NodeName },
-    /// The request comes from a replaced machine. An incarnation numbers the successive machines of a node.
-    #[error("node `{node}` requested incarnation {requested}, but its current incarnation is {current}")]
+    /// The request is not for the node's current machine. The numbers count the node's successive machines.
+    #[error(
+        "the request is for machine {requested} of node `{node}`, whose current machine is number {current}"
+    )]
     OtherIncarnation { node: NodeName, requested: u64, current: u64 },
     #[error("the join token of node `{node}` expired at Unix time {expired}")]
     Expired { node: NodeName, expired: u64 },
     #[error("the join token of node `{0}` was already used with a different key")]
     TokenAlreadyUsed(NodeName),
-    #[error("node `{0}` has not joined with this key")]
+    #[error("the keyring has no valid public key for node `{0}`")]
     NotEnrolled(NodeName),
     #[error("node `{node}` failed to prove that it has its join token")]
     Proof { node: NodeName, source: TrustError },
@@ -65,7 +66,6 @@ pub enum EnrollError {
 }
 
 impl EnrollError {
-    /// The suggested next step for the user.
     pub fn hint(&self) -> String {
         match self {
             Self::Unknown(_) | Self::OtherNode { .. } => {
@@ -121,7 +121,7 @@ pub enum KeyringError {
     OtherCluster { path: PathBuf, found: ClusterId, expected: ClusterId },
     #[error("{path} is truncated")]
     Truncated { path: PathBuf },
-    /// The file fails authentication.
+    /// The encrypted file's header is malformed, or its MAC or content fails the integrity check.
     #[error("{path} is corrupt or was modified outside Castrum")]
     Altered { path: PathBuf },
     #[error("wrong passphrase for {path}")]
@@ -154,7 +154,6 @@ pub enum KeyringError {
 }
 
 impl KeyringError {
-    /// The suggested next step for the user.
     pub fn hint(&self) -> String {
         match self {
             Self::State(error) => error.hint(),

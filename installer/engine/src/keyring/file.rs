@@ -37,7 +37,7 @@ impl Metadata {
     }
 }
 
-/// A keyring on disk.
+/// An encrypted keyring, in a local file or in the state bucket.
 pub struct KeyringFile {
     storage: Storage,
     cluster: ClusterId,
@@ -70,8 +70,8 @@ impl KeyringFile {
         self.create_replacement(Vec::new(), now, rng)
     }
 
-    /// Creates a replacement for lost keyrings, whose CA certificates are `former_cas`. Components keep
-    /// trusting certificates from those CAs.
+    /// Creates a new keyring that records the CA certificates of lost ones, `former_cas`, so that components
+    /// keep trusting them. Fails if a keyring already exists.
     pub fn create_replacement(
         &self,
         former_cas: Vec<String>,

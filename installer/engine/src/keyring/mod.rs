@@ -112,12 +112,12 @@ impl Keyring {
         verifying_key(&self.signer)
     }
 
-    /// The SSH key for logging in to the cluster's nodes.
+    /// The active private SSH key for logging in to the machines that Castrum created.
     pub fn ssh_key(&self) -> Result<PrivateKey, IssueError> {
         self.ssh_key_of(&self.contents.ssh_seed)
     }
 
-    /// All SSH keys that a node may accept: the current key, followed by the previous key during a rotation.
+    /// The SSH keys to log in with: the active key, then the old one if a rotation has switched keys.
     pub fn ssh_keys(&self) -> Result<Vec<PrivateKey>, IssueError> {
         let former = match &self.contents.rotation {
             Some(Rotation::Reissue { former_ssh, .. }) => former_ssh.as_ref(),

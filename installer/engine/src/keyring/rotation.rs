@@ -62,7 +62,7 @@ impl Keyring {
         Some(*begun)
     }
 
-    /// Generates new keys, which do not sign yet. Fails if a rotation is in progress.
+    /// Generates the next CA, signing key and SSH key, and replaces the join key. Fails during a rotation.
     pub fn begin_rotation(&mut self, now: u64, rng: &dyn SecureRandom) -> Result<(), IssueError> {
         if self.contents.rotation.is_some() {
             return Err(IssueError::RotationInProgress);
@@ -74,8 +74,8 @@ impl Keyring {
         Ok(())
     }
 
-    /// Advances the rotation from stage `from`, and does nothing in any other stage. Refuses to retire the
-    /// old CA until every enrolled node in `nodes` has a certificate from the new CA.
+    /// Moves the rotation to its next stage if it is in stage `from`, else does nothing. Refuses to retire
+    /// the old CA until every enrolled node in `nodes` has been issued a certificate from the new CA.
     pub fn advance_rotation<'n>(
         &mut self,
         from: RotationStage,
@@ -122,7 +122,7 @@ impl Keyring {
         }
     }
 
-    /// Returns the public keys and certificates that nodes must present and trust.
+    /// The public keys and CA certificates that nodes trust, and the certificate status of each joined node.
     pub fn keys(&self) -> Result<PublicKeys, IssueError> {
         let trusted = self.key_infos_with_der()?;
         let joined = self.enrollments().filter_map(|(name, record)| Some((name, record.key.as_ref()?)));

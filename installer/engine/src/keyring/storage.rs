@@ -21,7 +21,7 @@ pub enum Storage {
     Bucket { remote: Arc<RemoteState>, path: PathBuf },
 }
 
-/// Returns the storage of a project's keyring: the state bucket if the blueprint names one, otherwise a local file.
+/// Where a project's keyring is: in the state bucket if there is one, unless only a local file exists so far.
 pub fn storage_of(project: &Project) -> Result<Storage, StateError> {
     let path = project.keyring_path();
     Ok(match project.remote() {
@@ -74,7 +74,7 @@ impl Storage {
         }
     }
 
-    /// Excludes other writers until the returned guard is dropped or the process exits.
+    /// Excludes other writers until the guard is dropped. Fails if one still holds the lock after `timeout`.
     pub(super) fn lock(&self, timeout: Duration) -> Result<Box<dyn Any + Send>, KeyringError> {
         let until = Instant::now() + timeout;
         match self {

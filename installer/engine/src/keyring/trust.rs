@@ -38,7 +38,7 @@ pub enum TlsError {
 pub struct Trust {
     file: KeyringFile,
     rng: SystemRandom,
-    /// The public keys, cached since the last rotation stage change.
+    /// The public keys as of `open` or the last `advance_rotation`.
     keys: RwLock<Arc<PublicKeys>>,
     tls: OnceLock<ClientTls>,
     authorized_keys: Vec<String>,
@@ -110,7 +110,7 @@ impl Trust {
         })
     }
 
-    /// Advances the rotation by one stage, and updates the cached keys and the TLS configuration.
+    /// Advances the rotation if it is in stage `from`, and updates the cached keys and the TLS configuration.
     pub fn advance_rotation(&self, from: RotationStage, nodes: &[NodeName]) -> Result<PublicKeys, TlsError> {
         let keys = self.file.update(|keyring| {
             keyring.advance_rotation(from, nodes)?;
@@ -145,7 +145,7 @@ impl Trust {
         self.cached_keys().login_keys.clone()
     }
 
-    /// Issues a client certificate for the CLI.
+    /// Issues a new client certificate and key for the CLI on every call. Nothing is saved.
     pub fn identity(&self) -> Result<ClientIdentity, KeyringError> {
         Ok(self.file.open()?.issue_installer(unix_seconds(), &self.rng)?)
     }
@@ -164,8 +164,8 @@ impl Trust {
         Ok(self.enrollment(node)?.is_some_and(|record| record.key.is_none()))
     }
 
-    /// Issues a token for each node whose machine is about to be created. Increments the incarnation if the
-    /// previous machine joined or its token expired.
+    /// Returns a join token for each node whose machine is about to be created. An unused, unexpired token is
+    /// reused. Otherwise the new token is for the next incarnation (the number of the node's machine).
     pub fn offer(
         &self,
         nodes: &[NodeName],
@@ -187,7 +187,7 @@ impl Trust {
         })
     }
 
-    /// Issues a token for a machine that joined with a lost keyring, keeping its incarnation.
+    /// Issues a token for a machine that joined with a lost keyring. It does not count as a new machine.
     pub fn offer_for_recovery(
         &self,
         node: &NodeName,
@@ -226,7 +226,7 @@ impl Trust {
         is_valid.then(|| serde_json::from_str(&signed.manifest).ok()).flatten()
     }
 
-    /// Re-signs existing manifests without changing their bytes.
+    /// Signs existing manifests, unchanged, with the active key. The old signature is not checked.
     pub fn re_sign(&self, signed: &[SignedManifest]) -> Result<Vec<SignedManifest>, KeyringError> {
         let keyring = self.file.open()?;
         let sign = |signed: &SignedManifest| SignedManifest {

@@ -18,7 +18,7 @@ use zeroize::Zeroizing;
 use super::KeyringError;
 use super::encryption::EncryptionKey;
 
-/// The environment variable with the passphrase itself.
+/// The environment variable that holds the keyring's passphrase.
 pub(super) const PASSPHRASE_ENV: &str = "CASTRUM_KEYRING_PASSPHRASE";
 
 /// The environment variable with the path of a file that holds the passphrase.
@@ -85,7 +85,7 @@ impl fmt::Debug for Passphrase {
 #[derive(Debug)]
 pub enum Unlock {
     Passphrase(Passphrase),
-    /// With an age identity file, newest key first. The file is created together with the keyring.
+    /// With an age identity file that lists the newest key first. It is created along with the keyring.
     KeyFile(PathBuf),
 }
 
@@ -169,7 +169,8 @@ impl Unlock {
         }
     }
 
-    /// The key for a new keyring. A missing key file is created; concurrent callers get the same key.
+    /// The key for a new keyring: a fresh one for a passphrase, else the first key of the key file. A missing
+    /// key file is created; concurrent callers get the same key.
     pub(super) fn initial_key(&self) -> Result<EncryptionKey, KeyringError> {
         let path = match self {
             Self::Passphrase(passphrase) => return Ok(passphrase.new_key()),
@@ -184,7 +185,7 @@ impl Unlock {
         Ok(parse_keys(path, &read_key_file(path)?)?.swap_remove(0))
     }
 
-    /// Generates a key. In a key file it goes before the older keys, which still decrypt older files.
+    /// Generates a key. In a key file, saves it ahead of the older keys, which still decrypt older files.
     pub(super) fn new_key(&self) -> Result<EncryptionKey, KeyringError> {
         match self {
             Self::KeyFile(path) if path.exists() => {
@@ -227,7 +228,7 @@ fn write_key_file(
     written.map_err(|source| KeyringError::Write { path: path.to_owned(), source })
 }
 
-/// Reads a file that only its owner may access.
+/// Reads the first [`MAX_SECRET_FILE`] bytes of a secret file. Fails if group or others have any access.
 fn read_private(path: &Path) -> Result<Zeroizing<Vec<u8>>, KeyringError> {
     let failed = |source| KeyringError::Read { path: path.to_owned(), source };
     let file = File::open(path).map_err(failed)?;

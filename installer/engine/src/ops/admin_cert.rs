@@ -27,7 +27,6 @@ pub struct Router {
     pub resolve: Option<String>,
 }
 
-/// Options of [`issue_admin_cert`].
 #[derive(Debug, Clone, Copy)]
 pub struct AdminCertOptions<'a> {
     /// The certificate's common name.
@@ -38,16 +37,14 @@ pub struct AdminCertOptions<'a> {
     pub directory: &'a Path,
 }
 
-/// An issued client certificate.
+/// A client certificate that was issued and saved. `certificate`, `key` and `ca` are file paths.
 #[derive(Serialize)]
 pub struct AdminCert {
     pub user: String,
     pub serial: String,
     pub expires: jiff::Timestamp,
     pub certificate: String,
-    /// The path of the private key.
     pub key: String,
-    /// The path of the CA bundle.
     pub ca: String,
     /// The routers that accept the certificate.
     pub routers: Vec<Router>,

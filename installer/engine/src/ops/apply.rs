@@ -11,6 +11,7 @@ use castrum_planner::plan::Progress;
 use ring::rand::SystemRandom;
 
 use super::backup::back_up_all;
+use super::boot::report_failed_boots;
 use super::context::{Context, lock_with_placeholders};
 use super::environment::{is_simulated, lock_with_local_agent, pin_artifacts, run_fleet};
 use super::error::{Error, ErrorClass};
@@ -31,7 +32,6 @@ use crate::reconcile::{Engine, Outcome, Sites};
 use crate::state::{read_journal, runs};
 use crate::text::difference_sentence;
 
-/// Options of [`apply`].
 #[derive(Default)]
 pub struct ApplyOptions {
     /// Retry changes that nodes have rolled back.
@@ -73,7 +73,7 @@ pub async fn apply(
 /// The options of [`converge`]. The default is a plain `apply`.
 #[derive(Default)]
 pub(super) struct Request<'a> {
-    /// The user has already approved the operation.
+    /// Whether the user has already approved the operation, so that the plan needs no confirmation.
     pub(super) approved: bool,
     pub(super) options: ApplyOptions,
     /// A changed lock file, which is written only after approval.
@@ -84,12 +84,12 @@ pub(super) struct Request<'a> {
 
 /// A change to the blueprint file.
 pub(super) struct Edit<'a> {
-    /// The content that the change is based on. A concurrent edit is never overwritten.
+    /// The content that the change is based on. If the file differs by then, the operation fails.
     pub(super) from: &'a [u8],
     pub(super) to: &'a str,
 }
 
-/// Observes the cluster and refuses blueprint changes that no plan can apply.
+/// Observes the cluster. Refuses site renames, range overlaps, changed fixed settings and invalid masters.
 async fn checked_preview(
     context: &Context,
     frontend: &dyn Frontend,
@@ -142,7 +142,7 @@ pub(super) async fn converge(operation: &Operation<'_>, request: Request<'_>) ->
     }
     if let Some(edit) = edit {
         if read_blueprint(blueprint)? != edit.from {
-            let text = "the blueprint was modified while this command was running, so it was not updated";
+            let text = "the blueprint was modified while this command was running; nothing was changed";
             return Err(Error::new(ErrorClass::Stale, text).hint("run the same command again"));
         }
         write_blueprint(blueprint, edit.to)?;
@@ -151,6 +151,7 @@ pub(super) async fn converge(operation: &Operation<'_>, request: Request<'_>) ->
     let (engine, desired, lock) = start(operation, preview, &plan.deployed_versions, next).await?;
     let outcome = operation.run(&engine, engine.converge(desired.clone())).await??;
     record_outcome(context, &desired, &engine.sites, &outcome)?;
+    operation.run(&engine, report_failed_boots(&engine, &desired, &outcome)).await?;
     let failure = classify(&outcome, &desired);
     let run = RunResult::finish(&engine, outcome, failure);
     let (events, _) = read_journal(&context.project.journal_path()).unwrap_or_default();
@@ -159,7 +160,7 @@ pub(super) async fn converge(operation: &Operation<'_>, request: Request<'_>) ->
     Ok(ApplyResult { run, desired, lock, events: runs(events).pop().unwrap_or_default() })
 }
 
-/// Starts the run: creates the keyring, pins everything in the lock file, and builds the engine.
+/// Starts the run: creates the keyring if it is missing, pins what is unpinned, and builds the engine.
 async fn start(
     operation: &Operation<'_>,
     preview: Preview,
@@ -196,8 +197,8 @@ async fn start(
     Ok((operation.engine(sites, fleet, Some(trust), events), desired, lock))
 }
 
-/// Creates and verifies a backup before an irreversible change to a component that backed-up data depends on.
-/// Returns the lock file to continue with, which records the backup.
+/// Backs up all components that support it, and verifies the backups, if an irreversible change puts their
+/// data at risk. Returns the lock file to continue with, which records the backup.
 async fn back_up_before(
     context: &Context,
     frontend: &dyn Frontend,

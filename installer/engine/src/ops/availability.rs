@@ -52,7 +52,7 @@ impl AvailabilityOptions {
         })
     }
 
-    /// Rejects unknown nodes, masters, stacks without workloads, and nodes without a machine.
+    /// Rejects an unknown node, a master, a node with no drainable component, and one without a machine.
     fn check(&self, current: &Preview) -> Result<(), Error> {
         let (desired, node) = (&current.desired, &self.node);
         let Some(declared) = desired.nodes.get(node) else {
@@ -74,7 +74,7 @@ impl AvailabilityOptions {
     }
 }
 
-/// Records the availability of a node and waits until the node reaches it, or cannot.
+/// Records the wanted availability in the lock file, and waits until the node reaches it or the run fails.
 pub async fn set_availability(
     context: &Context,
     frontend: &dyn Frontend,
@@ -122,8 +122,8 @@ pub async fn set_availability(
     Ok(RunResult::finish(&engine, outcome, failure))
 }
 
-/// Returns the lock file with its pinned bundles intact, so that the node keeps its versions even if the
-/// stack's sources have changed.
+/// Like `lock_with_placeholders`, but keeps every pinned bundle, so that the node keeps its versions even if
+/// the stack's sources have changed.
 fn as_pinned(context: &Context, lock: &Lock) -> Lock {
     let mut assumed = lock_with_placeholders(context, Some(lock.clone()));
     let pinned = lock.pins.components.iter().filter(|(_, component)| component.bundle.is_some());

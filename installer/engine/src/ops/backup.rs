@@ -15,7 +15,6 @@ use super::preview::{Preview, preview};
 use crate::backup::{BackupContext, BackupEntry, BackupStore};
 use crate::clock::SystemClock;
 
-/// Options of [`take_backups`].
 #[derive(Debug, Clone, Copy)]
 pub struct BackupOptions<'a> {
     /// The directory to write to. `None` stores the backups with the project's state.
@@ -39,7 +38,7 @@ impl BackupList {
     }
 }
 
-/// Backs up every component that supports it. The future can be dropped at any time without leaving a partial backup.
+/// Backs up every component that supports it, then prunes to `options.keep` backups each. Cancel-safe.
 pub async fn take_backups(
     context: &Context,
     frontend: &dyn Frontend,
@@ -62,7 +61,7 @@ pub fn list_backups(context: &Context, directory: Option<&Path>) -> Result<Backu
     Ok(BackupList { backups: store.list()?, store: store.name() })
 }
 
-/// Test-restores the named backups, by default the newest of each component, into a scratch directory on a master.
+/// Test-restores the named backups (default: each component's newest) on a master, until one fails.
 pub async fn verify_backups(
     context: &Context,
     frontend: &dyn Frontend,
@@ -80,7 +79,7 @@ pub async fn verify_backups(
     Ok(BackupList::new(&store, verified))
 }
 
-/// The newest backup of each component.
+/// The name of this cluster's newest readable backup of each component. Fails if there is none at all.
 fn newest(lock: &Lock, store: &BackupStore) -> Result<Vec<String>, Error> {
     let (all, cluster) = (readable_backups(store)?, &lock.pins.cluster_id);
     let older = surplus(&all, cluster, 1);
@@ -110,7 +109,7 @@ fn readable_backups(store: &BackupStore) -> Result<Vec<Backup>, Error> {
     Ok(store.list()?.into_iter().filter_map(|entry| entry.metadata.ok()).collect())
 }
 
-/// Returns the lock file of a cluster that exists and whose nodes hold data.
+/// Returns the lock file. Fails if the cluster does not exist, or is simulated and thus has no data.
 pub(super) fn require_data(context: &Context) -> Result<Lock, Error> {
     let lock = context.existing_lock()?;
     if is_simulated(context) {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use castrum_artifacts::{ArtifactSpec, artifact_specs};
@@ -30,6 +30,8 @@ use crate::state::{Project, is_stream};
 pub struct Context {
     pub project: Arc<Project>,
     pub blueprint: Blueprint,
+    /// The absolute path of the blueprint's directory.
+    pub(super) base_dir: PathBuf,
     /// The stack's files and the scripts of the blueprint's custom checks.
     files: StackFiles,
     pub stack: Stack,
@@ -41,7 +43,7 @@ pub struct Context {
 }
 
 impl Context {
-    /// Reads and validates a blueprint and the stack that it names.
+    /// Reads and validates a blueprint file (not a pipe) and its stack, and attaches its state backend.
     pub fn load(path: &Path) -> Result<Self, Error> {
         if is_stream(path) {
             let text = format!(
@@ -90,7 +92,9 @@ impl Context {
         let project = Project::for_blueprint(if is_stream(path) { Path::new("-") } else { path });
         let document = read(&path.display().to_string(), bytes);
         let checked = check::check(&document).map_err(Error::invalid)?;
-        let (blueprint, warnings) = (checked.blueprint, checked.warnings.render());
+        let (mut blueprint, warnings) = (checked.blueprint, checked.warnings.render());
+        let base_dir = std::path::absolute(project.dir().join(".")).with_class(ErrorClass::Other)?;
+        resolve_image_paths(&mut blueprint, &base_dir);
         let mut files = stack_files(&document, &blueprint, &project)?;
         let stack = Stack::read(&files).and_then(|stack| stack.with_checks(&blueprint.checks));
         let stack = stack.with_class(ErrorClass::InvalidBlueprint)?;
@@ -98,12 +102,21 @@ impl Context {
         let problems = validation::check(&blueprint, &stack);
         let mut findings = document.findings_with(&problems);
         findings.list.extend(checked.warnings.list);
+        findings.hide_secrets();
         findings.list.sort_by_key(|finding| (finding.line, finding.column));
         if problems.iter().any(|problem| problem.code != Code::Advice) {
             return Err(Error::invalid(findings));
         }
-        let context =
-            Self { project: Arc::new(project), blueprint, files, stack, warnings, findings, document };
+        let context = Self {
+            project: Arc::new(project),
+            blueprint,
+            base_dir,
+            files,
+            stack,
+            warnings,
+            findings,
+            document,
+        };
         // Parse every template now, so that a syntax error is found before anything is created.
         let lock = lock_with_placeholders(&context, None);
         renderer(&context.blueprint, &context.stack, &lock).with_class(ErrorClass::InvalidBlueprint)?;
@@ -158,7 +171,7 @@ impl Context {
         text
     }
 
-    /// The pinned configuration of each component.
+    /// The desired configuration of each component: the blueprint's settings with the pins of `lock`.
     pub(super) fn component_configs(&self, lock: &Lock) -> BTreeMap<ComponentName, AppliedConfig> {
         component_configs(&self.stack, &self.blueprint.stack, &lock.pins)
     }
@@ -198,7 +211,7 @@ impl Context {
 pub(super) const UNPINNED_IMAGE: &str = "not-pinned-yet";
 
 /// Returns the lock file with placeholders for anything that is unpinned or whose source has changed. For
-/// previews only; `apply` pins the real values.
+/// previews and simulations; `apply` on a real cluster pins the real values.
 pub(super) fn lock_with_placeholders(context: &Context, lock: Option<Lock>) -> Lock {
     let placeholder =
         |label: &str| Blob { digest: Digest::of(format!("not pinned yet: {label}").as_bytes()), size: 0 };
@@ -217,6 +230,15 @@ pub(super) fn lock_with_placeholders(context: &Context, lock: Option<Lock>) -> L
         }
     }
     lock
+}
+
+/// Makes the paths of the sites' images absolute. The files need not exist, because only `ensure` reads them.
+fn resolve_image_paths(blueprint: &mut Blueprint, base_dir: &Path) {
+    for image in blueprint.sites.values_mut().filter_map(|site| site.image.as_mut()) {
+        let Some(path) = image.path() else { continue };
+        let in_home = path.strip_prefix("~/").and_then(|rest| Some(std::env::home_dir()?.join(rest)));
+        image.location = in_home.unwrap_or_else(|| base_dir.join(path)).display().to_string();
+    }
 }
 
 fn stack_files(document: &Document, blueprint: &Blueprint, project: &Project) -> Result<StackFiles, Error> {

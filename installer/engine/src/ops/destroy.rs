@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use castrum_planner::desired::machine_warnings;
 use castrum_planner::lock::Lock;
 
 use super::context::Context;
@@ -11,6 +12,7 @@ use super::frontend::{Confirmation, Frontend, Report};
 use super::operation::{Operation, RunResult, classify_progress};
 use crate::keyring::{Keyring, KeyringError};
 use crate::reconcile::{Engine, Noop};
+use crate::text::clean;
 
 /// Deletes the cluster after listing its resources and asking for approval. Returns `None` if the cluster was never created.
 pub async fn destroy(context: &Context, frontend: &dyn Frontend) -> Result<Option<RunResult>, Error> {
@@ -21,6 +23,11 @@ pub async fn destroy(context: &Context, frontend: &dyn Frontend) -> Result<Optio
     let inventory =
         Engine::observer(sites.clone(), Arc::new(Noop), Arc::clone(&clock), None).inventory().await;
     frontend.report(Report::Inventory { observed: &inventory, lock: &lock });
+    for (path, warnings) in machine_warnings(&sites.capabilities()) {
+        if let Some(warning) = warnings.remove.filter(|_| inventory.resources.contains_key(&path)) {
+            frontend.note(&format!("warning: removing `{path}` {}\n", clean(&warning)));
+        }
+    }
     frontend.confirm(Confirmation::Destroy(&context.blueprint.name))?;
     let events = operation.start_run(&lock.pins.cluster_id, &clock)?;
     let sites = sites.removing_only(&inventory.resources.into_keys().collect());
@@ -33,7 +40,7 @@ pub async fn destroy(context: &Context, frontend: &dyn Frontend) -> Result<Optio
     Ok(Some(RunResult::finish(&engine, outcome, failure)))
 }
 
-/// Clears the tokens, node keys and bootstrap state of the deleted nodes. Package pins remain.
+/// Forgets the destroyed nodes in the keyring, and the sites, images and state in the lock file.
 fn clear_node_state(context: &Context, frontend: &dyn Frontend, mut lock: Lock) -> Result<(), Error> {
     lock.reset();
     context.project.write_lock(&lock)?;

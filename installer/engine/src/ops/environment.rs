@@ -22,18 +22,18 @@ use crate::keyring::trust::Trust;
 use crate::pin::{local_agent, pin};
 use crate::reconcile::{Noop, Sites};
 
-/// Whether the nodes are simulated. Such nodes hold no data and accept no SSH logins.
+/// Whether any site uses the `sim` provider. Simulated nodes hold no data and accept no SSH logins.
 pub(super) fn is_simulated(context: &Context) -> bool {
     context.blueprint.sites.values().any(|site| site.provider == SIM)
 }
 
-/// Builds the runtime on which operations for the blueprint at `path` must run.
+/// Builds the Tokio runtime for the blueprint at `path`. It uses virtual time if a site is simulated.
 pub fn runtime_for_blueprint(path: &Path) -> Result<Runtime, Error> {
     // Ignore a load error here, because the operation reports it later.
     runtime(Context::load(path).is_ok_and(|context| is_simulated(&context)))
 }
 
-/// Builds the runtime for an operation without a blueprint, which uses `provider` if one is given.
+/// Builds the Tokio runtime for an operation without a blueprint. The `sim` provider gets virtual time.
 pub fn runtime_for_provider(provider: Option<&str>) -> Result<Runtime, Error> {
     runtime(provider == Some(SIM))
 }
@@ -58,7 +58,7 @@ pub(super) fn simulated_fleet(sites: &Sites) -> Option<Arc<dyn Fleet>> {
     sites.0.values().find_map(|provider| provider.simulation()).map(|simulation| simulation.fleet)
 }
 
-/// Read-only access to the nodes. Real nodes cannot be contacted without a keyring.
+/// Access to the nodes for observing. Without a keyring, real nodes are not contacted and report nothing.
 pub(super) fn observer_fleet(
     cluster: &ClusterId,
     sites: &Sites,
@@ -87,7 +87,7 @@ pub(super) fn run_fleet(
     Ok(Arc::new(RealFleet::new(FleetOptions { snapshots, manifest_sync_scope, ..options })))
 }
 
-/// Access to the nodes of a real cluster, over SSH and the agent API.
+/// Access to the nodes of a real cluster, over SSH and the node agent's API.
 pub(super) fn real_fleet(cluster: &ClusterId, trust: &Arc<Trust>) -> Result<RealFleet, Error> {
     Ok(RealFleet::new(fleet_options(cluster, trust)?))
 }
@@ -105,7 +105,7 @@ fn fleet_options(cluster: &ClusterId, trust: &Arc<Trust>) -> Result<FleetOptions
     })
 }
 
-/// The lock file with the node agent binary that `apply` would pin: the one next to this executable.
+/// The lock file, with its node agent pin replaced in memory by the local binary that `apply` would pin.
 pub(super) fn lock_with_local_agent(context: &Context) -> Result<Option<Lock>, Error> {
     let mut lock = context.lock()?;
     if !is_simulated(context)

@@ -34,7 +34,7 @@ pub enum ErrorClass {
     Health = 23,
     /// A safety check refused the operation.
     Refused = 24,
-    /// The cluster is usable but some steps failed, or a destroy left resources unconfirmed.
+    /// Some steps failed but most masters are healthy, or a destroy, recover, cordon or drain is incomplete.
     Partial = 30,
     /// A timeout expired.
     TimedOut = 40,

@@ -11,6 +11,7 @@ use castrum_planner::recover::Finding;
 use castrum_provider::Clock;
 
 use super::error::Error;
+use super::power::PowerOptions;
 use super::preview::PlanReport;
 use super::restore::RestorePreview;
 use crate::cancel::Cancel;
@@ -72,11 +73,13 @@ pub enum Confirmation<'a> {
     /// Run the reported plan.
     Apply,
     Destroy(&'a ClusterName),
-    /// Stop the workload on a node.
+    /// Drain this node: move its workloads to other nodes.
     Drain(&'a NodeName),
+    /// Power a node off, or off and on again.
+    Power(&'a PowerOptions),
     /// Stop tracking the named site or host, which was removed from the blueprint.
     Forget(&'a str),
-    /// Replace all keys.
+    /// Rotate the CA, the manifest signing key, the SSH key and the join key.
     RotateKeys {
         nodes: usize,
         /// The unreachable nodes, for which the rotation will wait.
@@ -88,7 +91,7 @@ pub enum Confirmation<'a> {
     Reseal(&'a Unlock),
     /// Create a new keyring and make the nodes in the reported plan trust it.
     Recover,
-    /// Replace the cluster's data with backups.
+    /// Replace the data of some components, such as etcd, with backups.
     Restore {
         cluster: &'a ClusterName,
         preview: &'a RestorePreview<'a>,

@@ -21,7 +21,7 @@ use crate::reconcile::Engine;
 /// A cluster as observed once.
 pub struct Inspection {
     pub preview: Preview,
-    /// The steps that are due now, with the failures and waits of the last run.
+    /// The steps that are due now. Step failures and the start times of waits come from the journal.
     pub plan: Plan,
     /// The lock file, with placeholders for anything that is not pinned yet.
     pub lock: Lock,

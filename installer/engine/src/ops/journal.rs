@@ -28,7 +28,7 @@ pub fn journal_project(file: &Path, frontend: &dyn Frontend) -> Result<Arc<Proje
     }
 }
 
-/// Reads all events, oldest first.
+/// Reads the journal's events, oldest first. Skips unreadable lines, and tells the user how many.
 pub fn read_events(project: &Project, frontend: &dyn Frontend) -> Result<Vec<Event>, Error> {
     let (events, skipped) = project.events()?;
     if skipped > 0 {
@@ -72,7 +72,7 @@ impl JournalWatch {
         watch().map_err(|error| Error::other(format!("cannot watch `{}`: {error}", path.display())))
     }
 
-    /// Returns when the journal may have changed.
+    /// Waits until a file in the local journal's directory changes, or for 2 s with a remote journal.
     pub async fn wait(&self) {
         let Some(fd) = &self.0 else {
             // Sleep on a thread, because Tokio's clock is virtual in a simulated cluster.

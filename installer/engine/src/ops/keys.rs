@@ -29,7 +29,7 @@ pub async fn list_keys(context: &Context, frontend: &dyn Frontend) -> Result<Key
     Ok(KeyList { preview, keyring, authorities })
 }
 
-/// Replaces all keys while the cluster keeps running.
+/// Rotates the CA and the signing, SSH and join keys on a running cluster. Refuses if machines would change.
 pub async fn rotate_keys(context: &Context, frontend: &dyn Frontend) -> Result<ApplyResult, Error> {
     let operation = Operation::begin(context, frontend, "keys rotate")?;
     let lock = context.existing_lock()?;
@@ -53,7 +53,7 @@ pub async fn rotate_keys(context: &Context, frontend: &dyn Frontend) -> Result<A
     let is_unreachable = |name: &&NodeName| observed.get(*name).is_none_or(|node| node.heartbeat.is_none());
     let unreachable: Vec<_> = declared.keys().filter(is_unreachable).cloned().collect();
     let nodes = declared.len();
-    // Run the safety checks with the new keys first, because a rotation that has begun cannot be undone.
+    // Check the plan with throwaway new keys first, because a rotation that has begun cannot be undone.
     current.desired = current.desired.with_keys(trust.preview_rotation()?);
     let plan = current.plan(context, Some(&lock))?;
     plan.check()?;

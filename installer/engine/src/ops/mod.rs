@@ -1,24 +1,29 @@
 //! The operations that a user interface offers: plan, apply, destroy, upgrade, backup and so on.
 //!
-//! A caller loads a [`Context`], builds the runtime with [`runtime_for_blueprint`], and calls one function. The operation locks
-//! the cluster, runs its safety checks, asks the [`Frontend`] for approval, updates the lock file and drives the reconcile loop.
-//! It returns a typed result or an [`Error`], and never prints.
+//! A caller loads a [`Context`], builds the Tokio runtime with [`runtime_for_blueprint`], and calls one
+//! function. It locks the cluster, runs safety checks, asks the [`Frontend`] for approval, updates the lock
+//! file and drives the reconcile loop. It returns a typed result or an [`Error`], and never prints.
 
 mod admin_cert;
 mod apply;
 mod availability;
 mod backup;
+mod boot;
+mod console;
 mod context;
 mod destroy;
 mod environment;
 mod error;
+mod explain;
 mod files;
 mod frontend;
+mod image;
 mod inspect;
 mod journal;
 mod keys;
 mod node;
 mod operation;
+mod power;
 mod preview;
 mod provider_check;
 mod providers;
@@ -28,6 +33,7 @@ mod restore;
 mod safeguards;
 mod saved_plan;
 mod scale;
+mod settings_schema;
 mod sites;
 mod upgrade;
 mod validation;
@@ -36,17 +42,22 @@ pub use admin_cert::{AdminCert, AdminCertOptions, Router, issue_admin_cert};
 pub use apply::{ApplyOptions, ApplyResult, apply, plan};
 pub use availability::{AvailabilityOptions, set_availability};
 pub use backup::{BackupList, BackupOptions, list_backups, take_backups, verify_backups};
+pub use boot::diagnose_boot;
+pub use console::NodeConsole;
 pub use context::Context;
 pub use destroy::destroy;
 pub use environment::{runtime_for_blueprint, runtime_for_provider};
 pub use error::{Error, ErrorClass};
+pub use explain::explain_settings;
 pub use files::{read_blueprint, write_blueprint, write_file};
 pub use frontend::{Activity, Confirmation, Frontend, Report};
+pub use image::{ImageOptions, build_image};
 pub use inspect::{Inspection, Watcher, inspect};
 pub use journal::{JournalWatch, find_run, journal_project, read_events};
 pub use keys::{KeyList, list_keys, reseal_keyring, rotate_keys};
 pub use node::{log_command, node_session};
 pub use operation::RunResult;
+pub use power::{PowerAction, PowerChange, PowerOptions, set_power};
 pub use preview::{PlanReport, Preview, SiteFailure};
 pub use provider_check::{
     ProviderCheckOptions, ProviderCheckResult, ProviderInfo, check_provider, list_providers,

@@ -1,15 +1,34 @@
-//! SSH access to a single node, which also works while the platform is down.
+//! Access to a single node over SSH or through its provider. Both also work while the platform is down.
 
-use castrum_model::names::{ComponentName, NodeName, Role};
+use std::sync::Arc;
+
+use castrum_model::names::{ComponentName, NodeName, ResourcePath, Role};
 use castrum_model::resource::PowerState;
 use castrum_planner::observed::Observed;
-use castrum_provider::FailureClass;
+use castrum_provider::{FailureClass, Provider};
 use castrum_transport::{Session, command_line};
 
 use super::context::Context;
 use super::environment::{is_simulated, real_fleet};
 use super::error::{Error, ErrorClass, WithClass as _};
 use crate::reconcile::{endpoints, reach};
+
+/// The machine of a declared node, with its provider.
+pub(super) struct NodeMachine {
+    pub(super) provider: Arc<dyn Provider>,
+    pub(super) path: ResourcePath,
+    pub(super) role: Role,
+}
+
+impl NodeMachine {
+    /// Opens the provider. The machine need not exist, so that a host whose installation failed is found too.
+    pub(super) async fn find(context: &Context, name: &NodeName) -> Result<Self, Error> {
+        let (sites, desired) = context.resolve(Some(context.existing_lock()?)).await?;
+        let node = desired.nodes.get(name).ok_or_else(|| Error::unknown_node(name, desired.nodes.keys()))?;
+        let provider = sites.provider_for(&node.machine).expect("the site of a declared node is open");
+        Ok(Self { provider: Arc::clone(provider), path: node.machine.clone(), role: node.role })
+    }
+}
 
 /// Builds the shell command that prints the last `lines` of a node's log, or of one component's.
 pub fn log_command(
@@ -26,7 +45,7 @@ pub fn log_command(
     command_line(&arguments).with_class(ErrorClass::Other)
 }
 
-/// Returns the `journalctl` unit argument for a component. The name `agent` selects the agent's own log.
+/// Returns the `journalctl` unit argument for a component. The name `agent` selects the node agent.
 fn unit_argument(context: &Context, component: &str) -> Result<String, Error> {
     let name: ComponentName = component.parse().with_class(ErrorClass::Usage)?;
     let known = &context.stack.components;

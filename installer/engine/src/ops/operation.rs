@@ -55,7 +55,7 @@ impl RunResult {
 }
 
 impl<'a> Operation<'a> {
-    /// Locks the cluster against all other operations.
+    /// Takes the file lock and any remote lease, waiting for a dead holder's to expire. Fails on a live one.
     pub(super) fn begin(
         context: &'a Context,
         frontend: &'a dyn Frontend,
@@ -147,7 +147,7 @@ fn lease_error(error: &AcquireLeaseError, project: &Project) -> Error {
     }
 }
 
-/// Awaits `work`, but abandons it when the user cancels a second time.
+/// Awaits `work`, but drops it and fails as `Interrupted` when the user cancels a second time.
 pub(super) async fn unless_forced<T>(cancel: &Cancel, work: impl Future<Output = T>) -> Result<T, Error> {
     tokio::select! {
         result = work => Ok(result),

@@ -82,7 +82,7 @@ pub(super) async fn preview_with(
 }
 
 impl Preview {
-    /// Forecasts a run and checks its safety. `lock` supplies the configuration that was last applied.
+    /// Forecasts a run and lists unsafe changes without refusing them. `lock` has the last applied settings.
     pub(super) fn plan(&self, context: &Context, lock: Option<&Lock>) -> Result<PlanReport, Error> {
         let forecast = self.forecast()?;
         let deployed_versions = deployed::compare(&self.desired, &self.observed, &forecast);
@@ -130,7 +130,7 @@ impl Preview {
         self.observed.resources.keys().filter(is_removed).cloned().collect()
     }
 
-    /// The machines that a run will create in `site`, if it also deletes machines.
+    /// The machines that a run will create in `site`; empty unless it also deletes a machine in any site.
     fn replacements(&self, site: &SiteName) -> Vec<MachineSpec> {
         let removals = self.removals();
         if !removals.iter().any(|path| path.kind == ResourceKind::Machine) {
@@ -143,7 +143,7 @@ impl Preview {
             ResourceSpec::Machine(machine) => Some(machine),
             _ => None,
         });
-        // Skip machines whose image is a placeholder; a new site's image is pinned when the run starts.
+        // Leave the image unset if it is a placeholder; a new site's image is pinned when the run starts.
         let pinned = |image: &String| image != UNPINNED_IMAGE;
         machines
             .map(|machine| MachineSpec { image: machine.image.clone().filter(pinned), ..(**machine).clone() })

@@ -8,9 +8,12 @@ use std::time::Duration;
 use async_trait::async_trait;
 use castrum_model::names::{ClusterId, NodeName, ResourceKind, ResourcePath, SiteName};
 use castrum_model::os::RELEASE;
-use castrum_model::resource::{Capabilities, ExistingMachine};
-use castrum_planner::lock::existing_machines;
-use castrum_provider::conformance::{CheckReport, ProviderFactory, ProviderInstance, Suite, SuiteConfig};
+use castrum_model::resource::{Capabilities, ExistingMachine, ImageSource, InventoryHost};
+use castrum_model::settings::{Settings, suggestion};
+use castrum_planner::lock::declared_hosts;
+use castrum_provider::conformance::{
+    Check, CheckReport, ProviderFactory, ProviderInstance, Suite, SuiteConfig,
+};
 use castrum_provider::{
     CallTimeouts, Executable, Failure, FailureClass, Hello, ProcessProvider, Provider as _, ValidationRequest,
 };
@@ -26,6 +29,8 @@ use super::operation::unless_forced;
 use super::providers::{self, BUILT_IN, OpenError};
 use crate::state::random_bytes;
 
+/// The names of the nodes that the checks use if the site lists no hosts.
+const NODES: [&str; 2] = ["check-1", "check-2"];
 /// How long one check may take.
 const CHECK_TIMEOUT: Duration = Duration::from_mins(30);
 /// How long a provider executable may take to complete the handshake.
@@ -50,9 +55,13 @@ pub async fn list_providers() -> Result<Vec<ProviderInfo>, Error> {
     let mut listed = Vec::new();
     for name in BUILT_IN {
         let world = World::new(dummy_cluster.clone());
-        let opened =
-            providers::open(name, &dummy_cluster, &site, &BTreeMap::new(), ExistingHosts::default(), &world)
-                .await;
+        let opened = providers::open(
+            name,
+            Hello::new(dummy_cluster.clone(), site.clone(), BTreeMap::new()),
+            ExistingHosts::default(),
+            &world,
+        )
+        .await;
         let capabilities = opened.map(|opened| opened.provider.capabilities()).map_err(into_failure);
         let version = Some(env!("CARGO_PKG_VERSION").to_owned());
         listed.push(ProviderInfo { name: name.to_owned(), path: None, version, capabilities });
@@ -101,6 +110,12 @@ struct ProviderUnderTest {
     /// Setting overrides that make the provider's API unreachable.
     unreachable: BTreeMap<String, Value>,
     machines: BTreeMap<ResourcePath, ExistingMachine>,
+    /// The inventory hosts that the checks install.
+    hosts: BTreeMap<NodeName, InventoryHost>,
+    group_settings: BTreeMap<NodeName, Settings>,
+    zones: Vec<String>,
+    image: Option<ImageSource>,
+    base_dir: Option<PathBuf>,
     /// The simulated world of each cluster, for the `sim` provider.
     worlds: Mutex<BTreeMap<ClusterId, Arc<World>>>,
 }
@@ -109,12 +124,18 @@ impl ProviderUnderTest {
     fn new(options: ProviderCheckOptions<'_>) -> Result<Self, Error> {
         // Provider names follow the same rules as site names.
         options.name.parse::<SiteName>().with_class(ErrorClass::Usage)?;
+        let zones = options.settings.get("zones").and_then(Value::as_array).into_iter().flatten();
         let mut candidate = Self {
+            zones: zones.filter_map(|zone| zone.as_str().map(str::to_owned)).collect(),
             name: options.name.to_owned(),
             site: "check".parse().with_class(ErrorClass::Usage)?,
             settings: options.settings,
             unreachable: options.unreachable,
             machines: BTreeMap::new(),
+            hosts: BTreeMap::new(),
+            group_settings: BTreeMap::new(),
+            image: None,
+            base_dir: None,
             worlds: Mutex::default(),
         };
         if let Some((file, site)) = options.site {
@@ -123,7 +144,7 @@ impl ProviderUnderTest {
         Ok(candidate)
     }
 
-    /// Takes the site's name, settings and existing hosts from a blueprint.
+    /// Takes the site's name, settings, image and first two hosts from a blueprint.
     fn use_declared_site(&mut self, context: &Context, site: &str) -> Result<(), Error> {
         let blueprint = &context.blueprint;
         let Some((name, declared)) = blueprint.sites.iter().find(|(name, _)| name.as_str() == site) else {
@@ -137,7 +158,21 @@ impl ProviderUnderTest {
                 .hint(format!("check the provider `{provider}` instead")));
         }
         let pinned = context.lock()?.map(|lock| lock.pins.sites).unwrap_or_default();
-        self.machines = existing_machines(blueprint, &pinned, name);
+        let groups = || blueprint.groups.values().filter(|group| group.site == *name);
+        for (path, host) in declared_hosts(blueprint, &pinned, name).into_iter().take(NODES.len()) {
+            let Some(node) = path.node() else { continue };
+            let group = groups().find(|group| group.machines.contains(&host));
+            self.group_settings.extend(group.map(|group| (node.clone(), group.settings.clone())));
+            self.hosts.extend(host.inventory().map(|host| (node, host.clone())));
+            self.machines.extend(host.ssh().map(|machine| (path, machine.clone())));
+        }
+        if let Some(group) = groups().find(|group| group.machines.is_empty() && !group.settings.is_empty()) {
+            self.group_settings =
+                self.nodes().into_iter().map(|(node, _)| (node, group.settings.clone())).collect();
+        }
+        self.zones = blueprint.zones(name);
+        self.image.clone_from(&declared.image);
+        self.base_dir = Some(context.base_dir.clone());
         (self.site, self.settings) = (name.clone(), declared.settings.clone());
         Ok(())
     }
@@ -152,22 +187,25 @@ impl ProviderUnderTest {
             Arc::clone(worlds.entry(cluster.clone()).or_insert_with(|| World::new(cluster.clone())))
         };
         let hosts = ExistingHosts { machines: self.machines.clone(), ..ExistingHosts::default() };
-        providers::open(&self.name, cluster, &self.site, settings, hosts, &world).await
+        let hello = Hello {
+            hosts: self.hosts.clone(),
+            base_dir: self.base_dir.clone(),
+            ..Hello::new(cluster.clone(), self.site.clone(), settings.clone())
+        };
+        providers::open(&self.name, hello, hosts, &world).await
     }
 
-    /// The nodes to test with: the declared existing hosts, or else two generated names.
+    /// The nodes to test with: the declared hosts, or else two generated names.
     fn nodes(&self) -> Vec<(NodeName, Option<ExistingMachine>)> {
+        if !self.hosts.is_empty() {
+            return self.hosts.keys().map(|node| (node.clone(), None)).collect();
+        }
         if self.machines.is_empty() {
-            let names = ["check-1", "check-2"].into_iter().filter_map(|name| name.parse().ok());
+            let names = NODES.into_iter().filter_map(|name| name.parse().ok());
             return names.map(|name| (name, None)).collect();
         }
         let hosts = self.machines.iter();
         hosts.filter_map(|(path, host)| Some((path.name.parse().ok()?, Some(host.clone())))).collect()
-    }
-
-    fn zones(&self) -> Vec<String> {
-        let zones = self.settings.get("zones").and_then(Value::as_array);
-        zones.into_iter().flatten().filter_map(|zone| zone.as_str().map(str::to_owned)).collect()
     }
 }
 
@@ -187,18 +225,18 @@ impl ProviderFactory for ProviderUnderTest {
     }
 }
 
-/// Options of [`check_provider`].
 pub struct ProviderCheckOptions<'a> {
     pub name: &'a str,
     /// The site settings. Ignored if `site` is given.
     pub settings: BTreeMap<String, Value>,
-    /// A blueprint and the name of a site in it, which supplies the settings and existing machines.
+    /// A blueprint and the name of a site in it, which supplies the settings, image and hosts.
     pub site: Option<(&'a Path, &'a str)>,
     /// Overrides of the settings that make the provider's API unreachable.
     pub unreachable: BTreeMap<String, Value>,
+    /// The names of the checks to run. All checks run if it is empty.
+    pub checks: &'a [String],
 }
 
-/// The result of [`check_provider`].
 pub struct ProviderCheckResult {
     /// The result of each check. `None` if the user cancelled the suite.
     pub outcomes: Option<Vec<CheckReport>>,
@@ -206,23 +244,44 @@ pub struct ProviderCheckResult {
     pub cleanup: Result<(), Error>,
 }
 
+fn select_checks(names: &[String]) -> Result<Vec<Check>, Error> {
+    if names.is_empty() {
+        return Ok(Check::ALL.to_vec());
+    }
+    let find = |name: &String| {
+        Check::ALL.iter().copied().find(|check| check.name() == name).ok_or_else(|| {
+            let known: Vec<&str> = Check::ALL.iter().map(|check| check.name()).collect();
+            Error::usage(format!("there is no check `{name}`")).hint(suggestion(name, &known))
+        })
+    };
+    names.iter().map(find).collect()
+}
+
 /// Runs the conformance suite, which creates, changes and deletes machines in two temporary clusters.
 pub async fn check_provider(
     frontend: &dyn Frontend,
     options: ProviderCheckOptions<'_>,
 ) -> Result<ProviderCheckResult, Error> {
+    let checks = select_checks(options.checks)?;
     let is_validated = options.site.is_some();
     let candidate = ProviderUnderTest::new(options)?;
     if !is_validated {
-        let request = ValidationRequest { settings: candidate.settings.clone(), zones: candidate.zones() };
+        let request = ValidationRequest {
+            settings: candidate.settings.clone(),
+            zones: candidate.zones.clone(),
+            ..ValidationRequest::default()
+        };
         super::validation::check_arguments(&candidate.name, &candidate.site, &request)?;
     }
     let mut config = SuiteConfig {
         site: candidate.site.clone(),
         clusters: [ClusterId::from_bytes(random_bytes()?), ClusterId::from_bytes(random_bytes()?)],
         nodes: candidate.nodes(),
-        zones: candidate.zones(),
+        zones: candidate.zones.clone(),
+        hosts: candidate.hosts.clone(),
+        group_settings: candidate.group_settings.clone(),
         image: None,
+        image_source: candidate.image.clone(),
         timeout: CHECK_TIMEOUT,
     };
     // Fail on a missing provider before asking for confirmation.
@@ -233,12 +292,19 @@ pub async fn check_provider(
             format!("provider `{}` needs a zone to create subnets in, but none is set", candidate.name);
         return Err(Error::usage(text).hint("set one with `--setting 'zones=[\"ZONE\"]'`"));
     }
+    if config.image_source.is_some() && !opened.provider.capabilities().image_sources {
+        let text = format!("provider `{}` cannot boot machines from the site's `image`", candidate.name);
+        return Err(Error::new(ErrorClass::InvalidBlueprint, text).hint("remove `image` from the site"));
+    }
     if let Some(images) = opened.provider.images() {
         config.image = Some(images.find(RELEASE).await?);
     }
     drop(opened);
+    for host in config.hosts.values() {
+        frontend.note(&format!("warning: the checks overwrite the root disk of host `{}`\n", host.name));
+    }
     frontend.confirm(Confirmation::CheckProvider(&candidate.name))?;
-    let suite = Suite::new(&candidate, &config);
+    let suite = Suite::new(&candidate, &config).only(&checks);
     let mut report = |outcome: &CheckReport| frontend.report(Report::ProviderCheck(outcome));
     let cancel = frontend.cancellation();
     let outcomes = tokio::select! {

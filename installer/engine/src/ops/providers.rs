@@ -1,16 +1,13 @@
 //! Opens a provider by name: a built-in one, or an executable `castrum-provider-NAME`.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use castrum_model::names::{ClusterId, SiteName};
 use castrum_provider::conformance::ProviderInstance;
 use castrum_provider::{CallTimeouts, EXECUTABLE_PREFIX, Executable, Failure, Hello, ProcessProvider};
 use castrum_provider_local::{LocalOptions, LocalProvider};
 use castrum_provider_sim::{Sim, World};
 use castrum_provider_ssh::{ExistingHosts, SshOptions, SshProvider};
-use serde_json::Value;
 
 use super::error::{Error, ErrorClass, WithClass as _};
 
@@ -62,16 +59,14 @@ pub(super) fn search_dirs() -> Vec<PathBuf> {
     dirs
 }
 
-/// Opens the provider `name` for one site. All simulated sites of a cluster must share one `world`.
+/// Opens the provider `name` for the site of `hello`. All simulated sites of a cluster must share one `world`.
 pub(super) async fn open(
     name: &str,
-    cluster: &ClusterId,
-    site: &SiteName,
-    settings: &BTreeMap<String, Value>,
+    hello: Hello,
     hosts: ExistingHosts,
     world: &Arc<World>,
 ) -> Result<ProviderInstance, OpenError> {
-    let (cluster, site) = (cluster.clone(), site.clone());
+    let (cluster, site) = (hello.cluster.clone(), hello.site.clone());
     match name {
         "local" => {
             Ok(ProviderInstance::in_process(LocalProvider::new(cluster, site, LocalOptions::default())))
@@ -81,7 +76,7 @@ pub(super) async fn open(
             Ok(ProviderInstance::in_process(SshProvider { cluster, hosts, options }))
         }
         SIM => {
-            let sim = Sim::new(world, site, settings).with_class(ErrorClass::InvalidBlueprint);
+            let sim = Sim::new(world, site, &hello.settings).with_class(ErrorClass::InvalidBlueprint);
             Ok(ProviderInstance::in_process(sim.map_err(OpenError::Other)?))
         }
         _ => {
@@ -93,7 +88,6 @@ pub(super) async fn open(
                     dirs.join(", ")
                 )));
             };
-            let hello = Hello::new(cluster, site, settings.clone());
             let started = ProcessProvider::start(executable, hello, CallTimeouts::default()).await;
             Ok(ProviderInstance::process(started.map_err(OpenError::Failed)?))
         }

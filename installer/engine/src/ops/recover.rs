@@ -49,7 +49,7 @@ struct Discovery<'a> {
     identified: IdentifyResults,
 }
 
-/// Recovers access to the cluster. Returns `None` if there is nothing to recover.
+/// Re-enrolls the nodes that trust a lost keyring, creating a new one if needed. `None` if there is no work.
 pub async fn recover(context: &Context, frontend: &dyn Frontend) -> Result<Option<RunResult>, Error> {
     let discovery = Discovery::begin(context, frontend, context.existing_lock()?).await?;
     let (desired, observed) = (&discovery.preview.desired, &discovery.preview.observed);
@@ -126,7 +126,7 @@ impl<'a> Discovery<'a> {
         }
     }
 
-    /// Identifies over SSH every machine that is still unidentified and not known to be off.
+    /// Identifies over SSH every machine that is still unidentified and not known to be off or paused.
     async fn identify_over_ssh(&mut self, accepted: &BTreeMap<ResourcePath, String>) {
         let Some(ssh) = &self.login else { return };
         let mut machines = endpoints(&self.preview.desired, &self.preview.observed);
@@ -142,8 +142,8 @@ impl<'a> Discovery<'a> {
         self.identified.unknown_host_keys = identified.unknown_host_keys;
     }
 
-    /// Refuses to continue with unverified host keys, or to create a keyring that cannot be installed on any
-    /// node.
+    /// Fails if a machine's SSH host key is unverified, or if the keyring is missing and no node can be
+    /// reached to install a new one.
     fn check_access(&self, to_readmit: &OldCaNodes) -> Result<(), Error> {
         if !self.identified.unknown_host_keys.is_empty() {
             let text = "some machines have unknown SSH host keys; nothing was changed";
@@ -168,7 +168,7 @@ impl<'a> Discovery<'a> {
         frontend.confirm(Confirmation::Recover)?;
         let trust = self.new_keyring()?;
         let events = operation.start_run(&self.lock.pins.cluster_id, clock)?;
-        // Use the local agent binary, because the agents on the nodes may be too old to switch to a new keyring.
+        // Use the local node agent binary, because the installed ones may be too old to switch keyrings.
         let Self { context, mut lock, preview, identified, .. } = self;
         let cluster = lock.pins.cluster_id.clone();
         if !is_simulated(context) {

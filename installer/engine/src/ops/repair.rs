@@ -6,8 +6,8 @@ use super::frontend::{Confirmation, Frontend};
 use super::operation::Operation;
 use crate::state::{Lease, describe_lease};
 
-/// Stops tracking a site or existing host that was removed from the blueprint and will never be reachable again. Until
-/// then, every run checks that site or host for leftover resources.
+/// Stops tracking a site or existing host that was removed from the blueprint and no longer exists. Until it
+/// is forgotten, every run checks it for leftover resources.
 pub fn forget(context: &Context, frontend: &dyn Frontend, name: &str) -> Result<(), Error> {
     let _operation = Operation::begin(context, frontend, "forget")?;
     let mut lock = context.existing_lock()?;

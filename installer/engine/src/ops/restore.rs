@@ -30,7 +30,6 @@ use crate::reconcile::Engine;
 use crate::state::random_bytes;
 use crate::text::utc;
 
-/// Options of [`restore`].
 pub struct RestoreOptions {
     /// The names or file paths of the backups, at most one per component.
     pub backups: Vec<PathBuf>,
@@ -122,7 +121,7 @@ pub async fn restore(
     converge(&operation, Request { approved, ..Request::default() }).await
 }
 
-/// Ends pending restores that cannot continue or that a different backup supersedes.
+/// In `lock`, cancels the pending restores that are `abandoned` or that another backup in `found` replaces.
 fn end_superseded_restores(
     frontend: &dyn Frontend,
     lock: &mut Lock,
@@ -217,7 +216,8 @@ impl From<RestoreRefusal> for Error {
     }
 }
 
-/// Returns the effects of restoring the `new` backups, except `removed`, and the state changes that begin the restores.
+/// Returns the effects of restoring the `new` backups, and the state changes that begin the restores. The
+/// caller fills in `RestorePreview::removed`.
 fn plan_restores<'a>(
     new: &'a [LocatedBackup],
     lock: &Lock,

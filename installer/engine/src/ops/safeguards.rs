@@ -42,12 +42,23 @@ pub(super) async fn verify_identity(sites: &mut Sites, site: &SiteName, lock: &L
     Ok(())
 }
 
-/// Pins the identity of each site that reports one and has none in the lock file yet.
+/// Pins the identity of each site that reports one and has none in the lock file yet, and the parts that the
+/// identity of a site with zones has gained.
 pub(super) async fn pin_identities(sites: &Sites, lock: &mut Lock) -> Result<(), Error> {
     let capabilities = sites.capabilities();
     for (name, site) in &mut lock.pins.sites {
-        if site.identity.is_none() && capabilities.get(name).is_some_and(|provider| provider.identity) {
-            site.identity = Some(read_identity(sites, name).await?);
+        let Some(provider) = capabilities.get(name).filter(|provider| provider.identity) else { continue };
+        match &mut site.identity {
+            None => site.identity = Some(read_identity(sites, name).await?),
+            Some(pinned) if !provider.zones.is_empty() => {
+                let observation = sites.observe_site(name).await;
+                if identity_mismatch(pinned, &observation).is_none()
+                    && let Some(identity) = observation.identity
+                {
+                    *pinned = identity;
+                }
+            }
+            Some(_) => {}
         }
     }
     Ok(())
@@ -68,7 +79,7 @@ async fn read_identity(sites: &Sites, site: &SiteName) -> Result<String, Error> 
 }
 
 impl Context {
-    /// Refuses changed site settings and disk sizes that a plan cannot apply.
+    /// Refuses a shrunk volume, a changed `cidr` of an existing network, and a changed pinned `image`.
     pub(super) fn refuse_fixed_settings(&self, lock: Option<&Lock>, preview: &Preview) -> Result<(), Error> {
         let Some(lock) = lock else { return Ok(()) };
         if let Some(ShrunkVolume { path, from_gib, to_gib }) =
@@ -143,7 +154,7 @@ impl Preview {
             .hint("to start over without the data, run `castrum destroy` first"))
     }
 
-    /// Refuses pending machine replacements, which the user's approval of the command `verb` does not cover.
+    /// Refuses the command `verb` while a blueprint change that re-creates machines is pending.
     pub(super) fn refuse_machine_replacements(&self, verb: &str) -> Result<(), Error> {
         let Some(change) = self.machines.iter().find(|change| change.class == ChangeClass::Recreate) else {
             return Ok(());
@@ -155,27 +166,27 @@ impl Preview {
         )))
     }
 
-    /// Refuses pending machine creations and deletions, which the user's approval of the command `verb` does
-    /// not cover.
+    /// Refuses the command `verb` if its run would also create or delete a machine, which the user's approval
+    /// does not cover.
     pub(super) fn refuse_scaling(&self, verb: &str) -> Result<(), Error> {
         let forecast = self.forecast()?;
         let steps = forecast.rounds.iter().flat_map(|round| &round.steps);
         let mut machines = steps.filter_map(|step| match &step.action {
-            Action::Ensure(EnsureStep { path, create: true, .. }) => Some(("created", path)),
-            Action::Remove { path } => Some(("deleted", path)),
+            Action::Ensure(EnsureStep { path, create: true, .. }) => Some(("create", path)),
+            Action::Remove { path } => Some(("delete", path)),
             _ => None,
         });
         let Some((action, path)) = machines.find(|(_, path)| path.kind == ResourceKind::Machine) else {
             return Ok(());
         };
-        let text = format!("the blueprint requires the machine of {} to be {action} first", path.name);
+        let text = format!("a pending change would {action} the machine of {}", path.name);
         Err(Error::refused(text).hint(format!(
             "run `castrum apply` first, or revert the change; `castrum {verb}` does not create or delete machines"
         )))
     }
 }
 
-/// Refuses forbidden changes before anything is applied.
+/// Fails if any component change is classified as `Forbidden`, and lists each such difference.
 pub(super) fn refuse_forbidden(changes: &[Change]) -> Result<(), Error> {
     let mut refusal = Error::refused("the plan contains a forbidden change");
     for change in changes {
@@ -187,7 +198,7 @@ pub(super) fn refuse_forbidden(changes: &[Change]) -> Result<(), Error> {
     if refusal.causes.is_empty() { Ok(()) } else { Err(refusal) }
 }
 
-/// Refuses a plan that would cause an avoidable disruption at any point.
+/// Refuses a plan that breaks an availability rule, such as keeping a quorum, in any of its rounds.
 pub(super) fn refuse_violations(report: &DisruptionReport) -> Result<(), Error> {
     if report.is_safe() {
         return Ok(());

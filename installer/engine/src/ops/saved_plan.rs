@@ -1,4 +1,4 @@
-//! Plans saved in a file, which `apply` runs exactly as shown or not at all.
+//! Plans saved in a file. `apply` plans again, and refuses to start if the result differs from the saved one.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -31,7 +31,7 @@ pub struct SavedPlan {
 }
 
 impl SavedPlan {
-    /// Saves `plan`, which was computed with `retry`, to `path`. Refuses an unsafe plan.
+    /// Saves the digest of `plan`, not its steps, to `path`. Refuses a plan that fails `PlanReport::check`.
     pub fn write(context: &Context, plan: &PlanReport, retry: bool, path: &Path) -> Result<(), Error> {
         plan.check()?;
         let blueprint = context.project.blueprint_path();

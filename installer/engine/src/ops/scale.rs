@@ -52,7 +52,7 @@ pub async fn scale(resize: &Resize, frontend: &dyn Frontend) -> Result<ApplyResu
     converge(&operation, Request { edit, ..Request::default() }).await
 }
 
-/// Drains a node and gives it a new machine.
+/// Marks a node for replacement and applies the whole blueprint, which drains it and re-creates its machine.
 pub async fn replace_node(
     context: &Context,
     frontend: &dyn Frontend,
@@ -65,7 +65,7 @@ pub async fn replace_node(
     converge(&operation, Request { next: Some(next), ..Request::default() }).await
 }
 
-/// Cancels the replacement of a node, unless it has begun. Returns whether a replacement was pending.
+/// Cancels a node's pending replacement; `false` if none. Fails if it has begun or the blueprint requires it.
 pub async fn cancel_replacement(
     context: &Context,
     frontend: &dyn Frontend,
@@ -103,7 +103,7 @@ pub async fn cancel_replacement(
     Ok(is_pending)
 }
 
-/// Whether a master has been removed, or is being removed, from any component's membership.
+/// Whether `node` is a master that some component's member list lacks or is about to remove.
 fn is_leaving_membership(lock: &Lock, role: Role, node: &NodeName) -> bool {
     let leaves = |members: &MemberList| {
         let removal = members.change.as_ref().filter(|change| change.kind == MemberChange::Remove);

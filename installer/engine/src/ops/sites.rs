@@ -7,8 +7,8 @@ use castrum_config::blueprint::Site;
 use castrum_config::overlaps::container_ranges;
 use castrum_model::names::{ResourcePath, SiteName};
 use castrum_planner::desired::{conflicting_software, listening_ports};
-use castrum_planner::lock::{Lock, LockedSite, existing_machines, undeclared_hosts};
-use castrum_provider::Provider;
+use castrum_planner::lock::{Lock, LockedSite, existing_machines, inventory, undeclared_hosts};
+use castrum_provider::{Hello, Provider};
 use castrum_provider_sim::World;
 use castrum_provider_ssh::ExistingHosts;
 
@@ -83,17 +83,21 @@ impl Context {
             settings.entry("state".to_owned()).or_insert_with(|| state_file.into());
         }
         let pinned_hosts = lock.pins.sites.get(name).into_iter().flat_map(|pinned| pinned.hosts.keys());
+        let former = undeclared_hosts(&self.blueprint, &lock.pins.sites, name).into_iter();
         let hosts = ExistingHosts {
             machines: existing_machines(&self.blueprint, &lock.pins.sites, name),
-            former: undeclared_hosts(&self.blueprint, &lock.pins.sites, name),
+            former: former.filter_map(|(path, host)| Some((path, host.ssh()?.clone()))).collect(),
             enrolled: pinned_hosts.map(|node| ResourcePath::machine(name, node)).collect(),
             listening: listening_ports(&self.blueprint, &self.stack, &lock.pins, name),
             conflicts: conflicting_software(&self.blueprint, &self.stack, &lock.pins, name),
             container_ranges: container_ranges(&self.blueprint, &self.stack),
         };
-        Ok(providers::open(&site.provider, &lock.pins.cluster_id, name, &settings, hosts, world)
-            .await?
-            .provider)
+        let hello = Hello {
+            hosts: inventory(&self.blueprint, &lock.pins.sites, name),
+            base_dir: Some(self.base_dir.clone()),
+            ..Hello::new(lock.pins.cluster_id.clone(), name.clone(), settings)
+        };
+        Ok(providers::open(&site.provider, hello, hosts, world).await?.provider)
     }
 
     /// Converts an error from opening a site's provider. An unknown provider is reported at its position in
@@ -104,8 +108,8 @@ impl Context {
         self.invalid(&[unknown_reference(&keys, missing, Some(providers::missing_hint()))])
     }
 
-    /// Refuses a site whose provider or settings now point to a different location, because its existing
-    /// resources would be orphaned.
+    /// Refuses a site whose provider has changed, or whose new settings find none of the cluster's resources
+    /// while the old settings may. Those resources would be orphaned.
     async fn refuse_moved_site(
         &self,
         name: &SiteName,
@@ -141,17 +145,16 @@ impl Context {
         Err(moved_site_error(text, name))
     }
 
-    /// Refuses to rename a site, because that would re-create all its nodes.
+    /// Refuses a new site with the same provider and settings as a removed one: renaming re-creates nodes.
     pub(super) fn refuse_renamed(&self, lock: Option<&Lock>) -> Result<(), Error> {
         let Some(lock) = lock else { return Ok(()) };
         let mut new = self.blueprint.sites.iter().filter(|(name, _)| !lock.pins.sites.contains_key(*name));
-        // Also compare the hosts, because nothing else distinguishes two sites of existing hosts.
+        // Also compare the hosts, because nothing else distinguishes two sites of listed hosts.
         let shares_hosts = |name: &SiteName, pinned: &LockedSite| {
             let groups = self.blueprint.groups.values().filter(|group| group.site == *name);
             let mut listed = groups.flat_map(|group| &group.machines);
             pinned.hosts.is_empty()
-                || listed
-                    .any(|machine| pinned.hosts.values().any(|known| known.endpoint() == machine.endpoint()))
+                || listed.any(|machine| pinned.hosts.values().any(|known| known.is_same_host(machine)))
         };
         let former = |name: &SiteName, site: &Site| {
             let mut former = lock.pins.former_sites(&self.blueprint);
@@ -189,7 +192,7 @@ impl Context {
 }
 
 fn as_declared(pinned: &LockedSite) -> Site {
-    Site { provider: pinned.provider.clone(), settings: pinned.settings.clone() }
+    Site { provider: pinned.provider.clone(), image: None, settings: pinned.settings.clone() }
 }
 
 /// Whether the site has resources of the cluster, or cannot be fully observed.

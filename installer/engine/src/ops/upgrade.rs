@@ -74,7 +74,7 @@ impl PinChanges {
     }
 }
 
-/// Computes what [`upgrade`] would do. Nothing is downloaded or changed.
+/// Computes what [`upgrade`] would do. Fetches package lists but no packages, and changes nothing.
 pub async fn check_upgrade(
     context: &Context,
     frontend: &dyn Frontend,
@@ -141,7 +141,7 @@ fn fetch_events(frontend: &dyn Frontend) -> Events {
     Events::new("fetch", Arc::new(SystemClock), frontend.listener(Activity::Fetch).into_iter().collect())
 }
 
-/// Whether all nodes run the pinned versions, so that no interrupted upgrade remains to be finished.
+/// Whether the lock file records no older version that nodes may still run, and no pending replacement.
 fn is_fully_rolled_out(context: &Context, lock: &Lock) -> bool {
     let desired = context.component_configs(&lock_with_placeholders(context, Some(lock.clone())));
     let is_current = |(name, applied): (&ComponentName, &Vec<AppliedConfig>)| {
@@ -151,7 +151,7 @@ fn is_fully_rolled_out(context: &Context, lock: &Lock) -> bool {
     lock.state.replaced_nodes().is_empty() && lock.state.applied_components().iter().all(is_current)
 }
 
-/// Returns to the versions that were pinned before the last upgrade.
+/// Restores the package or image pins from before the last upgrade, and applies them to the cluster.
 pub async fn rollback(
     context: &Context,
     frontend: &dyn Frontend,
@@ -179,7 +179,7 @@ pub async fn rollback(
     converge(&operation, Request { next: Some(next), ..Request::default() }).await
 }
 
-/// Marks for replacement all machines in `sites` that do not match the current pins.
+/// Updates the replacement marks of the nodes in `sites`, to cover the machines that differ from the pins.
 async fn replace_machines(
     context: &Context,
     frontend: &dyn Frontend,
@@ -214,7 +214,7 @@ fn rollback_error(error: &PinRollbackError) -> Error {
     }
 }
 
-/// Resolves component names. An empty result selects all components.
+/// Parses component names, and fails on unknown ones. Callers treat an empty set as all components.
 fn chosen(context: &Context, named: &[String]) -> Result<BTreeSet<ComponentName>, Error> {
     let known = |name: &String| {
         let found = context.stack.components.keys().find(|component| component.as_str() == name);

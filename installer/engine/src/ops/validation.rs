@@ -3,29 +3,52 @@
 
 use std::collections::BTreeMap;
 
-use castrum_config::blueprint::Blueprint;
+use castrum_config::blueprint::{Blueprint, Group, Site};
 use castrum_config::document::{Code, Problem};
 use castrum_config::overlaps::{address_conflict, overlaps};
 use castrum_config::settings::{check_site, check_stack, locate};
 use castrum_config::stack::Stack;
-use castrum_model::names::SiteName;
+use castrum_model::names::{GroupName, SiteName};
 use castrum_model::network::parse_cidr;
+use castrum_model::resource::ListedHost;
+use castrum_model::settings::{SettingProblem, Settings};
 use castrum_provider::{EXECUTABLE_PREFIX, Executable, Validation, ValidationRequest};
+use serde_json::{Value, json};
 
 use super::context::Context;
 use super::error::{Error, ErrorClass};
 use super::preview::Preview;
 use super::providers;
+use super::settings_schema::SchemaChecker;
+
+const SSH_HOSTS_HINT: &str = "list the existing hosts: `machines: [{ address: 10.0.0.5 }]`";
+const NAMED_HOSTS_HINT: &str = "list the hosts by name: `machines: [{ name: rack1-u07, settings: { ... } }]`";
 
 /// Every error in the blueprint's settings, and a warning (`Code::Advice`) for each site that could not be checked.
 pub(super) fn check(blueprint: &Blueprint, stack: &Stack) -> Vec<Problem> {
     let mut problems = check_stack(&blueprint.stack, stack);
     let mut default_pools = BTreeMap::new();
     for (name, site) in &blueprint.sites {
-        let request = ValidationRequest { settings: site.settings.clone(), zones: blueprint.zones(name) };
-        let (validation, skipped) = validate_site(&site.provider, name, &request);
-        let parent = ["sites", name.as_str(), "settings"];
-        problems.extend(validation.problems.into_iter().map(|problem| locate(problem, &parent)));
+        let answer = ask_provider(&site.provider, name, &request_for(blueprint, name, site));
+        let has_inventory = answer.as_ref().ok().map(|validation| validation.schema.host.is_some());
+        let groups = groups_of(blueprint, name);
+        problems.extend(
+            groups.filter_map(|(name, group)| check_machines(&site.provider, has_inventory, name, group)),
+        );
+        let checked = answer
+            .and_then(|validation| Ok((check_settings(blueprint, name, site, &validation)?, validation)));
+        let (validation, skipped) = match checked {
+            Ok((found, validation)) => {
+                problems.extend(found);
+                (validation, None)
+            }
+            Err(reason) => {
+                let parent = ["sites", name.as_str(), "settings"];
+                problems
+                    .extend(check_site(&site.settings).into_iter().map(|problem| locate(problem, &parent)));
+                (Validation::default(), Some(reason))
+            }
+        };
         problems.extend(skipped.map(|reason| Problem {
             keys: ["sites", name.as_str(), "provider"].map(str::to_owned).into(),
             code: Code::Advice,
@@ -46,7 +69,13 @@ pub(super) fn check_arguments(
     site: &SiteName,
     request: &ValidationRequest,
 ) -> Result<(), Error> {
-    let problems = validate_site(provider, site, request).0.problems;
+    // Opening the provider reports why it gave no answer.
+    let Ok(validation) = ask_provider(provider, site, request) else { return Ok(()) };
+    if validation.schema.host.is_some() {
+        let error = Error::usage(format!("provider `{provider}` needs hosts to run the checks on"));
+        return Err(error.hint("list two hosts in a blueprint, and pass `--blueprint FILE --site NAME`"));
+    }
+    let problems = site_problems(provider, &request.settings, &validation).map_err(Error::other)?;
     if problems.is_empty() {
         return Ok(());
     }
@@ -55,27 +84,148 @@ pub(super) fn check_arguments(
     Err(error.with_hints(problems.into_iter().filter_map(|problem| problem.hint)))
 }
 
-/// Returns the problems in one site's settings, and the reason if the provider's own validation could not run.
-fn validate_site(
+fn groups_of<'a>(
+    blueprint: &'a Blueprint,
+    site: &'a SiteName,
+) -> impl Iterator<Item = (&'a GroupName, &'a Group)> {
+    blueprint.groups.iter().filter(move |(_, group)| group.site == *site)
+}
+
+fn request_for(blueprint: &Blueprint, name: &SiteName, site: &Site) -> ValidationRequest {
+    let hosts = groups_of(blueprint, name).flat_map(|(_, group)| &group.machines);
+    ValidationRequest {
+        settings: site.settings.clone(),
+        zones: blueprint.zones(name),
+        groups: groups_of(blueprint, name)
+            .map(|(name, group)| (name.clone(), group.settings.clone()))
+            .collect(),
+        hosts: hosts.filter_map(ListedHost::inventory).cloned().collect(),
+    }
+}
+
+/// Checks the settings of a site, its groups and its hosts. Fails if one of the provider's schemas is invalid.
+fn check_settings(
+    blueprint: &Blueprint,
+    name: &SiteName,
+    site: &Site,
+    validation: &Validation,
+) -> Result<Vec<Problem>, String> {
+    let (provider, schemas) = (site.provider.as_str(), &validation.schema);
+    let mut problems =
+        below(&["sites", name.as_str(), "settings"], site_problems(provider, &site.settings, validation)?);
+    let none = no_settings();
+    let group_checker =
+        SchemaChecker::new(provider, "group setting", schemas.group.as_ref().unwrap_or(&none))?;
+    let host_checker = schemas
+        .host
+        .as_ref()
+        .map(|schema| SchemaChecker::new(provider, "host setting", schema))
+        .transpose()?;
+    for (name, group) in groups_of(blueprint, name) {
+        problems.extend(below(&["groups", name.as_str(), "settings"], group_checker.check(&group.settings)));
+        for (index, host) in group.machines.iter().enumerate() {
+            let (Some(host), Some(checker)) = (host.inventory(), &host_checker) else { continue };
+            let mut found = checker.check(&host.settings);
+            add_unreported(
+                &mut found,
+                validation.host_problems.get(&host.name).into_iter().flatten().cloned(),
+            );
+            problems
+                .extend(below(&["groups", name.as_str(), "machines", &index.to_string(), "settings"], found));
+        }
+    }
+    Ok(problems)
+}
+
+/// The problems in a site's settings, with keys that start below the `settings` map.
+fn site_problems(
+    provider: &str,
+    settings: &Settings,
+    validation: &Validation,
+) -> Result<Vec<Problem>, String> {
+    let none = no_settings();
+    let schema = validation.schema.site.as_ref().unwrap_or(&none);
+    let mut problems = SchemaChecker::new(provider, "setting", schema)?.check(settings);
+    add_unreported(&mut problems, validation.problems.iter().cloned());
+    add_unreported(&mut problems, check_site(settings));
+    Ok(problems)
+}
+
+/// The schema that applies if a provider publishes none.
+fn no_settings() -> Value {
+    json!({ "additionalProperties": false })
+}
+
+/// Adds the problems in `more` that concern a value without a problem in `problems`.
+fn add_unreported(problems: &mut Vec<Problem>, more: impl IntoIterator<Item = SettingProblem>) {
+    let overlap = |one: &[String], other: &[String]| {
+        !one.is_empty() && !other.is_empty() && (one.starts_with(other) || other.starts_with(one))
+    };
+    let is_new = |new: &SettingProblem| !problems.iter().any(|known| overlap(&known.keys, &new.path));
+    let added: Vec<Problem> = more.into_iter().filter(is_new).map(|problem| locate(problem, &[])).collect();
+    problems.extend(added);
+}
+
+/// Prefixes the keys of `problems` with the path of their `settings` map.
+fn below(parent: &[&str], mut problems: Vec<Problem>) -> Vec<Problem> {
+    for problem in &mut problems {
+        problem.keys.splice(..0, parent.iter().map(|key| (*key).to_owned()));
+    }
+    problems
+}
+
+/// Checks that a group lists the kind of `machines` that its provider needs. `has_inventory` is `None` if the provider
+/// could not be asked.
+fn check_machines(
+    provider: &str,
+    has_inventory: Option<bool>,
+    name: &GroupName,
+    group: &Group,
+) -> Option<Problem> {
+    let (code, message, hint) = match (group.machines.first(), provider == "ssh", has_inventory) {
+        (Some(ListedHost::Ssh(_)), true, _)
+        | (Some(ListedHost::Inventory(_)), false, Some(true) | None)
+        | (None, false, Some(false) | None) => return None,
+        (None, is_ssh, _) => (
+            Code::MissingKey,
+            format!("`groups.{name}` needs `machines`, because provider `{provider}` does not create any"),
+            if is_ssh { SSH_HOSTS_HINT } else { NAMED_HOSTS_HINT },
+        ),
+        (Some(_), true, _) => {
+            (Code::Conflict, "provider `ssh` needs the `address` of each host".to_owned(), SSH_HOSTS_HINT)
+        }
+        (Some(_), false, Some(true)) => (
+            Code::Conflict,
+            format!("provider `{provider}` needs the `name` and `settings` of each host, not an `address`"),
+            NAMED_HOSTS_HINT,
+        ),
+        (Some(_), false, Some(false)) => (
+            Code::Conflict,
+            format!("provider `{provider}` creates its own machines and does not accept `machines`"),
+            "remove `machines`, or use a site whose provider takes a list of hosts, such as `ssh` or `metal`",
+        ),
+        (Some(_), false, None) => (
+            Code::Conflict,
+            format!("provider `{provider}` does not accept `machines` with an `address`"),
+            "remove `machines`, or use a site with `provider: ssh`",
+        ),
+    };
+    let keys = ["groups", name.as_str(), "machines"].map(str::to_owned).into();
+    Some(Problem { keys, code, message, hint: Some(hint.to_owned()) })
+}
+
+/// Asks a provider for its schemas and its own verdict on a site. The error says why the provider gave no answer.
+pub(super) fn ask_provider(
     provider: &str,
     site: &SiteName,
     request: &ValidationRequest,
-) -> (Validation, Option<String>) {
-    let (mut validation, skipped) = match provider {
-        "local" => (castrum_provider_local::validate(request), None),
-        "ssh" => (castrum_provider_ssh::validate(request), None),
-        providers::SIM => (castrum_provider_sim::validate(request), None),
-        _ => match validate_with_executable(provider, site, request) {
-            Ok(validation) => (validation, None),
-            Err(reason) => (Validation::default(), Some(reason)),
-        },
-    };
-    for problem in check_site(&request.settings) {
-        if validation.problems.iter().all(|reported| reported.path != problem.path) {
-            validation.problems.push(problem);
-        }
+) -> Result<Validation, String> {
+    match provider {
+        "local" => Ok(castrum_provider_local::validate(request)),
+        "ssh" => Ok(castrum_provider_ssh::validate(request)),
+        providers::SIM => Ok(castrum_provider_sim::validate(request)),
+        _ => validate_with_executable(provider, site, request),
     }
-    (validation, skipped)
 }
 
 fn validate_with_executable(
@@ -91,7 +241,7 @@ fn validate_with_executable(
         let verdict = runtime.block_on(castrum_provider::validate(&executable, site, request));
         verdict.map_err(|failure| failure.message)
     };
-    // Use a new thread, because the caller may be inside a runtime, possibly one with simulated time.
+    // Use a new thread, because the caller may be inside a Tokio runtime, possibly with simulated time.
     std::thread::scope(|scope| scope.spawn(validate).join())
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }

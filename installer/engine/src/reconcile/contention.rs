@@ -16,7 +16,6 @@ const FOREIGN_MANIFEST_THRESHOLD: usize = 8;
 /// The minimum time between refreshes, because providers may show another run's changes late.
 const MIN_REFRESH_INTERVAL_MS: u64 = 5_000;
 
-/// Evidence that another run is changing the cluster.
 #[derive(Default)]
 pub(super) struct Contention {
     /// The number of foreign manifests since the last refresh.
@@ -40,7 +39,7 @@ impl Run<'_> {
         self.contention.foreign_manifests += updates.iter().filter(is_foreign).count();
     }
 
-    /// Observes the sites again if another run is active and this run has no step in progress.
+    /// Observes the sites again after [`FOREIGN_MANIFEST_THRESHOLD`] foreign manifests, once no step runs.
     pub(super) async fn refresh_on_contention(&mut self, observed: &mut Observed, desired: &Desired) {
         if self.contention.foreign_manifests < FOREIGN_MANIFEST_THRESHOLD || !self.jobs.is_empty() {
             return;

@@ -26,7 +26,7 @@ use super::{Engine, Outcome, Run};
 
 /// The delay before deleting a resource again that is still listed.
 const RETRY_DELAY_MS: u64 = 5_000;
-/// How long after the first deletion such retries stop.
+/// How long such retries go on after a resource's first deletion, on top of the provider's listing lag.
 const RETRY_BUDGET_MS: u64 = 300_000;
 
 /// When each resource was first removed in this run.

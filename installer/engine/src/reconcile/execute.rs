@@ -11,7 +11,7 @@ use castrum_model::availability::DecommissionStep;
 use castrum_model::keys::{NodeCertificate, PublicKeys, RotationStage};
 use castrum_model::manifest::{Blob, Peer};
 use castrum_model::names::{NodeName, ResourcePath, Role};
-use castrum_model::resource::{ExistingMachine, ResourceSpec};
+use castrum_model::resource::{ExistingMachine, ListedHost, ResourceSpec};
 use castrum_planner::desired::{Desired, DesiredNode};
 use castrum_planner::event::EventKind;
 use castrum_planner::lock::{ClusterState, StateChange};
@@ -25,6 +25,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 
 use super::Engine;
+use super::progress::reported;
 use super::project::master_peers;
 use super::rate_limit::{LaneKey, RateLimiter};
 
@@ -120,7 +121,7 @@ pub trait ProjectPort: Send + Sync {
     /// the changes of another run.
     async fn change_state(&self, change: StateChange) -> Result<ClusterState, Failure>;
 
-    /// Renews a node's certificate, and saves it in the keyring before returning.
+    /// Renews a node's certificate if that is still due, and saves it in the keyring before returning.
     async fn renew(&self, node: &NodeName, role: Role, address: IpAddr) -> Result<NodeCertificate, Failure>;
 
     /// Advances the key rotation from stage `from`, unless it is already past that stage, and returns the
@@ -136,6 +137,7 @@ const STEP_DEADLINE: Duration = Duration::from_mins(30);
 /// The pause between decommission requests. The master also long-polls each request.
 const DECOMMISSION_POLL_MS: u64 = 1_000;
 /// The time limit of one deletion, so that a hung call cannot block `destroy`.
+/// A deletion with a provider's warning gets [`STEP_DEADLINE`], because it may boot a host to erase its disk.
 const REMOVE_DEADLINE: Duration = Duration::from_mins(5);
 
 /// Turns steps into jobs. `stored` is the state as written in the lock file.
@@ -156,9 +158,12 @@ pub(super) fn jobs<'e>(
             Action::Ensure(step) => {
                 let node = step.path.name.parse::<NodeName>().ok();
                 let user_data = node.and_then(|node| user_data_by_node.remove(&node));
-                ensure(engine, Arc::clone(rate_limiter), step, user_data).boxed()
+                reported(engine, id.clone(), ensure(engine, Arc::clone(rate_limiter), step, user_data))
+                    .boxed()
             }
-            Action::Remove { path } => remove(engine, Arc::clone(rate_limiter), path, replaced).boxed(),
+            Action::Remove { path } => {
+                reported(engine, id.clone(), remove(engine, Arc::clone(rate_limiter), path, replaced)).boxed()
+            }
             Action::Enroll { node, .. } => {
                 let enrollment = enrollment(&node, desired, observed);
                 timed(async move { engine.fleet.enroll(&enrollment?).await.map(|()| Effect::Enrolled(node)) })
@@ -210,10 +215,13 @@ pub(super) fn jobs<'e>(
     jobs
 }
 
-/// The job for a step of `destroy`.
+/// The job for a deletion step of `destroy`. Any other kind of step fails.
 pub(super) fn removal<'e>(engine: &'e Engine, rate_limiter: &Arc<RateLimiter>, step: Step) -> Job<'e> {
     match step.action {
-        Action::Remove { path } => job(step.id, remove(engine, Arc::clone(rate_limiter), path, None)),
+        Action::Remove { path } => {
+            let work = remove(engine, Arc::clone(rate_limiter), path, None);
+            job(step.id.clone(), reported(engine, step.id, work))
+        }
         _ => failed(step.id, Failure::new(FailureClass::Invalid, "`destroy` can only run deletion steps")),
     }
 }
@@ -290,7 +298,10 @@ async fn remove(
             _ => provider.remove(&path).await,
         }
     };
-    let removed = call(engine, &rate_limiter, lane, REMOVE_DEADLINE, remove).await?;
+    let warnings = path.node().and_then(|node| provider.capabilities().warnings.remove(&node));
+    let may_erase = warnings.is_some_and(|warnings| warnings.remove.is_some());
+    let deadline = if may_erase { STEP_DEADLINE } else { REMOVE_DEADLINE };
+    let removed = call(engine, &rate_limiter, lane, deadline, remove).await?;
     Ok(Effect::Removed(path, removed))
 }
 
@@ -308,7 +319,7 @@ pub fn reach(
 ) -> Option<NodeEndpoint> {
     let existing = match desired.resources.get(&node.machine) {
         Some(ResourceSpec::Machine(spec)) => spec.existing.clone(),
-        _ => desired.undeclared_hosts.get(&node.machine).cloned(),
+        _ => desired.undeclared_hosts.get(&node.machine).and_then(ListedHost::ssh).cloned(),
     };
     machine_endpoint(name, node.role, observed.resources.get(&node.machine)?, existing)
 }
@@ -349,13 +360,14 @@ async fn upload(engine: &Engine, id: StepId, node: NodeName, blobs: Vec<Blob>) -
     Ok(Effect::Uploaded(node, blobs))
 }
 
-/// Writes a change to the lock file, and reconciles it with what another run may have written first.
+/// Writes a change to the lock file. If another run wrote first, adopts that run's bootstrap node, but fails
+/// on a different member list.
 async fn record(engine: &Engine, mut change: StateChange) -> Result<Effect, Failure> {
     let stored = engine.project.change_state(change.clone()).await?;
     let outcome = match &mut change {
         StateChange::SetBootstrapNode { component, node, .. } => {
             node.clone_from(&stored.bootstrap_nodes()[&*component]);
-            format!("pinned to {node}")
+            format!("{node} will bootstrap it")
         }
         StateChange::SetMembers { component, members } => {
             if stored.members().get(&*component) != Some(&*members) {
@@ -376,7 +388,7 @@ async fn record(engine: &Engine, mut change: StateChange) -> Result<Effect, Fail
     Ok(Effect::Recorded(change, outcome))
 }
 
-/// Records that the replacement of `node` begins. Returns false if another run has already completed it.
+/// Records in the lock file that the replacement of `node` begins; `false` if none is requested any more.
 async fn begin_replacement(engine: &Engine, node: &NodeName) -> Result<bool, Failure> {
     let stored = engine.project.change_state(StateChange::BeginReplacement(node.clone())).await?;
     Ok(stored.is_replaced(node))
@@ -405,8 +417,8 @@ async fn cancel_decommission(engine: &Engine, node: NodeName) -> Result<Effect, 
     Ok(Effect::Recorded(change, "accepting workloads again".to_owned()))
 }
 
-/// Decommissions a node. For a drain, waits for its workloads to stop until the timeout expires or the run is
-/// cancelled.
+/// Cordons, drains or force-removes `node` through a master. A cordon returns at once; the others repeat
+/// until no component lists the node as a member, `timeout_ms` has passed, or the run is cancelled.
 async fn decommission(
     engine: &Engine,
     node: NodeName,

@@ -15,6 +15,7 @@ mod destroy;
 mod execute;
 mod noop;
 mod observe;
+mod progress;
 mod project;
 mod provider_guard;
 mod rate_limit;
@@ -28,6 +29,7 @@ use std::sync::Arc;
 
 use castrum_config::render::RenderError;
 use castrum_model::names::{NodeName, ResourceKind, ResourcePath, Role, Timestamp};
+use castrum_model::resource::ListedHost;
 use castrum_model::wire::ManifestVersion;
 use castrum_planner::desired::{Desired, DesiredNode};
 use castrum_planner::event::EventKind;
@@ -57,7 +59,7 @@ pub use sites::Sites;
 /// How a run ended.
 #[derive(Debug)]
 pub struct Outcome {
-    /// The progress of the cluster. `None` if the run was interrupted.
+    /// Whether the cluster converged, fully or in part. `None` if the run was interrupted.
     pub progress: Option<Progress>,
     pub plan: Plan,
     pub observed: Observed,
@@ -83,7 +85,7 @@ pub struct Engine {
 
 /// Updates that arrive within this window are planned together.
 const DEBOUNCE_MS: u64 = 20;
-/// How long a run that makes no progress keeps waiting beyond the longest configured timeout.
+/// A run gives up once it has made no progress for the longest configured timeout plus this margin.
 const STALL_MS: u64 = 60_000;
 /// If the wall clock gains more than this on the monotonic clock, the CLI's machine was suspended.
 const SUSPEND_THRESHOLD_MS: u128 = 10_000;
@@ -141,6 +143,7 @@ impl Engine {
             run.report(&plan);
             if !self.cancel.is_set() {
                 run.start(&plan, &current, &desired.state, &observed).await;
+                run.mark_retries(&mut observed);
             }
             if run.jobs.is_empty() {
                 let ended = plan.progress() != Progress::Pending;
@@ -218,7 +221,7 @@ impl Engine {
     }
 }
 
-/// Drops the certificates of nodes that are joining with a new machine, because they do not match the new
+/// Removes from `desired` the certificates of the nodes in `joining`, because a node's new machine has a new
 /// key.
 fn forget_former_keys(desired: &mut Desired, joining: &BTreeSet<NodeName>) {
     if joining.iter().any(|node| desired.keys.nodes.contains_key(node)) {
@@ -226,8 +229,8 @@ fn forget_former_keys(desired: &mut Desired, joining: &BTreeSet<NodeName>) {
     }
 }
 
-/// Returns the endpoints of all nodes. Skips masters that are off or paused, because connecting would only
-/// time out.
+/// The endpoints of the nodes that have an address. Skips masters that are not known to be powered on,
+/// because connecting would only time out.
 pub fn endpoints(desired: &Desired, observed: &Observed) -> Vec<NodeEndpoint> {
     let on = |node: &DesiredNode| observed.resources.get(&node.machine).is_some_and(is_on);
     let nodes = desired.nodes.iter().filter(|(_, node)| node.role != Role::Master || on(node));
@@ -245,7 +248,7 @@ fn undeclared_members(desired: &Desired, observed: &Observed) -> Vec<NodeEndpoin
             |path: &ResourcePath| path.kind == ResourceKind::Machine && path.name == name.as_str();
         let resource =
             observed.resources.values().find(|resource| is_on(resource) && is_machine(&resource.path))?;
-        let existing = desired.undeclared_hosts.get(&resource.path).cloned();
+        let existing = desired.undeclared_hosts.get(&resource.path).and_then(ListedHost::ssh).cloned();
         execute::machine_endpoint(name, Role::Master, resource, existing)
     };
     members.into_iter().filter(|name| !desired.nodes.contains_key(*name)).filter_map(endpoint).collect()
@@ -302,8 +305,8 @@ impl<'e> Run<'e> {
         }
     }
 
-    /// Whether waiting cannot help: the plan has no step, and either it has no deadline or the run has made no
-    /// progress for longer than the longest timeout.
+    /// Whether waiting cannot help: the plan has no step, and either it has no time to check again or the run
+    /// has made no progress for the longest configured timeout plus `STALL_MS`.
     fn is_stuck(&self, plan: &Plan, desired: &Desired) -> bool {
         let drain_timeouts = desired.state.cordons().values().filter_map(|cordon| cordon.timeout_seconds);
         let longest = drain_timeouts.fold(desired.limits.longest_wait_seconds(), u32::max);
@@ -349,7 +352,7 @@ impl<'e> Run<'e> {
         self.jobs.extend(jobs);
     }
 
-    /// Marks the steps that can start as running, and returns them.
+    /// Marks as running, and returns, the steps that are neither running nor behind an unfinished publish.
     fn claim_new_steps(&mut self, plan: &Plan) -> Vec<Step> {
         let mut new_steps = Vec::new();
         for step in &plan.steps {
@@ -363,20 +366,27 @@ impl<'e> Run<'e> {
         new_steps
     }
 
+    /// Marks the failed `ensure` calls that are running again, because one call can outlast the retry timeout.
+    fn mark_retries(&self, observed: &mut Observed) {
+        for (id, failure) in &mut observed.failures {
+            failure.is_retrying = matches!(id, StepId::Ensure { .. }) && self.running.contains(id);
+        }
+    }
+
     /// The nodes for which a manifest is being published.
     fn publishing(&self) -> impl Iterator<Item = NodeName> {
         self.running.iter().filter(|id| matches!(id, StepId::Publish { .. })).filter_map(StepId::node)
     }
 
-    /// Whether an earlier manifest for the same node is still being published. If the newer one arrived
-    /// first, the older one would be rejected.
+    /// Whether `step` publishes a manifest for a node that already has a publish in progress. If the newer
+    /// manifest arrived first, the older one would be rejected.
     fn has_earlier_publish(&self, step: &Step) -> bool {
         let Action::Publish { manifest, .. } = &step.action else { return false };
         let id = |generation| StepId::Publish { node: manifest.node.clone(), generation };
         self.running.range(id(0)..=id(u64::MAX)).next().is_some()
     }
 
-    /// Waits for the first event, then processes everything else that is ready.
+    /// Waits for a finished step, a node update, a timer or a cancellation, then applies all that is ready.
     async fn wait(&mut self, plan: &Plan, observed: &mut Observed, desired: &mut Desired) {
         let engine = self.engine;
         let mut effects = Vec::new();
@@ -417,7 +427,7 @@ impl<'e> Run<'e> {
         }
     }
 
-    /// Reports the results of steps, and returns the effects of those that succeeded.
+    /// Emits events for finished steps, schedules retries of failed ones, and returns the others' effects.
     fn record_results(&mut self, results: Vec<StepResult>, observed: &mut Observed) -> Vec<Effect> {
         let now = self.engine.clock.now();
         self.progressed_at = now;
@@ -464,6 +474,11 @@ fn apply(effect: Effect, observed: &mut Observed, desired: &mut Desired, now: Ti
                 }
                 if change != Change::Unchanged && !observed.resources.get(&resource.path).is_some_and(is_on) {
                     observed.record_power_on(&node, now);
+                }
+                // The boot timeout starts when the provider has finished the machine.
+                let was_ready = observed.resources.get(&resource.path).is_some_and(|known| known.ready);
+                if let Some(entry) = observed.nodes.get_mut(&node).filter(|_| resource.ready && !was_ready) {
+                    entry.awaited_since = entry.awaited_since.and(Some(now));
                 }
             }
             observed.record_resource(*resource);

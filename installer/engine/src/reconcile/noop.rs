@@ -16,7 +16,6 @@ use castrum_provider::{Enrollment, Failure, FailureClass, Fleet, FleetEvent, Nod
 
 use super::{ProjectPort, UserDataByNode};
 
-/// A fleet and project port that reject every request.
 pub struct Noop;
 
 fn unsupported() -> Failure {

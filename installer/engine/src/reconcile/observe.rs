@@ -19,12 +19,12 @@ use super::{Engine, Run, endpoints};
 const OBSERVE_RETRY_BUDGET_MS: u64 = 60_000;
 /// The delays before retrying an unreachable site in a read-only command.
 const OBSERVE_RETRY_DELAYS_MS: [u64; 3] = [500, 1_500, 4_000];
-/// The same delays for a run, which retries longer because it can do nothing in an unobserved site.
+/// The retry delays during a run, which tries longer because it can do nothing in an unobserved site.
 pub(super) const RUN_OBSERVE_RETRY_DELAYS_MS: [u64; 9] =
     [500, 1_000, 2_000, 4_000, 8_000, 8_000, 8_000, 8_000, 8_000];
 
 impl Engine {
-    /// Observes all sites and masters once.
+    /// Lists the resources of all sites, with brief retries, and reads the nodes' statuses from the masters.
     pub async fn observe(&self, desired: &Desired) -> Observed {
         let mut observed = Observed::default();
         self.observe_sites(&mut observed, &OBSERVE_RETRY_DELAYS_MS).await;
@@ -41,7 +41,7 @@ impl Engine {
         self.query_masters(observed, desired).await
     }
 
-    /// Observes only the sites, retrying as long as a run does.
+    /// Lists the sites' resources without contacting nodes. Retries unobserved sites for up to a minute.
     pub(super) async fn observe_resources(&self) -> Observed {
         let mut observed = Observed::default();
         self.observe_sites(&mut observed, &RUN_OBSERVE_RETRY_DELAYS_MS).await;
@@ -77,8 +77,8 @@ impl Engine {
         self.events.emit(EventKind::Refreshed { resources, reachable, unobserved });
     }
 
-    /// Waits for eventually consistent providers to list the machines of members. Returns whether to observe
-    /// again.
+    /// If any member's machine is `missing`, sleeps as long as the providers' listings can lag. Returns
+    /// whether it slept to the end, in which case the caller observes again.
     async fn wait_for_listings(&self, missing: &BTreeSet<NodeName>) -> bool {
         let (since, stale_ms) = (self.clock.now(), self.stale_ms());
         if missing.is_empty() || stale_ms == 0 {
@@ -116,7 +116,7 @@ impl Engine {
 }
 
 impl Run<'_> {
-    /// Observes the sites again.
+    /// Observes the sites again. If a member's machine has newly gone missing, waits and checks once more.
     pub(super) async fn refresh(&mut self, observed: &mut Observed, desired: &Desired) {
         let known = members_without_machine(desired, observed);
         self.observe_sites(observed).await;
@@ -145,7 +145,7 @@ impl Run<'_> {
     }
 }
 
-/// The members whose machine is not listed. A member that is due to move is checked at its current site.
+/// The members of etcd or the swarm whose machine is not listed at the site where they currently run.
 fn members_without_machine(desired: &Desired, observed: &Observed) -> BTreeSet<NodeName> {
     missing_members(&desired.adjusted_to(observed), observed).into_iter().cloned().collect()
 }

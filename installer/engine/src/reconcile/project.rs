@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn new_machine_uses_an_agent_that_a_master_serves() {
+    fn new_machine_gets_an_agent_binary_that_some_master_runs() {
         let [old, new] = [b"old", b"new"].map(|binary| Digest::of(binary));
         for (running, expected) in
             [(vec![], &new), (vec![&old, &old], &old), (vec![&old, &new], &new), (vec![&new], &new)]

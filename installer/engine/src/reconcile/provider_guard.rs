@@ -7,8 +7,9 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use castrum_model::names::{ResourcePath, SiteName};
 use castrum_provider::{
-    Capabilities, EnsureRequest, EnsureResponse, Failure, FailureClass, ImageLookup, MachineSpec,
-    Observation, PowerControl, Provider, RemoveOutcome, SimulatedSite, UnobservedSite,
+    Capabilities, Console, EnsureRequest, EnsureResponse, Failure, FailureClass, IDENTITY_SEPARATOR,
+    ImageLookup, MachineSpec, Observation, PowerControl, Provider, RemoveOutcome, SimulatedSite,
+    UnobservedSite,
 };
 
 use super::Sites;
@@ -22,7 +23,7 @@ impl Sites {
         }
     }
 
-    /// Refuses to remove any resource that is not in `listed`.
+    /// Wraps every provider so that deleting a resource that is not in `listed` fails.
     #[must_use]
     pub fn removing_only(mut self, listed: &BTreeSet<ResourcePath>) -> Self {
         for provider in self.0.values_mut() {
@@ -33,14 +34,17 @@ impl Sites {
     }
 }
 
-/// Describes how the observed identity differs from `pinned`. `None` if it matches, or if the site did not answer.
+/// Describes how the observed identity differs from `pinned`. `None` if it has every pinned part, or if the site did
+/// not answer.
 pub fn identity_mismatch(pinned: &str, observation: &Observation) -> Option<String> {
     let found = match observation.identity.as_deref() {
         Some(found) => found,
         None if observation.unobserved.iter().any(|unobserved| unobserved.kind.is_none()) => return None,
         None => "no identity",
     };
-    (found != pinned).then(|| format!("the lock file pins `{pinned}`, but the provider reports `{found}`"))
+    let is_kept = |part: &str| found.split(IDENTITY_SEPARATOR).any(|other| other == part);
+    (!pinned.split(IDENTITY_SEPARATOR).all(is_kept))
+        .then(|| format!("the lock file pins `{pinned}`, but the provider reports `{found}`"))
 }
 
 enum Guard {
@@ -76,7 +80,8 @@ impl Provider for Guarded {
 
     async fn remove(&self, path: &ResourcePath) -> Result<RemoveOutcome, Failure> {
         if matches!(&self.guard, Guard::Removals(listed) if !listed.contains(path)) {
-            let text = format!("`{path}` was not deleted because it was not listed for removal");
+            let text =
+                format!("`{path}` was not deleted because the approved plan did not include its deletion");
             return Err(Failure::new(FailureClass::Denied, text)
                 .with_hint("run the command again to review the removal"));
         }
@@ -85,6 +90,10 @@ impl Provider for Guarded {
 
     fn power(&self) -> Option<&dyn PowerControl> {
         self.inner.power()
+    }
+
+    fn console(&self) -> Option<&dyn Console> {
+        self.inner.console()
     }
 
     fn images(&self) -> Option<&dyn ImageLookup> {
@@ -125,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn only_listed_resources_are_removed() {
+    fn removal_of_a_resource_outside_the_allowed_set_is_refused() {
         with_site(async |sites, [listed, other]| {
             let sites = sites.removing_only(&[listed.clone()].into());
             let provider = sites.provider_for(&listed).unwrap();
@@ -133,6 +142,15 @@ mod tests {
             assert!(!provider.remove(&other).await.unwrap_err().class.is_retryable());
             assert_eq!(sites.observe().await.resources.into_keys().collect::<Vec<_>>(), [other]);
         });
+    }
+
+    #[test]
+    fn identity_may_gain_parts_but_not_lose_any() {
+        let observed =
+            |identity: &str| Observation { identity: Some(identity.to_owned()), ..Observation::default() };
+        assert_eq!(identity_mismatch("b", &observed("a + b")), None);
+        assert!(identity_mismatch("a + b", &observed("b")).is_some());
+        assert!(identity_mismatch("a + b", &observed("a + c")).is_some());
     }
 
     #[test]

@@ -72,7 +72,7 @@ struct Permit {
 }
 
 impl RateLimiter {
-    /// Sends `call` when the limit allows, and resends it while the provider throttles it.
+    /// Sends `call` when the limit allows. Resends it if throttled, and fails after [`MAX_TRIES`] tries.
     pub(super) async fn send<T, F: Future<Output = Result<T, Failure>>>(
         &self,
         key: LaneKey,
@@ -143,7 +143,7 @@ impl LaneState {
 
     /// Returns a permit, or the time at which to try again.
     fn acquire(&mut self, now: Timestamp) -> Result<Permit, Timestamp> {
-        // Probe right after a regular call, so that the probe does not use the next call's capacity.
+        // Probe just after a regular call, when the probe can succeed only if there is spare capacity.
         let probe = self.spacing > 0 && self.accepted >= PROBE_AFTER && self.sent_at == now;
         if probe {
             self.accepted = 0;
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn throttled_probe_changes_nothing_and_accepted_probe_halves_spacing() {
+    fn probe_call_halves_the_spacing_only_if_it_is_accepted() {
         let mut state = LaneState { spacing: 500, next: Timestamp(100), accepted: PROBE_AFTER, ..state() };
         assert_eq!(state.acquire(Timestamp(50)), Err(Timestamp(100)), "no probe is sent between two calls");
         assert!(!state.acquire(Timestamp(100)).expect("the call is due").probe);

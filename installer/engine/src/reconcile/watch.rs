@@ -7,7 +7,7 @@ use castrum_planner::observed::Observed;
 
 use super::{Engine, endpoints};
 
-/// The maximum delay before a missed heartbeat or a new master is noticed.
+/// How often the sites are listed while a master is missing. Also the longest pause between two checks.
 const REFRESH_MS: u64 = 5_000;
 /// The refresh interval once all masters exist. The masters report everything else.
 const SLOW_REFRESH_MS: u64 = 30_000;
@@ -50,8 +50,8 @@ impl Engine {
         }
     }
 
-    /// Observes the sites again and connects to the masters found so far. Returns whether all masters were
-    /// found.
+    /// Observes the sites once and starts connecting to the masters. Returns whether every declared master is
+    /// powered on and has an address.
     async fn refresh(&self, observed: &mut Observed, desired: &Desired) -> bool {
         self.observe_sites(observed, &[]).await;
         let found = endpoints(&desired.adjusted_to(observed), observed);

@@ -25,7 +25,6 @@ pub enum WriteCondition {
     Matches(ObjectVersion),
 }
 
-/// An error from a state backend.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BackendError {
     /// The precondition failed, so nothing was written.
@@ -47,7 +46,6 @@ pub enum BackendError {
 }
 
 impl BackendError {
-    /// Returns the suggested next step for the user.
     pub fn hint(&self) -> &'static str {
         match self {
             Self::Conflict { .. } => "run the command again",

@@ -29,7 +29,7 @@ use crate::text::chain;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A prefix in a bucket.
+/// A state backend that keeps its objects under one prefix of an object store bucket.
 pub struct Bucket {
     name: String,
     prefix: Path,

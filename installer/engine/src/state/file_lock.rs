@@ -24,7 +24,7 @@ pub struct LockHolder {
 }
 
 impl CommandLock {
-    /// Takes the lock in `work_dir`. If it is held, the error names the holder.
+    /// Takes the lock in `work_dir` without waiting. If it is held, the error names the holder.
     pub fn take(work_dir: &Path, holder: &LockHolder) -> Result<Self, ProjectError> {
         let path = work_dir.join("guard");
         let write = |source| ProjectError::Write { path: path.clone(), source };

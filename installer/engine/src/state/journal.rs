@@ -10,7 +10,7 @@ use castrum_planner::event::Event;
 
 use crate::events::Listener;
 
-/// Writes events as they happen.
+/// Appends each event to the local journal file. A failed write is only logged.
 #[derive(Debug)]
 pub struct Journal {
     file: File,

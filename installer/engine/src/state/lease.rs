@@ -50,7 +50,7 @@ pub struct LeaseRecord {
     pub count: u64,
     /// The current lease. `None` if the state is unlocked.
     pub lease: Option<Lease>,
-    /// How the previous lease ended, unless it expired. Only for display.
+    /// Who last released or broke a lease. A takeover after expiry leaves it unchanged. Only for display.
     pub ended: Option<LeaseEnd>,
     /// The digest of the current lock file.
     pub lock: Option<Digest>,
@@ -72,7 +72,7 @@ pub struct Lease {
     pub taken_at: Timestamp,
     /// When the lease was last renewed, by the holder's clock. Only for display.
     pub renewed_at: Timestamp,
-    /// When the lease expires unless it is renewed, by the holder's clock. Only for display.
+    /// When the lease expires unless renewed, by the holder's clock. Never used to decide a takeover.
     pub expires_at: Timestamp,
 }
 

@@ -33,7 +33,6 @@ pub enum RenewerRequest {
     Release(oneshot::Sender<()>),
 }
 
-/// An error from acquiring the lease.
 #[derive(Debug, thiserror::Error)]
 pub enum AcquireLeaseError {
     #[error("another command is changing this cluster: {}", describe_lease(.0))]
@@ -135,8 +134,8 @@ async fn probe(backend: &dyn StateBackend) -> Result<(), AcquireLeaseError> {
     if is_conflict(overwrite)? { Ok(()) } else { Err(unsupported()) }
 }
 
-/// Acquires the lease: immediately if it is free, or after its full duration if the holder does not renew it.
-/// Calls `wait` once before waiting.
+/// Acquires the lease: at once if it is free, or after its full duration if the holder does not renew it.
+/// Fails as soon as the holder renews it. Calls `wait` once before waiting.
 pub async fn acquire(
     backend: Arc<dyn StateBackend>,
     lease: impl Fn(u64) -> Lease,
@@ -155,7 +154,7 @@ pub async fn acquire(
                 if !std::mem::replace(&mut notified, true) {
                     wait(lease);
                 }
-                let left = until.0.saturating_sub(answered.0).clamp(1, lease.length_ms / 6);
+                let left = until.0.saturating_sub(answered.0).min(lease.length_ms / 6).max(1);
                 tokio::time::sleep(Duration::from_millis(left)).await;
                 continue;
             }
@@ -203,7 +202,7 @@ pub struct LeaseRenewer {
 }
 
 impl LeaseRenewer {
-    /// Renews the lease and serves requests until the lease is released.
+    /// Serves requests until the lease is released or the channel closes. Renews the lease until it is lost.
     pub async fn run(mut self, mut requests: mpsc::Receiver<RenewerRequest>) {
         let mut lost = None;
         loop {
@@ -236,7 +235,7 @@ impl LeaseRenewer {
         }
     }
 
-    /// Replaces the record with `next`, retrying until the term ends.
+    /// Writes `next` with a CAS, retrying unconfirmed writes until the term ends. A failure loses the lease.
     async fn swap(&mut self, next: LeaseRecord) -> Result<(), LeaseLost> {
         let sent = monotonic_now();
         let mut cause = "this process was suspended".to_owned();

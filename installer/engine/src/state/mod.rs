@@ -86,7 +86,6 @@ pub enum StateError {
 }
 
 impl StateError {
-    /// Returns the suggested next step for the user.
     pub fn hint(&self) -> String {
         match self {
             Self::Backend(error) => error.hint().to_owned(),
@@ -231,7 +230,7 @@ impl Project {
         read_journal(&path).map_err(|source| ProjectError::Read { path, source })
     }
 
-    /// Whether the last run in `events` is still in progress.
+    /// Whether the last run in `events` has not finished and still holds the file lock or an unexpired lease.
     pub fn is_run_in_progress(&self, events: &[Event]) -> bool {
         let is_start = |event: &&Event| matches!(event.kind, EventKind::RunStarted { .. });
         let Some(Event { run, .. }) = events.iter().rev().find(is_start) else { return false };
@@ -303,7 +302,7 @@ impl Project {
         atomic::write(&path, text.as_bytes(), 0o644).map_err(|source| ProjectError::Write { path, source })
     }
 
-    /// Changes the lock file. Concurrent updates within this process are serialized.
+    /// Reads, changes and writes the lock file, which must exist. Serialized only within this process.
     pub fn update_lock<T>(&self, change: impl FnOnce(&mut Lock) -> T) -> Result<T, ProjectError> {
         let _writing = self.writing.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let path = self.lock_path();

@@ -112,7 +112,7 @@ impl RemoteState {
         Ok(())
     }
 
-    /// Flushes the journal and releases the lease. Does nothing without a lease.
+    /// Flushes the journal and releases the lease, if held. Gives up after 15 s; the lease then expires.
     pub fn release(&self) {
         let Some(ActiveLease { requests, entries, .. }) = lock(&self.active_lease).take() else { return };
         let shutdown = async {
@@ -155,7 +155,7 @@ impl RemoteState {
         Ok(self.block(async { self.chunks.lock().await.read(&*self.backend, last_run_only).await })?)
     }
 
-    /// Reads the current content of `file`. Returns `None` if it was never uploaded.
+    /// Reads the current content of `file`. `None` if it was never uploaded, or if the keyring was deleted.
     pub fn pinned(&self, file: StateFile) -> Result<Option<Bytes>, StateError> {
         // Use the known digest while holding the lease, because no other process can change it.
         let known = lock(&self.active_lease).as_ref().map(|active| active.record.pin(file).cloned());
@@ -177,13 +177,13 @@ impl RemoteState {
         }
     }
 
-    /// Whether a version of `file` with this digest was ever uploaded.
+    /// Whether the bucket has a version of `file` with this digest. Only lock files keep old versions.
     pub fn was_pinned(&self, file: StateFile, digest: &Digest) -> Result<bool, StateError> {
         let name = file.object(digest);
         Ok(lock(&self.cache).contains_key(&name) || self.block(self.backend.read(&name))?.is_some())
     }
 
-    /// Makes `bytes` the current content of `file`. All other commands see it once this returns.
+    /// Uploads `bytes` as the current `file`, visible to all once this returns. Requires the lease.
     pub fn pin(&self, file: StateFile, bytes: &[u8]) -> Result<(), StateError> {
         let digest = Digest::of(bytes);
         let (lease_guard, requests, before) = match &*lock(&self.active_lease) {
@@ -276,10 +276,10 @@ impl RemoteState {
         self.runtime.as_ref().expect("the runtime is taken only on drop").handle()
     }
 
-    /// Runs `work` on the backend's runtime and blocks until it finishes.
+    /// Runs `work` on this client's own Tokio runtime and blocks until it finishes.
     fn block<T: Send>(&self, work: impl Future<Output = T> + Send) -> T {
         let handle = self.runtime();
-        // Use a new thread, because `block_on` panics on a thread that drives another runtime.
+        // Use a new thread, because `block_on` panics on a thread that drives another Tokio runtime.
         std::thread::scope(|scope| scope.spawn(|| handle.block_on(work)).join())
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }

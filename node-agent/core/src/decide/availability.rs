@@ -5,8 +5,8 @@
 //! active ──────────────────────▶ requested ─────────────────────▶ cordoned, or draining ─────────────▶ drained
 //! ```
 //!
-//! The node repeats its request if the outcome of the last one is unknown, or if tasks still run although it
-//! is drained.
+//! The node repeats its request if the outcome of the last one is unknown, or if tasks still run after a
+//! drain was granted.
 
 use castrum_model::availability::{Availability, AvailabilityStatus};
 use castrum_model::manifest::ComponentManifest;

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! The node does this by itself, so an interrupted CLI run leaves no node drained. An operator's cordon or
-//! drain takes precedence. Only a baking change waits for a drain, because only a bake has a timeout.
+//! drain stays afterwards. Only a baking change waits for a drain, because only a bake has a timeout.
 
 use castrum_model::availability::Availability;
 use castrum_model::manifest::{ComponentManifest, Manifest};
@@ -21,8 +21,8 @@ use super::reload::can_reload;
 use crate::facts::{NodeFacts, UnitState, is_release_of, units_digest};
 
 impl Decider<'_> {
-    /// The availability that the node should have now: the manifest's, or `Drained` during a disruptive
-    /// change.
+    /// The availability that the node should have now: the manifest's, or `Drained` from before a change
+    /// restarts a process that tasks need until those components are healthy again.
     pub(super) fn effective_availability(&self, prepared: bool) -> Availability {
         let desired = self.manifest.availability;
         if !drains_before_changes(self.manifest) || desired == Availability::Drained {
@@ -44,7 +44,7 @@ impl Decider<'_> {
     }
 }
 
-/// Whether a change must wait for the node to drain.
+/// Whether the baking change would restart a process that tasks need, and the node is not drained yet.
 pub fn awaits_drain(manifest: &Manifest, facts: &NodeFacts) -> bool {
     let is_drained = |component: &ComponentManifest| {
         let state = facts.components.get(&component.name).filter(|state| state.member);
@@ -52,8 +52,8 @@ pub fn awaits_drain(manifest: &Manifest, facts: &NodeFacts) -> bool {
             state.availability_request.confirms(Availability::Drained) && state.workload == Some(0)
         })
     };
-    // After the release is activated, restarts no longer wait. A credentials change activates no release, so
-    // its restarts still wait.
+    // After the release is activated, only components that read the node's credentials still wait, because a
+    // credentials change activates no release.
     let switched = facts.active.as_ref().is_some_and(|release| is_release_of(manifest, release))
         && facts.units_loaded.as_ref() == Some(&units_digest(manifest));
     let waits = |component: &ComponentManifest| !switched || component.credentials.is_some();
@@ -81,8 +81,8 @@ fn with_dependencies<'a>(
     manifest.components.iter().map(AsRef::as_ref).filter(move |c| names.contains(&c.name))
 }
 
-/// Whether a process that tasks depend on needs a restart. Only components that match `filter` are
-/// considered.
+/// Whether the baking change still has to restart a running process that the node's tasks depend on. Only
+/// components that match `filter` are considered.
 fn restarts_workload(
     manifest: &Manifest,
     facts: &NodeFacts,

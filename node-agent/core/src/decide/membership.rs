@@ -18,15 +18,15 @@ pub(super) fn needs_join(component: &ComponentManifest, state: &ComponentFacts) 
     component.membership.is_some() && (!state.member || has_stale_membership(component, state))
 }
 
-/// Whether the node is, or may be, a member of a different epoch. The component itself reports only
-/// membership, not the epoch.
+/// Whether the node is, or may be, a member of an earlier bootstrap (epoch) of the component's cluster. The
+/// component itself cannot tell, so this relies on the epoch that the agent saved.
 fn has_stale_membership(component: &ComponentManifest, state: &ComponentFacts) -> bool {
     let mut epochs = state.member.then_some(state.epoch).into_iter().chain(state.joining);
     component.membership.as_ref().is_some_and(|desired| epochs.any(|epoch| epoch != desired.epoch))
 }
 
 impl Decider<'_> {
-    /// Joins the component's cluster. A member of an earlier epoch leaves first.
+    /// Once `switched`, schedules a join. In an outdated cluster, first stops the dependents and leaves it.
     pub(super) fn join(&mut self, component: &ComponentManifest, state: &ComponentFacts, switched: bool) {
         let name = component.name.clone();
         let is_stale = has_stale_membership(component, state);
@@ -43,7 +43,7 @@ impl Decider<'_> {
         self.set_phase(&component.name, Phase::Joining, note);
     }
 
-    /// Stops the dependents of a component. Returns whether any is still running.
+    /// Schedules a stop of each running dependent. Returns whether any has not stopped yet.
     pub(super) fn stop_dependents(&mut self, dependency: &ComponentName) -> bool {
         let (manifest, facts) = (self.manifest, self.facts);
         let mut any_running = false;
@@ -62,7 +62,7 @@ impl Decider<'_> {
         any_running
     }
 
-    /// Adds, promotes or removes other members. Each operation runs once, and is retried on failure.
+    /// Schedules the manifest's requests to add, promote or remove other members, until each succeeds once.
     pub(super) fn run_member_operations(&mut self) {
         let manifest = self.manifest;
         for (name, operation) in &manifest.member_operations {

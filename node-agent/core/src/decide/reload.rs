@@ -8,7 +8,7 @@ use castrum_model::manifest::ComponentManifest;
 use super::Decider;
 use crate::facts::{Action, ComponentFacts, UnitState};
 
-/// After this many failed reloads the process is restarted, unless the node rolls back.
+/// After this many failed reloads the process is restarted, unless the change is baking: that rolls back.
 const MAX_RELOAD_ATTEMPTS: u32 = 3;
 
 impl Decider<'_> {

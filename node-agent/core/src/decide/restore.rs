@@ -31,7 +31,7 @@ impl Decider<'_> {
         Some(&restore.snapshot).filter(|snapshot| !self.facts.blobs.contains(&snapshot.digest))
     }
 
-    /// Stops the component and restores its data.
+    /// Schedules the next step of a restore: stop the component's process, or else restore its data.
     pub(super) fn restore(
         &mut self,
         component: &ComponentManifest,

@@ -126,7 +126,7 @@ impl<B: Backend> NodeMachine<B> {
         let declared = manifest.as_ref().and_then(|manifest| manifest.component(component));
         let Some(restore) = declared.and_then(|component| component.restore.as_ref()).filter(|r| r.id == id)
         else {
-            // The manifest has changed meanwhile. `joining` stays set, so the node will leave the cluster that it restored.
+            // The manifest has changed meanwhile. `joining` stays set, so an outdated cluster is left later.
             return Ok(());
         };
         let restored = CompletedRestore { id: id.to_owned(), snapshot: restore.snapshot.digest.clone() };
@@ -158,7 +158,7 @@ impl<B: Backend> NodeMachine<B> {
         })
     }
 
-    /// Saves the preflight report. Fails if the report blocks the installation, so that the preflight is retried with backoff.
+    /// Saves the preflight report, then returns an error if it blocks the installation, to cause a retry.
     fn record_preflight(
         &mut self,
         measurements: Option<&Measurements>,

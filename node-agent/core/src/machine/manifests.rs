@@ -110,7 +110,7 @@ impl<B: Backend> NodeMachine<B> {
         rollback_target(self.pre_batch.as_ref()?, self.accepted.as_ref()?)
     }
 
-    /// The last good manifest and the accepted one, while the accepted one bakes.
+    /// The last good manifest and the accepted one; `None` unless the accepted one is baking.
     pub(crate) fn baking(&self) -> Option<(Arc<Manifest>, Arc<Manifest>)> {
         let (before, next) = (self.last_good.as_ref()?, self.accepted.as_ref()?);
         self.state.rolled_back.is_none().then(|| (Arc::clone(before), Arc::clone(next)))
@@ -120,7 +120,7 @@ impl<B: Backend> NodeMachine<B> {
         self.bake = self.baking().map(|_| Bake::new(now));
     }
 
-    /// Keeps the accepted manifest, and drops the last good one.
+    /// Makes the accepted manifest final, by dropping the one that a rollback would have returned to.
     pub(crate) fn end_bake(&mut self) -> Result<(), B::SaveError> {
         self.update(|state| state.last_good = None)?;
         (self.last_good, self.bake) = (None, None);
@@ -173,7 +173,7 @@ impl<B: Backend> NodeMachine<B> {
         Ok(())
     }
 
-    /// The manifest to roll back to if `next` fails; `None` if `next` is not baked.
+    /// The manifest to roll back to if `next` fails; `None` if `next` applies without a bake or rollback.
     fn last_good_for(&self, next: &Manifest) -> Option<Stored<B>> {
         let before = self.state.last_good.as_ref().zip(self.last_good.as_ref());
         // If the node is healthy with a manifest that is still baking, a revert of that manifest is baked like any change.

@@ -75,7 +75,7 @@ impl<B: Backend> NodeMachine<B> {
     }
 }
 
-/// The check that every component with a unit has: the unit is active.
+/// The result of the built-in check that the component's systemd unit is active.
 fn unit_check(unit: &UnitSnapshot, now: Timestamp) -> CheckResult {
     let verdict = match unit.state {
         UnitState::Active => Verdict::Ok,

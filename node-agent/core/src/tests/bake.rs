@@ -52,7 +52,7 @@ fn change_passes_when_all_components_stay_healthy() {
 }
 
 #[test]
-fn change_fails_on_timeout_or_repeated_start_failures_or_crashes() {
+fn change_fails_after_the_ready_timeout_or_three_failed_starts_or_five_crashes() {
     let (before, next, mut facts) = change_fixture();
     let mut bake = Bake::new(NOW);
     evaluate_until(&mut bake, &before, &next, &facts, 100_000);
@@ -76,7 +76,7 @@ fn change_fails_on_timeout_or_repeated_start_failures_or_crashes() {
 }
 
 #[test]
-fn node_that_was_healthy_gets_extra_time_for_a_transient_failure() {
+fn component_that_turns_unhealthy_late_in_the_bake_may_recover_past_the_ready_timeout() {
     let (before, mut next, mut facts) = change_fixture();
     next.bake.as_mut().expect("a bake policy").min_healthy = 60;
     converge(&next, &mut facts);
@@ -162,7 +162,7 @@ fn a_pause_of_a_healthy_node_does_not_fail_the_change() {
 }
 
 #[test]
-fn bake_ignores_new_components_and_passes_without_a_policy() {
+fn unhealthy_newly_added_component_does_not_fail_the_bake() {
     let (before, next, mut facts) = change_fixture();
     let components =
         next.components.iter().cloned().chain([Arc::new(component("new", 3, &[], 1).with_digest())]);
@@ -172,6 +172,12 @@ fn bake_ignores_new_components_and_passes_without_a_policy() {
     let mut bake = Bake::new(NOW);
     assert!(matches!(evaluate(&mut bake, &before, &next, &facts, 0), BakeOutcome::Pending(_)));
     assert_eq!(evaluate(&mut bake, &before, &next, &facts, 10_000), BakeOutcome::Passed);
+}
+
+#[test]
+fn change_without_a_bake_policy_passes_even_if_unhealthy() {
+    let (before, next, mut facts) = change_fixture();
+    converge(&next, &mut facts);
     facts.components.get_mut(&name("base")).expect("installed").checks.clear();
     let without_policy = Manifest { bake: None, ..next };
     assert_eq!(evaluate(&mut Bake::new(NOW), &before, &without_policy, &facts, 0), BakeOutcome::Passed);
@@ -209,7 +215,7 @@ fn irreversible_upgrade_is_not_rolled_back_once_started() {
 }
 
 #[test]
-fn restores_and_rebootstraps_are_not_baked() {
+fn restores_and_rebootstraps_apply_without_a_bake_or_rollback() {
     let (before, next, _) = change_fixture();
     assert!(should_bake(&before, &next) && !should_bake(&before, &before));
     assert!(!should_bake(&before, &Manifest { bake: None, ..next.clone() }));

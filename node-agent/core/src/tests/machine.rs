@@ -140,7 +140,7 @@ fn active() -> UnitSnapshot {
 }
 
 #[test]
-fn a_start_is_saved_before_it_begins_and_is_not_repeated_after_a_crash() {
+fn a_unit_start_is_not_repeated_if_the_agent_crashes_during_it() {
     let (mut machine, due) = ready_to_start();
     let start = &due.decision.actions[0];
     machine.backend().full.set(true);
@@ -315,7 +315,7 @@ fn a_batch_rollback_returns_to_the_manifest_before_the_batch_until_another_chang
 }
 
 #[test]
-fn a_batch_that_adds_a_component_or_changes_keys_cannot_be_rolled_back() {
+fn no_batch_rollback_is_offered_for_a_change_that_adds_a_component_or_changes_credentials() {
     let can_roll_back = |more: fn(&mut Manifest)| {
         let mut machine = new_machine();
         machine.accept(versioned(1, 1), NOW).unwrap();

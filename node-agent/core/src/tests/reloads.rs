@@ -94,7 +94,7 @@ fn repeatedly_failing_reload_rolls_the_change_back() {
 }
 
 #[test]
-fn failing_reload_falls_back_to_a_restart_if_no_rollback_is_possible() {
+fn repeatedly_failing_reload_falls_back_to_a_restart_if_no_rollback_is_possible() {
     let (next, mut facts) = (only(2, reloading(2)), healthy_node());
     for _ in 0..2 {
         decide(&next, &facts, NOW).actions.iter().for_each(|action| apply(&next, &mut facts, action));

@@ -47,7 +47,7 @@ pub(crate) fn configure(paths: &Paths, component: &ComponentManifest, tree: &str
     rename_synced(&temporary, &target)
 }
 
-/// Writes the bootstrap config, which a component reads at its first start.
+/// Rewrites, before every start, the files that only a first start uses, such as the initial member list.
 pub(crate) fn write_bootstrap_config(paths: &Paths, component: &ComponentManifest) -> Result<(), FileError> {
     let dir = paths.at(BOOTSTRAP_CONFIG_DIR).join(component.name.as_str());
     for (path, content) in &component.bootstrap_config {
@@ -57,7 +57,7 @@ pub(crate) fn write_bootstrap_config(paths: &Paths, component: &ComponentManifes
     Ok(())
 }
 
-/// Joins `path` to `dir`. Fails with `reason` if the result would be outside `dir`.
+/// Joins `path` to `dir`. Fails with `reason` if `path` is absolute or contains `..`.
 fn join_inside(dir: &Path, path: &str, reason: &str) -> Result<PathBuf, FileError> {
     let escapes = || FileError::context("write", Path::new(path))(std::io::Error::other(reason));
     Ok(dir.join(safe_relative_path(Path::new(path)).ok_or_else(escapes)?))

@@ -14,12 +14,12 @@ use serde_json::Value;
 use super::call::{self, CallError};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The response limit in bytes. It is large because a busy member lists many tasks.
+/// The size limit for a response, in bytes. It is large because a busy member lists many tasks.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
-/// How often an update is attempted. It can conflict with a concurrent change to the member.
+/// The maximum attempts at an update that the component refuses, as it does after a concurrent change.
 const MAX_ATTEMPTS: u32 = 3;
 
-/// Why changing a node's availability failed.
+/// Why reading, changing or removing a node's entries in a component's member list failed.
 #[derive(Debug, thiserror::Error)]
 pub enum AvailabilityError {
     #[error(transparent)]
@@ -38,8 +38,8 @@ pub(super) struct Member {
     pub(super) alive: bool,
 }
 
-/// The members of a component's cluster that have the name `node`. A node is listed more than once after its
-/// machine was replaced.
+/// One node's entries in the member list of a component's cluster, such as a Swarm. There is normally one,
+/// but a replaced machine leaves its entry behind under the same name.
 pub(crate) struct NodeMembers<'a> {
     pub(crate) tls: Option<&'a Arc<ClientConfig>>,
     pub(crate) calls: &'a AvailabilityCalls,

@@ -28,7 +28,7 @@ pub enum UnpackError {
     Refused { entry: PathBuf, reason: &'static str },
 }
 
-/// Unpacks `bundle` atomically into the directory `target`. This function blocks.
+/// Unpacks `bundle` into a temporary directory, which then replaces `target`. This function blocks.
 pub fn unpack(bundle: &Path, target: &Path) -> Result<(), UnpackError> {
     make_dir(parent(target))?;
     let temporary = temporary_sibling(target);

@@ -32,7 +32,7 @@ pub(crate) async fn request(
     http::request(tls, &call.target, options).await
 }
 
-/// Sends a call and returns the body of an accepted response. Any other body passes through `redact` into the error.
+/// Returns the body if the status is in `call.accept` (default: 2xx). Otherwise fails with the redacted body.
 pub(super) async fn send(
     tls: Option<&Arc<ClientConfig>>,
     call: &Call,

@@ -10,13 +10,13 @@ use tokio::time::{Instant, sleep};
 
 use super::availability::{AvailabilityError, NodeMembers, text, value_at};
 
-/// How long a master waits for a node's workloads to stop before it responds to a drain request.
+/// How long one drain request waits for a node's tasks to end, per component, before it reports what is left.
 pub(crate) const DRAIN_WAIT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl NodeMembers<'_> {
-    /// Applies `step` to every member, and returns the remaining members and workloads. A drain waits up to
-    /// `max_wait` for workloads to stop.
+    /// Cordons, drains, force-removes or reactivates this one node, and counts its remaining member entries
+    /// and tasks. A drain removes each entry once its tasks have ended, waiting up to `max_wait` for that.
     pub(crate) async fn decommission(
         &self,
         step: DecommissionStep,
@@ -42,10 +42,10 @@ impl NodeMembers<'_> {
         }
     }
 
-    /// Removes all members except the one with `current_id`, which the node's current machine joined as.
+    /// Removes the entries that earlier machines left under this node's name: all but `current_id`.
     pub(crate) async fn remove_stale(&self, current_id: &str) -> Result<(), AvailabilityError> {
         let members = self.list().await?;
-        // Remove nothing unless `current_id` is listed; only that proves the other members stale.
+        // Remove nothing unless `current_id` is listed; only that proves the node's other entries stale.
         if !members.iter().any(|member| member.id == current_id) {
             return Err(AvailabilityError::NoMember(self.node.clone()));
         }
@@ -55,7 +55,7 @@ impl NodeMembers<'_> {
         Ok(())
     }
 
-    /// Returns the member ID of the machine that this agent runs on.
+    /// Asks the local component for this machine's own member ID.
     pub(super) async fn own_id(&self) -> Result<String, AvailabilityError> {
         let body: Value = self.query(&self.calls.leave.own, &[]).await?;
         value_at(&body, &self.calls.leave.own_id).map(text)
@@ -79,7 +79,7 @@ impl NodeMembers<'_> {
         Ok(remaining)
     }
 
-    /// Counts the member's active tasks. A task in an unknown state counts as active.
+    /// Counts the member's tasks, except those in a state that the manifest lists as `ended`.
     async fn count_active_tasks(&self, member_id: &str) -> Result<u32, AvailabilityError> {
         let calls = &self.calls.leave;
         let tasks: Vec<Value> = self.query(&calls.tasks, &[("id", member_id)]).await?;

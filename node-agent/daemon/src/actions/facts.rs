@@ -74,8 +74,8 @@ fn release_facts(release: &Path) -> Result<ReleaseFacts, FileError> {
     Ok(facts)
 }
 
-/// Returns the data directories that exist with the right owner. The mode is ignored, because components
-/// change it themselves and the agent would keep reverting it.
+/// Returns the manifest's data directories that exist with the right owner. The mode is ignored, because
+/// components change it themselves and the node agent would keep reverting it.
 fn existing_dirs(
     paths: &Paths,
     manifest: &Manifest,

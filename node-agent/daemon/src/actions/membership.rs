@@ -26,7 +26,7 @@ use crate::paths::Paths;
 use crate::preflight::ports::{is_listened_on, listening_component};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout of a join call, which may first have to fetch state from other members.
+/// The timeout of one join or leave call. A join may first have to fetch state from other members.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a component gets to complete an interrupted join on its own.
@@ -76,7 +76,7 @@ pub(crate) async fn join(
         }
     }
     wait_until_joined(tls, component).await?;
-    // Remove stale members with this node's name, except on masters, where the CLI does that.
+    // Remove entries of earlier machines with this node's name. For a master, the CLI does that.
     if let Some(calls) = component.availability.as_ref().filter(|_| context.identity.role != Role::Master) {
         let members = NodeMembers { tls: Some(&tls.components), calls, node: &context.identity.node };
         let removal = async {
@@ -115,9 +115,9 @@ pub(crate) async fn wait_until_joined(tls: &Tls, component: &ComponentManifest) 
     retry(CONFIRM_TIMEOUT, || is_member(tls, &membership.member)).await.map_err(JoinError::NotJoined)
 }
 
-/// Handles a failed join call. If a peer is lost during a join, the component may be stuck partially joined
-/// and reject further joins with 503. If it does not finish joining on its own, the node leaves so that the
-/// next attempt starts clean.
+/// Handles a failed join call. On a non-master, a 503 may mean that an earlier join is stuck halfway.
+/// Succeeds if that join completes within [`PARTIAL_JOIN_TIMEOUT`]; otherwise leaves, so that the next
+/// attempt starts clean, and fails. Any other `error` is returned unchanged.
 async fn recover_partial_join(
     context: &Context,
     tls: &Tls,
@@ -140,8 +140,8 @@ async fn recover_partial_join(
     Err(error)
 }
 
-/// Leaves a cluster that was formed by an earlier bootstrap. A component that keeps its membership ports open after leaving
-/// is restarted, because the next join needs those ports.
+/// Leaves the component's outdated cluster, after a new one was bootstrapped. A component that still listens
+/// on a membership port afterwards is restarted, because the next join needs that port.
 pub(crate) async fn leave(
     paths: &Paths,
     systemd: &Systemd,
@@ -162,13 +162,13 @@ pub(crate) async fn leave(
     systemd.restart(&component).await.map_err(JoinError::Restart)
 }
 
-/// Waits until the component reports that this node is not a member. The response to the leave call is not
-/// reliable.
+/// Waits up to [`CONFIRM_TIMEOUT`] for the component to report that this node is not a member. The response
+/// to the leave call is not reliable.
 async fn wait_until_left(tls: Option<&Arc<ClientConfig>>, member: &Assertion) -> Result<(), JoinError> {
     retry(CONFIRM_TIMEOUT, || confirm_false(tls, member, QUERY_TIMEOUT)).await.map_err(JoinError::StillMember)
 }
 
-/// Waits for `ports` to close, and returns the first one that is still open after the timeout.
+/// Waits for `ports` to close. Returns one that is still open after the timeout, or `None` if all closed.
 async fn port_still_open(paths: &Paths, ports: &BTreeSet<Port>) -> Option<Port> {
     let all_closed =
         || async { ports.iter().find(|port| is_listened_on(paths, **port)).copied().map_or(Ok(()), Err) };
@@ -231,8 +231,8 @@ fn collect_output_names(body: &Value, names: &mut BTreeSet<String>) {
     }
 }
 
-/// Substitutes outputs into a request body. A string that is exactly one placeholder takes the output's JSON
-/// type.
+/// Fills in the `${output:NAME}` placeholders of a request body with values read from a peer. A string that
+/// is exactly one placeholder takes the value's JSON type.
 fn substitute_outputs(body: &Value, outputs: &OutputValues) -> Value {
     match body {
         Value::String(template) => {

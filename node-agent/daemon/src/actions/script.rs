@@ -22,7 +22,7 @@ use crate::sync::process_group;
 
 /// The timeout of a restore script, which may have to copy and sync several GiB.
 pub(crate) const RESTORE_TIMEOUT: Duration = Duration::from_mins(30);
-/// The timeout of a member operation. It is short because members respond quickly and failures are retried.
+/// The timeout of a script that adds, promotes or removes a member. It is short because failures are retried.
 const MEMBER_OPERATION_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long a script gets to clean up after SIGTERM.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -68,7 +68,7 @@ pub(crate) async fn run_member_operation(
     run(paths, component, command, MEMBER_OPERATION_TIMEOUT).await
 }
 
-/// Waits until no script of the component is running. No script can start until the returned file is dropped.
+/// Waits up to `time_limit` for the component's script to end. No other starts until the result is dropped.
 pub(crate) async fn lock_scripts(
     paths: &Paths,
     component: &ComponentName,
@@ -127,7 +127,7 @@ async fn acquire_lock(path: &Path) -> io::Result<File> {
     }
 }
 
-/// Terminates a script's process group. SIGTERM is sent before SIGKILL so that the script can clean up.
+/// Sends SIGTERM to a script's process group, then SIGKILL once the script exits or [`GRACE_PERIOD`] ends.
 async fn terminate(child: &mut Child) {
     let Some(group) = process_group(child) else { return };
     for signal in [Signal::TERM, Signal::KILL] {
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn restore_script_gets_snapshot_and_id_and_reports_its_errors() {
+    async fn restore_script_runs_with_the_snapshot_path_and_restore_id_as_arguments() {
         let fixture = ScriptFixture::new();
         let paths = Paths::new(fixture.0.path());
         let (snapshot, restored) = (fixture.0.path().join("snapshot"), fixture.0.path().join("laid"));

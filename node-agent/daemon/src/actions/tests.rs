@@ -123,7 +123,7 @@ fn installed_files_are_observed_and_reachable_through_the_active_link() {
 }
 
 #[test]
-fn activation_is_atomic_and_keeps_the_old_release_intact() {
+fn old_release_can_be_reactivated_after_a_new_one() {
     let (_dir, paths) = node();
     let old = manifest(1, vec![component("etcd", true)]);
     install(&paths, &old);
@@ -199,7 +199,7 @@ fn config_path_outside_the_tree_is_rejected() {
 }
 
 #[test]
-fn bootstrap_config_is_overwritten_and_cannot_escape_its_directory() {
+fn bootstrap_config_is_overwritten_only_inside_its_directory() {
     let (dir, paths) = node();
     let first = |path: &str, text: &str| ComponentManifest {
         bootstrap_config: BTreeMap::from([(path.to_owned(), text.to_owned())]),

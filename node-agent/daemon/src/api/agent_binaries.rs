@@ -11,7 +11,7 @@ use crate::error::chain;
 use crate::host::files::{read_if_exists, write_atomic};
 use crate::sync::lock;
 
-/// How many agent versions are served and kept in the artifact store.
+/// How many of the most recent agent binaries stay downloadable.
 const MAX_VERSIONS: usize = 3;
 
 /// The digests of the agent binaries from recent manifests, newest first.

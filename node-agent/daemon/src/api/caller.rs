@@ -29,7 +29,7 @@ impl Caller {
         self.is(&role_dns(role))
     }
 
-    /// Whether the caller is a node of the cluster or the CLI.
+    /// Whether the certificate is that of a cluster node (any role) or of the CLI.
     pub(super) fn is_member(&self) -> bool {
         Role::ALL.into_iter().any(|role| self.has_role(role)) || self.is_installer()
     }

@@ -24,12 +24,12 @@ impl ErrorResponse {
         Self::new(StatusCode::NOT_FOUND, message)
     }
 
-    /// A temporary failure; the client should retry.
+    /// A 503 response: the failure is temporary, and the client should retry.
     pub(super) fn unavailable(message: impl Into<String>) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, message)
     }
 
-    /// A failure of this agent, which is also logged.
+    /// Logs `error`, and returns it as a 500 response.
     pub(super) fn internal(error: &dyn std::error::Error) -> Self {
         tracing::error!(error = chain(error), "failed to handle a request");
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, chain(error))

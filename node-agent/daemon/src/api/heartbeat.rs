@@ -16,9 +16,9 @@ use crate::client::{self, Call, Connection};
 use crate::clock::wall_clock;
 use crate::error::chain;
 
-/// The longest time between two status reports. A longer gap indicates a problem with the node.
+/// How often the status is reported while it does not change.
 const HEARTBEAT: Duration = Duration::from_secs(5);
-/// Status changes within this window are combined into one report.
+/// The minimum gap between two reports. Status changes in between are combined into one.
 const DEBOUNCE: Duration = Duration::from_millis(50);
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -60,7 +60,7 @@ fn timestamped_status(status: &mut watch::Receiver<NodeStatus>) -> NodeStatus {
     NodeStatus { at: wall_clock(), ..status.borrow_and_update().clone() }
 }
 
-/// Sends the status, retrying until a master accepts it. Each attempt sends the latest status.
+/// Sends the latest status to the masters in turn until one accepts it. A master only tries its own relay.
 async fn send_status(ctx: &Context, connection: &mut Connection, status: &mut watch::Receiver<NodeStatus>) {
     if let Some(relay) = &ctx.cluster.relay {
         let own = timestamped_status(status);

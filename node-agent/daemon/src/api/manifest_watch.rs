@@ -21,11 +21,11 @@ const MAX_MANIFEST_BYTES: usize = 8 * 1024 * 1024;
 const RESPONSE_MARGIN: Duration = Duration::from_secs(5);
 /// After this many empty polls, the node switches masters in case the current one missed a manifest.
 const MAX_EMPTY_POLLS: u32 = 8;
-/// How often a master polls the other masters for manifests that were published while it was down. A rollout
-/// that needs such a manifest is delayed by up to this interval.
+/// How often a master polls the other masters for its own manifest, in case it missed a publication. A
+/// rollout that needs such a manifest is delayed by up to this interval.
 const PEER_POLL_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Sends each manifest of this node that is newer than the current value of `tx`. Runs until it is dropped.
+/// Sends each newer manifest of this node to `tx`, as it arrives from a master. Never returns.
 pub async fn follow(ctx: Arc<Context>, tx: watch::Sender<Option<SignedManifest>>) {
     match &ctx.cluster.relay {
         Some(relay) => {
@@ -64,7 +64,7 @@ async fn follow_local_relay(ctx: &Context, relay: &Relay, tx: &watch::Sender<Opt
     }
 }
 
-/// Polls the other masters for manifests that were published while this master was down.
+/// Keeps polling the other masters for this master's own manifest, which it may have missed while down.
 async fn poll_other_masters(ctx: &Context, relay: &Relay, tx: &watch::Sender<Option<SignedManifest>>) {
     let mut connection = Connection::default();
     let mut unstored: Option<SignedManifest> = None;
@@ -104,7 +104,7 @@ async fn follow_masters(ctx: &Context, tx: &watch::Sender<Option<SignedManifest>
         let master = ctx.cluster.masters.wait_for_master().await;
         let result = tokio::select! {
             result = poll_manifest(ctx, &mut connection, &master, current_generation(tx), ctx.limits.long_poll) => result,
-            // Restart the poll, because another task has marked this master as failed.
+            // Poll the newly selected master instead, for example after a heartbeat to this one failed.
             () = ctx.cluster.masters.wait_for_failover(&master) => continue,
         };
         match result {
@@ -129,7 +129,7 @@ async fn follow_masters(ctx: &Context, tx: &watch::Sender<Option<SignedManifest>
     }
 }
 
-/// Long-polls `master` for up to `wait` for a manifest with a generation above `after`.
+/// Long-polls `master` for this node's verified manifest above generation `after`; `None` after `wait`.
 async fn poll_manifest(
     ctx: &Context,
     connection: &mut Connection,

@@ -1,4 +1,4 @@
-//! A token bucket that limits the rate of unauthenticated requests.
+//! A token bucket that limits the rate of join requests, which are unauthenticated.
 
 use std::time::Instant;
 
@@ -11,7 +11,7 @@ pub(crate) struct TokenBucket {
 }
 
 impl TokenBucket {
-    /// Creates a full bucket with `size` tokens, refilled at `per_second`.
+    /// Creates a full token bucket with `size` tokens, which regains `per_second` tokens each second.
     pub(crate) fn new(size: u32, per_second: u32, now: Instant) -> Self {
         Self { size: size.into(), per_second: per_second.into(), tokens: size.into(), refilled_at: now }
     }

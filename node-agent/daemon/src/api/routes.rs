@@ -80,7 +80,7 @@ struct LongPoll {
     /// The generation or cursor that the caller has already seen.
     #[serde(default)]
     after: u64,
-    /// How long to wait for a change, in seconds.
+    /// How long to wait for a change, in seconds. `Limits::long_poll` is the default and the maximum.
     wait: Option<u64>,
 }
 
@@ -155,7 +155,7 @@ async fn output(
     ctx.peers.read(component, name).await.map(Json).map_err(ErrorResponse::unavailable)
 }
 
-/// Tests ports of the caller. Only the source address of the connection is contacted.
+/// Tests the ports at the caller's source address, and returns the results with this node's own ports.
 async fn probe(State(ctx): Ctx, Extension(caller): CallerExt, body: Body) -> Result<Json<ProbeResponse>> {
     let role = Role::ALL.into_iter().find(|role| caller.has_role(*role));
     let role = role.ok_or_else(|| caller.denied(MEMBER))?;
@@ -214,7 +214,7 @@ async fn availability(
     Ok(NoContent)
 }
 
-/// Removes the members that have the caller's node name, except for the one whose id is in the body.
+/// Removes the caller's entries from a component's member list, except the one whose ID is in the body.
 async fn remove_stale_members(
     State(ctx): Ctx,
     Extension(caller): CallerExt,

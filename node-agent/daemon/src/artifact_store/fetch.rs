@@ -24,7 +24,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this time, a source that averages less than `MIN_BYTES_PER_SECOND` is abandoned for the next one.
 const SLOW_SOURCE_GRACE: Duration = Duration::from_secs(30);
 const MIN_BYTES_PER_SECOND: u64 = 16 * 1024;
-/// How many times all sources are tried while at least one reports that it is busy.
+/// The maximum number of passes over all sources. Another pass follows only if a source was busy (503).
 const ROUNDS: u32 = 8;
 
 /// Why downloading a blob failed.
@@ -38,7 +38,7 @@ pub enum FetchError {
     },
     #[error("failed to store {digest}")]
     Store { digest: Digest, source: ArtifactStoreError },
-    /// The agent is shutting down.
+    /// The node agent is shutting down, or the store was opened without access to other nodes.
     #[error("the download of {digest} was cancelled")]
     Stopped { digest: Digest },
 }
@@ -141,6 +141,6 @@ async fn fetch_from(
             return Err(source_error("the transfer is too slow"));
         }
     }
-    // Finish on another thread, because syncing a large file would block the runtime.
+    // Finish on another thread, because syncing a large file would block the async runtime.
     Ok(run_blocking(move || writer.finish()).await.ok_or(AttemptError::Stopped)??)
 }

@@ -38,7 +38,7 @@ fn digest_mismatch_leaves_no_file() {
 }
 
 #[test]
-fn corrupt_blob_is_removed_and_never_used() {
+fn verify_removes_a_corrupt_blob() {
     let (_root, store) = temp_store();
     let digest = Digest::of(b"content");
     let path = store.put(&digest, &mut b"content".as_slice()).unwrap();

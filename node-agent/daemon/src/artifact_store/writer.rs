@@ -43,7 +43,7 @@ impl BlobWriter {
         Ok(Self { file, temp, digest: digest.clone(), hash: Context::new(&SHA256), received: 0, size })
     }
 
-    /// Appends bytes. Fails as soon as the size limit is exceeded.
+    /// Appends bytes. Fails once the total exceeds the expected size, or else [`MAX_BLOB_BYTES`].
     pub(crate) fn write(&mut self, bytes: &[u8]) -> Result<(), ArtifactStoreError> {
         self.received += bytes.len() as u64;
         if self.received > self.size.unwrap_or(MAX_BLOB_BYTES) {

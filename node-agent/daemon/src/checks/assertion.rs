@@ -93,7 +93,7 @@ async fn send_request(
     request(tls, &target, options).await
 }
 
-/// Whether the response names the responding node as the leader.
+/// Whether the response names the queried node as the leader of the component's cluster.
 fn reports_leadership(http: &HttpAssertion, response: &HttpResponse) -> bool {
     let (Some(pointer), Some(leads)) = (&http.pointer, &http.leads) else { return false };
     let Ok(body) = serde_json::from_slice::<Value>(&response.body) else { return false };
@@ -223,8 +223,8 @@ async fn check_exec(command: &[String], time_limit: Duration) -> (Verdict, Strin
     }
 }
 
-/// Waits for the command and returns its status and output. Background processes that keep the pipes open are
-/// not awaited.
+/// Waits for the command, and returns its status and the tail of its stdout (of stderr, if it failed without
+/// any). Background processes that keep the pipes open are not awaited.
 async fn wait_for_exit(child: &mut Child) -> std::io::Result<(ExitStatus, String)> {
     let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
     let (mut output, mut errors) = (Vec::new(), Vec::new());
@@ -254,7 +254,7 @@ async fn read_tail(pipe: Option<impl AsyncRead + Unpin>, tail: &mut Vec<u8>) {
     }
 }
 
-/// Maps the exit codes of the Nagios plugin convention.
+/// Maps exit codes as Nagios does: 0 is OK, 1 a warning, 2 critical, and anything else unknown.
 fn verdict_of(status: ExitStatus) -> Verdict {
     match status.code() {
         Some(0) => Verdict::Ok,
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn each_option_checks_every_list_element_and_absent_option_requires_an_empty_value() {
+    fn each_option_checks_every_list_element() {
         let run =
             |body: Value, pointer: &str, (each, equals, absent): (Option<&str>, Option<Value>, bool)| {
                 let response = HttpResponse { status: 200, body: body.to_string().into() };
@@ -419,7 +419,15 @@ mod tests {
         assert_eq!(reachable(json!([{"r": "reachable"}])).0, Verdict::Ok);
         assert_eq!(reachable(json!([{"r": "reachable"}, {"r": "unreachable"}])).0, Verdict::Critical);
         assert_eq!(reachable(json!({"r": "reachable"})).0, Verdict::Critical);
-        let quiet = |body: Value| run(body, "/alarms", (None, None, true)).0;
+    }
+
+    #[test]
+    fn absent_option_requires_a_missing_or_empty_value() {
+        let quiet = |body: Value| {
+            let response = HttpResponse { status: 200, body: body.to_string().into() };
+            let pointer = Some("/alarms".to_owned());
+            evaluate_response(&HttpAssertion { pointer, absent: true, ..http(String::new()) }, &response).0
+        };
         assert_eq!(
             [quiet(json!({})), quiet(json!({"alarms": []})), quiet(json!({"alarms": null}))],
             [Verdict::Ok; 3]

@@ -45,7 +45,7 @@ impl CheckHistory {
         Self { path, changes, unsaved: false }
     }
 
-    /// Records a verdict, unless it repeats the check's last verdict, as it does after an agent restart.
+    /// Records a verdict, unless it repeats the check's last one. Old entries are evicted at the size limits.
     pub(super) fn record(&mut self, check: String, change: Change) {
         let recorded = self.changes.entry(check).or_default();
         if recorded.back().is_some_and(|last| last.verdict == change.verdict) {

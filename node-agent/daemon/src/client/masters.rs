@@ -50,14 +50,14 @@ impl MasterSelector {
         state.list.get(state.current).cloned()
     }
 
-    /// Returns all other masters, starting with the selected one.
+    /// Returns all masters except this node, starting with the selected one.
     pub fn all(&self) -> Vec<Peer> {
         let state = self.state.borrow();
         let (before, after) = state.list.split_at(state.current.min(state.list.len()));
         after.iter().chain(before).cloned().collect()
     }
 
-    /// Reports that `peer` failed. Selects the next master, unless another task has already done so.
+    /// Selects the next master if `peer` is the selected one. `peer` stays in the rotation.
     pub fn mark_failed(&self, peer: &Peer) {
         self.state.send_if_modified(|state| {
             let is_current = state.list.get(state.current) == Some(peer);

@@ -16,8 +16,8 @@ use crate::self_update::{SelfUpdateError, prepare, trial};
 use crate::sync::Task;
 
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// The minimum duration and number of attempts before a new agent that crashes silently or times out is
-/// rejected.
+/// A new agent binary whose compatibility check keeps timing out or being killed is rejected after both this
+/// much time and this many attempts.
 const UNRESPONSIVE_LIMIT: (Duration, u32) = (Duration::from_mins(2), 4);
 
 /// An agent update that is being prepared.
@@ -36,7 +36,7 @@ pub(super) enum UpdateEvent {
     Ready,
     /// The attempt failed and will be retried.
     Delayed(SelfUpdateError),
-    /// The new agent cannot run on this node.
+    /// The new agent binary is incompatible, or its check kept giving no result. It is not retried.
     Rejected(SelfUpdateError),
 }
 
@@ -51,8 +51,8 @@ pub(super) async fn next_event(update: &mut Option<PendingUpdate>) -> UpdateEven
 }
 
 impl Converger {
-    /// Starts a self-update if the manifest names another agent binary. Returns `true` if so; the new agent
-    /// then applies the manifest.
+    /// Cancels any pending update, and starts one if a valid manifest names another agent binary that is not
+    /// recorded as failed. Returns `true` if it did; the manifest is then left for the new binary to apply.
     pub(super) fn start_update_if_needed(&mut self, signed: &SignedManifest) -> bool {
         self.pending_update = None;
         let identity = &self.executor.context.identity;
@@ -83,7 +83,7 @@ impl Converger {
         self.pending_update.as_ref().map(|update| update.blob.digest.clone())
     }
 
-    /// Handles an update event. Returns `true` if this agent must exit so that the new one can take over.
+    /// Installs, delays or abandons the update. Returns `true` if this process must exit for the new binary.
     pub(super) fn handle_update_event(&mut self, event: UpdateEvent) -> bool {
         match event {
             UpdateEvent::Ready => return self.hand_over(),
@@ -111,7 +111,7 @@ impl Converger {
         true
     }
 
-    /// Records the update as failed, and applies its manifest with this agent.
+    /// Records the update as failed, and tries to apply its manifest with the running agent binary.
     fn abandon_update(&mut self, error: &SelfUpdateError) {
         let Some(update) = self.pending_update.take() else { return };
         let failed = FailedAgentUpdate { agent: update.blob.digest, reason: chain(error) };
@@ -148,8 +148,8 @@ async fn prepare_with_retries(
     }
 }
 
-/// Decides whether a failed attempt is retried. `unresponsive` holds the start time and count of consecutive
-/// attempts without a response.
+/// Rejects the update if the binary is at fault or [`UNRESPONSIVE_LIMIT`] is reached; otherwise retries.
+/// `unresponsive` holds the start time and count of consecutive checks that timed out or were killed.
 fn classify_failure(
     error: SelfUpdateError,
     unresponsive: &mut Option<(Instant, u32)>,

@@ -11,7 +11,7 @@ const LOG_LINES: usize = 10;
 const LOG_LINE_BYTES: usize = 400;
 const JOURNAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The last distinct lines of a unit's journal, or one line that says why they cannot be read.
+/// Up to [`LOG_LINES`] last distinct lines of a unit's journal in this boot, or one line with the read error.
 pub(super) async fn read_journal(unit: &str) -> Vec<String> {
     let mut command = Command::new("journalctl");
     command.args(["--unit", unit, "--boot", "--lines=400", "--all", "--output=json"]);
@@ -35,7 +35,7 @@ fn last_lines(journal: &str) -> Vec<String> {
     lines
 }
 
-/// The message of a journal entry, shortened and without control characters.
+/// The message of a journal entry, shortened and without control characters; `None` for noise or bad JSON.
 fn message(entry: &str) -> Option<String> {
     let entry: Value = serde_json::from_str(entry).ok()?;
     // Skip systemd's "Started" and "Scheduled restart" lines (priority 6), which hide the cause.

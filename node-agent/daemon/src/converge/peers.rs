@@ -1,5 +1,5 @@
-//! Serves requests from peers according to the accepted manifest: component outputs and, on a master, the
-//! availability of other nodes.
+//! Serves requests from peers according to the accepted manifest: reading component outputs, such as join
+//! tokens, and, on a master, cordoning, draining and removing other nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::api::{PeerFuture, PeerService};
 use crate::error::chain;
 use crate::identity::Tls;
 
-/// The agent's implementation of `PeerService`.
+/// Serves peer requests by making the component calls that this node's accepted manifest defines.
 #[derive(Debug)]
 pub struct PeerHandler {
     pub(crate) tls: Tls,

@@ -82,7 +82,7 @@ impl StatusPublisher {
         }
     }
 
-    /// Publishes the stored blobs, which is all that a node without a manifest can report.
+    /// Publishes which blobs the node has, which is all that a node without a manifest can report.
     pub(super) fn report_blobs(&self, blobs: BTreeSet<Digest>) {
         self.publish(|status| status.blobs = blobs);
     }

@@ -1,4 +1,4 @@
-//! Counts the workloads on a drained node: every second while any remain, and less often afterwards.
+//! Counts the workloads (such as Swarm tasks) on a draining node: every second, or every 10 s at zero.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ const MAX_RESPONSE_BYTES: usize = 1 << 20;
 /// A component and its workload count, which is `None` if the query failed.
 pub(super) type WorkloadCount = (ComponentName, Option<u32>);
 
-/// Owns the tasks that count workloads, one per component.
+/// Owns the async tasks that count workloads, one per component.
 #[derive(Debug)]
 pub(super) struct WorkloadCounter {
     tls: Arc<ClientConfig>,
@@ -34,7 +34,7 @@ pub(super) struct WorkloadCounter {
 #[derive(Debug)]
 struct CounterTask {
     _task: Task,
-    /// The latest count, if the query succeeded.
+    /// The latest count; `None` before the first query, or if the latest one failed.
     last: Option<u32>,
     tried: bool,
 }
@@ -45,7 +45,7 @@ impl WorkloadCounter {
         Self { tls, running: BTreeMap::new(), sender, receiver }
     }
 
-    /// Runs a counting task for exactly the given components.
+    /// Starts a counting task for each of `components` that has none, and stops all other counting tasks.
     pub(super) fn sync(&mut self, components: &BTreeMap<&ComponentName, &Call>) {
         self.running.retain(|name, _| components.contains_key(name));
         for (name, call) in components {

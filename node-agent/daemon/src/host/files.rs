@@ -114,7 +114,7 @@ pub(crate) fn sync_dir(path: &Path) -> Result<(), FileError> {
     File::open(path).and_then(|dir| dir.sync_all()).map_err(FileError::context("sync", path))
 }
 
-/// Removes a file, link or directory. A missing path is not an error.
+/// Removes a file, a link, or a directory with all its contents. A missing path is not an error.
 pub(crate) fn remove(path: &Path) -> Result<(), FileError> {
     let removed = match fs::symlink_metadata(path) {
         Ok(found) if found.is_dir() => fs::remove_dir_all(path),
@@ -146,14 +146,14 @@ pub(crate) fn list_dir(dir: &Path) -> Result<Vec<PathBuf>, FileError> {
     }
 }
 
-/// Removes the temporary files that a crashed agent left in `dir`.
+/// Removes every entry of `dir` that is named like a [`temporary_sibling`], such as those left by a crash.
 pub(crate) fn sweep(dir: &Path) -> Result<(), FileError> {
     list_dir(dir)?.iter().filter(|path| is_temporary(path)).try_for_each(|path| remove(path))
 }
 
 const TEMPORARY: &str = ".castrum-";
 
-/// Whether `path` was returned by [`temporary_sibling`].
+/// Whether the file name has the prefix that [`temporary_sibling`] adds.
 pub(crate) fn is_temporary(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(TEMPORARY))
 }

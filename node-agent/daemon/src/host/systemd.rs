@@ -30,7 +30,7 @@ const UNIT: &str = "org.freedesktop.systemd1.Unit";
 const SERVICE: &str = "org.freedesktop.systemd1.Service";
 const PROPERTIES: &str = "org.freedesktop.DBus.Properties";
 
-/// How long to wait for a job. A slower job keeps running, and the unit's state shows its result.
+/// How long to wait for a systemd job before reporting a timeout. The job itself keeps running.
 const JOB_TIMEOUT: Duration = Duration::from_secs(20);
 const RECONNECT: Duration = Duration::from_millis(500);
 /// How long unit states stay valid without a connection. Units keep running while the bus restarts.
@@ -88,7 +88,7 @@ impl Systemd {
         tokio::join!(self.keep_connected(), self.keep_fresh());
     }
 
-    /// Returns when the state of a watched unit has changed since the last call.
+    /// Waits until a watched unit's state or the D-Bus connection has changed since the last call.
     pub async fn changed(&self) {
         self.inner.changed.notified().await;
     }
@@ -121,7 +121,7 @@ impl Systemd {
         lock(&self.inner.bus).is_some()
     }
 
-    /// Starts a unit, even if it has hit its restart limit.
+    /// Starts a unit, even if it has hit its restart limit, and waits up to `JOB_TIMEOUT` for the job.
     pub async fn start(&self, component: &ComponentName) -> Result<(), SystemdError> {
         let unit = unit_name(component);
         // Ignore the error: the call fails if there is nothing to reset, which is the usual case.
@@ -133,7 +133,7 @@ impl Systemd {
         self.job(component, "RestartUnit").await
     }
 
-    /// Tells a unit's process to read its files again.
+    /// Reloads a running unit's config, like `systemctl reload`, and waits up to `JOB_TIMEOUT` for the job.
     pub async fn reload_unit(&self, component: &ComponentName) -> Result<(), SystemdError> {
         self.job(component, "ReloadUnit").await
     }
@@ -286,7 +286,7 @@ impl Systemd {
         self.inner.changed.notify_one();
     }
 
-    /// Resets all unit states to `Unknown`, because they are too old.
+    /// Resets all cached unit states to `Unknown`. Called once D-Bus has been disconnected for [`GRACE`].
     fn invalidate_units(&self) {
         let mut units = lock(&self.inner.units);
         if units.values().all(|unit| unit.state == UnitState::Unknown) {
@@ -310,8 +310,8 @@ impl Systemd {
         }
     }
 
-    /// Refreshes a unit's state. Refreshes are serialized so that an older reply never overwrites a newer
-    /// one.
+    /// Queries a unit and updates its cached state, which a failed query leaves unchanged. Queries are
+    /// serialized so that an older reply never overwrites a newer one.
     async fn refresh(&self, component: &ComponentName) {
         let _guard = self.inner.refresh_lock.lock().await;
         let Ok(fresh) = self.query_unit(component).await else { return };

@@ -15,14 +15,14 @@ use crate::paths::Paths;
 
 const FILE: &str = ".ssh/authorized_keys";
 
-/// Replaces the CLI's keys with `logins`. An empty list keeps the current ones.
+/// Replaces the CLI's keys in `authorized_keys` with `logins`. Does nothing if either set is empty.
 pub(super) fn set_login_keys(paths: &Paths, cluster: &ClusterId, logins: &[String]) -> Result<(), FileError> {
     edit(paths, |text| {
         replace_marked_lines(text, &format!(" castrum-{cluster}"), logins).filter(|_| !logins.is_empty())
     })
 }
 
-/// The installed keys from `access.authorizedKeys`, or `None` if the file has no CLI key for this cluster.
+/// The installed keys from `access.authorizedKeys`; `None` if Castrum does not manage this host's logins.
 pub(crate) fn access_keys(paths: &Paths, cluster: &ClusterId) -> Result<Option<Vec<String>>, FileError> {
     let Some((_, home)) = accounts::home(paths, LOGIN_USER)? else { return Ok(None) };
     let text = read_if_exists(&home.join(FILE))?.unwrap_or_default();
@@ -51,7 +51,7 @@ fn edit(paths: &Paths, change: impl FnOnce(&str) -> Option<String>) -> Result<()
     rename_synced(&temporary, &path)
 }
 
-/// Replaces the lines that end with `mark` with `logins`. Returns `None` if nothing changes.
+/// Replaces the lines that end with `mark` with `logins`. `None` if there is no such line, or no change.
 fn replace_marked_lines(text: &str, mark: &str, logins: &[String]) -> Option<String> {
     let is_ours = |line: &&str| line.trim_end().ends_with(mark) && !line.trim_start().starts_with('#');
     // Keep options that an operator put before the key, such as `from="10.0.0.0/8"`.
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn replaces_only_this_clusters_keys_and_never_adds_a_first_one() {
+    fn ssh_keys_are_written_only_in_place_of_existing_keys_of_this_cluster() {
         let theirs =
             "ssh-ed25519 ME me@home\n# ours once castrum-0123456789ab\nssh-ed25519 X castrum-ba9876543210\n";
         let with = |keys: &[&str]| {

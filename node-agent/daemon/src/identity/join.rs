@@ -32,7 +32,7 @@ use crate::error::chain;
 use crate::host::files::{FileError, make_dir, remove};
 use crate::http::HttpError;
 
-/// The retry delay after a rejection, which an operator has to resolve.
+/// The retry delay after a join request was rejected or could not be created. An operator has to fix either.
 const REJECTION_DELAY: Duration = Duration::from_secs(15);
 const CERTIFICATE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) const MAX_CERTIFICATE_BYTES: u64 = 64 * 1024;
@@ -75,8 +75,8 @@ pub fn accept(identity: &Identity, pem: &str) -> Result<(), IdentityError> {
     delete_token(identity)
 }
 
-/// Polls the masters in turn until the node has a certificate. Fails only if an existing certificate cannot
-/// be used.
+/// Sends join requests to the masters until the node has a certificate. A rejection is retried; only a local
+/// problem, such as an unusable stored certificate, is an error.
 pub async fn wait_for_certificate(identity: &Identity) -> Result<Tls, IdentityError> {
     let masters = MasterSelector::new(&identity.node, &identity.masters);
     let mut backoff = Backoff::default();
@@ -177,7 +177,7 @@ fn create_csr(identity: &Identity, key: &[u8]) -> Result<Zeroizing<Vec<u8>>, Ide
     Ok(Zeroizing::new(request.der().to_vec()))
 }
 
-/// The machine's SSH host keys; a machine without SSH has none.
+/// The machine's public SSH host keys; a machine without SSH has none.
 pub(crate) fn host_keys(root: &Path) -> BTreeSet<String> {
     let Ok(entries) = fs::read_dir(root.join("etc/ssh")) else { return BTreeSet::new() };
     let is_host_key = |name: &str| name.starts_with("ssh_host_") && name.ends_with("_key.pub");

@@ -20,7 +20,7 @@ use super::{Identity, IdentityError, REENROLLED_FILE, read_boot, trust_store};
 use crate::host::files::{FileError, read_if_exists, remove, write_atomic};
 use crate::paths::Paths;
 
-/// Why installing new credentials failed. The node keeps its current ones.
+/// Why installing new credentials failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CredentialsError {
     #[error("the new credentials are not usable")]
@@ -64,8 +64,8 @@ pub fn installed_credentials(paths: &Paths) -> Result<Option<Digest>, FileError>
     Ok(text.and_then(|text| std::str::from_utf8(&text).ok()?.parse().ok()))
 }
 
-/// Implements `join renew`: replaces an expired certificate with one for the same key, read in PEM from
-/// `input`.
+/// Implements `join renew`: replaces the node agent's certificate, usually an expired one, with a valid one
+/// for the same key, read in PEM from `input`.
 pub fn renew_command(root: &Path, input: &mut impl Read) -> Result<(), CredentialsError> {
     let mut pem = String::new();
     input.take(MAX_CERTIFICATE_BYTES).read_to_string(&mut pem).map_err(CredentialsError::Read)?;
@@ -98,7 +98,7 @@ fn next_boot(boot: &BootConfig, credentials: &Credentials) -> BootConfig {
 struct AgentKeyPair {
     key: Zeroizing<Vec<u8>>,
     certificate: String,
-    /// Whether the agent was re-enrolled, and therefore keeps both in a separate file.
+    /// Whether the key and the certificate come from [`REENROLLED_FILE`], which `castrum recover` wrote.
     reenrolled: bool,
 }
 

@@ -27,7 +27,7 @@ pub(super) const LOCAL_FILE: &str = "local.pem";
 /// Length of an uncompressed P-256 point, which is the last field of a `SubjectPublicKeyInfo` (RFC 5480).
 const P256_POINT: usize = 65;
 
-/// Writes the files for `identity` into the directory `pki`. `authorities` are the CA certificates in PEM, in file order.
+/// Writes `ca.crt` from `authorities` (PEM, in order), plus `admin-ca.crt` on a master or else `local.pem`.
 pub(super) fn write(pki: &Path, identity: &Identity, authorities: &[String]) -> Result<(), IdentityError> {
     let mut trusted = authorities.concat();
     if identity.role == Role::Master {
@@ -60,7 +60,7 @@ fn local_pair(identity: &Identity) -> Result<Zeroizing<Vec<u8>>, rcgen::Error> {
     Ok(Zeroizing::new(pair.into_bytes()))
 }
 
-/// Binds the public key of the signing CA to the admin issuer name.
+/// Creates `admin-ca.crt`: a CA certificate with the signing CA's public key, but the admin issuer's name.
 ///
 /// A certificate chains to an anchor by issuer name and key, so only a server that loads this anchor accepts admin
 /// certificates. Deriving the anchor from the CA makes it follow key rotation. Verifiers do not check the signature of a

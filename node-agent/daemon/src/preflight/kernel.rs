@@ -8,7 +8,7 @@ use castrum_model::preflight::KernelRequirement;
 
 use crate::paths::Paths;
 
-/// Measures each kernel requirement. Values that cannot be determined are omitted.
+/// Maps each requirement to its sysctl value, or to 1 or 0 for present or absent. Omits unreadable values.
 pub(super) fn measure_kernel(
     paths: &Paths,
     requirements: &BTreeSet<KernelRequirement>,

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use crate::host::net::bind_any;
 use crate::sync::lock;
 
-/// How long a port stays open after the last request for it.
+/// How long the ports stay open after the last call to [`ProbeListeners::open`].
 const LINGER: Duration = Duration::from_secs(6);
 const TICK: Duration = Duration::from_millis(500);
 /// How many leading bytes of a datagram are echoed. They identify the probe.
@@ -41,7 +41,7 @@ impl Default for ProbeListeners {
 }
 
 impl ProbeListeners {
-    /// Listens on each of `ports` that is free, and returns those that are now open.
+    /// Listens on each free port of `ports` for the next `LINGER`, and returns those that have a listener.
     pub async fn open(&self, ports: &[ServedPort]) -> BTreeSet<Port> {
         let until = self.created.elapsed() + LINGER;
         self.until.store(u64::try_from(until.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
@@ -64,7 +64,7 @@ impl ProbeListeners {
         open.keys().copied().collect()
     }
 
-    /// Closes the ports of a component that is about to start.
+    /// Closes the probe listeners on a component's ports, so that the component can bind them.
     pub fn close(&self, component: &ComponentName) {
         lock(&self.open).retain(|_, (owner, task)| {
             if owner == component {

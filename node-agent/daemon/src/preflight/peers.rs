@@ -29,7 +29,7 @@ const SAMPLE_SIZE: usize = 16;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(8);
 const MAX_RESPONSE_BYTES: usize = 256 * 1024;
 
-/// Tests connectivity and clock skew between this node and a sample of its peers.
+/// Tests connectivity and clock skew against the masters and up to [`SAMPLE_SIZE`] other nodes.
 pub(crate) async fn probe_peers(
     cluster: &Cluster,
     listeners: &ProbeListeners,
@@ -46,8 +46,8 @@ pub(crate) async fn probe_peers(
     join_all(probes).await.into_iter().flatten().collect()
 }
 
-/// Selects the masters, and the nodes whose names come next after this node's name (wrapping around), so that
-/// every node is probed equally often.
+/// Selects the masters, and the [`SAMPLE_SIZE`] nodes whose names follow this node's name (wrapping around),
+/// so that every node is probed equally often.
 fn select_peers(cluster: &Cluster, nodes: BTreeMap<NodeName, IpAddr>) -> Vec<Peer> {
     let masters: Vec<NodeName> = cluster.masters.all().into_iter().map(|master| master.name).collect();
     let (after, before): (Vec<_>, Vec<_>) = nodes.into_iter().partition(|(name, _)| *name > cluster.node);
@@ -56,7 +56,7 @@ fn select_peers(cluster: &Cluster, nodes: BTreeMap<NodeName, IpAddr>) -> Vec<Pee
     masters.into_iter().chain(others.into_iter().take(SAMPLE_SIZE)).collect()
 }
 
-/// Probes one peer. Returns `None` if the peer cannot take part.
+/// Probes one peer. `None` if it cannot answer probes yet; an unreachable peer yields an `agent_error`.
 async fn probe_peer(cluster: &Cluster, requirements: &Requirements, peer: &Peer) -> Option<PeerMeasurement> {
     let probe = ProbeRequest { ports: requirements.ports.clone(), mtu: requirements.mtu };
     let call = Call::with_body(Method::POST, "/v1/probe", &probe, PROBE_TIMEOUT).limit(MAX_RESPONSE_BYTES);
@@ -85,7 +85,7 @@ fn difference(there: u64, here: u64) -> i64 {
     i64::try_from(there).unwrap_or(i64::MAX).saturating_sub(i64::try_from(here).unwrap_or(i64::MAX))
 }
 
-/// Tests each port, and the MTU. The flag on a port says whether an agent is listening on it for the probe.
+/// Tests each port, and the MTU. A port's flag says whether the peer has a probe listener on it.
 async fn probe_ports(
     address: IpAddr,
     ports: &[(Port, bool)],

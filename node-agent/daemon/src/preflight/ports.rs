@@ -64,7 +64,7 @@ fn holder(paths: &Paths, port: Port) -> String {
     if holders.is_empty() { "an unknown process".to_owned() } else { holders.join(", ") }
 }
 
-/// The inodes of the sockets that are bound to a port.
+/// The inodes of the sockets that listen on a TCP port, or are bound to a UDP port.
 fn sockets(paths: &Paths, port: Port) -> BTreeSet<u64> {
     // The value of the `st` column for a listening socket; see proc_net(5).
     const TCP_LISTEN: &str = "0A";

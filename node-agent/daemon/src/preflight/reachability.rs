@@ -45,8 +45,8 @@ pub(super) async fn mtu_passes(address: IpAddr, port: u16, mtu: u32) -> bool {
     matches!(echoes(address, port, payload).await, Ok(true))
 }
 
-/// Sends a datagram of `length` bytes with fragmentation disabled, and returns whether its first bytes are
-/// echoed.
+/// Sends a datagram of `length` bytes with fragmentation disabled, up to [`TRIES`] times, and returns whether
+/// its first bytes are echoed.
 async fn echoes(address: IpAddr, port: u16, length: usize) -> io::Result<bool> {
     let any: IpAddr =
         if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };

@@ -11,14 +11,14 @@ use castrum_model::trust::JoinRequest;
 use castrum_model::wire::{JoinDecision, JoinResponse};
 use tokio::sync::watch;
 
-/// How long a pending request is kept after its sender stops polling.
+/// How long a pending request is kept after its last poll began. It never expires during a poll.
 const PENDING_TTL: Duration = Duration::from_mins(1);
 /// How long a decision is kept for its node to fetch.
 const DECISION_TTL: Duration = Duration::from_mins(10);
 /// The limit for stored decisions. Only the CLI sends them, so it is sized for a large cluster that is
 /// created at once.
 const MAX_DECISIONS: usize = 4096;
-/// The limit for pending requests per node and address: the original, and one more after a restart.
+/// The limit for pending requests with the same node name and source address but different keys.
 const MAX_PER_ADDRESS: usize = 2;
 
 /// Why a join request could not be queued.

@@ -36,7 +36,7 @@ pub(crate) enum PublishError {
 pub(super) struct Manifests {
     dir: PathBuf,
     stored: BTreeMap<NodeName, IndexEntry>,
-    /// Snapshots that were dropped from a manifest, and when.
+    /// Backup snapshots that a replaced manifest referenced, each with the time of that replacement.
     released_snapshots: BTreeMap<Digest, Instant>,
 }
 

@@ -39,8 +39,8 @@ struct StoredStatus {
 }
 
 impl Statuses {
-    /// Stores a status with its original JSON, which may contain unknown fields. Returns whether watchers
-    /// should be notified.
+    /// Stores a status with its original JSON, which may contain unknown fields. Returns `false`, and stores
+    /// nothing, if a later status of the same agent process has already arrived.
     pub(super) fn record(
         &mut self,
         status: &NodeStatus,

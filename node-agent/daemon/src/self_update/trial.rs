@@ -1,7 +1,7 @@
 //! The state of a self-update, in one-line files that the agent's systemd unit also reads and writes.
 //!
-//! A newly installed agent is *on trial* until it has proven that it works. Meanwhile the trial file contains
-//! `DIGEST STARTS`. A rollback renames that file to the record of the failed update.
+//! A self-updated node agent is *on trial* until a master has its status and its own API responds. Meanwhile
+//! the trial file contains `DIGEST STARTS`. A rollback renames that file to the record of the failed update.
 
 use std::fs;
 use std::path::Path;
@@ -16,7 +16,7 @@ use crate::host::files::{
 };
 use crate::paths::Paths;
 
-/// How often a new agent is started before the previous one is restored. The systemd unit has the same limit.
+/// After this many failed starts, the previous binary is restored. The systemd unit has the same limit.
 const MAX_STARTS: u32 = 3;
 
 /// The self-update state of this node.
@@ -29,7 +29,7 @@ pub struct SelfUpdateState {
 }
 
 impl SelfUpdateState {
-    /// Loads the state, and finishes any bookkeeping that a previous trial boot left incomplete.
+    /// Loads the state, and finishes any bookkeeping that an interrupted agent update left incomplete.
     pub fn open(paths: &Paths) -> Result<Self, FileError> {
         Self::open_as(paths, running_binary_digest()?)
     }
@@ -43,7 +43,7 @@ impl SelfUpdateState {
                 rename_synced(&trial, &failed_path)?;
                 false
             }
-            // The trial boot never started, or another binary was installed.
+            // No update is in progress: the new binary was never moved into place, or another was installed.
             Some(_) | None => {
                 remove(&trial)?;
                 false
@@ -63,7 +63,7 @@ impl SelfUpdateState {
         &self.own
     }
 
-    /// Whether this agent was just installed by a self-update, and has yet to prove that it works.
+    /// Whether this process started as a self-updated binary that had not yet passed its trial.
     pub fn is_on_trial(&self) -> bool {
         self.on_trial
     }
@@ -92,15 +92,15 @@ impl SelfUpdateState {
     }
 }
 
-/// Records that the newly updated agent works, so that systemd no longer restores the previous binary.
+/// Ends the trial by deleting its file, so that systemd no longer restores the previous agent binary.
 pub fn pass(paths: &Paths) -> Result<(), FileError> {
     let trial = paths.trial();
     remove(&trial)?;
     sync_dir(parent(&trial))
 }
 
-/// Keeps the current binary for rollback, records the trial boot, and moves the new binary into place. The
-/// next start of the service runs it.
+/// Keeps the current binary for rollback, marks the new one as on trial, and moves it into place. The next
+/// start of the service runs it.
 pub fn begin(paths: &Paths, agent: &Digest) -> Result<(), FileError> {
     let (binary, previous) = (paths.binary(), paths.previous_binary());
     remove(&previous)?;

@@ -124,7 +124,7 @@ fn older_generations_are_rejected_even_after_a_restart() {
 }
 
 #[test]
-fn manifest_for_another_incarnation_is_ignored() {
+fn manifest_for_another_machine_with_the_same_node_name_is_ignored() {
     let cluster = Cluster::new();
     let identity = cluster.identity();
     let mut machine = StateFile::open(&cluster.path(), &identity).unwrap();

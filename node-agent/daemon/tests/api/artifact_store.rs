@@ -202,7 +202,7 @@ async fn stall_a_download(world: &TestCluster, master: &Node) -> (Blob, impl Siz
 }
 
 #[tokio::test]
-async fn stalled_download_frees_its_slot() {
+async fn client_that_stops_reading_a_download_loses_its_slot() {
     let world = TestCluster::new(1);
     let unread = std::time::Duration::from_millis(500);
     let limits = Limits { blobs: 1, stall_timeout: unread, ..Limits::default() };
@@ -213,7 +213,7 @@ async fn stalled_download_frees_its_slot() {
 }
 
 #[tokio::test]
-async fn anonymous_downloads_do_not_starve_members() {
+async fn anonymous_downloads_do_not_starve_authenticated_callers() {
     let world = TestCluster::new(1);
     let limits = Limits { anonymous_blobs: 0, ..Limits::default() };
     let master = world.master_with(1, limits).await;

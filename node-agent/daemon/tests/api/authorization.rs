@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use crate::world::{TestCluster, TestRequest, dial, send, with_deadline};
 
 #[tokio::test]
-async fn anonymous_callers_can_only_join_and_download_the_agent() {
+async fn anonymous_callers_get_401_from_protected_routes_but_can_download_the_agent() {
     let world = TestCluster::new(1);
     let master = world.master(1).await;
     let secret = Digest::of(b"secret");
@@ -128,7 +128,7 @@ async fn node_can_change_only_its_own_availability_through_a_master() {
 }
 
 #[tokio::test]
-async fn only_the_cli_decommissions_and_nodes_remove_only_their_own_stale_members() {
+async fn removing_a_nodes_members_needs_the_cli_or_for_stale_entries_the_node_itself() {
     let world = TestCluster::new(1);
     let (master, agent) = (world.master(1).await, world.agent(9).await);
     let node = world.client(&[node_dns(&"agents-7".parse().unwrap()), role_dns(Role::Agent)]);
@@ -185,7 +185,7 @@ async fn output_is_readable_only_by_its_roles() {
 }
 
 #[tokio::test]
-async fn an_agent_cannot_download_another_nodes_snapshot() {
+async fn a_non_master_cannot_download_a_backup_snapshot_that_another_node_restores() {
     let world = TestCluster::new(1);
     let master = world.master(1).await;
     let snapshot = castrum_model::manifest::Blob { digest: Digest::of(b"data"), size: 4 };
@@ -237,7 +237,7 @@ async fn certificate_of_another_cluster_is_rejected() {
 }
 
 #[tokio::test]
-async fn a_manifest_that_is_not_newer_or_not_signed_is_refused() {
+async fn relay_refuses_an_older_conflicting_or_wrongly_signed_manifest() {
     let world = TestCluster::new(1);
     let master = world.master(1).await;
     let good = world.manifest("agents-7", 5, None);

@@ -92,7 +92,7 @@ async fn a_certificate_for_another_node_role_key_or_cluster_is_not_accepted() {
 }
 
 #[tokio::test]
-async fn enrollment_over_ssh_reuses_the_key_and_ends_the_join_loop() {
+async fn certificate_installed_over_ssh_ends_the_agents_own_join_attempts() {
     let world = TestCluster::new(1);
     let root = world.fresh("masters-1", Role::Master, 1);
     let identity = Identity::load(&root).unwrap();
@@ -114,7 +114,7 @@ async fn enrollment_over_ssh_reuses_the_key_and_ends_the_join_loop() {
 }
 
 #[tokio::test]
-async fn rejection_is_delivered_once_and_the_node_may_retry() {
+async fn rejected_join_request_is_pending_again_when_it_is_repeated() {
     let world = TestCluster::new(1);
     let master = world.master(1).await;
     let identity = Identity::load(&world.fresh("agents-7", Role::Agent, 1)).unwrap();

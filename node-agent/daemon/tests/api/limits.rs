@@ -149,7 +149,7 @@ async fn join_requests_are_rate_limited() {
 }
 
 #[tokio::test]
-async fn anonymous_connections_do_not_lock_out_members() {
+async fn anonymous_connections_do_not_lock_out_authenticated_callers() {
     let world = TestCluster::new(1);
     let limits = Limits {
         anonymous_connections_per_address: 4,

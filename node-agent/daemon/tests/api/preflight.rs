@@ -23,7 +23,7 @@ fn unique_port(offset: u16) -> u16 {
 }
 
 #[tokio::test]
-async fn probe_returns_the_results_and_the_peers_own_ports() {
+async fn probed_peer_tests_the_callers_ports_and_offers_its_own_for_testing() {
     let world = TestCluster::new(1);
     let master = world.master(1).await;
     let node = world.client(&[node_dns(&"agents-7".parse().unwrap()), role_dns(Role::Agent)]);
@@ -64,14 +64,19 @@ async fn probe_returns_the_results_and_the_peers_own_ports() {
 }
 
 #[tokio::test]
-async fn only_nodes_may_probe_and_reporting_nodes_are_listed() {
+async fn probe_request_without_a_node_certificate_is_refused() {
     let world = TestCluster::new(1);
     let master = world.master(1).await;
     let probe =
         || TestRequest { method: "POST", path: "/v1/probe", body: r#"{"ports": [], "mtu": 0}"#.into() };
     assert_eq!(send(&world.client(&[]), master.address, probe()).await.0, 401);
     assert_eq!(send(&world.installer(), master.address, probe()).await.0, 403);
+}
 
+#[tokio::test]
+async fn master_lists_a_node_that_has_reported_its_status() {
+    let world = TestCluster::new(1);
+    let master = world.master(1).await;
     let node = world.client(&[node_dns(&"agents-7".parse().unwrap()), role_dns(Role::Agent)]);
     let body = serde_json::to_vec(&world.status("agents-7", 1, &[])).unwrap();
     let put = TestRequest { method: "PUT", path: "/v1/status", body: body.into() };

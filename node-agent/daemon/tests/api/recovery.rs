@@ -70,7 +70,7 @@ pub async fn get_self_status(client: &Arc<ClientConfig>, node: &Node) -> Result<
 }
 
 #[tokio::test]
-async fn reenrollment_is_all_or_nothing() {
+async fn reenrollment_changes_files_only_if_all_manifests_are_validly_re_signed() {
     let (lost, next) = (TestCluster::new(1), TestCluster::new(1));
     let (identity, _) = lost.enrolled(NAME, Role::Master, 1);
     let root = identity.root.clone();

@@ -164,7 +164,7 @@ async fn node_fails_over_from_a_frozen_master() {
 }
 
 #[tokio::test]
-async fn master_uses_its_own_relay_and_polls_other_masters_at_startup() {
+async fn master_gets_its_manifest_from_its_own_relay_or_else_from_another_master() {
     let world = TestCluster::new(2);
     let mut first = world.master(1).await;
     let own = world.manifest("masters-1", 1, None);

@@ -29,7 +29,7 @@ pub(crate) fn status_of(
     Some(status.build())
 }
 
-/// Allocates the address if it does not exist.
+/// Allocates the Elastic IP if it does not exist, releases unused duplicates and updates its tags.
 pub(crate) async fn ensure(aws: &AwsProvider, request: &EnsureRequest) -> Result<Change, Failure> {
     let path = &request.path;
     let tags = aws.tags(request, ADDRESS);
@@ -62,7 +62,7 @@ async fn release(aws: &AwsProvider, id: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Disassociates the address from its instance.
+/// Disassociates the Elastic IP from its instance, if it has one. The address stays allocated.
 pub(crate) async fn disassociate(aws: &AwsProvider, address: &Address) -> Result<(), Failure> {
     let Some(association) = address.association_id() else { return Ok(()) };
     let call = aws.ec2.disassociate_address().association_id(association);

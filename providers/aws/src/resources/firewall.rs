@@ -1,4 +1,4 @@
-//! Firewalls: security groups, whose rules are compared with the spec on every run.
+//! Firewalls as security groups. A digest of the applied rules in a tag reveals manual changes.
 
 mod rules;
 
@@ -94,7 +94,7 @@ pub(crate) async fn ensure(
     let path = &request.path;
     let vpc = aws.resolve(&aws.path(ResourceKind::Network, &spec.network), VPC).await?;
     let (primary, _) =
-        split_duplicates(aws.groups(Scope::One(path)).await?, |group| group.vpc_id() != Some(&vpc));
+        split_duplicates(aws.groups(Scope::One(path)).await?, |group| group.vpc_id() == Some(&vpc));
     let created = primary.is_none();
     let group = match primary {
         Some(group) => group,
@@ -131,7 +131,7 @@ async fn create(
     })
 }
 
-/// Adds missing rules and revokes undeclared ones. Returns whether anything changed.
+/// Makes the inbound rules match `desired` and allows all outbound traffic. Returns whether anything changed.
 async fn ensure_rules(
     aws: &AwsProvider,
     group: &OwnedObject<SecurityGroup>,

@@ -69,7 +69,7 @@ async fn delete(aws: &AwsProvider, id: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Deletes the key pair. Instances only need it at launch.
+/// Deletes the key pair. That is safe while instances run, because they only need it at launch.
 pub(crate) async fn remove(aws: &AwsProvider, path: &ResourcePath) -> Result<bool, Failure> {
     let all = aws.keys(Scope::One(path)).await?;
     for key in &all {

@@ -27,7 +27,6 @@ const BALANCER: &str = "load-balancer";
 const LISTENER: &str = "listener";
 const CROSS_ZONE: &str = "load_balancing.cross_zone.enabled";
 
-/// The AWS ids of the resources that a load balancer's spec refers to.
 struct Ids {
     vpc: String,
     subnets: BTreeSet<String>,
@@ -92,7 +91,7 @@ pub(crate) fn status_of(
     Some(status.build())
 }
 
-/// Creates the load balancer or its missing parts.
+/// Creates the load balancer if needed, and reconciles its subnets, security groups and ports with the spec.
 pub(crate) async fn ensure(
     aws: &AwsProvider,
     request: &EnsureRequest,
@@ -139,7 +138,7 @@ async fn create(
     listed.balancers.into_iter().next().ok_or_else(missing)
 }
 
-/// Reconciles the load balancer's subnets and security groups.
+/// Reconciles the load balancer's subnets and security groups. Returns whether anything changed.
 async fn ensure_networking(
     aws: &AwsProvider,
     balancer: &OwnedObject<Balancer>,
@@ -276,7 +275,7 @@ async fn delete_targets(aws: &AwsProvider, arn: &str) -> Result<(), Failure> {
     call.send().await.tolerate("DeleteTargetGroup", NOT_FOUND).map(drop)
 }
 
-/// Deletes the load balancer, its listeners and its target groups.
+/// Deletes the load balancer, its listeners and its target groups, and waits until it is no longer listed.
 pub(crate) async fn remove(aws: &AwsProvider, path: &ResourcePath) -> Result<bool, Failure> {
     let all = list(aws, Scope::One(path)).await?;
     if all.balancers.is_empty() && all.targets.is_empty() {

@@ -32,7 +32,7 @@ pub(crate) fn alive(instance: &Instance) -> bool {
     !matches!(state(instance), Some(InstanceStateName::Terminated | InstanceStateName::ShuttingDown))
 }
 
-/// The non-terminated instances: completely created ones first, then oldest first.
+/// The instances that are not terminated or shutting down: completely created ones first, then oldest.
 pub(crate) fn live(instances: &[OwnedObject<Instance>]) -> Vec<&OwnedObject<Instance>> {
     let mut live: Vec<_> = instances.iter().filter(|instance| alive(&instance.inner)).collect();
     live.sort_by_key(|instance| {
@@ -94,7 +94,7 @@ pub(crate) fn status_of(
     Some(ObservedResource { machine: Some(machine(&instance.inner)), ..status.build() })
 }
 
-/// Launches the instance, or corrects its drift from the spec.
+/// Launches the instance or starts a stopped one, waits until it runs, and reconciles its attachments.
 pub(crate) async fn ensure(
     aws: &AwsProvider,
     request: &EnsureRequest,
@@ -109,7 +109,7 @@ pub(crate) async fn ensure(
     if let Some((instance, others)) = existing.split_first() {
         changed |= update_in_place(aws, request, spec, instance, &attached_ids).await?;
         for other in others {
-            // Terminate the duplicate that a concurrent or retried call launched, unless it may hold data.
+            // Terminate the duplicate that a concurrent or retried call launched. Fail if it may hold data.
             require_disposable(other)?;
             terminate(aws, vec![other.id.clone()]).await?;
             changed = true;
@@ -179,7 +179,7 @@ async fn ensure_disk(
     }
 }
 
-/// Waits until the instance is running and has a private address. Starts a stopped instance.
+/// Waits up to 10 minutes until the instance runs and has a private address. Starts it if it is stopped.
 async fn wait_running(
     aws: &AwsProvider,
     path: &ResourcePath,
@@ -213,7 +213,7 @@ async fn terminate(aws: &AwsProvider, ids: Vec<String>) -> Result<(), Failure> {
     call.send().await.tolerate("TerminateInstances", NOT_FOUND).map(drop)
 }
 
-/// Terminates the instance. EC2 deletes its root disk and its interface with it; its address and its volumes stay.
+/// Terminates the instance and waits. Its root disk and interface go too; Elastic IP and data volumes stay.
 pub(crate) async fn remove(aws: &AwsProvider, path: &ResourcePath) -> Result<bool, Failure> {
     let mut all = aws.instances(Scope::One(path)).await?;
     let existing = live(&all);
@@ -237,7 +237,7 @@ pub(crate) async fn remove(aws: &AwsProvider, path: &ResourcePath) -> Result<boo
     Ok(existed)
 }
 
-/// The non-terminated instance of a machine.
+/// The machine's instance, running or stopped. Fails if there is none.
 pub(crate) async fn find(aws: &AwsProvider, path: &ResourcePath) -> Result<OwnedObject<Instance>, Failure> {
     let listed = aws.instances(Scope::One(path)).await?;
     let found = live(&listed).first().map(|instance| (*instance).clone());

@@ -96,7 +96,7 @@ pub(crate) fn status_of(aws: &AwsProvider, path: &ResourcePath, parts: &Parts) -
     Some(status.build())
 }
 
-/// Creates the network or its missing parts.
+/// Creates whichever of the VPC, internet gateway and public route table is missing, and deletes duplicates.
 pub(crate) async fn ensure(
     aws: &AwsProvider,
     request: &EnsureRequest,
@@ -109,8 +109,8 @@ pub(crate) async fn ensure(
     let (table, created) = ensure_route_table(aws, request, &vpc.id, PUBLIC).await?;
     changed |= created;
     changed |= ensure_route(aws, &table, &gateway.id).await?;
-    // Tag the VPC last: its tag marks the whole network as up to date, so an interruption after it would
-    // never be repaired.
+    // Tag the VPC last: its tag marks the whole network as up to date, so any work that came after it would
+    // not be resumed after an interruption.
     for (id, label, part) in [
         (&gateway.id, &gateway.label, GATEWAY),
         (&table.id, &table.label, PUBLIC),
@@ -153,7 +153,7 @@ async fn ensure_vpc(
     Ok(vpc)
 }
 
-/// Enables DNS hostnames in the VPC.
+/// Enables DNS hostnames in the VPC. Returns `false` if they were enabled already.
 async fn ensure_dns_hostnames(aws: &AwsProvider, vpc: &str) -> Result<bool, Failure> {
     let attribute =
         aws.ec2.describe_vpc_attribute().vpc_id(vpc).attribute(VpcAttributeName::EnableDnsHostnames);
@@ -231,7 +231,7 @@ pub(crate) async fn ensure_route_table(
     let list = || aws.route_tables(Scope::One(path));
     let mut listed = list().await?;
     let created = listed.is_empty();
-    // Try client tokens in turn, because one that was used in another VPC or for a deleted table is spent.
+    // Try idempotency tokens in turn: one that was used in another VPC or for a deleted table is spent.
     for attempt in 0..MAX_TOKEN_ATTEMPTS {
         if !listed.is_empty() {
             break;

@@ -43,7 +43,7 @@ pub(crate) async fn ensure(aws: &AwsProvider, request: &EnsureRequest) -> Result
     Ok(Change::Created)
 }
 
-/// Deletes the placement group, which must have no instances.
+/// Deletes the placement group. EC2 refuses while it has instances.
 pub(crate) async fn remove(aws: &AwsProvider, path: &ResourcePath) -> Result<bool, Failure> {
     let all = aws.placements(Scope::One(path)).await?;
     for group in &all {

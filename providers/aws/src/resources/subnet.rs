@@ -22,7 +22,7 @@ use crate::wait::relist_while;
 
 pub(crate) const SUBNET: &str = "subnet";
 const TABLE: &str = "route-table";
-/// The state tag prefixes of a subnet that reaches the internet directly, and through a NAT gateway.
+/// The state tag begins with `DIRECT` for a public subnet, and with `THROUGH` for one behind NAT.
 const DIRECT: &str = "direct";
 const THROUGH: &str = "through";
 /// The state tag suffix of a subnet that hosts a NAT gateway.
@@ -49,7 +49,7 @@ fn state(spec: &SubnetSpec) -> String {
 }
 
 fn used(subnet: &Subnet) -> bool {
-    // AWS reserves five addresses per subnet. If more are taken, the subnet has instances.
+    // AWS reserves five addresses per subnet. If more are taken, something uses the subnet.
     subnet.available_ip_address_count().is_some_and(|left| {
         let size = subnet.cidr_block().and_then(parse_cidr).map(|range| 1_i64 << (32 - range.prefix_len()));
         size.is_some_and(|size| i64::from(left) + 5 < size)
@@ -114,7 +114,7 @@ pub(crate) fn status_of(
     Some(status.build())
 }
 
-/// Creates the subnet or its missing parts.
+/// Creates the subnet if needed, and reconciles its public addressing, NAT gateway and outbound route.
 pub(crate) async fn ensure(
     aws: &AwsProvider,
     request: &EnsureRequest,
@@ -170,7 +170,7 @@ async fn ensure_subnet(
     }
 }
 
-/// The first free address range in the VPC.
+/// The first CIDR range for a new subnet that no subnet in the VPC overlaps. Fails if there is none.
 async fn free_block(aws: &AwsProvider, path: &ResourcePath, vpc: &str) -> Result<String, Failure> {
     let (vpcs, subnets) = (aws.ec2.describe_vpcs().vpc_ids(vpc), aws.ec2.describe_subnets());
     let vpcs = vpcs.send().await.classify("DescribeVpcs")?;
@@ -250,7 +250,7 @@ async fn associate(aws: &AwsProvider, subnet: &str, table: &str) -> Result<bool,
     Ok(true)
 }
 
-/// Deletes the subnet. Fails with `NotReady` while it has instances.
+/// Deletes the subnet with its NAT gateway and route table. Fails with `NotReady` while it has instances.
 pub(crate) async fn remove(aws: &AwsProvider, path: &ResourcePath) -> Result<bool, Failure> {
     let parts = parts(aws, path).await?;
     for subnet in &parts.subnets {

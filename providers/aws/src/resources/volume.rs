@@ -47,7 +47,7 @@ pub(crate) fn status_of(
     Some(status.build())
 }
 
-/// Creates the volume or grows it.
+/// Creates the volume or grows it. Fails if the spec would shrink it or move it to another zone.
 pub(crate) async fn ensure(
     aws: &AwsProvider,
     request: &EnsureRequest,
@@ -135,7 +135,7 @@ pub(crate) fn attached_instance(volume: &Volume) -> Option<&str> {
     volume.attachments().iter().find_map(VolumeAttachment::instance_id).filter(|id| !id.is_empty())
 }
 
-/// Detaches the volume from an instance and waits until it is free.
+/// Detaches the volume from an instance and waits up to 10 minutes until it has no attachment.
 pub(crate) async fn detach(aws: &AwsProvider, id: &str, machine: &str) -> Result<(), Failure> {
     // These errors mean that the volume is already detached, detaching or deleted.
     let detached = [NOT_FOUND, &["IncorrectState"]].concat();

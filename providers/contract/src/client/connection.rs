@@ -22,7 +22,7 @@ use crate::protocol::{
     CONTRACT_VERSION, ClientMessage, Hello, HelloRejection, HelloResponse, Method, VERSION_HINT,
     describe_json_error, encode,
 };
-use crate::{Failure, FailureClass, Launcher};
+use crate::{Failure, FailureClass, Launcher, Progress, ProgressUpdate};
 
 /// The pipes and the handle of a started provider process.
 pub struct ProcessPipes {
@@ -95,10 +95,16 @@ struct Shared {
 }
 
 struct State {
-    pending: BTreeMap<u64, oneshot::Sender<Result<Value, Failure>>>,
+    pending: BTreeMap<u64, Caller>,
     /// The reason why the connection closed, once it has.
     close_reason: Option<Failure>,
-    last_response_at: Instant,
+    last_message_at: Instant,
+}
+
+/// The recipients of a pending call's result and progress reports.
+struct Caller {
+    result: oneshot::Sender<Result<Value, Failure>>,
+    progress: Progress,
 }
 
 /// Extra time after a call's deadline, so that the provider's own timeout error can arrive.
@@ -180,8 +186,8 @@ async fn read_lines(
         std::mem::take(&mut state.pending)
     };
     closed.send_replace(true);
-    for sender in pending.into_values() {
-        let _ = sender.send(Err(failure.clone()));
+    for caller in pending.into_values() {
+        let _ = caller.result.send(Err(failure.clone()));
     }
     // Reap the process, including one that was killed for a protocol violation.
     handle.wait_for_exit().await;
@@ -192,9 +198,24 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn forward_progress(&self, id: u64, mut message: Value) {
+        let progress = {
+            let mut state = self.state();
+            state.last_message_at = Instant::now();
+            state.pending.get(&id).map(|caller| caller.progress.clone())
+        };
+        if let (Some(progress), Some(text)) = (progress, message["message"].as_str()) {
+            let text = self.context.redactor.redact(text);
+            // An unknown boot stage becomes `None`, so that the progress message is still forwarded.
+            let stage = serde_json::from_value(message["stage"].take()).ok();
+            progress.send(ProgressUpdate { stage, message: text });
+        }
+    }
+
     fn handle_message(&self, mut message: Value) {
         let (context, provider) = (&self.context, &*self.context.name);
         let (id, result) = match (message["id"].as_u64(), message["type"].as_str()) {
+            (Some(id), Some("progress")) => return self.forward_progress(id, message),
             (Some(id), Some("response")) => (id, Ok(message["result"].take())),
             (Some(id), Some("failure")) => match serde_json::from_value(message["failure"].take()) {
                 Ok(failure) => (id, Err(context.redact_failure(failure))),
@@ -206,9 +227,9 @@ impl Shared {
             _ => return tracing::debug!(provider, "ignoring a message of an unknown type"),
         };
         let mut state = self.state();
-        state.last_response_at = Instant::now();
+        state.last_message_at = Instant::now();
         if let Some(caller) = state.pending.remove(&id) {
-            let _ = caller.send(result);
+            let _ = caller.result.send(result);
         } else {
             // A duplicate response, or a response to a cancelled call.
             tracing::debug!(provider, id, "ignoring a response that matches no pending call");
@@ -250,7 +271,7 @@ impl Connection {
             );
             return Err(context.failure(FailureClass::Unsupported, &text).with_hint(VERSION_HINT));
         }
-        let state = State { pending: BTreeMap::new(), close_reason: None, last_response_at: Instant::now() };
+        let state = State { pending: BTreeMap::new(), close_reason: None, last_message_at: Instant::now() };
         let shared = Arc::new(Shared { context: context.clone(), state: state.into(), kill: Notify::new() });
         let (outbox, lines) = unbounded_channel();
         let (closed_sender, closed) = watch::channel(false);
@@ -282,7 +303,7 @@ impl Connection {
         }
     }
 
-    /// Sends a call and waits for the response until the deadline. Dropping the future cancels the call.
+    /// Sends a call and waits up to `deadline` plus `GRACE` for the response. Dropping the future cancels it.
     pub(crate) async fn call(&self, method: &Method, deadline: Duration) -> Result<Value, Failure> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let deadline_ms = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX);
@@ -297,7 +318,7 @@ impl Connection {
             if let Some(reason) = &state.close_reason {
                 return Err(reason.clone());
             }
-            state.pending.insert(id, sender);
+            state.pending.insert(id, Caller { result: sender, progress: Progress::current() });
             Instant::now()
         };
         let _pending_call = PendingCall { connection: self, id };
@@ -306,7 +327,7 @@ impl Connection {
             Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(context.transient("closed the connection before responding")),
             Err(_) => {
-                if self.shared.state().last_response_at <= sent {
+                if self.shared.state().last_message_at <= sent {
                     // The process has sent nothing since the request, so assume that it hangs. The next call
                     // restarts it.
                     self.kill();

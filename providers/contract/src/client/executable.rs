@@ -8,6 +8,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
+use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::BufReader;
 use tokio::process::{Child, ChildStderr, Command};
 use tokio::sync::watch;
@@ -113,7 +114,7 @@ impl Launcher for Executable {
     }
 }
 
-/// Spawns the command, retrying while the executable is open for writing, as during an upgrade.
+/// Spawns the command. Retries for up to 2 s while the executable is open for writing, as in an upgrade.
 async fn spawn(command: &mut Command) -> io::Result<Child> {
     let until = Instant::now() + BUSY_TIMEOUT;
     loop {
@@ -158,6 +159,7 @@ struct Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
+        self.kill();
         if let Some(log) = &self.log {
             log.abort();
         }
@@ -167,8 +169,12 @@ impl Drop for Process {
 #[async_trait]
 impl ProcessHandle for Process {
     fn kill(&mut self) {
-        // The process may have exited already, in which case its own exit status is reported.
-        let _ = self.child.start_kill();
+        // The group includes the provider's helper processes. `id` is `None` once the process has been reaped,
+        // so the id cannot belong to another process.
+        if let Some(group) = self.child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
+            // The process may have exited already, in which case its own exit status is reported.
+            let _ = kill_process_group(group, Signal::KILL);
+        }
     }
 
     async fn wait_for_exit(&mut self) -> String {

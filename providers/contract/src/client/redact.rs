@@ -39,7 +39,7 @@ impl Redactor {
         secrets.encoded.insert(BASE64_STANDARD.encode(user_data.expose()));
     }
 
-    /// Whether any text so far needed redaction.
+    /// Whether any text passed to `redact` so far contained user data.
     pub(crate) fn leaked(&self) -> bool {
         self.secrets.lock().unwrap_or_else(PoisonError::into_inner).leaked
     }

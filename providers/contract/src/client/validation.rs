@@ -2,13 +2,15 @@
 
 use castrum_model::names::{ClusterId, SiteName};
 use castrum_model::settings::SettingProblem;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::io::{AsyncWriteExt as _, BufReader};
 use tokio::time::timeout;
 
 use crate::protocol::framing::{LINE_LIMIT, next_line};
-use crate::protocol::{ClientMessage, HelloRejection, Validation, ValidationRequest, encode};
-use crate::{CallTimeouts, Failure, FailureClass, Hello, Launcher, LogContext};
+use crate::protocol::{
+    ClientMessage, HelloRejection, Validation, ValidationRequest, WireValidationRequest, encode,
+};
+use crate::{CallTimeouts, Failure, FailureClass, Hello, Launcher, LogContext, SettingsSchema};
 
 /// Starts a provider process and asks it to validate the settings of `site`.
 ///
@@ -21,7 +23,7 @@ pub async fn validate(
     let context = LogContext::new(launcher);
     let mut pipes = launcher.launch(&context).await?;
     let hello = Hello::new(ClusterId::from_bytes([0; 6]), site.clone(), request.settings.clone());
-    let message = ClientMessage::Validate { hello: &hello, validate: json!({ "zones": request.zones }) };
+    let message = ClientMessage::Validate { hello: &hello, validate: WireValidationRequest::new(request) };
     let exchange = async {
         // Ignore write errors: if the process has exited, the read below sees the end of its output.
         let _ = pipes.writer.write_all(encode(&message).as_bytes()).await;
@@ -44,13 +46,15 @@ pub async fn validate(
     let mut validation = match serde_json::from_value(response.clone()) {
         Ok(HelloRejection { failure }) if failure.class == FailureClass::Invalid => {
             let problem = SettingProblem { path: Vec::new(), message: failure.message, hint: failure.hint };
-            Validation { problems: vec![problem], default_pool: None }
+            // The provider sent no schema, so the problem stands for all of the site's settings.
+            let schema = SettingsSchema { site: Some(true.into()), ..SettingsSchema::default() };
+            Validation { schema, problems: vec![problem], ..Validation::default() }
         }
         Ok(HelloRejection { failure }) => return Err(context.redact_failure(failure)),
         Err(_) => serde_json::from_value(response)
             .map_err(|_| context.failure(FailureClass::Unsupported, "does not implement validation"))?,
     };
-    for problem in &mut validation.problems {
+    for problem in validation.problems.iter_mut().chain(validation.host_problems.values_mut().flatten()) {
         problem.message = context.redactor.redact(&problem.message);
         problem.hint = problem.hint.take().map(|hint| context.redactor.redact(&hint));
     }

@@ -65,8 +65,12 @@ checks! {
         "power on a stopped machine when the machine is ensured";
     PowerSet, "power-set",
         "reach the requested power state, and succeed if the machine is already in it";
+    ConsoleCapability, "console-capability",
+        "report a machine's console and its boot stages, in order, if and only if its capabilities include a console";
+    BootDeviceCapability, "boot-device-capability",
+        "select a machine's boot device if and only if its capabilities include that";
     NoUserDataLeak, "no-user-data-leak",
-        "keep user data out of its responses, failures and log";
+        "keep user data out of its responses, progress reports, failures and log";
 }
 
 impl Serialize for Check {

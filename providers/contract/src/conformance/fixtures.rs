@@ -2,16 +2,16 @@
 
 use castrum_model::names::{ResourceKind, Role};
 use castrum_model::network::{Port, Protocol};
-use castrum_model::resource::Size;
+use castrum_model::resource::{Disk, MachineProperty, Size};
 
 use super::{CheckResult, TestedProvider, skipped};
 use crate::{
-    Attachments, Egress, EnsureRequest, FirewallRule, FirewallSpec, ImageSpec, KeySpec, LoadBalancerSpec,
-    MachineSpec, NetworkSpec, ResourceSpec, SubnetSpec, TrafficSource, VolumeSpec,
+    Attachments, Egress, EnsureRequest, FirewallRule, FirewallSpec, ImageSource, ImageSpec, KeySpec,
+    LoadBalancerSpec, MachineSpec, NetworkSpec, ResourceSpec, SubnetSpec, TrafficSource, VolumeSpec,
 };
 
-/// The memory of a normal and of a large machine, in MiB.
-const MEMORY: [u64; 2] = [512, 1024];
+const MEMORY_MIB: u64 = 512;
+const VOLUME_GIB: u64 = 1;
 const RELEASE: &str = "debian-12";
 const NETWORK: &str = "nodes";
 const PORT: Port = Port { number: 7443, protocol: Protocol::Tcp };
@@ -20,7 +20,7 @@ const PUBLIC_KEY: &str =
     "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAICTDjY7u8MD+OUft4gjibMmsxDFBHmX+lIrOcvu8of9v castrum-check";
 
 /// One resource of each kind except machines, in creation order.
-pub(super) fn one_of_each(zone: &str) -> Vec<(&'static str, ResourceSpec)> {
+pub(super) fn one_of_each(zone: &str, source: Option<ImageSource>) -> Vec<(&'static str, ResourceSpec)> {
     let (network, zone) = (NETWORK.to_owned(), zone.to_owned());
     let subnet = |egress, gateway: Option<&str>| {
         let (network, zone, gateway) = (network.clone(), zone.clone(), gateway.map(str::to_owned));
@@ -31,7 +31,7 @@ pub(super) fn one_of_each(zone: &str) -> Vec<(&'static str, ResourceSpec)> {
         FirewallRule { port: Port { number: 22, ..PORT }, from: TrafficSource::Admin },
     ];
     vec![
-        (RELEASE, ResourceSpec::Image(ImageSpec { release: RELEASE.to_owned() })),
+        (RELEASE, ResourceSpec::Image(ImageSpec { release: RELEASE.to_owned(), source })),
         (NETWORK, ResourceSpec::Network(NetworkSpec { nodes: 8, cidr: None })),
         ("gateway", ResourceSpec::Address),
         ("machine", ResourceSpec::Address),
@@ -40,7 +40,7 @@ pub(super) fn one_of_each(zone: &str) -> Vec<(&'static str, ResourceSpec)> {
         ("nodes", ResourceSpec::Firewall(FirewallSpec { network: network.clone(), rules })),
         ("access", ResourceSpec::Key(KeySpec { public_key: PUBLIC_KEY.to_owned() })),
         ("spread", ResourceSpec::Placement),
-        ("data", ResourceSpec::Volume(VolumeSpec { zone: zone.clone(), size_gib: 1 })),
+        ("data", ResourceSpec::Volume(VolumeSpec { zone: zone.clone(), size_gib: VOLUME_GIB })),
         (
             "public",
             ResourceSpec::LoadBalancer(LoadBalancerSpec {
@@ -54,20 +54,25 @@ pub(super) fn one_of_each(zone: &str) -> Vec<(&'static str, ResourceSpec)> {
 }
 
 impl TestedProvider<'_> {
-    fn zone(&self) -> &str {
-        self.suite.config.zones.first().map_or("a", String::as_str)
+    /// The zone of all resources; `None` if the provider has neither zones nor subnets.
+    fn zone(&self) -> Option<String> {
+        let capabilities = self.provider.capabilities();
+        let has_zones = !capabilities.zones.is_empty() || capabilities.kinds.contains(&ResourceKind::Subnet);
+        let first = self.suite.config.zones.first().or(capabilities.zones.first());
+        has_zones.then(|| first.map_or("a", String::as_str).to_owned())
     }
 
     /// The supported resources that machines depend on.
     pub(super) fn dependencies(&self) -> Vec<EnsureRequest> {
         let kinds = self.provider.capabilities().kinds;
-        let supported = one_of_each(self.zone()).into_iter().filter(|(_, spec)| kinds.contains(&spec.kind()));
+        let all = one_of_each(&self.zone().unwrap_or_default(), self.suite.config.image_source.clone());
+        let supported = all.into_iter().filter(|(_, spec)| kinds.contains(&spec.kind()));
         supported.map(|(name, spec)| self.suite.request(name, spec)).collect()
     }
 
-    /// The request for machine `number`, with more memory if `large`. Only the first machine has a volume and
-    /// a static address.
-    pub(super) fn machine(&self, number: usize, large: bool) -> CheckResult<EnsureRequest> {
+    /// The request for machine `number`, with a change that needs no replacement if `updated`. Only the first
+    /// machine has a volume and a static address.
+    pub(super) fn machine(&self, number: usize, updated: bool) -> CheckResult<EnsureRequest> {
         let capabilities = self.provider.capabilities();
         if !capabilities.kinds.contains(&ResourceKind::Machine) {
             return Err(skipped("the provider does not create machines"));
@@ -77,17 +82,21 @@ impl TestedProvider<'_> {
         };
         let attached = attachments(&capabilities.kinds, number == 0);
         let own_image = capabilities.kinds.contains(&ResourceKind::Image).then(|| RELEASE.to_owned());
+        let grows = updated && !capabilities.immutable.contains(&MachineProperty::Memory);
+        let disk = Disk { size_gib: VOLUME_GIB, mount: "/data".to_owned() };
         let spec = MachineSpec {
             node: node.clone(),
             role: Role::Agent,
-            size: Size { cpus: 1, memory_mib: MEMORY[usize::from(large)], disk_gib: 4 },
-            disks: Vec::new(),
-            zone: attached.subnet.is_some().then(|| self.zone().to_owned()),
+            size: Size { cpus: 1, memory_mib: if grows { 2 * MEMORY_MIB } else { MEMORY_MIB }, disk_gib: 4 },
+            disks: vec![disk; attached.volumes.len()],
+            zone: self.zone(),
             image: own_image.or_else(|| self.suite.config.image.clone()),
-            open_ports: Vec::new(),
+            open_ports: if updated && !grows { vec![PORT] } else { Vec::new() },
             existing: existing.clone(),
             attached,
             settings: [].into(),
+            group_settings: self.suite.config.group_settings.get(node).cloned().unwrap_or_default(),
+            host: self.suite.config.hosts.get(node).cloned(),
         };
         let user_data = capabilities.user_data.then(|| self.suite.user_data("first"));
         let request = self.suite.request(node.as_str(), ResourceSpec::Machine(Box::new(spec)));

@@ -126,16 +126,16 @@ impl Suite<'_> {
     pub(super) async fn update_in_place(&self) -> CheckResult {
         let instance = self.open().await?;
         let (_, before) = instance.create_machine().await?;
-        let larger = instance.machine(0, true)?;
-        let changed = instance.must_ensure(&larger).await?;
-        let reason = format!("the machine's memory changed, but `ensure` returned {:?}", changed.change);
+        let updated = instance.machine(0, true)?;
+        let changed = instance.must_ensure(&updated).await?;
+        let reason = format!("the machine's spec changed, but `ensure` returned {:?}", changed.change);
         require(changed.change == Change::Changed, reason)?;
-        let reason = "changing the machine's memory replaced the machine";
+        let reason = "changing the machine's spec replaced the machine";
         require(incarnation(&changed.resource) == incarnation(&before), reason)?;
         let reported = changed.resource.spec.as_ref();
         let reason = "the machine was updated, but its reported `spec` does not match the request";
-        require(reported.is_none_or(|spec| *spec == larger.spec.digest()), reason)?;
-        instance.must_be_unchanged(&larger, &changed.resource.id).await
+        require(reported.is_none_or(|spec| *spec == updated.spec.digest()), reason)?;
+        instance.must_be_unchanged(&updated, &changed.resource.id).await
     }
 
     pub(super) async fn user_data_once(&self) -> CheckResult {

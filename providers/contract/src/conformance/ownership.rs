@@ -10,7 +10,7 @@ impl Suite<'_> {
     pub(super) async fn unsupported(&self) -> CheckResult {
         let instance = self.open().await?;
         let kinds = instance.provider.capabilities().kinds;
-        let all = one_of_each("a").into_iter().map(|(_, spec)| spec);
+        let all = one_of_each("a", None).into_iter().map(|(_, spec)| spec);
         let missing: Vec<_> = all.filter(|spec| !kinds.contains(&spec.kind())).collect();
         if missing.is_empty() {
             return Err(skipped("the provider supports every resource kind"));
@@ -54,7 +54,9 @@ impl Suite<'_> {
         let result = theirs.remove(&request.path).await;
         let untouched = result == Ok(RemoveOutcome::Absent) || failed_with(&result, FailureClass::NotOwned);
         require(untouched, format!("`remove` of another cluster's resource returned {result:?}"))?;
-        if self.config.nodes.first().is_some_and(|(_, existing)| existing.is_some()) {
+        let has_existing_host = self.config.nodes.first().is_some_and(|(_, existing)| existing.is_some());
+        if has_existing_host || !self.config.hosts.is_empty() {
+            theirs.create_dependencies().await?;
             let taken = theirs.ensure(&request).await;
             let refused = failed_with(&taken, FailureClass::NotOwned);
             require(refused, format!("`ensure` of another cluster's machine returned {taken:?}"))?;

@@ -2,12 +2,8 @@
 
 use castrum_model::names::{ResourceKind, ResourcePath};
 
-use super::{CheckResult, Suite, failed, require, skipped};
-use crate::{Change, Failure, FailureClass, PowerControl, PowerState, Provider};
-
-fn require_ok<T>(action: &str, result: Result<T, Failure>) -> CheckResult<T> {
-    result.map_err(|failure| failed(format!("{action} failed: {failure}")))
-}
+use super::{CheckResult, Suite, failed, require, require_ok, skipped};
+use crate::{Change, FailureClass, PowerControl, PowerState, Provider};
 
 fn power_control(provider: &dyn Provider) -> CheckResult<&dyn PowerControl> {
     provider.power().ok_or_else(|| skipped("the provider has no power control"))

@@ -1,7 +1,7 @@
 //! Runs the checks and removes the resources that they leave.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use castrum_model::names::{Digest, ResourceKind, ResourcePath};
 use tokio::time::{Instant, timeout};
@@ -11,13 +11,14 @@ use super::{
     skipped,
 };
 use crate::client::redact::REDACTED;
-use crate::{EnsureRequest, ResourceSpec, UserData};
+use crate::{EnsureRequest, Progress, ProgressUpdate, ResourceSpec, UserData};
 
 /// One run of the conformance suite against one provider.
 pub struct Suite<'a> {
     pub(super) factory: &'a dyn ProviderFactory,
     pub(super) config: &'a SuiteConfig,
-    records: Mutex<Records>,
+    checks: &'a [Check],
+    records: Arc<Mutex<Records>>,
 }
 
 /// What the suite remembers of its calls to the provider.
@@ -25,7 +26,7 @@ pub struct Suite<'a> {
 pub(super) struct Records {
     /// Resources that may exist and need cleanup, with the index of their cluster.
     pub(super) created: BTreeSet<(usize, ResourcePath)>,
-    /// Every response so far, searched later for leaked user data.
+    /// Every response and progress report so far, searched later for leaked user data.
     pub(super) responses: Vec<String>,
     /// Whether a provider process has leaked user data.
     pub(super) leaked: bool,
@@ -34,19 +35,25 @@ pub(super) struct Records {
 impl<'a> Suite<'a> {
     /// Creates the suite without calling the provider.
     pub fn new(factory: &'a dyn ProviderFactory, config: &'a SuiteConfig) -> Self {
-        Self { factory, config, records: Mutex::default() }
+        Self { factory, config, checks: Check::ALL, records: Arc::default() }
+    }
+
+    /// Restricts the suite to `checks`, which still run in the order of `Check::ALL`.
+    #[must_use]
+    pub fn only(self, checks: &'a [Check]) -> Self {
+        Self { checks, ..self }
     }
 
     pub(super) fn records(&self) -> MutexGuard<'_, Records> {
         self.records.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Runs all checks in order and passes each result to `on_result`. The future may be dropped at any time.
-    /// Always call [`Suite::cleanup`] afterwards.
+    /// Runs the checks in order and passes each result to `on_result`. If `preflight` fails, the rest are
+    /// skipped. The future may be dropped at any time. Always call [`Suite::cleanup`] afterwards.
     pub async fn run(&self, on_result: &mut (dyn FnMut(&CheckReport) + Send)) -> Vec<CheckReport> {
         let mut reports = Vec::new();
         let mut preflight_failed = false;
-        for check in Check::ALL.iter().copied() {
+        for check in Check::ALL.iter().copied().filter(|check| self.checks.contains(check)) {
             let started = Instant::now();
             let verdict = if preflight_failed {
                 skipped("the `preflight` check failed")
@@ -63,7 +70,11 @@ impl<'a> Suite<'a> {
     }
 
     async fn run_check(&self, check: Check) -> Verdict {
-        let done = timeout(self.config.timeout, self.perform(check)).await;
+        let records = Arc::clone(&self.records);
+        let record = move |update: ProgressUpdate| {
+            records.lock().unwrap_or_else(PoisonError::into_inner).responses.push(update.message);
+        };
+        let done = timeout(self.config.timeout, Progress::scope(record, Box::pin(self.perform(check)))).await;
         let late = || Err(failed(format!("the check timed out after {:?}", self.config.timeout)));
         let result = done.unwrap_or_else(|_| late());
         // Remove leftover machines so that the next check starts without any.
@@ -92,6 +103,8 @@ impl<'a> Suite<'a> {
             Check::NotReady => self.not_ready().await,
             Check::EnsurePowersOn => self.ensure_powers_on().await,
             Check::PowerSet => self.power_set().await,
+            Check::ConsoleCapability => self.console_capability().await,
+            Check::BootDeviceCapability => self.boot_device_capability().await,
             Check::NoUserDataLeak => self.no_user_data_leak(),
         }
     }
@@ -169,6 +182,9 @@ impl<'a> Suite<'a> {
         };
         let records = self.records();
         require(!records.leaked, "the provider's log or failures contain user data")?;
-        require(!records.responses.iter().any(has_secret), "the provider's responses contain user data")
+        require(
+            !records.responses.iter().any(has_secret),
+            "the provider's responses or progress reports contain user data",
+        )
     }
 }

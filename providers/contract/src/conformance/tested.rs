@@ -104,7 +104,7 @@ impl<'a> TestedProvider<'a> {
         Ok(self.observe_all().await?.into_iter().find(|observed| observed.path == *path))
     }
 
-    /// Lists all resources, retrying while the observation is incomplete.
+    /// Lists all resources. Retries an incomplete observation for a quarter of the check timeout, then fails.
     pub(super) async fn observe_all(&self) -> CheckResult<Vec<ObservedResource>> {
         // Wait out the provider's eventual consistency window.
         sleep(Duration::from_millis(self.provider.capabilities().stale_ms)).await;

@@ -3,7 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use castrum_provider::conformance::{Check, CheckReport, Suite, Verdict};
+use castrum_provider::InventoryHost;
+use castrum_provider::conformance::{Check, CheckReport, Suite, SuiteConfig, Verdict};
 
 use crate::memory::{Flaw, MemoryFactory, suite_config};
 
@@ -56,7 +57,12 @@ async fn each_provider_flaw_fails_its_conformance_check() {
         (Flaw::RemovesNetworkInUse, Check::NotReady),
         (Flaw::StaysOff, Check::EnsurePowersOn),
         (Flaw::IgnoresPowerSet, Check::PowerSet),
+        (Flaw::MissingConsole, Check::ConsoleCapability),
+        (Flaw::ReversedStages, Check::ConsoleCapability),
+        (Flaw::MissingBootDevice, Check::BootDeviceCapability),
+        (Flaw::UndeclaredBootDevice, Check::BootDeviceCapability),
         (Flaw::LeaksUserData, Check::NoUserDataLeak),
+        (Flaw::ReportsUserData, Check::NoUserDataLeak),
     ];
     let covered: BTreeSet<Check> = flaws.iter().map(|(_, check)| *check).collect();
     assert_eq!(covered, Check::ALL.iter().copied().collect(), "every check needs a flaw that it detects");
@@ -66,6 +72,22 @@ async fn each_provider_flaw_fails_its_conformance_check() {
             assert!(failed(&outcomes).contains(check.name()), "{flaw:?} was not detected: {outcomes:#?}");
         }
     }
+}
+
+/// Over the protocol, the client never calls a console that is not declared.
+#[tokio::test(start_paused = true)]
+async fn undeclared_console_is_detected_in_process() {
+    assert_eq!(failed(&outcomes(Flaw::UndeclaredConsole, false).await), ["console-capability"].into());
+}
+
+#[tokio::test(start_paused = true)]
+async fn provider_with_an_inventory_must_refuse_the_host_of_another_cluster() {
+    // The in-memory provider ignores the host, so it creates a machine for each cluster.
+    let host = InventoryHost { name: "r1-u07".to_owned(), settings: [].into() };
+    let config = SuiteConfig { hosts: [("check-1".parse().expect("a name"), host)].into(), ..suite_config() };
+    let factory = MemoryFactory::new(Flaw::None, true);
+    let outcomes = Suite::new(&factory, &config).only(&[Check::NotOwned]).run(&mut |_| {}).await;
+    assert_eq!((outcomes.len(), failed(&outcomes)), (1, ["not-owned"].into()));
 }
 
 #[test]

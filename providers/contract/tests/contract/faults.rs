@@ -22,7 +22,7 @@ import json, os, sys, time
 def send(**message):
     print(json.dumps(message), flush=True)
 hello = json.loads(sys.stdin.readline())
-send(type="hello", contract=1, provider="bad", version="1", capabilities={"kinds": ["network"], "user_data": True, "power": False})
+send(type="hello", contract=2, provider="bad", version="1", capabilities={"kinds": ["network"], "user_data": True, "power": False})
 def calls():
     for line in sys.stdin:
         message = json.loads(line)
@@ -92,9 +92,9 @@ async fn malformed_output_crash_and_timeout_give_distinct_start_errors() {
 
 #[tokio::test]
 async fn version_mismatch_and_rejected_handshake_are_reported() {
-    let old = start_failure(&HANDSHAKE_SCRIPT.replace("contract=1", "contract=0")).await;
+    let old = start_failure(&HANDSHAKE_SCRIPT.replace("contract=2", "contract=0")).await;
     assert_eq!(old.class, FailureClass::Unsupported);
-    assert!(old.message.contains("version 0") && old.message.contains("version 1"), "{old:?}");
+    assert!(old.message.contains("version 0") && old.message.contains("version 2"), "{old:?}");
     let refuse = r#"
 import json, sys
 failure = {"class": "denied", "message": "no credentials", "hint": "log in", "later": 1}
@@ -364,4 +364,26 @@ for call in calls():
         assert!(!text.contains(CANARY) && !text.contains(encoded), "{text}");
     }
     assert!(provider.leaked_user_data(), "the leak is recorded");
+}
+
+#[tokio::test]
+async fn helper_processes_are_killed_with_the_provider() {
+    let (_dir, provider) = start(
+        r#"
+import subprocess
+helper = subprocess.Popen(["sleep", "600"])
+for call in calls():
+    send(type="response", id=call["id"], result={"resources": {}, "identity": str(helper.pid)})
+"#,
+    )
+    .await;
+    let helper = provider.observe().await.identity.expect("the helper's process id");
+    drop(provider);
+    // The command line of a process that has exited is empty until the process is reaped.
+    let runs = || std::fs::read(format!("/proc/{helper}/cmdline")).is_ok_and(|line| !line.is_empty());
+    let began = Instant::now();
+    while runs() {
+        assert!(began.elapsed() < TIMEOUT, "the helper still runs");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
 }

@@ -5,13 +5,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use castrum_model::names::{ClusterId, NodeName, ResourceKind, ResourcePath, SiteName, Timestamp};
+use castrum_model::names::{ClusterId, ResourceKind, ResourcePath, SiteName, Timestamp};
 use castrum_provider::conformance::{ProviderFactory, ProviderInstance, SuiteConfig};
 use castrum_provider::{
-    CallTimeouts, Capabilities, Change, EnsureRequest, EnsureResponse, Failure, FailureClass, Hello,
-    Launcher, LogContext, Observation, ObservedMachine, ObservedResource, PowerControl, PowerState,
-    ProcessHandle, ProcessPipes, ProcessProvider, Provider, ProviderMetadata, RemoveOutcome, UnobservedSite,
-    serve,
+    BootDevice, BootLog, BootStage, CallTimeouts, Capabilities, Change, Console, EnsureRequest,
+    EnsureResponse, Failure, FailureClass, Hello, Launcher, LogContext, Observation, ObservedMachine,
+    ObservedResource, PowerControl, PowerState, ProcessHandle, ProcessPipes, ProcessProvider, Progress,
+    Provider, ProviderMetadata, RemoveOutcome, StageTime, UnobservedSite, serve,
 };
 use tokio::task::AbortHandle;
 
@@ -60,6 +60,18 @@ pub enum Flaw {
     IgnoresPowerSet,
     /// Responses contain user data.
     LeaksUserData,
+    /// Progress reports contain user data.
+    ReportsUserData,
+    /// The console is declared but not implemented.
+    MissingConsole,
+    /// The console is implemented but not declared.
+    UndeclaredConsole,
+    /// The boot stages are in reverse order.
+    ReversedStages,
+    /// Boot device selection is declared but fails as unsupported.
+    MissingBootDevice,
+    /// Boot device selection is implemented but not declared.
+    UndeclaredBootDevice,
 }
 
 type Key = (ClusterId, ResourcePath);
@@ -221,6 +233,8 @@ impl Provider for MemoryProvider {
             kinds,
             user_data: true,
             power: true,
+            console: self.flaw != Flaw::UndeclaredConsole,
+            boot_device: self.flaw != Flaw::UndeclaredBootDevice,
             ..Capabilities::default()
         }
     }
@@ -250,6 +264,11 @@ impl Provider for MemoryProvider {
         }
         let change = self.begin(request)?;
         tokio::time::sleep(self.latency).await;
+        match &request.user_data {
+            Some(text) if self.flaw == Flaw::ReportsUserData => Progress::current().report(text.expose()),
+            Some(_) => Progress::current().reached(BootStage::Power, "powered on"),
+            None => {}
+        }
         Ok(EnsureResponse { change, resource: self.finish(request)? })
     }
 
@@ -295,6 +314,10 @@ impl Provider for MemoryProvider {
         Some(self)
     }
 
+    fn console(&self) -> Option<&dyn Console> {
+        (self.flaw != Flaw::MissingConsole).then_some(self)
+    }
+
     async fn preflight(&self, _machines: &[castrum_provider::MachineSpec]) -> Vec<Failure> {
         match self.flaw {
             Flaw::NoHint => vec![self.fail(FailureClass::Denied, "not allowed")],
@@ -320,6 +343,28 @@ impl PowerControl for MemoryProvider {
 
     async fn kill(&self, machine: &ResourcePath) -> Result<(), Failure> {
         self.set(machine, PowerState::Off).await
+    }
+
+    async fn set_boot_device(&self, machine: &ResourcePath, _: BootDevice) -> Result<(), Failure> {
+        if self.flaw == Flaw::MissingBootDevice {
+            return Err(Failure::new(FailureClass::Unsupported, "no boot device"));
+        }
+        self.machine(machine, |_| ())
+    }
+}
+
+#[async_trait]
+impl Console for MemoryProvider {
+    async fn read(&self, machine: &ResourcePath) -> Result<BootLog, Failure> {
+        let at = Some(self.machine(machine, |machine| machine.created_at)?);
+        let mut stages = vec![
+            StageTime { stage: BootStage::Power, at },
+            StageTime { stage: BootStage::CloudInit, at: None },
+        ];
+        if self.flaw == Flaw::ReversedStages {
+            stages.reverse();
+        }
+        Ok(BootLog { stages, console: vec!["Booting from Hard Disk...".to_owned()] })
     }
 }
 
@@ -417,13 +462,6 @@ pub fn hello(cluster: ClusterId) -> Hello {
 }
 
 pub fn suite_config() -> SuiteConfig {
-    let node = |name: &str| -> (NodeName, _) { (name.parse().expect("a name"), None) };
-    SuiteConfig {
-        site: "here".parse().expect("a name"),
-        clusters: [ClusterId::from_bytes([7; 6]), ClusterId::from_bytes([8; 6])],
-        nodes: vec![node("check-1"), node("check-2")],
-        zones: vec!["a".to_owned()],
-        image: None,
-        timeout: Duration::from_secs(20),
-    }
+    let clusters = [ClusterId::from_bytes([7; 6]), ClusterId::from_bytes([8; 6])];
+    SuiteConfig::new("here".parse().expect("a name"), clusters, Duration::from_secs(20))
 }

@@ -7,9 +7,9 @@ use async_trait::async_trait;
 use castrum_model::names::{ClusterId, Role};
 use castrum_model::resource::Size;
 use castrum_provider::{
-    Attachments, CallTimeouts, Change, EnsureRequest, Failure, FailureClass, Hello, Launcher, LogContext,
-    MachineSpec, PowerState, ProcessHandle, ProcessPipes, ProcessProvider, Provider, RemoveOutcome,
-    ResourceSpec, UserData, serve,
+    Attachments, BootDevice, BootStage, CallTimeouts, Change, EnsureRequest, Failure, FailureClass, Hello,
+    Launcher, LogContext, MachineSpec, PowerState, ProcessHandle, ProcessPipes, ProcessProvider, Progress,
+    ProgressUpdate, Provider, RemoveOutcome, ResourceSpec, UserData, serve,
 };
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -40,6 +40,8 @@ fn machine() -> EnsureRequest {
         existing: None,
         attached: Attachments::default(),
         settings: [].into(),
+        group_settings: [].into(),
+        host: None,
     }));
     let user_data = Some(UserData::new("#cloud-config\n".to_owned()));
     EnsureRequest { path: "here/machine/agents-1".parse().expect("a path"), spec, user_data }
@@ -140,12 +142,19 @@ async fn client_matches_the_documented_session() {
     let (request, absent) = (machine(), "here/machine/agents-9".parse().expect("a path"));
     assert!(provider.preflight(&[]).await.is_empty());
     assert!(provider.observe().await.unobserved.is_empty());
-    let created = provider.ensure(&request).await.expect("created");
+    let (sender, updates) = std::sync::mpsc::channel();
+    let listener = move |update| sender.send(update).expect("sent");
+    let created = Progress::scope(listener, provider.ensure(&request)).await.expect("created");
+    let powered_on = ProgressUpdate { stage: Some(BootStage::Power), message: "powered on".to_owned() };
+    assert_eq!(updates.try_iter().collect::<Vec<_>>(), [powered_on]);
     assert_eq!((created.change, created.resource.spec), (Change::Created, Some(request.spec.digest())));
     let power = provider.power().expect("power");
     assert_eq!(power.state(&request.path).await, Ok(PowerState::On));
     assert_eq!(power.set(&request.path, PowerState::Off).await, Ok(()));
     assert_eq!(power.kill(&absent).await.expect_err("no machine").class, FailureClass::Invalid);
+    assert_eq!(power.set_boot_device(&request.path, BootDevice::Network).await, Ok(()));
+    let log = provider.console().expect("a console").read(&request.path).await.expect("a boot log");
+    assert_eq!((log.stages.len(), log.console.len()), (2, 1));
     assert_eq!(provider.remove(&request.path).await, Ok(RemoveOutcome::Removed));
     provider.shutdown().await;
     let expected =
@@ -155,7 +164,7 @@ async fn client_matches_the_documented_session() {
     assert_eq!(*received.lock().expect("a lock"), expected);
 }
 
-const HELLO: &str = r#"{"type":"hello","contract":1,"cluster":"070707070707","site":"here","more":[1]}"#;
+const HELLO: &str = r#"{"type":"hello","contract":2,"cluster":"070707070707","site":"here","more":[1]}"#;
 
 #[tokio::test(start_paused = true)]
 async fn responses_are_sent_in_completion_order() {
@@ -193,6 +202,20 @@ async fn deadline_and_cancel_abort_a_running_call() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn provider_is_dropped_when_the_input_ends_during_a_call() {
+    let (mut writer, mut reader, backend) = start_server(Duration::from_mins(10));
+    send(&mut writer, HELLO).await;
+    read(&mut reader).await.expect("a hello response");
+    send(&mut writer, &conversation().remove(6).1.to_string()).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let began = tokio::time::Instant::now();
+    writer.shutdown().await.expect("closed");
+    assert_eq!(read(&mut reader).await, None);
+    assert!(began.elapsed() < Duration::from_secs(1));
+    assert_eq!(Arc::strong_count(&backend), 1, "the provider shares the backend until it is dropped");
+}
+
+#[tokio::test(start_paused = true)]
 async fn unknown_messages_are_ignored_and_invalid_calls_are_rejected() {
     let (mut writer, mut reader, _) = start_server(Duration::ZERO);
     send(&mut writer, HELLO).await;
@@ -204,6 +227,7 @@ async fn unknown_messages_are_ignored_and_invalid_calls_are_rejected() {
     unknown["request"]["spec"]["colour"] = "red".into();
     unknown["id"] = 1.into();
     send(&mut writer, &unknown.to_string()).await;
+    assert_eq!(read(&mut reader).await.expect("a report")["type"], "progress");
     let response = read(&mut reader).await.expect("a response");
     assert_eq!(response["result"]["change"], "created", "an unknown field is ignored");
     unknown["request"]["digest"] = "0".repeat(64).into();
@@ -230,7 +254,7 @@ async fn unknown_messages_are_ignored_and_invalid_calls_are_rejected() {
 #[tokio::test(start_paused = true)]
 async fn contract_version_mismatch_error_names_both_versions() {
     let (mut writer, mut reader, _) = start_server(Duration::ZERO);
-    send(&mut writer, &HELLO.replace("\"contract\":1", "\"contract\":2")).await;
+    send(&mut writer, &HELLO.replace("\"contract\":2", "\"contract\":1")).await;
     let refused = read(&mut reader).await.expect("a response");
     assert_eq!((&refused["type"], &refused["failure"]["class"]), (&"reject".into(), &"unsupported".into()));
     let message = refused["failure"]["message"].as_str().expect("a text");

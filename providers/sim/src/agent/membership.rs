@@ -8,8 +8,8 @@ use crate::audit::{JoinMode, SimEventKind};
 use crate::quorum::{MemberId, Quorum};
 
 impl NodeContext<'_> {
-    /// Updates the quorum of a component that has no join step, such as etcd. A master becomes a member of such
-    /// a component by running it.
+    /// On a master, applies `change` to the member list of a component that has no join step, such as etcd.
+    /// Does nothing for other nodes and components.
     pub(super) fn update_quorum(
         &mut self,
         manifest: &Manifest,
@@ -26,7 +26,7 @@ impl NodeContext<'_> {
         }
     }
 
-    /// Restores a component with a membership. This node becomes the only member of the restored cluster.
+    /// If the component forms a cluster, restores that cluster with this node as its only member.
     pub(super) fn apply_restore(&mut self, component: &ComponentName) {
         let manifest = self.node.core.manifest();
         let spec = self.node.component(component);
@@ -82,7 +82,7 @@ impl NodeContext<'_> {
         }
     }
 
-    /// Applies a completed member operation to the component's quorum.
+    /// Applies a completed add, promote or remove operation to the component's member list.
     pub(super) fn apply_member_operation(&mut self, manifest: &Manifest, component: &ComponentName) {
         let Some(operation) = manifest.member_operations.get(component) else { return };
         if let Some(quorum) = self.peers.quorums.get_mut(component) {

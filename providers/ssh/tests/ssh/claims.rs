@@ -50,6 +50,8 @@ fn spec(number: usize, machine: ExistingMachine) -> ResourceSpec {
         existing: Some(machine),
         attached: Attachments::default(),
         settings: [].into(),
+        group_settings: [].into(),
+        host: None,
     }))
 }
 
@@ -88,7 +90,7 @@ async fn shell(session: &Session, script: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn host_is_claimed_once_and_visible_only_to_its_owner() {
+async fn claimed_host_cannot_be_seen_claimed_or_released_by_another_cluster() {
     let server = Server::start();
     let (ours, requests) = site(OURS, &[machine(&server)]);
     let (theirs, others) = site(THEIRS, &[machine(&server)]);
@@ -110,7 +112,13 @@ async fn host_is_claimed_once_and_visible_only_to_its_owner() {
     assert!(theirs.observe().await.resources.is_empty());
     assert_eq!(theirs.remove(&path(1)).await.unwrap(), RemoveOutcome::Absent);
     assert_eq!(ours.observe().await.resources.len(), 1, "another cluster's removal changed nothing");
+}
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn changed_spec_updates_the_claim_of_the_same_host() {
+    let server = Server::start();
+    let (ours, requests) = site(OURS, &[machine(&server)]);
+    let created = ours.ensure(&requests[0]).await.unwrap();
     let mut changed = requests[0].clone();
     let ResourceSpec::Machine(spec) = &mut changed.spec else { panic!("not a machine") };
     spec.size.cpus = 2;
@@ -274,7 +282,7 @@ async fn host_removed_from_the_blueprint_is_observed_until_released() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn host_with_a_new_address_is_released_from_its_old_node() {
+async fn removing_a_node_releases_its_host_even_if_it_is_now_listed_under_another_node_and_address() {
     let server = Server::start();
     let (before, requests) = site(OURS, &[machine(&server)]);
     before.ensure(&requests[0]).await.unwrap();
@@ -298,7 +306,7 @@ async fn preflight_ignores_unreachable_enrolled_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn preflight_reports_missing_systemd_and_rejected_keys() {
+async fn preflight_reports_a_host_without_systemd_and_a_host_that_refuses_the_login() {
     let server = Server::start();
     let mut wrong_key = machine(&server);
     wrong_key.key = Some(KeyPair::new(server.path("unauthorized"), "ed25519", "").0.display().to_string());
@@ -365,7 +373,7 @@ async fn preflight_rejects_a_named_host_whose_address_is_in_a_container_range() 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_listed_hosts_can_be_ensured() {
     let (ssh, _) = site(OURS, &[]);
-    let image = castrum_provider::ImageSpec { release: "debian-12".into() };
+    let image = castrum_provider::ImageSpec::of_release("debian-12");
     let spec = ResourceSpec::Image(image);
     let requests = EnsureRequest { path: "here/image/debian-12".parse().unwrap(), spec, user_data: None };
     assert_eq!(ssh.ensure(&requests).await.unwrap_err().class, FailureClass::Unsupported);
@@ -398,7 +406,7 @@ async fn preflight_refuses_conflicting_software_and_foreign_files_until_the_mach
     assert_eq!(errors.len(), 2, "{errors:?}");
     let found = "conflict with Other: network interface `lo` exists, account `root` exists";
     assert!(errors[0].ends_with(found), "{errors:?}");
-    assert!(errors[1].contains("`/var/lib/castrum/data` belongs to no cluster"), "{errors:?}");
+    assert!(errors[1].contains("`/var/lib/castrum/data` exists although no cluster"), "{errors:?}");
     ssh.ensure(&requests[0]).await.unwrap();
     assert_eq!(preflight_errors(&ssh).await, Vec::<String>::new());
 }

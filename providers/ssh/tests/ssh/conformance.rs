@@ -92,13 +92,10 @@ async fn ssh_provider_passes_the_conformance_suite() {
     };
     let named = servers.iter().enumerate().map(|(at, server)| (format!("check-{}", at + 1), machine(server)));
     let named: Vec<(String, ExistingMachine)> = named.collect();
+    let clusters = [ClusterId::from_bytes([7; 6]), ClusterId::from_bytes([8; 6])];
     let config = SuiteConfig {
-        site: "here".parse().unwrap(),
-        clusters: [ClusterId::from_bytes([7; 6]), ClusterId::from_bytes([8; 6])],
         nodes: named.iter().map(|(name, machine)| (name.parse().unwrap(), Some(machine.clone()))).collect(),
-        zones: vec!["a".to_owned()],
-        image: None,
-        timeout: Duration::from_mins(1),
+        ..SuiteConfig::new("here".parse().unwrap(), clusters, Duration::from_mins(1))
     };
     let by_path = named.into_iter().map(|(name, machine)| {
         let path: ResourcePath = format!("here/machine/{name}").parse().unwrap();

@@ -16,7 +16,7 @@ const READ_CHUNK_SIZE: usize = 128 * 1024;
 pub struct Stdin(Source);
 
 enum Source {
-    /// `None` if there is no input, or none is left.
+    /// In-memory input; `None` if there is none, or once it has been sent.
     Bytes(Option<Bytes>),
     Reader(Box<dyn AsyncRead + Send + Unpin>),
     Pieces(mpsc::Receiver<Bytes>),
@@ -108,7 +108,7 @@ impl Writer {
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        // Closing is async, so it needs a task. Without a runtime, the session is ending anyway.
+        // Closing is async, so it needs a task. Without a Tokio runtime, the session is ending anyway.
         if let (Some(half), Ok(runtime)) = (self.half.take(), tokio::runtime::Handle::try_current()) {
             runtime.spawn(async move {
                 let _ = half.close().await;

@@ -24,7 +24,7 @@ use crate::session::{Inner, Session};
 const KEEPALIVE: Duration = Duration::from_secs(5);
 /// How many keepalives may go unanswered before the session is closed.
 const KEEPALIVES_MISSED: usize = 3;
-/// Ends a session that is stuck in writing, where no keepalive can be sent.
+/// How long a session may be silent. This ends one that is stuck in writing and cannot send keepalives.
 const INACTIVITY_TIMEOUT: Duration = Duration::from_secs(25);
 /// AES-GCM comes first: with hardware support, its measured throughput was 25% higher than that of
 /// `ChaCha20`.
@@ -35,7 +35,7 @@ const CIPHERS: &[cipher::Name] = &[
     cipher::AES_192_CTR,
     cipher::AES_128_CTR,
 ];
-/// The maximum size of a host key proof.
+/// How many bytes of the host key proof file are kept; the rest is dropped.
 const PROOF_BYTES: usize = 64 * 1024;
 
 /// Connection state that the `russh` handler shares with the session.
@@ -171,7 +171,7 @@ impl client::Handler for Client {
 }
 
 impl Session {
-    /// Connects along `route` and authenticates, within `time_limit`.
+    /// Connects and authenticates to each hop of `route`. `time_limit` covers all hops together.
     pub async fn open(route: &Route, time_limit: Duration) -> Result<Self, SshError> {
         let mut phase = String::new();
         let work = async {

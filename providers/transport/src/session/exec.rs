@@ -17,11 +17,11 @@ const SHOWN_CHARS: usize = 400;
 /// How long a command may run, and how much of its output is kept; the rest is read and dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Measured from opening the channel until the command ends.
+    /// The time limit, measured from opening the channel until the command ends.
     pub deadline: Duration,
-    /// Bytes of standard output.
+    /// How many leading bytes of standard output are kept.
     pub stdout: usize,
-    /// Bytes of standard error.
+    /// How many leading bytes of standard error are kept.
     pub stderr: usize,
 }
 
@@ -193,8 +193,8 @@ impl Streaming {
         Self { reader, writer: Arc::new(writer), feeding: None, ended: false }
     }
 
-    /// The next chunk, or `None` after the command exits. Cancel-safe. There is no timeout, because a log may
-    /// be idle; keepalives detect a dead machine.
+    /// The next chunk; `None` follows [`Chunk::Exit`]. Cancel-safe. There is no timeout, because a log may be
+    /// idle; keepalives detect a dead machine.
     pub async fn next(&mut self) -> Result<Option<Chunk>, SshError> {
         let chunk = next_chunk(&mut self.reader, &self.writer.session, "the command").await?;
         self.ended |= matches!(chunk, Some(Chunk::Exit(_)));

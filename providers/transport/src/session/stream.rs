@@ -32,7 +32,7 @@ impl AbortSignal {
         self.writer.wake();
     }
 
-    /// Registers the waker before checking the flag, so that a concurrent abort is not missed.
+    /// Fails if aborted. Registers the waker first, so that a concurrent abort is not missed.
     fn check(&self, waker: &AtomicWaker, cx: &Context<'_>) -> io::Result<()> {
         waker.register(cx.waker());
         if self.done.load(Ordering::Acquire) {

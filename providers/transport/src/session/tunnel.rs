@@ -24,7 +24,7 @@ pub struct Tunnel {
 }
 
 impl Session {
-    /// Connects from the machine to `host` on `port`.
+    /// Opens a TCP connection from the remote machine to `host` on `port`, forwarded over this session.
     pub async fn tunnel(&self, host: &str, port: u16, time_limit: Duration) -> Result<Tunnel, SshError> {
         self.within(time_limit, &format!("a tunnel to `{host}:{port}`"), self.open_tunnel(host, port)).await
     }

@@ -44,12 +44,19 @@ async fn exec_sends_stdin_and_returns_output_and_exit_status() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn output_is_truncated_at_the_limit_and_large_input_is_sent() {
+async fn output_is_truncated_at_the_limit() {
     let server = Server::start();
     let session = connect(&server).await;
     let small = Limits { stdout: 1000, ..Limits::default() };
     let output = session.check("head -c 5000000 /dev/zero", (), &small).await.unwrap();
     assert_eq!((output.stdout.len(), output.truncated), (1000, true));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_input_is_sent_in_full() {
+    let server = Server::start();
+    let session = connect(&server).await;
+    let small = Limits { stdout: 1000, ..Limits::default() };
     let counted = session.check("wc -c", vec![7; 9_000_000], &small).await.unwrap();
     assert_eq!(&counted.stdout[..], b"9000000\n");
     let file = tokio::io::repeat(3).take(5_000_001);
@@ -159,7 +166,7 @@ impl HostKeyProof for Verifier {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unknown_host_key_is_accepted_only_with_a_valid_proof() {
+async fn unknown_host_key_is_accepted_only_with_a_valid_proof_file_on_the_host() {
     let verifier = Arc::new(Verifier(Mutex::default()));
     let policy = HostKeyPolicy::Proven(verifier.clone());
     let server = Server::start();
@@ -204,7 +211,7 @@ async fn ssh_config_alias_resolves_to_the_host() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn output_is_streamed_and_dropping_the_stream_ends_the_command() {
+async fn dropping_a_commands_output_stream_closes_its_remote_pipes() {
     let server = Server::start();
     let session = connect(&server).await;
     let command = "trap 'echo gone > /run/ended' PIPE; echo first; echo second >&2; while sleep 0.05; do echo . || break; done; echo gone > /run/ended";

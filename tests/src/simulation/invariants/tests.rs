@@ -39,7 +39,7 @@ fn manifest_for_a_previous_machine_enables_no_components() {
 }
 
 #[test]
-fn member_removal_needs_a_majority_and_precedes_machine_removal() {
+fn checker_flags_a_member_removal_without_a_majority_and_a_deleted_member_machine() {
     let address = |nth: u8| std::net::IpAddr::from([10, 0, 0, nth]);
     let member = |nth| Member { address: address(nth), origin: MemberOrigin::Bootstrap, is_learner: false };
     let members = (1..=3).map(|nth| (name(&format!("masters-{nth}")), member(nth)));

@@ -17,7 +17,7 @@ pub(super) struct TrackedNode {
     pub(super) enabled: BTreeSet<ComponentName>,
     /// The components that the node has joined as a member.
     pub(super) joined: BTreeSet<ComponentName>,
-    /// The generation and publication time of that manifest.
+    /// The generation and publication time of the last manifest that was published for the node.
     pub(super) published: (u64, Timestamp),
     pub(super) accepted_generation: u64,
     /// When the node accepted its manifest, if a fault delayed that.
@@ -30,7 +30,7 @@ pub(super) struct TrackedNode {
     pub(super) crashed: BTreeSet<ComponentName>,
     /// Whether the node hangs.
     frozen: bool,
-    /// The node's other active faults.
+    /// The node's active network, disk, clock and bad-data faults.
     faults: NodeFaults,
     /// When the node was last affected by a fault.
     pub(super) last_impaired: Timestamp,
@@ -45,7 +45,7 @@ pub(super) struct TrackedNode {
 }
 
 impl TrackedNode {
-    /// Whether no fault has affected the node since its last manifest was published.
+    /// Whether the node has no active fault, and had none since its last manifest was published.
     pub(super) fn is_undisturbed(&self) -> bool {
         self.impaired_since.is_none() && self.last_impaired < self.published.1
     }

@@ -100,7 +100,7 @@ impl InvariantChecker {
         }
     }
 
-    /// Checks a node whose node agent restarted with new credentials.
+    /// Records a node's new credentials, and checks that it and every master still trust each other's CA.
     pub(super) fn on_credentials_installed(
         &mut self,
         context: &StepContext<'_>,

@@ -74,7 +74,7 @@ pub(super) struct Outline<'a> {
     pub(super) header_gap: bool,
 }
 
-/// Returns the comments of `source`, at most `MAX_COMMENTS + 1`.
+/// Returns the comments of `source`. Stops at `MAX_COMMENTS + 1`, so that callers can detect too many.
 pub(super) fn comments(source: &Source) -> Vec<Comment> {
     let options = options! { emit_comments: true, max_buffered_comment_events: MAX_COMMENTS + 2 };
     let events = Parser::new_from_str_with_options(&source.text, options).map_while(Result::ok);
@@ -146,7 +146,7 @@ impl<'a> Outline<'a> {
         }
     }
 
-    /// Extracts the header comments. Returns the offset from which comments belong to entries.
+    /// Takes the leading comments up to their last blank line as the header. Returns where the rest begin.
     fn take_header(&mut self, source: &Source, leading: &[&Comment], first: usize) -> usize {
         let follows = |at: usize| leading.get(at).map_or(first, |comment| comment.start);
         let mut header_len =

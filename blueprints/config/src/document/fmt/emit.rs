@@ -128,7 +128,7 @@ impl<'a> Emitter<'a> {
         self.item(first).above.iter().chain(inner).collect()
     }
 
-    /// Returns the comments after the dash of an item whose value is a block map or list.
+    /// Returns the trailing comments of a list item in block style, which must move above its dash.
     fn hoisted_trailing(&self, id: usize, column: usize) -> Vec<Line> {
         if !self.uses_block_style(id, column) {
             return Vec::new();
@@ -198,7 +198,7 @@ impl<'a> Emitter<'a> {
         }
     }
 
-    /// Whether a list or map that starts at `column` is written in block style.
+    /// Whether to write a non-empty list or map in block style: it already is, has comments or is too wide.
     fn uses_block_style(&self, id: usize, column: usize) -> bool {
         let node = self.item(id).node;
         match &node.kind {

@@ -72,7 +72,7 @@ stack:
 ";
 
 #[test]
-fn an_untidy_blueprint_becomes_tidy_and_keeps_its_comments() {
+fn formatting_an_untidy_blueprint_keeps_its_comments() {
     let tidy = formatted(UNTIDY);
     insta::assert_snapshot!("untidy", tidy);
     assert_eq!(formatted(&tidy), tidy);

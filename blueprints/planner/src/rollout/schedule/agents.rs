@@ -1,4 +1,4 @@
-//! Schedules agents: one canary per group, then bounded batches.
+//! Schedules agent nodes: one canary per group, then bounded batches.
 //!
 //! A batch leaves enough public agents, half of each private group, and one node per group and zone in service. While several
 //! nodes are being changed, there is a margin for one more failure.
@@ -21,7 +21,7 @@ use crate::rollout::replacement::Replacements;
 use crate::safety::disruption::min_serving_in_group;
 use failures::UpdateFailure;
 
-/// Schedules the updates of all agents. `holds` already has the masters that must wait.
+/// Schedules the updates of all agent nodes. `holds` already has the masters that must wait.
 pub(super) fn schedule<'a>(context: &ScheduleContext<'a>, mut holds: Holds<'a>) -> Schedule<'a> {
     let mut agents = AgentScheduler::for_updates(context, &holds);
     let batch_rollbacks = agents.schedule_rollbacks(&mut holds);
@@ -39,8 +39,8 @@ pub(super) fn schedule<'a>(context: &ScheduleContext<'a>, mut holds: Holds<'a>) 
     Schedule { batch: agents.batch(&due), holds, batch_rollbacks }
 }
 
-/// Schedules agent replacements like updates, except that a node counts as unavailable until its new machine
-/// is healthy. Returns the agents that must wait before their replacement begins.
+/// Schedules the replacement of agent nodes like updates, except that a node counts as unavailable until its
+/// new machine is healthy. Returns the nodes that must wait before their replacement begins.
 pub(in crate::rollout) fn schedule_replacements<'a>(
     context: &ScheduleContext<'a>,
     replaced: &Replacements<'a>,
@@ -61,7 +61,7 @@ pub(in crate::rollout) fn schedule_replacements<'a>(
     holds
 }
 
-/// Agents are only replaced after the masters are healthy and their own replacements are done.
+/// Holds agent node replacements until no master awaits replacement and each is healthy or marked as failed.
 fn check_masters_ready(context: &ScheduleContext<'_>, replaced: &Replacements<'_>) -> Admission {
     let awaited = context.masters().filter(|(name, state)| {
         replaced.due.contains(name) || !(state.failed || is_fully_ready(context, state))
@@ -96,7 +96,7 @@ struct Capacity<'a> {
 
 struct AgentScheduler<'n, 'a> {
     context: &'n ScheduleContext<'a>,
-    /// The nodes that are updating or unhealthy. Failed nodes are excluded, so that they do not block others.
+    /// The agent nodes that are updating or unhealthy. Failed ones are excluded, unless newly replaced.
     busy: BTreeSet<&'a NodeName>,
     /// The busy nodes that already have their change and can still become healthy in this run.
     trying: BTreeSet<&'a NodeName>,
@@ -198,7 +198,7 @@ impl<'n, 'a> AgentScheduler<'n, 'a> {
         self.advance_canary(node, CanaryState::Baking(node, None));
     }
 
-    /// Records a node's canary state for its group, unless another node of the group is at least as far.
+    /// Makes `state` the canary state of the node's group, if it is `Passed` or the group is still `Untried`.
     fn advance_canary(&mut self, node: &NodeName, state: CanaryState<'a>) {
         let node = self.context.node_states[node].node;
         let group = self.canary_states.entry((node.next_role, &node.group)).or_insert(state);
@@ -236,7 +236,7 @@ impl<'n, 'a> AgentScheduler<'n, 'a> {
         ScheduleHold::new(WaitReason::OtherNodes, self.context.any_can_progress(self.busy.iter().copied()))
     }
 
-    /// Masters must have the change, and any change of its dependencies, before agents get it.
+    /// Holds an agent node until the masters have its change, dependencies included, and are healthy with it.
     fn check_masters_first(&self, update: &NodeUpdate<'_>) -> Admission {
         let differing = &update.differing;
         let is_dependency =
@@ -345,7 +345,7 @@ fn min_public_agents(context: &ScheduleContext<'_>) -> usize {
     if declared == 0 { 0 } else { context.desired.limits.min_public_agents(declared).max((all > 1).into()) }
 }
 
-/// Whether the fully updated `node` received any part of the change that is `pending` on another node.
+/// Whether `pending` updates the node agent, or a component that the role of `node` also runs.
 fn shares_change(context: &ScheduleContext<'_>, node: &NodeName, pending: &NodeUpdate<'_>) -> bool {
     let components = &context.desired.role_components[&context.node_states[node].node.role];
     pending.agent != AgentChange::None || pending.differing.iter().any(|name| components.contains(name))
@@ -415,8 +415,8 @@ fn canary_state_of<'a>(context: &ScheduleContext<'a>, name: &'a NodeName) -> Can
     }
 }
 
-/// The canary state of a node for replacements. A machine that is not marked for replacement passes once it
-/// has been healthy for the bake time. One that is newer than the marked ones is baking even while unhealthy.
+/// The canary state of a node for replacements. An unmarked machine passes once it has been healthy for long
+/// enough. While it is unhealthy, it blocks its group only if it is newer than the marked ones.
 fn replacement_canary_state<'a>(
     context: &ScheduleContext<'a>,
     name: &'a NodeName,

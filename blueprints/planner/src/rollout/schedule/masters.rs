@@ -1,4 +1,4 @@
-//! Schedules masters: one at a time, the leader last, and only while quorum and the upgrade gates hold.
+//! Schedules masters: one at a time, the leader last, and only while quorum and the stack's checks allow it.
 
 use std::collections::BTreeSet;
 
@@ -84,8 +84,8 @@ impl<'n, 'a> MasterScheduler<'n, 'a> {
         self.check_upgrade_gates(differing)
     }
 
-    /// Makes the last master wait until the others have finished baking an irreversible upgrade, because none
-    /// of them can roll back afterwards.
+    /// Makes the last master to get an irreversible upgrade wait until the others have stayed healthy with it
+    /// for long enough, because none of them can roll back afterwards.
     fn check_final_bake(&self, node: &NodeName, differing: &[&ComponentName]) -> Admission {
         let context = self.context;
         let manifest_of = |other: &NodeName| context.node_states.get(other)?.observed?.manifest.as_deref();
@@ -121,7 +121,7 @@ impl<'n, 'a> MasterScheduler<'n, 'a> {
         let mut member_names =
             desired.state.members().values().flat_map(|member_list| member_list.members.keys());
         if let Some(leaving) = member_names.find(|name| !context.node_states.contains_key(*name)) {
-            // Always stalled: if the removal can progress, the membership pass's wait keeps the run going.
+            // This wait never keeps the run going: the membership pass adds one that does, if it can.
             return Err(ScheduleHold::new(WaitReason::LeavingMember { node: leaving.clone() }, false));
         }
         let joining =
@@ -131,8 +131,8 @@ impl<'n, 'a> MasterScheduler<'n, 'a> {
         })
     }
 
-    /// Whether updating this unhealthy master would interrupt a component that another master lacks, or
-    /// another master is still starting after its own update.
+    /// Whether updating this unhealthy master would interrupt a component that still works on it, while
+    /// another master lacks that component or is still starting after its own update.
     fn is_needed_by_others(&self, node: &NodeName, differing: &[&ComponentName]) -> bool {
         let (context, desired) = (self.context, self.context.desired);
         let own_state = &context.node_states[node];
@@ -179,8 +179,8 @@ impl<'n, 'a> MasterScheduler<'n, 'a> {
             && !self.context.progress.is_stuck(node)
     }
 
-    /// Checks the upgrade gates of every interrupted component, on each master where it is healthy. Unhealthy
-    /// instances were handled earlier. A result from before the last master update does not count.
+    /// Requires the pre-change checks (upgrade gates) of every interrupted component to pass on each master
+    /// where it is healthy. A result from before the last master update does not count.
     fn check_upgrade_gates(&self, differing: &[&ComponentName]) -> Admission {
         let context = self.context;
         let healthy_since =
@@ -228,8 +228,8 @@ pub(crate) fn with_irreversible_components(
         return manifest;
     };
     let manifest_of = |other: &NodeName| observed.nodes.get(other)?.manifest.as_deref();
-    // Include unchanged components too: the previous manifest may still be baking, with an older rollback
-    // target.
+    // Include unchanged components too: the node may still roll back the previous manifest, which changed
+    // them.
     let names = manifest.components.iter().map(|component| &component.name);
     policy.irreversible = last_to_upgrade(desired, node, names, manifest_of);
     manifest

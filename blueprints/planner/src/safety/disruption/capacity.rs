@@ -64,7 +64,7 @@ struct ComponentState<'a> {
 }
 
 impl ComponentState<'_> {
-    /// A settling component, whose checks are pending after an agent restart, may still be in use.
+    /// Whether the component is healthy or settling. A settling one runs, but its checks are still pending.
     fn serves(&self) -> bool {
         matches!(self.phase, Phase::Healthy | Phase::Settling)
     }
@@ -73,7 +73,7 @@ impl ComponentState<'_> {
 /// The nodes of a group in one zone.
 pub(super) type GroupZone<'a> = (&'a GroupName, &'a str);
 
-/// The serving state of every declared or remaining node, with counts per role and zone.
+/// The serving state of every declared node and undeclared machine, with counts per role and zone.
 #[derive(Debug, Default)]
 pub(super) struct ClusterCapacity<'a> {
     pub(super) nodes: BTreeMap<&'a NodeName, NodeCapacity<'a>>,
@@ -250,7 +250,7 @@ impl<'a> NodeCapacity<'a> {
         self.down.is_none() && self.components.get(name).is_some_and(ComponentState::serves)
     }
 
-    /// Whether all of the node's components are serving.
+    /// Whether the node is up and has components, all of which are healthy or settling.
     pub(super) fn serves(&self) -> bool {
         self.down.is_none()
             && !self.components.is_empty()

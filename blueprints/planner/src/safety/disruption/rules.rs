@@ -28,13 +28,13 @@ enum Scope<'a> {
 
 pub(super) struct RuleChecker<'a> {
     desired: &'a Desired,
-    /// The components that are replicated across the masters.
+    /// The masters' replicated components: quorum stores, and those with upgrade gates.
     replicated: Vec<&'a ComponentName>,
     masters: BTreeSet<&'a NodeName>,
     /// How many public and private agents are declared.
     public: usize,
     private: usize,
-    /// The number of declared agents, by group and zone.
+    /// The number of declared agent nodes, by group and zone.
     groups: BTreeMap<&'a GroupName, BTreeMap<&'a str, usize>>,
     points_checked: usize,
     warnings: BTreeMap<WarningKind, BTreeSet<String>>,
@@ -94,7 +94,7 @@ impl<'a> RuleChecker<'a> {
         DisruptionReport { points_checked: self.points_checked, warnings, violations }
     }
 
-    /// Checks the worst point of a round, when all of its disruptions happen at once.
+    /// Checks one round or deferred change against every rule, as if its disruptions happened at once.
     pub(super) fn check(
         &mut self,
         capacity: &ClusterCapacity<'a>,
@@ -267,7 +267,7 @@ impl<'a> RuleChecker<'a> {
                 consequence,
             );
         }
-        // A single node at a time is always allowed, or a degraded group could never be changed.
+        // This minimum does not apply to one node at a time, or a degraded group could never be changed.
         let (minimum, margin) = (min_serving_in_group(all), point.margin(&together));
         if private && point.count_verified(&together) > 1 && left < minimum + margin {
             let consequence = format!(
@@ -289,7 +289,7 @@ impl<'a> RuleChecker<'a> {
         self.warnings.entry(kind).or_default().insert(subject.to_string());
     }
 
-    /// Records a violation. The nodes in `scope` that are not serving are listed as already down.
+    /// Records the first violation per rule, group and zone. Non-serving nodes in `scope` are already down.
     fn add_violation(
         &mut self,
         rule: AvailabilityRule,
@@ -330,7 +330,7 @@ fn margin_suffix(margin: usize) -> &'static str {
 }
 
 impl<'a> PlanPoint<'_, 'a> {
-    /// How many of these nodes are verified to be serving.
+    /// How many of these nodes serve, with no component whose checks are still pending.
     fn count_verified(&self, nodes: &BTreeSet<&NodeName>) -> usize {
         nodes.iter().filter(|node| self.capacity.nodes[**node].is_verified_serving()).count()
     }

@@ -43,7 +43,7 @@ fn zone(scope: PortScope, role: Role) -> &'static str {
     }
 }
 
-/// Returns every port that nodes listen on: the stack's ports, the agent's port and SSH.
+/// Returns every port that nodes listen on: the stack's ports, the node agent's port and SSH.
 fn served<'a>(cluster: &ClusterView<'a>) -> Vec<ListeningPort<'a>> {
     let everywhere = |zones: &dyn Fn(Role) -> BTreeSet<&'static str>| {
         Role::ALL.into_iter().map(|role| (role, zones(role))).collect()
@@ -51,7 +51,7 @@ fn served<'a>(cluster: &ClusterView<'a>) -> Vec<ListeningPort<'a>> {
     let agent = |role| {
         if role == Role::Master { BTreeSet::from(["admin", "cluster"]) } else { BTreeSet::from(["cluster"]) }
     };
-    // Allow SSH from masters to private agent nodes, which have no public address in a cloud.
+    // Private agent nodes have no public address in a cloud, so SSH also comes from the masters.
     let login = |role| {
         if role == Role::Agent { BTreeSet::from(["admin", "masters"]) } else { BTreeSet::from(["admin"]) }
     };
@@ -87,7 +87,7 @@ fn served<'a>(cluster: &ClusterView<'a>) -> Vec<ListeningPort<'a>> {
     all
 }
 
-/// The zones that may reach each port, by role.
+/// Returns one row per port, with the source zones that may reach it on the nodes of each role.
 pub(super) fn matrix(cluster: &ClusterView<'_>, filter: &Filter) -> Vec<Value> {
     let roles = filter.roles(cluster);
     let shown =
@@ -107,7 +107,7 @@ pub(super) fn matrix(cluster: &ClusterView<'_>, filter: &Filter) -> Vec<Value> {
     items.collect()
 }
 
-/// Returns one rule per group, port and zone. Node-local ports need no rule.
+/// Returns one rule per node group, port and source zone. Node-local ports need no rule.
 pub(super) fn firewall(cluster: &ClusterView<'_>, filter: &Filter) -> Vec<Value> {
     let served = served(cluster);
     let mut items = Vec::new();

@@ -83,7 +83,7 @@ fn box_width(vertex: &Vertex) -> u64 {
     (letters as u64 * 7 + 18).max(70)
 }
 
-/// Lays out one row per layer. Within a row, boxes are sorted by the mean x position of their dependencies.
+/// Returns the box positions, image width and height. Each row is sorted by the mean x of its dependencies.
 fn layout(graph: &Graph) -> (Vec<BoxPosition>, u64, u64) {
     let layers = graph.layers();
     let row_width = |row: &[usize]| {

@@ -13,9 +13,10 @@ use crate::view::Opts;
 use crate::view::blocked::{group_waits, wait_lines};
 use crate::view::style::{Text, Tone, bytes, counted, duration};
 
-/// How many waits and transfers are shown at once.
+/// How many waits, transfers and provider activities are shown at once.
 const WAITS: usize = 3;
 const TRANSFERS: usize = 3;
+const ACTIVITIES: usize = 5;
 
 #[derive(Debug, Default)]
 pub(super) struct State {
@@ -27,6 +28,8 @@ pub(super) struct State {
     pub(super) running: bool,
     steps: BTreeMap<StepId, (Timestamp, StepReason)>,
     transfers: BTreeMap<StepId, Transfer>,
+    /// The latest report of the provider for each running step.
+    activities: BTreeMap<StepId, String>,
     machines: BTreeSet<NodeName>,
     reachable: BTreeSet<NodeName>,
     phases: BTreeMap<NodeName, BTreeMap<ComponentName, Phase>>,
@@ -39,8 +42,8 @@ pub(super) struct State {
     pub(super) print_failure: bool,
 }
 
-/// A retried failure is printed only after this long, because a booting machine refuses the first few
-/// connections.
+/// The failure of a retried step is first printed after this long, and then at most this often, because a
+/// booting machine refuses the first few connections.
 const RETRY_QUIET_MS: u64 = 15_000;
 
 #[derive(Debug)]
@@ -72,11 +75,17 @@ impl State {
                 self.steps.insert(id.clone(), (event.at, reason.clone()));
             }
             EventKind::StepProgress { id, done, total } => self.progress(id, *done, *total, event.at),
+            EventKind::StepActivity { id, message, .. } | EventKind::BootStage { id, message, .. }
+                if self.steps.contains_key(id) =>
+            {
+                self.activities.insert(id.clone(), message.clone());
+            }
             EventKind::StepDone { id, .. } => self.step_done(id),
             EventKind::StepFailed { id, retry_at, .. } => {
                 self.failed(id, retry_at.is_some(), event.at);
                 self.steps.remove(id);
                 self.transfers.remove(id);
+                self.activities.remove(id);
             }
             // Waits that an event shows to be over are dropped now, instead of at the next `Waiting` event.
             EventKind::NodeReachable { node } => {
@@ -109,6 +118,7 @@ impl State {
         self.retried.remove(id);
         self.steps.remove(id);
         self.transfers.remove(id);
+        self.activities.remove(id);
         if let StepId::Ensure { path } = id {
             self.machines.extend(path.node());
         }
@@ -147,11 +157,12 @@ impl State {
         parts.join(" | ")
     }
 
-    /// Returns the status lines: the summary, transfers, the longest waits and the longest-running step.
+    /// Returns the status lines: the summary, transfers, provider activities, the longest waits and the longest-running step.
     pub(super) fn status_lines(&self, width: usize) -> Vec<(Tone, String)> {
         let mut lines = vec![(Tone::Bold, self.summary())];
         let transfers = self.transfers.iter().take(TRANSFERS);
         lines.extend(transfers.map(|(id, transfer)| (Tone::Change, transfer.line(id, width, self.now))));
+        lines.extend(self.activity_lines().map(|line| (Tone::Change, line)));
         let waits = group_waits(&self.blocked, 4);
         for wait in waits.iter().filter(|wait| !wait.stalled).take(WAITS) {
             lines.push((Tone::Warn, format!(". {}", wait.sentence(self.now))));
@@ -164,14 +175,21 @@ impl State {
         lines
     }
 
+    fn activity_lines(&self) -> impl Iterator<Item = String> {
+        self.activities.iter().take(ACTIVITIES).map(|(id, message)| clean(&format!("{id}: {message}")))
+    }
+
     /// Returns the periodic status for non-terminal output.
     pub(super) fn heartbeat(&self, opts: &Opts) -> String {
-        // Use a finite width even in a log, so that this repeated status does not list every item.
+        // `limit` turns the width 0 (unlimited) into `usize::MAX`: lines stay whole, but lists are cut short.
         let mut text = Text::new(&Opts { width: opts.limit(opts.width), ..*opts });
         let elapsed = format!("+{}", duration(self.now.since(self.started)));
         text.line(&format!("{elapsed:>8}  {}", self.summary()));
         for (id, transfer) in self.transfers.iter().take(TRANSFERS) {
             text.line(&format!("  {}", transfer.line(id, 100, self.now)));
+        }
+        for line in self.activity_lines() {
+            text.line(&format!("  {line}"));
         }
         wait_lines(&mut text, &self.blocked, WAITS);
         text.out

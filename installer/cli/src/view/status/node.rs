@@ -1,4 +1,4 @@
-//! The detailed status of one node: its machine, its agent and every health check.
+//! The detailed status of one node: its machine, its node agent and every health check.
 
 use castrum_engine::text::clean;
 use castrum_model::names::{ComponentName, NodeName, Timestamp};

@@ -12,12 +12,16 @@ fn condition(text: &str) -> WaitCondition {
 }
 
 #[test]
-fn conditions_round_trip_and_invalid_ones_are_rejected() {
+fn parsed_conditions_print_as_they_were_written() {
     for text in
         ["healthy", "quorum", "node/agents-1", "node/agents-1/healthy", "component/etcd", "role/public-agent"]
     {
         assert_eq!(condition(text).to_string(), text);
     }
+}
+
+#[test]
+fn malformed_conditions_are_rejected() {
     for text in
         ["", "health", "node", "node/", "node/A", "node/a-1/dead", "component/a/b", "role/king", "healthy/"]
     {
@@ -74,7 +78,7 @@ fn unmet_conditions_report_the_pending_nodes() {
 }
 
 #[test]
-fn quorum_condition_is_met_only_while_most_masters_are_healthy() {
+fn quorum_condition_needs_the_store_healthy_on_a_majority_of_masters() {
     let mut case = small();
     for (count, open) in [(1, true), (2, false)] {
         let known = case.observed.nodes.get_mut(&node(&format!("masters-{count}"))).unwrap();

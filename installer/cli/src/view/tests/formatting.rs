@@ -48,7 +48,7 @@ fn abbreviates_consecutive_names_to_ranges() {
 }
 
 #[test]
-fn subjects_resolve_to_their_node() {
+fn subject_of_a_step_or_wait_names_its_node_if_it_has_one() {
     let (node, component) = (super::fixtures::node, super::fixtures::component);
     let ensure = |path: &str| StepId::Ensure { path: path.parse().unwrap() }.into();
     let cases: [(Subject, _); 9] = [

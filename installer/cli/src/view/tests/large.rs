@@ -54,6 +54,7 @@ fn publications(case: &Case) -> Vec<Step> {
             id: StepId::Publish { node: name, generation: 1 },
             action,
             reason: StepReason::ComponentsChanged,
+            warning: None,
         }
     };
     (1..=AGENTS).map(step).collect()

@@ -11,7 +11,7 @@ use castrum_planner::plan::StepId;
 
 use super::{Kind, Lane, Link, Span, SpanOutcome, Timeline};
 
-/// The tolerance for timestamps of events that happen at the same time.
+/// A span still counts as the cause of another if it ends at most this long after the other starts.
 const SLACK_MS: u64 = 60;
 /// An upper bound on the length of the critical path.
 const MAX_PATH_LEN: usize = 200;
@@ -19,7 +19,7 @@ const MAX_PATH_LEN: usize = 200;
 /// The index of a lane, and of a span in that lane.
 type SpanIndex = (usize, usize);
 
-/// All completed spans, indexed by end time.
+/// The spans that completed successfully, indexed by end time.
 struct CompletedSpans<'a> {
     timeline: &'a Timeline,
     stack: Option<&'a Stack>,

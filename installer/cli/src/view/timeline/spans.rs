@@ -11,15 +11,15 @@ use castrum_planner::plan::StepId;
 use super::{Kind, Lane, Span, SpanOutcome, Timeline};
 use crate::view::names::natural;
 
-/// Tracks the open spans while reading events.
+/// Builds the spans of each lane from events, and tracks which are still open.
 #[derive(Default)]
 struct Reader {
     lanes: BTreeMap<String, Vec<Span>>,
-    /// The started steps, with their lane and span index.
+    /// The steps in progress, with their lane and span index.
     steps: BTreeMap<StepId, (String, usize)>,
-    /// The components that are not healthy yet, with their span index.
+    /// The span index of each component that is not healthy yet, by node and component name.
     components: BTreeMap<(String, String), usize>,
-    /// The start of each node's boot: when its machine was created or its agent was installed.
+    /// The start of each node's boot: when its machine was created or the node agent was installed.
     boot_started: BTreeMap<String, Timestamp>,
 }
 
@@ -112,7 +112,7 @@ impl Reader {
         }
     }
 
-    /// Ends all open spans at the end of the run and returns the sorted lanes.
+    /// Extends open spans to `last`, marks those of failing components as failed, and returns sorted lanes.
     fn close(mut self, last: Timestamp) -> Vec<Lane> {
         for (node, boot_started) in std::mem::take(&mut self.boot_started) {
             let spans = self.lanes.get(&node);

@@ -61,7 +61,7 @@ struct Bar {
     bad: bool,
 }
 
-/// Renders the bars of every lane and the legend.
+/// Renders one bar per node, or per node group above `MAX_NODE_ROWS` nodes, and the legend.
 pub(crate) fn bars(timeline: &Timeline, detail: Detail, opts: &Opts) -> String {
     let width = if opts.width == 0 { 120 } else { opts.width.max(40) };
     let name_width = if timeline.nodes().count() > MAX_NODE_ROWS { 24 } else { 18 }.min(width / 3);

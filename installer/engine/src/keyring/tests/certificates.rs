@@ -198,13 +198,18 @@ fn cli_client_certificate_is_valid_for_a_day() {
 }
 
 #[test]
-fn serial_numbers_are_random_and_pem_reads_back() {
+fn each_certificate_gets_a_different_serial_number() {
     let keyring = keyring();
     let csr = JoiningNode::new().csr();
     let serials: BTreeSet<String> = (0..20).map(|_| issue(&keyring, &csr, NOW).serial).collect();
     assert_eq!(serials.len(), 20);
     assert!(serials.iter().all(|serial| serial.len() == 32));
-    let issued = issue(&keyring, &csr, NOW);
+}
+
+#[test]
+fn pem_of_a_certificate_decodes_to_its_der() {
+    let keyring = keyring();
+    let issued = issue(&keyring, &JoiningNode::new().csr(), NOW);
     for (pem, der) in [(&issued.pem, &issued.der), (&keyring.ca_pem(), &keyring.ca_der().to_vec())] {
         let read_back = <CertificateDer as rustls_pki_types::pem::PemObject>::from_pem_slice(pem.as_bytes());
         assert_eq!(&read_back.expect("pem").to_vec(), der);
@@ -281,7 +286,7 @@ fn signature_is_bound_to_kind_content_and_cluster() {
 }
 
 #[test]
-fn the_ssh_key_is_stable_and_openssh_reads_it() {
+fn exported_ssh_private_key_matches_the_public_key() {
     let keyring = keyring();
     let line = keyring.ssh_public_line().expect("a line");
     assert!(line.starts_with("ssh-ed25519 AAAA") && line.ends_with(" castrum-0123456789ab"), "{line}");

@@ -52,7 +52,7 @@ fn token_works_for_one_key_only() {
 }
 
 #[test]
-fn token_is_rejected_from_its_expiry_second() {
+fn token_is_rejected_at_or_after_its_expiry_time() {
     let (mut keyring, token) = offered();
     let request = JoiningNode::new().request("masters-1", &token);
     for now in [EXPIRES, EXPIRES + 1] {

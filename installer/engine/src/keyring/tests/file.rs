@@ -311,7 +311,7 @@ fn failed_update_does_not_modify_the_file() {
 }
 
 #[test]
-fn lock_and_io_errors_are_reported() {
+fn update_times_out_while_the_keyring_is_locked() {
     let fixture = KeyringFixture::new().with_keyring();
     let lock = fs::File::open(fixture.dir.path().join(".castrum/keyring.lock")).expect("a lock file");
     lock.lock().expect("locked");
@@ -324,7 +324,11 @@ fn lock_and_io_errors_are_reported() {
     assert!(fixture.file().open().is_ok(), "reading does not take the lock");
     drop(lock);
     assert!(offer(&short_timeout, "masters-1").is_ok());
+}
 
+#[test]
+fn unusable_keyring_path_gives_a_read_or_write_error() {
+    let fixture = KeyringFixture::new().with_keyring();
     let below_a_file =
         KeyringFile::new(fixture.path().join("keyring"), cluster(), Unlock::KeyFile(fixture.key()));
     assert!(matches!(below_a_file.create(NOW, &rng()), Err(KeyringError::Write { .. })));

@@ -78,7 +78,7 @@ fn host_key_proofs_from_the_script_verify() {
 }
 
 #[test]
-fn script_fails_on_exposed_or_invalid_token_and_missing_host_keys() {
+fn host_key_proof_script_fails_without_a_private_valid_token_or_without_host_keys() {
     let token = keyring().offer_token(&name("masters-1"), 1, NOW + HOUR, NOW).expect("a token");
     let (dir, _) = machine(&token);
     let refuses = |expected: &str| {

@@ -119,7 +119,7 @@ fn old_keys_are_untrusted_after_all_rotation_stages() {
 }
 
 #[test]
-fn old_private_keys_are_discarded_once_new_keys_sign() {
+fn old_ca_key_and_signing_key_are_discarded_once_new_keys_sign() {
     let (mut keyring, _) = joined();
     let old = [&keyring.contents.ca_key, &keyring.contents.signing_key].map(|key| key.bytes().to_vec());
     keyring.begin_rotation(NOW, &rng()).expect("begun");
@@ -184,7 +184,7 @@ fn rotation_keeps_issued_tokens_valid_and_derives_new_ones_from_a_new_key() {
     assert_ne!(offer(&mut keyring, "agents-2", NOW + 2 * HOUR), given[1], "the token expired unused");
     for (node, now) in [("agents-2", NOW + 2 * HOUR), ("agents-3", NOW)] {
         let forged = offer(&mut stolen, node, now);
-        assert_ne!(offer(&mut keyring, node, now), forged, "the old keyring can forge a token for {node}");
+        assert_ne!(offer(&mut keyring, node, now), forged, "the old keyring must not derive {node}'s token");
     }
 }
 

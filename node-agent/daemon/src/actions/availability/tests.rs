@@ -137,7 +137,7 @@ async fn set_in(
 }
 
 #[tokio::test]
-async fn updates_one_field_of_each_matching_member_and_keeps_the_rest() {
+async fn drain_changes_only_the_availability_field_of_each_of_the_nodes_entries() {
     let component = fake_component(&[("new", "on"), ("old", "off")], 0);
     set_in(&component, Availability::Drained).await.unwrap();
     let component = component.lock().unwrap();
@@ -162,7 +162,7 @@ async fn conflicting_update_is_retried_a_limited_number_of_times() {
 }
 
 #[tokio::test]
-async fn unknown_member_is_an_error() {
+async fn changing_the_availability_of_an_unlisted_node_is_an_error() {
     let error = set_in(&fake_component(&[], 0), Availability::Active).await.unwrap_err();
     assert_eq!(error.to_string(), "there is no member `agents-1`");
 }

@@ -51,7 +51,7 @@ async fn member_is_removed_after_its_last_task_ends() {
 }
 
 #[tokio::test]
-async fn member_with_stuck_tasks_is_reported_and_removed_only_by_force() {
+async fn member_with_stuck_tasks_is_removed_only_by_force() {
     let component = fake_component(&[("one", "on")], 0);
     component.lock().unwrap().tasks = vec!["running"; 999];
     let remaining = decommission_node(&component, DecommissionStep::Drain).await;

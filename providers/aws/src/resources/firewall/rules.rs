@@ -6,7 +6,7 @@ use aws_sdk_ec2::types::{IpPermission, IpRange, Ipv6Range, PrefixListId, UserIdG
 use castrum_model::names::Digest;
 use castrum_model::network::Port;
 
-/// The description of every rule that Castrum creates, which distinguishes manually added rules.
+/// The description that Castrum gives its rules, to tell them from manually added ones.
 pub(crate) const RULE_DESCRIPTION: &str = "castrum";
 
 /// Allows a port range from one source.
@@ -53,7 +53,7 @@ impl std::fmt::Display for Rule {
     }
 }
 
-/// The existing rules, each with whether Castrum created it.
+/// Flattens `permissions` to one rule per source, each with whether its description marks it as Castrum's.
 pub(crate) fn present(permissions: &[IpPermission]) -> Vec<(Rule, bool)> {
     let mut rules = Vec::new();
     for permission in permissions {

@@ -63,7 +63,7 @@ impl AttachmentDigests {
         format!("f:{} a:{} v:{} b:{}", self.firewalls, self.address, self.volumes, self.targets)
     }
 
-    /// Whether the instance may be registered with target groups, judging by its state tag.
+    /// Whether the instance may be in a target group: its state tag `text` is missing or records some.
     pub(crate) fn may_have_targets(text: Option<&str>) -> bool {
         text.is_none_or(|text| !text.contains(&format!("b:{}", digest_ids(std::iter::empty()))))
     }
@@ -192,7 +192,7 @@ async fn ensure_address(
     }
 }
 
-/// The device name that the API requires for data disk `number`. The guest OS uses a different name.
+/// The device name for the data disk at zero-based index `number`. `None` beyond eleven disks.
 pub(crate) fn device(number: usize) -> Option<String> {
     let letter = (b'f'..=b'p').nth(number)?;
     Some(format!("/dev/sd{}", char::from(letter)))
@@ -267,7 +267,7 @@ async fn ensure_targets(
     Ok(changed)
 }
 
-/// Deregisters an instance from all target groups except those in `keep`.
+/// Deregisters an instance from the cluster's target groups, except `keep`. Returns whether it was in any.
 pub(crate) async fn deregister_except(
     aws: &AwsProvider,
     instance: &str,
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn extra_firewall_and_lost_target_registration_are_drift() {
+    fn attachments_that_differ_from_the_state_tag_are_drift() {
         let state = AttachmentDigests::of(&attachment_ids(&["sg-1"], &["arn-1"]), &instance(&[], None).inner);
         let other = drift(&instance(&["sg-1", "sg-9"], Some(&state)), RelatedListings::default());
         assert_eq!(other, ["its firewalls differ from the declared ones"]);

@@ -1,12 +1,12 @@
-//! Chooses the cheapest instance type that has the requested CPUs and memory.
+//! Chooses an instance type with at least the requested CPUs and memory, from a fixed list ordered by cost.
 
 use castrum_model::resource::Size;
 
 /// An instance type: its name, vCPUs and memory in MiB.
 pub(crate) type InstanceType = (&'static str, u32, u64);
 
-/// Current-generation x86-64 types in order of preference, which follows price. Among types of the same size,
-/// burstable families come before general-purpose ones. Smaller types cannot run a node.
+/// Current-generation x86-64 types in order of preference: by vCPUs, then roughly by price. Types smaller
+/// than the first one are left out, because they cannot run a node.
 pub(crate) const TYPES: [InstanceType; 39] = [
     ("t3.micro", 2, 1024),
     ("t3.small", 2, 2048),
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn smallest_sufficient_instance_type_is_chosen() {
+    fn first_sufficient_instance_type_is_chosen() {
         for (cpus, memory, name) in [
             (1, 512, "t3.micro"),
             (1, 1024, "t3.micro"),

@@ -1,4 +1,4 @@
-//! Launches an instance idempotently, using client tokens. No other module reads user data.
+//! Launches an instance at most once, using EC2's idempotency ("client") tokens. Only this reads user data.
 
 use aws_sdk_ec2::operation::run_instances::builders::RunInstancesFluentBuilder;
 use aws_sdk_ec2::types::{
@@ -38,7 +38,7 @@ pub(crate) fn machine_settings(settings: &Settings, role: Role) -> MachineSettin
     values.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?.to_owned()))).collect()
 }
 
-/// The instance type for a machine: the site's `instanceType`, or else the smallest that fits.
+/// The instance type for a machine: the site's `instanceType`, or else the cheapest that fits.
 pub(crate) fn instance_type_for(aws: &AwsProvider, spec: &MachineSpec) -> Result<String, Failure> {
     if let Some(named) = aws.settings.instance_type.for_role(spec.role) {
         return Ok(named.to_owned());
@@ -113,7 +113,7 @@ async fn build_run_instances(
     Ok(call.set_tag_specifications(Some(tags)))
 }
 
-/// The lowest token sequence number above those of all terminated instances.
+/// The attempt number for the next idempotency token: one more than any that a `dead` instance used.
 fn next_token_sequence<'a>(prefix: &str, dead: impl Iterator<Item = &'a Instance>) -> u32 {
     let sequences = dead.filter_map(|old| old.client_token()?.strip_prefix(prefix)?.parse::<u32>().ok());
     sequences.max().map_or(0, |last| last + 1)
@@ -141,8 +141,8 @@ pub(crate) async fn launch(
     Err(not_ready(format!("`{}` was recently created and deleted too many times", request.path)))
 }
 
-/// Launches with one client token. Returns whether the instance exists now; `false` means that the token
-/// belongs to a terminated instance, so the next token must be tried.
+/// Launches with one idempotency token. Returns whether the instance exists now; `false` means that the token
+/// belongs to a terminated or long-unlisted instance, so the next token must be tried.
 async fn try_token(
     aws: &AwsProvider,
     request: &EnsureRequest,

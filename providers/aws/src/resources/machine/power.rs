@@ -50,7 +50,7 @@ async fn start(aws: &AwsProvider, machine: &ResourcePath) -> Result<(), Failure>
     }
 }
 
-/// Stops the instance, gracefully unless `force` is set.
+/// Stops the instance, gracefully unless `force` is set, and waits up to 10 minutes until it has stopped.
 async fn stop(aws: &AwsProvider, machine: &ResourcePath, force: bool) -> Result<(), Failure> {
     let (mut backoff, mut requested) = (Backoff::new(), false);
     loop {

@@ -14,7 +14,7 @@ use crate::wait::{Backoff, relist_while};
 
 pub(crate) const GATEWAY: &str = "nat-gateway";
 
-/// NAT gateways that are not deleted or being deleted.
+/// NAT gateways, excluding those that are deleted or being deleted.
 pub(crate) type Gateways = Vec<OwnedObject<NatGateway>>;
 
 fn is_gone(gateway: &NatGateway) -> bool {
@@ -48,7 +48,7 @@ fn choose(gateways: Gateways, subnet: &str) -> (Option<OwnedObject<NatGateway>>,
     (primary, others)
 }
 
-/// Notes that all of `gateways` will be deleted.
+/// Adds to `status` that each of `gateways` is not needed and will be deleted.
 pub(crate) fn note_surplus(gateways: &Gateways, status: &mut StatusBuilder) {
     for gateway in gateways {
         status.surplus("NAT gateway", &gateway.id);

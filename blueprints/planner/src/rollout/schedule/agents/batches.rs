@@ -1,4 +1,4 @@
-//! Batch rollback: when one agent rolls a change back and recovers, the other agents of its batch are rolled back too.
+//! Batch rollback: when an agent node rolls a change back and recovers, the rest of its batch rolls back too.
 //!
 //! No batch rollback is triggered by a node that stays unhealthy without the change, is unreachable, or did not drain in time.
 
@@ -21,8 +21,8 @@ pub(crate) struct BatchRollback<'a> {
 }
 
 impl<'a> AgentScheduler<'_, 'a> {
-    /// The batch for these nodes, named after the first node and its generation. An irreversible change gets
-    /// no batch, because healthy nodes have already migrated their data.
+    /// The rollback batch for these nodes, named after the first node and its next generation. `None` for an
+    /// irreversible change, because healthy nodes have already migrated their data.
     pub(super) fn batch(&self, admitted: &[(&NodeName, &NodeUpdate<'_>)]) -> Option<Batch> {
         let context = self.context;
         let mut differing = admitted.iter().flat_map(|(_, update)| &update.differing);

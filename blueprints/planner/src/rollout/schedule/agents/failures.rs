@@ -1,4 +1,4 @@
-//! Stops a change from reaching further agents after it has failed on one.
+//! Stops a change from reaching further agent nodes after it has failed on one.
 
 use castrum_model::names::{NodeName, Timestamp};
 use castrum_model::status::RolledBack;
@@ -19,7 +19,7 @@ enum FailureKind<'a> {
     RolledBack(&'a RolledBack),
     /// The node agent's self-update failed, and it runs the previous binary.
     AgentUpdateFailed,
-    /// The node became unreachable before its bake time ended. Holds the time of its last heartbeat.
+    /// The node became unreachable before the end of its bake time. Contains its last heartbeat's time.
     Unreachable(Timestamp),
 }
 
@@ -41,14 +41,14 @@ fn failure_kind<'a>(
     if let Some(heartbeat) = node_state.heartbeat {
         return failed_agent_update(context.desired, heartbeat).map(|_| FailureKind::AgentUpdateFailed);
     }
-    // A node that was already unreachable received no change, so the change did not fail on it.
+    // A node that has never sent a heartbeat received no change, so the change did not fail on it.
     let last_heartbeat_at = node_state.last_heartbeat()?.at;
     matches!(canary_state_of(context, node), CanaryState::Baking(..))
         .then_some(FailureKind::Unreachable(last_heartbeat_at))
 }
 
 impl UpdateFailure<'_> {
-    /// Whether `node` would receive the change that failed on this agent.
+    /// Whether this failure holds back `node`: its `update` shares the failed change and is not a retry.
     pub(super) fn blocks(
         &self,
         context: &ScheduleContext<'_>,

@@ -2,10 +2,20 @@
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 
-use crate::process::capture_stdout;
+use castrum_provider::{Failure, FailureClass};
 
-use crate::error::{self, Result};
+use crate::host::{file_error, run};
+
+/// The host's apt configuration that `mmdebstrap` needs.
+#[derive(Debug)]
+pub(crate) struct Sources {
+    /// One-line sources (`deb [...] URI SUITE COMPONENT`). They may hold credentials, so they go through a pipe.
+    pub lines: String,
+    /// Options such as proxies.
+    pub options: String,
+}
 
 /// One package index, as `apt-get indextargets` lists it.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -18,10 +28,9 @@ struct Index {
     entry: String,
 }
 
-/// The one-line sources (`deb [...] URI SUITE COMPONENT`) of `suite` and of its updates and security suites.
-/// The result may hold credentials.
-pub(crate) fn host_sources(suite: &str) -> Result<String> {
-    let targets = capture_stdout("apt-get", &["indextargets", "Created-By: Packages"])?;
+/// The sources of `suite` (with its updates and security suites).
+pub(crate) fn host_sources(suite: &str) -> Result<Sources, Failure> {
+    let targets = run(Command::new("apt-get").args(["indextargets", "Created-By: Packages"]), "")?;
     let mut lines: Vec<String> = parse_targets(&targets)
         .into_iter()
         .filter(|index| belongs_to(&index.suite, suite))
@@ -31,27 +40,26 @@ pub(crate) fn host_sources(suite: &str) -> Result<String> {
     lines.dedup();
     if lines.is_empty() {
         let message = format!("apt on this host has no source for Debian `{suite}`");
-        let hint = format!(
-            "add a `deb` source for `{suite}` in /etc/apt/sources.list.d, or use this host's own release"
-        );
-        return Err(error::invalid(message, hint));
+        let hint =
+            format!("add a `deb` source for `{suite}` in /etc/apt/sources.list.d and run `apt-get update`");
+        return Err(Failure::new(FailureClass::Invalid, message).with_hint(hint));
     }
-    Ok(lines.join("\n") + "\n")
+    let dump = run(Command::new("apt-config").arg("dump"), "")?;
+    Ok(Sources { lines: lines.join("\n") + "\n", options: network_options(&dump) })
 }
 
-/// The host's apt options that affect downloads, such as proxies.
-pub(crate) fn host_options() -> Result<String> {
-    Ok(network_options(&capture_stdout("apt-config", &["dump"])?))
-}
-
-pub(crate) fn host_suite() -> Result<String> {
+/// The code name of the host's Debian release.
+pub(crate) fn host_suite() -> Result<String, Failure> {
     let path = Path::new("/etc/os-release");
-    let text = fs::read_to_string(path).map_err(error::file("read", path))?;
-    let Some(name) = text.lines().find_map(|line| line.strip_prefix("VERSION_CODENAME=")) else {
-        let hint = "name a release in the blueprint, as in `debian-12`";
-        return Err(error::unsuitable_host("failed to determine this host's Debian release", hint));
-    };
-    Ok(name.trim_matches('"').to_owned())
+    let text = fs::read_to_string(path).map_err(file_error("read", path))?;
+    let name = text
+        .lines()
+        .find_map(|line| line.strip_prefix("VERSION_CODENAME="))
+        .map(|name| name.trim_matches('"'));
+    name.map(str::to_owned).ok_or_else(|| {
+        Failure::new(FailureClass::Unsupported, "failed to determine this host's Debian release")
+            .with_hint("name a release, as in `debian-12`")
+    })
 }
 
 fn belongs_to(actual: &str, suite: &str) -> bool {
@@ -151,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn apt_options_include_proxies_but_not_hooks() {
+    fn proxies_are_kept_and_hooks_are_not() {
         let dump =
             "Acquire::http::Proxy \"http://p:1\";\nDPkg::Post-Invoke:: \"rm x\";\nAcquire::Retries \"3\";\n";
         assert_eq!(network_options(dump), "Acquire::http::Proxy \"http://p:1\";\nAcquire::Retries \"3\";\n");

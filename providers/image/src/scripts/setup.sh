@@ -1,5 +1,5 @@
 #!/bin/sh
-# Turns a minimal Debian into a node image. mmdebstrap runs this script with the root directory as its only argument.
+# setup.sh ROOT: turns a minimal Debian into a node image.
 set -eu
 root=$1
 

@@ -1,0 +1,125 @@
+//! Arguments of `castrum image`, `castrum node power` and `castrum node console`.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand, ValueEnum};
+
+use super::BlueprintOption;
+
+/// Subcommands of `castrum image`.
+#[derive(Debug, Subcommand)]
+pub enum Image {
+    /// Build a bootable Debian node image, in raw and qcow2 format
+    Build(ImageBuild),
+}
+
+/// Arguments of `castrum image build`.
+#[derive(Debug, Args)]
+pub struct ImageBuild {
+    /// Kind of machine: `metal` adds drivers for physical hardware and the imager's boot files
+    #[arg(long, value_enum, default_value_t = ImageTarget::Vm)]
+    pub target: ImageTarget,
+    /// Debian release of the image
+    #[arg(long, default_value = castrum_model::os::RELEASE)]
+    pub release: String,
+    /// Additional Debian package to install (can be repeated)
+    #[arg(long = "package", value_name = "PACKAGE")]
+    pub packages: Vec<String>,
+    /// Directory to write to; an earlier image in it is replaced
+    #[arg(long, value_name = "DIR", default_value = "castrum-image")]
+    pub out: PathBuf,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum ImageTarget {
+    Vm,
+    Metal,
+}
+
+/// Subcommands of `castrum node power`.
+#[derive(Debug, Subcommand)]
+pub enum Power {
+    /// Power on a node's machine
+    On {
+        #[command(flatten)]
+        target: PowerTarget,
+        #[command(flatten)]
+        start: PowerStart,
+    },
+    /// Shut down a node's machine; the next `apply` powers it on again
+    Off {
+        #[command(flatten)]
+        target: PowerTarget,
+        #[command(flatten)]
+        stop: PowerStop,
+    },
+    /// Shut down a node's machine and power it on again
+    Cycle {
+        #[command(flatten)]
+        target: PowerTarget,
+        #[command(flatten)]
+        stop: PowerStop,
+        #[command(flatten)]
+        start: PowerStart,
+    },
+}
+
+impl Power {
+    pub fn target(&self) -> &PowerTarget {
+        let (Self::On { target, .. } | Self::Off { target, .. } | Self::Cycle { target, .. }) = self;
+        target
+    }
+}
+
+/// The node of a power command.
+#[derive(Debug, Args)]
+pub struct PowerTarget {
+    /// Name of the node
+    pub node: String,
+    #[command(flatten)]
+    pub blueprint: BlueprintOption,
+}
+
+/// Options for powering a machine on.
+#[derive(Debug, Clone, Copy, Default, Args)]
+pub struct PowerStart {
+    /// Device for the next boot, if the provider can select one
+    #[arg(long, value_enum, value_name = "DEVICE")]
+    pub boot_device: Option<BootDevice>,
+}
+
+/// Options for powering a machine off.
+#[derive(Debug, Clone, Copy, Default, Args)]
+pub struct PowerStop {
+    /// Cut the power instead of shutting down the operating system
+    #[arg(long)]
+    pub force: bool,
+    /// Stop a master even if a quorum store (such as etcd) then loses its majority
+    #[arg(long)]
+    pub allow_quorum_loss: bool,
+    /// Skip the confirmation prompt
+    #[arg(short, long, visible_alias = "auto-approve")]
+    pub yes: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum BootDevice {
+    Disk,
+    Network,
+    Cd,
+}
+
+/// Arguments of `castrum node console`.
+#[derive(Debug, Args)]
+pub struct Console {
+    /// Name of the node
+    pub node: String,
+    #[command(flatten)]
+    pub blueprint: BlueprintOption,
+    /// Keep printing new lines as they appear
+    #[arg(long)]
+    pub follow: bool,
+    /// Number of recent lines to show
+    #[arg(long, default_value_t = 200)]
+    pub lines: usize,
+}

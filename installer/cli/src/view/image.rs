@@ -1,0 +1,38 @@
+//! The result of `castrum image build`, with the lines that make a blueprint use the image.
+
+use castrum_engine::ops::ImageOptions;
+use castrum_engine::text::clean;
+use castrum_image::{ExportedImage, Target};
+use serde_json::{Value, json};
+
+use super::document;
+use super::style::comma_list;
+
+pub fn image_text(image: &ExportedImage, target: Target) -> String {
+    let (disk, digest) = image.qcow2_disk();
+    let dir = clean(&image.dir.to_string_lossy());
+    // A JSON string is also a quoted YAML string.
+    let (quoted_dir, quoted_disk) = (json!(dir), json!(clean(&disk.to_string_lossy())));
+    let imager = if target == Target::Metal {
+        format!("    settings:\n      imager: {quoted_dir}\n")
+    } else {
+        String::new()
+    };
+    format!(
+        "Wrote {} and their checksums to `{dir}`.\n\nTo use the image, add these lines to a site in the blueprint:\n\n    \
+         image:\n      path: {quoted_disk}\n      sha256: \"{digest}\"\n{imager}",
+        comma_list(image.files.keys())
+    )
+}
+
+pub fn image_json(image: &ExportedImage, options: &ImageOptions<'_>) -> Value {
+    let (disk, digest) = image.qcow2_disk();
+    let fields = json!({
+        "target": options.target,
+        "release": options.release,
+        "dir": image.dir.to_string_lossy(),
+        "files": image.files,
+        "image": { "path": disk.to_string_lossy(), "sha256": digest },
+    });
+    document("image", fields)
+}

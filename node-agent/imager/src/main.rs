@@ -1,0 +1,106 @@
+//! Runs in the initramfs of a bare-metal host and writes the node image to its disk.
+//!
+//! The library documents the protocol.
+
+mod client;
+mod disk;
+mod error;
+mod hardware;
+mod install;
+mod network;
+mod system;
+mod table;
+
+use std::fs;
+use std::path::Path;
+use std::process::ExitCode;
+
+use castrum_imager::{Event, Instruction, KernelArguments};
+
+use crate::client::Client;
+use crate::disk::Device;
+use crate::error::{Context as _, Error};
+use crate::hardware::Host;
+
+const USAGE: &str = "usage: castrum-imager boot
+       castrum-imager simulate DIR KERNEL_ARGUMENT...
+The `metal` provider runs `boot` on the hosts that it installs. `simulate` uses the files in DIR as disks.";
+
+fn main() -> ExitCode {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let result = match args.as_slice() {
+        [mode] if mode == "boot" => boot(),
+        [mode, dir, arguments @ ..] if mode == "simulate" => simulate(Path::new(dir), &arguments.join(" ")),
+        _ => {
+            eprintln!("{USAGE}");
+            return ExitCode::from(2);
+        }
+    };
+    if let Err(error) = result {
+        print(&format!("error: {error}"));
+        return ExitCode::FAILURE;
+    }
+    ExitCode::SUCCESS
+}
+
+fn print(line: &str) {
+    eprintln!("castrum-imager: {line}");
+}
+
+fn boot() -> Result<(), Error> {
+    let command_line = fs::read_to_string("/proc/cmdline").context("read the kernel arguments")?;
+    let arguments: KernelArguments = command_line.parse()?;
+    network::configure(&arguments)
+        .inspect_err(|_| system::kernel_log().iter().for_each(|line| print(line)))?;
+    run(Host::Physical, &arguments)
+}
+
+fn simulate(dir: &Path, command_line: &str) -> Result<(), Error> {
+    let arguments: KernelArguments = command_line.parse()?;
+    run(Host::Simulated { dir, mac: &arguments.boot_mac }, &arguments)
+}
+
+/// Carries out the provider's instruction and reports the result.
+fn run(host: Host<'_>, arguments: &KernelArguments) -> Result<(), Error> {
+    let client = Client::new(&arguments.base_url);
+    match follow_instruction(host, &client) {
+        Ok(()) => {
+            client.report(&Event::Done)?;
+            print("done; waiting for the provider to restart or power off this host");
+            Ok(())
+        }
+        Err(error @ Error::Aborted(_)) => Err(error),
+        Err(error) => {
+            let dmesg = if matches!(host, Host::Physical) { system::kernel_log() } else { Vec::new() };
+            let _ = client.report(&Event::Failed { message: error.to_string(), dmesg });
+            Err(error)
+        }
+    }
+}
+
+fn follow_instruction(host: Host<'_>, client: &Client) -> Result<(), Error> {
+    let hardware = host.inspect(client.local_address()?)?;
+    for disk in &hardware.disks {
+        print(&format!("disk {} ({} MiB) holds {}", disk.name, disk.size_bytes >> 20, disk.contents));
+    }
+    print(&format!("contacting the provider from {}", hardware.address));
+    let find = |name: &str| {
+        let disk = hardware.disks.iter().find(|disk| disk.name == name);
+        disk.ok_or_else(|| Error::UnknownDisk(name.to_owned()))
+    };
+    match client.instruction(&hardware)? {
+        Instruction::Install(install) => {
+            let disk = find(&install.disk)?;
+            if disk.sector_bytes != table::SECTOR {
+                return Err(Error::SectorSize { disk: install.disk, bytes: disk.sector_bytes });
+            }
+            install::install(client, &Device::open_writable(host.disk_dir(), &disk.name)?, &install)
+        }
+        Instruction::Erase { disk } => {
+            let device = Device::open_writable(host.disk_dir(), &find(&disk)?.name)?;
+            client.log(format!("erasing disk {disk}"));
+            client.with_progress(device.size, |erased| device.erase(erased))
+        }
+        Instruction::Abort { reason } => Err(Error::Aborted(reason)),
+    }
+}

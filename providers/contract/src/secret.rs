@@ -1,0 +1,89 @@
+//! References to secrets in provider settings. A blueprint never contains the secret itself.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::{Failure, FailureClass};
+
+/// Where to read a secret: `env:NAME` or `file:PATH`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub enum SecretRef {
+    Env(String),
+    /// A relative path starts at the blueprint's directory.
+    File(PathBuf),
+}
+
+/// The value of a secret. `Debug` omits it.
+#[derive(Clone)]
+pub struct Secret(String);
+
+impl Secret {
+    pub fn expose(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret(..)")
+    }
+}
+
+impl SecretRef {
+    /// The JSON Schema of a setting that holds a reference. Castrum never prints the value of a `writeOnly` setting.
+    pub fn schema(description: &str) -> Value {
+        let description = format!("{description} Written as `env:NAME` or `file:PATH`.");
+        json!({ "type": "string", "pattern": "^(env|file):.+$", "writeOnly": true, "description": description })
+    }
+
+    /// Reads the secret. A final line break in a file is not part of the secret.
+    pub fn resolve(&self, base_dir: &Path) -> Result<Secret, Failure> {
+        let (value, hint) = match self {
+            Self::Env(name) => {
+                let value = std::env::var(name).map_err(|_| "the variable is not set".to_owned());
+                (value, format!("export `{name}` before you run Castrum"))
+            }
+            Self::File(path) => {
+                let text = std::fs::read_to_string(base_dir.join(path)).map_err(|error| error.to_string());
+                let hint = "create the file; a relative path starts at the blueprint's directory";
+                (text.map(|text| text.trim_end_matches(['\r', '\n']).to_owned()), hint.to_owned())
+            }
+        };
+        value.map(Secret).map_err(|cause| {
+            Failure::new(FailureClass::Denied, format!("failed to read the secret `{self}`: {cause}"))
+                .with_hint(hint)
+        })
+    }
+}
+
+impl TryFrom<String> for SecretRef {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        match text.split_once(':') {
+            Some(("env", name)) if !name.is_empty() => Ok(Self::Env(name.to_owned())),
+            Some(("file", path)) if !path.is_empty() => Ok(Self::File(path.into())),
+            // The text is not quoted, because it may be the secret itself.
+            _ => Err("a secret must be a reference: `env:NAME` or `file:PATH`"),
+        }
+    }
+}
+
+impl From<SecretRef> for String {
+    fn from(reference: SecretRef) -> Self {
+        reference.to_string()
+    }
+}
+
+impl fmt::Display for SecretRef {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Env(name) => write!(f, "env:{name}"),
+            Self::File(path) => write!(f, "file:{}", path.display()),
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! The connected hypervisors of a site, for the duration of one call.
+
+use std::collections::BTreeSet;
+
+use castrum_model::names::ResourcePath;
+use castrum_provider::{Failure, FailureClass, ObservedResource};
+
+use crate::error::{Result, invalid};
+use crate::hypervisor::Hypervisor;
+use crate::names::Owner;
+use crate::settings::Settings;
+use crate::{image, machine, network, volume};
+
+pub(crate) struct Site<'a> {
+    pub owner: &'a Owner,
+    pub settings: &'a Settings,
+    /// Never empty.
+    pub hosts: Vec<Hypervisor<'a>>,
+}
+
+impl<'a> Site<'a> {
+    pub(crate) fn new(owner: &'a Owner, settings: &'a Settings, hosts: Vec<Hypervisor<'a>>) -> Result<Self> {
+        let mut pools = BTreeSet::new();
+        if let Some(host) = hosts.iter().find(|host| !pools.insert(&host.pool_uuid)) {
+            let message =
+                format!("{} has the same storage pool as another hypervisor of the site", host.label);
+            return Err(invalid(message, "list each hypervisor once, with a pool that has its own UUID"));
+        }
+        Ok(Self { owner, settings, hosts })
+    }
+
+    /// The hypervisor of `zone`. A site without zones has only one.
+    pub(crate) fn host(&self, zone: &str) -> Result<&Hypervisor<'a>> {
+        let matches = |host: &&Hypervisor<'_>| host.endpoint.zone == zone || host.endpoint.zone.is_empty();
+        self.hosts.iter().find(matches).ok_or_else(|| {
+            invalid(format!("the site has no hypervisor `{zone}`"), "add it to the setting `hypervisors`")
+        })
+    }
+
+    /// One part per hypervisor, so that adding a hypervisor extends the identity instead of changing it.
+    ///
+    /// The pool's UUID is used because the host UUID is not stable: on a host without a valid SMBIOS UUID, libvirtd
+    /// generates a new one at each start. It also catches a changed `pool`, which would hide the existing disks.
+    pub(crate) fn identity(&self) -> String {
+        let parts: BTreeSet<_> =
+            self.hosts.iter().map(|host| format!("storage pool {}", host.pool_uuid)).collect();
+        Vec::from_iter(parts).join(castrum_provider::IDENTITY_SEPARATOR)
+    }
+
+    pub(crate) fn observe(&self) -> Result<Vec<ObservedResource>> {
+        let mut resources = image::observe(self)?;
+        for host in &self.hosts {
+            resources.extend(network::list(host)?.iter().map(network::NatNetwork::status));
+            resources.extend(volume::observe(host)?);
+            resources.extend(machine::list(host)?.iter().map(machine::Machine::status));
+        }
+        Ok(resources)
+    }
+}
+
+/// The status of a ready resource that is not a machine.
+pub(crate) fn ready(path: &ResourcePath, id: String) -> ObservedResource {
+    ObservedResource { path: path.clone(), id, spec: None, ready: true, note: None, machine: None }
+}
+
+/// The failure to remove `path` while `user` needs it.
+pub(crate) fn in_use(path: &ResourcePath, user: &ResourcePath) -> Failure {
+    Failure::new(FailureClass::NotReady, format!("`{path}` is still used by `{user}`"))
+}

@@ -1,0 +1,252 @@
+//! The provider contract, on top of [`Rack`].
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use castrum_model::names::{Digest, NodeName, ResourceKind, ResourcePath};
+use castrum_provider::{
+    BootDevice, BootLog, Capabilities, Change, Console, EnsureRequest, EnsureResponse, Failure, FailureClass,
+    Hello, ImageSpec, MachineSpec, MachineWarnings, Observation, ObservedResource, PowerControl, PowerState,
+    Progress, Provider, RemoveOutcome, ResourceSpec, now,
+};
+use futures_util::future::join_all;
+use tokio::sync::Mutex;
+use tokio::task::JoinHandle;
+
+use crate::bmc::{Bmc, BootOverride};
+use crate::boot_server::interface_address;
+use crate::dnsmasq::{BIOS_LOADER, IPXE_DIR, UEFI_LOADER};
+use crate::media::imager_program;
+use crate::rack::{Rack, SHUTDOWN_GRACE};
+use crate::settings::{BootMethod, Host};
+use crate::store::Record;
+
+/// Shorter than the engine's limit for one `remove` call, which an erase can exceed many times.
+const REMOVE_WAIT: Duration = Duration::from_mins(4);
+
+pub struct MetalProvider {
+    rack: Arc<Rack>,
+    /// The removals that outlasted their call. The engine's retry waits for them again.
+    removals: Mutex<BTreeMap<NodeName, JoinHandle<Result<RemoveOutcome, Failure>>>>,
+}
+
+impl MetalProvider {
+    pub fn open(hello: Hello) -> Result<Self, Failure> {
+        Ok(Self { rack: Arc::new(Rack::open(hello)?), removals: Mutex::default() })
+    }
+
+    async fn list(&self) -> Result<Vec<ObservedResource>, Failure> {
+        let store = &self.rack.store;
+        let (images, machines) = (store.images()?, store.machines()?);
+        let mut resources = join_all(machines.iter().map(|record| self.rack.observe(record))).await;
+        resources.extend(images.into_iter().map(|(name, spec)| {
+            observed_image(ResourcePath { site: store.site.clone(), kind: ResourceKind::Image, name }, spec)
+        }));
+        Ok(resources)
+    }
+
+    async fn ensure_image(&self, path: &ResourcePath, spec: &ImageSpec) -> Result<EnsureResponse, Failure> {
+        Rack::node_image(spec).await?;
+        self.rack.imager(Progress::current()).await?;
+        let store = &self.rack.store;
+        let _lock = store.lock("images", "").await?;
+        let change = match store.image(&path.name)? {
+            None => Change::Created,
+            Some(former) if former == *spec => Change::Unchanged,
+            Some(_) => Change::Changed,
+        };
+        store.save_image(&path.name, spec)?;
+        Ok(EnsureResponse { change, resource: observed_image(path.clone(), spec.clone()) })
+    }
+
+    async fn remove_machine(&self, node: NodeName) -> Result<RemoveOutcome, Failure> {
+        let running = self.removals.lock().await.remove(&node);
+        let mut removal = running.unwrap_or_else(|| {
+            let (rack, node, progress) = (self.rack.clone(), node.clone(), Progress::current());
+            tokio::spawn(async move { rack.remove(&node, progress).await })
+        });
+        if let Ok(joined) = tokio::time::timeout(REMOVE_WAIT, &mut removal).await {
+            return joined.expect("the removal does not panic");
+        }
+        let message = format!("the host of {node} is still being erased or released");
+        self.removals.lock().await.insert(node, removal);
+        Err(Failure::new(FailureClass::NotReady, message))
+    }
+
+    fn record(&self, machine: &ResourcePath) -> Result<Record, Failure> {
+        self.rack.store.machine(&machine.name)?.ok_or_else(|| {
+            Failure::new(FailureClass::Invalid, format!("no host is installed as `{machine}`"))
+                .with_hint("run `castrum apply` first")
+        })
+    }
+
+    fn bmc(&self, machine: &ResourcePath) -> Result<Arc<Bmc>, Failure> {
+        self.rack.bmc(self.rack.current_settings(&self.record(machine)?))
+    }
+
+    /// The programs and files that this machine lacks for the site's hosts.
+    fn missing_tools(&self) -> Vec<Failure> {
+        let any = |needs: fn(&Host) -> bool| self.rack.hosts.values().any(needs);
+        let (pxe, ipmi) = (any(|host| host.boot == BootMethod::Pxe), any(|host| host.bmc.is_ipmi()));
+        let virtual_media = any(|host| host.boot == BootMethod::VirtualMedia);
+        let search_path = std::env::var_os("PATH").unwrap_or_default();
+        let has_program = |name| std::env::split_paths(&search_path).any(|dir| dir.join(name).is_file());
+        let has_ipxe = [BIOS_LOADER, UEFI_LOADER].iter().all(|name| Path::new(IPXE_DIR).join(name).is_file());
+        let missing = [
+            ("dnsmasq-base", pxe && !has_program("dnsmasq")),
+            ("ipxe", pxe && !has_ipxe),
+            ("ipmitool", ipmi && !has_program("ipmitool")),
+            ("xorriso", virtual_media && !has_program("xorriso")),
+        ];
+        let missing = missing.into_iter().filter(|(_, is_missing)| *is_missing).map(|(package, _)| {
+            Failure::new(
+                FailureClass::Unsupported,
+                format!("the site's hosts need `{package}` on this machine"),
+            )
+            .with_hint(format!("install the Debian package `{package}`"))
+        });
+        let mut failures: Vec<Failure> = missing.collect();
+        if pxe && !rustix::process::geteuid().is_root() {
+            let failure = Failure::new(FailureClass::Denied, "serving DHCP and TFTP needs root");
+            failures.push(failure.with_hint("run as root, or use `boot: virtual-media`"));
+        }
+        failures
+    }
+}
+
+fn observed_image(path: ResourcePath, spec: ImageSpec) -> ObservedResource {
+    let (id, spec) = (path.name.clone(), Some(ResourceSpec::Image(spec).digest()));
+    ObservedResource { path, id, spec, ready: true, note: None, machine: None }
+}
+
+fn warnings(host: &Host) -> MachineWarnings {
+    let name = &host.name;
+    MachineWarnings {
+        create: host.overwrite_disk.then(|| format!("overwrites any data on the root disk of host `{name}`")),
+        remove: host.erase_on_destroy.then(|| format!("erases the root disk of host `{name}`")),
+    }
+}
+
+/// Identifies the machine that holds the records, by a hash of its machine ID (machine-id(5) forbids exposing the ID).
+fn identity() -> String {
+    let read = |path| fs::read_to_string(path).unwrap_or_default().trim().to_owned();
+    match read("/etc/machine-id") {
+        id if id.is_empty() => format!("host {}", read("/proc/sys/kernel/hostname")),
+        id => format!("host {}", Digest::of(format!("castrum\0{id}").as_bytes()).short()),
+    }
+}
+
+#[async_trait]
+impl Provider for MetalProvider {
+    fn capabilities(&self) -> Capabilities {
+        let warnings = self.rack.hosts.iter().map(|(node, host)| (node.clone(), warnings(host)));
+        Capabilities {
+            provider: "metal".to_owned(),
+            kinds: vec![ResourceKind::Image, ResourceKind::Machine],
+            user_data: true,
+            power: true,
+            identity: true,
+            image_sources: true,
+            console: true,
+            boot_device: true,
+            warnings: warnings.filter(|(_, warnings)| *warnings != MachineWarnings::default()).collect(),
+            ..Capabilities::default()
+        }
+    }
+
+    async fn observe(&self) -> Observation {
+        let taken_at = now();
+        match self.list().await {
+            Ok(resources) => Observation {
+                resources: resources.into_iter().map(|resource| (resource.path.clone(), resource)).collect(),
+                unobserved: Vec::new(),
+                identity: Some(identity()),
+                taken_at,
+            },
+            Err(failure) => Observation::failed(&self.rack.store.site, failure.message, taken_at),
+        }
+    }
+
+    async fn ensure(&self, request: &EnsureRequest) -> Result<EnsureResponse, Failure> {
+        match &request.spec {
+            ResourceSpec::Image(spec) => self.ensure_image(&request.path, spec).await,
+            ResourceSpec::Machine(spec) => Box::pin(self.rack.ensure(request, spec)).await,
+            other => {
+                let message = format!("the `metal` provider has no resources of kind `{}`", other.kind());
+                Err(Failure::new(FailureClass::Unsupported, message))
+            }
+        }
+    }
+
+    async fn remove(&self, path: &ResourcePath) -> Result<RemoveOutcome, Failure> {
+        match path.node() {
+            Some(node) => self.remove_machine(node).await,
+            None if path.kind == ResourceKind::Image && self.rack.store.delete_image(&path.name)? => {
+                Ok(RemoveOutcome::Removed)
+            }
+            None => Ok(RemoveOutcome::Absent),
+        }
+    }
+
+    fn power(&self) -> Option<&dyn PowerControl> {
+        Some(self)
+    }
+
+    fn console(&self) -> Option<&dyn Console> {
+        Some(self)
+    }
+
+    /// Checks the BMCs only of the hosts in `machines`, which are about to lose their node. Any other broken BMC must
+    /// not keep the remaining hosts from being installed.
+    async fn preflight(&self, machines: &[MachineSpec]) -> Vec<Failure> {
+        let mut failures = self.missing_tools();
+        failures.extend(interface_address(&self.rack.site.interface).err());
+        failures.extend(imager_program().err());
+        failures.extend(self.rack.exported_imager().err());
+        let checks = machines
+            .iter()
+            .map(|spec| async move { self.rack.bmc(&Rack::host_of(spec)?)?.power_state().await });
+        failures.extend(join_all(checks).await.into_iter().filter_map(Result::err));
+        failures
+    }
+}
+
+#[async_trait]
+impl PowerControl for MetalProvider {
+    async fn state(&self, machine: &ResourcePath) -> Result<PowerState, Failure> {
+        self.bmc(machine)?.power_state().await
+    }
+
+    async fn set(&self, machine: &ResourcePath, desired: PowerState) -> Result<(), Failure> {
+        let bmc = self.bmc(machine)?;
+        match desired {
+            PowerState::On => bmc.power_on().await,
+            PowerState::Off => bmc.shut_down(SHUTDOWN_GRACE).await,
+            PowerState::Paused | PowerState::Unknown => {
+                Err(Failure::new(FailureClass::Unsupported, "a physical host can only be powered on or off"))
+            }
+        }
+    }
+
+    async fn kill(&self, machine: &ResourcePath) -> Result<(), Failure> {
+        self.bmc(machine)?.force_off().await
+    }
+
+    async fn set_boot_device(&self, machine: &ResourcePath, device: BootDevice) -> Result<(), Failure> {
+        let record = self.record(machine)?;
+        let host = self.rack.current_settings(&record);
+        let boot = BootOverride { device, persistent: device == BootDevice::Disk, firmware: host.firmware };
+        self.rack.bmc(host)?.set_boot(boot).await
+    }
+}
+
+#[async_trait]
+impl Console for MetalProvider {
+    async fn read(&self, machine: &ResourcePath) -> Result<BootLog, Failure> {
+        Ok(self.record(machine)?.log)
+    }
+}

@@ -1,0 +1,269 @@
+//! The schemas of the settings, and the rules that a schema cannot express.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+
+use castrum_model::settings::{SettingProblem, check_range};
+use castrum_provider::{InventoryHost, SettingsSchema, Validation, ValidationRequest};
+use serde_json::{Value, json};
+
+use crate::bmc::BmcSettings;
+use crate::settings::{BootMethod, DEFAULT_STATE_DIR, DEFAULT_TIMEOUT, DhcpMode, Host, Site};
+
+pub fn validate(request: &ValidationRequest) -> Validation {
+    let schema = SettingsSchema { site: Some(site_schema()), group: None, host: Some(host_schema()) };
+    let mut validation = Validation { schema, ..Validation::default() };
+    let dhcp = Site::parse(&request.settings).unwrap_or_default().dhcp;
+    let mut earlier: Vec<Host> = Vec::new();
+    for entry in &request.hosts {
+        let mut problems = address_problems(entry);
+        // Castrum reports any other reason for a parse error as a schema violation.
+        if let Ok(host) = Host::parse(entry) {
+            problems.extend(host_problems(&host, dhcp));
+            problems.extend(earlier.iter().find_map(|other| duplicate(&host, other)));
+            earlier.push(host);
+        }
+        if !problems.is_empty() {
+            validation.host_problems.insert(entry.name.clone(), problems);
+        }
+    }
+    let ranges: BTreeSet<_> =
+        earlier.iter().filter_map(|host| Some(host.network.address?.0.trunc())).collect();
+    validation.ranges = ranges.iter().map(ToString::to_string).collect();
+    validation
+}
+
+fn problem(path: &str, message: impl Into<String>, hint: &str) -> SettingProblem {
+    SettingProblem {
+        path: path.split('.').map(str::to_owned).collect(),
+        ..SettingProblem::new(path, message, hint)
+    }
+}
+
+fn address_problems(host: &InventoryHost) -> Vec<SettingProblem> {
+    let network = host.settings.get("network").unwrap_or(&Value::Null);
+    let mut problems = Vec::new();
+    if network["address"].is_string() {
+        problems.extend(check_range("address", &network["address"], true));
+    }
+    if network["gateway"].as_str().is_some_and(|text| text.parse::<Ipv4Addr>().is_err()) {
+        problems.push(SettingProblem::malformed("gateway", &network["gateway"], "an IPv4 address"));
+    }
+    for server in network["dns"].as_array().into_iter().flatten() {
+        if server.as_str().is_some_and(|text| text.parse::<IpAddr>().is_err()) {
+            problems.push(SettingProblem::malformed("dns", server, "IP addresses"));
+        }
+    }
+    for problem in &mut problems {
+        problem.path.insert(0, "network".to_owned());
+    }
+    problems
+}
+
+fn host_problems(host: &Host, dhcp: DhcpMode) -> Vec<SettingProblem> {
+    let (network, mut problems) = (&host.network, Vec::new());
+    if let Err(message) = host.bmc.check() {
+        problems.push(SettingProblem { path: vec!["bmc".to_owned()], message, hint: None });
+    }
+    if host.boot == BootMethod::VirtualMedia && host.bmc.is_ipmi() {
+        problems.push(problem("boot", "IPMI has no virtual media", "use `boot: pxe`, or a Redfish URL"));
+    }
+    if dhcp == DhcpMode::Server && network.address.is_none() {
+        let message =
+            "the host needs a static address, because `dhcp: server` answers only during an installation";
+        problems.push(problem(
+            "network",
+            message,
+            "set `network.address`, or use `dhcp: proxy` with a DHCP server",
+        ));
+    }
+    if let Some(gateway) = network.gateway
+        && !network.address.is_some_and(|address| address.0.contains(&gateway))
+    {
+        let message = format!("the gateway {gateway} is not in the range of `network.address`");
+        problems.push(problem("network.gateway", message, "set an address in the gateway's network"));
+    }
+    if network.bond.as_ref().is_some_and(|bond| !bond.macs.contains(&host.boot_mac)) {
+        problems.push(problem(
+            "network.bond.macs",
+            "the bond does not include `bootMac`",
+            "add `bootMac` to the list",
+        ));
+    }
+    problems
+}
+
+fn duplicate(host: &Host, other: &Host) -> Option<SettingProblem> {
+    let address = |host: &Host| Some(host.network.address?.0.addr());
+    let path = if host.boot_mac == other.boot_mac {
+        "bootMac"
+    } else if host.is_same_server(other) {
+        "bmc.url"
+    } else if address(host).is_some() && address(host) == address(other) {
+        "network.address"
+    } else {
+        return None;
+    };
+    Some(problem(
+        path,
+        format!("host `{}` has the same `{path}`", other.name),
+        "give each host its own value",
+    ))
+}
+
+fn object(description: &str, required: &[&str], properties: &Value) -> Value {
+    json!({
+        "type": "object",
+        "description": description,
+        "additionalProperties": false,
+        "required": required,
+        "properties": properties,
+    })
+}
+
+fn text(description: &str) -> Value {
+    json!({ "type": "string", "minLength": 1, "description": description })
+}
+
+fn site_schema() -> Value {
+    let timeout = |description: &str| {
+        let default = DEFAULT_TIMEOUT.to_string();
+        json!({ "type": "string", "pattern": "^[1-9][0-9]{0,3}[sm]$", "default": default, "description": description })
+    };
+    let properties = json!({
+        "interface": {
+            "type": "string",
+            "pattern": "^[A-Za-z0-9][A-Za-z0-9_.-]{0,14}$",
+            "description": "This machine's network interface on the hosts' network. It must have an IPv4 address.",
+        },
+        "dhcp": {
+            "type": "string",
+            "enum": ["proxy", "server"],
+            "default": "proxy",
+            "description": "`proxy` adds boot information beside the network's DHCP server. `server` is for a network \
+                without one, and needs a static address for each host.",
+        },
+        "httpPort": {
+            "type": "integer",
+            "minimum": 1,
+            "maximum": 65535,
+            "description": "The port on which hosts and BMCs download boot files. By default, any free port.",
+        },
+        "stateDir": {
+            "type": "string",
+            "minLength": 1,
+            "default": DEFAULT_STATE_DIR,
+            "description": "The directory that records which cluster owns each host. Do not change it later.",
+        },
+        "imager": text("A directory from `castrum image build --target metal`, whose kernel boots the imager. By \
+            default, Castrum builds Debian 12."),
+        "stageTimeout": timeout("How long a host may take to reach the next boot stage, such as `90s` or `10m`."),
+        "bootTimeout": timeout("How long the installed system may take to answer on its SSH port."),
+    });
+    object("A network of physical servers.", &["interface"], &properties)
+}
+
+fn host_schema() -> Value {
+    let mac = |description: &str| json!({ "type": "string", "pattern": "^([0-9A-Fa-f]{2}:){5}[0-9A-Fa-f]{2}$", "description": description });
+    let flag = |description: &str| json!({ "type": "boolean", "default": false, "description": description });
+    let root_disk = json!({
+        "serial": text("The serial number."),
+        "wwn": text("The World Wide Name, as `lsblk` prints it."),
+        "model": text("The complete model name."),
+        "path": text("The name in `/dev/disk/by-path`."),
+        "minSizeGiB": { "type": "integer", "minimum": 1, "description": "The minimum size." },
+        "rotational": { "type": "boolean", "description": "True for a hard disk, false for an SSD." },
+    });
+    let bond = json!({
+        "macs": {
+            "type": "array",
+            "minItems": 1,
+            "uniqueItems": true,
+            "items": mac("A port's MAC address."),
+            "description": "The bond's ports, including `bootMac`.",
+        },
+        "mode": {
+            "type": "string",
+            "enum": ["802.3ad", "active-backup", "balance-alb", "balance-rr", "balance-tlb", "balance-xor"],
+            "description": "The Linux bonding mode.",
+        },
+    });
+    let network = json!({
+        "address": text("A static IPv4 address with its prefix length, such as `10.0.0.11/24`. By default, DHCP."),
+        "gateway": text("The default gateway for a static address."),
+        "dns": { "type": "array", "items": text("An IP address."), "description": "The DNS servers." },
+        "vlan": { "type": "integer", "minimum": 1, "maximum": 4094, "description": "The VLAN ID for tagged traffic." },
+        "bond": object("Combines several ports.", &["macs", "mode"], &bond),
+    });
+    let properties = json!({
+        "bmc": BmcSettings::schema(),
+        "bootMac": mac("The MAC address of the port that the host boots from and uses as a node."),
+        "boot": {
+            "type": "string",
+            "enum": ["pxe", "virtual-media"],
+            "default": "pxe",
+            "description": "How the host boots the imager. `virtual-media` needs Redfish.",
+        },
+        "firmware": {
+            "type": "string",
+            "enum": ["bios", "uefi"],
+            "description": "The boot mode to request from the BMC. By default, the current mode.",
+        },
+        "rootDisk": object("Hints that together match exactly one disk. By default, the only fixed disk.", &[], &root_disk),
+        "network": object("The node's network configuration. By default, DHCP on `bootMac`.", &[], &network),
+        "overwriteDisk": flag("Installs even if the host is running or its root disk holds data."),
+        "eraseOnDestroy": flag("Erases the root disk when the node is removed or replaced."),
+    });
+    object("A physical server.", &["bmc", "bootMac"], &properties)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::settings::tests::inventory_host;
+
+    fn validated(dhcp: &str, hosts: &[Value]) -> Validation {
+        validate(&ValidationRequest {
+            settings: [("interface".to_owned(), json!("br0")), ("dhcp".to_owned(), json!(dhcp))].into(),
+            hosts: (1..).zip(hosts).map(|(n, extra)| inventory_host(&format!("r{n}"), extra)).collect(),
+            ..ValidationRequest::default()
+        })
+    }
+
+    fn problem_paths(dhcp: &str, hosts: &[Value]) -> Vec<String> {
+        validated(dhcp, hosts)
+            .host_problems
+            .values()
+            .flatten()
+            .map(|problem| problem.path.join("."))
+            .collect()
+    }
+
+    #[test]
+    fn contradictory_host_settings_are_reported() {
+        let bond = json!({ "macs": ["52:54:00:00:00:0b"], "mode": "802.3ad" });
+        for (settings, path) in [
+            (json!({ "boot": "virtual-media" }), "boot"),
+            (json!({ "network": { "address": "10.0.0.5" } }), "network.address"),
+            (json!({ "network": { "address": "10.0.0.5/24", "gateway": "10.0.1.1" } }), "network.gateway"),
+            (json!({ "network": { "dns": ["example.com"] } }), "network.dns"),
+            (json!({ "network": { "bond": bond } }), "network.bond.macs"),
+        ] {
+            assert_eq!(problem_paths("proxy", &[settings]), [path]);
+        }
+        assert_eq!(problem_paths("server", &[json!({})]), ["network"]);
+        assert_eq!(problem_paths("proxy", &[json!({}), json!({})]), ["bootMac"]);
+    }
+
+    #[test]
+    fn schema_violations_are_left_to_castrum() {
+        assert!(problem_paths("unknown", &[json!({ "network": 7, "bootMac": [] })]).is_empty());
+    }
+
+    #[test]
+    fn ranges_cover_the_static_addresses() {
+        let host = |n: u8| json!({ "bootMac": format!("52:54:00:00:00:0{n}"), "network": { "address": format!("10.0.0.{n}/24") } });
+        let validation = validated("server", &[host(1), host(2)]);
+        assert_eq!((validation.ranges, validation.host_problems.len()), (vec!["10.0.0.0/24".to_owned()], 0));
+    }
+}

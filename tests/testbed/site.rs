@@ -1,0 +1,125 @@
+//! A site in a testbed, with a node image that is too small to boot.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::process::Command;
+
+use castrum_model::names::{ClusterId, NodeName, ResourcePath, Role};
+use castrum_model::resource::Size;
+use castrum_provider::{
+    Attachments, CallTimeouts, EnsureRequest, Executable, Failure, FailureClass, Hello, ImageSource,
+    ImageSpec, InventoryHost, MachineSpec, ProcessProvider, ResourceSpec, UserData,
+};
+use castrum_tests::testbed::Testbed;
+use serde_json::{Value, json};
+
+const SITE: &str = "lab";
+const IMAGE: &str = "base";
+
+/// The path of a built program.
+pub fn program(name: &str) -> PathBuf {
+    let built = || castrum_tests::footprint::binary_path("castrum");
+    std::env::var_os("CASTRUM_BIN").map_or_else(built, PathBuf::from).with_file_name(name)
+}
+
+pub struct Site {
+    pub testbed: Testbed,
+    provider: &'static str,
+    pub settings: Value,
+    pub hosts: BTreeMap<NodeName, InventoryHost>,
+    pub image: ImageSource,
+}
+
+impl Site {
+    pub fn new(testbed: Testbed, provider: &'static str, settings: Value) -> Self {
+        // The mount keeps the test's image out of this machine's image cache.
+        let sha256 = testbed.shell(
+            "mount -t tmpfs tmpfs /var/cache
+            head -c 4M /dev/urandom >image.raw
+            printf 'label: gpt\nstart=2048, size=4096\n' | sfdisk --quiet image.raw
+            sha256sum image.raw | cut -c1-64",
+        );
+        let location = testbed.dir.join("image.raw").display().to_string();
+        let image = ImageSource { location, sha256: sha256.parse().expect("a digest") };
+        Self { testbed, provider, settings, hosts: BTreeMap::new(), image }
+    }
+
+    /// Starts the provider's executable.
+    pub async fn open(&self) -> ProcessProvider {
+        let settings = serde_json::from_value(self.settings.clone()).expect("the settings are a map");
+        let hello = Hello::new(ClusterId::from_bytes([7; 6]), SITE.parse().expect("a valid name"), settings);
+        let hello = Hello { hosts: self.hosts.clone(), ..hello };
+        let executable =
+            Executable::at(self.provider, program(&format!("castrum-provider-{}", self.provider)));
+        ProcessProvider::start(executable, hello, CallTimeouts::default()).await.expect("the provider starts")
+    }
+
+    pub fn image_request(&self) -> EnsureRequest {
+        let source = Some(self.image.clone());
+        request(IMAGE, ResourceSpec::Image(ImageSpec { release: "debian-12".to_owned(), source }))
+    }
+
+    pub fn machine_request(&self, name: &str) -> EnsureRequest {
+        let node: NodeName = name.parse().expect("a valid name");
+        let spec = MachineSpec {
+            host: self.hosts.get(&node).cloned(),
+            node,
+            role: Role::Agent,
+            size: Size { cpus: 1, memory_mib: 128, disk_gib: 1 },
+            disks: Vec::new(),
+            zone: None,
+            image: Some(IMAGE.to_owned()),
+            open_ports: Vec::new(),
+            existing: None,
+            attached: Attachments::default(),
+            settings: [].into(),
+            group_settings: [].into(),
+        };
+        let user_data = Some(UserData::new("#cloud-config\n".to_owned()));
+        EnsureRequest { user_data, ..request(name, ResourceSpec::Machine(Box::new(spec))) }
+    }
+
+    /// Runs `castrum provider check` with these further arguments.
+    pub fn assert_conforms(&self, arguments: &[&str]) {
+        let mut group = json!({ "role": "master", "count": 3 });
+        if !self.hosts.is_empty() {
+            group = json!({ "role": "agent", "machines": self.hosts.values().collect::<Vec<_>>() });
+        }
+        group["site"] = SITE.into();
+        let image = json!({ "path": self.image.location, "sha256": self.image.sha256 });
+        let mut blueprint = json!({
+            "apiVersion": "castrum/v1",
+            "name": "conformance",
+            "sites": { SITE: { "provider": self.provider, "image": image, "settings": self.settings } },
+            "groups": { "nodes": group },
+            "stack": { "name": "swarm" },
+        });
+        if !self.hosts.is_empty() {
+            // A valid blueprint has a master. The suite ignores other sites.
+            blueprint["sites"]["other"] =
+                json!({ "provider": "libvirt", "settings": { "cidr": "10.80.0.0/24" } });
+            blueprint["groups"]["masters"] = json!({ "role": "master", "site": "other", "count": 1 });
+        }
+        let path = self.testbed.dir.join("cluster.yaml");
+        std::fs::write(&path, format!("{blueprint:#}")).expect("a blueprint");
+        let mut check = Command::new(program("castrum"));
+        check.args(["provider", "check", self.provider, "--yes", "--site", SITE, "--blueprint"]).arg(path);
+        assert!(check.args(arguments).status().expect("`castrum` starts").success());
+    }
+}
+
+pub fn request(name: &str, spec: ResourceSpec) -> EnsureRequest {
+    let path =
+        ResourcePath { site: SITE.parse().expect("a valid name"), kind: spec.kind(), name: name.to_owned() };
+    EnsureRequest { path, spec, user_data: None }
+}
+
+/// Asserts that the call failed with `class`, with a hint, and with a message that contains all `phrases`.
+#[track_caller]
+pub fn assert_fails<T>(result: Result<T, Failure>, class: FailureClass, phrases: &[&str]) {
+    let Err(failure) = result else { panic!("the call succeeded; expected a failure with {phrases:?}") };
+    println!("{failure}");
+    let is_explained =
+        failure.hint.is_some() && phrases.iter().all(|phrase| failure.message.contains(phrase));
+    assert!(failure.class == class && is_explained, "expected {class:?} with {phrases:?}: {failure:#?}");
+}
