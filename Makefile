@@ -46,11 +46,10 @@ build-quick:
 	cargo build --profile quick --package castrum --package castrum-agent
 	install -D --strip -t $(DIST) $(TARGET)/quick/castrum $(TARGET)/quick/castrum-agent
 
-# The same, with the providers `libvirt` and `metal`.
-VM_PROGRAMS := castrum castrum-agent castrum-imager $(VM_PROVIDERS)
-build-quick-vm:
-	cargo build --profile quick $(VM_PROGRAMS:%=--package %)
-	install -D --strip -t $(DIST) $(VM_PROGRAMS:%=$(TARGET)/quick/%)
+# With the providers `libvirt` and `metal`. Emulated machines need the optimized agent and imager.
+build-quick-vm: agent imager
+	cargo build --profile quick --package castrum $(VM_PROVIDERS:%=--package %)
+	install -D --strip -t $(DIST) $(addprefix $(TARGET)/quick/,castrum $(VM_PROVIDERS))
 
 # Fully optimized, for production use.
 build: agent imager
@@ -131,7 +130,7 @@ test-%: export CASTRUM_PROVIDER_AWS := $(TESTED)/$(AWS)
 lint: format
 	$(CARGO_TEST) --no-run --lib --bins --test '*'
 	$(CARGO) build $(VM_PROVIDERS:%=--bin %) --test testbed
-	install -D --strip -t $(TESTED) $(VM_PROGRAMS:%=$(TARGET)/debug/%)
+	install -D --strip -t $(TESTED) $(addprefix $(TARGET)/debug/,castrum castrum-agent castrum-imager $(VM_PROVIDERS))
 
 lint-aws:
 	$(CARGO) build --package $(AWS) --all-targets

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use castrum_config::blueprint::Site;
 use castrum_planner::plan::Progress;
 use castrum_tests::cluster::small;
 use castrum_tests::moto::{ApiCall, Emulator, MotoCluster, create_foreign_resources};
@@ -75,6 +76,23 @@ async fn cluster_is_created_and_destroyed_without_leftovers() {
     }
     assert_nothing_to_do(&harness).await;
     assert_destroy_restores_account(&harness, &before).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn security_groups_follow_the_node_ranges_of_other_sites() {
+    let (mut harness, _) = create_cluster().await;
+    let group = find_id(&harness, "here/firewall/nodes", "sg-").await;
+    let ranges = ["192.168.7.0/24", "192.168.8.9/32"];
+    for range in ranges {
+        let node_ranges = vec![range.to_owned()];
+        let rack = Site { provider: "ssh".to_owned(), image: None, node_ranges, settings: BTreeMap::new() };
+        harness.cluster.blueprint.sites.insert("rack".parse().unwrap(), rack);
+        let (outcome, _) = harness.apply().await;
+        assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
+        let rules = harness.emulator.call("ec2", "DescribeSecurityGroups", &[("GroupId.1", &group)]).await;
+        assert_eq!(ranges.into_iter().filter(|range| rules.contains(range)).collect::<Vec<_>>(), [range]);
+        assert_nothing_to_do(&harness).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

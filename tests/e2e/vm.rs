@@ -3,21 +3,36 @@
 use std::fs;
 use std::time::Duration;
 
+use castrum_model::boot_log::BootStage;
+use castrum_planner::event::{Event, EventKind};
 use castrum_tests::testbed::Testbed;
+use serde_json::Value;
 
 use crate::full::assert_workload_runs;
-use crate::world::{ExistingHosts, TestCluster};
+use crate::killed::kill_when;
+use crate::world::{ExistingHosts, TestCluster, poll_until};
 
-/// Includes building the node image.
-const INSTALL_TIMEOUT: Duration = Duration::from_mins(40);
+/// The longest time for one command.
+const TIMEOUT: Duration = Duration::from_mins(40);
 
 #[test]
 #[ignore = "boots virtual machines; run `make test-vm`"]
 fn libvirt_cluster_serves_a_workload() {
     let Some(testbed) = Testbed::enter("--uplink") else { return };
     let world = TestCluster::with_blueprint("libvirt", include_str!("../vm/libvirt.yaml"));
+    let image = build_image(&world, &testbed, "vm");
+    world.edit("provider: libvirt,", &format!("provider: libvirt, image: {image},"));
     assert_becomes_healthy(&world);
     assert_workload_runs(&world);
+
+    let console = run(&world, &["node", "console", "agents-1"]);
+    assert!(console.contains("agents-1 login:"), "{console}");
+    let boot_id = || read_file(&world, "agents-1", "/proc/sys/kernel/random/boot_id");
+    let first_boot = boot_id();
+    run(&world, &["node", "power", "cycle", "agents-1", "--yes"]);
+    run(&world, &["wait-for", "node/agents-1/healthy", "--timeout", "1200"]);
+    assert_ne!(boot_id(), first_boot);
+
     world.destroy_ok();
     assert_eq!(testbed.shell("virsh -q 'list --all; net-list --all'; ls pool"), "");
 }
@@ -25,11 +40,8 @@ fn libvirt_cluster_serves_a_workload() {
 #[test]
 #[ignore = "boots virtual machines; run `make test-vm`"]
 fn mixed_cluster_of_libvirt_ssh_and_metal_becomes_healthy() {
-    let Some(testbed) =
-        Testbed::enter("--uplink --dhcp r1,memory=1536 r2,memory=1536,uefi r3,memory=1536,disks=1G+8G")
-    else {
-        return;
-    };
+    let servers = "r1,memory=1536,uefi r2,memory=1536,uefi,two-ports r3,memory=1536,disks=8G+1G";
+    let Some(testbed) = Testbed::enter(&format!("--uplink --dhcp {servers}")) else { return };
     // Each site has its own network, and the testbed routes between them.
     testbed.shell("ip link add br1 up type bridge forward_delay 0; ip address add 10.91.0.1/24 dev br1");
     let world = TestCluster::with_blueprint("mixed", "");
@@ -40,20 +52,63 @@ fn mixed_cluster_of_libvirt_ssh_and_metal_becomes_healthy() {
         .replace("@CERTIFICATE@", &std::env::var("BMC_CERTIFICATE_SHA256").expect("a testbed with BMCs"))
         .replace("\"@SSH_HOST@\"", &hosts.blueprint_entries(1..=1));
     fs::write(world.blueprint(), blueprint).expect("a blueprint");
+    build_image(&world, &testbed, "metal");
 
+    let is_written =
+        |event: &Event| matches!(event.kind, EventKind::BootStage { stage: BootStage::ImageWritten, .. });
+    kill_when(&world, "the first host has its image", is_written);
     assert_becomes_healthy(&world);
-    assert_eq!(testbed.shell("virsh list --name | wc -l"), "4");
+    assert_eq!(testbed.shell("virsh list --name | wc -w"), "4");
+    let preflight: Value =
+        serde_json::from_str(&run(&world, &["preflight", "-o", "json"])).expect("JSON output");
+    let paths = preflight["paths"].as_array().expect("a list of paths");
+    for site in ["office", "rack"] {
+        let path = paths.iter().find(|path| path["from"] == site && path["to"] == "kvm");
+        assert!(path.is_some_and(|path| path["mtu"] == 1500 && path["rtt_ms"].is_number()), "{paths:#?}");
+    }
+    let bond = read_file(&world, "servers-2", "/sys/class/net/bond0/bonding/slaves");
+    assert_eq!(bond.split_whitespace().count(), 2, "{bond}");
+
     world.destroy_ok();
     assert_eq!(testbed.shell("virsh list --all --name | xargs"), "r1 r2 r3");
     assert_eq!(testbed.shell("virsh list --name"), "", "a server is still on");
-    testbed.shell("cmp -n 1G servers/r3-1.raw /dev/zero");
+    testbed.shell("cmp -n 1G servers/r3-2.raw /dev/zero");
+}
+
+/// Runs a command that must succeed. Prints its output and duration, and returns its standard output.
+#[track_caller]
+fn run(world: &TestCluster, args: &[&str]) -> String {
+    let ran = world.start(args).wait(TIMEOUT);
+    assert_eq!(
+        ran.code,
+        0,
+        "`{}` failed
+{}",
+        args.join(" "),
+        ran.tail()
+    );
+    println!("{}{}`{}` took {:?}", ran.stderr, ran.stdout, args.join(" "), ran.took);
+    ran.stdout
+}
+
+/// Retries, because a login to a busy emulated machine can outlast the SSH keepalives.
+fn read_file(world: &TestCluster, node: &str, path: &str) -> String {
+    poll_until(Duration::from_mins(5), &format!("`{path}` on {node}"), || {
+        let ran = world.try_ssh(node, &format!("cat {path}"));
+        if ran.code == 0 { Ok(ran.stdout) } else { Err(ran.tail()) }
+    })
+}
+
+/// Builds a node image into the testbed's directory `image`, and returns the value for a site's `image`.
+fn build_image(world: &TestCluster, testbed: &Testbed, target: &str) -> Value {
+    let dir = testbed.dir.join("image").display().to_string();
+    let built = run(world, &["image", "build", "--target", target, "--out", &dir, "-o", "json"]);
+    serde_json::from_str::<Value>(&built).expect("JSON output")["image"].take()
 }
 
 /// `apply` succeeds only when every node is healthy.
 fn assert_becomes_healthy(world: &TestCluster) {
-    let created = world.start(&["apply", "--yes"]).wait(INSTALL_TIMEOUT);
-    assert_eq!(created.code, 0, "`apply` failed\n{}", created.tail());
-    println!("{}{}healthy after {:?}", created.stderr, created.stdout, created.took);
+    run(world, &["apply", "--yes"]);
     world.apply_ok();
     assert_eq!(world.journal().last_steps(), Vec::<String>::new(), "a second `apply` changed something");
 }

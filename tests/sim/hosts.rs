@@ -151,3 +151,19 @@ fn running_retry_is_not_a_failure_after_the_retry_timeout() {
     fixture.observed.failures.get_mut(&id).expect("a failure").is_retrying = true;
     assert_eq!(fixture.plan().failures, []);
 }
+
+#[test]
+fn installation_of_the_first_master_does_not_count_towards_the_boot_timeout_of_other_nodes() {
+    let mut fixture = with_unfinished_machine();
+    fixture.observed.resources.get_mut(&machine("agents-1")).expect("a machine").ready = true;
+    let has_failed = |fixture: &PlanFixture| {
+        fixture.plan().failures.iter().any(|failure| failure.subject.node() == Some(name("agents-1")))
+    };
+    assert!(has_failed(&fixture));
+    let cluster = agents_on(&["x"]);
+    fixture.desired = cluster.desired();
+    fixture.observed.nodes.retain(|node, _| node.as_str() == "agents-1");
+    fixture.observed.resources.retain(|path, _| path.node().is_none_or(|node| node.as_str() == "agents-1"));
+    assert!(fixture.steps().contains(&"ensure here/machine/masters-1".to_owned()));
+    assert!(!has_failed(&fixture));
+}

@@ -3,8 +3,11 @@
 
 use std::collections::BTreeSet;
 
+use castrum_config::blueprint::Site;
+use castrum_config::stack::{PortScope, ServicePort};
 use castrum_model::names::{ResourceKind, ResourcePath};
-use castrum_model::resource::{Disk, ResourceSpec};
+use castrum_model::network::{AGENT_PORT, Protocol};
+use castrum_model::resource::{Disk, ResourceSpec, TrafficSource};
 use castrum_planner::desired::resolve;
 use castrum_planner::plan::{Action, Progress};
 use castrum_provider_sim::{Faults, Settings};
@@ -57,6 +60,44 @@ fn firewall_rules_are_derived_from_the_stack() {
         _ => None,
     });
     insta::assert_json_snapshot!(firewalls.collect::<Vec<_>>());
+}
+
+/// A cloud cluster whose masters are in the site `there`, on the given ranges. The other nodes are in 10.1.0.0/16.
+fn with_remote_masters(ranges: &[&str]) -> Cluster {
+    let mut cluster = cloud(2);
+    let here = cluster.blueprint.sites.get_mut("here").expect("a site");
+    here.node_ranges = vec!["10.1.0.0/16".to_owned()];
+    let there = Site { node_ranges: ranges.iter().map(ToString::to_string).collect(), ..here.clone() };
+    let masters = cluster.blueprint.groups.get_mut("masters").expect("a group");
+    masters.site = "there".parse().expect("a valid name");
+    cluster.blueprint.sites.insert(masters.site.clone(), there);
+    cluster
+}
+
+#[test]
+fn firewalls_allow_the_nodes_of_other_sites() {
+    let mut cluster = with_remote_masters(&["10.2.0.0/16"]);
+    let port = |number, from| ServicePort { number, protocol: Protocol::Tcp, from, purpose: String::new() };
+    for component in cluster.stack.components.values_mut() {
+        component.ports = vec![port(7946, PortScope::Cluster), port(9100, PortScope::Masters)];
+    }
+    let allowed = |firewall: &str, range: &str| -> BTreeSet<u16> {
+        let ResourceSpec::Firewall(firewall) = spec(&cluster, firewall) else { panic!("a firewall") };
+        let source = TrafficSource::Cidr(range.to_owned());
+        firewall.rules.iter().filter(|rule| rule.from == source).map(|rule| rule.port.number).collect()
+    };
+    assert_eq!(allowed("here/firewall/agents", "10.2.0.0/16"), [22, 7946, 9100].into());
+    assert_eq!(allowed("there/firewall/masters", "10.1.0.0/16"), [7946].into());
+    assert_eq!(allowed("here/firewall/nodes", "10.2.0.0/16"), [AGENT_PORT].into());
+    assert_eq!(allowed("there/firewall/nodes", "10.1.0.0/16"), [AGENT_PORT].into());
+}
+
+#[test]
+fn site_with_firewalls_needs_the_node_ranges_of_other_sites() {
+    let cluster = with_remote_masters(&[]);
+    let refused = resolve(&cluster.blueprint, &cluster.stack, &cluster.lock, &cluster.capabilities(|_| {}));
+    let message = refused.expect_err("the masters' addresses are unknown").to_string();
+    assert!(message.contains("`sites.there.nodeRanges`"), "{message}");
 }
 
 #[test]

@@ -489,7 +489,7 @@ fn failed_step_is_retried_after_backoff_until_it_fails_permanently() {
     fixture.now = later.plus(3_600_000);
     assert_eq!(
         fixture.plan().failures[0].reason.to_string(),
-        "ensure here/network/nodes: busy (tried 1 times)"
+        "ensure here/network/nodes: busy (attempts: 1)"
     );
     fixture.now = later;
     let denied = FailedAttempt { message: "not allowed".to_owned(), ..FailedAttempt::default() };

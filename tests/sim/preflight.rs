@@ -26,6 +26,7 @@ fn node_fails_after_three_failed_preflight_attempts() {
         at: Timestamp(0),
         attempt,
         failures: vec![problem.clone()],
+        paths: Vec::new(),
         blocks_install: blocking,
     };
     let mut plan_with = |report: PreflightReport| {
@@ -100,6 +101,7 @@ fn report_unreachable_peers(fixture: &mut PlanFixture, reports: &[(&str, &[&str]
             at: Timestamp(0),
             attempt: 3,
             failures: problems,
+            paths: Vec::new(),
             blocks_install: true,
         };
         fixture.edit_status(node, |status| status.preflight = Some(report));

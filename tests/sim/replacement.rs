@@ -311,7 +311,9 @@ fn elsewhere() -> SiteName {
 
 /// The cluster with one of its groups in another site.
 fn moved(mut cluster: Cluster, group: &str) -> Cluster {
-    let site = cluster.blueprint.sites[SITE].clone();
+    cluster.blueprint.sites.get_mut(SITE).expect("a site").node_ranges = vec!["10.0.0.0/16".to_owned()];
+    let mut site = cluster.blueprint.sites[SITE].clone();
+    site.node_ranges = vec!["10.1.0.0/16".to_owned()];
     cluster.blueprint.sites.insert(elsewhere(), site);
     cluster.blueprint.groups.get_mut(group).expect("a group").site = elsewhere();
     cluster

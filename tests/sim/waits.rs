@@ -326,10 +326,14 @@ fn wait_notices_masters_created_by_another_run() {
         let healthy =
             |observed: &Observed, now: Timestamp| Awaited::Healthy.evaluate(&desired, observed, now).met;
         let within = |minutes: u64| harness.world.now().plus(minutes * 60_000);
-        assert!(!engine.watch(&desired, within(1), healthy).await, "no run creates the cluster");
+        let stop_times = std::collections::BTreeMap::new();
+        assert!(!engine.watch(&desired, &stop_times, within(1), healthy).await, "no run creates the cluster");
         let (became_healthy, applied) =
-            tokio::join!(engine.watch(&desired, within(60), healthy), harness.apply());
+            tokio::join!(engine.watch(&desired, &stop_times, within(60), healthy), harness.apply());
         assert_eq!(applied.expect("manifests render").0.progress, Some(Progress::Converged));
         assert!(became_healthy, "the cluster is healthy, but the wait did not notice");
+
+        let stop_times = [("agents-1".parse().expect("a name"), within(2))].into();
+        assert!(!engine.watch(&desired, &stop_times, within(1), healthy).await, "an old heartbeat counted");
     });
 }

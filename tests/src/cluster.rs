@@ -42,7 +42,12 @@ impl Cluster {
                 .components
                 .insert(component.clone(), LockedComponent { bundle, ..LockedComponent::default() });
         }
-        let sim = Site { provider: "sim".to_owned(), image: None, settings: BTreeMap::new() };
+        let sim = Site {
+            provider: "sim".to_owned(),
+            image: None,
+            node_ranges: Vec::new(),
+            settings: BTreeMap::new(),
+        };
         let blueprint = Blueprint {
             name,
             sites: BTreeMap::from([(site(), sim)]),

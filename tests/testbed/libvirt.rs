@@ -50,6 +50,11 @@ async fn corrupt_image_and_full_pool_are_reported_and_the_next_attempt_succeeds(
 
     site.testbed.shell("mount -o remount,size=4g pool");
     provider.ensure(&image).await.unwrap();
+    site.testbed.shell("mount -o remount,size=100m pool");
+    let phrases = ["machine `nodes-1`", "stage `power`", "qemu:///system", "MiB free"];
+    assert_fails(provider.ensure(&machine).await, FailureClass::Exhausted, &phrases);
+
+    site.testbed.shell("mount -o remount,size=4g pool");
     provider.ensure(&machine).await.unwrap();
     provider.remove(&machine.path).await.unwrap();
     provider.remove(&image.path).await.unwrap();
@@ -68,5 +73,18 @@ async fn stopped_libvirtd_makes_the_site_unobserved() {
     let observation = provider.observe().await;
     assert!(observation.resources.is_empty() && !observation.unobserved.is_empty(), "{observation:#?}");
     let result = provider.ensure(&site.machine_request("nodes-1")).await;
-    assert_fails(result, FailureClass::Transient, &["qemu:///system"]);
+    assert_fails(result, FailureClass::Transient, &["machine `nodes-1`", "stage `power`", "qemu:///system"]);
+}
+
+#[test]
+fn killed_apply_is_completed_and_machines_that_do_not_boot_are_diagnosed() {
+    let Some(testbed) = Testbed::enter("") else { return };
+    let site = Site::new(testbed, "libvirt", bridged());
+    site.declare_masters(json!({ "count": 3, "size": { "cpus": 1, "memory": "512MiB", "disk": "4GiB" } }));
+    site.kill_apply_at("power");
+    let diagnoses = [1, 2, 3].map(|number| format!("Boot of nodes-{number}: stopped at stage `cloud-init`"));
+    site.assert_exits("apply --yes", 21, &diagnoses.each_ref().map(String::as_str));
+    assert_eq!(site.testbed.shell("virsh -q list --all | wc -l; virsh -q list | wc -l"), "3\n3");
+    site.assert_exits("destroy --yes", 0, &[]);
+    assert_eq!(site.testbed.shell(INVENTORY), "");
 }

@@ -193,11 +193,18 @@ async fn unsuitable_disks_are_untouched_and_the_other_host_is_installed() {
     assert_eq!(changes, (Ok(Change::Created), Ok(Change::Created), Ok(Change::Unchanged)));
     assert_eq!(rack.boots(4), "network hd");
     rack.shell("cmp -n 16M disks/r2/sda /dev/zero; ! grep -rFf bmc/password state");
+
+    // The new URL leads to another server, which is running.
+    rack.set(4, "bmc", redfish(3));
+    let provider = rack.open().await;
+    assert_fails(rack.ensure(&provider, 4).await, FailureClass::NotOwned, &["host `r4`"]);
+    rack.remove(&provider, 4).await;
+    assert_eq!(rack.shell("virsh domstate r3; virsh domstate r4").replace("\n\n", ", "), "running, shut off");
 }
 
 #[tokio::test]
-async fn wrong_mac_and_corrupt_image_name_their_stage() {
-    let Some(mut rack) = Rack::enter(2) else { return };
+async fn wrong_mac_missing_dhcp_server_and_corrupt_image_name_their_stage() {
+    let Some(mut rack) = Rack::enter(3) else { return };
     rack.set(1, "bootMac", json!("52:54:00:90:00:99"));
     let provider = rack.open().await;
     rack.shell(
@@ -218,6 +225,49 @@ async fn wrong_mac_and_corrupt_image_name_their_stage() {
         log.stages.iter().filter(|stage| stage.at.is_some()).map(|stage| stage.stage).collect();
     assert_eq!(reached, [BootStage::Power]);
     assert_eq!(rack.shell("ip -n r1 -4 -brief address show eth0"), "", "an unlisted MAC got an address");
+
+    // A proxy ignores the requests of `firmware.py`, which lack the client architecture (option 93).
+    rack.shell(
+        "for _ in {1..120}; do
+            timeout 0.5 ip netns exec r3 busybox udhcpc -f -V PXEClient -x 93:0000 -s /bin/true || true
+        done &>/dev/null &",
+    );
+    rack.site.settings["dhcp"] = "proxy".into();
+    let provider = rack.open().await;
+    assert_fails(rack.ensure(&provider, 3).await, FailureClass::Invalid, &["host `r3`", "stage `TFTP`"]);
+}
+
+#[test]
+fn killed_apply_is_completed_beside_hosts_with_broken_bmcs() {
+    let Some(mut rack) = Rack::enter(3) else { return };
+    // The BMC of `r2` acknowledges the boot flags, but does not store them.
+    rack.shell(
+        r#"mkdir bin; echo wrong >wrong
+        printf '%s\n' '#!/bin/sh' 'case "$*" in *"raw 0x00 0x08 0x05"*) exit ;; esac' \
+            "exec $(command -v ipmitool) \"\$@\"" >bin/ipmitool
+        chmod +x bin/ipmitool"#,
+    );
+    rack.set(2, "bmc", ipmi(2));
+    rack.set(3, "bmc", with(redfish(3), "password", "file:wrong"));
+    rack.site.declare_masters(json!({ "machines": rack.site.hosts.values().collect::<Vec<_>>() }));
+    for stage in ["power", "dhcp", "image-written"] {
+        rack.site.kill_apply_at(stage);
+    }
+    let installations = rack.boots(1).matches("network").count();
+    let phrases = [
+        "Boot of nodes-1: stopped at stage `agent`",
+        "host `r2` failed at stage `power`: failed to select the boot device",
+        "Boot of nodes-2: stopped at stage `power`",
+        "host `r3` failed at stage `power`",
+        "refused the user name or the password",
+    ];
+    rack.site.assert_exits("apply --yes", 20, &phrases);
+    assert_eq!(rack.boots(1).matches("network").count(), installations, "the written image was not kept");
+    assert_eq!(
+        rack.shell("virsh list --name; find state/serve -mindepth 1; find /run -name 'castrum-metal-*'"),
+        "r1"
+    );
+    assert_eq!(rack.shell("ls state/hosts | cut -d. -f3 | xargs"), "r1 r2");
 }
 
 #[tokio::test]

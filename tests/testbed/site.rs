@@ -1,8 +1,9 @@
 //! A site in a testbed, with a node image that is too small to boot.
 
 use std::collections::BTreeMap;
+use std::io::{BufRead as _, BufReader};
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use castrum_model::names::{ClusterId, NodeName, ResourcePath, Role};
 use castrum_model::resource::Size;
@@ -15,6 +16,19 @@ use serde_json::{Value, json};
 
 const SITE: &str = "lab";
 const IMAGE: &str = "base";
+const STACK: &str = r#"
+apiVersion: castrum.stack/v1
+name: idle
+version: 1.0.0
+description: Needs no package.
+components:
+  idle:
+    category: networking
+    description: Does nothing.
+    roles: [master, agent, public-agent]
+    unit: unit
+    checks: [{ name: runs, description: Always passes., assert: { exec: ["true"] } }]
+"#;
 
 /// The path of a built program.
 pub fn program(name: &str) -> PathBuf {
@@ -79,25 +93,82 @@ impl Site {
         EnsureRequest { user_data, ..request(name, ResourceSpec::Machine(Box::new(spec))) }
     }
 
+    /// A blueprint with this site, and `group` as its group `nodes`.
+    fn blueprint(&self, mut group: Value) -> Value {
+        group["site"] = SITE.into();
+        let image = json!({ "path": self.image.location, "sha256": self.image.sha256 });
+        json!({
+            "apiVersion": "castrum/v1",
+            "name": "testbed",
+            "sites": { SITE: { "provider": self.provider, "image": image, "settings": self.settings } },
+            "groups": { "nodes": group },
+            "stack": { "name": "swarm" },
+        })
+    }
+
+    /// Writes a blueprint whose masters are `group`. Its stack needs no download. No node can join, so `apply` fails.
+    pub fn declare_masters(&self, mut group: Value) {
+        group["role"] = "master".into();
+        let mut blueprint = self.blueprint(group);
+        blueprint["stack"]["name"] = "./stack".into();
+        blueprint["timeouts"] = json!({ "boot": "5s" });
+        self.testbed.shell("mkdir -p stack; printf '[Service]\\nExecStart=/bin/true\\n' >stack/unit");
+        std::fs::write(self.testbed.dir.join("stack/stack.yaml"), STACK).expect("a stack");
+        std::fs::write(self.testbed.dir.join("cluster.yaml"), format!("{blueprint:#}")).expect("a blueprint");
+    }
+
+    /// `castrum` in the testbed's directory. Programs in its subdirectory `bin` hide those of the system.
+    fn castrum(&self, arguments: &str) -> Command {
+        let (dir, mut command) = (&self.testbed.dir, Command::new(program("castrum")));
+        let path = format!("{}/bin:{}", dir.display(), std::env::var("PATH").expect("a search path"));
+        command
+            .args(arguments.split(' '))
+            .current_dir(dir)
+            .env("PATH", path)
+            .env("XDG_CACHE_HOME", "/var/cache");
+        command
+    }
+
+    /// Runs `castrum`, and asserts its exit code and that its standard error contains all `phrases`.
+    #[track_caller]
+    pub fn assert_exits(&self, arguments: &str, code: i32, phrases: &[&str]) {
+        let output = self.castrum(arguments).output().expect("`castrum` starts");
+        let printed = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(code), "{printed}");
+        for phrase in phrases {
+            assert!(printed.contains(phrase), "{phrase:?} is missing in\n{printed}");
+        }
+    }
+
+    /// Kills `castrum apply` when a machine reaches `stage`, and asserts that the provider and dnsmasq exit too.
+    pub fn kill_apply_at(&self, stage: &str) {
+        let mut apply =
+            self.castrum("apply --yes -o json").stdout(Stdio::piped()).spawn().expect("`castrum` starts");
+        let mut lines = BufReader::new(apply.stdout.take().expect("a pipe")).lines().map_while(Result::ok);
+        let reached = lines.any(|line| {
+            println!("{line}");
+            serde_json::from_str::<Value>(&line).is_ok_and(|event| event["stage"] == stage)
+        });
+        apply.kill().and_then(|()| apply.wait()).expect("`castrum` is killed");
+        assert!(reached, "no machine reached stage `{stage}`");
+        // The kernel truncates process names.
+        self.testbed.shell(
+            "timeout 30 sh -c 'while pgrep -x castrum-provide || pgrep -x dnsmasq; do sleep 0.1; done'",
+        );
+    }
+
     /// Runs `castrum provider check` with these further arguments.
     pub fn assert_conforms(&self, arguments: &[&str]) {
         let mut group = json!({ "role": "master", "count": 3 });
         if !self.hosts.is_empty() {
             group = json!({ "role": "agent", "machines": self.hosts.values().collect::<Vec<_>>() });
         }
-        group["site"] = SITE.into();
-        let image = json!({ "path": self.image.location, "sha256": self.image.sha256 });
-        let mut blueprint = json!({
-            "apiVersion": "castrum/v1",
-            "name": "conformance",
-            "sites": { SITE: { "provider": self.provider, "image": image, "settings": self.settings } },
-            "groups": { "nodes": group },
-            "stack": { "name": "swarm" },
-        });
+        let mut blueprint = self.blueprint(group);
         if !self.hosts.is_empty() {
             // A valid blueprint has a master. The suite ignores other sites.
-            blueprint["sites"]["other"] =
-                json!({ "provider": "libvirt", "settings": { "cidr": "10.80.0.0/24" } });
+            let settings =
+                json!({ "bridge": "br1", "cidr": "10.80.0.0/24", "addresses": "10.80.0.10-10.80.0.19" });
+            blueprint["sites"]["other"] = json!({ "provider": "libvirt", "settings": settings });
             blueprint["groups"]["masters"] = json!({ "role": "master", "site": "other", "count": 1 });
         }
         let path = self.testbed.dir.join("cluster.yaml");

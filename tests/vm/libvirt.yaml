@@ -10,6 +10,5 @@ groups:
   agents: { role: agent, count: 1, size: { cpus: 1, memory: 1536MiB, disk: 8GiB } }
 
 # Emulated machines are slow.
-timeouts: { boot: 20m, ready: 20m, heartbeat: 5m }
-
-stack: { name: swarm }
+timeouts: { boot: 20m, ready: 20m, heartbeat: 5m, check: 3m }
+stack: { name: swarm, settings: { prometheus: { scrapeSeconds: 60 } } }

@@ -30,6 +30,5 @@ groups:
           network: { address: 10.90.0.12/24, gateway: 10.90.0.1 }
 
 # Emulated machines are slow.
-timeouts: { boot: 20m, ready: 20m, heartbeat: 5m }
-
-stack: { name: swarm }
+timeouts: { boot: 20m, ready: 20m, heartbeat: 5m, check: 3m }
+stack: { name: swarm, settings: { prometheus: { scrapeSeconds: 60 } } }

@@ -9,7 +9,13 @@ sites:
   office: { provider: ssh }
   rack:
     provider: metal
-    settings: { interface: br0, dhcp: proxy, stateDir: "@TESTBED@/metal", stageTimeout: 15m, bootTimeout: 20m }
+    settings:
+      interface: br0
+      dhcp: proxy
+      stateDir: "@TESTBED@/metal"
+      imager: "@TESTBED@/image"
+      stageTimeout: 15m
+      bootTimeout: 20m
 
 groups:
   masters: { role: master, site: kvm, count: 1, size: { cpus: 1, memory: 2GiB, disk: 8GiB } }
@@ -26,6 +32,7 @@ groups:
             password: env:BMC_PASSWORD
             certificateSha256: "@CERTIFICATE@"
           bootMac: "52:54:00:90:00:01"
+          firmware: uefi
       - name: r2
         settings:
           bmc:
@@ -36,15 +43,17 @@ groups:
           bootMac: "52:54:00:90:00:02"
           boot: virtual-media
           firmware: uefi
-          network: { address: 10.90.0.12/24, gateway: 10.90.0.1 }
+          network:
+            address: 10.90.0.12/24
+            gateway: 10.90.0.1
+            bond: { macs: ["52:54:00:90:00:02", "52:54:00:90:01:02"], mode: active-backup }
       - name: r3
         settings:
           bmc: { url: "ipmi://127.0.0.1:6233", username: admin, password: "env:BMC_PASSWORD", cipherSuite: 3 }
           bootMac: "52:54:00:90:00:03"
-          rootDisk: { serial: r3-2 }
+          rootDisk: { serial: r3-1 }
           network: { address: 10.90.0.13/24, gateway: 10.90.0.1 }
 
 # Emulated machines are slow.
-timeouts: { boot: 20m, ready: 20m, heartbeat: 5m }
-
-stack: { name: swarm }
+timeouts: { boot: 20m, ready: 20m, heartbeat: 5m, check: 3m }
+stack: { name: swarm, settings: { prometheus: { scrapeSeconds: 60 } } }

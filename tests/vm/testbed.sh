@@ -13,11 +13,11 @@
 #   --pool-size SIZE  puts the pool on a tmpfs of this size
 #   --owner PID       takes the testbed down when this process exits
 #
-# A SERVER is a powered-off virtual machine on br0, written as NAME[,uefi][,inert][,memory=MIB][,disks=SIZE+SIZE...].
+# A SERVER is a powered-off virtual machine on br0, written as NAME[,uefi][,inert][,two-ports][,memory=MIB][,disks=SIZE+SIZE...].
 # An inert server has power and a boot device, but no link to br0, so it boots nothing. See firmware.py.
 # The Nth server (1 to 99; NN is N with two digits) has:
 #
-#   MAC address  52:54:00:90:00:NN
+#   MAC address  52:54:00:90:00:NN, and 52:54:00:90:01:NN for a second port
 #   Redfish      https://127.0.0.1:8443/redfish/v1/Systems/00000000-0000-4000-8000-0000000000NN
 #   IPMI         ipmi://127.0.0.1:PORT, where PORT is 6230 + N
 #   disks        $TESTBED/servers/NAME-1.raw with the serial number NAME-1, and so on
@@ -213,7 +213,7 @@ EOF
 
 # define_server NUMBER SERVER
 define_server() {
-    local number=$1 server=${2%%,*} memory=1024 sizes=8G inert= firmware= option devices= type=qemu
+    local number=$1 server=${2%%,*} memory=1024 sizes=8G inert= firmware= ports=00 option devices= type=qemu
     # With an AMD model, the guest skips page-table isolation, which is slow under emulation.
     local cpu="<cpu mode='custom' check='none'><model>qemu64</model></cpu>"
     [[ ! $kvm ]] || type=kvm cpu="<cpu mode='host-passthrough'/>"
@@ -222,6 +222,7 @@ define_server() {
             uefi) firmware="<loader readonly='yes' type='pflash'>/usr/share/OVMF/OVMF_CODE_4M.fd</loader>
                 <nvram template='/usr/share/OVMF/OVMF_VARS_4M.fd'>$dir/servers/$server.nvram</nvram>" ;;
             inert) inert=1 memory=32 sizes=1M ;;
+            two-ports) ports="00 01" ;;
             memory=*) memory=${option#*=} ;;
             disks=*) sizes=${option#*=} ;;
             *) fail "unknown server option \`$option\`" ;;
@@ -236,7 +237,13 @@ define_server() {
             <serial>$server-$count</serial></disk>"
     done
     local link="<interface type='bridge'><source bridge='br0'/>"
+    # Like a physical server, a UEFI server boots with its firmware's PXE client. The BIOS option ROM is iPXE.
+    [[ ! $firmware ]] || link+="<rom enabled='no'/>"
     [[ ! $inert ]] || link="<interface type='ethernet'><rom enabled='no'/>"
+    local port
+    for port in $ports; do
+        devices+="$link<mac address='52:54:00:90:$port:$number'/><model type='virtio'/></interface>"
+    done
     virsh -q define /dev/stdin <<EOF
 <domain type='$type'>
   <name>$server</name><uuid>00000000-0000-4000-8000-0000000000$number</uuid>
@@ -245,7 +252,6 @@ define_server() {
   <features><acpi/><apic/></features>
   <devices>
     $devices
-    $link<mac address='52:54:00:90:00:$number'/><model type='virtio'/></interface>
     <serial type='file'><source path='$dir/servers/$server.console' append='on'/></serial>
     <rng model='virtio'><backend model='random'>/dev/urandom</backend></rng>
     <controller type='usb' model='none'/><memballoon model='none'/>

@@ -13,6 +13,8 @@ use castrum_model::settings::Settings;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::settings::CommonSettings;
+
 /// One cluster, as its blueprint declares it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Blueprint {
@@ -36,17 +38,22 @@ pub struct Blueprint {
 impl Blueprint {
     /// Returns the zones of a site: first those in the site's settings, then those that only its groups list.
     pub fn zones(&self, site: &SiteName) -> Vec<String> {
-        let listed = self.sites.get(site).and_then(|declared| declared.settings.get("zones")?.as_array());
-        let listed = listed.into_iter().flatten().filter_map(Value::as_str);
+        let listed =
+            self.sites.get(site).map(|declared| declared.common_settings().zones).unwrap_or_default();
         let groups = self.groups.values().filter(|group| group.site == *site);
         let group_zones = groups.flat_map(|group| group.zones.iter().map(String::as_str));
         let mut zones: Vec<String> = Vec::new();
-        for zone in listed.chain(group_zones) {
+        for zone in listed.iter().map(String::as_str).chain(group_zones) {
             if !zones.iter().any(|known| known == zone) {
                 zones.push(zone.to_owned());
             }
         }
         zones
+    }
+
+    /// The groups of a site that have at least one node.
+    pub fn populated_groups<'a>(&'a self, site: &'a SiteName) -> impl Iterator<Item = &'a Group> {
+        self.groups.values().filter(move |group| group.site == *site && group.count > 0)
     }
 }
 
@@ -59,7 +66,17 @@ pub struct Site {
     /// absolute.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageSource>,
+    /// IPv4 ranges, in CIDR notation, that together contain the addresses of all the site's nodes; empty if they are unknown.
+    /// In a cluster with several sites, the engine adds the ranges that follow from the site's settings and hosts.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub node_ranges: Vec<String>,
     pub settings: BTreeMap<String, Value>,
+}
+
+impl Site {
+    pub fn common_settings(&self) -> CommonSettings {
+        CommonSettings::read(&self.settings)
+    }
 }
 
 /// A set of nodes with the same role and configuration.
@@ -135,6 +152,9 @@ pub struct Limits {
     pub ready_seconds: u32,
     /// `timeouts.heartbeat`: the time without a heartbeat after which a node is unreachable.
     pub heartbeat_seconds: u32,
+    /// `timeouts.check`: the time that every health check may take, unless the check's own timeout is longer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub check_seconds: Option<u32>,
     /// `timeouts.drain`: the time for workloads to leave a node, after which the drain has failed.
     pub drain_seconds: u32,
     /// `rollout.maxUnavailable`: how many agent nodes may be updated at once. Masters are always updated one
@@ -154,6 +174,7 @@ impl Default for Limits {
             boot_seconds: 300,
             ready_seconds: 180,
             heartbeat_seconds: 30,
+            check_seconds: None,
             drain_seconds: 300,
             max_unavailable: 10,
             min_ready_seconds: 10,

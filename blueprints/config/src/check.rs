@@ -306,7 +306,8 @@ impl<'a> Validator<'a> {
         let raw = self.raw;
         let sites = raw.sites.iter().map(|site| {
             let (provider, image) = (site.provider.clone()?, site.image.clone());
-            Some((site.name.parse().ok()?, Site { provider, image, settings: site.settings.clone() }))
+            let (node_ranges, settings) = (site.node_ranges.clone(), site.settings.clone());
+            Some((site.name.parse().ok()?, Site { provider, image, node_ranges, settings }))
         });
         let groups =
             raw.groups.iter().map(|group| Some((group.name.parse().ok()?, self.build_group(group)?)));

@@ -35,9 +35,8 @@ pub fn overlaps(
         for (name, site) in &blueprint.sites {
             let keys = ["sites", name.as_str(), "settings", "cidr"].map(str::to_owned);
             let path = keys.join(".");
-            if let Some(value) = site.settings.get("cidr") {
-                let cidr = value.as_str().and_then(parse_cidr).filter(|cidr| overlap(*cidr, one.range));
-                problems.extend(cidr.map(|cidr| {
+            if let Some(cidr) = site.common_settings().cidr {
+                problems.extend(overlap(cidr, one.range).then(|| {
                     let message = format!("the range {cidr} of site `{name}` overlaps {one}");
                     conflict(keys.into(), message, format!("change `{path}`, or {}", one.hint()))
                 }));

@@ -181,7 +181,7 @@ impl Renderer {
         let chosen = &blueprint.stack.settings;
         let components = stack.components.iter().map(|(name, component)| {
             let mentions = |variable: &str| mentions(component, &stack.templates, variable);
-            let prepared = PreparedComponent {
+            let mut prepared = PreparedComponent {
                 component: component.clone(),
                 inputs: inputs.components[name].clone(),
                 wave: stack.waves[name],
@@ -189,6 +189,9 @@ impl Renderer {
                 is_per_node: mentions("node.") || !component.bootstrap_config.is_empty(),
                 needs_nodes: mentions("nodes"),
             };
+            for check in &mut prepared.component.checks {
+                check.timeout = check.timeout.max(blueprint.limits.check_seconds.unwrap_or(0));
+            }
             (name.clone(), prepared)
         });
         let cluster = json!({ "id": inputs.cluster, "name": inputs.name });
@@ -607,9 +610,16 @@ mod tests {
     use crate::document::read;
     use crate::stack::StackFiles;
 
-    fn check_templates(files: &StackFiles) -> Result<(), RenderError> {
+    fn blueprint() -> Blueprint {
         let document = read("sim.yaml", include_bytes!("../../examples/sim.yaml"));
-        let blueprint = check(&document).expect("a valid blueprint").blueprint;
+        check(&document).expect("a valid blueprint").blueprint
+    }
+
+    fn check_templates(files: &StackFiles) -> Result<(), RenderError> {
+        renderer(&blueprint(), files)?.check_templates(&blueprint())
+    }
+
+    fn renderer(blueprint: &Blueprint, files: &StackFiles) -> Result<Renderer, RenderError> {
         let stack = Stack::read(files).expect("a valid stack");
         let unpinned = ComponentInputs { epoch: 0, bundle: None, retired_bundles: BTreeSet::new() };
         let inputs = RenderInputs {
@@ -617,7 +627,17 @@ mod tests {
             name: blueprint.name.clone(),
             components: stack.components.keys().map(|name| (name.clone(), unpinned.clone())).collect(),
         };
-        Renderer::new(&blueprint, &stack, &inputs)?.check_templates(&blueprint)
+        Renderer::new(blueprint, &stack, &inputs)
+    }
+
+    #[test]
+    fn check_timeout_of_the_blueprint_raises_only_shorter_timeouts() {
+        let mut blueprint = blueprint();
+        blueprint.limits.check_seconds = Some(30);
+        let renderer = renderer(&blueprint, &crate::stacks::files("swarm").unwrap()).unwrap();
+        let timeouts: Vec<_> =
+            renderer.checks(&"docker".parse().unwrap()).map(|check| check.timeout).collect();
+        assert_eq!(timeouts, [30, 60]);
     }
 
     #[test]

@@ -1,21 +1,56 @@
 //! Validation of the free-form `settings` maps of a blueprint: stack settings against the types that the stack declares,
 //! and the site settings that Castrum itself reads. Providers validate the remaining site settings.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use castrum_model::names::ComponentName;
-use castrum_model::settings::{SettingProblem, check_range, suggestion};
+use castrum_model::network::{Ipv4Net, parse_cidr};
+use castrum_model::settings::{SettingProblem, Settings, check_range, suggestion};
+use serde::Deserialize;
 use serde_json::Value;
 
 use crate::blueprint::StackConfig;
 use crate::document::{Code, Problem, is_zone};
 use crate::stack::{Source, Stack};
 
-/// Checks the site settings that Castrum itself reads, for any provider: `cidr`, `zones` and `gateways`.
-pub fn check_site(settings: &BTreeMap<String, Value>) -> Vec<SettingProblem> {
+/// The site settings that mean the same for every provider that supports them.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CommonSettings {
+    /// The range of the site's network; `None`: the provider picks one.
+    pub cidr: Option<Ipv4Net>,
+    pub zones: Vec<String>,
+    pub gateways: Gateways,
+}
+
+/// How many NAT gateways a site with private subnets has.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Gateways {
+    #[default]
+    Single,
+    PerZone,
+}
+
+impl CommonSettings {
+    /// Parses the settings. A malformed value counts as absent, and [`check_site`] reports it.
+    pub fn read(settings: &Settings) -> Self {
+        Self {
+            cidr: settings.get("cidr").and_then(Value::as_str).and_then(parse_cidr),
+            zones: settings.get("zones").and_then(|value| Vec::deserialize(value).ok()).unwrap_or_default(),
+            gateways: settings.get("gateways").and_then(gateways).unwrap_or_default(),
+        }
+    }
+}
+
+fn gateways(value: &Value) -> Option<Gateways> {
+    Gateways::deserialize(value).ok()
+}
+
+/// Checks the values of the [`CommonSettings`].
+pub fn check_site(settings: &Settings) -> Vec<SettingProblem> {
     let check = |(name, value): (&String, &Value)| match name.as_str() {
         "cidr" => check_range(name, value, false),
-        "gateways" if !matches!(value.as_str(), Some("single" | "per-zone")) => {
+        "gateways" if gateways(value).is_none() => {
             Some(SettingProblem::malformed(name, value, "`single` (the default) or `per-zone`"))
         }
         "zones" => {

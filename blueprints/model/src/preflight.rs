@@ -12,6 +12,7 @@
 
 mod conflicts;
 mod evaluate;
+mod paths;
 mod requirements;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +24,8 @@ use crate::names::{Digest, NodeName, Timestamp};
 use crate::network::Port;
 
 pub use conflicts::{CONFLICTS_SCRIPT, Conflict, Sign};
-pub use evaluate::{CLOCK_HINT, CLOCK_WARNING_MS, clock_severity, evaluate_requirements};
+pub use evaluate::{CLOCK_HINT, CLOCK_WARNING_MS, ROUTE_HINT, clock_severity, evaluate_requirements};
+pub use paths::{PathMtu, PathState, SitePath};
 pub use requirements::{ComponentRequirements, KernelRequirement, Lookup, Requirements, ServedPort};
 
 /// A category of preflight checks. Each name is valid in a blueprint's `preflight.ignore`.
@@ -111,9 +113,10 @@ pub struct Preflight {
 
 impl Preflight {
     pub fn new(requirements: Requirements) -> Self {
-        // Rewording the name or the hint of a conflict must not change the digest.
+        // Rewording the name or the hint of a conflict must not change the digest. Neither must a new group,
+        // whose own nodes measure the new paths.
         let signs: Vec<_> = requirements.conflicts.iter().map(|conflict| &conflict.signs).collect();
-        let rest = Requirements { conflicts: Vec::new(), ..requirements.clone() };
+        let rest = Requirements { conflicts: Vec::new(), sites: BTreeMap::new(), ..requirements.clone() };
         let digest = Digest::of_json(&(rest, signs));
         Self { digest, requirements }
     }
@@ -129,6 +132,9 @@ pub struct PreflightReport {
     pub attempt: u32,
     /// The unmet requirements; empty if all checks passed.
     pub failures: Vec<PreflightFailure>,
+    /// The measured paths to other sites, including those that passed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub paths: Vec<SitePath>,
     /// Whether the report blocks the installation: the node has no components yet, and some failure is an
     /// error.
     #[serde(default)]
@@ -183,6 +189,8 @@ pub struct Measurements {
     pub conflicts: Option<String>,
     /// Connectivity to each peer that was up.
     pub peers: BTreeMap<NodeName, PeerMeasurement>,
+    /// The paths to a few nodes of each other site that were up.
+    pub paths: Vec<SitePath>,
 }
 
 /// Measured connectivity between this node and one peer.

@@ -250,13 +250,15 @@ pub enum TrafficSource {
     /// Operators and the CLI: the address ranges from the site's settings.
     Admin,
     Anywhere,
+    /// An IPv4 range without host bits, such as `10.20.0.0/24`. It contains nodes of another site.
+    Cidr(String),
 }
 
 impl TrafficSource {
     fn firewall(&self) -> Option<&String> {
         match self {
             Self::Firewall(name) => Some(name),
-            Self::SameFirewall | Self::Admin | Self::Anywhere => None,
+            Self::SameFirewall | Self::Admin | Self::Anywhere | Self::Cidr(_) => None,
         }
     }
 }

@@ -224,6 +224,11 @@ pub enum ResolveError {
     NoZones { site: SiteName },
     #[error("provider `{provider}` cannot boot machines from an image file: remove `sites.{site}.image`")]
     ImageUnsupported { site: SiteName, provider: String },
+    #[error(
+        "the firewalls of site `{site}` must allow the nodes of site `{other}`, but their addresses are unknown: set \
+         the site's `cidr` if Castrum creates its network, or else list their ranges in `sites.{other}.nodeRanges`"
+    )]
+    UnknownNodeRanges { site: SiteName, other: SiteName },
     #[error("failed to render the stack")]
     Render(#[from] RenderError),
 }

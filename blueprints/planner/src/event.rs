@@ -76,6 +76,9 @@ pub enum EventKind {
         hint: Option<String>,
         /// When the step is retried, or `None` if it is not.
         retry_at: Option<Timestamp>,
+        /// Whether the step only came too early, for example because the machine is still booting.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        not_ready: bool,
     },
     /// A node presented a valid join token and received its certificate.
     NodeJoined { node: NodeName },

@@ -15,7 +15,7 @@ pub fn failures_from_journal(events: &[Event], in_progress: bool) -> BTreeMap<St
     let mut recovered = Observed::default();
     for event in &events[run_start.unwrap_or_default()..] {
         match &event.kind {
-            EventKind::StepFailed { id, message, hint, retry_at } => {
+            EventKind::StepFailed { id, message, hint, retry_at, .. } => {
                 let message =
                     hint.as_ref().map_or_else(|| message.clone(), |hint| format!("{message}: {hint}"));
                 let retry_at = retry_at.filter(|_| in_progress);
@@ -86,7 +86,13 @@ mod tests {
             let (message, hint) = ("out of capacity".to_owned(), Some("raise the quota".to_owned()));
             event(
                 at,
-                EventKind::StepFailed { id: step(id), message, hint, retry_at: Some(Timestamp(at + 5)) },
+                EventKind::StepFailed {
+                    id: step(id),
+                    message,
+                    hint,
+                    retry_at: Some(Timestamp(at + 5)),
+                    not_ready: false,
+                },
             )
         };
         let cluster: castrum_model::names::ClusterId = "0123456789ab".parse().expect("an id");

@@ -21,6 +21,11 @@ const MIB: u64 = 1 << 20;
 pub fn for_role(role: Role, blueprint: &Blueprint, stack: &Stack, pins: &Pins) -> Requirements {
     let mut requirements =
         Requirements { ignored: blueprint.preflight.ignored.clone(), ..Requirements::default() };
+    let sites: BTreeSet<_> = blueprint.groups.values().map(|group| &group.site).collect();
+    if sites.len() > 1 {
+        requirements.sites =
+            blueprint.groups.iter().map(|(name, group)| (name.clone(), group.site.clone())).collect();
+    }
     for (name, component) in &stack.components {
         let bundle = pins.components.get(name).and_then(|locked| locked.bundle.as_ref());
         let size = bundle.map_or(0, |bundle| bundle.size.div_ceil(MIB));

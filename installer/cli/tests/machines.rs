@@ -44,6 +44,12 @@ impl Project {
         serde_json::from_str(&self.run(&format!("{command} -o json"), 0).stdout).expect("JSON")
     }
 
+    fn edit(&self, from: &str, to: &str) {
+        let path = self.0.path().join("cluster.yaml");
+        let blueprint = std::fs::read_to_string(&path).expect("it exists");
+        std::fs::write(&path, blueprint.replace(from, to)).expect("written");
+    }
+
     fn power(&self, node: &str) -> Value {
         self.json(&format!("status --node {node}"))["resource"]["machine"]["power"].clone()
     }
@@ -97,6 +103,49 @@ fn stopping_the_only_master_prints_a_warning() {
     let project = Project::new(1, "{}");
     project.run("apply --yes", 0);
     project.expect_message("node power cycle masters-1 --yes", 0, "warning: without masters-1");
+}
+
+#[test]
+fn boot_device_is_selected_for_only_the_named_node() {
+    let project = Project::new(1, "{ console: true }");
+    project.run("apply --yes", 0);
+    let console = |node: &str| project.run(&format!("node console {node}"), 0).stdout;
+    project.expect_message(
+        "node power cycle agents-1 --yes --boot-device network",
+        0,
+        "agents-1 is starting",
+    );
+    assert!(console("agents-1").contains("booting from the network"));
+    assert!(console("agents-2").contains("booting from the root disk"));
+    project.expect_message("node power on agents-1 --boot-device cd", 0, "applies to its next boot");
+    assert!(console("agents-1").contains("booting from the CD"));
+}
+
+#[test]
+fn overwrite_and_erase_warnings_are_shown_before_approval() {
+    let warnings = "{ create: overwrites its disk, remove: erases its disk }";
+    let project = Project::new(1, &format!("{{ warnings: {{ agents-2: {warnings} }} }}"));
+    let unapproved = |command: &str| {
+        let Printed { stdout, stderr } = project.run(command, 64);
+        stdout + &stderr
+    };
+    let assert_warns = |plan: &str, warning: &str| {
+        let (before, after) = plan.split_once(warning).unwrap_or_else(|| panic!("{plan}"));
+        let step = before.trim_end().lines().last().expect("a step");
+        assert!(
+            step.contains("agents-2") && !step.contains("agents-1") && !after.contains("its disk"),
+            "{plan}"
+        );
+    };
+    assert_warns(&project.run("plan", 0).stdout, "warning: overwrites its disk");
+    assert_warns(&unapproved("apply"), "warning: overwrites its disk");
+    assert!(project.json("plan").to_string().contains(r#""warning":"overwrites its disk""#));
+
+    project.run("apply --yes", 0);
+    assert!(!project.run("plan", 0).stdout.contains("its disk"));
+    assert!(unapproved("destroy").contains("warning: removing `here/machine/agents-2` erases its disk"));
+    project.edit("count: 2", "count: 1");
+    assert_warns(&project.run("plan", 0).stdout, "warning: erases its disk");
 }
 
 #[test]
@@ -158,14 +207,11 @@ fn node_that_does_not_boot_is_diagnosed_with_its_stage_console_and_a_hint() {
 }
 
 #[test]
-fn machine_whose_creation_fails_for_good_is_diagnosed() {
+fn machine_whose_creation_fails_permanently_is_diagnosed() {
     let project = Project::new(1, "{ console: true, faults: { neverBoots: [agents-2] } }");
     project.run("apply --yes", 30);
     project.run("node power off agents-2 --yes", 0);
-    let path = project.0.path().join("cluster.yaml");
-    let blueprint = std::fs::read_to_string(&path).expect("it exists");
-    std::fs::write(&path, blueprint.replace("neverBoots", "denied: [agents-2], neverBoots"))
-        .expect("written");
+    project.edit("neverBoots", "denied: [agents-2], neverBoots");
     let summary = project.run("apply --yes", 30).stderr;
     assert!(summary.contains("not allowed to") && summary.contains("Boot of agents-2: stopped"), "{summary}");
 }

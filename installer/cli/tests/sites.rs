@@ -92,6 +92,32 @@ fn one_edit_moves_nodes_to_a_new_site_and_removes_the_old_one() {
 }
 
 #[test]
+fn sites_with_firewalls_need_known_and_disjoint_ranges() {
+    let with_ranges = |here: &str, there: &str| {
+        let here =
+            format!("here: {{ provider: sim, settings: {{ cloud: true, zones: [a], cidr: {here} }} }}");
+        let there = format!("there: {{ provider: sim{there} }}");
+        TWO_SITES
+            .replace("{ here: { provider: sim }", &format!("{{ {here}"))
+            .replace("there: { provider: sim }", &there)
+    };
+    let there = ", settings: { cidr: 10.2.0.0/24 }";
+    let cluster = TestDir::applied(&with_ranges("10.1.0.0/16", there));
+    cluster.run(&["plan", "--detailed-exitcode"], 0);
+    cluster.write_blueprint(&with_ranges("10.2.0.0/16", there));
+    for args in [&["validate"][..], &["plan"], &["apply", "--yes"]] {
+        let output = cluster.run(args, 10);
+        assert!(
+            output.contains("10.2.0.0/24 of site `there` overlaps the range 10.2.0.0/16 of site `here`"),
+            "{output}"
+        );
+    }
+    cluster.write_blueprint(&with_ranges("10.1.0.0/16", ""));
+    let output = cluster.run(&["plan"], 10);
+    assert!(output.contains("`sites.there.nodeRanges`"), "{output}");
+}
+
+#[test]
 fn renamed_site_is_refused_by_plan_and_apply_but_not_by_destroy() {
     let cluster = TestDir::applied(THREE_MASTERS);
     cluster.write_blueprint(&THREE_MASTERS.replace("here:", "there:"));
@@ -123,6 +149,12 @@ fn removed_site_without_pinned_settings_blocks_destroy() {
     cluster.run(&["plan", "--detailed-exitcode"], 0);
     cluster.run(&["destroy", "--yes"], 0);
     assert_eq!(cluster.sites_with_resources(), Vec::<&str>::new());
+}
+
+#[test]
+fn sites_without_a_measured_path_are_listed_and_do_not_fail_preflight() {
+    let output = TestDir::applied(TWO_SITES).run(&["preflight"], 0);
+    assert!(output.contains("Paths between sites") && output.contains("here there not measured"), "{output}");
 }
 
 #[test]
@@ -418,4 +450,21 @@ fn settings_that_a_plan_cannot_apply_are_refused() {
     cluster.refuses(&commands, 24, "`castrum upgrade --images`");
     cluster.run(&["upgrade", "--images", "--yes"], 0);
     cluster.run(&["plan", "--detailed-exitcode"], 0);
+}
+
+#[test]
+fn site_that_is_down_does_not_block_the_other_sites() {
+    let cluster = TestDir::applied(TWO_SITES);
+    let with_dead = |calls: &str| {
+        let site = format!("there: {{ provider: sim, settings: {{ faults: {{ dead: [{calls}] }} }} }}");
+        let group = "  more: { role: agent, count: 1, site: here }\nstack:";
+        TWO_SITES.replace("there: { provider: sim }", &site).replace("stack:", group)
+    };
+    cluster.write_blueprint(&with_dead("preflight"));
+    cluster.run(&["apply", "--yes"], 11);
+    cluster.write_blueprint(&with_dead("observe, preflight"));
+    let output = cluster.run(&["apply", "--yes"], 30);
+    assert!(output.contains("there/machine/agents-1 is marked as failed"), "{output}");
+    cluster.write_blueprint(&with_dead(""));
+    cluster.run(&["wait-for", "node/more-1/healthy"], 0);
 }

@@ -75,6 +75,12 @@ fn invalid_site_settings_are_rejected() {
 }
 
 #[test]
+fn image_is_rejected_for_a_provider_that_cannot_boot_it() {
+    let site = format!("local, image: {{ path: disk.raw, sha256: {} }}", "a".repeat(64));
+    assert_rejected(&blueprint(&site, "", ""), 3, "cannot boot machines from an image file");
+}
+
+#[test]
 fn a_size_that_the_instance_type_overrides_gets_a_warning() {
     for (instance_type, warns) in [("large", true), ("{ agent: large }", true), ("{ master: large }", false)]
     {

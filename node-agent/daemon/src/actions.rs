@@ -29,7 +29,7 @@ use crate::identity::Tls;
 use crate::identity::authorized_keys::set_access_keys;
 use crate::identity::rotation::{CredentialsError, install_credentials};
 use crate::paths::Paths;
-use crate::preflight::{measure, peers};
+use crate::preflight::{measure, peers, sites};
 use crate::sync::run_blocking;
 use activation::{activate, configure, create_data_dir, unit_link, write_bootstrap_config};
 use bundle::{UnpackError, unpack};
@@ -95,6 +95,7 @@ impl ActionExecutor {
         let measured =
             run_blocking(move || measure(&paths, &required, address, is_fresh, &probe_ports)).await;
         let mut measurements = measured.ok_or(ActionError::NoThread)?;
+        measurements.paths = sites::measure_paths(cluster, manifest, &requirements).await;
         if is_fresh {
             measurements.peers = peers::probe_peers(cluster, listeners, &requirements).await;
         }

@@ -18,7 +18,6 @@ use crate::http::HttpError;
 use crate::relay::Relay;
 
 const HOLDERS_TIMEOUT: Duration = Duration::from_secs(10);
-const NODES_TIMEOUT: Duration = Duration::from_secs(2);
 /// The size limit for a master's response to `GET /v1/nodes`, in bytes.
 const NODES_LIMIT: usize = 256 * 1024;
 
@@ -75,10 +74,11 @@ impl Cluster {
         Err(last_error)
     }
 
-    /// The other nodes that have recently reported to any master. Masters that do not respond are skipped.
-    pub(crate) async fn nodes(&self) -> BTreeMap<NodeName, IpAddr> {
+    /// The other nodes that have recently reported to any master. Masters that do not respond within `timeout`
+    /// are skipped.
+    pub(crate) async fn nodes(&self, timeout: Duration) -> BTreeMap<NodeName, IpAddr> {
         let requests = self.masters.all().into_iter().map(|master| async move {
-            let call = Call::get("/v1/nodes", NODES_TIMEOUT).limit(NODES_LIMIT);
+            let call = Call::get("/v1/nodes", timeout).limit(NODES_LIMIT);
             self.client.json::<Vec<Peer>>(&master, call).await
         });
         let mut all = self.relay.as_ref().map(Relay::nodes).unwrap_or_default();

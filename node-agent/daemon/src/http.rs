@@ -26,7 +26,7 @@ use tokio_rustls::TlsConnector;
 use crate::host::net::parse_host;
 use crate::sync::Task;
 
-/// How long connecting and the TLS handshake may take together.
+/// How long connecting to a peer and the TLS handshake may take together.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The buffer size of one connection, which bounds its memory use.
 const BUFFER: usize = 64 * 1024;
@@ -82,7 +82,7 @@ pub async fn request(
     let (endpoint, path) = Endpoint::for_target(tls, target)?;
     let body = options.body.map(|body| Bytes::from(body.to_string()));
     with_timeout(options.timeout, &endpoint.name, async {
-        let mut connection = HttpConnection::open(&endpoint).await?;
+        let mut connection = HttpConnection::connect(&endpoint).await?;
         let method = Method::from_bytes(options.method.as_bytes())
             .map_err(|source| HttpError::Request { to: endpoint.name.clone(), source: source.into() })?;
         connection.round_trip(method, &path, body, options.max_bytes).await
@@ -186,8 +186,13 @@ pub(crate) struct HttpConnection {
 }
 
 impl HttpConnection {
+    /// Connects to a peer. Gives up early, so that the caller can try another one.
     pub(crate) async fn open(endpoint: &Endpoint) -> Result<Self, HttpError> {
-        let stream = with_timeout(CONNECT_TIMEOUT, &endpoint.name, endpoint.dial()).await?;
+        with_timeout(CONNECT_TIMEOUT, &endpoint.name, Self::connect(endpoint)).await
+    }
+
+    async fn connect(endpoint: &Endpoint) -> Result<Self, HttpError> {
+        let stream = endpoint.dial().await?;
         let built = http1::Builder::new().max_buf_size(BUFFER).handshake(TokioIo::new(stream)).await;
         let (sender, connection) =
             built.map_err(|source| HttpError::Exchange { to: endpoint.name.clone(), source })?;

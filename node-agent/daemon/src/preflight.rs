@@ -5,9 +5,11 @@
 
 mod kernel;
 mod listeners;
+mod path_mtu;
 pub(crate) mod peers;
 pub(crate) mod ports;
 mod reachability;
+pub(crate) mod sites;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -48,6 +50,7 @@ pub fn measure(
         ports: BTreeMap::new(),
         conflicts: None,
         peers: BTreeMap::new(),
+        paths: Vec::new(),
     };
     if is_fresh {
         measurements.conflicts = find_conflicts(&requirements.conflicts);

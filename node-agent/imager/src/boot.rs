@@ -58,7 +58,9 @@ pub struct ArgumentError(&'static str);
 impl fmt::Display for KernelArguments {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // `net.ifnames=0` stops udev from renaming an interface while the imager configures it.
-        f.write_str("rdinit=/castrum-init net.ifnames=0 console=tty0 console=ttyS0,115200 loglevel=4")?;
+        // Without `no_timer_check`, a virtual machine on a busy host can panic at boot.
+        f.write_str("rdinit=/castrum-init net.ifnames=0 no_timer_check")?;
+        f.write_str(" console=tty0 console=ttyS0,115200 loglevel=4")?;
         write!(f, " castrum.url={} castrum.mac={}", self.base_url, self.boot_mac)?;
         if let Some(StaticAddress { address, gateway }) = self.address {
             write!(f, " castrum.address={address}")?;

@@ -12,12 +12,15 @@ const SITE_SCHEMA: &str = include_str!("site.schema.json");
 pub(crate) fn validate(request: &ValidationRequest) -> Validation {
     let mut problems = check_zones(request);
     problems.extend(admin_ranges(&request.settings).err());
+    let cidr = request.settings.get("cidr");
     // EC2 allows a VPC of at most /16 and a subnet of at least /28. A /24 has room for sixteen subnets.
-    problems.extend(request.settings.get("cidr").and_then(|cidr| check_prefix("cidr", cidr, 16..=24)));
+    problems.extend(cidr.and_then(|cidr| check_prefix("cidr", cidr, 16..=24)));
     let site: Value = serde_json::from_str(SITE_SCHEMA).expect("the embedded schema is valid JSON");
     Validation {
         schema: SettingsSchema { site: Some(site), ..SettingsSchema::default() },
         problems,
+        ranges: cidr.and_then(Value::as_str).map(str::to_owned).into_iter().collect(),
+        creates_network: true,
         default_pool: Some("10.0.0.0/8".to_owned()),
         ..Validation::default()
     }

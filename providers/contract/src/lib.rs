@@ -30,7 +30,9 @@ pub use client::{CallTimeouts, Launcher, ProcessProvider};
 pub use failure::{Failure, FailureClass};
 pub use fleet::{Clock, Enrollment, Fleet, FleetEvent, NodeEndpoint, Publication, SimulatedSite};
 pub use progress::{Progress, ProgressUpdate};
-pub use protocol::{CONTRACT_VERSION, Hello, SettingsSchema, Validation, ValidationRequest};
+pub use protocol::{
+    AssignedAddresses, CONTRACT_VERSION, Hello, SettingsSchema, Validation, ValidationRequest,
+};
 pub use resource::{
     Attachments, BootDevice, Capabilities, Change, Egress, EnsureRequest, EnsureResponse, FirewallRule,
     FirewallSpec, ImageSource, ImageSpec, InventoryHost, KeySpec, LoadBalancerSpec, MachineSpec,

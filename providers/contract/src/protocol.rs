@@ -5,6 +5,7 @@
 pub(crate) mod framing;
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
 use castrum_model::names::{
@@ -337,13 +338,38 @@ pub struct Validation {
     /// The problems in the settings of inventory hosts that the schema cannot express, by host name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub host_problems: BTreeMap<String, Vec<SettingProblem>>,
-    /// The IPv4 ranges, in CIDR notation, that contain the addresses of the site's nodes, as far as the settings
-    /// determine them.
+    /// The IPv4 networks, in CIDR notation, that the site's nodes are in. Empty unless the settings determine the network
+    /// of every node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ranges: Vec<String>,
     /// The IPv4 range from which the provider picks the network of a site without `cidr`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default_pool: Option<String>,
+    /// Whether the site may have an `image`. Must equal [`Capabilities::image_sources`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub image_sources: bool,
+    /// Whether the provider creates the site's network. No other site may use an address in such a network.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub creates_network: bool,
+    /// The addresses that the site assigns on an existing network, which it may share with other sites.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<AssignedAddresses>,
+    /// Why other sites cannot reach the site's nodes. Castrum reports the problem only if the cluster has nodes in another
+    /// site.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub isolated: Option<SettingProblem>,
+}
+
+/// An inclusive span of addresses that a setting assigns to nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AssignedAddresses {
+    pub first: Ipv4Addr,
+    pub last: Ipv4Addr,
+    /// The inventory host that has the setting; `None` for a site setting.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
+    /// The keys from the `settings` map to the setting.
+    pub path: Vec<String>,
 }
 
 /// The hint for a provider and a client with different contract versions.

@@ -113,6 +113,9 @@ fn reject_every_setting(request: &ValidationRequest) -> Validation {
         host_problems: host_problems.collect(),
         ranges: vec!["10.1.0.0/24".to_owned()],
         default_pool: Some("10.0.0.0/8".to_owned()),
+        creates_network: true,
+        image_sources: true,
+        ..Validation::default()
     }
 }
 

@@ -19,7 +19,7 @@ pub struct Seed<'a> {
     /// Cloud-init runs the user data once per instance ID.
     pub instance_id: &'a str,
     pub hostname: &'a str,
-    /// `None` boots a machine that nobody can log in to.
+    /// `None` boots a machine without any login.
     pub user_data: Option<&'a UserData>,
     /// A network configuration in cloud-init's version 2 format.
     pub network_config: Value,

@@ -50,6 +50,8 @@ fn classify(code: Option<ErrorNumber>, is_transport: bool, cause: &str) -> (Fail
         (FailureClass::Transient, CONNECTION_HINT)
     } else if cause.contains("Cannot get interface MTU") {
         (FailureClass::Invalid, "create the bridge on the hypervisor, or correct the setting `bridge`")
+    } else if cause.contains("already in use by interface") {
+        (FailureClass::Invalid, "set `cidr` to a range that the hypervisor does not use, or remove it")
     } else if code == Some(Code::NoStoragePool) {
         (
             FailureClass::Invalid,

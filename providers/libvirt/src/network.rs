@@ -196,7 +196,12 @@ pub(crate) fn ensure(
     let network = host.connection.define_network_xml(&xml).map_err(host.failed("define the network"))?;
     let failed = host.failed("start the network");
     if !network.is_active().map_err(failed)? {
-        network.create().map_err(failed)?;
+        // A network that has never started must not pin its range.
+        network.create().map_err(failed).inspect_err(|_| {
+            if existing.is_none() {
+                let _ = network.undefine();
+            }
+        })?;
     }
     network.set_autostart(true).map_err(failed)?;
     let vanished =

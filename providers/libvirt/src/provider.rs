@@ -6,8 +6,8 @@ use async_trait::async_trait;
 use castrum_model::names::{ResourceKind, ResourcePath, Role};
 use castrum_model::resource::MachineProperty;
 use castrum_provider::{
-    BootLog, Capabilities, Console, EnsureRequest, EnsureResponse, Failure, FailureClass, Hello, MachineSpec,
-    Observation, PowerControl, PowerState, Progress, Provider, RemoveOutcome, ResourceSpec,
+    BootLog, BootStage, Capabilities, Console, EnsureRequest, EnsureResponse, Failure, FailureClass, Hello,
+    MachineSpec, Observation, PowerControl, PowerState, Progress, Provider, RemoveOutcome, ResourceSpec,
 };
 
 use crate::error::{Result, invalid};
@@ -143,8 +143,8 @@ impl Provider for LibvirtProvider {
     }
 
     async fn ensure(&self, request: &EnsureRequest) -> Result<EnsureResponse> {
-        let (request, progress) = (request.clone(), Progress::current());
-        self.exclusively(move |site| {
+        let (node, request, progress) = (request.path.node(), request.clone(), Progress::current());
+        let ensured = self.exclusively(move |site| {
             let (path, digest) = (&request.path, request.spec.digest());
             match &request.spec {
                 ResourceSpec::Image(spec) => image::ensure(site, path, spec, &digest, &progress),
@@ -159,8 +159,14 @@ impl Provider for LibvirtProvider {
                     Err(Failure::new(FailureClass::Unsupported, message))
                 }
             }
+        });
+        ensured.await.map_err(|failure| match node {
+            Some(node) => {
+                let message = format!("machine `{node}` failed at stage `{}`: {failure}", BootStage::Power);
+                Failure { message, ..failure }
+            }
+            None => failure,
         })
-        .await
     }
 
     async fn remove(&self, path: &ResourcePath) -> Result<RemoveOutcome> {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use castrum_model::network::parse_cidr;
 use castrum_model::resource::MachineSettings;
 use castrum_model::settings::{self, SettingProblem, check_prefix};
-use castrum_provider::{SettingsSchema, Validation, ValidationRequest};
+use castrum_provider::{AssignedAddresses, SettingsSchema, Validation, ValidationRequest};
 use ipnet::Ipv4Net;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -123,9 +123,7 @@ impl RawSettings {
             problems.push(SettingProblem::new("uri", "`uri` and `hypervisors` are both set", "remove `uri`"));
         }
         let mut endpoint = |zone: &str, uri: &str, pool: Option<&str>| {
-            if !uri.starts_with("qemu:") && !uri.starts_with("qemu+") {
-                let expected = "a URI such as `qemu:///system` or `qemu+ssh://USER@HOST/system`";
-                let mut problem = SettingProblem::malformed("uri", &uri.into(), expected);
+            if let Some(mut problem) = uri_problem(uri) {
                 if !zone.is_empty() {
                     problem.path = ["hypervisors", zone, "uri"].map(str::to_owned).into();
                 }
@@ -185,6 +183,20 @@ impl RawSettings {
     }
 }
 
+fn uri_problem(uri: &str) -> Option<SettingProblem> {
+    let user_info = uri.split_once("://").and_then(|(_, rest)| rest.rsplit_once('@'));
+    if user_info.is_some_and(|(user_info, _)| user_info.contains(':')) {
+        return Some(SettingProblem::new(
+            "uri",
+            "`uri` must not contain a password",
+            "log in with an SSH key",
+        ));
+    }
+    let expected = "a URI such as `qemu:///system` or `qemu+ssh://USER@HOST/system`";
+    let is_qemu = uri.starts_with("qemu:") || uri.starts_with("qemu+");
+    (!is_qemu).then(|| SettingProblem::malformed("uri", &uri.into(), expected))
+}
+
 fn address(name: &str, text: &str, problems: &mut Vec<SettingProblem>) -> Option<Ipv4Addr> {
     text.parse()
         .map_err(|_| problems.push(SettingProblem::malformed(name, &text.into(), "an IPv4 address")))
@@ -195,16 +207,37 @@ fn address(name: &str, text: &str, problems: &mut Vec<SettingProblem>) -> Option
 pub(crate) fn validate(request: &ValidationRequest) -> Validation {
     let schema = |text| Some(serde_json::from_str(text).expect("the embedded schema is JSON"));
     let (site, group) = (schema(include_str!("site.schema.json")), schema(include_str!("group.schema.json")));
-    let mut validation =
-        Validation { schema: SettingsSchema { site, group, host: None }, ..Validation::default() };
+    let mut validation = Validation {
+        schema: SettingsSchema { site, group, host: None },
+        image_sources: true,
+        ..Validation::default()
+    };
     let Ok(raw) = RawSettings::deserialize(json!(request.settings)) else { return validation };
-    let zones = raw.resolve(&request.settings, &mut validation.problems).zones();
+    let settings = raw.resolve(&request.settings, &mut validation.problems);
+    let zones = settings.zones();
     for zone in request.zones.iter().filter(|zone| !zones.contains(zone)) {
         let message = format!("a group uses the zone `{zone}`, but the site has no hypervisor of that name");
         validation.problems.push(SettingProblem::new("hypervisors", message, "add it to `hypervisors`"));
     }
     validation.ranges.extend(raw.cidr.as_deref().and_then(parse_cidr).map(|range| range.to_string()));
-    validation.default_pool = raw.bridge.is_none().then(|| "10.0.0.0/8".to_owned());
+    if let Some(bridge) = settings.bridge {
+        let (first, last) = bridge.addressing.addresses.into_inner();
+        validation.addresses.push(AssignedAddresses {
+            first,
+            last,
+            host: None,
+            path: vec!["addresses".to_owned()],
+        });
+    }
+    if raw.bridge.is_none() {
+        validation.default_pool = Some("10.0.0.0/8".to_owned());
+        validation.creates_network = true;
+        validation.isolated = Some(SettingProblem::new(
+            "bridge",
+            "a libvirt NAT network accepts connections only from its hypervisor",
+            "set `bridge` to an existing bridge on a routed network, with `cidr`, `addresses` and `gateway`",
+        ));
+    }
     validation
 }
 
@@ -240,6 +273,19 @@ mod tests {
     }
 
     #[test]
+    fn bridge_is_shared_with_other_sites_and_nat_is_isolated() {
+        let validated = |settings: Value| {
+            let settings = serde_json::from_value(settings).unwrap();
+            validate(&ValidationRequest { settings, ..ValidationRequest::default() })
+        };
+        let (bridge, nat) = (validated(bridged()), validated(json!({})));
+        assert!(!bridge.creates_network && bridge.isolated.is_none());
+        assert_eq!(bridge.ranges, ["10.90.0.0/24"]);
+        assert_eq!(bridge.addresses[0].last, Ipv4Addr::new(10, 90, 0, 149));
+        assert!(nat.creates_network && nat.isolated.is_some());
+    }
+
+    #[test]
     fn inconsistent_settings_are_reported() {
         for (name, value, expected) in [
             ("addresses", json!("10.90.0.1-10.90.0.9"), "addresses"),
@@ -261,5 +307,12 @@ mod tests {
     #[test]
     fn schema_violations_are_left_to_the_caller() {
         assert_eq!(problems(json!({ "pool": 7, "colour": "red" }), &[]), [""; 0]);
+    }
+
+    #[test]
+    fn uri_with_a_password_is_refused_without_repeating_it() {
+        let problem = uri_problem("qemu+ssh://root:secret@kvm1:22/system").unwrap();
+        assert!(!problem.message.contains("secret"));
+        assert!(uri_problem("qemu+ssh://root@kvm1:22/system").is_none());
     }
 }

@@ -31,7 +31,7 @@ mod sys;
 use std::path::PathBuf;
 
 use castrum_image::ImageCache;
-use castrum_model::settings::check_prefix;
+use castrum_model::settings::{SettingProblem, check_prefix};
 use castrum_provider::{SettingsSchema, Validation, ValidationRequest};
 pub use init::maybe_run_node_init;
 pub use observe::leftovers;
@@ -55,6 +55,13 @@ pub fn validate(request: &ValidationRequest) -> Validation {
     Validation {
         schema: SettingsSchema { site: Some(site), ..SettingsSchema::default() },
         problems: cidr.and_then(|cidr| check_prefix("cidr", cidr, 9..=24)).into_iter().collect(),
+        ranges: cidr.and_then(serde_json::Value::as_str).map(str::to_owned).into_iter().collect(),
+        creates_network: true,
+        isolated: Some(SettingProblem {
+            path: Vec::new(),
+            message: "the nodes of provider `local` have no route to other networks".to_owned(),
+            hint: Some("put all groups in this site, or use another provider for it".to_owned()),
+        }),
         default_pool: Some("10.0.0.0/8".to_owned()),
         ..Validation::default()
     }

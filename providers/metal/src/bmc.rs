@@ -85,6 +85,16 @@ impl BmcSettings {
         self.url.starts_with("ipmi:")
     }
 
+    /// Whether both URLs name the same system, however they are spelled.
+    pub fn has_same_url(&self, other: &Self) -> bool {
+        let normalized = |settings: &Self| {
+            let url = Url::parse(&settings.url).ok()?;
+            let port = url.port_or_known_default().unwrap_or(ipmi::DEFAULT_PORT);
+            Some(format!("{}:{port}{}", host(&url).to_lowercase(), url.path().trim_end_matches('/')))
+        };
+        normalized(self).is_some_and(|url| Some(url) == normalized(other))
+    }
+
     fn checked_url(&self) -> Result<Url, String> {
         // No message quotes the URL, because it may contain a password.
         let url = Url::parse(&self.url).map_err(|error| format!("`bmc.url` is not a valid URL: {error}"))?;
@@ -260,13 +270,16 @@ impl Bmc {
         self.call(operation, self.timeout, driver.power(command)).await?;
         drop(driver);
         let deadline = Instant::now() + limit;
-        while self.power_state().await? != desired {
-            if Instant::now() >= deadline {
-                return Ok(false);
+        loop {
+            // A BMC that shares the host's network port loses its link for a while when the power changes.
+            let reached = self.power_state().await.map(|state| state == desired);
+            let is_final =
+                reached.as_ref().map_or_else(|failure| !failure.class.is_retryable(), |reached| *reached);
+            if is_final || Instant::now() >= deadline {
+                return reached;
             }
             sleep(POLL_INTERVAL).await;
         }
-        Ok(true)
     }
 
     async fn call<T>(

@@ -13,10 +13,10 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::settings::{DhcpMode, Mac, Site};
 
-/// Where Debian's `ipxe` package installs the loaders.
+/// Where Debian's `ipxe` package installs the loaders. Both use the firmware's network driver, so they support any card.
 pub const IPXE_DIR: &str = "/usr/lib/ipxe";
 pub const BIOS_LOADER: &str = "undionly.kpxe";
-pub const UEFI_LOADER: &str = "ipxe.efi";
+pub const UEFI_LOADER: &str = "snponly.efi";
 
 /// Becomes dnsmasq, and leaves a subshell that stops it when the provider's end of the standard input closes. A
 /// parent-death signal would not survive dnsmasq's change of user.

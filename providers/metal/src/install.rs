@@ -181,6 +181,13 @@ impl Attempt<'_> {
                     let summary =
                         format!("{cpus} CPUs, {memory} MiB of memory, address {}", hardware.address);
                     has_advanced = self.reach(BootStage::Imager, &summary)?;
+                    for disk in &hardware.disks {
+                        self.record.add_line(&format!(
+                            "disk {} holds {}",
+                            disks::describe(disk),
+                            disk.contents
+                        ));
+                    }
                     let instruction = self.instruct(&hardware, task, session);
                     let abort = |failure: Failure| Instruction::Abort { reason: failure.message };
                     let _ = reply.send(instruction.clone().unwrap_or_else(abort));
@@ -296,6 +303,13 @@ impl Attempt<'_> {
             self.save()?;
             self.bmc.power_on().await?;
         }
+        let address = self.await_system().await?;
+        self.record.phase = Phase::Installed;
+        self.reach(BootStage::CloudInit, &format!("SSH answers at {address}")).map(drop)
+    }
+
+    /// Waits until the installed system answers SSH, and returns its address.
+    pub async fn await_system(&self) -> Result<Ipv4Addr, Failure> {
         let (address, limit) =
             (self.record.address.unwrap_or(Ipv4Addr::UNSPECIFIED), self.rack.site.boot_timeout);
         self.progress.report(&format!("waiting for SSH at {address}"));
@@ -310,8 +324,7 @@ impl Attempt<'_> {
             );
             return Err(Failure::new(FailureClass::Invalid, message).with_hint(hint));
         }
-        self.record.phase = Phase::Installed;
-        self.reach(BootStage::CloudInit, &format!("SSH answers at {address}")).map(drop)
+        Ok(address)
     }
 
     /// The failure of a host that did not reach its next stage. It is not retryable, because a retry would only

@@ -2,15 +2,14 @@
 
 use serde_json::{Value, json};
 
-use crate::settings::{Host, Mac};
+use crate::settings::Host;
 
 /// The network configuration of the installed system. The address is on the top of the stack: port, bond, VLAN.
 pub fn network_config(host: &Host) -> Value {
     let network = &host.network;
     // Not `eth0`: the kernel may have given that name to another port.
     let port_name = |index: usize| format!("net{index}");
-    let macs: Vec<&Mac> =
-        network.bond.as_ref().map_or(vec![&host.boot_mac], |bond| bond.macs.iter().collect());
+    let macs = host.macs();
     let mut config = json!({ "version": 2 });
     for (index, mac) in macs.iter().enumerate() {
         let name = port_name(index);

@@ -1,21 +1,17 @@
 //! The provider contract, on top of [`Rack`].
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use async_trait::async_trait;
-use castrum_model::names::{Digest, NodeName, ResourceKind, ResourcePath};
+use castrum_model::names::{Digest, ResourceKind, ResourcePath};
 use castrum_provider::{
     BootDevice, BootLog, Capabilities, Change, Console, EnsureRequest, EnsureResponse, Failure, FailureClass,
     Hello, ImageSpec, MachineSpec, MachineWarnings, Observation, ObservedResource, PowerControl, PowerState,
     Progress, Provider, RemoveOutcome, ResourceSpec, now,
 };
 use futures_util::future::join_all;
-use tokio::sync::Mutex;
-use tokio::task::JoinHandle;
 
 use crate::bmc::{Bmc, BootOverride};
 use crate::boot_server::interface_address;
@@ -25,18 +21,13 @@ use crate::rack::{Rack, SHUTDOWN_GRACE};
 use crate::settings::{BootMethod, Host};
 use crate::store::Record;
 
-/// Shorter than the engine's limit for one `remove` call, which an erase can exceed many times.
-const REMOVE_WAIT: Duration = Duration::from_mins(4);
-
 pub struct MetalProvider {
-    rack: Arc<Rack>,
-    /// The removals that outlasted their call. The engine's retry waits for them again.
-    removals: Mutex<BTreeMap<NodeName, JoinHandle<Result<RemoveOutcome, Failure>>>>,
+    rack: Rack,
 }
 
 impl MetalProvider {
     pub fn open(hello: Hello) -> Result<Self, Failure> {
-        Ok(Self { rack: Arc::new(Rack::open(hello)?), removals: Mutex::default() })
+        Ok(Self { rack: Rack::open(hello)? })
     }
 
     async fn list(&self) -> Result<Vec<ObservedResource>, Failure> {
@@ -61,20 +52,6 @@ impl MetalProvider {
         };
         store.save_image(&path.name, spec)?;
         Ok(EnsureResponse { change, resource: observed_image(path.clone(), spec.clone()) })
-    }
-
-    async fn remove_machine(&self, node: NodeName) -> Result<RemoveOutcome, Failure> {
-        let running = self.removals.lock().await.remove(&node);
-        let mut removal = running.unwrap_or_else(|| {
-            let (rack, node, progress) = (self.rack.clone(), node.clone(), Progress::current());
-            tokio::spawn(async move { rack.remove(&node, progress).await })
-        });
-        if let Ok(joined) = tokio::time::timeout(REMOVE_WAIT, &mut removal).await {
-            return joined.expect("the removal does not panic");
-        }
-        let message = format!("the host of {node} is still being erased or released");
-        self.removals.lock().await.insert(node, removal);
-        Err(Failure::new(FailureClass::NotReady, message))
     }
 
     fn record(&self, machine: &ResourcePath) -> Result<Record, Failure> {
@@ -184,7 +161,7 @@ impl Provider for MetalProvider {
 
     async fn remove(&self, path: &ResourcePath) -> Result<RemoveOutcome, Failure> {
         match path.node() {
-            Some(node) => self.remove_machine(node).await,
+            Some(node) => Box::pin(self.rack.remove(&node, Progress::current())).await,
             None if path.kind == ResourceKind::Image && self.rack.store.delete_image(&path.name)? => {
                 Ok(RemoveOutcome::Removed)
             }
@@ -200,8 +177,8 @@ impl Provider for MetalProvider {
         Some(self)
     }
 
-    /// Checks the BMCs only of the hosts in `machines`, which are about to lose their node. Any other broken BMC must
-    /// not keep the remaining hosts from being installed.
+    /// Checks the BMCs only of the hosts in `machines`. Any other broken BMC must not keep the remaining hosts from
+    /// being installed.
     async fn preflight(&self, machines: &[MachineSpec]) -> Vec<Failure> {
         let mut failures = self.missing_tools();
         failures.extend(interface_address(&self.rack.site.interface).err());

@@ -61,9 +61,10 @@ impl Rack {
         Ok(bmc)
     }
 
-    /// The blueprint's settings for a recorded host, or the recorded ones if the blueprint no longer lists that server.
+    /// The blueprint's settings for a recorded host, or the recorded ones if the blueprint no longer lists its BMC.
     pub fn current_settings<'a>(&'a self, record: &'a Record) -> &'a Host {
-        let is_listed = |host: &&Host| host.name == record.host.name && host.is_same_server(&record.host);
+        let is_listed =
+            |host: &&Host| host.name == record.host.name && host.bmc.has_same_url(&record.host.bmc);
         self.hosts.values().find(is_listed).unwrap_or(&record.host)
     }
 
@@ -131,6 +132,7 @@ impl Rack {
         let existing = self.store.machine(node.as_str())?;
         if let Some(record) = &existing {
             check_same_host(record, &host)?;
+            self.check_same_bmc(record, &host)?;
         }
         let at_power = |failure| at_stage(&host.name, BootStage::Power, failure);
         let bmc = self.bmc(&host).map_err(at_power)?;
@@ -168,13 +170,20 @@ impl Rack {
                 return Ok(response(Change::Unchanged, &record));
             }
             self.store.save(&record)?;
-            bmc.power_on().await.map_err(at_power)?;
+            if power != PowerState::On {
+                bmc.power_on().await.map_err(at_power)?;
+                // The firmware alone can outlast `timeouts.boot`, which starts when this call returns.
+                let attempt = Attempt { rack: self, bmc: &bmc, record: &mut record, progress };
+                let booted = attempt.await_system().await;
+                booted.map_err(|failure| at_stage(&host.name, BootStage::CloudInit, failure))?;
+            }
             return Ok(response(Change::Changed, &record));
         }
 
         if power != PowerState::Off
             && !host.overwrite_disk
-            && !existing.is_some_and(|record| record.controls_power)
+            && !existing
+                .is_some_and(|record| record.controls_power && record.host.bmc.has_same_url(&host.bmc))
         {
             return Err(at_power(
                 Failure::new(FailureClass::NotOwned, "the host is powered on, so it may be in use")
@@ -195,6 +204,21 @@ impl Rack {
         let mut record = self.store.claim(node, &host, digest).await?;
         Attempt { rack: self, bmc: &bmc, record: &mut record, progress }.install(&imager, payload).await?;
         Ok(response(Change::Created, &record))
+    }
+
+    /// Once the imager has written to a host, its BMC is known to be the right one. A new URL might lead to another server.
+    fn check_same_bmc(&self, record: &Record, host: &Host) -> Result<(), Failure> {
+        if record.disk.is_none() || record.host.bmc.has_same_url(&host.bmc) {
+            return Ok(());
+        }
+        let (name, recorded) = (&host.name, &record.host.bmc.url);
+        let message =
+            format!("host `{name}` was installed through the BMC `{recorded}`, but `bmc.url` names another");
+        let hint = format!(
+            "undo the change; if the BMC has moved, also write its new URL to `{}`",
+            self.store.record_path(record).display()
+        );
+        Err(Failure::new(FailureClass::NotOwned, message).with_hint(hint))
     }
 
     pub async fn remove(&self, node: &NodeName, progress: Progress) -> Result<RemoveOutcome, Failure> {

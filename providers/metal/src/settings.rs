@@ -87,8 +87,12 @@ impl Host {
 
     /// Whether both entries describe one physical server. One of its two addresses may have changed.
     pub fn is_same_server(&self, other: &Self) -> bool {
-        self.boot_mac == other.boot_mac
-            || self.bmc.url.trim_end_matches('/') == other.bmc.url.trim_end_matches('/')
+        self.boot_mac == other.boot_mac || self.bmc.has_same_url(&other.bmc)
+    }
+
+    /// The MAC addresses of the ports that the node uses.
+    pub fn macs(&self) -> &[Mac] {
+        self.network.bond.as_ref().map_or(std::slice::from_ref(&self.boot_mac), |bond| &bond.macs)
     }
 }
 
@@ -134,6 +138,12 @@ pub struct Bond {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String")]
 pub struct Mac(String);
+
+impl Mac {
+    pub fn is_multicast(&self) -> bool {
+        u8::from_str_radix(&self.0[..2], 16).is_ok_and(|first| first & 1 == 1)
+    }
+}
 
 impl FromStr for Mac {
     type Err = &'static str;

@@ -92,7 +92,7 @@ impl Store {
         format!("{cluster}.{site}.{}", host.replace('/', "%2f"))
     }
 
-    fn record_path(&self, record: &Record) -> PathBuf {
+    pub fn record_path(&self, record: &Record) -> PathBuf {
         let key = Self::key(&record.cluster, &record.site, &record.host.name);
         self.dir.join(format!("hosts/{key}.json"))
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
 use castrum_model::settings::{SettingProblem, check_range};
-use castrum_provider::{InventoryHost, SettingsSchema, Validation, ValidationRequest};
+use castrum_provider::{AssignedAddresses, InventoryHost, SettingsSchema, Validation, ValidationRequest};
 use serde_json::{Value, json};
 
 use crate::bmc::BmcSettings;
@@ -12,7 +12,7 @@ use crate::settings::{BootMethod, DEFAULT_STATE_DIR, DEFAULT_TIMEOUT, DhcpMode, 
 
 pub fn validate(request: &ValidationRequest) -> Validation {
     let schema = SettingsSchema { site: Some(site_schema()), group: None, host: Some(host_schema()) };
-    let mut validation = Validation { schema, ..Validation::default() };
+    let mut validation = Validation { schema, image_sources: true, ..Validation::default() };
     let dhcp = Site::parse(&request.settings).unwrap_or_default().dhcp;
     let mut earlier: Vec<Host> = Vec::new();
     for entry in &request.hosts {
@@ -20,6 +20,12 @@ pub fn validate(request: &ValidationRequest) -> Validation {
         // Castrum reports any other reason for a parse error as a schema violation.
         if let Ok(host) = Host::parse(entry) {
             problems.extend(host_problems(&host, dhcp));
+            validation.addresses.extend(host.network.address.map(|address| AssignedAddresses {
+                first: address.0.addr(),
+                last: address.0.addr(),
+                host: Some(entry.name.clone()),
+                path: ["network", "address"].map(str::to_owned).into(),
+            }));
             problems.extend(earlier.iter().find_map(|other| duplicate(&host, other)));
             earlier.push(host);
         }
@@ -27,9 +33,10 @@ pub fn validate(request: &ValidationRequest) -> Validation {
             validation.host_problems.insert(entry.name.clone(), problems);
         }
     }
-    let ranges: BTreeSet<_> =
-        earlier.iter().filter_map(|host| Some(host.network.address?.0.trunc())).collect();
-    validation.ranges = ranges.iter().map(ToString::to_string).collect();
+    // The network of a host that uses DHCP is unknown.
+    let ranges: Option<BTreeSet<_>> =
+        earlier.iter().map(|host| Some(host.network.address?.0.trunc())).collect();
+    validation.ranges = ranges.iter().flatten().map(ToString::to_string).collect();
     validation
 }
 
@@ -77,10 +84,19 @@ fn host_problems(host: &Host, dhcp: DhcpMode) -> Vec<SettingProblem> {
             "set `network.address`, or use `dhcp: proxy` with a DHCP server",
         ));
     }
+    if let Some(mac) = host.macs().iter().find(|mac| mac.is_multicast()) {
+        let path = if *mac == host.boot_mac { "bootMac" } else { "network.bond.macs" };
+        problems.push(problem(
+            path,
+            format!("{mac} is a multicast address"),
+            "use the address of a network port",
+        ));
+    }
     if let Some(gateway) = network.gateway
-        && !network.address.is_some_and(|address| address.0.contains(&gateway))
+        && !network.address.is_some_and(|address| address.0.contains(&gateway) && address.0.addr() != gateway)
     {
-        let message = format!("the gateway {gateway} is not in the range of `network.address`");
+        let message =
+            format!("the gateway {gateway} is not another address in the range of `network.address`");
         problems.push(problem("network.gateway", message, "set an address in the gateway's network"));
     }
     if network.bond.as_ref().is_some_and(|bond| !bond.macs.contains(&host.boot_mac)) {
@@ -99,6 +115,13 @@ fn duplicate(host: &Host, other: &Host) -> Option<SettingProblem> {
         "bootMac"
     } else if host.is_same_server(other) {
         "bmc.url"
+    } else if let Some(mac) = host.macs().iter().find(|mac| other.macs().contains(mac)) {
+        let path = if *mac == host.boot_mac { "bootMac" } else { "network.bond.macs" };
+        return Some(problem(
+            path,
+            format!("host `{}` also has the port {mac}", other.name),
+            "correct the address",
+        ));
     } else if address(host).is_some() && address(host) == address(other) {
         "network.address"
     } else {
@@ -246,6 +269,8 @@ mod tests {
             (json!({ "boot": "virtual-media" }), "boot"),
             (json!({ "network": { "address": "10.0.0.5" } }), "network.address"),
             (json!({ "network": { "address": "10.0.0.5/24", "gateway": "10.0.1.1" } }), "network.gateway"),
+            (json!({ "network": { "address": "10.0.0.5/24", "gateway": "10.0.0.5" } }), "network.gateway"),
+            (json!({ "bootMac": "ff:ff:ff:ff:ff:ff" }), "bootMac"),
             (json!({ "network": { "dns": ["example.com"] } }), "network.dns"),
             (json!({ "network": { "bond": bond } }), "network.bond.macs"),
         ] {
@@ -253,6 +278,12 @@ mod tests {
         }
         assert_eq!(problem_paths("server", &[json!({})]), ["network"]);
         assert_eq!(problem_paths("proxy", &[json!({}), json!({})]), ["bootMac"]);
+        let other = |key: &str, value| json!({ "bootMac": "52:54:00:00:00:0c", key: value });
+        let same_bmc = json!({ "url": "ipmi://R1:623/", "username": "admin", "password": "env:PASSWORD" });
+        assert_eq!(problem_paths("proxy", &[json!({}), other("bmc", same_bmc)]), ["bmc.url"]);
+        let bond =
+            json!({ "bond": { "macs": ["52:54:00:00:00:0c", "52:54:00:00:00:0a"], "mode": "802.3ad" } });
+        assert_eq!(problem_paths("proxy", &[json!({}), other("network", bond)]), ["network.bond.macs"]);
     }
 
     #[test]
@@ -265,5 +296,7 @@ mod tests {
         let host = |n: u8| json!({ "bootMac": format!("52:54:00:00:00:0{n}"), "network": { "address": format!("10.0.0.{n}/24") } });
         let validation = validated("server", &[host(1), host(2)]);
         assert_eq!((validation.ranges, validation.host_problems.len()), (vec!["10.0.0.0/24".to_owned()], 0));
+        let with_dhcp = validated("proxy", &[host(1), json!({ "bootMac": "52:54:00:00:00:02" })]);
+        assert_eq!((with_dhcp.ranges.len(), with_dhcp.addresses.len()), (0, 1));
     }
 }

@@ -12,6 +12,7 @@ use castrum_model::boot::{BOOT_FILE, BootConfig};
 use castrum_model::manifest::{Check, ComponentManifest, Manifest};
 use castrum_model::names::{ClusterId, ComponentName, Digest, NodeName, ResourcePath, Role, Timestamp};
 use castrum_model::status::{CheckResult, FailedAgentUpdate, NodeStatus};
+use castrum_provider::BootDevice;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
@@ -48,6 +49,9 @@ pub(crate) struct Node {
     pub(crate) powered_at: Timestamp,
     #[serde(default)]
     pub(crate) booted_at: Option<Timestamp>,
+    /// The selected boot device. It changes only the console's text.
+    #[serde(default)]
+    pub(crate) boot_device: Option<BootDevice>,
     pub(crate) agent: AgentState,
     /// Whether the machine is paused. The provider reports this.
     pub(crate) paused: bool,
@@ -209,6 +213,7 @@ impl Node {
             system: OsState::Booting,
             powered_at: Timestamp(0),
             booted_at: None,
+            boot_device: None,
             agent: AgentState::Absent,
             paused: false,
             hung: false,

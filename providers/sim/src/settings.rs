@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{ComponentName, NodeName};
 use castrum_model::network::{Ipv4Net, parse_cidr};
-use castrum_model::resource::MachineProperty;
+use castrum_model::resource::{MachineProperty, MachineWarnings};
 use castrum_model::settings::{SettingProblem, check_prefix};
 use castrum_provider::{SettingsSchema, Validation, ValidationRequest};
 use serde_json::Value;
@@ -51,8 +51,10 @@ pub struct Settings {
     /// Whether the site supports cloud resources such as subnets, firewalls and addresses, which must exist
     /// before their dependents.
     pub cloud: bool,
-    /// Whether the site reports boot stages and has consoles.
+    /// Whether the site reports boot stages, has consoles, and can select boot devices.
     pub console: bool,
+    /// The warnings that a plan shows for creating or removing each node's machine.
+    pub warnings: BTreeMap<NodeName, MachineWarnings>,
     /// The file in which the world is saved between processes; `None` keeps it in memory only.
     pub state: Option<String>,
     /// The range that machine addresses start in. `None`: a part of 10.0.0.0/8.
@@ -113,7 +115,7 @@ pub struct Faults {
     /// Names of resources whose calls hang forever without effect. The name `observe` makes observations
     /// hang.
     pub hangs: BTreeSet<String>,
-    /// Names of resources whose calls always fail with a transient error.
+    /// Names of resources whose calls always fail with a transient error. `observe` and `preflight` name those calls.
     pub dead: BTreeSet<String>,
     /// Names of resources whose calls fail because this cluster does not own them.
     pub foreign: BTreeSet<String>,
@@ -256,7 +258,8 @@ pub fn validate(request: &ValidationRequest) -> Validation {
         }
     }
     let schema = SettingsSchema { site: Some(schema::site()), ..SettingsSchema::default() };
-    Validation { schema, problems, ..Validation::default() }
+    let ranges = cidr.and_then(serde_json::Value::as_str).map(str::to_owned).into_iter().collect();
+    Validation { schema, problems, ranges, creates_network: true, ..Validation::default() }
 }
 
 fn read_all(top: Reader<'_>) -> Settings {
@@ -275,6 +278,9 @@ fn read_all(top: Reader<'_>) -> Settings {
         fixed: top.list("fixed"),
         cloud: top.flag("cloud"),
         console: top.flag("console"),
+        warnings: top.named("warnings", |node| {
+            Some(MachineWarnings { create: node.text("create"), remove: node.text("remove") })
+        }),
         state: top.text("state"),
         cidr: top.text("cidr").as_deref().and_then(parse_cidr),
         latency: Latencies::from_fn(latency),

@@ -8,9 +8,9 @@ use async_trait::async_trait;
 use castrum_model::names::{NodeName, ResourceKind, ResourcePath, Role, SiteName};
 use castrum_model::resource::{MachineSpec, ObservedResource, ResourceSpec};
 use castrum_provider::{
-    BootLog, BootStage, Capabilities, Change, Console, EnsureRequest, EnsureResponse, Failure, FailureClass,
-    ImageLookup, Observation, PowerControl, PowerState, Progress, Provider, RemoveOutcome, SimulatedSite,
-    StageTime, UserData, idempotency_key,
+    BootDevice, BootLog, BootStage, Capabilities, Change, Console, EnsureRequest, EnsureResponse, Failure,
+    FailureClass, ImageLookup, Observation, PowerControl, PowerState, Progress, Provider, RemoveOutcome,
+    SimulatedSite, StageTime, UserData, idempotency_key,
 };
 use serde_json::Value;
 
@@ -223,6 +223,8 @@ impl Provider for Sim {
             user_data: true,
             power: true,
             console: self.settings.console,
+            boot_device: self.settings.console,
+            warnings: self.settings.warnings.clone(),
             stale_ms,
             image_names: self.settings.newest_image.is_some(),
             immutable: self.settings.fixed.clone(),
@@ -316,7 +318,11 @@ impl Provider for Sim {
     }
 
     async fn preflight(&self, machines: &[MachineSpec]) -> Vec<Failure> {
-        machines.iter().find_map(|machine| self.check_image(machine).err()).into_iter().collect()
+        let fault = self.inject_resource_faults("run", "preflight").await.err();
+        fault
+            .or_else(|| machines.iter().find_map(|machine| self.check_image(machine).err()))
+            .into_iter()
+            .collect()
     }
 
     fn simulation(&self) -> Option<SimulatedSite> {
@@ -353,6 +359,21 @@ impl PowerControl for Sim {
     async fn kill(&self, machine: &ResourcePath) -> Result<(), Failure> {
         self.set(machine, PowerState::Off).await
     }
+
+    async fn set_boot_device(&self, machine: &ResourcePath, device: BootDevice) -> Result<(), Failure> {
+        if !self.settings.console {
+            let text = "this simulated site cannot select a boot device";
+            return Err(Failure::new(FailureClass::Unsupported, text));
+        }
+        self.call(CallClass::Power, Some(machine), |state, _| {
+            power_of(state, machine)?;
+            if let Some(node) = machine.node().and_then(|name| state.nodes.get_mut(&name)) {
+                node.boot_device = Some(device);
+            }
+            Ok(())
+        })
+        .await
+    }
 }
 
 #[async_trait]
@@ -367,7 +388,12 @@ impl Console for Sim {
                 StageTime { stage: BootStage::Power, at: Some(node.powered_at) },
                 StageTime { stage: BootStage::CloudInit, at: node.booted_at },
             ];
-            let mut console = vec!["simulated: booting from the root disk".to_owned()];
+            let device = match node.boot_device {
+                None | Some(BootDevice::Disk) => "the root disk",
+                Some(BootDevice::Network) => "the network",
+                Some(BootDevice::Cd) => "the CD",
+            };
+            let mut console = vec![format!("simulated: booting from {device}")];
             console.extend(node.booted_at.map(|_| format!("{} login:", machine.name)));
             Ok(BootLog { stages, console })
         })

@@ -198,7 +198,9 @@ impl MotoCluster {
 
     /// Resolves the desired state from the current blueprint and lock file.
     pub fn desired(&self) -> Desired {
-        let capabilities = BTreeMap::from([(site(), self.cloud.capabilities())]);
+        // Any other site has no resources.
+        let mut capabilities = self.cluster.capabilities(|provider| provider.kinds.clear());
+        capabilities.insert(site(), self.cloud.capabilities());
         let lock = self.project.lock();
         resolve(&self.cluster.blueprint, &self.cluster.stack, &lock, &capabilities)
             .expect("the blueprint resolves")

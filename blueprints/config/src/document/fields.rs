@@ -135,6 +135,14 @@ static SITE: Record = Record {
             example: "{ path: debian-12.qcow2, sha256: 9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08 }",
         },
         Field {
+            key: "nodeRanges",
+            shape: Shape::List(&Shape::Text(StringFormat::Range)),
+            presence: Presence::Optional("the ranges follow from the site's settings and hosts"),
+            description: "The IPv4 ranges of those nodes whose addresses do not follow from the blueprint, such as hosts \
+                 that use DHCP or are listed by DNS name. The firewalls of the other sites allow cluster traffic from them.",
+            example: "[10.20.0.0/24]",
+        },
+        Field {
             key: "settings",
             shape: SETTINGS,
             presence: Presence::Default("{}"),
@@ -511,6 +519,13 @@ static TIMEOUTS: Record = Record {
             shape: Shape::Text(StringFormat::Duration),
             presence: Presence::Default("30s"),
             description: "How long after its last heartbeat a node counts as unreachable.",
+            example: "30s",
+        },
+        Field {
+            key: "check",
+            shape: Shape::Text(StringFormat::Duration),
+            presence: Presence::Optional("the timeout of each check"),
+            description: "Raises the timeout of every health check to at least this duration, for slow machines.",
             example: "30s",
         },
         Field {

@@ -5,7 +5,7 @@
 use std::net::IpAddr;
 
 use castrum_model::names::{LABEL_PATTERN, LABEL_RULE, is_label};
-use castrum_model::network::{Port, Protocol};
+use castrum_model::network::{Port, Protocol, parse_cidr, reserved};
 
 use crate::blueprint::ObjectStoreKind;
 
@@ -34,6 +34,8 @@ pub(crate) enum StringFormat {
     Sentence,
     PublicKey,
     Address,
+    /// An IPv4 range in CIDR notation, without host bits.
+    Range,
     /// The name of a built-in stack, or the path of a stack directory.
     Stack,
     Setting,
@@ -155,6 +157,11 @@ impl StringFormat {
                 "^https?://[!-?A-~]+$",
                 "write an `https://` or `http://` URL without spaces, `@` or credentials",
             ),
+            Self::Range => (
+                "an IPv4 range",
+                "^[0-9]{1,3}(\\.[0-9]{1,3}){3}/[0-9]{1,2}$",
+                "write the address of a unicast network and its prefix length, such as `10.20.0.0/24`",
+            ),
             Self::Sha256 => (
                 "a SHA-256 digest",
                 "^[0-9a-f]{64}$",
@@ -189,6 +196,9 @@ impl StringFormat {
             Self::Sentence => printable(text) && (1..=200).contains(&text.chars().count()),
             Self::PublicKey => public_key(text),
             Self::Address => text.parse::<IpAddr>().is_ok(),
+            Self::Range => {
+                parse_cidr(text).is_some_and(|range| range == range.trunc() && reserved(range).is_none())
+            }
             Self::Stack => is_label(text) || is_stack_path(text),
             Self::Setting => {
                 text.starts_with(|c: char| c.is_ascii_alphabetic())

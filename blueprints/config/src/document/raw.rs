@@ -39,6 +39,7 @@ pub(crate) struct RawSite {
     pub(crate) name: String,
     pub(crate) provider: Option<String>,
     pub(crate) image: Option<ImageSource>,
+    pub(crate) node_ranges: Vec<String>,
     pub(crate) settings: BTreeMap<String, Value>,
 }
 
@@ -161,6 +162,7 @@ pub(crate) fn read(root: Option<&Node>) -> RawBlueprint {
         name,
         provider: site.owned("provider"),
         image: read_image(site.record("image")),
+        node_ranges: site.texts("nodeRanges"),
         settings: site.map("settings", value),
     });
     let stack = view.record("stack");
@@ -277,6 +279,7 @@ fn read_limits(rollout: View<'_>, timeouts: View<'_>) -> Limits {
         boot_seconds: timeouts.read("boot", seconds).unwrap_or(defaults.boot_seconds),
         ready_seconds: timeouts.read("ready", seconds).unwrap_or(defaults.ready_seconds),
         heartbeat_seconds: timeouts.read("heartbeat", seconds).unwrap_or(defaults.heartbeat_seconds),
+        check_seconds: timeouts.read("check", seconds),
         drain_seconds: timeouts.read("drain", seconds).unwrap_or(defaults.drain_seconds),
         max_unavailable: rollout.number("maxUnavailable").unwrap_or(defaults.max_unavailable),
         min_ready_seconds: rollout.read("minReady", seconds).unwrap_or(defaults.min_ready_seconds),

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::{
-    DiskMeasurement, KernelRequirement, Lookup, Measurements, PeerMeasurement, PreflightCategory,
-    PreflightFailure, Reachability, Requirements, ServedPort, Severity,
+    DiskMeasurement, KernelRequirement, Lookup, Measurements, PathMtu, PathState, PeerMeasurement,
+    PreflightCategory, PreflightFailure, Reachability, Requirements, ServedPort, Severity, SitePath,
 };
 use crate::names::NodeName;
 use crate::network::{AGENT_PORT, Port};
@@ -21,6 +21,10 @@ const CLOCK_ERROR_MS: u64 = 30_000;
 pub const CLOCK_HINT: &str = "enable time synchronization: `timedatectl set-ntp true`";
 const FIREWALL_HINT: &str =
     "allow the traffic on both machines and between them; `castrum get firewall` prints the required rules";
+pub const ROUTE_HINT: &str = "add routes between the sites in both directions, and allow the traffic in their \
+    firewalls; `castrum get firewall` prints the required rules";
+/// The round-trip time between masters above which preflight warns. It is etcd's default heartbeat interval.
+const MASTER_RTT_WARNING_MS: u64 = 100;
 
 /// Returns the `requirements` that a machine with these `measurements` does not meet.
 pub fn evaluate_requirements(
@@ -32,11 +36,18 @@ pub fn evaluate_requirements(
     evaluator.memory(measurements.memory_mib);
     evaluator.kernel(&measurements.kernel);
     evaluator.names(&measurements.names);
+    for path in &measurements.paths {
+        evaluator.path(path);
+    }
     if measurements.is_fresh {
         evaluator.conflicts(measurements.conflicts.as_deref());
         evaluator.disks(&measurements.disks);
         evaluator.ports(measurements);
         for (peer, measured) in &measurements.peers {
+            // An unreachable path is already reported, with a more specific hint.
+            if measurements.paths.iter().any(|path| path.peer == *peer && path.rtt_us().is_none()) {
+                continue;
+            }
             let first_new = evaluator.failures.len();
             evaluator.peer(peer, measured);
             for failure in &mut evaluator.failures[first_new..] {
@@ -69,6 +80,17 @@ impl Evaluator<'_> {
         self.failures.last_mut().expect("a failure was just added")
     }
 
+    fn warning(
+        &mut self,
+        category: PreflightCategory,
+        message: String,
+        hint: String,
+        peer: Option<&NodeName>,
+    ) {
+        let (severity, peer) = (Severity::Warning, peer.cloned());
+        self.failures.push(PreflightFailure { category, severity, message, hint, peer });
+    }
+
     fn not_measured(&mut self, category: PreflightCategory, subject: &str) {
         self.error(category, format!("failed to determine {subject}"), "check the agent log on the node");
     }
@@ -99,8 +121,7 @@ impl Evaluator<'_> {
                 if measured * 100 < required * MEMORY_TOLERANCE_PERCENT {
                     self.error(category, message, hint);
                 } else {
-                    let (severity, hint) = (Severity::Warning, hint.to_owned());
-                    self.failures.push(PreflightFailure { category, severity, message, hint, peer: None });
+                    self.warning(category, message, hint.to_owned(), None);
                 }
             }
             _ => {}
@@ -209,6 +230,37 @@ impl Evaluator<'_> {
             if let Some(found) = output.and_then(|output| conflict.found_in(output)) {
                 self.error(PreflightCategory::Conflicts, found, &conflict.hint);
             }
+        }
+    }
+
+    fn path(&mut self, SitePath { from, to, peer, between_masters, state }: &SitePath) {
+        let route = format!("from site {from} to site {to} ({peer})");
+        let (rtt_ms, mtu) = match state {
+            PathState::Reachable { rtt_us, mtu } => (rtt_us / 1000, *mtu),
+            PathState::Unreachable(reason) => {
+                let message = format!("cannot connect {route} on port {AGENT_PORT}/tcp: {reason}");
+                self.error(PreflightCategory::Reach, message, ROUTE_HINT).peer = Some(peer.clone());
+                return;
+            }
+        };
+        if let Some(PathMtu { path, interface, is_black_hole }) = mtu
+            && path < interface
+        {
+            let mut message =
+                format!("the path MTU {route} is {path}, below the interface MTU of {interface}");
+            let mut hint = format!("raise the MTU between the sites, or set the nodes' MTU to {path}");
+            if is_black_hole {
+                message.push_str(", and larger packets are dropped silently");
+                hint.push_str("; allow ICMP \"fragmentation needed\" messages, or TCP connections may hang");
+            }
+            self.warning(PreflightCategory::Mtu, message, hint, Some(peer));
+        }
+        if *between_masters && rtt_ms > MASTER_RTT_WARNING_MS {
+            let message = format!("the round-trip time between masters {route} is {rtt_ms} ms");
+            let hint = format!(
+                "keep the masters within {MASTER_RTT_WARNING_MS} ms of each other, or etcd writes slowly and may lose its leader"
+            );
+            self.warning(PreflightCategory::Reach, message, hint, Some(peer));
         }
     }
 

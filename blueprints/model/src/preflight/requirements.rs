@@ -7,7 +7,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use super::{Conflict, PreflightCategory};
-use crate::names::{ComponentName, Role};
+use crate::names::{ComponentName, GroupName, NodeName, Role, SiteName};
 use crate::network::Port;
 
 /// The machine requirements of one component, as declared in the stack.
@@ -130,4 +130,14 @@ pub struct Requirements {
     pub conflicts: Vec<Conflict>,
     /// The categories in the blueprint's `preflight.ignore`. Their failures are only warnings.
     pub ignored: BTreeSet<PreflightCategory>,
+    /// The site of each group, for measuring the paths between sites. Empty if all groups are in one site.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub sites: BTreeMap<GroupName, SiteName>,
+}
+
+impl Requirements {
+    /// The site of `node`; `None` if the cluster has one site, or the node's group is not declared.
+    pub fn site_of(&self, node: &NodeName) -> Option<&SiteName> {
+        self.sites.get(node.as_str().rsplit_once('-')?.0)
+    }
 }

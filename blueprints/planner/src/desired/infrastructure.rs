@@ -10,11 +10,13 @@
 //!   └─────────────────────────────────┘     └────────────────────────┘
 //! ```
 //!
-//! The firewall rules are derived from the ports that the stack declares.
+//! The firewall rules are derived from the ports that the stack declares. They refer to the site's own nodes by firewall,
+//! and to the nodes of other sites by address range.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_config::blueprint::{Blueprint, Group};
+use castrum_config::blueprint::{Blueprint, Group, Site};
+use castrum_config::settings::{CommonSettings, Gateways};
 use castrum_config::stack::{PortScope, ServicePort, Stack};
 use castrum_model::names::{Digest, GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName};
 use castrum_model::network::{AGENT_PORT, Port, Protocol};
@@ -45,6 +47,7 @@ pub(super) struct Infrastructure<'a> {
     stack: &'a Stack,
     site: &'a SiteName,
     capabilities: &'a Capabilities,
+    settings: CommonSettings,
     /// The site's zones. Empty if the provider has no subnets.
     zones: Vec<String>,
 }
@@ -56,7 +59,8 @@ impl<'a> Infrastructure<'a> {
         site: &'a SiteName,
         capabilities: &'a Capabilities,
     ) -> Result<Self, ResolveError> {
-        let mut infrastructure = Self { blueprint, stack, site, capabilities, zones: Vec::new() };
+        let settings = blueprint.sites[site].common_settings();
+        let mut infrastructure = Self { blueprint, stack, site, capabilities, settings, zones: Vec::new() };
         let boots_sources = capabilities.image_sources && infrastructure.supports(ResourceKind::Image);
         if infrastructure.image_source().is_some() && !boots_sources {
             let provider = blueprint.sites[site].provider.clone();
@@ -68,6 +72,14 @@ impl<'a> Infrastructure<'a> {
                 return Err(ResolveError::NoZones { site: site.clone() });
             }
         }
+        if infrastructure.supports(ResourceKind::Firewall) && infrastructure.has_nodes(site) {
+            let unknown = infrastructure
+                .other_sites()
+                .find(|(name, other)| other.node_ranges.is_empty() && infrastructure.has_nodes(name));
+            if let Some((other, _)) = unknown {
+                return Err(ResolveError::UnknownNodeRanges { site: site.clone(), other: other.clone() });
+            }
+        }
         Ok(infrastructure)
     }
 
@@ -75,8 +87,30 @@ impl<'a> Infrastructure<'a> {
         self.capabilities.kinds.contains(&kind)
     }
 
-    fn setting(&self, name: &str) -> Option<&str> {
-        self.blueprint.sites[self.site].settings.get(name)?.as_str()
+    fn has_nodes(&self, site: &SiteName) -> bool {
+        self.blueprint.populated_groups(site).next().is_some()
+    }
+
+    fn other_sites(&self) -> impl Iterator<Item = (&'a SiteName, &'a Site)> {
+        self.blueprint.sites.iter().filter(|(name, _)| *name != self.site)
+    }
+
+    /// The sources that match the nodes of other sites. A site without groups counts, because nodes may be moving out of it.
+    fn remote_nodes(&self) -> impl Iterator<Item = TrafficSource> {
+        self.other_sites().flat_map(|(_, site)| cidr_sources(site))
+    }
+
+    /// The sources that match all masters, for the firewall of `role`.
+    fn master_sources(&self, role: Role) -> Vec<TrafficSource> {
+        let local = match role {
+            Role::Master => TrafficSource::SameFirewall,
+            Role::Agent | Role::PublicAgent => TrafficSource::Firewall(MASTERS.to_owned()),
+        };
+        let has_masters =
+            |site| self.blueprint.populated_groups(site).any(|group| group.role == Role::Master);
+        let remote = self.other_sites().filter(|&(name, _)| has_masters(name));
+        let remote = remote.flat_map(|(_, site)| cidr_sources(site));
+        remote.chain(self.has_role(Role::Master).then_some(local)).collect()
     }
 
     fn image_source(&self) -> Option<&ImageSource> {
@@ -131,13 +165,13 @@ impl<'a> Infrastructure<'a> {
 
     fn network(&self) -> NetworkSpec {
         let nodes = self.groups().map(|(_, group)| group.count).sum();
-        let cidr = self.setting("cidr").map(str::to_owned);
+        let cidr = self.settings.cidr.map(|cidr| cidr.to_string());
         NetworkSpec { nodes, cidr }
     }
 
     /// The name of the NAT gateway's address resource, for each zone that has a gateway.
     fn gateways(&self) -> BTreeMap<&str, String> {
-        let per_zone = self.setting("gateways") == Some("per-zone");
+        let per_zone = self.settings.gateways == Gateways::PerZone;
         let zones = self.zones.iter().take(if per_zone { self.zones.len() } else { 1 });
         let zones = zones.filter(|_| self.has_role(Role::Agent) && self.supports(ResourceKind::Address));
         zones.map(|zone| (zone.as_str(), format!("{GATEWAY}-{zone}"))).collect()
@@ -165,8 +199,10 @@ impl<'a> Infrastructure<'a> {
 
     fn firewalls(&self) -> Vec<(String, ResourceSpec)> {
         // On every node, allow SSH from administrators, and traffic between the node agent daemons.
-        let common = [rule(SSH, TrafficSource::Admin), rule(AGENT, TrafficSource::SameFirewall)];
-        let mut firewalls = vec![firewall(COMMON_FIREWALL, common.into())];
+        let mut common =
+            BTreeSet::from([rule(SSH, TrafficSource::Admin), rule(AGENT, TrafficSource::SameFirewall)]);
+        common.extend(self.remote_nodes().map(|from| rule(AGENT, from)));
+        let mut firewalls = vec![firewall(COMMON_FIREWALL, common)];
         for role in Role::ALL.into_iter().filter(|role| self.has_role(*role)) {
             firewalls.push(firewall(role_firewall(role), self.role_rules(role)));
         }
@@ -190,23 +226,23 @@ impl<'a> Infrastructure<'a> {
         let mut rules = BTreeSet::new();
         for ServicePort { number, protocol, from, .. } in self.stack.ports(role) {
             let port = Port { number: *number, protocol: *protocol };
-            let source = match (from, role) {
+            let sources = match (from, role) {
                 (PortScope::Node, _) => continue,
-                (PortScope::Masters, Role::Master) => TrafficSource::SameFirewall,
-                (PortScope::Masters, _) if !self.has_role(Role::Master) => continue,
-                (PortScope::Masters, _) => TrafficSource::Firewall(MASTERS.to_owned()),
-                (PortScope::Cluster, _) => TrafficSource::Firewall(COMMON_FIREWALL.to_owned()),
-                (PortScope::Outside, Role::PublicAgent) => TrafficSource::Anywhere,
-                (PortScope::Outside, Role::Master | Role::Agent) => TrafficSource::Admin,
+                (PortScope::Masters, _) => self.master_sources(role),
+                (PortScope::Cluster, _) => {
+                    self.remote_nodes().chain([TrafficSource::Firewall(COMMON_FIREWALL.to_owned())]).collect()
+                }
+                (PortScope::Outside, Role::PublicAgent) => vec![TrafficSource::Anywhere],
+                (PortScope::Outside, Role::Master | Role::Agent) => vec![TrafficSource::Admin],
             };
-            rules.insert(rule(port, source));
+            rules.extend(sources.into_iter().map(|from| rule(port, from)));
         }
         if role == Role::Master {
             rules.insert(rule(AGENT, TrafficSource::Admin));
         }
         // Private agents have no public address, so SSH goes through a master.
-        if role == Role::Agent && self.has_role(Role::Master) {
-            rules.insert(rule(SSH, TrafficSource::Firewall(MASTERS.to_owned())));
+        if role == Role::Agent {
+            rules.extend(self.master_sources(role).into_iter().map(|from| rule(SSH, from)));
         }
         for (name, balanced, _) in BALANCERS.into_iter().filter(|(_, balanced, _)| *balanced == role) {
             let from = || TrafficSource::Firewall(balancer(name));
@@ -357,6 +393,10 @@ fn group_firewall(group: &GroupName) -> String {
 
 fn balancer(name: &str) -> String {
     format!("{name}-balancer")
+}
+
+fn cidr_sources(site: &Site) -> impl Iterator<Item = TrafficSource> {
+    site.node_ranges.iter().cloned().map(TrafficSource::Cidr)
 }
 
 fn rule(port: Port, from: TrafficSource) -> FirewallRule {

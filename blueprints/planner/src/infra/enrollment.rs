@@ -1,6 +1,6 @@
 //! Enrolls the node agent on each machine, waits for its first status, and fails unreachable nodes.
 
-use castrum_model::names::{ComponentName, NodeName, Timestamp};
+use castrum_model::names::{ComponentName, NodeName, Role, Timestamp};
 use castrum_model::resource::{ObservedMachine, PowerState};
 
 use super::resources::ensure_id;
@@ -132,6 +132,9 @@ fn plan_unreachable_node(
     if !is_ready && draft.is_pending(&ensure_id(&node.machine)) {
         return;
     }
+    if awaits_first_master(draft) {
+        return;
+    }
     let since = observation.and_then(|observation| observation.awaited_since).unwrap_or(draft.now);
     if draft.overdue(since, draft.desired.limits.boot_seconds) {
         let failure = draft.observed.failures.get(&StepId::Enroll { node: name.clone() });
@@ -143,9 +146,12 @@ fn plan_unreachable_node(
     // A node agent with an expired certificate cannot connect, so only SSH can deliver a new one.
     let expired =
         nodes::needs_expired_certificate_replaced(draft.desired, name, draft.observed.heartbeat(name));
+    // An agent node reports through the masters, so restarting its node agent cannot help until a master reports.
+    let can_report = node.role == Role::Master
+        || draft.desired.masters().any(|(master, _)| draft.observed.heartbeat(master).is_some());
     let enroll = (node.is_enrolled_over_ssh() || predates_all_masters(draft, machine) || expired)
         && !nodes::has_expired_certificate(draft, name)
-        && enrolled_at.is_none_or(|at| draft.overdue(at, ENROLL_AGAIN_SECONDS));
+        && enrolled_at.is_none_or(|at| can_report && draft.overdue(at, ENROLL_AGAIN_SECONDS));
     if !enroll {
         let last_seen = match enrolled_at {
             _ if nodes::has_expired_certificate(draft, name) => CERTIFICATE_EXPIRED,
@@ -165,6 +171,13 @@ fn plan_unreachable_node(
             ..agent_wait(name, WaitReason::MachineAddress, "the machine has no address yet", since)
         }),
     }
+}
+
+/// Whether a provider is still creating the first master, which may take longer than `timeouts.boot`.
+fn awaits_first_master(draft: &Draft<'_>) -> bool {
+    let machines = || draft.desired.masters().map(|(_, master)| &master.machine);
+    machines().all(|path| draft.observed.machine(path).is_none())
+        && machines().any(|path| draft.is_pending(&ensure_id(path)))
 }
 
 /// Whether every master is newer than the machine, and one has reported. The machine's node agent then knows

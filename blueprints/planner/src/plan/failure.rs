@@ -51,10 +51,10 @@ pub enum FailureArea {
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum FailureReason {
     // Steps and waits.
-    #[error("{step}: {message} (tried {attempts} times)")]
+    #[error("{step}: {message} (attempts: {attempts})")]
     StepFailed { step: StepId, message: String, attempts: u32 },
     #[error(
-        "{message} (tried {attempts} times); check the provider for a resource labelled `castrum-resource={path}`"
+        "{message} (attempts: {attempts}); check the provider for a resource labelled `castrum-resource={path}`"
     )]
     RemovalFailed { path: ResourcePath, message: String, attempts: u32 },
     #[error("blocked waiting for {waits_for}: {last_seen}")]

@@ -29,6 +29,7 @@ fn requirements() -> Requirements {
         mtu: 1500,
         conflicts: vec![Conflict::with_account("etcd")],
         ignored: BTreeSet::new(),
+        sites: BTreeMap::new(),
     }
 }
 
@@ -53,6 +54,7 @@ fn sufficient() -> Measurements {
         ports: [(port(2379), None)].into(),
         conflicts: Some(String::new()),
         peers: [(other(), reachable_peer())].into(),
+        paths: Vec::new(),
     }
 }
 
@@ -78,6 +80,56 @@ fn failures_after(change: impl FnOnce(&mut Measurements)) -> Vec<(PreflightCateg
     let failures = evaluate_requirements(&requirements(), &measurements);
     assert!(failures.iter().all(|failure| !failure.hint.is_empty()), "{failures:?}");
     failures.into_iter().map(|failure| (failure.category, failure.severity, failure.message)).collect()
+}
+
+fn site_path(between_masters: bool, state: PathState) -> SitePath {
+    let (from, to) = ("rack".parse().expect("a name"), "cloud".parse().expect("a name"));
+    SitePath { from, to, peer: other(), between_masters, state }
+}
+
+#[test]
+fn unreachable_site_is_one_error_that_names_both_sites_and_the_peer() {
+    let mut measurements = sufficient();
+    measurements.paths.push(site_path(false, PathState::Unreachable("no response".to_owned())));
+    let unreachable = PeerMeasurement { agent_error: Some("timeout".to_owned()), ..reachable_peer() };
+    measurements.peers.insert(other(), unreachable);
+    let expected = PreflightFailure {
+        category: PreflightCategory::Reach,
+        severity: Severity::Error,
+        message: "cannot connect from site rack to site cloud (masters-2) on port 7443/tcp: no response"
+            .to_owned(),
+        hint: ROUTE_HINT.to_owned(),
+        peer: Some(other()),
+    };
+    assert_eq!(evaluate_requirements(&requirements(), &measurements), [expected]);
+}
+
+#[test]
+fn small_path_mtu_and_high_latency_between_masters_are_warnings() {
+    let failures = |between_masters, rtt_us, mtu| {
+        failures_after(|m| m.paths.push(site_path(between_masters, PathState::Reachable { rtt_us, mtu })))
+    };
+    let mtu = |path, is_black_hole| Some(PathMtu { path, interface: 9001, is_black_hole });
+    assert_eq!(failures(true, 100_000, mtu(9001, false)), []);
+    assert_eq!(failures(false, 250_000, None), []);
+    let slow = "the round-trip time between masters from site rack to site cloud (masters-2) is 250 ms";
+    assert_eq!(
+        failures(true, 250_000, None),
+        [(PreflightCategory::Reach, Severity::Warning, slow.to_owned())]
+    );
+    let small =
+        "the path MTU from site rack to site cloud (masters-2) is 1500, below the interface MTU of 9001";
+    for (is_black_hole, suffix) in [(false, ""), (true, ", and larger packets are dropped silently")] {
+        let expected = (PreflightCategory::Mtu, Severity::Warning, format!("{small}{suffix}"));
+        assert_eq!(failures(false, 1, mtu(1500, is_black_hole)), [expected]);
+    }
+}
+
+#[test]
+fn sites_of_groups_do_not_change_the_requirements_digest() {
+    let sites = [("agents".parse().expect("a name"), "rack".parse().expect("a name"))].into();
+    let with_sites = Preflight::new(Requirements { sites, ..requirements() });
+    assert_eq!(with_sites.digest, Preflight::new(requirements()).digest);
 }
 
 fn single_failure(
@@ -458,6 +510,7 @@ mod blocked_install {
             at: NOW,
             attempt: 1,
             failures,
+            paths: Vec::new(),
             blocks_install: true,
         }
     }
@@ -491,6 +544,7 @@ mod blocked_install {
             at: NOW,
             attempt: 1,
             failures: Vec::new(),
+            paths: Vec::new(),
             blocks_install: false,
         });
         let decision = decide(&manifest, &facts, NOW);

@@ -170,6 +170,9 @@ impl Evaluator<'_> {
         let last = self.observed.heartbeat(name);
         Some(match last.and_then(|heartbeat| age(heartbeat.at, self.now)) {
             Some(age) => format!("{name} last reported {age} ago"),
+            None if self.observed.nodes.get(name).is_some_and(|node| node.powered_on_at.is_some()) => {
+                format!("{name} has not reported since it was shut down")
+            }
             None => format!("{name} has never reported"),
         })
     }

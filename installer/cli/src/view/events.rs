@@ -81,7 +81,7 @@ fn sentence(kind: &EventKind, at: Timestamp) -> Option<(Tone, String)> {
         }
         EventKind::StepStarted { id, reason } => (Tone::Dim, format!("> {id}: {reason}")),
         EventKind::StepDone { id, outcome } => (Tone::Plain, format!("done {id}: {outcome}")),
-        EventKind::StepFailed { id, message, hint, retry_at } => {
+        EventKind::StepFailed { id, message, hint, retry_at, .. } => {
             let hint = hint.as_ref().map_or(String::new(), |hint| format!(" (hint: {hint})"));
             match retry_at {
                 Some(retry) => {

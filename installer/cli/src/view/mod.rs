@@ -25,6 +25,7 @@ pub mod provider;
 pub mod recover;
 pub mod restore;
 pub mod run_summary;
+mod site_paths;
 pub mod status;
 pub mod style;
 mod table;

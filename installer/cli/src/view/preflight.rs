@@ -1,14 +1,15 @@
-//! `castrum preflight`: one row per node, then each failed check with its hint.
+//! `castrum preflight`: the paths between sites, one row per node, then each failed check with its hint.
 
 use castrum_engine::ops::SiteFailure;
 use castrum_engine::text::clean;
 use castrum_model::diagnostic::Severity;
 use castrum_model::names::{NodeName, Timestamp};
-use castrum_model::preflight::{PreflightCategory, PreflightFailure, PreflightReport};
+use castrum_model::preflight::{PreflightCategory, PreflightFailure, PreflightReport, ROUTE_HINT};
 use castrum_planner::clocks::check_clock_skew;
 use serde_json::{Value, json};
 
 use super::health::{AgentReachability, NodeSummary, nodes};
+use super::site_paths::SitePaths;
 use super::style::{Text, Tone, counted};
 use super::table::{Table, cell, toned};
 use super::{ClusterView, Opts, document};
@@ -19,6 +20,7 @@ pub struct Preflight<'a> {
     sites: &'a [SiteFailure],
     nodes: Vec<NodeSummary<'a>>,
     clocks: Vec<PreflightFailure>,
+    paths: SitePaths<'a>,
 }
 
 impl<'a> Preflight<'a> {
@@ -30,13 +32,16 @@ impl<'a> Preflight<'a> {
         now: Timestamp,
     ) -> Self {
         let mut nodes = nodes(&cluster, now);
+        let reports = nodes.iter().filter_map(|node| Some((node.name, report(&cluster, node)?)));
+        let measured = reports.flat_map(|(node, report)| report.paths.iter().map(move |path| (node, path)));
+        let paths = SitePaths::new(cluster.desired, measured.collect(), only);
         nodes.retain(|node| only.is_none_or(|only| only == node.name));
         let mut requests = cluster.desired.preflight.values();
         let ignored =
             requests.any(|request| request.requirements.ignored.contains(&PreflightCategory::Clock));
         let mut clocks = check_clock_skew(cluster.observed, ignored);
         clocks.retain(|failure| only.is_none() || failure.peer.is_none() || failure.peer.as_ref() == only);
-        Self { cluster, sites, nodes, clocks }
+        Self { cluster, sites, nodes, clocks, paths }
     }
 
     /// Whether preflight passes: no failure blocks installation, and every selected node of an existing
@@ -62,10 +67,18 @@ fn unmeasured(cluster: &ClusterView<'_>, node: &NodeSummary<'_>) -> Option<(Stri
     if !exists || report(cluster, node).is_some() || node.healthy > 0 {
         return None;
     }
+    let site = &node.desired.machine.site;
+    let is_remote = || cluster.desired.masters().all(|(_, master)| master.machine.site != *site);
     let why = match (node.power, node.agent) {
         ("absent", _) => {
             let hint = "`castrum apply` creates the machine".to_owned();
             return Some(("it has no machine yet".to_owned(), hint));
+        }
+        ("on", AgentReachability::Never) if is_remote() => {
+            let why = format!(
+                "its agent has never reported; it is still booting, or site {site} cannot reach the masters (port 7443/tcp)"
+            );
+            return Some((why, ROUTE_HINT.to_owned()));
         }
         ("on", AgentReachability::Never) => {
             "its agent has never reported and may be unable to reach the masters (port 7443/tcp)"
@@ -112,7 +125,7 @@ fn state(report: Option<&PreflightReport>) -> (Tone, &'static str) {
 }
 
 pub fn preflight_text(preflight: &Preflight<'_>, opts: &Opts) -> String {
-    let Preflight { cluster, sites, nodes: all, clocks } = preflight;
+    let Preflight { cluster, sites, nodes: all, clocks, paths } = preflight;
     let mut text = Text::new(opts);
     let blocked = all.iter().filter(|node| is_blocked(cluster, node)).count();
     let total = counted(all.len(), "node");
@@ -125,6 +138,7 @@ pub fn preflight_text(preflight: &Preflight<'_>, opts: &Opts) -> String {
         }
     }
     clock_lines(&mut text, clocks, all.len() + 1);
+    paths.write(&mut text);
     text.heading("Nodes");
     text.out.push_str(&table(cluster, all, opts));
     for node in all {
@@ -178,7 +192,7 @@ fn table(cluster: &ClusterView<'_>, all: &[NodeSummary<'_>], opts: &Opts) -> Str
 }
 
 pub fn preflight_json(preflight: &Preflight<'_>) -> Value {
-    let Preflight { cluster, sites, nodes: all, clocks } = preflight;
+    let Preflight { cluster, sites, nodes: all, clocks, paths } = preflight;
     let node = |node: &NodeSummary<'_>| {
         let report = report(cluster, node);
         json!({
@@ -196,6 +210,7 @@ pub fn preflight_json(preflight: &Preflight<'_>) -> Value {
         "cluster": { "id": cluster.desired.cluster, "name": cluster.desired.name },
         "clear": preflight.is_clear(),
         "clocks": clocks,
+        "paths": paths.json(),
         "sites": sites.iter().map(site).collect::<Vec<_>>(),
         "nodes": all.iter().map(node).collect::<Vec<_>>(),
     });

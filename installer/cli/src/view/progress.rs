@@ -107,7 +107,8 @@ impl Inner {
             | EventKind::Notice { .. }
             | EventKind::Interrupted
             | EventKind::RunFinished { .. } => true,
-            EventKind::StepFailed { .. } => self.state.print_failure,
+            // The status lines already show what a step that is not ready waits for.
+            EventKind::StepFailed { not_ready, .. } => self.state.print_failure && !not_ready,
             EventKind::StepActivity { .. }
             | EventKind::BootStage { .. }
             | EventKind::StepDone { .. }

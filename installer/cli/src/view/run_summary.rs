@@ -1,8 +1,9 @@
 //! The summary at the end of a run: cluster health, duration, failures with hints, and next commands.
 
+use castrum_engine::text::clean;
 use castrum_model::names::{ClusterName, NodeName};
 use castrum_planner::event::{Event, EventKind};
-use castrum_planner::plan::{FailureArea, FailureReason, Plan, PlanFailure, StepReason};
+use castrum_planner::plan::{FailureArea, FailureReason, Plan, PlanFailure, StepId, StepReason};
 
 use super::blocked::{failure_section, wait_section};
 use super::boot::failed_boot_sections;
@@ -47,7 +48,9 @@ pub fn finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
         text.line("");
         text.out.push_str(&critical_lines(&timeline, opts));
     }
-    let hint = |failure: &PlanFailure| Some(hint(failure, Some(finish.blueprint)));
+    let hint = |failure: &PlanFailure| {
+        provider_hint(failure, finish.events).or_else(|| Some(hint(failure, Some(finish.blueprint))))
+    };
     failure_section(&mut text, &cluster.plan.failures, MAX_SHOWN, hint);
     batch_rollback_line(&mut text, finish.events);
     let waiting: Vec<_> = cluster.plan.blocked.iter().filter(|blocked| !blocked.stalled).cloned().collect();
@@ -84,6 +87,18 @@ fn batch_rollback_line(text: &mut Text, events: &[Event]) {
         let names = ranges(&rolled_back, text.opts.limit(MAX_SHOWN));
         text.wrapped(4, &format!("  also rolled back, as part of the same batch: {names}"));
     }
+}
+
+/// The provider's hint for the last attempt to create or change a resource.
+fn provider_hint(failure: &PlanFailure, events: &[Event]) -> Option<String> {
+    let FailureReason::StepFailed { step: step @ StepId::Ensure { .. }, .. } = &failure.reason else {
+        return None;
+    };
+    let last = events.iter().rev().find_map(|event| match &event.kind {
+        EventKind::StepFailed { id, hint, .. } if id == step => Some(hint),
+        _ => None,
+    });
+    last?.as_deref().map(clean)
 }
 
 /// Returns the suggested fix for a failure. `blueprint` is `None` for `destroy`.

@@ -19,6 +19,7 @@ use castrum_planner::lock::{AppliedConfig, AppliedConfigs, Lock, LockedImage, co
 
 use super::error::{Error, ErrorClass, WithClass as _};
 use super::files::read_blueprint;
+use super::site_networks::complete_node_ranges;
 use super::validation;
 use crate::keyring::trust::Trust;
 use crate::keyring::{KeyringFile, Unlock, storage_of};
@@ -99,7 +100,8 @@ impl Context {
         let stack = Stack::read(&files).and_then(|stack| stack.with_checks(&blueprint.checks));
         let stack = stack.with_class(ErrorClass::InvalidBlueprint)?;
         files.append(&mut custom_check_scripts(&document, &blueprint, project.dir())?);
-        let problems = validation::check(&blueprint, &stack);
+        let (problems, answers) = validation::check(&blueprint, &stack);
+        complete_node_ranges(&mut blueprint, &answers);
         let mut findings = document.findings_with(&problems);
         findings.list.extend(checked.warnings.list);
         findings.hide_secrets();

@@ -1,8 +1,9 @@
 //! Read-only operations: observes a cluster once, or watches it until a condition holds.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use castrum_model::names::Timestamp;
+use castrum_model::names::{NodeName, Timestamp};
 use castrum_planner::desired::Desired;
 use castrum_planner::history::{WaitTracker, failures_from_journal};
 use castrum_planner::lock::Lock;
@@ -15,6 +16,7 @@ use super::context::{Context, lock_with_placeholders};
 use super::environment::{clock, observer_fleet};
 use super::error::{Error, ErrorClass, WithClass as _};
 use super::frontend::Frontend;
+use super::power::stop_times;
 use super::preview::{Preview, preview};
 use crate::reconcile::Engine;
 
@@ -50,6 +52,7 @@ pub async fn inspect(
 pub struct Watcher {
     pub desired: Desired,
     engine: Engine,
+    stop_times: BTreeMap<NodeName, Timestamp>,
     started: Instant,
     timeout: Duration,
 }
@@ -63,14 +66,15 @@ impl Watcher {
         let trust = context.trust(&lock.pins.cluster_id)?;
         let desired = desired.with_keys(trust.keys()?);
         let (fleet, clock) = (observer_fleet(&lock.pins.cluster_id, &sites, Some(&trust))?, clock(&sites));
-        Ok(Self { desired, engine: Engine::observer(sites, fleet, clock, None), started, timeout })
+        let engine = Engine::observer(sites, fleet, clock, None);
+        Ok(Self { desired, engine, stop_times: stop_times(context), started, timeout })
     }
 
     /// Evaluates `condition` on every new observation. Returns whether the condition became true before the timeout.
     pub async fn until(&self, condition: impl FnMut(&Observed, Timestamp) -> bool) -> bool {
         let remaining = self.timeout.saturating_sub(self.started.elapsed());
         let deadline = self.engine.clock.now().plus(remaining.as_millis().try_into().unwrap_or(u64::MAX));
-        self.engine.watch(&self.desired, deadline, condition).await
+        self.engine.watch(&self.desired, &self.stop_times, deadline, condition).await
     }
 }
 

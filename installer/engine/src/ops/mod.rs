@@ -34,6 +34,7 @@ mod safeguards;
 mod saved_plan;
 mod scale;
 mod settings_schema;
+mod site_networks;
 mod sites;
 mod upgrade;
 mod validation;

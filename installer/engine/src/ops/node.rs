@@ -5,11 +5,11 @@ use std::sync::Arc;
 use castrum_model::names::{ComponentName, NodeName, ResourcePath, Role};
 use castrum_model::resource::PowerState;
 use castrum_planner::observed::Observed;
-use castrum_provider::{FailureClass, Provider};
+use castrum_provider::{Clock, FailureClass, Provider};
 use castrum_transport::{Session, command_line};
 
 use super::context::Context;
-use super::environment::{is_simulated, real_fleet};
+use super::environment::{clock, is_simulated, real_fleet};
 use super::error::{Error, ErrorClass, WithClass as _};
 use crate::reconcile::{endpoints, reach};
 
@@ -18,6 +18,7 @@ pub(super) struct NodeMachine {
     pub(super) provider: Arc<dyn Provider>,
     pub(super) path: ResourcePath,
     pub(super) role: Role,
+    pub(super) clock: Arc<dyn Clock>,
 }
 
 impl NodeMachine {
@@ -26,7 +27,12 @@ impl NodeMachine {
         let (sites, desired) = context.resolve(Some(context.existing_lock()?)).await?;
         let node = desired.nodes.get(name).ok_or_else(|| Error::unknown_node(name, desired.nodes.keys()))?;
         let provider = sites.provider_for(&node.machine).expect("the site of a declared node is open");
-        Ok(Self { provider: Arc::clone(provider), path: node.machine.clone(), role: node.role })
+        Ok(Self {
+            provider: Arc::clone(provider),
+            path: node.machine.clone(),
+            role: node.role,
+            clock: clock(&sites),
+        })
     }
 }
 

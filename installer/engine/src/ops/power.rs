@@ -1,16 +1,21 @@
 //! Powers a node's machine on or off through its provider, which also works while the platform is down.
 
-use castrum_model::names::{ComponentName, NodeName, Role};
+use std::collections::BTreeMap;
+
+use castrum_model::names::{ComponentName, NodeName, Role, Timestamp};
 use castrum_model::status::Phase;
 use castrum_provider::{BootDevice, Failure, PowerState};
 use serde::Serialize;
 
 use super::context::Context;
 use super::error::Error;
+use super::files::write_file;
 use super::frontend::{Confirmation, Frontend};
 use super::node::NodeMachine;
 use super::operation::Operation;
 use super::preview::{Preview, preview};
+
+const STOP_TIMES_FILE: &str = "stop-times.json";
 
 /// The change to a machine's power.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -49,7 +54,7 @@ pub async fn set_power(
 ) -> Result<PowerChange, Error> {
     let PowerOptions { node, action, force, boot_device, .. } = options;
     let _operation = Operation::begin(context, frontend, "node power")?;
-    let NodeMachine { provider, path, role } = NodeMachine::find(context, node).await?;
+    let NodeMachine { provider, path, role, clock } = NodeMachine::find(context, node).await?;
     let capabilities = provider.capabilities();
     let name = &capabilities.provider;
     let Some(power) = provider.power() else {
@@ -86,11 +91,23 @@ pub async fn set_power(
         frontend.note(&format!("shutting down {node}\n"));
         power.set(&path, PowerState::Off).await.map_err(failed("shut down"))?;
     }
+    if stops {
+        let mut times = stop_times(context);
+        times.insert(node.clone(), clock.now());
+        let json = serde_json::to_vec(&times).expect("names and times serialize to JSON");
+        write_file(&context.project.work_dir().join(STOP_TIMES_FILE), &json, 0o600)?;
+    }
     if *action == PowerAction::Off {
         return Ok(PowerChange { before, after: PowerState::Off });
     }
     power.set(&path, PowerState::On).await.map_err(failed("power on"))?;
     Ok(PowerChange { before, after: PowerState::On })
+}
+
+/// When [`set_power`] last stopped each node. An earlier heartbeat says nothing about the node's health, even if it is recent.
+pub(super) fn stop_times(context: &Context) -> BTreeMap<NodeName, Timestamp> {
+    let json = std::fs::read(context.project.work_dir().join(STOP_TIMES_FILE)).unwrap_or_default();
+    serde_json::from_slice(&json).unwrap_or_default()
 }
 
 /// Refuses to stop a master that a quorum store needs. Like the disruption check, only warns if the store has too few members to

@@ -111,11 +111,22 @@ impl Preview {
         }
     }
 
-    /// Runs the preflight checks of every provider.
+    /// Runs the preflight checks of every provider, including those of each machine that a run would create.
     pub async fn site_preflight(&self) -> Vec<SiteFailure> {
+        self.run_site_preflight(true).await
+    }
+
+    /// Runs the checks that must pass before a run starts. A machine that cannot be created blocks the run only if the
+    /// run also deletes a machine.
+    pub(super) async fn blocking_site_preflight(&self) -> Vec<SiteFailure> {
+        self.run_site_preflight(self.removals().iter().any(|path| path.kind == ResourceKind::Machine)).await
+    }
+
+    async fn run_site_preflight(&self, checks_machines: bool) -> Vec<SiteFailure> {
         let mut failures = Vec::new();
         for (site, provider) in &self.sites.0 {
-            for Failure { message, hint, .. } in provider.preflight(&self.replacements(site)).await {
+            let machines = if checks_machines { self.new_machines(site) } else { Vec::new() };
+            for Failure { message, hint, .. } in provider.preflight(&machines).await {
                 failures.push(SiteFailure { site: site.to_string(), message, hint });
             }
         }
@@ -130,12 +141,9 @@ impl Preview {
         self.observed.resources.keys().filter(is_removed).cloned().collect()
     }
 
-    /// The machines that a run will create in `site`; empty unless it also deletes a machine in any site.
-    fn replacements(&self, site: &SiteName) -> Vec<MachineSpec> {
+    /// The machines that a run will create in `site`.
+    fn new_machines(&self, site: &SiteName) -> Vec<MachineSpec> {
         let removals = self.removals();
-        if !removals.iter().any(|path| path.kind == ResourceKind::Machine) {
-            return Vec::new();
-        }
         let is_new =
             |path: &ResourcePath| removals.contains(path) || !self.observed.resources.contains_key(path);
         let created = self.desired.resources.iter().filter(|(path, _)| path.site == *site && is_new(path));

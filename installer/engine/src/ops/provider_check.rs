@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use castrum_config::settings::CommonSettings;
 use castrum_model::names::{ClusterId, NodeName, ResourceKind, ResourcePath, SiteName};
 use castrum_model::os::RELEASE;
 use castrum_model::resource::{Capabilities, ExistingMachine, ImageSource, InventoryHost};
@@ -124,9 +125,8 @@ impl ProviderUnderTest {
     fn new(options: ProviderCheckOptions<'_>) -> Result<Self, Error> {
         // Provider names follow the same rules as site names.
         options.name.parse::<SiteName>().with_class(ErrorClass::Usage)?;
-        let zones = options.settings.get("zones").and_then(Value::as_array).into_iter().flatten();
         let mut candidate = Self {
-            zones: zones.filter_map(|zone| zone.as_str().map(str::to_owned)).collect(),
+            zones: CommonSettings::read(&options.settings).zones,
             name: options.name.to_owned(),
             site: "check".parse().with_class(ErrorClass::Usage)?,
             settings: options.settings,

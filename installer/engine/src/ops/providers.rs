@@ -10,6 +10,7 @@ use castrum_provider_sim::{Sim, World};
 use castrum_provider_ssh::{ExistingHosts, SshOptions, SshProvider};
 
 use super::error::{Error, ErrorClass, WithClass as _};
+use crate::reconcile::HOST_DEADLINE;
 
 /// The name of the provider whose time is virtual.
 pub(super) const SIM: &str = "sim";
@@ -88,7 +89,11 @@ pub(super) async fn open(
                     dirs.join(", ")
                 )));
             };
-            let started = ProcessProvider::start(executable, hello, CallTimeouts::default()).await;
+            let mut timeouts = CallTimeouts::default();
+            if !hello.hosts.is_empty() {
+                timeouts.mutation = HOST_DEADLINE;
+            }
+            let started = ProcessProvider::start(executable, hello, timeouts).await;
             Ok(ProviderInstance::process(started.map_err(OpenError::Failed)?))
         }
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use castrum_config::settings::CommonSettings;
 use castrum_config::stack::{ChangeClass, Reversibility};
 use castrum_model::names::{ComponentName, NodeName, ResourceKind, SiteName};
 use castrum_planner::backup::all_masters_lost;
@@ -22,7 +23,6 @@ use crate::reconcile::{Sites, identity_mismatch};
 use crate::text::{difference_sentence, violation_sentence};
 
 const IMAGE: &str = "image";
-const CIDR: &str = "cidr";
 /// Delays in milliseconds before each attempt to read a site's identity.
 const IDENTITY_DELAYS_MS: [u64; 5] = [0, 500, 1_500, 4_000, 8_000];
 
@@ -91,18 +91,18 @@ impl Context {
         }
         for (name, site) in &self.blueprint.sites {
             let Some(pinned) = lock.pins.sites.get(name) else { continue };
-            let changed = |setting| pinned.settings.get(setting) != site.settings.get(setting);
+            let cidr_changed = CommonSettings::read(&pinned.settings).cidr != site.common_settings().cidr;
             let mut resources = preview.observed.resources.keys();
-            if changed(CIDR) && resources.any(|path| path.site == *name && path.kind == ResourceKind::Network)
+            if cidr_changed && resources.any(|path| path.site == *name && path.kind == ResourceKind::Network)
             {
                 let text = format!(
-                    "`sites.{name}.settings.{CIDR}` has changed, but an existing network keeps its address range"
+                    "`sites.{name}.settings.cidr` has changed, but an existing network keeps its address range"
                 );
                 return Err(Error::refused(text)
                     .hint("revert the setting, or declare a second site with the new range and move the groups there"));
             }
             let pins_image = preview.sites.0.get(name).is_some_and(|provider| provider.images().is_some());
-            if changed(IMAGE)
+            if pinned.settings.get(IMAGE) != site.settings.get(IMAGE)
                 && pins_image
                 && let Some(image) = lock.pins.images.get(name)
             {
@@ -269,7 +269,13 @@ fn without_keyring(context: &Context, observed: &Observed) -> Result<Option<(Str
 
 /// Refuses to continue if a provider's preflight check fails.
 pub(super) async fn preflight(preview: &Preview) -> Result<(), Error> {
-    let failures = preview.site_preflight().await;
+    let mut failures = preview.blocking_site_preflight().await;
+    // A site that is down must not block the other sites of an existing cluster: the run reports it and leaves it unchanged.
+    // A deletion is blocked, because the site may be needed for the replacement.
+    if !preview.observed.resources.is_empty() && preview.removals().is_empty() {
+        let down = || preview.observed.unobserved.iter().filter(|unobserved| unobserved.kind.is_none());
+        failures.retain(|failure| down().all(|unobserved| unobserved.site.as_str() != failure.site));
+    }
     let mut lines = failures.iter().map(|failure| format!("site `{}`: {}", failure.site, failure.message));
     let Some(first) = lines.next() else { return Ok(()) };
     let error = Error { causes: lines.collect(), ..Error::new(ErrorClass::Preflight, first) };

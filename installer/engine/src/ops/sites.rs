@@ -192,7 +192,12 @@ impl Context {
 }
 
 fn as_declared(pinned: &LockedSite) -> Site {
-    Site { provider: pinned.provider.clone(), image: None, settings: pinned.settings.clone() }
+    Site {
+        provider: pinned.provider.clone(),
+        image: None,
+        node_ranges: Vec::new(),
+        settings: pinned.settings.clone(),
+    }
 }
 
 /// Whether the site has resources of the cluster, or cannot be fully observed.

@@ -20,14 +20,16 @@ use super::error::{Error, ErrorClass};
 use super::preview::Preview;
 use super::providers;
 use super::settings_schema::SchemaChecker;
+use super::site_networks;
 
 const SSH_HOSTS_HINT: &str = "list the existing hosts: `machines: [{ address: 10.0.0.5 }]`";
 const NAMED_HOSTS_HINT: &str = "list the hosts by name: `machines: [{ name: rack1-u07, settings: { ... } }]`";
 
 /// Every error in the blueprint's settings, and a warning (`Code::Advice`) for each site that could not be checked.
-pub(super) fn check(blueprint: &Blueprint, stack: &Stack) -> Vec<Problem> {
+/// Also returns the answers of the providers, by site.
+pub(super) fn check(blueprint: &Blueprint, stack: &Stack) -> (Vec<Problem>, BTreeMap<SiteName, Validation>) {
     let mut problems = check_stack(&blueprint.stack, stack);
-    let mut default_pools = BTreeMap::new();
+    let (mut default_pools, mut answers) = (BTreeMap::new(), BTreeMap::new());
     for (name, site) in &blueprint.sites {
         let answer = ask_provider(&site.provider, name, &request_for(blueprint, name, site));
         let has_inventory = answer.as_ref().ok().map(|validation| validation.schema.host.is_some());
@@ -58,9 +60,11 @@ pub(super) fn check(blueprint: &Blueprint, stack: &Stack) -> Vec<Problem> {
         if let Some(pool) = validation.default_pool.as_deref().and_then(parse_cidr) {
             default_pools.insert(name.clone(), pool);
         }
+        answers.insert(name.clone(), validation);
     }
     problems.extend(overlaps(blueprint, stack, &default_pools));
-    problems
+    problems.extend(site_networks::check(blueprint, &answers));
+    (problems, answers)
 }
 
 /// Rejects invalid `--setting` arguments of `provider check`.
@@ -113,6 +117,16 @@ fn check_settings(
     let (provider, schemas) = (site.provider.as_str(), &validation.schema);
     let mut problems =
         below(&["sites", name.as_str(), "settings"], site_problems(provider, &site.settings, validation)?);
+    if site.image.is_some() && !validation.image_sources {
+        problems.push(Problem {
+            keys: ["sites", name.as_str(), "image"].map(str::to_owned).into(),
+            code: Code::Conflict,
+            message: format!("provider `{provider}` cannot boot machines from an image file"),
+            hint: Some(
+                "remove `image`, or use a provider that supports it, such as `libvirt` or `metal`".to_owned(),
+            ),
+        });
+    }
     let none = no_settings();
     let group_checker =
         SchemaChecker::new(provider, "group setting", schemas.group.as_ref().unwrap_or(&none))?;

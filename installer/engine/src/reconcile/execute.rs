@@ -136,8 +136,11 @@ pub type UserDataByNode = BTreeMap<NodeName, UserData>;
 const STEP_DEADLINE: Duration = Duration::from_mins(30);
 /// The pause between decommission requests. The master also long-polls each request.
 const DECOMMISSION_POLL_MS: u64 = 1_000;
+/// The time limit of installing or erasing an inventory host. Zeroing a large hard disk takes hours, and the provider
+/// limits each boot stage itself.
+pub(crate) const HOST_DEADLINE: Duration = Duration::from_hours(24);
 /// The time limit of one deletion, so that a hung call cannot block `destroy`.
-/// A deletion with a provider's warning gets [`STEP_DEADLINE`], because it may boot a host to erase its disk.
+/// A deletion with a provider's warning gets [`HOST_DEADLINE`], because it may boot a host to erase its disk.
 const REMOVE_DEADLINE: Duration = Duration::from_mins(5);
 
 /// Turns steps into jobs. `stored` is the state as written in the lock file.
@@ -276,8 +279,10 @@ async fn ensure(
     let EnsureStep { path, spec, .. } = step;
     let provider = engine.sites.provider_for(&path).ok_or_else(|| no_site(&path))?;
     let lane = (path.site.clone(), Some(path.kind));
+    let is_host = matches!(&spec, ResourceSpec::Machine(machine) if machine.host.is_some());
+    let deadline = if is_host { HOST_DEADLINE } else { STEP_DEADLINE };
     let request = EnsureRequest { path, spec, user_data };
-    let ensured = call(engine, &rate_limiter, lane, STEP_DEADLINE, || provider.ensure(&request)).await;
+    let ensured = call(engine, &rate_limiter, lane, deadline, || provider.ensure(&request)).await;
     let EnsureResponse { change, resource } = ensured?;
     Ok(Effect::Ensured(Box::new(resource), change))
 }
@@ -300,7 +305,7 @@ async fn remove(
     };
     let warnings = path.node().and_then(|node| provider.capabilities().warnings.remove(&node));
     let may_erase = warnings.is_some_and(|warnings| warnings.remove.is_some());
-    let deadline = if may_erase { STEP_DEADLINE } else { REMOVE_DEADLINE };
+    let deadline = if may_erase { HOST_DEADLINE } else { REMOVE_DEADLINE };
     let removed = call(engine, &rate_limiter, lane, deadline, remove).await?;
     Ok(Effect::Removed(path, removed))
 }

@@ -39,7 +39,7 @@ use castrum_planner::observed::{FailedAttempt, Observed};
 use castrum_planner::plan::{Action, Plan, PlanFailure, Progress, Step, StepId};
 use castrum_planner::planner::Planner;
 use castrum_provider::{
-    Change, Clock, Failure, Fleet, FleetEvent, NodeEndpoint, ObservedResource, PowerState,
+    Change, Clock, Failure, FailureClass, Fleet, FleetEvent, NodeEndpoint, ObservedResource, PowerState,
 };
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
@@ -48,6 +48,7 @@ use tokio::time::Instant;
 use crate::cancel::Cancel;
 use crate::events::{Events, Listener};
 use contention::Contention;
+pub(crate) use execute::HOST_DEADLINE;
 use execute::{Effect, Job, StepError, StepResult};
 pub use execute::{ProjectPort, UserDataByNode, reach};
 pub use noop::Noop;
@@ -451,13 +452,14 @@ impl<'e> Run<'e> {
     fn record_failure(&self, id: StepId, error: StepError, observed: &mut Observed, now: Timestamp) {
         let times = observed.failure_count(&id, error.failure.operation.as_deref());
         let retry_at = retry::retry_at(&error.failure, times, now).filter(|_| !error.timed_out);
+        let not_ready = error.failure.class == FailureClass::NotReady && retry_at.is_some();
         let Failure { message, hint, operation, .. } = error.failure;
         observed.record_failure(
             &id,
             FailedAttempt { message: message.clone(), call: operation, retry_at },
             now,
         );
-        self.engine.events.emit(EventKind::StepFailed { id, message, hint, retry_at });
+        self.engine.events.emit(EventKind::StepFailed { id, message, hint, retry_at, not_ready });
     }
 }
 
@@ -475,10 +477,16 @@ fn apply(effect: Effect, observed: &mut Observed, desired: &mut Desired, now: Ti
                 if change != Change::Unchanged && !observed.resources.get(&resource.path).is_some_and(is_on) {
                     observed.record_power_on(&node, now);
                 }
-                // The boot timeout starts when the provider has finished the machine.
+                // A node's boot timeout starts when the providers have finished its machine and that of the first master.
                 let was_ready = observed.resources.get(&resource.path).is_some_and(|known| known.ready);
-                if let Some(entry) = observed.nodes.get_mut(&node).filter(|_| resource.ready && !was_ready) {
-                    entry.awaited_since = entry.awaited_since.and(Some(now));
+                let is_first_master = desired.masters().any(|(name, _)| *name == node)
+                    && desired.masters().all(|(_, master)| observed.machine(&master.machine).is_none());
+                if resource.ready && !was_ready {
+                    for (_, entry) in
+                        observed.nodes.iter_mut().filter(|(name, _)| is_first_master || **name == node)
+                    {
+                        entry.awaited_since = entry.awaited_since.and(Some(now));
+                    }
                 }
             }
             observed.record_resource(*resource);

@@ -1,6 +1,8 @@
 //! Watches a cluster that another command may still be creating. Receives node updates, and refreshes the
 //! sites to find new machines.
 
+use std::collections::BTreeMap;
+
 use castrum_model::names::{NodeName, Timestamp};
 use castrum_planner::desired::Desired;
 use castrum_planner::observed::Observed;
@@ -14,9 +16,11 @@ const SLOW_REFRESH_MS: u64 = 30_000;
 
 impl Engine {
     /// Watches the cluster until `condition` holds or `deadline` passes. Returns whether the condition held.
+    /// Ignores each node's heartbeats up to its time in `stop_times`.
     pub async fn watch(
         &self,
         desired: &Desired,
+        stop_times: &BTreeMap<NodeName, Timestamp>,
         deadline: Timestamp,
         mut condition: impl FnMut(&Observed, Timestamp) -> bool,
     ) -> bool {
@@ -27,6 +31,11 @@ impl Engine {
             observed = self.observe(desired) => observed,
             () = self.clock.sleep_until(first) => return false,
         };
+        for (node, stopped_at) in stop_times {
+            if observed.heartbeat(node).is_none_or(|heartbeat| heartbeat.at <= *stopped_at) {
+                observed.record_power_on(node, stopped_at.plus(1));
+            }
+        }
         let mut refresh_at = self.clock.now().plus(REFRESH_MS);
         loop {
             let now = self.clock.now();

@@ -175,6 +175,7 @@ impl<B: Backend> NodeMachine<B> {
             failures: measurements
                 .map(|measurements| evaluate_requirements(&preflight.requirements, measurements))
                 .unwrap_or_default(),
+            paths: measurements.map(|measurements| measurements.paths.clone()).unwrap_or_default(),
             // `write_status` computes this field.
             blocks_install: false,
         };

@@ -28,6 +28,7 @@ pub fn apply(manifest: &Manifest, facts: &mut NodeFacts, action: &Action) {
                 at,
                 attempt: 1,
                 failures: Vec::new(),
+                paths: Vec::new(),
                 blocks_install: false,
             });
         }

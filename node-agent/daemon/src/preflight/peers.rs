@@ -25,6 +25,7 @@ use crate::error::chain;
 use crate::http::HttpError;
 
 const SAMPLE_SIZE: usize = 16;
+const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for a probe request. Testing blocked ports takes several seconds.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(8);
 const MAX_RESPONSE_BYTES: usize = 256 * 1024;
@@ -35,7 +36,7 @@ pub(crate) async fn probe_peers(
     listeners: &ProbeListeners,
     requirements: &Requirements,
 ) -> BTreeMap<NodeName, PeerMeasurement> {
-    let peers = select_peers(cluster, cluster.nodes().await);
+    let peers = select_peers(cluster, cluster.nodes(LIST_TIMEOUT).await);
     if peers.is_empty() {
         return BTreeMap::new();
     }

@@ -78,6 +78,7 @@ async fn desired_rules(aws: &AwsProvider, spec: &FirewallSpec, own_id: &str) -> 
                 vec![Source::Group(aws.resolve(&aws.path(ResourceKind::Firewall, name), GROUP).await?)]
             }
             TrafficSource::Admin => aws.settings.admin.iter().map(range_source).collect(),
+            TrafficSource::Cidr(range) => vec![Source::V4(range.clone())],
             TrafficSource::Anywhere => vec![Source::V4(ANY_IPV4.to_owned()), Source::V6("::/0".to_owned())],
         };
         rules.extend(sources.into_iter().map(|source| Rule::for_port(rule.port, source)));

@@ -48,13 +48,14 @@ pub async fn validate(
             let problem = SettingProblem { path: Vec::new(), message: failure.message, hint: failure.hint };
             // The provider sent no schema, so the problem stands for all of the site's settings.
             let schema = SettingsSchema { site: Some(true.into()), ..SettingsSchema::default() };
-            Validation { schema, problems: vec![problem], ..Validation::default() }
+            Validation { schema, problems: vec![problem], image_sources: true, ..Validation::default() }
         }
         Ok(HelloRejection { failure }) => return Err(context.redact_failure(failure)),
         Err(_) => serde_json::from_value(response)
             .map_err(|_| context.failure(FailureClass::Unsupported, "does not implement validation"))?,
     };
-    for problem in validation.problems.iter_mut().chain(validation.host_problems.values_mut().flatten()) {
+    let site_problems = validation.problems.iter_mut().chain(&mut validation.isolated);
+    for problem in site_problems.chain(validation.host_problems.values_mut().flatten()) {
         problem.message = context.redactor.redact(&problem.message);
         problem.hint = problem.hint.take().map(|hint| context.redactor.redact(&hint));
     }

@@ -24,11 +24,12 @@ chroot "$root" env -u INITRD update-initramfs -c -k "$kernel" >/dev/null
 ln -sf "boot/initrd.img-$kernel" "$root/initrd.img"
 
 # The root partition is the one that GRUB was loaded from, so other disks with the same image do not matter.
-# Kernel packages keep the two symbolic links up to date.
+# Kernel packages keep the two symbolic links up to date. Without `no_timer_check`, a virtual machine on a busy host can
+# panic at boot.
 mkdir -p "$root/boot/grub"
 cat > "$root/boot/grub/grub.cfg" <<'CFG'
 probe --set=partuuid --part-uuid $root
-linux /vmlinuz root=PARTUUID=$partuuid rw console=tty0 console=ttyS0,115200 loglevel=4
+linux /vmlinuz root=PARTUUID=$partuuid rw no_timer_check console=tty0 console=ttyS0,115200 loglevel=4
 initrd /initrd.img
 boot
 CFG

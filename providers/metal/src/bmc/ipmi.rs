@@ -11,7 +11,7 @@ use super::{
     BmcSettings, BootOverride, Driver, Firmware, PowerCommand, boot_override_ignored, credentials_refused,
 };
 
-const DEFAULT_PORT: u16 = 623;
+pub const DEFAULT_PORT: u16 = 623;
 
 // The boot flags (section 28.13, parameter 5). They are sent as raw bytes, because `chassis bootdev` cannot combine
 // its options in some versions of `ipmitool`.

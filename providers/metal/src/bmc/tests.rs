@@ -165,6 +165,18 @@ async fn forgotten_boot_device_is_detected() {
 }
 
 #[tokio::test]
+async fn power_change_outlasts_a_brief_outage_of_the_bmc() {
+    let system = |state| {
+        ok(json!({ "PowerState": state, "Actions": { "#ComputerSystem.Reset": { "target": "/reset" } } }))
+    };
+    let outage = Reply { status: 503, body: Value::Null };
+    let mut replies = [system("Off"), system("Off"), ok(Value::Null), outage].into_iter();
+    let fixture = Fixture::new(SYSTEM, move |_| replies.next().unwrap_or_else(|| system("On"))).await;
+    assert_eq!(fixture.bmc.power_on().await, Ok(()));
+    assert_eq!(fixture.count(), 5);
+}
+
+#[tokio::test]
 async fn error_includes_the_extended_message() {
     let body =
         json!({ "error": { "message": "See below.", "@Message.ExtendedInfo": [{ "Message": "In POST." }] } });

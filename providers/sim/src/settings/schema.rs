@@ -11,6 +11,13 @@ const NAME: &str = "^[a-z]([a-z0-9-]*[a-z0-9])?$";
 pub(super) fn site() -> Value {
     let properties = MachineProperty::ALL.map(MachineProperty::as_str);
     let buckets = CallClass::ALL.map(|(_, key)| (key, bucket(&format!("The rate limit of `{key}` calls."))));
+    let warnings = object(
+        "The warnings for one machine.",
+        [
+            ("create", text("The side effect of creating it.")),
+            ("remove", text("The side effect of removing it.")),
+        ],
+    );
     object(
         "The timing, limits and faults of a simulated site.",
         [
@@ -32,7 +39,10 @@ pub(super) fn site() -> Value {
                     &component("The behavior of one component."),
                 ),
             ),
-            ("console", flag("Whether the site reports boot stages and has consoles.")),
+            (
+                "console",
+                flag("Whether the site reports boot stages, has consoles, and can select boot devices."),
+            ),
             ("faults", faults()),
             (
                 "fixed",
@@ -52,6 +62,7 @@ pub(super) fn site() -> Value {
             ("newestImage", text("The newest provider image that machines boot from.")),
             ("seed", count("The seed of all random values.")),
             ("state", text("The file in which the simulation is saved between commands.")),
+            ("warnings", named("The warnings that a plan shows, by node name.", &warnings)),
             ("zones", strings("The site's zones. Needs `cloud`.")),
         ],
     )

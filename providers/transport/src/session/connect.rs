@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use crate::auth::authenticate;
 use crate::error::{SshError, fingerprint};
-use crate::host_key::{HostKeyCheck, HostKeyPolicy, HostKeyProof, key_line};
+use crate::host_key::{HostKeyCheck, HostKeyPolicy, key_line};
 use crate::route::{Hop, Route, Target};
 use crate::session::exec::Limits;
 use crate::session::stream::{AbortOnDrop, AbortableStream, ByteStream};
@@ -171,19 +171,22 @@ impl client::Handler for Client {
 }
 
 impl Session {
-    /// Connects and authenticates to each hop of `route`. `time_limit` covers all hops together.
+    /// Connects and authenticates to each hop of `route`. `time_limit` covers all hops together, except for the proof
+    /// of the last hop's host key: the first command on a booting machine waits long for its login session.
     pub async fn open(route: &Route, time_limit: Duration) -> Result<Self, SshError> {
         let mut phase = String::new();
         let work = async {
             let mut via = None;
             for hop in &route.jumps {
-                via = Some(open_hop(hop, via, &mut phase).await?);
+                let jump = open_hop(hop, via, &mut phase).await?;
+                via = Some(prove_host_key(jump, &hop.policy).await?);
             }
             open_hop(&route.last, via, &mut phase).await
         };
         // Box the large handshake future so that it does not bloat every caller's future.
         let result = timeout(time_limit, work.boxed()).await;
-        result.map_err(|_| SshError::TimedOut { operation: phase, after: time_limit })?
+        let session = result.map_err(|_| SshError::TimedOut { operation: phase, after: time_limit })??;
+        prove_host_key(session, &route.last.policy).await
     }
 }
 
@@ -210,13 +213,7 @@ async fn open_hop(hop: &Hop, via: Option<Session>, phase: &mut String) -> Result
     *phase = format!("authenticating `{user}` at `{address}`");
     authenticate(&mut handle, &address, &user, &hop.auth).await?;
     let host_key = info.host_key.get().cloned().ok_or_else(|| handshake_error(russh::Error::UnknownKey))?;
-    let session =
-        Session(Arc::new(Inner { abort, handle, info, closed, address, user, host_key, _via: via }));
-    if let HostKeyPolicy::Proven(verifier) = &hop.policy {
-        *phase = format!("proving the host key of `{}`", session.address());
-        verify_host_key_proof(&session, verifier.as_ref()).await?;
-    }
-    Ok(session)
+    Ok(Session(Arc::new(Inner { abort, handle, info, closed, address, user, host_key, _via: via })))
 }
 
 async fn open_stream(target: &Target, via: Option<&Session>) -> Result<Box<dyn ByteStream>, SshError> {
@@ -246,8 +243,9 @@ fn protocol_config(check: &HostKeyCheck) -> client::Config {
     }
 }
 
-/// Reads and verifies the host's proof of its key, before the caller receives the session.
-async fn verify_host_key_proof(session: &Session, verifier: &dyn HostKeyProof) -> Result<(), SshError> {
+/// Reads and verifies the host's proof of its key if `policy` requires one, before the caller receives the session.
+async fn prove_host_key(session: Session, policy: &HostKeyPolicy) -> Result<Session, SshError> {
+    let HostKeyPolicy::Proven(verifier) = policy else { return Ok(session) };
     let address = session.address().to_owned();
     let found = fingerprint(session.host_key());
     let limits = Limits { stdout: PROOF_BYTES, ..Limits::default() };
@@ -257,5 +255,6 @@ async fn verify_host_key_proof(session: &Session, verifier: &dyn HostKeyProof) -
     }
     let proof = String::from_utf8_lossy(&output.stdout);
     let verdict = verifier.verify(&key_line(session.host_key()), &proof).await;
-    verdict.map_err(|reason| SshError::HostKeyUnproven { address, found, reason })
+    verdict.map_err(|reason| SshError::HostKeyUnproven { address, found, reason })?;
+    Ok(session)
 }

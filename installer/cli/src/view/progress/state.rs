@@ -42,8 +42,7 @@ pub(super) struct State {
     pub(super) print_failure: bool,
 }
 
-/// The failure of a retried step is first printed after this long, and then at most this often, because a
-/// booting machine refuses the first few connections.
+/// The failure of a retried step is first printed after this long, and then at most this often.
 const RETRY_QUIET_MS: u64 = 15_000;
 
 #[derive(Debug)]

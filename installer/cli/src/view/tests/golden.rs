@@ -263,6 +263,58 @@ fn status_warns_about_expiring_certificates() {
 }
 
 #[test]
+fn preflight_shows_the_worst_path_between_each_pair_of_sites() {
+    let mut case = small();
+    for (name, site) in [("agents-1", "rack"), ("public-1", "shop")] {
+        let nodes = std::sync::Arc::make_mut(&mut case.desired.nodes);
+        nodes.get_mut(&node(name)).unwrap().machine.site = site.parse().unwrap();
+    }
+    let path = |to: &str, peer: &str, state| preflight::SitePath {
+        from: "rack".parse().unwrap(),
+        to: to.parse().unwrap(),
+        peer: node(peer),
+        between_masters: false,
+        state,
+    };
+    let reachable = |rtt_us, path| preflight::PathState::Reachable {
+        rtt_us,
+        mtu: Some(preflight::PathMtu { path, interface: 1500, is_black_hole: false }),
+    };
+    let report = PreflightReport {
+        requirements_digest: case.desired.preflight[&case.desired.nodes[&node("agents-1")].role]
+            .digest
+            .clone(),
+        at: NOW,
+        attempt: 1,
+        failures: Vec::new(),
+        paths: vec![
+            path("here", "masters-1", reachable(12_300, 1400)),
+            path("here", "masters-2", reachable(20_000, 1500)),
+            path("shop", "public-1", preflight::PathState::Unreachable("no response".to_owned())),
+            path("removed", "removed-1", reachable(1, 1500)),
+        ],
+        blocks_install: false,
+    };
+    let heartbeat = case.observed.nodes.get_mut(&node("agents-1")).unwrap().heartbeat.as_mut().unwrap();
+    std::sync::Arc::make_mut(&mut heartbeat.status).preflight = Some(report);
+
+    let all = Preflight::new(case.cluster(), &[], None, NOW);
+    let text = preflight_text(&all, &opts(100)).split_whitespace().collect::<Vec<_>>().join(" ");
+    let expected = "Paths between sites FROM TO STATE MTU RTT NODE PEER \
+        rack here reachable 1400 12.3 ms agents-1 masters-1 \
+        rack shop unreachable unknown - agents-1 public-1 \
+        here shop not measured - - - - Nodes";
+    assert!(text.contains(expected), "{text}");
+    assert_eq!(preflight_json(&all)["paths"].as_array().unwrap().len(), 4);
+    let one = preflight_json(&Preflight::new(case.cluster(), &[], Some(&node("masters-1")), NOW));
+    let expected = serde_json::json!([{
+        "from": "rack", "to": "here", "state": "reachable", "node": "agents-1", "peer": "masters-1",
+        "rtt_ms": 12.3, "mtu": 1400, "interface_mtu": 1500, "mtu_black_hole": false,
+    }]);
+    assert_eq!(one["paths"], expected);
+}
+
+#[test]
 fn preflight_lists_site_and_node_failures() {
     let mut case = small();
     let failure = |subject, severity, text: &str, hint: &str| PreflightFailure {
@@ -293,8 +345,14 @@ fn preflight_lists_site_and_node_failures() {
         let digest = case.desired.preflight[&case.desired.nodes[&node(name)].role].digest.clone();
         let heartbeat = case.observed.nodes.get_mut(&node(name)).unwrap().heartbeat.as_mut().unwrap();
         let at = Timestamp(heartbeat.status.at.0 - 3_000);
-        let report =
-            PreflightReport { requirements_digest: digest, at, attempt: 4, failures, blocks_install };
+        let report = PreflightReport {
+            requirements_digest: digest,
+            at,
+            attempt: 4,
+            failures,
+            paths: Vec::new(),
+            blocks_install,
+        };
         std::sync::Arc::make_mut(&mut heartbeat.status).preflight = Some(report);
     }
     let site = SiteFailure {

@@ -93,7 +93,16 @@ fn events() -> Vec<castrum_planner::event::Event> {
         at(1, EventKind::StepStarted { id: step(), reason: reason() }),
         at(1, EventKind::StepStarted { id: transfer(), reason: reason() }),
         at(2, EventKind::StepProgress { id: transfer(), done: 1 << 30, total: 1 << 20 }),
-        at(3, EventKind::StepFailed { id: step(), message: evil(), hint: note.clone(), retry_at: None }),
+        at(
+            3,
+            EventKind::StepFailed {
+                id: step(),
+                message: evil(),
+                hint: note.clone(),
+                retry_at: None,
+                not_ready: false,
+            },
+        ),
         at(4, EventKind::NodeRefused { node: node("agents-1"), reason: evil() }),
         at(
             5,

@@ -74,7 +74,13 @@ pub(super) fn apply_events() -> Vec<Event> {
             let id = StepId::Publish { node: node("agents-1"), generation: 1 };
             events.push(at(
                 9_000,
-                EventKind::StepFailed { id, message, hint: Some("check the network".to_owned()), retry_at },
+                EventKind::StepFailed {
+                    id,
+                    message,
+                    hint: Some("check the network".to_owned()),
+                    retry_at,
+                    not_ready: false,
+                },
             ));
         }
     }
@@ -142,8 +148,8 @@ fn critical_path_follows_dependencies() {
     assert_eq!(labels.first().map(String::as_str), Some("ensure here/image/debian-12"));
     let at = |name: &str| labels.iter().position(|label| label == name).unwrap();
     assert!(
-        at("machine") < at("upload to")
-            && at("upload to") < at("store")
+        at("machine") < at("upload")
+            && at("upload") < at("store")
             && at("store") < at("swarm")
             && at("swarm") < at("edge")
     );

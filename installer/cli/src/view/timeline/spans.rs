@@ -68,7 +68,10 @@ impl Reader {
             StepId::Ensure { .. } if !lane.is_empty() => (Kind::Machine, "machine".to_owned()),
             StepId::Publish { generation, .. } => (Kind::Step, format!("publish generation {generation}")),
             StepId::Remove { .. } => (Kind::Step, clean(&id.to_string())),
-            _ => (Kind::Step, clean(id.describe("").trim_end())),
+            _ => (
+                Kind::Step,
+                clean(id.describe("").trim_end().trim_end_matches(" to").trim_end_matches(" of")),
+            ),
         };
         let (index, span) = self.push(&lane, kind, label, at);
         span.step = Some(id.clone());
