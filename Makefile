@@ -11,14 +11,19 @@ DEMO ?= blueprints/examples/local.yaml
 VM_PROVIDERS := castrum-provider-libvirt castrum-provider-metal
 export CASTRUM_BMC_VENV := $(abspath $(TARGET)/bmc-venv)
 
-# The providers that have a `test-provider-NAME` target. `make test-providers PROVIDERS=aws` selects some.
-PROVIDERS ?= local libvirt metal aws
+# Each cloud provider is built alone, so that nothing else waits for its SDK or changes the SDK's features.
+CLOUDS := aws gcp azure openstack
+# The clouds that need no testbed.
+EMULATED := $(filter-out openstack,$(CLOUDS))
+# The providers that `make test-providers` tests. `make test-providers PROVIDERS=aws` selects some.
+PROVIDERS ?= local libvirt metal $(EMULATED)
 
 .PHONY: demo demo-libvirt demo-metal clean-demo clean-demo-libvirt clean-demo-metal \
-	build build-quick build-quick-vm build-aws agent imager bench setup setup-test setup-vm format deny lint lint-aws list-providers \
-	test test-providers test-e2e test-vm test-soak test-all \
-	test-unit test-sim test-smoke test-provider-local test-provider-libvirt test-provider-metal test-provider-aws \
-	test-scenarios test-scenarios-vm test-soak-sim test-soak-mutants test-soak-aws
+	build build-quick build-quick-vm agent imager bench bench-clouds setup setup-test setup-vm format deny lint list-providers \
+	test test-providers test-openstack test-clouds-boot test-e2e test-vm test-soak test-all \
+	test-unit test-sim test-smoke test-provider-local test-provider-libvirt test-provider-metal test-aws-faults \
+	test-scenarios test-scenarios-vm test-soak-sim test-soak-mutants test-soak-aws test-soak-clouds test-azurite \
+	$(foreach step,build lint test-unit test-provider test-boot,$(CLOUDS:%=$(step)-%))
 # Compiling the AWS SDK takes 8 GiB, and tests on real nodes need all CPUs.
 .NOTPARALLEL:
 
@@ -65,13 +70,18 @@ imager:
 	cargo build --release --package castrum-imager
 	install -D -t $(DIST) $(TARGET)/release/castrum-imager
 
-AWS := castrum-provider-aws
-build-aws:
-	cargo build --package $(AWS)
-	install -D --strip $(TARGET)/debug/$(AWS) $(DIST)/$(AWS)
+$(CLOUDS:%=build-%): build-%:
+	cargo build --package castrum-provider-$*
+	install -D --strip -t $(DIST) $(TARGET)/debug/castrum-provider-$*
 
-bench: setup-vm build
+bench: setup-vm build bench-clouds
 	cargo run --release --package castrum-tests --bin bench
+
+# Counts API calls, so it needs no optimized build. OpenStack is included while its testbed is up.
+BENCH_CLOUDS ?= $(EMULATED) $(if $(wildcard $(TARGET)/openstack/run/ready),openstack)
+bench-clouds: setup-test lint $(BENCH_CLOUDS:%=lint-%)
+	$(CARGO) build --bin bench --test clouds
+	CASTRUM_BIN=$(TESTED)/castrum $(TARGET)/debug/bench clouds $(BENCH_CLOUDS)
 
 ## Test suites. Each one runs its steps in sequence and prints their durations.
 
@@ -81,7 +91,14 @@ test:
 	$(SUITE) setup-test lint test-unit test-sim test-smoke
 
 test-providers:
-	$(SUITE) setup-test $(if $(filter libvirt metal,$(PROVIDERS)),setup-vm) lint $(if $(filter aws,$(PROVIDERS)),lint-aws) $(PROVIDERS:%=test-provider-%)
+	$(SUITE) setup-test $(if $(filter libvirt metal,$(PROVIDERS)),setup-vm) lint $(addprefix lint-,$(filter $(CLOUDS),$(PROVIDERS))) \
+		$(PROVIDERS:%=test-provider-%) $(if $(filter aws,$(PROVIDERS)),test-aws-faults)
+
+test-openstack:
+	$(SUITE) setup-test lint lint-openstack test-provider-openstack
+
+test-clouds-boot:
+	$(SUITE) setup-test lint $(CLOUDS:%=lint-%) $(CLOUDS:%=test-boot-%)
 
 test-e2e:
 	$(SUITE) setup-test lint agent test-scenarios
@@ -90,10 +107,10 @@ test-vm:
 	$(SUITE) setup-test setup-vm lint agent imager test-scenarios-vm
 
 test-soak:
-	$(SUITE) setup-test lint lint-aws test-soak-sim test-soak-mutants test-soak-aws
+	$(SUITE) setup-test lint $(EMULATED:%=lint-%) test-soak-sim test-soak-mutants test-soak-aws test-soak-clouds test-azurite
 
 test-all:
-	$(SUITE) test test-providers test-e2e test-vm test-soak
+	$(SUITE) test test-providers test-openstack test-clouds-boot test-e2e test-vm test-soak
 
 list-providers:
 	@echo $(PROVIDERS)
@@ -108,9 +125,10 @@ setup-vm:
 	@tests/packages.sh build demo vm
 	@tests/venv.sh $(CASTRUM_BMC_VENV) tests/vm/requirements.txt >/dev/null
 
-# Not part of the gate. It needs `cargo install cargo-deny`.
+# Not part of the gate. It needs `cargo install cargo-deny`. A cloud provider may bring any dependency that its SDK needs.
 deny:
-	cargo deny check bans licenses sources
+	cargo deny --workspace check licenses sources
+	cargo deny --workspace $(CLOUDS:%=--exclude castrum-provider-%) check bans
 
 format:
 	cargo fmt --all --check
@@ -123,7 +141,6 @@ CARGO_TEST := $(CARGO) test --no-fail-fast
 # The binaries that tests run, stripped because every node gets a copy of the agent.
 TESTED := $(abspath $(TARGET)/tested)
 test-%: export CASTRUM_BIN := $(TESTED)/castrum
-test-%: export CASTRUM_PROVIDER_AWS := $(TESTED)/$(AWS)
 
 # Builds and lints all binaries and tests, except the cloud providers. `cargo test` builds only the programs that have
 # integration tests. Naming a test makes `cargo build` use the same dependency features.
@@ -132,9 +149,9 @@ lint: format
 	$(CARGO) build $(VM_PROVIDERS:%=--bin %) --test testbed
 	install -D --strip -t $(TESTED) $(addprefix $(TARGET)/debug/,castrum castrum-agent castrum-imager $(VM_PROVIDERS))
 
-lint-aws:
-	$(CARGO) build --package $(AWS) --all-targets
-	install -D --strip -t $(TESTED) $(TARGET)/debug/$(AWS)
+$(CLOUDS:%=lint-%): lint-%:
+	$(CARGO) build --package castrum-provider-$* --all-targets
+	install -D --strip -t $(TESTED) $(TARGET)/debug/castrum-provider-$*
 
 # Many of these tests wait for a timer or a child process, so more threads than cores finish sooner.
 test-unit: lint
@@ -153,8 +170,19 @@ test-provider-local: lint
 test-provider-libvirt test-provider-metal: test-provider-%: lint
 	$(CARGO_TEST) --test testbed -- $*:: --test-threads 3
 
-test-provider-aws: lint lint-aws
-	$(CARGO_TEST) --package $(AWS)
+$(CLOUDS:%=test-unit-%): test-unit-%: lint-%
+	$(CARGO_TEST) --package castrum-provider-$*
+
+test-provider-openstack test-boot-openstack: WITH_TESTBED := tests/openstack/testbed.sh run
+
+$(CLOUDS:%=test-provider-%): test-provider-%: lint test-unit-%
+	$(WITH_TESTBED) $(CARGO_TEST) --test clouds -- $*:: --test-threads 3
+
+$(CLOUDS:%=test-boot-%): test-boot-%: lint lint-%
+	$(WITH_TESTBED) $(CARGO_TEST) --test e2e -- --ignored clouds::$*_
+
+# The tests that only `aws` has, such as those for stale reads and client tokens.
+test-aws-faults: lint lint-aws
 	$(CARGO_TEST) --test aws -- --test-threads 3
 
 # With the release agent, whose size and memory use these tests check. ONLY=backup:: selects tests by name.
@@ -175,3 +203,9 @@ test-soak-mutants:
 
 test-soak-aws: lint lint-aws
 	CASTRUM_ALL_POINTS=1 $(CARGO_TEST) --test aws -- --include-ignored --test-threads 3
+
+test-soak-clouds: lint $(EMULATED:%=lint-%)
+	CASTRUM_ALL_POINTS=1 $(CARGO_TEST) --test clouds -- no_orphans --skip openstack:: --test-threads 3
+
+test-azurite: lint
+	$(CARGO_TEST) --test state -- --ignored

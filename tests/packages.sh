@@ -7,7 +7,9 @@ find_missing() {
     missing=()
     while read -r kind package _; do
         [[ $kind == \#* || -z ${package:-} || $kinds != *" $kind "* ]] && continue
-        [[ $(dpkg-query -W -f '${db:Status-Status}' "$package" 2>/dev/null) == installed ]] || missing+=("$package")
+        [[ $(dpkg-query -W -f '${db:Status-Status}' "$package" 2>/dev/null) == installed ]] && continue
+        # Another package may provide it, as the `nodejs` of NodeSource does for `npm`.
+        [[ $(dpkg-query -W -f '${db:Status-Status}:, ${Provides},\n' | grep -c "^installed:.*, ${package}[ ,]") -gt 0 ]] || missing+=("$package")
     done < "$(dirname "$0")/../packages.txt"
 }
 

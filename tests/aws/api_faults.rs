@@ -3,15 +3,14 @@
 
 use std::time::Instant;
 
-use castrum_model::names::Role;
 use castrum_planner::plan::Progress;
 use castrum_tests::cluster::{Cluster, small};
 use castrum_tests::moto::{Emulator, MotoCluster, settings};
 use serde_json::{Value, json};
 
-use crate::kill_points::all_points;
-use crate::kills::ClusterOperation;
-use crate::lifecycle::{assert_same, mutating_calls};
+use crate::support::{
+    all_points, apply, assert_destroy_restores_account, assert_same, minimal, mutating_calls,
+};
 
 /// The API faults to inject, and the cluster to create under them.
 struct FaultScenario {
@@ -22,13 +21,6 @@ struct FaultScenario {
     stale: u64,
     /// The cluster to create.
     cluster: Cluster,
-}
-
-/// One node per role, for scenarios in which every step needs many attempts.
-fn minimal_cluster() -> Cluster {
-    let cluster = Cluster::new(castrum_tests::stack::stack());
-    let cluster = cluster.group("masters", Role::Master, 1).group("agents", Role::Agent, 1);
-    cluster.group("edges", Role::PublicAgent, 1)
 }
 
 /// Creates `cluster` without faults, and returns a dump of the account.
@@ -78,7 +70,7 @@ async fn run_with_lost_responses(percent: u32) {
         { "action": "Describe*", "chance": read_percent, "when": "after", "close": true },
     ]);
     let name = format!("{percent} % of write responses and {read_percent} % of read responses are lost");
-    let cluster = if percent < 50 { small(2) } else { minimal_cluster() };
+    let cluster = if percent < 50 { small(2) } else { minimal(1) };
     run_scenario(FaultScenario { name, faults: lost, limits: json!({ "seed": percent }), stale: 0, cluster })
         .await;
 }
@@ -90,6 +82,7 @@ async fn converges_with_1_percent_of_responses_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run by `make test-soak`"]
 async fn converges_with_10_percent_of_write_responses_lost() {
     run_with_lost_responses(10).await;
 }
@@ -115,9 +108,9 @@ async fn converges_with_all_write_responses_lost() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by `make test-soak`"]
 async fn unresponsive_api_ends_the_run_with_an_unobserved_site() {
-    let harness = MotoCluster::new(Emulator::start(), minimal_cluster()).await;
+    let harness = MotoCluster::new(Emulator::start(), minimal(1)).await;
     let empty = harness.emulator.account().await;
-    ClusterOperation::Apply.run(&harness).await;
+    apply(&harness).await;
     let expected_account = harness.emulator.account().await;
     harness.emulator.faults(json!([{ "action": "*", "chance": 100, "when": "after", "close": true }])).await;
     let ((applied, _), (destroyed, _)) = tokio::join!(harness.apply(), harness.destroy());
@@ -128,8 +121,7 @@ async fn unresponsive_api_ends_the_run_with_an_unobserved_site() {
     }
     assert_same(&harness.emulator.account().await, &expected_account);
     harness.emulator.clear_faults().await;
-    ClusterOperation::Destroy.run(&harness).await;
-    assert_same(&harness.emulator.account().await, &empty);
+    assert_destroy_restores_account(&harness, &empty).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -140,14 +132,8 @@ async fn converges_when_half_of_writes_return_internal_errors() {
         { "action": "Describe*", "chance": 5, "code": "InternalError", "status": 500 },
     ]);
     let name = "50 % of writes and 5 % of reads fail".to_owned();
-    run_scenario(FaultScenario {
-        name,
-        faults,
-        limits: json!({ "seed": 3 }),
-        stale: 0,
-        cluster: minimal_cluster(),
-    })
-    .await;
+    run_scenario(FaultScenario { name, faults, limits: json!({ "seed": 3 }), stale: 0, cluster: minimal(1) })
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -2,19 +2,20 @@
 //! destroy. Emulated instances never boot, so `apply` ends with a boot failure.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
 use castrum_artifacts::Cache;
-use castrum_tests::moto::{Emulator, create_foreign_resources, environment, write_wrapper};
-use serde_json::Value;
+use castrum_tests::cloud::castrum;
+use castrum_tests::moto::{Emulator, environment, write_wrapper};
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::lifecycle::assert_same;
+use crate::support::{CLUSTER, assert_same};
 
 /// The number of resources in the example blueprint.
-const RESOURCES: usize = 25;
+const RESOURCES: usize = 13;
 /// Exit code for machines that did not boot or join.
 const BOOT_FAILED: i32 = 21;
 /// For each killed `apply`, the number of API calls after which it is killed.
@@ -107,26 +108,12 @@ impl ExampleProject {
             tags.entry(id).or_default().insert(key, value);
         }
         let mut parts: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
-        for (id, tags) in tags.iter().filter(|(_, tags)| tags.contains_key("castrum-spec")) {
+        for (id, tags) in tags.iter().filter(|(_, tags)| tags.contains_key("castrum-part")) {
             let part = ["castrum-resource", "castrum-part"].map(|key| tags[key].to_owned());
             parts.entry(part.into()).or_default().insert((*id).to_owned());
         }
         parts
     }
-}
-
-/// The `castrum` binary: `CASTRUM_BIN`, or the build output of Cargo or `make`.
-fn castrum() -> PathBuf {
-    if let Some(named) = std::env::var_os("CASTRUM_BIN") {
-        return PathBuf::from(named);
-    }
-    let program = std::env::current_exe().unwrap();
-    let target = program.ancestors().nth(3).unwrap();
-    let candidates = ["dist", "release", "debug"].map(|candidate| target.join(candidate).join("castrum"));
-    candidates
-        .into_iter()
-        .find(|candidate| candidate.is_file())
-        .expect("the `castrum` binary was not found: run `make build`")
 }
 
 fn check_output(code: i32, args: &str, done: &Output) -> (String, String) {
@@ -156,11 +143,11 @@ async fn assert_concurrent_apply_is_locked_out(project: &ExampleProject) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn aws_example_survives_kills_without_duplicates_and_destroys_cleanly() {
     let project = ExampleProject::new();
-    create_foreign_resources(&project.emulator, "demo").await;
+    project.emulator.test("foreign", json!({ "cluster": CLUSTER })).await;
     let before = project.emulator.account().await;
     project.run(0, "validate aws.yaml");
     let (plan, _) = project.run(0, "plan aws.yaml");
-    for expected in ["25 resources to create", "network in cloud: nodes", "masters-1..masters-3 in cloud"] {
+    for expected in ["13 resources to create", "network in cloud: nodes", "masters-1..masters-3 in cloud"] {
         assert!(plan.contains(expected), "{expected}: {plan}");
     }
     assert_same(&project.emulator.account().await, &before);
@@ -176,7 +163,7 @@ async fn aws_example_survives_kills_without_duplicates_and_destroys_cleanly() {
     assert_eq!(states, ["up to date"; RESOURCES], "{resources:#}");
     let parts = project.parts().await;
     let twice: Vec<_> = parts.iter().filter(|(_, ids)| ids.len() > 1).collect();
-    assert!(twice.is_empty() && parts.len() > RESOURCES - 2, "{twice:?} of {parts:#?}");
+    assert!(twice.is_empty() && parts.len() > RESOURCES, "{twice:?} of {parts:#?}");
     let (again, _) = project.run(0, "plan aws.yaml");
     assert!(again.contains("0 resources to create, 0 to change, 0 to remove"), "{again}");
     let status = project.run(0, "status aws.yaml").1;

@@ -4,31 +4,40 @@
 use std::fs;
 
 use castrum_config::stack::ChangeClass;
-use castrum_model::names::{ResourceKind, Role};
-use castrum_model::resource::{MachineSpec, ResourceSpec};
-use castrum_planner::plan::Progress;
+use castrum_model::names::Role;
 use castrum_provider::{EnsureRequest, FailureClass, Provider as _};
-use castrum_tests::cluster::{site, small};
 use castrum_tests::moto::{Emulator, MotoCluster, provider, settings, write_wrapper};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::commands::ExampleProject;
-use crate::lifecycle::{assert_nothing_to_do, assert_same, mutating_calls};
 use crate::replacement::{assert_apply_replaces, record_machine_changes};
+use crate::support::{
+    CLUSTER, ELB, IMAGE, NETWORK, apply, assert_nothing_to_do, assert_same, converged, create, elements,
+    id_of, minimal, mutating_calls, request, set_site_setting,
+};
 
-const CLUSTER: &str = "0123456789ab";
-const IMAGE: &str = "ami-0c1e0a8e5d3f4b202";
 const ZONE: (&str, &str) = ("AvailabilityZone", "eu-central-1a");
-const ELB: &str = "elasticloadbalancing";
-const VOLUME: &str = "here/volume/agents-1-1-eu-central-1a";
+/// Parts of resources, by path and name.
+type Part<'a> = (&'a str, &'a str);
+const VOLUME: Part = ("here/volume/agents-1-1-eu-central-1a", "volume");
+const ADDRESS: Part = ("here/address/masters-1", "address");
+const NAT: Part = (NETWORK, "nat-gateway-eu-central-1a");
+const SUBNET: Part = (NETWORK, "public-subnet-eu-central-1a");
+const AGENT: &str = "here/machine/agents-1";
 
-/// The text of each XML element with this name.
-fn elements<'a>(xml: &'a str, name: &str) -> Vec<&'a str> {
-    xml.split(&format!("<{name}>")).skip(1).filter_map(|rest| Some(rest.split_once('<')?.0)).collect()
+async fn original(emulator: &Emulator, (path, part): Part<'_>) -> String {
+    emulator.labelled(path, part).await.remove(0)
 }
 
-async fn create(emulator: &Emulator, action: &str, fields: &[(&str, &str)], id: &str) -> String {
-    elements(&emulator.call("ec2", action, fields).await, id)[0].to_owned()
+async fn launch(emulator: &Emulator, subnet: &str) -> String {
+    let fields = [
+        ("ImageId", IMAGE),
+        ("InstanceType", "t3.micro"),
+        ("MinCount", "1"),
+        ("MaxCount", "1"),
+        ("SubnetId", subnet),
+    ];
+    create(emulator, "RunInstances", &fields, "instanceId").await
 }
 
 async fn tag(emulator: &Emulator, id: &str, key: &str, value: &str) {
@@ -37,11 +46,9 @@ async fn tag(emulator: &Emulator, id: &str, key: &str, value: &str) {
         .await;
 }
 
-/// Gives the AWS object `copy` all tags of the object of the same type (ID prefix) that belongs to `path`.
-async fn copy_tags(emulator: &Emulator, path: &str, copy: &str) {
-    let prefix = copy.split_once('-').unwrap().0;
-    let original = emulator.labelled(CLUSTER, path).await.into_iter().find(|id| id.starts_with(prefix));
-    let original = original.unwrap_or_else(|| panic!("`{path}` has no {prefix}"));
+/// Gives the AWS object `copy` all tags of a part.
+async fn copy_tags(emulator: &Emulator, part: Part<'_>, copy: &str) {
+    let original = original(emulator, part).await;
     let filter = [("Filter.1.Name", "resource-id"), ("Filter.1.Value.1", &original)];
     let tags = emulator.call("ec2", "DescribeTags", &filter).await;
     assert!(tags.contains("castrum-cluster"), "{tags}");
@@ -50,71 +57,32 @@ async fn copy_tags(emulator: &Emulator, path: &str, copy: &str) {
     }
 }
 
-async fn restored_volume(emulator: &Emulator, path: &str) -> String {
-    let source =
-        emulator.labelled(CLUSTER, path).await.into_iter().find(|id| id.starts_with("vol-")).unwrap();
+async fn restored_volume(emulator: &Emulator, part: Part<'_>) -> String {
+    let source = original(emulator, part).await;
     let snapshot = create(emulator, "CreateSnapshot", &[("VolumeId", &source)], "snapshotId").await;
     let volume = create(emulator, "CreateVolume", &[("SnapshotId", &snapshot), ZONE], "volumeId").await;
-    copy_tags(emulator, path, &volume).await;
+    copy_tags(emulator, part, &volume).await;
     volume
 }
 
-/// Creates a tagged copy of every kind of resource in another VPC, and returns the IDs.
-async fn copy_everything(emulator: &Emulator) -> Vec<String> {
+/// Creates the copies that are hardest to tell from the originals, and returns their IDs.
+async fn create_copies(emulator: &Emulator) -> Vec<String> {
     let vpc = create(emulator, "CreateVpc", &[("CidrBlock", "172.20.0.0/16")], "vpcId").await;
     let in_vpc = ("VpcId", vpc.as_str());
     let subnet =
         create(emulator, "CreateSubnet", &[in_vpc, ("CidrBlock", "172.20.1.0/24"), ZONE], "subnetId").await;
-    let in_subnet = ("SubnetId", subnet.as_str());
-    let address = create(emulator, "AllocateAddress", &[("Domain", "vpc")], "allocationId").await;
-    let name = format!("castrum-{CLUSTER}-here-nodes");
-    let group = [in_vpc, ("GroupName", &name), ("GroupDescription", "copy")];
-    let instance =
-        [("ImageId", IMAGE), ("InstanceType", "t3.micro"), ("MinCount", "1"), ("MaxCount", "1"), in_subnet];
-    let public = "here/subnet/public-eu-central-1a";
-    let mut ids = Vec::new();
-    for (path, action, fields, id) in [
-        ("here/network/nodes", "CreateInternetGateway", &[][..], "internetGatewayId"),
-        ("here/network/nodes", "CreateRouteTable", &[in_vpc], "routeTableId"),
-        (public, "CreateNatGateway", &[in_subnet, ("AllocationId", &address)], "natGatewayId"),
-        ("here/address/masters-1", "AllocateAddress", &[("Domain", "vpc")], "allocationId"),
-        ("here/firewall/nodes", "CreateSecurityGroup", &group, "groupId"),
-        ("here/key/access", "CreateKeyPair", &[("KeyName", "copy")], "keyPairId"),
-        (VOLUME, "CreateVolume", &[("Size", "10"), ZONE], "volumeId"),
-        ("here/machine/agents-1", "RunInstances", &instance, "instanceId"),
-    ] {
-        let copy = create(emulator, action, fields, id).await;
-        copy_tags(emulator, path, &copy).await;
-        ids.push(copy);
+    let instance = launch(emulator, &subnet).await;
+    copy_tags(emulator, (AGENT, "instance"), &instance).await;
+    let mut ids = vec![instance, restored_volume(emulator, VOLUME).await];
+    // These copies were taken before the creation of their originals was complete.
+    for id in &ids {
+        tag(emulator, id, "castrum-id", "pending").await;
     }
-    // Tag the interface by hand: the emulator leaves the original untagged.
-    let interface = create(emulator, "CreateNetworkInterface", &[in_subnet], "networkInterfaceId").await;
-    tag(emulator, &interface, "castrum-cluster", CLUSTER).await;
-    tag(emulator, &interface, "castrum-resource", "here/machine/agents-1").await;
-    ids.push(interface);
-    // Pass the tags at creation, because the emulator cannot tag a placement group later.
-    let placement = [
-        ("GroupName", "copy"),
-        ("TagSpecification.1.Tag.1.Key", "castrum-cluster"),
-        ("TagSpecification.1.Tag.1.Value", CLUSTER),
-        ("TagSpecification.1.Tag.2.Key", "castrum-resource"),
-        ("TagSpecification.1.Tag.2.Value", "here/placement/masters"),
-    ];
-    ids.push(create(emulator, "CreatePlacementGroup", &placement, "groupId").await);
-    copy_tags(emulator, "here/network/nodes", &vpc).await;
-    copy_tags(emulator, public, &subnet).await;
-    ids.push(restored_volume(emulator, VOLUME).await);
-    ids.push(restored_volume(emulator, "here/machine/agents-1").await);
-    // A copy that was taken before the original's creation was complete.
-    let early = restored_volume(emulator, VOLUME).await;
-    tag(emulator, &early, "castrum-id", "pending").await;
+    ids.push(restored_volume(emulator, (AGENT, "root-disk")).await);
     let balancer = [("Type", "network"), ("Subnets.member.1", &subnet)];
     ids.push(copy_elb(emulator, "LoadBalancer", "LoadBalancerName", &balancer).await);
-    ids.push(
-        copy_elb(emulator, "TargetGroup", "TargetGroupName", &[("Protocol", "TCP"), ("Port", "80"), in_vpc])
-            .await,
-    );
-    ids.extend([early, vpc, subnet]);
+    let targets = [("Protocol", "TCP"), ("Port", "80"), in_vpc];
+    ids.push(copy_elb(emulator, "TargetGroup", "TargetGroupName", &targets).await);
     ids
 }
 
@@ -135,21 +103,15 @@ async fn copy_elb(emulator: &Emulator, kind: &str, name: &str, fields: &[(&str, 
     copy.to_owned()
 }
 
-async fn converged_cluster() -> MotoCluster {
-    let harness = MotoCluster::new(Emulator::start(), small(1)).await;
-    assert_eq!(harness.apply().await.0.progress, Some(Progress::Converged));
-    harness
-}
-
-async fn set_site_setting(harness: &mut MotoCluster, name: &str, value: Value) {
-    harness.cluster.blueprint.sites.get_mut(&site()).unwrap().settings.insert(name.to_owned(), value);
-    harness.restart().await;
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn foreign_copies_with_the_cluster_tags_survive_apply_and_destroy() {
-    let harness = converged_cluster().await;
-    let copies = copy_everything(&harness.emulator).await;
+    let harness = converged(minimal(1)).await;
+    let copies = create_copies(&harness.emulator).await;
+    // A volume of another owner, such as a CSI driver, on one of the cluster's instances.
+    let volume = create(&harness.emulator, "CreateVolume", &[("Size", "1"), ZONE], "volumeId").await;
+    let agent = id_of(&harness, AGENT).await;
+    let attachment = [("VolumeId", volume.as_str()), ("InstanceId", &agent), ("Device", "/dev/xvdaa")];
+    harness.emulator.call("ec2", "AttachVolume", &attachment).await;
     assert_nothing_to_do(&harness).await;
     for (path, spec) in harness.desired().resources.iter() {
         let request = EnsureRequest { path: path.clone(), spec: spec.clone(), user_data: None };
@@ -159,7 +121,7 @@ async fn foreign_copies_with_the_cluster_tags_survive_apply_and_destroy() {
     let (outcome, _) = harness.destroy().await;
     assert!(outcome.observed.resources.is_empty(), "{:#?}", outcome.plan);
     let account = harness.emulator.account().await;
-    for id in copies {
+    for id in copies.into_iter().chain([volume]) {
         let is_listed = |line: &str| line.contains(&format!("\"{id}\"")) && !line.contains("\"resourceId\"");
         assert!(account.lines().any(is_listed), "{id} was deleted");
     }
@@ -167,9 +129,8 @@ async fn foreign_copies_with_the_cluster_tags_survive_apply_and_destroy() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn duplicate_volume_is_deleted_only_if_its_creation_never_completed() {
-    let harness = MotoCluster::new(Emulator::start(), small(1)).await;
-    let path = VOLUME.parse().unwrap();
-    let request = EnsureRequest { spec: harness.desired().resources[&path].clone(), path, user_data: None };
+    let harness = MotoCluster::new(Emulator::start(), minimal(1)).await;
+    let request = request(&harness, VOLUME.0);
     let original = harness.cloud.ensure(&request).await.unwrap().resource.id;
     for incomplete in [true, false] {
         let duplicate = create(&harness.emulator, "CreateVolume", &[("Size", "10"), ZONE], "volumeId").await;
@@ -185,56 +146,95 @@ async fn duplicate_volume_is_deleted_only_if_its_creation_never_completed() {
             .map(|ensured| ensured.resource.id)
             .map_err(|failure| failure.class);
         assert_eq!(ensured, if incomplete { Ok(original.clone()) } else { Err(FailureClass::NotOwned) });
-        assert_eq!(harness.emulator.labelled(CLUSTER, VOLUME).await.len(), if incomplete { 1 } else { 2 });
+        assert_eq!(harness.emulator.labelled(VOLUME.0, VOLUME.1).await.len(), if incomplete { 1 } else { 2 });
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn duplicate_gateways_and_route_tables_are_in_the_plan_before_they_are_deleted() {
-    const NETWORK: &str = "here/network/nodes";
-    const PUBLIC: &str = "here/subnet/public-eu-central-1a";
-    const PRIVATE: &str = "here/subnet/private-eu-central-1a";
-    let harness = converged_cluster().await;
+    let harness = converged(minimal(1)).await;
     let emulator = &harness.emulator;
-    let original = async |path: &str, prefix: &str| {
-        emulator.labelled(CLUSTER, path).await.into_iter().find(|id| id.starts_with(prefix)).unwrap()
-    };
-    let (vpc, subnet) = (original(NETWORK, "vpc-").await, original(PUBLIC, "subnet-").await);
+    let (vpc, subnet) = (original(emulator, (NETWORK, "vpc")).await, original(emulator, SUBNET).await);
     let address = create(emulator, "AllocateAddress", &[("Domain", "vpc")], "allocationId").await;
     let (in_vpc, nat) =
         ([("VpcId", vpc.as_str())], [("SubnetId", subnet.as_str()), ("AllocationId", &address)]);
-    for (path, action, fields, id) in [
-        (NETWORK, "CreateInternetGateway", &[][..], "internetGatewayId"),
-        (NETWORK, "CreateRouteTable", &in_vpc[..], "routeTableId"),
-        (PRIVATE, "CreateRouteTable", &in_vpc[..], "routeTableId"),
-        (PUBLIC, "CreateNatGateway", &nat[..], "natGatewayId"),
+    for (part, action, fields, id) in [
+        ((NETWORK, "internet-gateway"), "CreateInternetGateway", &[][..], "internetGatewayId"),
+        ((NETWORK, "private-route-table-eu-central-1a"), "CreateRouteTable", &in_vpc[..], "routeTableId"),
+        ((NETWORK, "nat-address-eu-central-1a"), "AllocateAddress", &[][..], "allocationId"),
+        (NAT, "CreateNatGateway", &nat[..], "natGatewayId"),
     ] {
         let duplicate = create(emulator, action, fields, id).await;
-        copy_tags(emulator, path, &duplicate).await;
+        copy_tags(emulator, part, &duplicate).await;
         tag(emulator, &duplicate, "castrum-id", "pending").await;
         let plan = harness.plan().await;
         let is_announced =
             |reason: &String| reason.contains(&duplicate) && reason.contains("will be deleted");
         assert!(plan.values().any(is_announced), "{duplicate}: {plan:#?}");
         emulator.clear_calls().await;
-        assert_eq!(harness.apply().await.0.progress, Some(Progress::Converged));
+        apply(&harness).await;
         // A single call, and nothing left to do afterwards: the duplicate was deleted and the original is
         // intact.
-        assert_eq!(mutating_calls(&emulator.calls().await), [(action.replace("Create", "Delete"), 1)].into());
+        let deletion = action.replace("Create", "Delete").replace("Allocate", "Release");
+        assert_eq!(mutating_calls(&emulator.calls().await), [(deletion, 1)].into());
         assert_nothing_to_do(&harness).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn duplicate_address_in_use_is_released_unless_another_owner_has_it() {
+    let harness = converged(minimal(1)).await;
+    let (emulator, request) = (&harness.emulator, request(&harness, ADDRESS.0));
+    let kept = original(emulator, ADDRESS).await;
+    let duplicate = create(emulator, "AllocateAddress", &[], "allocationId").await;
+    copy_tags(emulator, ADDRESS, &duplicate).await;
+    tag(emulator, &duplicate, "castrum-id", &duplicate).await;
+    let foreign = launch(emulator, &original(emulator, SUBNET).await).await;
+    let fields = [("AllocationId", duplicate.as_str()), ("InstanceId", &foreign)];
+    let association = create(emulator, "AssociateAddress", &fields, "associationId").await;
+    let failure = harness.cloud.ensure(&request).await.unwrap_err();
+    assert!(failure.class == FailureClass::NotOwned && failure.message.contains(&foreign), "{failure}");
+
+    emulator.call("ec2", "DisassociateAddress", &[("AssociationId", &association)]).await;
+    let agent = id_of(&harness, AGENT).await;
+    emulator.call("ec2", "AssociateAddress", &[fields[0], ("InstanceId", &agent)]).await;
+    apply(&harness).await;
+    assert_eq!(emulator.labelled(ADDRESS.0, ADDRESS.1).await, [kept]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn foreign_security_group_is_named_before_the_firewall_or_network_loses_anything() {
+    let harness = MotoCluster::new(Emulator::start(), minimal(1)).await;
+    let (emulator, requests) =
+        (&harness.emulator, [NETWORK, "here/firewall/nodes"].map(|path| request(&harness, path)));
+    let vpc = harness.cloud.ensure(&requests[0]).await.unwrap().resource.id;
+    let ours = harness.cloud.ensure(&requests[1]).await.unwrap().resource.id;
+    let fields = [("VpcId", vpc.as_str()), ("GroupName", "database"), ("GroupDescription", "theirs")];
+    let theirs = create(emulator, "CreateSecurityGroup", &fields, "groupId").await;
+    let rule = [
+        ("GroupId", theirs.as_str()),
+        ("IpPermissions.1.IpProtocol", "-1"),
+        ("IpPermissions.1.Groups.1.GroupId", &ours),
+    ];
+    emulator.call("ec2", "AuthorizeSecurityGroupIngress", &rule).await;
+    emulator.clear_calls().await;
+    for request in &requests {
+        let failure = harness.cloud.remove(&request.path).await.unwrap_err();
+        assert!(failure.class == FailureClass::NotOwned && failure.message.contains(&theirs), "{failure}");
+    }
+    assert_eq!(mutating_calls(&emulator.calls().await), [].into());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn size_change_keeps_the_instance_if_an_instance_type_is_set() {
-    let mut harness = MotoCluster::new(Emulator::start(), small(1)).await;
+    let mut harness = MotoCluster::new(Emulator::start(), minimal(1)).await;
     set_site_setting(&mut harness, "instanceType", json!({ "agent": "t3.large" })).await;
-    assert_eq!(harness.apply().await.0.progress, Some(Progress::Converged));
+    apply(&harness).await;
     assert_eq!(record_machine_changes(&harness).await, []);
     harness.cluster.blueprint.groups.get_mut("agents").unwrap().size.cpus = 16;
     assert_eq!(record_machine_changes(&harness).await, [(ChangeClass::Live, vec!["agents-1".to_owned()])]);
     harness.emulator.clear_calls().await;
-    assert_eq!(harness.apply().await.0.progress, Some(Progress::Converged));
+    apply(&harness).await;
     assert_eq!(mutating_calls(&harness.emulator.calls().await), [("CreateTags".to_owned(), 1)].into());
     assert_nothing_to_do(&harness).await;
 }
@@ -273,33 +273,8 @@ async fn destroy_refuses_another_account_and_keeps_the_lock_file() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn preflight_reports_machines_that_cannot_be_launched() {
-    let mut harness = MotoCluster::new(Emulator::start(), small(1)).await;
-    let desired = harness.desired();
-    let mut specs = desired.resources.iter().filter(|(path, _)| path.kind == ResourceKind::Machine);
-    let Some((_, ResourceSpec::Machine(machine))) = specs.next() else { panic!("no machine") };
-    let good = (**machine).clone();
-    assert_eq!(harness.cloud.preflight(std::slice::from_ref(&good)).await, []);
-    for (instance_type, machine, reason) in [
-        (
-            "t3.micro",
-            MachineSpec { image: Some("ami-0123456789abcdef0".to_owned()), ..good.clone() },
-            "image `ami-0123456789abcdef0` does not exist",
-        ),
-        ("t3.micro", MachineSpec { zone: Some("eu-central-1x".to_owned()), ..good.clone() }, "not offered"),
-        ("t3.micro", MachineSpec { disks: vec![good.disks[0].clone(); 12], ..good.clone() }, "data disks"),
-        ("t3.banana", good.clone(), "`t3.banana` does not exist"),
-        ("t4g.micro", good.clone(), "x86-64"),
-    ] {
-        set_site_setting(&mut harness, "instanceType", instance_type.into()).await;
-        let findings = harness.cloud.preflight(&[machine.clone(), machine]).await;
-        assert!(findings.len() == 1 && findings[0].message.contains(reason), "{reason}: {findings:?}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn changing_a_launch_setting_replaces_only_the_affected_machines() {
-    let mut harness = converged_cluster().await;
+    let mut harness = converged(minimal(1)).await;
     assert_eq!(record_machine_changes(&harness).await, []);
     set_site_setting(&mut harness, "instanceType", json!({ "agent": "t3.large" })).await;
     assert_eq!(
@@ -311,6 +286,6 @@ async fn changing_a_launch_setting_replaces_only_the_affected_machines() {
     set_site_setting(&mut harness, "spot", true.into()).await;
     let agents = ["agents-1", "edges-1"].map(|node| (ChangeClass::Recreate, vec![node.to_owned()]));
     assert_eq!(record_machine_changes(&harness).await, agents);
-    set_site_setting(&mut harness, "instanceProfile", "nodes".into()).await;
+    set_site_setting(&mut harness, "identity", "nodes".into()).await;
     assert_eq!(record_machine_changes(&harness).await.len(), Role::ALL.len());
 }

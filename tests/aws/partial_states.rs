@@ -8,19 +8,64 @@
 //! ```
 //!
 //! No process is killed, but snapshots exclude the memory of the engine and the provider. Identical snapshots
-//! are tested once. `kills.rs` kills real processes at a few points.
+//! are tested once. `tests/clouds/orphans.rs` kills real processes.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use castrum_tests::moto::{ClusterSnapshot, MotoCluster, PausedCall};
+use castrum_planner::plan::Progress;
+use castrum_tests::cluster::{Cluster, small};
+use castrum_tests::moto::{ClusterSnapshot, Emulator, MotoCluster, PausedCall};
 
-use crate::kill_points::{all_points, each_point};
-use crate::kills::ClusterOperation;
-use crate::lifecycle::assert_same;
+use crate::support::{all_points, apply, assert_same};
 
 /// The number of states to test unless `CASTRUM_ALL_POINTS` is set.
 const DEFAULT_STATES: usize = 2;
+
+/// The cluster operation under test.
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum ClusterOperation {
+    Apply,
+    Grow,
+    Shrink,
+    Destroy,
+}
+
+/// Twelve nodes: three masters, one public agent and eight private agents.
+fn twelve_nodes() -> Cluster {
+    small(8)
+}
+
+impl ClusterOperation {
+    /// The initial cluster, if any, and the desired cluster.
+    fn clusters(self) -> (Option<Cluster>, Cluster) {
+        match self {
+            Self::Apply => (None, twelve_nodes()),
+            Self::Grow => (Some(small(6)), twelve_nodes()),
+            Self::Shrink => (Some(twelve_nodes()), small(6)),
+            Self::Destroy => (Some(twelve_nodes()), twelve_nodes()),
+        }
+    }
+
+    /// Starts an emulator and creates the operation's initial state.
+    async fn set_up(self) -> MotoCluster {
+        let (before, declared) = self.clusters();
+        let mut harness =
+            MotoCluster::new(Emulator::start(), before.clone().unwrap_or_else(|| declared.clone())).await;
+        if before.is_some() {
+            apply(&harness).await;
+        }
+        harness.declare(declared);
+        harness
+    }
+
+    /// Runs the operation and asserts that it converges.
+    async fn run(self, harness: &MotoCluster) {
+        let (outcome, _) =
+            if self == Self::Destroy { harness.destroy().await } else { harness.apply().await };
+        assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
+    }
+}
 
 /// Runs the command, and takes a snapshot at each phase of each API call.
 async fn record_snapshots(
@@ -54,8 +99,7 @@ async fn check_partial_states(command: ClusterOperation) {
     let done = harness.emulator.normalized_account().await;
     let mut states: BTreeMap<_, Vec<usize>> = BTreeMap::new();
     for (at, (_, snapshot)) in snapshots.iter().enumerate() {
-        let alone = if each_point() { at } else { 0 };
-        states.entry((snapshot.fingerprint(), alone)).or_default().push(at);
+        states.entry(snapshot.fingerprint()).or_default().push(at);
     }
     let watching = began.elapsed();
     let every = if all_points() { 1 } else { states.len() / DEFAULT_STATES };

@@ -7,13 +7,15 @@ AWS behaviour that moto lacks (see `proxylib`). Tests control the proxy through 
     GET  calls          list the recorded calls        DELETE calls       clear the recorded calls
     POST faults [..]    add fault rules                DELETE faults      remove all faults
     POST settings {..}  set limits, delays and seeds   POST reset         empty the account
-    POST hold {..}      pause at one call              GET  paused        wait until paused
     POST release        drop the paused calls          GET  account       dump all resources (also account?named)
     POST watch          pause at every call phase      POST on            continue to the next phase
     POST copy           snapshot the account           POST restore {..}  restore the snapshot `state`
-    DELETE tokens       expire all client tokens
+    GET  paused         wait until paused
+
+`proxylib/harness.py` serves the routes under `/_test/`, which the tests of all clouds use.
 """
 
+import contextlib
 import ctypes
 import functools
 import json
@@ -24,14 +26,14 @@ import signal
 import sys
 import threading
 import time
+import traceback
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
-# Make moto validate images, key pairs and instance types. moto reads these variables on import.
+# Make moto validate images and instance types. moto reads these variables on import.
 os.environ.update(
     MOTO_AMIS_PATH=str(HERE / "images.json"),
     MOTO_ENABLE_AMI_VALIDATION="true",
-    MOTO_ENABLE_KEYPAIR_VALIDATION="true",
     MOTO_EC2_ENABLE_INSTANCE_TYPE_VALIDATION="true",
 )
 
@@ -44,13 +46,14 @@ from moto.server import DomainDispatcherApplication, create_backend_app  # noqa:
 
 from proxylib import account, balancers, copies, patches, refusals  # noqa: E402
 from proxylib.faults import Faults, fault_response, delay  # noqa: E402
+from proxylib.harness import Harness  # noqa: E402
 from proxylib.hold import Hold  # noqa: E402
 from proxylib.query import Response, failed  # noqa: E402
 from proxylib.stale import StaleReads  # noqa: E402
 from proxylib.tokens import Tokens  # noqa: E402
 from proxylib.wire import Server  # noqa: E402
 
-EC2_PREFIX_TO_RESOURCE.update({"pg": "placement-group", "eipalloc": "elastic-ip", "nat": "natgateway"})
+EC2_PREFIX_TO_RESOURCE.update({"eipalloc": "elastic-ip", "nat": "natgateway"})
 REGION = "eu-central-1"
 # Without caching, moto spends half of each call listing its own methods and directories.
 responses.method_names_from_class = functools.cache(responses.method_names_from_class)
@@ -69,10 +72,7 @@ class EmulatedAccount:
 
     def ec2(self, region):
         """Returns moto's EC2 backend for a region."""
-        backend = ec2_backends[DEFAULT_ACCOUNT_ID][region or REGION]
-        if not hasattr(backend, "placement_groups"):
-            backend.placement_groups = {}
-        return backend
+        return ec2_backends[DEFAULT_ACCOUNT_ID][region or REGION]
 
     def reset(self):
         """Deletes all resources and settings."""
@@ -137,6 +137,8 @@ class EmulatedAccount:
 
     def execute(self, call):
         """Executes a call that is not an idempotent retry, with the EC2 validations and patches."""
+        if call.action == "DescribeTargetHealth":
+            return self.balancers.with_draining(call, self.call_moto(call))
         if call.service != "ec2":
             return self.call_moto(call)
         backend = self.ec2(call.region)
@@ -156,6 +158,8 @@ class EmulatedAccount:
         response = self.call_moto(call)
         if response.ok() and call.action == "CreateLoadBalancer":
             balancers.after_create(self, response, backend, ec2)
+        if response.ok() and call.action == "DeregisterTargets":
+            self.balancers.drain(call, self.limits.get("draining_ms", 0))
         if response.ok() and call.action == "SetSubnets" and balancer is not None:
             balancers.after_move(balancer, ec2)
         if response.ok() and call.action == "DeleteLoadBalancer" and balancer is not None:
@@ -188,6 +192,7 @@ class Proxy:
     def __init__(self):
         self.emulator, self.faults, self.hold = EmulatedAccount(), Faults(), Hold()
         self.lock, self.calls, self.began = threading.Lock(), [], time.monotonic()
+        self.harness = Harness(self.emulator, REGION)
 
     def handle_call(self, call):
         """Returns the response and a callback to run after sending it. A `None` response closes the connection."""
@@ -203,22 +208,15 @@ class Proxy:
         delay(fault)
         if self.hold.watched:
             return self.watched(call, entry)
-        pause_phase = self.hold.arrives(call)
-        if pause_phase == "dropped":
-            entry["outcome"] = "dropped"
-            return None, noop
         if refused or (fault and fault.get("when", "before") == "before" and is_failure(fault)):
             entry["outcome"] = "refused"
             return refused or fault_response(call, fault), noop
         response = self.emulator.perform(call)
         entry["outcome"] = response.status
-        if pause_phase and not self.hold.done(pause_phase):
-            entry["outcome"] = "lost"
-            return None, noop
         if fault.get("when") == "after" and is_failure(fault):
             entry["outcome"] = "lost"
             return fault_response(call, fault), noop
-        return response, self.hold.notify if pause_phase else noop
+        return response, noop
 
     def watched(self, call, entry):
         """Handles a call in single-step mode, pausing at each phase."""
@@ -236,6 +234,18 @@ class Proxy:
         route, _, query = path.partition("?")
         payload = json.loads(raw) if raw else {}
         return getattr(self, f"{method.lower()}_{route}")(payload, query)
+
+    def test(self, name, raw):
+        """Serves a route of the shared harness. Returns the HTTP status and the result."""
+        method = getattr(self.harness, "test_" + name.replace("-", "_"), None)
+        if method is None:
+            return 501, f"this emulator does not implement {name}"
+        with contextlib.nullcontext() if name == "vendor-list" else self.emulator.lock:
+            try:
+                result = method(**(json.loads(raw or "null") or {}))
+            except Exception:
+                return 500, traceback.format_exc()
+        return 200, {} if result is None else result
 
     def get_calls(self, _payload, _query):
         """Returns the recorded calls."""
@@ -259,8 +269,8 @@ class Proxy:
             self.emulator.stale_reads.clear()
 
     def post_settings(self, payload, _query):
-        """Limits and delays: `addresses`, `instances`, `pending_ms`, `terminating_ms`; `buckets`, `forbidden`, `stale_ms`,
-        `seed`."""
+        """Limits and delays: `addresses`, `instances`, `pending_ms`, `terminating_ms`, `draining_ms`; `buckets`,
+        `forbidden`, `stale_ms`, `seed`."""
         with self.lock, self.emulator.lock:
             self.faults.limited = payload.pop("buckets", self.faults.limited)
             self.faults.forbidden = set(payload.pop("forbidden", self.faults.forbidden))
@@ -277,15 +287,6 @@ class Proxy:
             self.calls = []
             self.faults.clear()
         self.emulator.reset()
-
-    def delete_tokens(self, _payload, _query):
-        """Expires all client tokens."""
-        with self.emulator.lock:
-            self.emulator.tokens.clear()
-
-    def post_hold(self, payload, _query):
-        """Pauses at the `nth` next call that matches `action`, in the phase `moment`: before, effect or answer."""
-        self.hold.arm(payload)
 
     def get_paused(self, _payload, query):
         """Waits until a call is paused. The query string is the timeout in seconds."""
@@ -345,5 +346,6 @@ if __name__ == "__main__":
     end_with_parent()
     logging.disable(logging.CRITICAL)
     server = Server(Proxy())
+    server.proxy.harness.url = f"http://127.0.0.1:{server.server_address[1]}"
     print(server.server_address[1], flush=True)
     server.serve_forever()

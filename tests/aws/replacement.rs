@@ -9,11 +9,11 @@ use castrum_planner::change::{MachineDiff, update_replacement_marks};
 use castrum_planner::lock::machine_configs;
 use castrum_planner::plan::Progress;
 use castrum_tests::cluster::{site, small};
-use castrum_tests::moto::{Emulator, MotoCluster, create_foreign_resources};
+use castrum_tests::moto::MotoCluster;
 use serde_json::json;
 
-use crate::lifecycle::{
-    assert_destroy_restores_account, assert_nothing_to_do, create_cluster, mutating_calls,
+use crate::support::{
+    apply, assert_destroy_restores_account, assert_nothing_to_do, mutating_calls, shared_account,
 };
 
 /// The second-newest image in the emulated account.
@@ -61,7 +61,9 @@ pub async fn assert_apply_replaces(harness: &MotoCluster, nodes: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn changing_instance_type_or_zone_replaces_machines() {
-    let (mut harness, before) = create_cluster().await;
+    let (emulator, before) = shared_account().await;
+    let mut harness = MotoCluster::new(emulator, small(2)).await;
+    apply(&harness).await;
     assert_eq!(record_machine_changes(&harness).await, []);
     let agents = || "agents".parse::<castrum_model::names::GroupName>().unwrap();
     harness.cluster.blueprint.groups.get_mut(&agents()).unwrap().size.cpus = 4;
@@ -76,14 +78,16 @@ async fn changing_instance_type_or_zone_replaces_machines() {
     let moved = [vec!["agents-2".to_owned()], vec!["masters-2".to_owned()]];
     assert_eq!(reported, moved.map(|nodes| (ChangeClass::Recreate, nodes)));
     assert_apply_replaces(&harness, &["agents-2", "masters-2"]).await;
+    assert!(
+        !harness.emulator.account().await.contains("subnet-eu-central-1b"),
+        "the old subnets should be gone"
+    );
     assert_destroy_restores_account(&harness, &before).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pinning_a_newer_image_replaces_all_machines() {
-    let emulator = Emulator::start();
-    create_foreign_resources(&emulator, "0123456789ab").await;
-    let before = emulator.account().await;
+    let (emulator, before) = shared_account().await;
     let harness = MotoCluster::new(emulator, small(1)).await;
     harness.project.change(|lock| OLDER_IMAGE.clone_into(&mut lock.pins.images.get_mut(&site()).unwrap().id));
     let (outcome, _) = harness.apply().await;

@@ -2,16 +2,17 @@
 
 use castrum_model::names::ResourceKind;
 use castrum_provider::{EnsureRequest, Provider as _, UserData};
-use castrum_tests::cluster::small;
 use castrum_tests::moto::{Emulator, MotoCluster, provider, settings, write_wrapper};
 use serde_json::json;
+
+use crate::support::minimal;
 
 const USER_DATA_SECRET: &str = "canary-in-user-data-9d1f";
 const ACCESS_KEY_SECRET: &str = "canary/in+secret/key+4b7a";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn aws_provider_does_not_leak_secrets() {
-    let harness = MotoCluster::new(Emulator::start(), small(1)).await;
+    let harness = MotoCluster::new(Emulator::start(), minimal(1)).await;
     let dir = tempfile::tempdir().unwrap();
     let log = dir.path().join("log");
     let more = [
@@ -28,7 +29,11 @@ async fn aws_provider_does_not_leak_secrets() {
         .emulator
         .faults(json!([{ "action": "*", "chance": 8, "code": "InternalError", "status": 500 }]))
         .await;
-    for (path, spec) in crate::kill_points::in_dependency_order(&harness.desired().resources) {
+    let mut resources: Vec<_> =
+        harness.desired().resources.iter().map(|(path, spec)| (path.clone(), spec.clone())).collect();
+    // Kinds are declared in dependency order.
+    resources.sort_by_key(|(path, _)| path.kind);
+    for (path, spec) in resources {
         let text = format!("#cloud-config\ntoken: {USER_DATA_SECRET}\n");
         let user_data = (path.kind == ResourceKind::Machine).then(|| UserData::new(text));
         let request = EnsureRequest { path, spec, user_data };

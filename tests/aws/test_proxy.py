@@ -16,7 +16,7 @@ from urllib.parse import urlencode
 
 IMAGE = "ami-0c1e0a8e5d3f4b202"
 API_VERSIONS = {"ec2": "2016-11-15", "elasticloadbalancing": "2015-12-01"}
-KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIJ8n1Xc6xAwyKfXhL4T4zMyWbqTqnYCyRrVqYkC8sRJb test"
+
 IDS = r"\b[a-z]+-[0-9a-f]{17}\b"
 
 
@@ -210,22 +210,6 @@ class InUse(ProxyTest):
         other = call("CreateLoadBalancer", "elasticloadbalancing", **self.balancer(Scheme="internal"))
         self.assert_error(other, 400, "DuplicateLoadBalancerName")
 
-    def test_placement_groups_are_emulated(self):
-        self.network()
-        tags = {"TagSpecification_1_ResourceType": "placement-group", "TagSpecification_1_Tag_1_Key": "k"}
-        tags |= {"TagSpecification_1_Tag_1_Value": "v"}
-        group = create("CreatePlacementGroup", "pg", GroupName="p", Strategy="spread", **tags)
-        found = call("DescribePlacementGroups", Filter_1_Name="tag:k", Filter_1_Value_1="v")[1]
-        self.assertIn(group, found)
-        self.assertNotIn(group, call("DescribePlacementGroups", Filter_1_Name="tag:k", Filter_1_Value_1="w")[1])
-        self.assert_error(call("CreatePlacementGroup", GroupName="p"), 400, "InvalidPlacementGroup.Duplicate")
-        self.assert_error(self.run_one(Placement_GroupName="q"), 400, "InvalidPlacementGroup.Unknown")
-        instance = self.instance(Placement_GroupName="p")
-        self.assertIn("<groupName>p</groupName>", call("DescribeInstances", InstanceId_1=instance)[1])
-        self.assert_error(call("DeletePlacementGroup", GroupName="p"), 400, "InvalidPlacementGroup.InUse")
-        call("TerminateInstances", InstanceId_1=instance)
-        self.assertEqual(call("DeletePlacementGroup", GroupName="p")[0], 200)
-
 
 class Time(ProxyTest):
     """Delays and eventual consistency."""
@@ -359,7 +343,6 @@ class FaultInjection(ProxyTest):
         self.assert_error(call("RunInstances", ImageId="ami-00000000", **unknown), 400, "InvalidAMIID.NotFound")
         unknown |= {"ImageId": IMAGE, "InstanceType": "t99.nope"}
         self.assert_error(call("RunInstances", **unknown), 400, "InvalidParameterValue")
-        self.assert_error(self.run_one(KeyName="unknown"), 400, "InvalidKeyPair.NotFound")
         self.instance()
         self.assert_error(self.run_one(), 400, "VcpuLimitExceeded")
 
@@ -372,45 +355,6 @@ class FaultInjection(ProxyTest):
 
 class Pausing(ProxyTest):
     """Pausing at a call."""
-
-    def pause_at(self, moment):
-        """Pauses a `CreateVpc` call at a phase. Returns the number of extra VPCs and the statuses received."""
-        control("POST", "reset")
-        control("POST", "hold", {"action": "CreateVpc", "nth": 2, "moment": moment})
-        create("CreateVpc", "vpc", CidrBlock="10.1.0.0/16")
-        received = []
-
-        def create_vpcs():
-            try:
-                received.append(call("CreateVpc", CidrBlock="10.2.0.0/16")[0])
-                received.append(call("CreateVpc", CidrBlock="10.3.0.0/16")[0])
-            except ConnectionLost:
-                received.append(None)
-
-        caller = threading.Thread(target=create_vpcs)
-        caller.start()
-        self.assertEqual(control("GET", "paused?20"), {"action": "CreateVpc", "nth": 2, "moment": moment})
-        time.sleep(0.3)
-        control("POST", "release")
-        caller.join()
-        return len(set(re.findall(r"vpc-[0-9a-f]{17}\b", call("DescribeVpcs")[1]))) - 2, received
-
-    def test_pause_before_the_call_creates_nothing(self):
-        self.assertEqual(self.pause_at("before"), (0, [None]))
-
-    def test_pause_after_the_effect_loses_the_response(self):
-        self.assertEqual(self.pause_at("effect"), (1, [None]))
-
-    def test_pause_after_the_response_blocks_later_calls(self):
-        extra_vpcs, received = self.pause_at("answer")
-        self.assertEqual(extra_vpcs, 1)
-        self.assertEqual(received[0], 200)
-
-    def test_no_pause_without_a_matching_call(self):
-        control("POST", "hold", {"action": "CreateVpc", "nth": 2, "moment": "before"})
-        create("CreateVpc", "vpc", CidrBlock="10.1.0.0/16")
-        self.assertIsNone(control("GET", "paused?0.2"))
-
 
     def test_single_step_mode_pauses_at_every_phase(self):
         control("POST", "watch")
@@ -445,7 +389,7 @@ class Account(ProxyTest):
         before, copy = control("GET", "account"), control("POST", "copy")
         self.assertEqual(copy, control("POST", "copy"))
         for _ in range(2):
-            self.instance(KeyName="k")
+            self.instance()
             call("DeleteVolume", VolumeId=create("CreateVolume", "vol", Size=1, AvailabilityZone="eu-central-1a"))
             call("TerminateInstances", InstanceId_1=first)
             self.assertNotEqual(before, control("GET", "account"))
@@ -457,10 +401,8 @@ class Account(ProxyTest):
     def create_all_kinds(self):
         """Creates one resource of each kind."""
         self.network()
-        call("ImportKeyPair", KeyName="k", PublicKeyMaterial=__import__("base64").b64encode(KEY.encode()).decode())
-        call("CreatePlacementGroup", GroupName="p", Strategy="spread")
-        self.instance(KeyName="k", Placement_GroupName="p")
-        call("CreateTags", ResourceId_1=self.vpc, Tag_1_Key="castrum-resource", Tag_1_Value="here/network/nodes")
+        self.instance()
+        call("CreateTags", ResourceId_1=self.vpc, Tag_1_Key="Name", Tag_1_Value="here/network/nodes")
         elb = "elasticloadbalancing"
         named = {"Name": "lb", "Type": "network", "Subnets_member_1": self.subnet}
         arn = re.search(r"Arn>(arn[^<]+)", call("CreateLoadBalancer", elb, **named)[1]).group(1)
@@ -476,7 +418,7 @@ class Account(ProxyTest):
         text = json.dumps(first)
         wrong = [one for one in first.values() if isinstance(one, str)]
         self.assertEqual(wrong, [])
-        for word in ["lb", "tg", "TCP_UDP", "10.9.1.0/24", "here/network/nodes", '"p"', '"k"', "t3.micro"]:
+        for word in ["lb", "tg", "TCP_UDP", "10.9.1.0/24", "here/network/nodes", "t3.micro"]:
             self.assertIn(word, text)
         call("CreateTags", ResourceId_1=self.group, Tag_1_Key="a", Tag_1_Value="b")
         self.assertNotEqual(first, control("GET", "account"))

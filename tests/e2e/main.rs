@@ -8,6 +8,8 @@
 mod access;
 mod agent_update;
 mod backup;
+mod bastion;
+mod clouds;
 mod concurrent_apply;
 mod decommission;
 mod drain;

@@ -90,7 +90,7 @@ fn generations(world: &TestCluster) -> BTreeMap<String, u64> {
     world.statuses().into_iter().map(|(node, heartbeat)| (node, heartbeat.status.generation)).collect()
 }
 
-fn delete_local_state(world: &TestCluster) {
+pub(super) fn delete_local_state(world: &TestCluster) {
     for dir in [".castrum", "config"] {
         fs::remove_dir_all(world.dir().join(dir)).expect("the directory is removed");
     }
@@ -113,7 +113,7 @@ fn start(world: &TestCluster, key: &UserSshKey, args: &[&str]) -> RunningProcess
     RunningProcess::start(command, world.dir())
 }
 
-fn recover(world: &TestCluster, key: &UserSshKey, args: &[&str]) -> RunOutput {
+pub(super) fn recover(world: &TestCluster, key: &UserSshKey, args: &[&str]) -> RunOutput {
     start(world, key, args).wait(APPLY_TIMEOUT)
 }
 
@@ -190,14 +190,14 @@ fn assert_healthy_after_reboot(world: &TestCluster) {
 }
 
 /// A user's SSH key in a temporary home directory.
-struct UserSshKey {
+pub(super) struct UserSshKey {
     home: PathBuf,
-    public: String,
+    pub(super) public: String,
     _dir: tempfile::TempDir,
 }
 
 impl UserSshKey {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         let home = dir.path().to_owned();
         fs::create_dir(home.join(".ssh")).expect("a directory");

@@ -26,6 +26,10 @@ pub fn assert_user_data_is_valid(world: &TestCluster) {
     }
 
     let node = &nodes[0];
+    // The timer itself does not start, because these nodes have no disks.
+    world.exec(node, "systemctl is-enabled grow-disks.timer && systemctl start grow-disks.service");
+    world.exec(node, "systemd-analyze verify /etc/systemd/system/grow-disks.timer");
+    world.exec(node, "grep -F '\"errors\": []' /var/lib/cloud/data/result.json");
     let boot: BootConfig =
         serde_json::from_str(&world.exec(node, &format!("cat {BOOT_FILE}"))).expect("JSON");
     let with_disks = user_data(&UserDataInputs {

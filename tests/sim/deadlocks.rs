@@ -55,15 +55,15 @@ fn run_does_not_wait_for_resources_that_depend_on_a_failed_one() {
     };
     let pending = lost(ResourceKind::Network, "nodes");
     assert!(
-        !pending.iter().any(|subject| subject.contains("/firewall/") || subject.contains("/subnet/")),
+        !pending.iter().any(|subject| subject.contains("/firewall/") || subject.contains("/load-balancer/")),
         "{pending:?}"
     );
-    // When a gateway's address fails, the private subnet behind it is not awaited either.
-    let pending = lost(ResourceKind::Address, "gateway-a");
-    assert!(!pending.iter().any(|subject| subject.ends_with("subnet/private-a")), "{pending:?}");
+    let pending = lost(ResourceKind::Firewall, "nodes");
+    assert!(!pending.iter().any(|subject| subject.contains("/load-balancer/")), "{pending:?}");
+    let pending = lost(ResourceKind::Address, "masters-1");
     assert!(
         pending.iter().any(|subject| subject.contains("/firewall/")),
-        "firewalls can still be created: {pending:?}"
+        "the firewall can still be created: {pending:?}"
     );
 }
 

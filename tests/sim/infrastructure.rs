@@ -1,13 +1,13 @@
-//! Cloud infrastructure such as networks, subnets and firewalls: derived from the blueprint, then created,
+//! Cloud infrastructure such as networks, firewalls and load balancers: derived from the blueprint, then created,
 //! changed and removed in dependency order.
 
 use std::collections::BTreeSet;
 
 use castrum_config::blueprint::Site;
 use castrum_config::stack::{PortScope, ServicePort};
-use castrum_model::names::{ResourceKind, ResourcePath};
-use castrum_model::network::{AGENT_PORT, Protocol};
-use castrum_model::resource::{Disk, ResourceSpec, TrafficSource};
+use castrum_model::names::{ResourceKind, ResourcePath, Role};
+use castrum_model::network::{AGENT_PORT, Port, Protocol};
+use castrum_model::resource::{Disk, FirewallRule, ResourceSpec, TrafficSource};
 use castrum_planner::desired::resolve;
 use castrum_planner::plan::{Action, Progress};
 use castrum_provider_sim::{Faults, Settings};
@@ -53,13 +53,27 @@ fn every_referenced_resource_is_declared() {
 
 #[test]
 fn firewall_rules_are_derived_from_the_stack() {
-    let cluster = cloud(3);
-    let firewalls = cluster.desired();
-    let firewalls = firewalls.resources.values().filter_map(|spec| match spec {
-        ResourceSpec::Firewall(firewall) => Some(firewall.clone()),
-        _ => None,
-    });
-    insta::assert_json_snapshot!(firewalls.collect::<Vec<_>>());
+    let ResourceSpec::Firewall(firewall) = spec(&cloud(3), "here/firewall/nodes") else {
+        panic!("a firewall")
+    };
+    let line = |rule: &FirewallRule| format!("{} {} from {:?}", rule.to.as_str(), rule.ports, rule.from);
+    insta::assert_snapshot!(firewall.rules.iter().map(line).collect::<Vec<_>>().join("\n"));
+}
+
+#[test]
+fn udp_port_is_health_checked_at_the_node_agent() {
+    let mut cluster = cloud(1);
+    let edges = cluster.blueprint.groups.get_mut("edges").expect("a group");
+    edges.open_ports = [53, 54].map(|number| Port { number, protocol: Protocol::Udp }).into();
+    let ResourceSpec::Firewall(firewall) = spec(&cluster, "here/firewall/nodes") else {
+        panic!("a firewall")
+    };
+    let balanced = firewall
+        .rules
+        .iter()
+        .filter(|rule| (rule.to, &rule.from) == (Role::PublicAgent, &TrafficSource::LoadBalancer));
+    let ports: BTreeSet<String> = balanced.map(|rule| rule.ports.to_string()).collect();
+    assert!(ports.contains("53-54/udp") && ports.contains(&format!("{AGENT_PORT}/tcp")), "{ports:?}");
 }
 
 /// A cloud cluster whose masters are in the site `there`, on the given ranges. The other nodes are in 10.1.0.0/16.
@@ -81,15 +95,20 @@ fn firewalls_allow_the_nodes_of_other_sites() {
     for component in cluster.stack.components.values_mut() {
         component.ports = vec![port(7946, PortScope::Cluster), port(9100, PortScope::Masters)];
     }
-    let allowed = |firewall: &str, range: &str| -> BTreeSet<u16> {
-        let ResourceSpec::Firewall(firewall) = spec(&cluster, firewall) else { panic!("a firewall") };
+    let allowed = |site: &str, role: Role, range: &str| -> BTreeSet<u16> {
+        let ResourceSpec::Firewall(firewall) = spec(&cluster, &format!("{site}/firewall/nodes")) else {
+            panic!("a firewall")
+        };
         let source = TrafficSource::Cidr(range.to_owned());
-        firewall.rules.iter().filter(|rule| rule.from == source).map(|rule| rule.port.number).collect()
+        firewall
+            .rules
+            .iter()
+            .filter(|rule| rule.to == role && rule.from == source)
+            .map(|rule| rule.ports.first)
+            .collect()
     };
-    assert_eq!(allowed("here/firewall/agents", "10.2.0.0/16"), [22, 7946, 9100].into());
-    assert_eq!(allowed("there/firewall/masters", "10.1.0.0/16"), [7946].into());
-    assert_eq!(allowed("here/firewall/nodes", "10.2.0.0/16"), [AGENT_PORT].into());
-    assert_eq!(allowed("there/firewall/nodes", "10.1.0.0/16"), [AGENT_PORT].into());
+    assert_eq!(allowed("here", Role::Agent, "10.2.0.0/16"), [22, AGENT_PORT, 7946, 9100].into());
+    assert_eq!(allowed("there", Role::Master, "10.1.0.0/16"), [AGENT_PORT, 7946].into());
 }
 
 #[test]
@@ -101,21 +120,18 @@ fn site_with_firewalls_needs_the_node_ranges_of_other_sites() {
 }
 
 #[test]
-fn private_agent_gets_the_private_subnet_of_its_zone_and_no_fixed_address() {
+fn private_agent_gets_volumes_in_its_zone_and_no_fixed_address() {
     let cluster = cloud(3);
     let ResourceSpec::Machine(agent) = spec(&cluster, "here/machine/agents-2") else { panic!("a machine") };
-    assert_eq!(agent.attached.subnet.as_deref(), Some("private-b"));
     assert_eq!((agent.attached.address, agent.zone.as_deref()), (None, Some("b")));
     assert_eq!(agent.attached.volumes, ["agents-2-1-b"]);
 }
 
 #[test]
-fn master_gets_a_public_subnet_a_fixed_address_and_a_placement_group() {
+fn master_gets_a_fixed_address() {
     let cluster = cloud(3);
     let ResourceSpec::Machine(master) = spec(&cluster, "here/machine/masters-1") else { panic!("a machine") };
     assert_eq!(master.attached.address.as_deref(), Some("masters-1"));
-    assert_eq!(master.attached.placement.as_deref(), Some("masters"));
-    assert_eq!(master.attached.subnet.as_deref(), Some("public-a"));
 }
 
 #[test]
@@ -133,11 +149,9 @@ fn resources_are_created_and_removed_in_dependency_order() {
             assert_eq!((outcome.progress, recorder.failures()), (Some(Progress::Converged), 0), "{agents}");
             assert_converged(&harness);
         }
-        // Dependencies between resources of the same kind are unknown, so an early removal fails and is
-        // retried.
         let (outcome, recorder) = harness.destroy().await;
         assert_eq!(outcome.progress, Some(Progress::Converged));
-        assert!(recorder.failures() <= 6, "{:#?}", recorder.all());
+        assert_eq!(recorder.failures(), 0, "{:#?}", recorder.all());
         assert_eq!(harness.world.audit().resources, 0);
     });
 }
@@ -159,9 +173,25 @@ fn scale_up_touches_only_new_resources() {
 }
 
 #[test]
+fn new_port_updates_the_load_balancer_and_then_every_machine_of_the_role() {
+    let mut cluster = cloud(1).group("ingress", Role::PublicAgent, 1);
+    let before = PlanFixture::converged(&cluster);
+    let ingress = cluster.blueprint.groups.get_mut("ingress").expect("a group");
+    ingress.open_ports = vec![Port { number: 8080, protocol: Protocol::Tcp }];
+    let plan = PlanFixture { desired: cluster.desired(), ..before }.plan();
+    let ensured = plan.steps.iter().filter(|step| matches!(step.action, Action::Ensure(_)));
+    let ensured: Vec<_> = ensured.map(|step| step.id.to_string()).collect();
+    assert_eq!(ensured, ["ensure here/firewall/nodes", "ensure here/load-balancer/public"]);
+    let waiting: Vec<_> = plan.blocked.iter().map(|blocked| blocked.subject.to_string()).collect();
+    assert!(waiting.iter().any(|subject| subject.ends_with("machine/edges-1")), "{waiting:?}");
+    let ResourceSpec::Machine(edge) = spec(&cluster, "here/machine/edges-1") else { panic!("a machine") };
+    assert!(edge.open_ports.iter().any(|port| port.number == 8080), "{:?}", edge.open_ports);
+}
+
+#[test]
 fn failed_resource_blocks_only_its_dependents() {
     on_sim(async {
-        let denied = ["private-b".to_owned()].into();
+        let denied = ["agents-2-1-b".to_owned()].into();
         let faults = Faults { denied, ..Faults::default() };
         let harness = Harness::new(cloud(4), Settings { faults, ..Settings::instant() });
         let begun = harness.world.now();
@@ -170,32 +200,27 @@ fn failed_resource_blocks_only_its_dependents() {
         assert!(harness.world.now().since(begun) < 60_000, "the run fails without waiting");
         let waiting: BTreeSet<String> =
             outcome.plan.blocked.iter().map(|blocked| blocked.subject.to_string()).collect();
-        let expected = ["ensure here/subnet/private-b", "here/machine/agents-2", "here/machine/agents-4"];
+        let expected = ["ensure here/volume/agents-2-1-b", "here/machine/agents-2"];
         assert_eq!(waiting, expected.map(String::from).into());
         let machines =
             harness.world.resources().into_iter().filter(|path| path.kind == ResourceKind::Machine);
-        assert_eq!(machines.count(), 6, "the machines outside the failed subnet should exist");
+        assert_eq!(machines.count(), 7, "the machines that do not need the failed volume should exist");
     });
 }
 
 #[test]
-fn a_site_with_subnets_and_without_zones_is_refused() {
-    let mut cluster = cloud(1);
-    let site = cluster.blueprint.sites.values_mut().next().expect("a site");
-    site.settings.remove("zones");
-    let capabilities = castrum_model::resource::Capabilities {
-        kinds: ResourceKind::ALL.to_vec(),
-        ..castrum_model::resource::Capabilities::default()
-    };
-    let capabilities = [(castrum_tests::cluster::site(), capabilities)].into();
-    let (blueprint, stack, lock) = (&cluster.blueprint, &cluster.stack, &cluster.lock);
-    let refused = castrum_planner::desired::resolve(blueprint, stack, lock, &capabilities);
-    let message = refused.expect_err("there is no zone").to_string();
-    assert!(message.contains("sites.here.settings.zones"), "{message}");
+fn site_with_an_existing_network_refers_to_no_network() {
+    let cluster = cloud(1);
+    let capabilities =
+        cluster.capabilities(|provider| provider.kinds.retain(|kind| *kind != ResourceKind::Network));
+    let desired =
+        resolve(&cluster.blueprint, &cluster.stack, &cluster.lock, &capabilities).expect("it resolves");
+    let mut needed = desired.resources.values().flat_map(ResourceSpec::dependencies);
+    assert!(needed.all(|(kind, _)| kind != ResourceKind::Network));
 }
 
 #[test]
-fn volumes_attach_without_subnets_and_follow_the_zones_of_the_provider() {
+fn volumes_attach_without_firewalls_and_follow_the_zones_of_the_provider() {
     let mut cluster = small(3);
     let agents = cluster.blueprint.groups.get_mut("agents").expect("a group");
     agents.disks = vec![Disk { size_gib: 10, mount: "/data".to_owned() }];

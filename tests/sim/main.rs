@@ -19,6 +19,7 @@ mod images;
 mod infrastructure;
 mod keys;
 mod kills;
+mod leftovers;
 mod markdown;
 mod member_lists;
 mod members;

@@ -205,7 +205,7 @@ fn killed_destroy_is_completed_by_the_next_run() {
         cluster: twelve_nodes().cloud(),
         destroys: true,
     };
-    destroy.kill_at_every_point(250);
+    destroy.kill_at_every_point(190);
 }
 
 /// Repeats `apply` until it converges, at most `max_runs` times. Returns the number of runs.

@@ -46,6 +46,7 @@ impl Cluster {
             provider: "sim".to_owned(),
             image: None,
             node_ranges: Vec::new(),
+            bastion: None,
             settings: BTreeMap::new(),
         };
         let blueprint = Blueprint {
@@ -136,6 +137,12 @@ impl Cluster {
             kinds: ResourceKind::ALL.into_iter().filter(supported).collect(),
             user_data: true,
             power: true,
+            zones: self
+                .blueprint
+                .sites
+                .get(&site())
+                .map(|site| site.common_settings().zones)
+                .unwrap_or_default(),
             ..Capabilities::default()
         };
         change(&mut capabilities);

@@ -1,6 +1,7 @@
 //! Test support: fixtures, harnesses, simulation tests and benchmarks.
 
 pub mod assertions;
+pub mod cloud;
 pub mod clouds;
 pub mod cluster;
 pub mod fixture;

@@ -3,10 +3,6 @@
 
 mod cluster;
 mod emulator;
-mod foreign;
-mod simulated_nodes;
 
 pub use cluster::{ClusterSnapshot, MotoCluster, environment, provider, settings, write_wrapper};
-pub use emulator::{ApiCall, Breakpoint, Emulator, PausedCall};
-pub use foreign::create_foreign_resources;
-pub use simulated_nodes::{HybridProvider, MachinePairs};
+pub use emulator::{ApiCall, Emulator, PausedCall};

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use castrum_model::names::{ClusterName, GroupName, Role, SiteName};
 use castrum_model::network::Port;
 use castrum_model::preflight::PreflightCategory;
-use castrum_model::resource::{Disk, ImageSource, ListedHost, Size};
+use castrum_model::resource::{Disk, ExistingMachine, ImageSource, ListedHost, Size};
 use castrum_model::settings::Settings;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -70,6 +70,9 @@ pub struct Site {
     /// In a cluster with several sites, the engine adds the ranges that follow from the site's settings and hosts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub node_ranges: Vec<String>,
+    /// The SSH host through which the CLI makes every connection to the site's nodes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bastion: Option<ExistingMachine>,
     pub settings: BTreeMap<String, Value>,
 }
 

@@ -51,6 +51,7 @@ pub fn check(document: &Document) -> Result<ValidatedBlueprint, Findings> {
         validator.state();
         for site in &raw.sites {
             validator.image(site);
+            validator.unsupported_bastion(site);
         }
         for group in &raw.groups {
             validator.group(group);
@@ -307,7 +308,8 @@ impl<'a> Validator<'a> {
         let sites = raw.sites.iter().map(|site| {
             let (provider, image) = (site.provider.clone()?, site.image.clone());
             let (node_ranges, settings) = (site.node_ranges.clone(), site.settings.clone());
-            Some((site.name.parse().ok()?, Site { provider, image, node_ranges, settings }))
+            let bastion = site.bastion.clone();
+            Some((site.name.parse().ok()?, Site { provider, image, node_ranges, bastion, settings }))
         });
         let groups =
             raw.groups.iter().map(|group| Some((group.name.parse().ok()?, self.build_group(group)?)));

@@ -19,16 +19,6 @@ pub struct CommonSettings {
     /// The range of the site's network; `None`: the provider picks one.
     pub cidr: Option<Ipv4Net>,
     pub zones: Vec<String>,
-    pub gateways: Gateways,
-}
-
-/// How many NAT gateways a site with private subnets has.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Gateways {
-    #[default]
-    Single,
-    PerZone,
 }
 
 impl CommonSettings {
@@ -37,22 +27,14 @@ impl CommonSettings {
         Self {
             cidr: settings.get("cidr").and_then(Value::as_str).and_then(parse_cidr),
             zones: settings.get("zones").and_then(|value| Vec::deserialize(value).ok()).unwrap_or_default(),
-            gateways: settings.get("gateways").and_then(gateways).unwrap_or_default(),
         }
     }
-}
-
-fn gateways(value: &Value) -> Option<Gateways> {
-    Gateways::deserialize(value).ok()
 }
 
 /// Checks the values of the [`CommonSettings`].
 pub fn check_site(settings: &Settings) -> Vec<SettingProblem> {
     let check = |(name, value): (&String, &Value)| match name.as_str() {
         "cidr" => check_range(name, value, false),
-        "gateways" if gateways(value).is_none() => {
-            Some(SettingProblem::malformed(name, value, "`single` (the default) or `per-zone`"))
-        }
         "zones" => {
             let mut seen = BTreeSet::new();
             let valid = value.as_array().is_some_and(|zones| {

@@ -19,6 +19,13 @@ pub const AGENT_UNIT: &str = include_str!("user_data/castrum-agent.service");
 /// The script that mounts additional disks.
 pub const DISKS_SCRIPT: &str = include_str!("user_data/disks.py");
 
+/// The script that grows file systems with their disks.
+pub const GROW_SCRIPT: &str = include_str!("user_data/grow_disks.py");
+
+/// Ends with the command line, to which the mount points of the data disks are appended.
+const GROW_SERVICE: &str = include_str!("user_data/grow-disks.service");
+const GROW_TIMER: &str = include_str!("user_data/grow-disks.timer");
+const GROW_SCRIPT_FILE: &str = "/var/lib/castrum/grow-disks.py";
 const FETCH_AGENT: &str = include_str!("user_data/fetch_agent.py");
 const HOST_KEYS_SCRIPT_FILE: &str = "/var/lib/castrum/host-keys.py";
 const FETCH_AGENT_FILE: &str = "/var/lib/castrum/fetch-agent.py";
@@ -76,6 +83,12 @@ pub fn user_data(input: &UserDataInputs<'_>) -> String {
         files.push(file(DISKS_FILE, "0600", &json!(input.disks).to_string()));
         commands.push(json!(["python3", DISKS_SCRIPT_FILE, DISKS_FILE]));
     }
+    let mounts = input.disks.iter().map(|disk| disk.mount.as_str());
+    let service: Vec<_> = std::iter::once(GROW_SERVICE.trim_end()).chain(mounts).collect();
+    files.push(file(GROW_SCRIPT_FILE, "0600", GROW_SCRIPT));
+    files.push(file("/etc/systemd/system/grow-disks.service", "0644", &(service.join(" ") + "\n")));
+    files.push(file("/etc/systemd/system/grow-disks.timer", "0644", GROW_TIMER));
+    commands.push(json!(["systemctl", "enable", "--now", "--no-block", "--no-reload", "grow-disks.timer"]));
     if let Some(boot) = input.boot_config {
         files.push(file(BOOT_FILE, "0600", &boot.to_text()));
         files.push(file(AGENT_UNIT_FILE, "0644", AGENT_UNIT));
@@ -141,7 +154,8 @@ mod tests {
         let (boot, node) = (boot(), "agents-1".parse().expect("a name"));
         let keys = vec!["ssh-ed25519 AAAA".to_owned(); 8];
         let disks = (1..=8).map(|number| BootDisk {
-            volume: format!("vol-{number:017x}"),
+            // Azure has the longest IDs.
+            volume: format!("/subscriptions/{number:0200}"),
             mount: format!("/srv/disk-{number}"),
         });
         let text = user_data(&UserDataInputs {
@@ -154,7 +168,8 @@ mod tests {
         let yaml: serde_json::Value = serde_saphyr::from_str(&text).expect("user-data is YAML");
         assert_eq!(yaml["hostname"], "agents-1");
         assert_eq!(yaml["locale"], "false", "cloud-init's schema rejects a boolean");
-        assert_eq!(yaml["write_files"].as_array().map(Vec::len), Some(7));
+        assert_eq!(yaml["write_files"].as_array().map(Vec::len), Some(10));
+        assert!(text.contains(&format!("{GROW_SCRIPT_FILE} /run/grow-disks / /srv/disk-1 /srv/disk-2 ")));
         assert!(text.len() < USER_DATA_LIMIT, "{} bytes", text.len());
     }
 

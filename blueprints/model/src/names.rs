@@ -262,28 +262,25 @@ pub enum ResourceKind {
     Image,
     Network,
     Address,
-    Subnet,
     Firewall,
-    /// An SSH public key registered with the provider.
-    Key,
-    Placement,
     Volume,
     LoadBalancer,
+    /// The objects that remain of a machine whose instance is gone, such as a network interface. Providers report them
+    /// under the machine's name. They are never desired, so the planner deletes them.
+    Leftover,
     Machine,
 }
 
 impl ResourceKind {
     /// Every kind, in creation order. Deletion uses the reverse order.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 8] = [
         Self::Image,
         Self::Network,
         Self::Address,
-        Self::Subnet,
         Self::Firewall,
-        Self::Key,
-        Self::Placement,
         Self::Volume,
         Self::LoadBalancer,
+        Self::Leftover,
         Self::Machine,
     ];
 
@@ -291,13 +288,11 @@ impl ResourceKind {
         match self {
             Self::Image => "image",
             Self::Network => "network",
-            Self::Subnet => "subnet",
             Self::Firewall => "firewall",
             Self::Address => "address",
-            Self::Key => "key",
-            Self::Placement => "placement",
             Self::Volume => "volume",
             Self::LoadBalancer => "load-balancer",
+            Self::Leftover => "leftover",
             Self::Machine => "machine",
         }
     }

@@ -23,6 +23,33 @@ impl fmt::Display for Port {
     }
 }
 
+/// An inclusive range of ports with their protocol. Displayed as `30000-32767/tcp`, or as `8080/tcp`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct PortRange {
+    pub protocol: Protocol,
+    pub first: u16,
+    pub last: u16,
+}
+
+impl PortRange {
+    /// The range without its protocol: `30000-32767`, or `8080`.
+    pub fn numbers(self) -> String {
+        if self.first == self.last { self.first.to_string() } else { format!("{}-{}", self.first, self.last) }
+    }
+}
+
+impl From<Port> for PortRange {
+    fn from(Port { number, protocol }: Port) -> Self {
+        Self { protocol, first: number, last: number }
+    }
+}
+
+impl fmt::Display for PortRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.numbers(), self.protocol.as_str())
+    }
+}
+
 /// A transport protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::names::{Digest, NodeName, ResourceKind, ResourcePath, Role, SiteName, Timestamp};
-use crate::network::Port;
+use crate::network::{AGENT_PORT, Port, PortRange, Protocol};
 use crate::settings::Settings;
 
 /// The features that a provider supports, as input for the planner.
@@ -74,10 +74,7 @@ pub enum ResourceSpec {
     Image(ImageSpec),
     Network(NetworkSpec),
     Address,
-    Subnet(SubnetSpec),
     Firewall(FirewallSpec),
-    Key(KeySpec),
-    Placement,
     Volume(VolumeSpec),
     LoadBalancer(LoadBalancerSpec),
     Machine(Box<MachineSpec>),
@@ -92,10 +89,7 @@ impl ResourceSpec {
             Self::Image(_) => ResourceKind::Image,
             Self::Network(_) => ResourceKind::Network,
             Self::Address => ResourceKind::Address,
-            Self::Subnet(_) => ResourceKind::Subnet,
             Self::Firewall(_) => ResourceKind::Firewall,
-            Self::Key(_) => ResourceKind::Key,
-            Self::Placement => ResourceKind::Placement,
             Self::Volume(_) => ResourceKind::Volume,
             Self::LoadBalancer(_) => ResourceKind::LoadBalancer,
             Self::Machine(_) => ResourceKind::Machine,
@@ -104,43 +98,14 @@ impl ResourceSpec {
 
     /// The resources of the same site that must be ready first, by their names in this spec.
     pub fn dependencies(&self) -> Vec<ResourceDependency<'_>> {
-        use ResourceKind::{Address, Firewall, Key, LoadBalancer, Network, Placement, Subnet, Volume};
+        use ResourceKind::{Firewall, Network};
         match self {
-            Self::Subnet(spec) => {
-                let nat_subnet = match &spec.egress {
-                    Egress::Nat(subnet) => Some(subnet),
-                    Egress::Direct => None,
-                };
-                [named(Network, [&spec.network]), named(Address, &spec.gateway), named(Subnet, nat_subnet)]
-                    .concat()
+            Self::Firewall(spec) => named(Network, &spec.network),
+            Self::LoadBalancer(spec) => {
+                [named(Network, &spec.network), named(Firewall, &spec.firewall)].concat()
             }
-            Self::Firewall(spec) => {
-                let sources: BTreeSet<_> =
-                    spec.rules.iter().filter_map(|rule| rule.from.firewall()).collect();
-                [named(Firewall, sources), named(Network, [&spec.network])].concat()
-            }
-            Self::LoadBalancer(spec) => [
-                named(Subnet, &spec.subnets),
-                named(Firewall, &spec.firewalls),
-                named(Network, [&spec.network]),
-            ]
-            .concat(),
-            Self::Machine(spec) => [
-                named(Subnet, &spec.attached.subnet),
-                named(Address, &spec.attached.address),
-                named(Key, &spec.attached.key),
-                named(Placement, &spec.attached.placement),
-                named(Firewall, &spec.attached.firewalls),
-                named(Volume, &spec.attached.volumes),
-                named(LoadBalancer, &spec.attached.balancers),
-            ]
-            .concat(),
-            Self::Image(_)
-            | Self::Network(_)
-            | Self::Address
-            | Self::Key(_)
-            | Self::Placement
-            | Self::Volume(_) => Vec::new(),
+            Self::Machine(spec) => spec.attached.references(),
+            Self::Image(_) | Self::Network(_) | Self::Address | Self::Volume(_) => Vec::new(),
         }
     }
 
@@ -194,79 +159,55 @@ impl ImageSource {
     }
 }
 
-/// A private network for all nodes of the cluster in this site.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// A private network for all nodes of the cluster in this site. The provider decides its subnets, routers and gateways.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkSpec {
     /// The minimum number of node addresses.
     pub nodes: u32,
     /// The range to use, as in `10.20.0.0/24`. With `None`, the provider derives a range from the cluster id.
     pub cidr: Option<String>,
+    /// The zones that the network must cover. Empty for a provider without firewalls.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub zones: Vec<String>,
+    /// Whether machines without a public address need outbound access to the internet, for example through NAT. False
+    /// for a provider without firewalls.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub egress: bool,
 }
 
-/// A subnet of the network, in one zone.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SubnetSpec {
-    pub network: String,
-    pub zone: String,
-    pub egress: Egress,
-    /// The name of the address resource for a NAT gateway in this subnet. `None` means no gateway.
-    pub gateway: Option<String>,
-}
-
-/// How a subnet reaches the internet.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Egress {
-    /// Machines have public addresses and are reachable at them.
-    Direct,
-    /// Machines use the NAT gateway of the named subnet and are not reachable from outside.
-    Nat(String),
-}
-
-/// A set of packet filter rules. Inbound traffic is denied unless a rule allows it. Outbound traffic is
+/// The packet filter for all machines of a site. Inbound traffic is denied unless a rule allows it. Outbound traffic is
 /// always allowed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FirewallSpec {
-    pub network: String,
+    /// The name of the network resource; `None` if the site uses an existing network.
+    pub network: Option<String>,
     /// The inbound rules, sorted and without duplicates.
     pub rules: Vec<FirewallRule>,
 }
 
-/// Allows inbound traffic to one port.
+/// Allows inbound traffic to the machines of one role.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct FirewallRule {
-    pub port: Port,
+    pub to: Role,
     pub from: TrafficSource,
+    pub ports: PortRange,
 }
 
 /// The source of the traffic that a firewall rule allows.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum TrafficSource {
-    /// Machines attached to the firewall that contains the rule.
-    SameFirewall,
-    /// Machines and load balancers attached to the named firewall.
-    Firewall(String),
+    /// All of the cluster's machines in this site.
+    Nodes,
+    /// The cluster's machines in this site that have the role.
+    Role(Role),
+    /// The load balancer of the rule's role, including its health checks.
+    LoadBalancer,
     /// Operators and the CLI: the address ranges from the site's settings.
     Admin,
     Anywhere,
     /// An IPv4 range without host bits, such as `10.20.0.0/24`. It contains nodes of another site.
     Cidr(String),
-}
-
-impl TrafficSource {
-    fn firewall(&self) -> Option<&String> {
-        match self {
-            Self::Firewall(name) => Some(name),
-            Self::SameFirewall | Self::Admin | Self::Anywhere | Self::Cidr(_) => None,
-        }
-    }
-}
-
-/// An SSH public key that machines accept in addition to the keys in their user data.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeySpec {
-    pub public_key: String,
 }
 
 /// A block volume that outlives the machine it is attached to.
@@ -277,33 +218,59 @@ pub struct VolumeSpec {
     pub size_gib: u64,
 }
 
-/// A load balancer for TCP and UDP, which machines register with.
+/// A TCP and UDP load balancer for the machines of one role.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoadBalancerSpec {
-    pub network: String,
-    /// The load balancer's subnets, one per zone.
-    pub subnets: Vec<String>,
-    pub firewalls: Vec<String>,
-    /// The ports that are forwarded, each to the same port on the machines.
+    /// The name of the network resource; `None` if the site uses an existing network.
+    pub network: Option<String>,
+    /// The name of the firewall resource. Its rules for `role` decide which clients may connect.
+    pub firewall: Option<String>,
+    pub role: Role,
+    /// The zones that the load balancer must cover.
+    pub zones: Vec<String>,
+    /// The ports that are forwarded, each to the same port on the machines. Sorted and without duplicates.
     pub ports: Vec<Port>,
+}
+
+impl LoadBalancerSpec {
+    /// The TCP port that shows whether a machine can serve `port`. UDP has no handshake, so the node agent's port is
+    /// checked instead.
+    pub fn health_port(port: Port) -> u16 {
+        match port.protocol {
+            Protocol::Tcp => port.number,
+            Protocol::Udp => AGENT_PORT,
+        }
+    }
 }
 
 /// The names of the resources in the same site that a machine is attached to. Kinds that the provider does
 /// not support stay empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Attachments {
-    pub subnet: Option<String>,
-    pub firewalls: Vec<String>,
+    /// Set only together with `firewall`. A machine of any other provider is in its site's only network.
+    pub network: Option<String>,
+    pub firewall: Option<String>,
     /// The name of the address resource that gives the machine a static public address.
     pub address: Option<String>,
-    pub key: Option<String>,
-    pub placement: Option<String>,
     /// The volumes for the machine's additional disks, in order.
     pub volumes: Vec<String>,
-    pub balancers: Vec<String>,
+    pub balancer: Option<String>,
 }
 
 impl Attachments {
+    /// The kind and name of each attached resource.
+    pub fn references(&self) -> Vec<ResourceDependency<'_>> {
+        [
+            named(ResourceKind::Network, &self.network),
+            named(ResourceKind::Address, &self.address),
+            named(ResourceKind::Firewall, &self.firewall),
+            named(ResourceKind::Volume, &self.volumes),
+            named(ResourceKind::LoadBalancer, &self.balancer),
+        ]
+        .concat()
+    }
+
     fn is_empty(&self) -> bool {
         *self == Self::default()
     }
@@ -395,6 +362,9 @@ pub struct ObservedResource {
     pub note: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<ObservedMachine>,
+    /// The IP address or DNS name at which clients reach a load balancer or an address resource.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address: Option<String>,
 }
 
 /// The observed state of a machine.

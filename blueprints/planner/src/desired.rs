@@ -220,8 +220,6 @@ pub enum ResolveError {
     NotPinned { item: String },
     #[error("the capabilities of site `{site}` are unknown")]
     UnknownSite { site: SiteName },
-    #[error("site `{site}` has no zones to create subnets in: list them in `sites.{site}.settings.zones`")]
-    NoZones { site: SiteName },
     #[error("provider `{provider}` cannot boot machines from an image file: remove `sites.{site}.image`")]
     ImageUnsupported { site: SiteName, provider: String },
     #[error(

@@ -179,7 +179,7 @@ impl SimulatedCluster {
             incarnation: "assumed".to_owned(),
         });
         let (id, spec) = (format!("assumed:{path}"), Some(spec.digest()));
-        ObservedResource { path: path.clone(), id, spec, ready: true, note: None, machine }
+        ObservedResource { path: path.clone(), id, spec, ready: true, note: None, machine, address: None }
     }
 
     /// A stable placeholder address from the RFC 2544 range.

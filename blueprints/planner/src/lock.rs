@@ -19,8 +19,8 @@ pub(crate) use applied_config::irreversibly_upgraded_bundles;
 pub use applied_config::{
     AppliedConfig, AppliedConfigs, Attribute, IrreversibleChange, IrreversibleChanges, component_configs,
 };
-pub(crate) use applied_machines::group_zones;
 pub use applied_machines::{MachineConfig, MachineConfigs, machine_configs};
+pub(crate) use applied_machines::{group_zones, inherited_settings};
 pub use hosts::{declared_hosts, declared_nodes, existing_machines, inventory, undeclared_hosts};
 pub(crate) use hosts::{highest_ordinal, node_ordinals, site_machines};
 pub use lifecycle::NodeLifecycle;

@@ -297,7 +297,6 @@ fn machines_move_out_of_zones_removed_from_the_site() {
     cluster.run(&["plan", "--detailed-exitcode"], 0);
     let resources = cluster.run(&["get", "resources", "-o", "json"], 0).0;
     assert!(resources.contains("agents-2-1-c") && !resources.contains("agents-2-1-b"), "{resources}");
-    assert!(resources.contains("public-c") && !resources.contains("public-b"), "{resources}");
 }
 
 /// Records pending replacements in the lock file, as a run does that is killed before its first step.

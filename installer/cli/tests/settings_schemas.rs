@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 const EXAMPLE: &str = include_str!("../../../providers/examples/provider.py");
-const AWS_SCHEMA: &str = include_str!("../../../providers/aws/src/site.schema.json");
+const CLOUD_SCHEMA: &str = include_str!("../../../providers/kit/src/site.schema.json");
 
 fn object(properties: &Value, required: &[&str]) -> Value {
     json!({ "type": "object", "additionalProperties": false, "properties": properties, "required": required })
@@ -158,24 +158,20 @@ fn invalid_schema_gives_a_warning() {
 }
 
 #[test]
-fn aws_schema_reports_every_invalid_setting() {
-    let schema: Value = serde_json::from_str(AWS_SCHEMA).expect("JSON");
+fn cloud_schema_reports_every_invalid_setting() {
+    let schema: Value = serde_json::from_str(CLOUD_SCHEMA).expect("JSON");
     let project = Project::new(&json!({ "schema": { "site": schema }, "problems": [] }));
-    let valid = "admin: [203.0.113.7/32], cidr: 10.1.0.0/16, endpoint: 'http://[::1]:5000', gateways: per-zone, \
-                 image: { owner: self, name: base-* }, instanceProfile: nodes, instanceType: { master: m7i-flex.large }, \
-                 region: us-gov-west-1, spot: true, stale: 0, zones: [us-gov-west-1a]";
+    let valid = "admin: [203.0.113.7/32], cidr: 10.1.0.0/16, endpoint: 'http://[::1]:5000', identity: nodes, \
+                 instanceType: { master: m7i-flex.large }, region: us-gov-west-1, spot: true, tags: { team: web }, zones: [us-gov-west-1a]";
     assert_eq!(project.errors(&format!("rack, settings: {{ {valid} }}"), "count: 1"), [""; 0]);
-    let invalid = "bastion: jump, endpoint: banana, image: { owner: me, name: x }, instanceProfile: a b, \
-                   instanceType: { boss: m7i.large, agent: large }, region: banana, spot: 1, stale: -1";
+    let invalid =
+        "jump: host, endpoint: banana, instanceType: { boss: m7i.large, agent: 7 }, spot: 1, tags: { a: [] }";
     let errors = project.errors(&format!("rack, settings: {{ {invalid} }}"), "count: 1");
     let keys: Vec<&str> = errors
         .iter()
         .filter_map(|error| error.split(':').next()?.strip_prefix("sites.here.settings."))
         .collect();
-    assert_eq!(
-        keys.join(" "),
-        "admin bastion endpoint image.owner instanceProfile instanceType.boss instanceType.agent region spot stale"
-    );
+    assert_eq!(keys.join(" "), "admin jump endpoint instanceType.boss instanceType.agent spot tags.a");
 }
 
 #[test]

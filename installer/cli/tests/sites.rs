@@ -370,11 +370,63 @@ fn no_machine_is_removed_if_its_replacement_cannot_be_created() {
 }
 
 #[test]
+fn first_plan_and_apply_check_the_new_machines_with_their_image() {
+    let cluster = TestDir(tempfile::tempdir().expect("a directory"));
+    cluster.write_blueprint(&with_settings("newestImage: one, faults: { missingImages: [one] }"));
+    for args in [&["plan"][..], &["apply", "--yes"]] {
+        let output = cluster.run(args, 11);
+        assert!(output.contains("site `here`: simulated: the image `one` does not exist"), "{output}");
+        assert!(!cluster.0.path().join("castrum.lock").exists());
+    }
+}
+
+#[test]
+fn additional_machine_that_cannot_be_created_is_refused() {
+    let cluster = TestDir::applied(&with_settings("newestImage: one"));
+    let blueprint = with_settings("newestImage: one, faults: { missingImages: [one] }");
+    cluster.write_blueprint(&blueprint);
+    cluster.run(&["plan", "--detailed-exitcode"], 0);
+    cluster.write_blueprint(&blueprint.replace("count: 2", "count: 3"));
+    cluster.refuses(&["plan", "apply --yes"], 11, "`one` does not exist");
+}
+
+#[test]
+fn first_plan_names_the_sites_that_it_did_not_contact() {
+    let cluster = TestDir(tempfile::tempdir().expect("a directory"));
+    cluster.write_blueprint(&THREE_MASTERS.replace("provider: sim", "provider: local"));
+    assert!(cluster.run(&["plan"], 0).contains("site `here` was not contacted"));
+}
+
+#[test]
+fn changed_private_setting_is_refused_by_name() {
+    let cluster = TestDir::applied(&with_settings(&format!("{CLOUD}, account: prod")));
+    let mut lock = cluster.lock();
+    lock["pins"]["sites"]["here"]["settings"]["private"] = true.into();
+    std::fs::write(cluster.0.path().join("castrum.lock"), lock.to_string()).expect("written");
+    cluster.refuses(&["plan", "apply --yes"], 24, "`sites.here.settings.private` cannot change");
+    cluster.refuses(&["destroy --yes"], 24, "restore `private: true`");
+}
+
+#[test]
+fn load_balancer_address_is_shown() {
+    let cluster = TestDir(tempfile::tempdir().expect("a directory"));
+    cluster.write_blueprint(&with_settings(CLOUD));
+    let applied = cluster.run(&["apply", "--yes"], 0);
+    let status = castrum(cluster.0.path(), &["status", "-o", "json"]);
+    let status: Value = serde_json::from_slice(&status.stdout).expect("JSON");
+    assert_eq!(status["endpoints"][0]["resource"], "here/load-balancer/masters", "{status:#}");
+    let address = status["endpoints"][0]["address"].as_str().expect("an address");
+    for output in [applied, cluster.run(&["status"], 0), cluster.run(&["get", "resources"], 0)] {
+        assert!(output.contains(address), "{output}");
+    }
+}
+
+#[test]
 fn a_replacement_waits_for_the_resources_that_the_new_machine_needs() {
     let in_zone = |zone: &str| {
-        with_settings(&format!(
-            "cloud: true, fixed: [zone], zones: [{zone}], faults: {{ denied: [public-b] }}"
-        ))
+        let denied = "[masters-1-1-b, masters-2-1-b, masters-3-1-b]";
+        with_settings(&format!("cloud: true, fixed: [zone], zones: [{zone}], faults: {{ denied: {denied} }}"))
+            .replace("role: master", "role: master, disks: [{ size: 10GiB, mount: /data }]")
     };
     let cluster = TestDir::applied(&in_zone("a"));
     let members = cluster.lock()["state"]["members"].take();
@@ -383,7 +435,7 @@ fn a_replacement_waits_for_the_resources_that_the_new_machine_needs() {
     let events = String::from_utf8_lossy(&output.stdout);
     assert!(!output.status.success() && events.contains("not allowed to"), "{events}");
     let started = events.lines().filter(|event| event.contains("step-started")).collect::<String>();
-    assert!(started.contains("ensure here/subnet/public-b"), "{started}");
+    assert!(started.contains("ensure here/volume/masters-1-1-b"), "{started}");
     assert!(!started.contains("remove here/machine") && !started.contains("cordon"), "{started}");
     assert_eq!(cluster.lock()["state"]["members"], members);
 }

@@ -67,7 +67,6 @@ fn invalid_site_settings_are_rejected() {
         ("sim, settings: { latency: { mashine: 1 } }", "did you mean `machine`?"),
         ("sim, settings: { zones: [a] }", "`cloud: true`"),
         ("absent, settings: { cidr: banana }", "`banana` is not a valid value for `cidr`"),
-        ("absent, settings: { gateways: false }", "`per-zone`"),
         ("absent, settings: { zones: [a, a] }", "distinct zone names"),
     ] {
         assert_rejected(&blueprint(site, "", ""), 3, part);

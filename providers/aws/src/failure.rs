@@ -3,9 +3,10 @@
 
 use std::error::Error;
 
-use FailureClass::{Denied, Exhausted, Invalid, NotReady, Throttled, Transient, Unsupported};
+use FailureClass::{Denied, Exhausted, NotReady, Throttled, Transient, Unsupported};
 use aws_credential_types::provider::error::CredentialsError;
 use aws_sdk_ec2::error::{ProvideErrorMetadata, SdkError};
+use castrum_kit::failure::{ErrorResponse, ErrorRule, matches, no_response, not_ready};
 use castrum_model::names::ResourcePath;
 use castrum_provider::{Failure, FailureClass};
 
@@ -32,10 +33,10 @@ impl From<ApiError> for Failure {
 /// The error code for an idempotency token that an earlier call used with other parameters.
 pub(crate) const TOKEN_MISMATCH: &[&str] = &["IdempotentParameterMismatch"];
 /// Error code patterns for a resource that does not exist.
-pub(crate) const NOT_FOUND: &[&str] = &["*.NotFound*", "*NotFound", "*.Unknown", "*NotFoundException"];
+pub(crate) const NOT_FOUND: &[&str] = &["*NotFound*"];
 
-const CREDENTIALS_HINT: &str = "set `AWS_PROFILE`, or `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`, and check with `aws sts \
-     get-caller-identity`";
+const CREDENTIALS_HINT: &str = "set `AWS_PROFILE` and run `aws sso login` if the profile uses SSO, or set \
+     `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`; check with `aws sts get-caller-identity`";
 const PERMISSIONS_HINT: &str =
     "grant the IAM user or role permission for this call, or ask the account's administrator";
 const CAPACITY_HINT: &str = "change the site's `instanceType` or `zones`, or try again later";
@@ -44,12 +45,12 @@ const VCPU_QUOTA_HINT: &str =
     "request an increase of `Running On-Demand Standard instances` (L-1216C47A) in Service Quotas";
 const SPOT_QUOTA_HINT: &str =
     "request an increase of `All Standard Spot Instance Requests` (L-34B43A08) in Service Quotas";
-const ELASTIC_IP_QUOTA_HINT: &str =
+pub(crate) const ELASTIC_IP_QUOTA_HINT: &str =
     "request an increase of `EC2-VPC Elastic IPs` (L-0263D0A3) in Service Quotas";
 const VPC_QUOTA_HINT: &str = "request an increase of `VPCs per Region` (L-F678F1CE) in Service Quotas";
 
 /// Error code patterns with their class and hint. The first match wins, and `*` matches any text.
-const ERROR_CLASSES: &[(&str, FailureClass, Option<&str>)] = &[
+const ERROR_CLASSES: &[ErrorRule] = &[
     ("RequestLimitExceeded", Throttled, None),
     ("Throttl*", Throttled, None),
     ("*RequestThrottled*", Throttled, None),
@@ -90,10 +91,13 @@ const ERROR_CLASSES: &[(&str, FailureClass, Option<&str>)] = &[
     ("*IncorrectInstanceState*", NotReady, None),
     ("IncorrectModificationState", NotReady, None),
     ("VolumeModificationRateExceeded", NotReady, None),
-    ("*.NotFound*", NotReady, None),
-    ("*NotFound", NotReady, None),
-    ("*NotFoundException", NotReady, None),
-    ("*.Unknown", NotReady, None),
+    ("*NotFound*", NotReady, None),
+    // The load balancing API does not see a new instance at once.
+    ("InvalidTarget", NotReady, None),
+    // These follow from a stale listing or a concurrent change.
+    ("InvalidPermission.Duplicate", NotReady, None),
+    ("RouteAlreadyExists", NotReady, None),
+    ("Gateway.NotAttached", NotReady, None),
     ("*Conflict*", NotReady, None),
     ("Resource.AlreadyAssociated", NotReady, None),
     ("IdempotentParameterMismatch", NotReady, None),
@@ -105,11 +109,6 @@ const ERROR_CLASSES: &[(&str, FailureClass, Option<&str>)] = &[
     ("RequestTimeout*", Transient, None),
     ("UnsupportedOperation", Unsupported, None),
     ("Unsupported", Unsupported, Some(CAPACITY_HINT)),
-    ("Invalid*", Invalid, None),
-    ("Malformed*", Invalid, None),
-    ("Missing*", Invalid, None),
-    ("Validation*", Invalid, None),
-    ("Unknown*", Invalid, None),
 ];
 
 /// The delay after a throttled call, in milliseconds: the time in which the action's token bucket gains one
@@ -145,52 +144,23 @@ const TOKEN_REFILL_MS: &[(&str, u64)] = &[
     ("*", 200),
 ];
 
-/// Whether `code` matches the glob `pattern`.
-fn matches(pattern: &str, code: &str) -> bool {
-    let mut parts = pattern.split('*');
-    let Some(mut rest) = parts.next().and_then(|start| code.strip_prefix(start)) else { return false };
-    let mut parts = parts.peekable();
-    while let Some(part) = parts.next() {
-        if parts.peek().is_none() {
-            return rest.ends_with(part);
-        }
-        let Some(at) = rest.find(part) else { return false };
-        rest = &rest[at + part.len()..];
+/// The failure for an error response, or for an asynchronous operation that failed.
+pub(crate) fn service_failure(
+    operation: &str,
+    code: Option<&str>,
+    message: Option<&str>,
+    status: u16,
+) -> Failure {
+    // The encoded part is unreadable without `sts:DecodeAuthorizationMessage`.
+    let message =
+        message.unwrap_or_default().split("Encoded authorization failure").next().unwrap_or_default();
+    let code = code.unwrap_or_default();
+    let mut failure = ErrorResponse { operation, status, code, message }.classify(ERROR_CLASSES);
+    if code == "UnauthorizedOperation" {
+        failure.hint =
+            Some(format!("grant the IAM permission `ec2:{operation}`, or ask the account's administrator"));
     }
-    rest.is_empty()
-}
-
-/// The failure class and hint for an error code.
-fn classify(code: &str, status: u16) -> (FailureClass, Option<&'static str>) {
-    match ERROR_CLASSES.iter().find(|(pattern, ..)| matches(pattern, code)) {
-        Some((_, class, hint)) => (*class, *hint),
-        None if status == 429 => (Throttled, None),
-        None if status >= 500 => (Transient, None),
-        None => (Invalid, None),
-    }
-}
-
-/// Formats an AWS error without the encoded authorization message, which is unreadable without
-/// `sts:DecodeAuthorizationMessage`.
-fn message(operation: &str, code: &str, text: &str) -> String {
-    let text = text.split("Encoded authorization failure").next().unwrap_or_default().trim();
-    format!("{operation} failed: {code}: {text}").trim_end_matches([':', ' ']).to_owned()
-}
-
-fn service_failure(operation: &str, code: Option<&str>, text: Option<&str>, status: u16) -> Failure {
-    let Some(code) = code else {
-        let class = if status >= 500 { Transient } else { Invalid };
-        return Failure::new(class, format!("{operation} failed with HTTP status {status}"));
-    };
-    let (class, hint) = classify(code, status);
-    let mut failure = Failure::new(class, message(operation, code, text.unwrap_or_default()));
-    failure.hint = match code {
-        "UnauthorizedOperation" => {
-            Some(format!("grant the IAM permission `ec2:{operation}`, or ask the account's administrator"))
-        }
-        _ => hint.map(str::to_owned),
-    };
-    if class == Throttled {
+    if failure.class == Throttled {
         failure.retry_after_ms =
             TOKEN_REFILL_MS.iter().find(|(pattern, _)| matches(pattern, operation)).map(|(_, wait)| *wait);
     }
@@ -199,20 +169,14 @@ fn service_failure(operation: &str, code: Option<&str>, text: Option<&str>, stat
 
 /// The failure of a call without a response: `Denied` if credentials are missing, else `Transient`.
 fn transport_failure(operation: &str, error: &(dyn Error + 'static)) -> Failure {
-    let mut last = String::new();
-    let mut cause = Some(error);
-    while let Some(error) = cause {
-        match error.downcast_ref::<CredentialsError>() {
-            Some(CredentialsError::ProviderTimedOut(_)) | None => {}
-            Some(_) => {
-                let text = format!("failed to send {operation}: no AWS credentials were found");
-                return Failure::new(Denied, text).with_hint(CREDENTIALS_HINT);
-            }
+    let mut causes = std::iter::successors(Some(error), |&error| error.source());
+    match causes.find_map(|cause| cause.downcast_ref::<CredentialsError>()) {
+        Some(CredentialsError::ProviderTimedOut(_)) | None => no_response(operation, error),
+        Some(_) => {
+            Failure::new(Denied, format!("failed to send {operation}: no valid AWS credentials were found"))
+                .with_hint(CREDENTIALS_HINT)
         }
-        last = error.to_string();
-        cause = error.source();
     }
-    Failure::new(Transient, format!("{operation} received no response: {last}"))
 }
 
 /// Converts the result of an SDK call. `operation` is the API action's name, such as `CreateVpc`.
@@ -255,44 +219,11 @@ pub(crate) fn not_listed(object: &str, path: &ResourcePath) -> Failure {
     not_ready(format!("the {object} of `{path}` is not yet listed by AWS"))
 }
 
-pub(crate) fn not_ready(message: String) -> Failure {
-    Failure::new(FailureClass::NotReady, message)
-}
-
-pub(crate) fn invalid(message: String) -> Failure {
-    Failure::new(FailureClass::Invalid, message)
-}
-
-pub(crate) fn not_owned(message: String) -> Failure {
-    Failure::new(FailureClass::NotOwned, message)
-}
-
-/// The failure for a name that is used by a resource without this cluster's tags.
-pub(crate) fn name_conflict(kind: &str, name: &str) -> Failure {
-    not_owned(format!("the {kind} `{name}` already exists and does not belong to this cluster"))
-        .with_hint("delete it if it is no longer needed")
-}
-
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use FailureClass::Invalid;
 
-    #[test]
-    fn star_in_error_code_pattern_matches_any_text() {
-        for (pattern, code, matched) in [
-            ("A", "A", true),
-            ("A", "AB", false),
-            ("A*", "AB", true),
-            ("*B", "AB", true),
-            ("*B", "BA", false),
-            ("*B*", "ABA", true),
-            ("A*C*", "ABCD", true),
-            ("A*C", "ABCD", false),
-            ("*", "", true),
-        ] {
-            assert_eq!(matches(pattern, code), matched, "{pattern} and {code}");
-        }
-    }
+    use super::*;
 
     #[test]
     fn aws_error_codes_map_to_failure_classes() {
@@ -316,15 +247,16 @@ mod tests {
             ("IncorrectInstanceState", NotReady),
             ("InvalidVpcID.NotFound", NotReady),
             ("InvalidSubnet.Conflict", NotReady),
+            ("InvalidTarget", NotReady),
+            ("DuplicateListener", Invalid),
             ("InvalidParameterValue", Invalid),
             ("MalformedQueryString", Invalid),
             ("SomethingNew", Invalid),
             ("InternalError", Transient),
             ("UnsupportedOperation", Unsupported),
         ] {
-            assert_eq!(classify(code, 400).0, class, "{code}");
+            assert_eq!(service_failure("X", Some(code), None, 400).class, class, "{code}");
         }
-        assert_eq!(classify("SomethingNew", 503).0, Transient);
     }
 
     #[test]

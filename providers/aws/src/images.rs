@@ -1,16 +1,17 @@
 //! Finds the newest AMI of a release and reads an AMI's root volume.
 
-use async_trait::async_trait;
 use aws_sdk_ec2::types::{Image, ImageState};
-use castrum_provider::{Failure, ImageLookup};
+use castrum_kit::failure::invalid;
+use castrum_model::os::RELEASE;
+use castrum_provider::{Failure, MachineSpec};
 
-use crate::failure::{SdkResult, invalid};
+use crate::cloud::Aws;
+use crate::failure::SdkResult;
 use crate::list::filter;
 use crate::settings::ImageName;
-use crate::site::AwsProvider;
 
-/// The release to use when a machine specifies no image.
-const DEFAULT_RELEASE: &str = "debian-12";
+/// The AWS account that publishes the official Debian images.
+const DEBIAN_ACCOUNT: &str = "136693071363";
 
 /// The root disk of an image.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,18 +21,17 @@ pub(crate) struct RootVolume {
     pub(crate) gib: i32,
 }
 
-#[async_trait]
-impl ImageLookup for AwsProvider {
-    async fn find(&self, release: &str) -> Result<String, Failure> {
-        let name = self.settings.image.clone().unwrap_or_else(|| ImageName::of_release(release));
-        let call = self.ec2.describe_images().owners(&name.owner).filters(filter("name", &name.name));
-        let call = call.filters(filter("state", "available")).filters(filter("architecture", "x86_64"));
-        let found = call.into_paginator().items().send().try_collect().await.classify("DescribeImages")?;
-        newest(&found).ok_or_else(|| {
-            let text = format!("found no {release} image named `{}` and owned by {}", name.name, name.owner);
-            invalid(text).with_hint("set `image: {owner: ACCOUNT, name: PATTERN}` for the site")
-        })
-    }
+/// The newest AMI that matches the site's `image` setting, or else the newest official one of `release`.
+pub(crate) async fn find(aws: &Aws, release: &str) -> Result<String, Failure> {
+    let official = || ImageName { owner: DEBIAN_ACCOUNT.to_owned(), name: format!("{release}-amd64-*") };
+    let ImageName { owner, name } = aws.settings.image.clone().unwrap_or_else(official);
+    let call = aws.ec2.describe_images().owners(&owner).filters(filter("name", &name));
+    let call = call.filters(filter("state", "available")).filters(filter("architecture", "x86_64"));
+    let found = call.into_paginator().items().send().try_collect().await.classify("DescribeImages")?;
+    newest(&found).ok_or_else(|| {
+        invalid(format!("found no {release} image named `{name}` and owned by {owner}"))
+            .with_hint("set `image: {owner: ACCOUNT, name: PATTERN}` for the site")
+    })
 }
 
 fn newest(images: &[Image]) -> Option<String> {
@@ -39,21 +39,16 @@ fn newest(images: &[Image]) -> Option<String> {
     dated.max().map(|(_, id)| id.to_owned())
 }
 
-/// The AMI id `named`, or else the newest match of the site's `image` setting or the default release.
-pub(crate) async fn resolve_image(aws: &AwsProvider, named: Option<&str>) -> Result<String, Failure> {
-    if let Some(id) = named {
-        return Ok(id.to_owned());
+/// The AMI that is pinned for a machine, or else the newest one.
+pub(crate) async fn of_machine(aws: &Aws, machine: &MachineSpec) -> Result<String, Failure> {
+    match &machine.image {
+        Some(id) => Ok(id.clone()),
+        None => find(aws, RELEASE).await,
     }
-    if let Some(id) = aws.cache().default_image.clone() {
-        return Ok(id);
-    }
-    let id = aws.find(DEFAULT_RELEASE).await?;
-    aws.cache().default_image = Some(id.clone());
-    Ok(id)
 }
 
 /// The root device name and size of an AMI, cached. Fails if the AMI is not available in the region.
-pub(crate) async fn root_volume_of(aws: &AwsProvider, id: &str) -> Result<RootVolume, Failure> {
+pub(crate) async fn root_volume_of(aws: &Aws, id: &str) -> Result<RootVolume, Failure> {
     if let Some(root) = aws.cache().root_volumes.get(id) {
         return Ok(root.clone());
     }

@@ -1,148 +1,160 @@
-//! Checks the account before anything is created: credentials, region, zones, IAM permissions and the Elastic
-//! IP quota.
+//! Checks the account before anything is created: images, instance profiles, the existing VPC, IAM permissions and the
+//! Elastic IP quota. EC2 does not report the vCPU quota.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use aws_sdk_ec2::types::{
-    AccountAttribute, ArchitectureType, IamInstanceProfileSpecification, InstanceType, InstanceTypeInfo,
-    LocationType, VolumeType,
-};
-use castrum_provider::{Failure, FailureClass, MachineSpec};
+use aws_sdk_ec2::types::{AccountAttribute, IamInstanceProfileSpecification, InstanceType, ResourceType};
+use castrum_kit::failure::invalid;
+use castrum_kit::preflight::{Demand, NewMachine, Quota};
+use castrum_model::names::ResourceKind;
+use castrum_provider::Failure;
 
-use crate::failure::{SdkResult, invalid};
-use crate::images::{resolve_image, root_volume_of};
-use crate::list::{Scope, filter};
+use crate::cloud::Aws;
+use crate::failure::{ELASTIC_IP_QUOTA_HINT, SdkResult};
+use crate::images;
+use crate::labels::pending;
+use crate::list::filter;
 use crate::resources::machine::attachments::device;
-use crate::resources::machine::launch::instance_type_for;
-use crate::site::AwsProvider;
+use crate::resources::network::{default_route, is_associated};
+use crate::settings::Gateways;
 
 /// Error codes for missing IAM permissions.
 const DENIED: &[&str] = &["UnauthorizedOperation", "AccessDenied*"];
 
-/// Runs the account checks and checks that each of `machines` can be launched. Returns the failures.
-pub(crate) async fn check(aws: &AwsProvider, machines: &[MachineSpec]) -> Vec<Failure> {
-    let mut findings = match zones(aws).await {
-        Ok(findings) => findings,
-        // Without credentials or connectivity, every other check would repeat this error.
-        Err(failure) => return vec![with_default_hint(failure)],
-    };
-    findings.extend(Box::pin(check_permissions(aws)).await);
-    findings.extend(check_elastic_ip_quota(aws).await);
+pub(crate) async fn check(aws: &Aws, demand: &Demand<'_>) -> Vec<Failure> {
+    let mut failures = Box::pin(check_permissions(aws, demand)).await;
+    failures.extend(Box::pin(check_existing_network(aws, demand)).await.err());
+    failures.extend(Box::pin(check_elastic_ip_quota(aws, demand)).await.err());
     let mut checked = BTreeSet::new();
-    for machine in machines {
-        let instance_type = instance_type_for(aws, machine).ok();
-        if checked.insert((instance_type, &machine.zone, &machine.image, machine.disks.len())) {
-            let finding = Box::pin(launchable(aws, machine)).await.err().map(with_default_hint);
-            findings.extend(finding.filter(|finding| !findings.contains(finding)));
+    for machine in &demand.machines {
+        let NewMachine { spec, options, machine_type, .. } = machine;
+        failures.extend(device(spec.disks.len().saturating_sub(1)).err());
+        if checked.insert((&spec.image, &machine_type.name, options.identity)) {
+            failures.extend(Box::pin(check_launch(aws, machine)).await.err());
         }
     }
-    findings
+    failures
 }
 
-/// Checks that an instance can be launched for `machine`, as far as EC2 can tell in advance. Capacity cannot be checked.
-async fn launchable(aws: &AwsProvider, machine: &MachineSpec) -> Result<(), Failure> {
-    if machine.disks.len().checked_sub(1).is_some_and(|last| device(last).is_none()) {
-        return Err(invalid(format!("{} has too many data disks", machine.node))
-            .with_hint("declare at most 11 `disks`"));
-    }
-    let image = resolve_image(aws, machine.image.as_deref()).await?;
-    root_volume_of(aws, &image).await?;
-    let instance_type = InstanceType::from(instance_type_for(aws, machine)?.as_str());
-    check_instance_type(aws, &instance_type, machine.zone.as_deref()).await?;
-    let Some(name) = &aws.settings.instance_profile else { return Ok(()) };
-    let call = aws.ec2.run_instances().image_id(image).instance_type(instance_type).min_count(1).max_count(1);
-    let call = call.iam_instance_profile(IamInstanceProfileSpecification::builder().name(name).build());
-    match call.dry_run(true).send().await.classify("RunInstances") {
-        // Report only these errors. Others are expected, because the dry run names no subnet.
-        Err(error) if error.has_code(&["InvalidParameterValue"]) || error.has_code(DENIED) => {
-            Err(Failure::from(error)
-                .with_hint("check that `instanceProfile` exists and that you may pass its role"))
+/// Checks the image, and the permissions and instance profile with a dry run. Capacity cannot be checked.
+async fn check_launch(aws: &Aws, machine: &NewMachine<'_>) -> Result<(), Failure> {
+    let image = images::of_machine(aws, machine.spec).await?;
+    images::root_volume_of(aws, &image).await?;
+    let tags = aws.tags(&aws.site.path(ResourceKind::Machine, machine.spec.node.as_str()), "check");
+    let identity = machine.options.identity;
+    let call = aws.ec2.run_instances().image_id(image).min_count(1).max_count(1).dry_run(true);
+    let call = call
+        .instance_type(InstanceType::from(machine.machine_type.name.as_str()))
+        .set_iam_instance_profile(
+            identity.map(|name| IamInstanceProfileSpecification::builder().name(name).build()),
+        )
+        .tag_specifications(pending(ResourceType::Instance, tags));
+    match call.send().await.classify("RunInstances") {
+        Err(error)
+            if identity.is_some()
+                && (error.has_code(DENIED) || error.has_code(&["InvalidParameterValue"])) =>
+        {
+            Err(Failure::from(error).with_hint(
+                "check that the instance profile in `identity` exists and that you may pass its role",
+            ))
         }
+        Err(error) if error.has_code(DENIED) => Err(error.into()),
+        // Other errors are expected, because the dry run names no subnet.
         _ => Ok(()),
     }
 }
 
-async fn check_instance_type(
-    aws: &AwsProvider,
-    name: &InstanceType,
-    zone: Option<&str>,
-) -> Result<(), Failure> {
-    let unusable = |reason: &str| {
-        invalid(format!("the instance type `{name}` {reason}"))
-            .with_hint("change `instanceType` or `zones` in the blueprint")
-    };
-    let call = aws.ec2.describe_instance_types().instance_types(name.clone());
-    let found = call.send().await.tolerate("DescribeInstanceTypes", &["InvalidInstanceType*"])?;
-    let types = found.and_then(|found| found.instance_types).unwrap_or_default();
-    let Some(processor) = types.first().and_then(InstanceTypeInfo::processor_info) else {
-        return Err(unusable("does not exist in the region"));
-    };
-    if !processor.supported_architectures().contains(&ArchitectureType::X8664) {
-        return Err(unusable("cannot run x86-64 images"));
+/// Checks IAM permissions with dry runs of the main create calls that the site needs.
+async fn check_permissions(aws: &Aws, demand: &Demand<'_>) -> Vec<Failure> {
+    let (ec2, settings) = (&aws.ec2, &aws.site.settings);
+    let tags = |kind| pending(kind, aws.tags(&aws.site.path(ResourceKind::Network, "check"), "check"));
+    let call = ec2.create_security_group().group_name("castrum-check").description("castrum-check");
+    let call = call.set_vpc_id(settings.network.as_ref().map(|network| network.id.clone()));
+    let call = call.tag_specifications(tags(ResourceType::SecurityGroup)).dry_run(true);
+    let mut errors = vec![call.send().await.classify("CreateSecurityGroup").err()];
+    if settings.network.is_none() {
+        let call = ec2.create_vpc().cidr_block("10.0.0.0/16").tag_specifications(tags(ResourceType::Vpc));
+        errors.push(call.dry_run(true).send().await.classify("CreateVpc").err());
     }
-    let Some(zone) = zone else { return Ok(()) };
-    let call = aws.ec2.describe_instance_type_offerings().location_type(LocationType::AvailabilityZone);
-    let call = call.filters(filter("instance-type", name.as_str())).filters(filter("location", zone));
-    let offerings = call.into_paginator().items().send().try_collect().await;
-    if offerings.classify("DescribeInstanceTypeOfferings")?.is_empty() {
-        return Err(unusable(&format!("is not offered in the zone `{zone}`")));
+    if settings.network.is_none() || !settings.private {
+        let call = ec2.allocate_address().tag_specifications(tags(ResourceType::ElasticIp));
+        errors.push(call.dry_run(true).send().await.classify("AllocateAddress").err());
+    }
+    if let Some(machine) = demand.machines.iter().find(|machine| !machine.spec.disks.is_empty()) {
+        let call =
+            ec2.create_volume().set_availability_zone(machine.spec.zone.clone()).size(1).encrypted(true);
+        let call = call.tag_specifications(tags(ResourceType::Volume));
+        errors.push(call.dry_run(true).send().await.classify("CreateVolume").err());
+    }
+    // A dry run returns an error even if it is allowed.
+    errors.into_iter().flatten().filter(|error| error.has_code(DENIED)).map(Failure::from).collect()
+}
+
+/// Checks that each zone has its subnets, and that these have enough free addresses and the right default route.
+async fn check_existing_network(aws: &Aws, demand: &Demand<'_>) -> Result<(), Failure> {
+    let settings = &aws.site.settings;
+    let Some(network) = &settings.network else { return Ok(()) };
+    let tables = aws.describe_route_tables(vec![filter("vpc-id", &network.id)]).await?;
+    let main = tables.iter().find(|table| table.associations().iter().any(|link| link.main() == Some(true)));
+    // The number of new machines by zone and whether they are public. Load balancers are in every zone.
+    let mut needed = BTreeMap::new();
+    for zone in &settings.zones {
+        needed.insert((zone.as_str(), !settings.private), 0);
+    }
+    for machine in &demand.machines {
+        let zone = machine.spec.zone.as_deref().unwrap_or_default();
+        needed.entry((zone, !settings.private)).or_default();
+        *needed.entry((zone, machine.options.is_public)).or_default() += i32::from(!machine.is_replacement);
+    }
+    for ((zone, is_public), machines) in needed {
+        let subnet = aws.existing_subnet(zone, is_public).await?;
+        let (id, free) =
+            (subnet.subnet_id().unwrap_or_default(), subnet.available_ip_address_count().unwrap_or_default());
+        if machines > free {
+            return Err(invalid(format!(
+                "the plan needs {machines} addresses in the subnet {id}, but {free} are free"
+            ))
+            .with_hint("list a larger subnet in `network`"));
+        }
+        let table = tables.iter().find(|table| is_associated(table, id)).or(main);
+        let has_gateway = table.and_then(default_route).is_some_and(|(target, _)| target.starts_with("igw-"));
+        if is_public && !has_gateway {
+            return Err(invalid(format!("the subnet {id} has no default route to an internet gateway"))
+                .with_hint("list a public subnet in `network.publicSubnets`, or set `private: true`"));
+        }
+        if !is_public && has_gateway {
+            return Err(invalid(format!(
+                "the subnet {id} gives no outbound access to machines without a public address"
+            ))
+            .with_hint("list a subnet whose default route leads to a NAT gateway in `network.subnets`"));
+        }
     }
     Ok(())
 }
 
-fn with_default_hint(mut failure: Failure) -> Failure {
-    let default = "check that the region is correct and reachable from this host";
-    failure.hint.get_or_insert_with(|| default.to_owned());
-    failure
-}
-
-async fn zones(aws: &AwsProvider) -> Result<Vec<Failure>, Failure> {
-    let found = aws.ec2.describe_availability_zones().send().await.classify("DescribeAvailabilityZones")?;
-    let existing: BTreeSet<&str> =
-        found.availability_zones().iter().filter_map(|zone| zone.zone_name()).collect();
-    let missing = aws.settings.zones.iter().filter(|zone| !existing.contains(zone.as_str()));
-    let hint = format!("choose the site's `zones` from {}", Vec::from_iter(existing.clone()).join(", "));
-    let failure = |zone| invalid(format!("zone `{zone}` does not exist in the region")).with_hint(&hint);
-    Ok(missing.map(failure).collect())
-}
-
-/// Checks IAM permissions with dry runs of the main create calls.
-async fn check_permissions(aws: &AwsProvider) -> Vec<Failure> {
-    let (ec2, zone) = (&aws.ec2, aws.settings.zones.first().cloned().unwrap_or_default());
-    let instance = ec2.run_instances().image_id("ami-00000000000000000").instance_type(InstanceType::T3Micro);
-    let group = ec2.create_security_group().group_name("castrum-check").description("castrum-check");
-    let (vpc, group, address, volume, instance) = tokio::join!(
-        ec2.create_vpc().cidr_block("10.0.0.0/16").dry_run(true).send(),
-        group.dry_run(true).send(),
-        ec2.allocate_address().dry_run(true).send(),
-        ec2.create_volume().availability_zone(zone).size(1).volume_type(VolumeType::Gp3).dry_run(true).send(),
-        instance.min_count(1).max_count(1).dry_run(true).send(),
-    );
-    let errors = [
-        vpc.classify("CreateVpc").err(),
-        group.classify("CreateSecurityGroup").err(),
-        address.classify("AllocateAddress").err(),
-        volume.classify("CreateVolume").err(),
-        instance.classify("RunInstances").err(),
-    ];
-    // A dry run always returns an error, even if it is allowed. Report only permission errors.
-    let denied = errors.into_iter().flatten().filter(|error| error.has_code(DENIED));
-    denied.map(|error| with_default_hint(error.into())).collect()
-}
-
-/// Checks that the Elastic IP quota allows another address, if the cluster has none yet.
-async fn check_elastic_ip_quota(aws: &AwsProvider) -> Option<Failure> {
+/// Checks that the quota allows the Elastic IPs of new masters and of the NAT gateways of a new network.
+async fn check_elastic_ip_quota(aws: &Aws, demand: &Demand<'_>) -> Result<(), Failure> {
+    let zones =
+        aws.site.settings.zones.iter().chain(demand.machines.iter().filter_map(|new| new.spec.zone.as_ref()));
+    let zones = zones.collect::<BTreeSet<_>>().len();
+    let needs_nat = demand.machines.iter().any(|machine| !machine.options.is_public);
+    let gateways = match aws.settings.gateways {
+        _ if !needs_nat || demand.missing(ResourceKind::Network).is_empty() => 0,
+        Gateways::Single => 1,
+        Gateways::PerZone => zones,
+    };
+    let needed = gateways + demand.missing(ResourceKind::Address).len();
+    if needed == 0 {
+        return Ok(());
+    }
     let call = aws.ec2.describe_account_attributes().attribute_names("vpc-max-elastic-ips".into());
-    // Skip the check if the quota cannot be read. Allocating the address reports the error later.
-    let limit = call.send().await.ok()?;
-    let mut values = limit.account_attributes().iter().flat_map(AccountAttribute::attribute_values);
-    let limit: usize = values.find_map(|value| value.attribute_value()?.parse().ok())?;
-    let taken = aws.ec2.describe_addresses().send().await.ok()?.addresses().len();
-    let ours = aws.addresses(Scope::All).await.ok()?.len();
-    (taken >= limit && ours == 0).then(|| {
-        let text = format!("all {limit} Elastic IP addresses of the account are in use");
-        Failure::new(FailureClass::Exhausted, text).with_hint(
-            "release an address, or request an increase of the quota `EC2-VPC Elastic IPs` (L-0263D0A3)",
-        )
-    })
+    let attributes = call.send().await.classify("DescribeAccountAttributes")?;
+    let values = attributes.account_attributes().iter().flat_map(AccountAttribute::attribute_values);
+    let Some(limit) = values.filter_map(|value| value.attribute_value()?.parse().ok()).min() else {
+        return Ok(());
+    };
+    let addresses = aws.ec2.describe_addresses().send().await.classify("DescribeAddresses")?;
+    let used = addresses.addresses().iter().filter(|address| address.service_managed().is_none()).count();
+    let quota = Quota { name: "EC2-VPC Elastic IPs".to_owned(), limit, used: used as u64 };
+    quota.check(needed as u64, ELASTIC_IP_QUOTA_HINT).map_or(Ok(()), Err)
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use castrum_model::availability::{DecommissionProgress, DecommissionStep};
 use castrum_model::manifest::{Blob, Manifest, Peer};
-use castrum_model::names::{Digest, NodeName, Role, Timestamp};
+use castrum_model::names::{Digest, NodeName, Role, SiteName, Timestamp};
 use castrum_model::resource::ExistingMachine;
 use castrum_model::status::NodeStatus;
 use castrum_model::wire::ManifestVersion;
@@ -76,7 +76,8 @@ pub struct NodeEndpoint {
     /// The node, with its address inside the cluster.
     pub peer: Peer,
     pub role: Role,
-    /// The address that is reachable from the CLI's host.
+    pub site: SiteName,
+    /// The address that is reachable from the CLI's host, or from the site's bastion.
     pub address: IpAddr,
     /// The SSH login, if the blueprint declares an existing host.
     pub existing: Option<ExistingMachine>,

@@ -34,10 +34,10 @@ pub use protocol::{
     AssignedAddresses, CONTRACT_VERSION, Hello, SettingsSchema, Validation, ValidationRequest,
 };
 pub use resource::{
-    Attachments, BootDevice, Capabilities, Change, Egress, EnsureRequest, EnsureResponse, FirewallRule,
-    FirewallSpec, ImageSource, ImageSpec, InventoryHost, KeySpec, LoadBalancerSpec, MachineSpec,
-    MachineWarnings, NetworkSpec, Observation, ObservedMachine, ObservedResource, PowerState, RemoveOutcome,
-    ResourceSpec, SubnetSpec, TrafficSource, UnobservedSite, UserData, VolumeSpec,
+    Attachments, BootDevice, Capabilities, Change, EnsureRequest, EnsureResponse, FirewallRule, FirewallSpec,
+    ImageSource, ImageSpec, InventoryHost, LoadBalancerSpec, MachineSpec, MachineWarnings, NetworkSpec,
+    Observation, ObservedMachine, ObservedResource, PowerState, RemoveOutcome, ResourceSpec, TrafficSource,
+    UnobservedSite, UserData, VolumeSpec,
 };
 pub use secret::{Secret, SecretRef};
 pub use server::{ProviderMetadata, ServeError, run, serve};
@@ -86,8 +86,8 @@ pub trait Provider: Send + Sync {
 
     /// Checks the prerequisites of this host or account before anything is created. Each failure has a hint.
     ///
-    /// `machines` will be created after others are deleted. Report each reason why one of them cannot be
-    /// created.
+    /// `machines` are those that the run will create. Report each reason why one of them cannot be created. Listed
+    /// hosts are included only if the run also deletes a machine.
     async fn preflight(&self, _machines: &[MachineSpec]) -> Vec<Failure> {
         Vec::new()
     }

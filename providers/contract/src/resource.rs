@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use castrum_model::names::{ResourcePath, SiteName, Timestamp};
 pub use castrum_model::resource::{
-    Attachments, Capabilities, Egress, FirewallRule, FirewallSpec, ImageSource, ImageSpec, InventoryHost,
-    KeySpec, LoadBalancerSpec, MachineSpec, MachineWarnings, NetworkSpec, ObservedMachine, ObservedResource,
-    PowerState, ResourceSpec, SubnetSpec, TrafficSource, UnobservedSite, VolumeSpec,
+    Attachments, Capabilities, FirewallRule, FirewallSpec, ImageSource, ImageSpec, InventoryHost,
+    LoadBalancerSpec, MachineSpec, MachineWarnings, NetworkSpec, ObservedMachine, ObservedResource,
+    PowerState, ResourceSpec, TrafficSource, UnobservedSite, VolumeSpec,
 };
 use serde::{Deserialize, Serialize};
 

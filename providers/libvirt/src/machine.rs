@@ -96,6 +96,7 @@ impl<'a> Machine<'a> {
                 created_at,
                 incarnation: self.uuid.clone(),
             }),
+            address: None,
         }
     }
 

@@ -60,7 +60,15 @@ impl<'a> Site<'a> {
 
 /// The status of a ready resource that is not a machine.
 pub(crate) fn ready(path: &ResourcePath, id: String) -> ObservedResource {
-    ObservedResource { path: path.clone(), id, spec: None, ready: true, note: None, machine: None }
+    ObservedResource {
+        path: path.clone(),
+        id,
+        spec: None,
+        ready: true,
+        note: None,
+        machine: None,
+        address: None,
+    }
 }
 
 /// The failure to remove `path` while `user` needs it.

@@ -28,9 +28,12 @@ mod seed;
 mod store;
 mod sys;
 
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
 use castrum_image::ImageCache;
+use castrum_model::names::NodeName;
 use castrum_model::settings::{SettingProblem, check_prefix};
 use castrum_provider::{SettingsSchema, Validation, ValidationRequest};
 pub use init::maybe_run_node_init;
@@ -67,7 +70,7 @@ pub fn validate(request: &ValidationRequest) -> Validation {
     }
 }
 
-/// The provider's directories on the host and its launcher binary.
+/// The provider's directories on the host, its launcher binary, and any fixed addresses.
 #[derive(Debug, Clone)]
 pub struct LocalOptions {
     /// The directory for records and node disks, with one subdirectory per cluster.
@@ -76,6 +79,8 @@ pub struct LocalOptions {
     pub image_cache: PathBuf,
     /// A binary whose `main` calls [`maybe_run_node_init`] first. Defaults to the running binary.
     pub launcher: PathBuf,
+    /// The addresses for the new machines of these nodes. Any other machine gets the lowest free address.
+    pub addresses: BTreeMap<NodeName, Ipv4Addr>,
 }
 
 impl LocalOptions {
@@ -90,6 +95,7 @@ impl Default for LocalOptions {
             state_root: "/var/lib/castrum/local".into(),
             image_cache: "/var/cache/castrum/images".into(),
             launcher: "/proc/self/exe".into(),
+            addresses: BTreeMap::new(),
         }
     }
 }

@@ -135,7 +135,10 @@ fn write_initial_record(store: &Store, request: &EnsureRequest, spec: &MachineSp
     let Some(ResourceDetails::Network { bridge, range }) = network else {
         return Err(error::not_ready(format!("site `{}` has no network yet", store.site)));
     };
-    let address = free_address(store, &request.path, range)?;
+    let address = match store.options.addresses.get(&spec.node) {
+        Some(address) => *address,
+        None => free_address(store, &request.path, range)?,
+    };
     let created_at = now();
     let seed = format!("{}\0{}\0{}", store.cluster, request.path, created_at.0);
     let record = Record {

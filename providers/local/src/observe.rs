@@ -88,6 +88,7 @@ pub(crate) fn status_of(store: &Store, record: &Record, links: &[Link]) -> Resul
         ready,
         note: (!ready).then(|| "the resource was only partly created; apply again to complete it".to_owned()),
         machine,
+        address: None,
     })
 }
 
@@ -164,6 +165,7 @@ fn observe_resource(store: &Store, path: &ResourcePath, links: &[Link]) -> Resul
                 .to_owned(),
         ),
         machine,
+        address: None,
     }))
 }
 

@@ -97,7 +97,7 @@ impl MetalProvider {
 
 fn observed_image(path: ResourcePath, spec: ImageSpec) -> ObservedResource {
     let (id, spec) = (path.name.clone(), Some(ResourceSpec::Image(spec).digest()));
-    ObservedResource { path, id, spec, ready: true, note: None, machine: None }
+    ObservedResource { path, id, spec, ready: true, note: None, machine: None, address: None }
 }
 
 fn warnings(host: &Host) -> MachineWarnings {

@@ -286,5 +286,6 @@ fn observed(record: &Record, power: PowerState) -> ObservedResource {
             created_at: record.created_at,
             incarnation: record.incarnation.clone(),
         }),
+        address: None,
     }
 }

@@ -178,6 +178,7 @@ impl Resource {
             ready,
             note: (!ready).then(|| "being created".to_owned()),
             machine,
+            address: (path.kind == ResourceKind::LoadBalancer).then(|| format!("{}.example", self.id)),
         }
     }
 }

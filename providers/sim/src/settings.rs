@@ -48,9 +48,11 @@ pub struct Settings {
     pub instance_type: Option<String>,
     /// The properties that cannot be changed on an existing machine.
     pub fixed: BTreeSet<MachineProperty>,
-    /// Whether the site supports cloud resources such as subnets, firewalls and addresses, which must exist
+    /// Whether the site supports cloud resources such as load balancers, firewalls and addresses, which must exist
     /// before their dependents.
     pub cloud: bool,
+    /// The zones of a cloud site, sorted.
+    pub zones: Vec<String>,
     /// Whether the site reports boot stages, has consoles, and can select boot devices.
     pub console: bool,
     /// The warnings that a plan shows for creating or removing each node's machine.
@@ -251,11 +253,9 @@ impl Settings {
 pub fn validate(request: &ValidationRequest) -> Validation {
     let cidr = request.settings.get("cidr");
     let mut problems: Vec<_> = cidr.and_then(|cidr| check_prefix("cidr", cidr, 8..=24)).into_iter().collect();
-    for name in ["zones", "gateways"] {
-        if request.settings.contains_key(name) && !Settings::read(&request.settings).cloud {
-            let message = format!("`{name}` has no effect on a simulated site without subnets");
-            problems.push(SettingProblem::new(name, message, "remove it, or add `cloud: true`"));
-        }
+    if request.settings.contains_key("zones") && !Settings::read(&request.settings).cloud {
+        let message = "`zones` has no effect on a simulated site that is not a cloud";
+        problems.push(SettingProblem::new("zones", message, "remove it, or add `cloud: true`"));
     }
     let schema = SettingsSchema { site: Some(schema::site()), ..SettingsSchema::default() };
     let ranges = cidr.and_then(serde_json::Value::as_str).map(str::to_owned).into_iter().collect();
@@ -277,6 +277,7 @@ fn read_all(top: Reader<'_>) -> Settings {
         instance_type: top.text("instanceType"),
         fixed: top.list("fixed"),
         cloud: top.flag("cloud"),
+        zones: top.list("zones").into_iter().collect(),
         console: top.flag("console"),
         warnings: top.named("warnings", |node| {
             Some(MachineWarnings { create: node.text("create"), remove: node.text("remove") })

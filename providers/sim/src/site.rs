@@ -129,6 +129,7 @@ impl Sim {
         match kind {
             ResourceKind::Image => self.settings.image,
             ResourceKind::Network | ResourceKind::Machine => true,
+            ResourceKind::Leftover => false,
             _ => self.settings.cloud,
         }
     }
@@ -207,7 +208,7 @@ impl Sim {
 /// The observation of a deleted resource that stays visible.
 fn lingering_resource(path: &ResourcePath) -> ObservedResource {
     let (id, note) = (format!("{}-gone", path.kind), Some("being deleted".to_owned()));
-    ObservedResource { path: path.clone(), id, spec: None, ready: false, note, machine: None }
+    ObservedResource { path: path.clone(), id, spec: None, ready: false, note, machine: None, address: None }
 }
 
 #[async_trait]
@@ -227,6 +228,7 @@ impl Provider for Sim {
             warnings: self.settings.warnings.clone(),
             stale_ms,
             image_names: self.settings.newest_image.is_some(),
+            zones: self.settings.zones.clone(),
             immutable: self.settings.fixed.clone(),
             identity: self.settings.account.is_some(),
             machine_settings: Role::ALL.into_iter().filter_map(instance_type).collect(),

@@ -15,7 +15,7 @@ fn path(text: &str) -> ResourcePath {
 }
 
 fn network() -> EnsureRequest {
-    let spec = ResourceSpec::Network(NetworkSpec { nodes: 8, cidr: None });
+    let spec = ResourceSpec::Network(NetworkSpec { nodes: 8, ..NetworkSpec::default() });
     EnsureRequest { path: path("here/network/main"), spec, user_data: None }
 }
 

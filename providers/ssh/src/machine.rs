@@ -2,12 +2,13 @@
 
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use castrum_model::resource::ExistingMachine;
 use castrum_provider::{Failure, FailureClass};
 use castrum_transport::{
-    Auth, ClientConfig, HostKeyPolicy, Limits, Route, RouteRequest, Session, SshError, SshErrorKind,
+    Auth, Bastion, ClientConfig, HostKeyPolicy, Limits, Route, RouteRequest, Session, SshError, SshErrorKind,
     command_line, parse_public_key,
 };
 
@@ -18,6 +19,8 @@ pub struct SshOptions {
     pub config: ClientConfig,
     /// The SSH keys to log in with. A machine's `key` in the blueprint replaces the key files among them.
     pub auth: Auth,
+    /// The site's bastion, through which every host is reached.
+    pub bastion: Option<Arc<Bastion>>,
     /// The user's home directory, for key paths that start with `~/`.
     pub home: PathBuf,
     /// The timeout for connecting and authenticating, including jump hosts.
@@ -39,6 +42,7 @@ impl SshOptions {
         Self {
             config,
             auth,
+            bastion: None,
             home: std::env::home_dir().unwrap_or_default(),
             connect: Duration::from_secs(20),
             script: Duration::from_mins(3),
@@ -56,13 +60,14 @@ impl SshOptions {
             }
         };
         let key = machine.host_key.as_deref().map(parse_public_key).transpose()?;
-        self.config.route(&RouteRequest {
+        let route = self.config.route(&RouteRequest {
             name: machine.address.clone(),
             port: machine.port,
             user: machine.user.clone(),
             auth,
             policy: key.map(|key| HostKeyPolicy::Pinned(vec![key])),
-        })
+        })?;
+        Ok(route.behind(self.bastion.as_ref()))
     }
 }
 

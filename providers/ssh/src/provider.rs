@@ -55,7 +55,7 @@ pub fn validate(_: &ValidationRequest) -> Validation {
     let site = serde_json::json!({
         "type": "object",
         "additionalProperties": false,
-        "description": "Set connection options under `machines` or in `~/.ssh/config` (`ProxyJump` for a bastion).",
+        "description": "Set connection options under `machines` or in `~/.ssh/config`, and a jump host as the site's `bastion`.",
     });
     Validation {
         schema: SettingsSchema { site: Some(site), ..SettingsSchema::default() },
@@ -327,6 +327,7 @@ fn claimed(
             created_at: owner.claimed_at,
             incarnation: incarnation.short().to_owned(),
         }),
+        address: None,
     }
 }
 
@@ -352,5 +353,6 @@ fn unreachable_host(
             created_at: taken_at,
             incarnation: String::new(),
         }),
+        address: None,
     }
 }

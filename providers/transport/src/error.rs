@@ -1,9 +1,11 @@
 //! SSH errors and their hints for the operator.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
+use russh::ChannelOpenFailure;
 use russh::keys::{HashAlg, PublicKey};
 
 /// An SSH error. It contains no secrets, because secrets are never part of a command line.
@@ -58,8 +60,13 @@ pub enum SshError {
     Lost { address: String, reason: String },
     #[error("`{address}` refused {request}: {reason}")]
     Refused { address: String, request: String, reason: String },
-    #[error("`{address}` refused a tunnel to `{destination}`: {reason}")]
-    TunnelRefused { address: String, destination: String, reason: String },
+    #[error("`{address}` refused a tunnel to `{destination}`: {reason:?}")]
+    TunnelRefused { address: String, destination: String, reason: ChannelOpenFailure },
+    /// The bastion itself is at fault, and not the machine behind it.
+    #[error("the connection through the bastion `{name}` failed")]
+    Bastion { name: String, source: Arc<SshError> },
+    #[error("`{address}` cannot be reached from the bastion `{bastion}`")]
+    UnreachableFromBastion { address: String, bastion: String },
     #[error("failed to read the command's input")]
     Source(#[source] io::Error),
     #[error("the key `{name}` cannot be used: {reason}")]
@@ -95,9 +102,11 @@ pub enum SshErrorKind {
 impl SshError {
     pub fn kind(&self) -> SshErrorKind {
         match self {
-            Self::Unreachable { .. } | Self::Handshake { .. } | Self::HostKeyProofMissing { .. } => {
-                SshErrorKind::Unreachable
-            }
+            Self::Bastion { source, .. } => source.kind(),
+            Self::Unreachable { .. }
+            | Self::UnreachableFromBastion { .. }
+            | Self::Handshake { .. }
+            | Self::HostKeyProofMissing { .. } => SshErrorKind::Unreachable,
             Self::AuthRefused { .. } | Self::Refused { .. } | Self::TunnelRefused { .. } => {
                 SshErrorKind::Refused
             }
@@ -117,6 +126,10 @@ impl SshError {
     pub fn hint(&self) -> Option<String> {
         let text = match self {
             Self::Unreachable { source, .. } => return unreachable_hint(source),
+            Self::Bastion { source, .. } => return source.hint(),
+            Self::UnreachableFromBastion { .. } => {
+                "check that the machine is running, and that routes and firewalls let the bastion reach it".into()
+            }
             Self::Handshake { source: russh::Error::NoCommonAlgo { .. }, .. } => {
                 "the server offers no supported algorithm; give it an `ed25519` host key".into()
             }

@@ -4,9 +4,10 @@
 //! a host key, applies timeouts, and fails all pending operations when a session dies.
 //!
 //! `ClientConfig` resolves a host to a `Route` of hops. `Session::open` connects along the route, and the
-//! `Session` runs commands, tunnels and shells.
+//! `Session` runs commands, tunnels and shells. Routes can share one session to a `Bastion`.
 
 mod auth;
+mod bastion;
 mod config;
 mod error;
 mod host_key;
@@ -17,6 +18,7 @@ mod route;
 mod session;
 
 pub use auth::Auth;
+pub use bastion::Bastion;
 pub use config::{ClientConfig, HostSettings};
 pub use error::{ExitStatus, SshError, SshErrorKind, fingerprint};
 pub use host_key::{HostKeyPolicy, HostKeyProof, KnownHosts, parse_public_key};

@@ -1,8 +1,10 @@
 //! The route to a machine: any jump hosts, then the machine itself.
 
 use std::fmt;
+use std::sync::Arc;
 
 use crate::auth::Auth;
+use crate::bastion::Bastion;
 use crate::config::{ClientConfig, HostSettings};
 use crate::error::SshError;
 use crate::host_key::{HostKeyPolicy, KnownHosts};
@@ -40,6 +42,7 @@ pub struct Hop {
 /// The jump hosts and the destination of an SSH connection.
 #[derive(Clone)]
 pub struct Route {
+    pub(crate) bastion: Option<Arc<Bastion>>,
     pub(crate) jumps: Vec<Hop>,
     pub(crate) last: Hop,
 }
@@ -47,7 +50,7 @@ pub struct Route {
 impl Route {
     /// A route without jump hosts.
     pub fn direct(target: Target, auth: Auth, policy: HostKeyPolicy) -> Self {
-        Self { jumps: Vec::new(), last: Hop { target, auth, policy } }
+        Self { bastion: None, jumps: Vec::new(), last: Hop { target, auth, policy } }
     }
 
     /// Adds `jump` as the last host before the destination.
@@ -55,6 +58,12 @@ impl Route {
     pub fn through(mut self, jump: Hop) -> Self {
         self.jumps.push(jump);
         self
+    }
+
+    /// Makes the connection to the route's first host go through `bastion`, if there is one.
+    #[must_use]
+    pub fn behind(self, bastion: Option<&Arc<Bastion>>) -> Self {
+        Self { bastion: bastion.cloned(), ..self }
     }
 }
 
@@ -76,7 +85,7 @@ impl ClientConfig {
     pub fn route(&self, request: &RouteRequest) -> Result<Route, SshError> {
         let settings = self.host(&request.name, request.user.as_deref());
         let jumps = self.jumps_of(&request.name, &settings, &request.auth, 0)?;
-        Ok(Route { jumps, last: self.hop(request, &settings) })
+        Ok(Route { bastion: None, jumps, last: self.hop(request, &settings) })
     }
 
     fn hop(&self, request: &RouteRequest, settings: &HostSettings) -> Hop {

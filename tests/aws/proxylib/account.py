@@ -23,8 +23,6 @@ EC2 = [
     "DescribeSecurityGroups",
     "DescribeSecurityGroupRules",
     "DescribeAddresses",
-    "DescribeKeyPairs",
-    "DescribePlacementGroups",
     "DescribeVolumes",
     "DescribeInstances",
     "DescribeLaunchTemplates",
@@ -35,7 +33,6 @@ ELB = ["DescribeLoadBalancers", "DescribeTargetGroups"]
 # Per-balancer and per-target-group queries: the action, and the parameter that identifies the parent.
 OF_BALANCER = [("DescribeListeners", "LoadBalancerArn"), ("DescribeLoadBalancerAttributes", "LoadBalancerArn")]
 OF_TARGETS = [("DescribeTargetHealth", "TargetGroupArn"), ("DescribeTargetGroupAttributes", "TargetGroupArn")]
-RESOURCE = "castrum-resource"
 STATE = "castrum-state"
 
 
@@ -135,11 +132,11 @@ def mask_digests(node):
 
 
 def rename(resources):
-    """Replaces IDs with their resource labels, and other random values with placeholders."""
+    """Replaces IDs with their `Name` tags, and other random values with placeholders."""
     names = {}
     tags = resources["DescribeTags"].get("tagSet", []) if isinstance(resources["DescribeTags"], dict) else []
     for tag in tags:
-        if tag["key"] == RESOURCE:
+        if tag["key"] == "Name":
             names[tag["resourceId"]] = f"{tag['resourceId'].rpartition('-')[0]}<{tag['value']}>"
     text = json.dumps(mask_digests(resources), sort_keys=True)
     text = re.sub(

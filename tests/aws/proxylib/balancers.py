@@ -5,9 +5,10 @@ repeated create succeeds if its settings are the same, and fails otherwise. moto
 """
 
 import re
+import time
 
 from .patches import drop_eni
-from .query import failed
+from .query import Response, failed
 
 CREATE_ACTIONS = {
     "CreateLoadBalancer": ("Name", "LoadBalancerArn", "DuplicateLoadBalancerName"),
@@ -20,11 +21,28 @@ class Balancers:
     """Records the parameters that each resource was created with."""
 
     def __init__(self):
-        self.created = {}
+        self.created, self.draining = {}, {}
 
     def clear(self):
         """Clears the records."""
         self.created.clear()
+        self.draining.clear()
+
+    # elasticloadbalancing/latest/network/edit-target-group-attributes.html: a deregistered target is `draining` at first.
+    def drain(self, call, wait_ms):
+        """Starts draining the target of a `DeregisterTargets` call."""
+        self.draining[call.params["TargetGroupArn"], call.params["Targets.member.1.Id"]] = time.monotonic() + wait_ms / 1000
+
+    def with_draining(self, call, response):
+        """Adds the draining targets to a `DescribeTargetHealth` response."""
+        members = "".join(
+            f"<member><Target><Id>{target}</Id></Target><TargetHealth><State>draining</State></TargetHealth></member>"
+            for (group, target), until in self.draining.items()
+            if group == call.params.get("TargetGroupArn") and until > time.monotonic()
+        )
+        end = b"</TargetHealthDescriptions>"
+        body = response.body.replace(b"<TargetHealthDescriptions/>", b"<TargetHealthDescriptions>" + end)
+        return Response(response.status, body.replace(end, members.encode() + end), response.headers)
 
     def perform(self, call, backend, execute):
         """Executes a call, making creates idempotent."""
@@ -73,7 +91,7 @@ def create_interfaces(balancer, ec2):
     for subnet in (one for one in balancer.subnets if one.id not in known):
         groups = balancer.security_groups or [ec2.get_default_security_group(subnet.vpc_id).id]
         eni = ec2.create_network_interface(subnet, [], group_ids=groups)
-        eni.description = f"ELB {balancer.arn.partition('loadbalancer/')[2]}"
+        eni.description = f"ELB net/{balancer.name}/{balancer.arn.rpartition('/')[2]}"
         eni.requester_managed, eni.status, eni.interface_type = True, "in-use", "network_load_balancer"
         balancer.interfaces.append(eni)
 

@@ -3,13 +3,27 @@
 `OVERRIDES` handlers replace moto's. `AFTER` handlers correct the state after moto has run.
 """
 
-import random
 import re
-from xml.sax.saxutils import escape
+
+from moto.ec2.models.instances import StateReason
+from moto.ec2.models.security_groups import SecurityGroupRule
 
 from .query import Response, done, failed
 
 STATE_CODES = {"pending": 0, "running": 16, "shutting-down": 32, "terminated": 48, "stopping": 64, "stopped": 80}
+# moto needs seconds to list all of its instance types.
+INSTANCE_TYPES = "t3.nano t3.micro t3.small t3.medium t3.large t3.xlarge m5.large m5.xlarge c5.4xlarge t4g.micro".split()
+
+
+# AWSEC2/latest/APIReference/API_RevokeSecurityGroupIngress.html: the description is not part of a rule's identity.
+def rule_identity(rule):
+    """The fields that make two security group rules equal."""
+    source = {**rule.ip_range, **rule.source_group}
+    ports = () if rule.ip_protocol == "-1" else (rule.from_port, rule.to_port)
+    return rule.ip_protocol, ports, rule.prefix_list_id, [source.get(key) for key in ("CidrIp", "CidrIpv6", "GroupId")]
+
+
+SecurityGroupRule.__eq__ = lambda one, other: rule_identity(one) == rule_identity(other)
 
 
 def state(instance, name):
@@ -24,19 +38,33 @@ def drop_eni(backend, eni):
             address.eni = address.instance = address.association_id = None
     eni.subnet.del_subnet_ip(eni.private_ip_address)
     backend.enis.pop(eni.id, None)
+    backend.tags.pop(eni.id, None)
 
 
 # AWSEC2/latest/APIReference/API_RunInstances.html: a new instance is pending for a while. moto reports `pending` only
 # in the response.
 def after_run(emulator, call, backend, response):
-    """Keeps a new instance pending, and records its placement group, which moto drops."""
+    """Adds the tags and groups that moto omits. Then keeps the new instance pending, or lets it die."""
     for one in re.findall(rb"<instanceId>(i-[0-9a-f]+)</instanceId>", response.body):
         instance = backend.get_instance_by_id(one.decode())
-        instance._placement.group_name = call.params.get("Placement.GroupName", "")
-        if emulator.limits.get("pending_ms"):
+        instance.received_user_data = call.params.get("UserData", "")
+        instance.nics[0].add_tags(tags_for(call, "network-interface"))
+        instance.security_groups = list(instance.nics[0]._group_set)
+        if code := emulator.limits.get("launch_failure"):
+            # ebs/latest/userguide/how-ebs-encryption-works.html: the call succeeds although the KMS key is unusable.
+            finish_termination(backend, instance)
+            instance.state_reason = StateReason(f"{code}: The KMS key provided is in an incorrect state", code)
+        elif emulator.limits.get("pending_ms"):
             state(instance, "pending")
             emulator.schedule(emulator.limits["pending_ms"], lambda created=instance: finish_launch(created))
     return response
+
+
+def tags_for(call, resource_type):
+    """The tags that a call specifies for one type of resource."""
+    prefixes = tuple(key.removesuffix("ResourceType") for key, value in call.params.items() if value == resource_type)
+    keys = (key for key in call.params if key.startswith(prefixes) and key.endswith(".Key"))
+    return {call.params[key]: call.params[key.removesuffix("Key") + "Value"] for key in keys}
 
 
 def finish_launch(instance):
@@ -137,19 +165,6 @@ def after_delete_subnet(_, call, backend, response):
     return response
 
 
-# AWSEC2/latest/APIReference/API_DeleteKeyPair.html: AWS accepts a name or an ID; moto accepts only a name.
-def delete_key(_, call, backend):
-    """Deletes a key pair by its id."""
-    one = call.params.get("KeyPairId")
-    if not one or call.params.get("KeyName"):
-        return None
-    for name, pair in list(backend.key_pairs.items()):
-        if pair.id == one:
-            del backend.key_pairs[name]
-            backend.tags.pop(one, None)
-    return done(call)
-
-
 # AWSEC2/latest/APIReference/API_DeleteTags.html: deleting a resource also deletes its tags.
 def after_delete(_, call, backend, response):
     """Deletes the tags of a deleted resource."""
@@ -170,79 +185,23 @@ def after_delete_vpc(emulator, call, backend, response):
     return after_delete(emulator, call, backend, response)
 
 
-# AWSEC2/latest/UserGuide/placement-groups.html; moto has none.
-def create_placement(_, call, backend):
-    """Creates a placement group."""
-    name = call.params.get("GroupName", "")
-    if name in backend.placement_groups:
-        return failed(call, "InvalidPlacementGroup.Duplicate", f"The placement group '{name}' already exists.")
-    group = {"id": f"pg-{random.getrandbits(68):017x}", "strategy": call.params.get("Strategy", "cluster")}
-    group["partitions"] = call.params.get("PartitionCount")
-    group["spread"] = call.params.get("SpreadLevel")
-    backend.placement_groups[name] = group
-    keys = sorted(key for key in call.params if re.fullmatch(r"TagSpecification\.1\.Tag\.\d+\.Key", key))
-    for key in keys:
-        backend.tags[group["id"]][call.params[key]] = call.params[key[:-3] + "Value"]
-    return done(call, f"<return>true</return><placementGroup>{placement(backend, name)}</placementGroup>")
+def describe_instance_types(emulator, call, _):
+    """Lists only `INSTANCE_TYPES`."""
+    names = {f"InstanceType.{number}": name for number, name in enumerate(INSTANCE_TYPES, 1)}
+    return emulator.call_moto(call.with_params({**call.params, **names}))
 
 
-def placement(backend, name):
-    """Renders a placement group as XML."""
-    group = backend.placement_groups[name]
-    tags = "".join(
-        f"<item><key>{escape(key)}</key><value>{escape(value)}</value></item>"
-        for key, value in sorted(backend.tags.get(group["id"], {}).items())
-    )
-    more = f"<partitionCount>{group['partitions']}</partitionCount>" if group["partitions"] else ""
-    more += f"<spreadLevel>{group['spread'] or 'rack'}</spreadLevel>" if group["strategy"] == "spread" else ""
-    return (
-        f"<groupName>{escape(name)}</groupName><groupId>{group['id']}</groupId><state>available</state>"
-        f"<strategy>{group['strategy']}</strategy>{more}<tagSet>{tags}</tagSet>"
-    )
+def describe_offerings(emulator, call, _):
+    """Lists only the offerings of `INSTANCE_TYPES`. Supports one filter."""
+    names = {f"Filter.2.Value.{number}": name for number, name in enumerate(INSTANCE_TYPES, 1)}
+    return emulator.call_moto(call.with_params({**call.params, "Filter.2.Name": "instance-type", **names}))
 
 
-def describe_placement(_, call, backend):
-    """Lists placement groups, by name, id, or filters."""
-    names, ids = call.many("GroupName"), call.many("GroupId")
-    unknown = set(names) - set(backend.placement_groups)
-    known = {group["id"] for group in backend.placement_groups.values()}
-    if unknown or set(ids) - known:
-        text = f"The placement group '{sorted(unknown | set(ids) - known)[0]}' is unknown."
-        return failed(call, "InvalidPlacementGroup.Unknown", text)
-    items = ""
-    for name, group in sorted(backend.placement_groups.items()):
-        requested = (not names or name in names) and (not ids or group["id"] in ids)
-        if requested and all(matches_filter(backend, name, group, number) for number in filters(call)):
-            items += f"<item>{placement(backend, name)}</item>"
-    return done(call, f"<placementGroupSet>{items}</placementGroupSet>")
-
-
-def filters(call):
-    """Returns a call's filters as (name, accepted values) pairs."""
-    numbers = sorted(key.split(".")[1] for key in call.params if re.fullmatch(r"Filter\.\d+\.Name", key))
-    return [(call.params[f"Filter.{one}.Name"], call.many(f"Filter.{one}.Value")) for one in numbers]
-
-
-def matches_filter(backend, name, group, wanted):
-    """Whether a placement group passes a filter."""
-    key, values = wanted
-    tags = backend.tags.get(group["id"], {})
-    has = {"group-name": name, "group-id": group["id"], "strategy": group["strategy"], "state": "available"}
-    if key == "tag-key":
-        return bool(set(values) & set(tags))
-    return (tags.get(key[4:]) if key.startswith("tag:") else has.get(key)) in values
-
-
-def delete_placement(_, call, backend):
-    """Deletes a placement group unless it has instances."""
-    name = call.params.get("GroupName", "")
-    if name not in backend.placement_groups:
-        return failed(call, "InvalidPlacementGroup.Unknown", f"The placement group '{name}' is unknown.")
-    users = [one for one in backend.all_instances() if one._placement.group_name == name]
-    if any(one.state != "terminated" for one in users):
-        return failed(call, "InvalidPlacementGroup.InUse", f"The placement group '{name}' is in use.")
-    backend.tags.pop(backend.placement_groups.pop(name)["id"], None)
-    return done(call)
+def describe_account_attributes(emulator, call, _):
+    """Reports the Elastic IP quota that the emulator enforces."""
+    value = f"<item><attributeValue>{emulator.limits.get('addresses', 1 << 30)}</attributeValue></item>"
+    attribute = f"<attributeName>vpc-max-elastic-ips</attributeName><attributeValueSet>{value}</attributeValueSet>"
+    return done(call, f"<accountAttributeSet><item>{attribute}</item></accountAttributeSet>")
 
 
 # AWSEC2/latest/APIReference/errors-overview.html: RunInstances reports an unknown instance type as an invalid
@@ -258,10 +217,9 @@ def translate_error(call, response):
 OVERRIDES = {
     "TerminateInstances": terminate,
     "DeleteNatGateway": delete_nat,
-    "DeleteKeyPair": delete_key,
-    "CreatePlacementGroup": create_placement,
-    "DescribePlacementGroups": describe_placement,
-    "DeletePlacementGroup": delete_placement,
+    "DescribeInstanceTypes": describe_instance_types,
+    "DescribeInstanceTypeOfferings": describe_offerings,
+    "DescribeAccountAttributes": describe_account_attributes,
 }
 AFTER = {
     "RunInstances": after_run,

@@ -123,7 +123,7 @@ def attach_volume(call, backend, _):
 
 
 def run_instances(call, backend, limits):
-    """Enforces the instance quota, unique private addresses, and that the placement group exists."""
+    """Enforces the instance quota and unique private addresses."""
     alive = [one for one in backend.all_instances() if one.state not in GONE]
     if len(alive) >= limits.get("instances", 1 << 30):
         text = "You have requested more vCPU capacity than your current vCPU limit allows."
@@ -131,9 +131,18 @@ def run_instances(call, backend, limits):
     requested_ip = call.params.get("PrivateIpAddress") or call.params.get("NetworkInterface.1.PrivateIpAddress")
     if requested_ip and any(eni.private_ip_address == requested_ip for eni in backend.enis.values()):
         return failed(call, "InvalidIPAddress.InUse", f"Address {requested_ip} is in use.")
-    group = call.params.get("Placement.GroupName")
-    if group and group not in backend.placement_groups:
-        return failed(call, "InvalidPlacementGroup.Unknown", f"The Placement Group '{group}' is unknown.")
+    return None
+
+
+# AWSEC2/latest/APIReference/API_RevokeSecurityGroupIngress.html: the values must match the rule exactly, but the
+# description may be omitted.
+def revoke_ingress(call, backend, _):
+    """Rejects the call if it gives an address range another description than its rule has."""
+    group = backend.get_security_group_from_id(call.params.get("GroupId", ""))
+    known = {(rule.ip_range.get("CidrIp"), rule.ip_range.get("Description")) for rule in group.ingress_rules} if group else ()
+    for key in (key for key in call.params if ".IpRanges." in key and key.endswith(".Description")):
+        if (call.params[key.replace("Description", "CidrIp")], call.params[key]) not in known:
+            return failed(call, "InvalidPermission.NotFound", "The specified rule does not exist in this security group.")
     return None
 
 
@@ -147,5 +156,6 @@ CHECKS = {
     "AllocateAddress": allocate_address,
     "AssociateAddress": associate_address,
     "AttachVolume": attach_volume,
+    "RevokeSecurityGroupIngress": revoke_ingress,
     "RunInstances": run_instances,
 }

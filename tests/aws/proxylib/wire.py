@@ -8,7 +8,7 @@ from socketserver import ThreadingMixIn, TCPServer
 
 from .query import Response, Call
 
-CONTROL = "/_control/"
+CONTROL, TEST = "/_control/", "/_test/"
 # Framing headers, which this server sets itself.
 FRAMING = ("connection", "content-length", "transfer-encoding")
 
@@ -61,6 +61,9 @@ class Handler(BaseHTTPRequestHandler):
             result = self.server.proxy.control(self.command, self.path[len(CONTROL) :], raw)
             text = json.dumps(result, indent=1, sort_keys=True).encode()
             return self.write(Response(200, text, [("Content-Type", "application/json")]))
+        if self.path.startswith(TEST):
+            status, result = self.server.proxy.test(self.path[len(TEST) :], raw)
+            return self.write(Response(status, json.dumps(result).encode(), [("Content-Type", "application/json")]))
         headers.pop("transfer-encoding", None)
         call = Call.read(self.command, self.path, {**headers, "content-length": str(len(raw))}, raw)
         response, on_sent = self.server.proxy.handle_call(call)

@@ -1,14 +1,14 @@
 //! Simulates existing hosts: machines that the local provider creates with their own user and without
 //! Castrum.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use castrum_model::names::{ClusterId, Digest, ResourceKind, ResourcePath, Role};
+use castrum_model::names::{ClusterId, Digest, NodeName, ResourceKind, ResourcePath, Role};
 use castrum_model::resource::Size;
 use castrum_provider::{
     Attachments, EnsureRequest, ImageSpec, MachineSpec, NetworkSpec, Provider, ResourceSpec, UserData,
@@ -37,35 +37,37 @@ pub struct ExistingHosts {
 }
 
 impl ExistingHosts {
-    /// Creates the hosts. Writes the ID file first, so that a later run can clean up if this one is killed.
-    pub fn create(dir: &Path, machines: u32) -> Self {
+    /// Creates the image and the network, but no host. Writes the ID file first, so that a later run can clean up if this
+    /// one is killed.
+    pub fn prepare(dir: &Path, network: NetworkSpec) -> Self {
         let unique = format!("{} {:?}", dir.display(), std::time::SystemTime::now());
         let cluster: ClusterId = Digest::of(unique.as_bytes()).short().parse().expect("a valid id");
         fs::write(dir.join(HOSTS_ID_FILE), cluster.as_str()).expect("a note");
-        let key = new_key(&dir.join(KEY));
-        let addresses = block_on(async {
-            let provider = local(&cluster);
-            let image = ResourceSpec::Image(ImageSpec::of_release("debian-12"));
-            let network = ResourceSpec::Network(NetworkSpec { nodes: machines, cidr: None });
-            for (kind, name, spec) in
-                [(ResourceKind::Image, "base", image), (ResourceKind::Network, "main", network)]
-            {
-                provider
-                    .ensure(&ensure_request(kind, name, spec, None))
-                    .await
-                    .expect("the image and network are created");
-            }
-            let created = (1..=machines).map(|number| {
-                let (provider, request) = (provider.clone(), machine(number, &key));
-                async move { provider.ensure(&request).await.expect("a machine").resource }
-            });
-            let created = futures_util::future::join_all(created).await;
-            created
-                .into_iter()
-                .map(|resource| resource.machine.expect("a machine").address.expect("an address"))
-                .collect()
+        let (image, network) =
+            (ResourceSpec::Image(ImageSpec::of_release("debian-12")), ResourceSpec::Network(network));
+        for (name, spec) in [("base", image), ("main", network)] {
+            let request = ensure_request(spec.kind(), name, spec, None);
+            block_on(local(&cluster, BTreeMap::new()).ensure(&request))
+                .expect("the image and network are created");
+        }
+        Self { dir: dir.to_owned(), cluster, addresses: Vec::new() }
+    }
+
+    /// Starts the host `name` with this address and user data. Does not wait until it has booted.
+    pub fn launch(&self, name: &str, address: Ipv4Addr, user_data: String) {
+        let provider = local(&self.cluster, [(name.parse().expect("a valid name"), address)].into());
+        block_on(provider.ensure(&machine(name, user_data))).expect("a machine");
+    }
+
+    /// Creates the hosts and waits until they have booted.
+    pub fn create(dir: &Path, machines: u32) -> Self {
+        let mut hosts = Self::prepare(dir, NetworkSpec { nodes: machines, ..NetworkSpec::default() });
+        let (provider, key) = (local(&hosts.cluster, BTreeMap::new()), new_key(&dir.join(KEY)));
+        let created = (1..=machines).map(async |number| {
+            let ensured = provider.ensure(&machine(&format!("rack-{number}"), cloud_config(&key))).await;
+            ensured.expect("a machine").resource.machine.expect("a machine").address.expect("an address")
         });
-        let hosts = Self { dir: dir.to_owned(), cluster, addresses };
+        hosts.addresses = block_on(futures_util::future::join_all(created));
         for number in 1..=hosts.addresses.len() {
             poll_until(BOOT_TIMEOUT, "the machine's first boot", || {
                 ok_if(hosts.try_exec(number, &format!("test -s {BOOT_RESULT_FILE}")).is_ok())
@@ -95,6 +97,27 @@ impl ExistingHosts {
         let IpAddr::V4(address) = self.addresses[number - 1] else { panic!("hosts have IPv4 addresses") };
         let [a, b, c, _] = address.octets();
         self.exec(number, &format!("ip route add default via {a}.{b}.{c}.1"));
+    }
+
+    /// Cuts a host off from this machine. The other hosts still reach it.
+    pub fn block_this_machine(&self, number: usize) {
+        let IpAddr::V4(address) = self.addresses[number - 1] else { panic!("hosts have IPv4 addresses") };
+        let [a, b, c, _] = address.octets();
+        self.exec(number, &format!("ip route add blackhole {a}.{b}.{c}.1"));
+    }
+
+    /// Gives a host a second interface on a bridge of this machine. `address` has a prefix length.
+    pub fn connect_to_bridge(&self, number: usize, bridge: &str, address: &str) {
+        let (link, test) = (format!("ct-{}", self.cluster), std::process::id());
+        let script = format!(
+            "ip link add inside type veth peer name {link} netns {test} && ip address add {address} dev inside && \
+             ip link set inside up && nsenter --target {test} --net ip link set {link} master {bridge} up"
+        );
+        self.enter(number, &["--net", "sh", "-c", &script]).expect("the interface is created");
+    }
+
+    pub fn address(&self, number: usize) -> IpAddr {
+        self.addresses[number - 1]
     }
 
     /// Runs a shell command as root on a host, bypassing Castrum and SSH, and returns its stdout.
@@ -189,7 +212,7 @@ pub(super) fn delete_hosts(dir: &Path) -> Vec<String> {
         return Vec::new();
     }
     block_on(async {
-        let provider = local(&cluster);
+        let provider = local(&cluster, BTreeMap::new());
         for path in provider.observe().await.resources.keys().rev() {
             if let Err(failure) = provider.remove(path).await {
                 eprintln!("`{path}`: {failure}");
@@ -199,8 +222,8 @@ pub(super) fn delete_hosts(dir: &Path) -> Vec<String> {
     leftovers(&cluster)
 }
 
-fn local(cluster: &ClusterId) -> LocalProvider {
-    let options = LocalOptions { launcher: castrum_binary(), ..LocalOptions::default() };
+fn local(cluster: &ClusterId, addresses: BTreeMap<NodeName, Ipv4Addr>) -> LocalProvider {
+    let options = LocalOptions { launcher: castrum_binary(), addresses, ..LocalOptions::default() };
     LocalProvider::new(cluster.clone(), "onprem".parse().expect("a valid name"), options)
 }
 
@@ -211,8 +234,14 @@ fn new_key(path: &Path) -> String {
     fs::read_to_string(path.with_extension("pub")).expect("a public key").trim().to_owned()
 }
 
-fn machine(number: u32, key: &str) -> EnsureRequest {
-    let name = format!("rack-{number}");
+fn cloud_config(key: &str) -> String {
+    format!(
+        "#cloud-config\nlocale: 'false'\nssh_genkeytypes: [ed25519]\nusers:\n- name: {USER}\n  shell: /bin/bash\n  \
+         sudo: 'ALL=(ALL) NOPASSWD:ALL'\n  ssh_authorized_keys: ['{key}']\n"
+    )
+}
+
+fn machine(name: &str, user_data: String) -> EnsureRequest {
     let spec = MachineSpec {
         node: name.parse().expect("a valid name"),
         role: Role::Agent,
@@ -227,12 +256,8 @@ fn machine(number: u32, key: &str) -> EnsureRequest {
         group_settings: [].into(),
         host: None,
     };
-    let cloud_config = format!(
-        "#cloud-config\nlocale: 'false'\nssh_genkeytypes: [ed25519]\nusers:\n- name: {USER}\n  shell: /bin/bash\n  \
-         sudo: 'ALL=(ALL) NOPASSWD:ALL'\n  ssh_authorized_keys: ['{key}']\n"
-    );
     let spec = ResourceSpec::Machine(Box::new(spec));
-    ensure_request(ResourceKind::Machine, &name, spec, Some(UserData::new(cloud_config)))
+    ensure_request(ResourceKind::Machine, name, spec, Some(UserData::new(user_data)))
 }
 
 fn ensure_request(

@@ -12,6 +12,7 @@ mod site;
 mod slots;
 mod swarm;
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -44,6 +45,8 @@ pub const SMALL: &[(&str, &str, u32)] =
 
 /// A test's cluster and project directory. Dropping it deletes both, and fails the test if anything is left.
 pub struct TestCluster {
+    /// Additional environment variables for `castrum`.
+    pub environment: BTreeMap<String, String>,
     dir: PathBuf,
     nodes: Vec<String>,
     _slot: ClusterSlot,
@@ -90,7 +93,7 @@ impl TestCluster {
         fs::write(dir.join("cluster.yaml"), blueprint).expect("a blueprint");
         let nodes =
             groups.iter().flat_map(|(group, _, count)| (1..=*count).map(move |n| format!("{group}-{n}")));
-        Self { nodes: nodes.collect(), dir, _slot: slot }
+        Self { environment: BTreeMap::new(), nodes: nodes.collect(), dir, _slot: slot }
     }
 
     /// The names of all declared nodes.
@@ -123,7 +126,9 @@ impl TestCluster {
     /// Builds a `castrum` command that runs in `dir`, with the test's own keys and the machine's shared
     /// artifact cache.
     pub fn castrum_in(&self, dir: &Path) -> Command {
-        castrum(dir, &self.dir.join("config"))
+        let mut command = castrum(dir, &self.dir.join("config"));
+        command.envs(&self.environment);
+        command
     }
 
     /// Starts `castrum` in the project directory.

@@ -2,7 +2,7 @@
 //!
 //! Each case runs in its own process so that peak memory is measured separately. Goals are printed next to
 //! the measurements. With `--check`, a missed goal gives exit code 1. The argument `imaging` selects only the
-//! bare-metal measurements, which need root.
+//! bare-metal measurements, which need root. `clouds CLOUD..` counts the API calls of these providers instead.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -17,7 +17,8 @@ use castrum_planner::observed::Observed;
 use castrum_planner::plan::Progress;
 use castrum_planner::planner::plan;
 use castrum_provider_sim::{ComponentBehavior, Latencies, Settings};
-use castrum_tests::cluster::Cluster;
+use castrum_tests::cloud::{Account, Call, CallKind, Cloud};
+use castrum_tests::cluster::{Cluster, small};
 use castrum_tests::harness::{Harness, on_sim};
 use castrum_tests::state::DesiredFixture as _;
 use castrum_tests::{clouds, footprint, imaging, makespan, stack};
@@ -37,6 +38,12 @@ fn main() -> Result<(), Error> {
     let goals_met = if args.iter().any(|arg| arg == "imaging") {
         let mut table = Table { met: true };
         report_imaging(&mut table)?;
+        table.met
+    } else if args.iter().any(|arg| arg == "clouds") {
+        let mut table = Table { met: true };
+        for cloud in Cloud::ALL.into_iter().filter(|cloud| args.iter().any(|arg| arg == cloud.name())) {
+            tokio::runtime::Runtime::new()?.block_on(report_api_calls(&mut table, cloud));
+        }
         table.met
     } else {
         report()?
@@ -104,6 +111,51 @@ fn report_imaging(table: &mut Table) -> Result<(), Error> {
     let memory = imaging::installer_memory(&footprint::binary_path("castrum"), 20)?;
     table.print_row("installer's peak memory, 20 metal hosts at once", memory, "MiB", 150.0);
     Ok(())
+}
+
+/// Prints the API calls that create a cluster, and those of a plan with no changes.
+async fn report_api_calls(table: &mut Table, cloud: Cloud) {
+    let mut goal = f64::INFINITY;
+    for nodes in [10, 200] {
+        let account = Account::start(cloud).await;
+        account.try_ask::<serde_json::Value>("quota", serde_json::json!({ "cpus": 4 * nodes })).await;
+        let mut cluster = account.declare(small(0).limits(|limits| limits.boot_seconds = 3_600)).await;
+        // Moto and the OpenStack testbed are so slow that calls time out if 200 machines are created at once.
+        let batch = if matches!(cloud, Cloud::Aws | Cloud::OpenStack) { 10 } else { nodes };
+        for size in (1..=nodes / batch).map(|number| number * batch) {
+            cluster.cluster.blueprint.groups.get_mut("agents").expect("a group").count = size - 4;
+            let (outcome, _) = cluster.apply().await;
+            assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan.failures);
+        }
+        let creation = account.proxy.take_calls();
+        assert_eq!(cluster.plan().await, BTreeMap::new());
+        let plan = account.proxy.take_calls();
+        let count = |calls: &[Call], kind| {
+            calls.iter().filter(|call| call.kind == kind).fold(0.0, |count, _| count + 1.0)
+        };
+        let rows = [
+            (
+                format!("{cloud}, {nodes} nodes: create, mutations"),
+                count(&creation, CallKind::Mutation),
+                f64::INFINITY,
+            ),
+            (
+                "  create, reads and polls".to_owned(),
+                count(&creation, CallKind::Read) + count(&creation, CallKind::NextPage),
+                f64::INFINITY,
+            ),
+            ("  plan with no changes, first pages".to_owned(), count(&plan, CallKind::Read), goal),
+            (
+                "  plan with no changes, further pages".to_owned(),
+                count(&plan, CallKind::NextPage),
+                f64::INFINITY,
+            ),
+        ];
+        for (label, calls, goal) in rows {
+            table.print_row(&label, calls, "calls", goal);
+        }
+        goal = count(&plan, CallKind::Read);
+    }
 }
 
 fn report_planning(table: &mut Table, dir: &Path) -> Result<(), Error> {

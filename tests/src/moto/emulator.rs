@@ -60,15 +60,6 @@ pub struct PausedCall {
     pub moment: String,
 }
 
-/// A point at which the proxy pauses.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Breakpoint {
-    /// The number of the call to pause at. The first call after the breakpoint is set has number 1.
-    pub nth: usize,
-    /// The phase of the call: `before` it is executed, after its `effect`, or after its `answer` was sent.
-    pub moment: &'static str,
-}
-
 /// The directory of the proxy's scripts and tests.
 fn scripts_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("aws")
@@ -150,6 +141,13 @@ impl Emulator {
         serde_json::from_str(&text).expect("JSON from the proxy")
     }
 
+    /// Calls one of the `/_test/` endpoints that all cloud emulators have.
+    pub async fn test(&self, endpoint: &str, body: Value) -> Value {
+        let (status, text) = self.send("POST", &format!("/_test/{endpoint}"), "", &body.to_string()).await;
+        assert_eq!(status, 200, "{text}");
+        serde_json::from_str(&text).expect("JSON from the proxy")
+    }
+
     /// The calls since the call log was last cleared.
     pub async fn calls(&self) -> Vec<ApiCall> {
         serde_json::from_value(self.control("GET", "calls", &Value::Null).await).expect("calls")
@@ -174,27 +172,6 @@ impl Emulator {
     pub async fn clear_faults(&self) {
         self.control("DELETE", "faults", &Value::Null).await;
         self.settings(json!({ "buckets": false, "forbidden": [], "stale_ms": 0 })).await;
-    }
-
-    /// Resets the account to empty.
-    pub async fn reset(&self) {
-        self.control("POST", "reset", &Value::Null).await;
-    }
-
-    /// Makes the emulator forget all idempotency tokens (`ClientToken`), so that a repeated call acts again.
-    pub async fn expire_tokens(&self) {
-        self.control("DELETE", "tokens", &Value::Null).await;
-    }
-
-    /// Sets a breakpoint: the proxy will pause when it reaches that call and phase. Does not wait for it.
-    pub async fn pause_at(&self, stop: &Breakpoint) {
-        self.control("POST", "hold", &json!({ "nth": stop.nth, "moment": stop.moment })).await;
-    }
-
-    /// Waits up to `seconds` for the proxy to pause, and returns the paused action.
-    pub async fn paused_action(&self, seconds: u64) -> Option<String> {
-        let paused = self.control("GET", &format!("paused?{seconds}"), &Value::Null).await;
-        paused["action"].as_str().map(str::to_owned)
     }
 
     /// Resumes the proxy. The paused call gets no response.
@@ -239,16 +216,15 @@ impl Emulator {
         pretty(&self.control("GET", "account?named", &Value::Null).await)
     }
 
-    /// The ids of the AWS resources that are tagged with this cluster and resource path.
-    pub async fn labelled(&self, cluster: &str, path: &str) -> Vec<String> {
+    /// The ids of the EC2 objects that are tagged with this resource path and part.
+    pub async fn labelled(&self, path: &str, part: &str) -> Vec<String> {
         let account = self.control("GET", "account", &Value::Null).await;
         let tags = account["DescribeTags"]["tagSet"].as_array().cloned().unwrap_or_default();
         let with = |key: &str, value: &str| -> BTreeSet<String> {
             let matching = tags.iter().filter(|tag| tag["key"] == key && tag["value"] == value);
             matching.filter_map(|tag| tag["resourceId"].as_str().map(str::to_owned)).collect()
         };
-        let (in_cluster, with_path) = (with("castrum-cluster", cluster), with("castrum-resource", path));
-        in_cluster.intersection(&with_path).cloned().collect()
+        (&with("castrum-resource", path) & &with("castrum-part", part)).into_iter().collect()
     }
 
     /// Calls an API as another user of the account. Panics if the call fails.

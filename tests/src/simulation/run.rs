@@ -476,10 +476,10 @@ fn max_staleness_ms(step: &ScenarioStep) -> u64 {
     staleness.max().unwrap_or(0)
 }
 
-/// Whether the step removes a firewall, subnet or address, which other resources may still use. Only the
+/// Whether the step removes a firewall or an address, which other resources may still use. Only the
 /// provider knows those dependencies, so the removal may fail and be retried.
 fn may_need_retries(step: &StepId) -> bool {
-    let kinds = [ResourceKind::Firewall, ResourceKind::Subnet, ResourceKind::Address];
+    let kinds = [ResourceKind::Firewall, ResourceKind::Address];
     matches!(step, StepId::Remove { path } if kinds.contains(&path.kind))
 }
 

@@ -174,3 +174,45 @@ fn error_is_reported_even_if_earlier_warnings_fill_the_list() {
     assert_eq!(warnings.count(Severity::Warning), 100);
     assert_eq!(codes(&with_unused_sites(2)), [Code::Quorum]);
 }
+
+#[test]
+fn bastion_needs_an_address_and_a_provider_that_can_use_it() {
+    let with_site =
+        |site: &str| blueprint_with_groups("  m: { role: master }").replace("provider: sim", site);
+    let (blueprint, _) = valid_blueprint(&with_site("provider: aws, bastion: { address: gate, port: 2222 }"));
+    let bastion = blueprint.sites["here"].bastion.as_ref().expect("a bastion");
+    assert_eq!(bastion.endpoint(), ("gate".to_owned(), 2222));
+    assert_eq!(codes(&with_site("provider: aws, bastion: { user: ops }")), [Code::MissingKey]);
+    for provider in ["sim", "metal"] {
+        let site = format!("provider: {provider}, bastion: {{ address: gate }}");
+        assert_eq!(codes(&with_site(&site)), [Code::Conflict]);
+    }
+}
+
+#[test]
+fn spot_machines_are_refused_for_masters() {
+    let groups = |spot: bool| {
+        blueprint_with_groups(&format!(
+            "  m: {{ role: master, settings: {{ spot: {spot} }} }}\n  a: {{ role: agent, settings: {{ spot: true }} }}"
+        ))
+    };
+    valid_blueprint(&groups(false));
+    assert_eq!(codes(&groups(true)), [Code::Conflict]);
+}
+
+#[test]
+fn size_that_the_instance_type_of_the_group_overrides_gets_a_warning() {
+    let group = "  m: { role: master, size: { cpus: 8 }, settings: { instanceType: large } }";
+    let warnings = valid_blueprint(&blueprint_with_groups(group)).1.render();
+    assert!(warnings.contains("`size.cpus` has no effect, because the group sets"), "{warnings}");
+}
+
+#[test]
+fn zone_names_of_every_cloud_are_valid() {
+    let zones = r#"["1", nova, europe-west3-a, eu-central-1a]"#;
+    let text = blueprint_with_groups(&format!("  m: {{ role: master, zones: {zones} }}"))
+        .replace("provider: sim", &format!("provider: sim, settings: {{ zones: {zones} }}"));
+    let (blueprint, _) = valid_blueprint(&text);
+    assert_eq!(crate::settings::check_site(&blueprint.sites["here"].settings), []);
+    assert_eq!(blueprint.groups["m"].zones, blueprint.sites["here"].common_settings().zones);
+}

@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::Validator;
 use crate::document::Code;
 use crate::document::path::steps;
-use crate::document::raw::{FieldValue, RawGroup};
+use crate::document::raw::{FieldValue, RawGroup, RawSite};
 
 /// Provider, group field, and the reason why the provider cannot apply the field.
 const UNSUPPORTED: [(&str, &str, &str); 2] = [
@@ -22,7 +22,23 @@ const UNSUPPORTED_ON_HOSTS: [(&str, &str); 3] = [
     ("zones", "it does not place machines"),
 ];
 
+/// The providers that cannot use a bastion, each with the reason.
+const UNSUPPORTED_BASTION: [(&str, &str); 2] = [
+    ("metal", "Castrum must run on the network from which the hosts boot"),
+    ("sim", "its nodes accept no connections"),
+];
+
 impl Validator<'_> {
+    pub(super) fn unsupported_bastion(&mut self, site: &RawSite) {
+        let path = steps!["sites", site.name.as_str(), "bastion"];
+        for (provider, reason) in UNSUPPORTED_BASTION {
+            if site.provider.as_deref() == Some(provider) && self.document.contains(path) {
+                let message = format!("provider `{provider}` does not support `bastion`: {reason}");
+                self.key_error(Code::Conflict, path, &message, "remove `bastion`");
+            }
+        }
+    }
+
     pub(super) fn unsupported_fields(&mut self, group: &RawGroup) {
         let Some(provider) = self.provider(group) else { return };
         let lists_hosts = group.machines != FieldValue::Absent;
@@ -36,6 +52,14 @@ impl Validator<'_> {
             }
         }
         self.overridden_size(group);
+        if group.role == Some(Role::Master) && group.settings.get("spot") == Some(&Value::Bool(true)) {
+            self.error(
+                Code::Conflict,
+                steps!["groups", group.name.as_str(), "settings", "spot"],
+                "masters cannot run on spot machines, because the cloud may reclaim all of them at once",
+                "remove `spot`",
+            );
+        }
         let has_firewall = !lists_hosts && provider != "local";
         if has_firewall && group.role == Some(Role::Agent) && !group.open_ports.is_empty() {
             self.warn(
@@ -46,18 +70,26 @@ impl Validator<'_> {
         }
     }
 
-    /// Warns about `size` fields that a site's `instanceType` overrides.
+    /// Warns about `size` fields that the `instanceType` of the group or its site overrides.
     fn overridden_size(&mut self, group: &RawGroup) {
-        let overrides = match self.site(group).and_then(|site| site.settings.get(INSTANCE_TYPE)) {
+        let site_overrides = match self.site(group).and_then(|site| site.settings.get(INSTANCE_TYPE)) {
             Some(Value::Object(by_role)) => {
                 group.role.is_some_and(|role| by_role.contains_key(role.as_str()))
             }
             other => other.is_some(),
         };
+        let owner = if group.settings.contains_key(INSTANCE_TYPE) {
+            "group"
+        } else if site_overrides {
+            "site"
+        } else {
+            return;
+        };
         for field in ["cpus", "memory"] {
             let path = steps!["groups", group.name.as_str(), "size", field];
-            if overrides && self.document.contains(path) {
-                let message = format!("`size.{field}` has no effect, because the site sets `instanceType`");
+            if self.document.contains(path) {
+                let message =
+                    format!("`size.{field}` has no effect, because the {owner} sets `instanceType`");
                 self.warn(path, &message, &format!("remove either `size.{field}` or `instanceType`"));
             }
         }

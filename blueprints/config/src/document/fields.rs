@@ -11,6 +11,29 @@ pub const API_VERSION: &str = "castrum/v1";
 const ROLE: Shape = Shape::Choice(&["master", "agent", "public-agent"]);
 const SETTINGS: Shape = Shape::map("SETTING", StringFormat::Setting, &Shape::Free);
 
+// The fields that an SSH host and a bastion share.
+const SSH_PORT: Field = Field {
+    key: "port",
+    shape: Shape::Integer(1, 65_535),
+    presence: Presence::Optional("the port from `~/.ssh/config`, or 22"),
+    description: "The SSH port.",
+    example: "22",
+};
+const SSH_KEY: Field = Field {
+    key: "key",
+    shape: Shape::Text(StringFormat::File),
+    presence: Presence::Optional("the keys of the SSH agent and the default identity files"),
+    description: "The path of the SSH private key.",
+    example: "~/.ssh/id_ed25519",
+};
+const SSH_HOST_KEY: Field = Field {
+    key: "hostKey",
+    shape: Shape::Text(StringFormat::PublicKey),
+    presence: Presence::Optional("the machine must be in `known_hosts`"),
+    description: "The machine's public host key.",
+    example: "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIHBlOzfp2k9DkdtYB0UiZs6rGjJ4tCZs1Tt5FCBqeXfz",
+};
+
 /// The top-level fields of a blueprint.
 pub(crate) static BLUEPRINT: Record = Record {
     title: "a blueprint",
@@ -143,12 +166,43 @@ static SITE: Record = Record {
             example: "[10.20.0.0/24]",
         },
         Field {
+            key: "bastion",
+            shape: Shape::Record(&BASTION),
+            presence: Presence::Optional("Castrum connects to the nodes directly"),
+            description: "An existing SSH host through which Castrum makes every connection to the site's nodes. It must \
+                 allow TCP forwarding.",
+            example: "{ address: bastion.example.org, user: ops }",
+        },
+        Field {
             key: "settings",
             shape: SETTINGS,
             presence: Presence::Default("{}"),
             description: "Provider-specific settings for this site.",
             example: "{ region: north }",
         },
+    ],
+};
+
+static BASTION: Record = Record {
+    title: "a bastion",
+    fields: &[
+        Field {
+            key: "address",
+            shape: Shape::Text(StringFormat::Host),
+            presence: Presence::Required,
+            description: "The bastion's name, IP address or alias from `~/.ssh/config`.",
+            example: "bastion.example.org",
+        },
+        SSH_PORT,
+        Field {
+            key: "user",
+            shape: Shape::Text(StringFormat::User),
+            presence: Presence::Optional("the user from `~/.ssh/config`, or your own user name"),
+            description: "The SSH user, which needs neither a shell nor sudo.",
+            example: "ops",
+        },
+        SSH_KEY,
+        SSH_HOST_KEY,
     ],
 };
 
@@ -231,7 +285,8 @@ static GROUP: Record = Record {
             key: "openPorts",
             shape: Shape::List(&Shape::Text(StringFormat::Port)),
             presence: Presence::Default("[]"),
-            description: "Ports to open to the outside, in addition to the stack's ports.",
+            description: "Ports to open to the outside, in addition to the stack's ports. A cloud opens them on all nodes \
+                 of the site that have the group's role.",
             example: "[8080/tcp]",
         },
         Field {
@@ -324,13 +379,7 @@ static MACHINE: Record = Record {
             description: "The address at which the other nodes reach the machine.",
             example: "10.1.0.5",
         },
-        Field {
-            key: "port",
-            shape: Shape::Integer(1, 65_535),
-            presence: Presence::Optional("the port from `~/.ssh/config`, or 22"),
-            description: "The SSH port.",
-            example: "22",
-        },
+        SSH_PORT,
         Field {
             key: "user",
             shape: Shape::Text(StringFormat::User),
@@ -338,20 +387,8 @@ static MACHINE: Record = Record {
             description: "The SSH user, which must be root or have passwordless sudo.",
             example: "root",
         },
-        Field {
-            key: "key",
-            shape: Shape::Text(StringFormat::File),
-            presence: Presence::Optional("the keys of the SSH agent and the default identity files"),
-            description: "The path of the SSH private key.",
-            example: "~/.ssh/id_ed25519",
-        },
-        Field {
-            key: "hostKey",
-            shape: Shape::Text(StringFormat::PublicKey),
-            presence: Presence::Optional("the machine must be in `known_hosts`"),
-            description: "The machine's public host key.",
-            example: "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIHBlOzfp2k9DkdtYB0UiZs6rGjJ4tCZs1Tt5FCBqeXfz",
-        },
+        SSH_KEY,
+        SSH_HOST_KEY,
         Field {
             key: "name",
             shape: Shape::Text(StringFormat::Name),

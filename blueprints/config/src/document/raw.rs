@@ -40,6 +40,7 @@ pub(crate) struct RawSite {
     pub(crate) provider: Option<String>,
     pub(crate) image: Option<ImageSource>,
     pub(crate) node_ranges: Vec<String>,
+    pub(crate) bastion: Option<ExistingMachine>,
     pub(crate) settings: BTreeMap<String, Value>,
 }
 
@@ -163,6 +164,7 @@ pub(crate) fn read(root: Option<&Node>) -> RawBlueprint {
         provider: site.owned("provider"),
         image: read_image(site.record("image")),
         node_ranges: site.texts("nodeRanges"),
+        bastion: read_machine(site.record("bastion")),
         settings: site.map("settings", value),
     });
     let stack = view.record("stack");

@@ -174,7 +174,7 @@ apiVersion: castrum/v1
 name: base
 sites:
   here: { provider: sim }
-  rack: { provider: ssh }
+  rack: { provider: ssh, bastion: { address: gate } }
   there: { provider: metal, image: { path: i.raw, sha256: aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa } }
 groups:
   masters: { role: master, count: 3, site: here }
@@ -193,6 +193,15 @@ state: { url: \"s3://b/p\" }
         ("sites.NAME.image.path", "i.raw", "j.raw"),
         ("sites.NAME.image.sha256", "sha256: a", "sha256: b"),
         ("sites.NAME.nodeRanges", "provider: sim", "provider: sim, nodeRanges: [10.1.0.0/24]"),
+        ("sites.NAME.bastion.address", "address: gate", "address: door"),
+        ("sites.NAME.bastion.port", "address: gate", "address: gate, port: 2222"),
+        ("sites.NAME.bastion.user", "address: gate", "address: gate, user: ops"),
+        ("sites.NAME.bastion.key", "address: gate", "address: gate, key: id"),
+        (
+            "sites.NAME.bastion.hostKey",
+            "address: gate",
+            "address: gate, hostKey: ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIHBlOzfp2k9DkdtYB0UiZs6rGjJ4tCZs1Tt5FCBqeXfz",
+        ),
         ("sites.NAME.settings", "provider: sim", "provider: sim, settings: { a: 1 }"),
         ("groups.NAME.role", workers, "role: public-agent, site: here"),
         ("groups.NAME.site", workers, "role: agent, site: there"),

@@ -5,16 +5,21 @@ Existing data is never overwritten. Waits at most SECONDS for missing devices.
 """
 import json
 import os
+import re
 import subprocess
 import sys
 import time
 
 
-def find(volume, dev_dir):
-    """Return a volume's device. Providers put the volume ID, or its prefix, in the serial number."""
-    plain = volume.replace("-", "")
+def find(volume, lun, dev_dir):
+    """Return a volume's device: by LUN on Azure, else by the serial number that ends the link's name."""
+    if volume.startswith("/subscriptions/"):
+        links = [f"{os.path.dirname(dev_dir)}/azure/{link}{lun}" for link in ("scsi1/lun", "data/by-lun/")]
+        return next(filter(os.path.exists, links), None)
+    # EC2 drops the dash from the ID, and virtio keeps 20 characters.
+    serials = "|".join(map(re.escape, (volume, volume.replace("-", ""), volume[:20])))
     for name in sorted(os.listdir(dev_dir) if os.path.isdir(dev_dir) else []):
-        if "-part" not in name and (plain in name.replace("-", "") or name == f"virtio-{volume[:20]}"):
+        if re.fullmatch(f"(google-|virtio-|.*_)({serials})", name):
             return os.path.join(dev_dir, name)
     return None
 
@@ -48,12 +53,12 @@ def main(disks_file, dev_dir="/dev/disk/by-id", fstab="/etc/fstab", seconds="300
     with open(disks_file, encoding="utf-8") as file:
         disks = json.load(file)
     deadline, failed = time.monotonic() + float(seconds), False
-    for disk in disks:
-        while not (device := find(disk["volume"], dev_dir)) and time.monotonic() < deadline:
+    for lun, disk in enumerate(disks):
+        while not (device := find(disk["volume"], lun, dev_dir)) and time.monotonic() < deadline:
             time.sleep(0.5)
         try:
             if not device:
-                raise OSError(f"no device in {dev_dir} after {seconds} seconds")
+                raise OSError(f"no device appeared within {seconds} seconds")
             prepare(device, disk["mount"], fstab)
         except (OSError, subprocess.CalledProcessError) as error:
             print(f"castrum: cannot mount {disk['volume']} on {disk['mount']}: {error}", flush=True)

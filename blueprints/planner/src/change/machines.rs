@@ -239,10 +239,11 @@ impl Comparison<'_> {
         }
     }
 
-    /// Whether the site's `instanceType` decides `property`, so that its value in the blueprint has no effect.
+    /// Whether an `instanceType` decides `property`, so that its value in the blueprint has no effect.
     fn is_overridden(&self, property: MachineProperty) -> bool {
         matches!(property, MachineProperty::Cpus | MachineProperty::Memory)
-            && self.to.settings.contains_key(INSTANCE_TYPE)
+            && (self.to.settings.contains_key(INSTANCE_TYPE)
+                || self.to.group_settings.contains_key(INSTANCE_TYPE))
     }
 
     /// Whether a change of `property` replaces the machines.
@@ -305,7 +306,7 @@ impl Comparison<'_> {
                 let reason = format!("the provider cannot change this on an existing machine: {REPLACED}");
                 (ChangeClass::Recreate, reason)
             } else if self.is_overridden(property) {
-                (ChangeClass::Live, format!("this has no effect, because the site sets `{INSTANCE_TYPE}`"))
+                (ChangeClass::Live, format!("this has no effect, because `{INSTANCE_TYPE}` is set"))
             } else {
                 (ChangeClass::Live, "the provider changes this in place".to_owned())
             };
@@ -429,6 +430,31 @@ mod tests {
     }
 
     #[test]
+    fn instance_type_of_a_group_overrides_its_size_and_the_type_of_the_site() {
+        let configs = |site_type: &str, cpus: u32| {
+            let text = format!(
+                "apiVersion: castrum/v1\nname: demo\nsites: {{ here: {{ provider: sim }} }}\n\
+                 groups: {{ m: {{ role: master, size: {{ cpus: {cpus} }}, settings: {{ instanceType: own }} }} }}\n"
+            );
+            let document = castrum_config::document::read("test.yaml", text.as_bytes());
+            let blueprint = castrum_config::check::check(&document).expect("a blueprint").blueprint;
+            let provider = Capabilities {
+                immutable: [MachineProperty::Cpus].into(),
+                machine_settings: [(Role::Master, [(INSTANCE_TYPE.to_owned(), site_type.to_owned())].into())]
+                    .into(),
+                ..Capabilities::default()
+            };
+            let capabilities = BTreeMap::from([("here".parse().expect("a name"), provider)]);
+            (crate::lock::machine_configs(&blueprint, &capabilities), capabilities)
+        };
+        let mut lock = Lock::new("0123456789ab".parse().expect("an id"), "demo".parse().expect("a name"));
+        lock.state.apply(StateChange::SetAppliedMachines(configs("small", 2).0));
+        let (desired, capabilities) = configs("large", 8);
+        let diff = MachineDiff::new(&lock, desired, &capabilities);
+        assert_eq!((diff.changes[0].class, diff.differing.len()), (ChangeClass::Live, 0));
+    }
+
+    #[test]
     fn new_nodes_and_nodes_that_keep_their_zone_are_not_replaced() {
         let immutable = [MachineProperty::Zone, MachineProperty::Cpus];
         let (_, replaced) =
@@ -449,6 +475,7 @@ mod tests {
         let site = LockedSite {
             provider: "ssh".to_owned(),
             identity: None,
+            bastion: None,
             settings: BTreeMap::new(),
             hosts: hosts.into(),
         };

@@ -14,7 +14,8 @@ impl Pins {
         for (name, site) in &blueprint.sites {
             let machines = declared_hosts(blueprint, &self.sites, name);
             let (provider, settings) = (site.provider.clone(), site.settings.clone());
-            let mut next = LockedSite { provider, identity: None, settings, hosts: BTreeMap::new() };
+            let mut next =
+                LockedSite { provider, identity: None, settings, bastion: None, hosts: BTreeMap::new() };
             if let Some(pinned) = self.sites.remove(name) {
                 next = if observed.is_unobserved(name) {
                     pinned
@@ -25,6 +26,7 @@ impl Pins {
             let hosts =
                 machines.into_iter().filter_map(|(path, hosts)| Some((path.name.parse().ok()?, hosts)));
             next.hosts.extend(hosts);
+            next.bastion.clone_from(&site.bastion);
             self.sites.insert(name.clone(), next);
         }
     }

@@ -1,43 +1,26 @@
-//! The desired resources of one site: network, subnets, firewalls, load balancers and machines.
+//! The desired resources of one site: network, firewall, load balancers and machines.
 //!
-//! ```text
-//!   zone a                                  zone b
-//!   ┌ public-a ───────────────────────┐     ┌ public-b ──────────────┐   masters, public agents, load balancers
-//!   │ masters-1  public-1  (gateway)  │     │ masters-2              │
-//!   └───────────────▲─────────────────┘     └────────────────────────┘
-//!   ┌ private-a ────┴─────────────────┐     ┌ private-b ─────────────┐   private agents, which go out through a gateway
-//!   │ agents-1                        │     │ agents-2               │
-//!   └─────────────────────────────────┘     └────────────────────────┘
-//! ```
-//!
-//! The firewall rules are derived from the ports that the stack declares. They refer to the site's own nodes by firewall,
-//! and to the nodes of other sites by address range.
+//! The specs state intent, and each provider chooses the layout in its cloud. The firewall rules are derived from the ports
+//! that the stack declares. They refer to the site's own nodes by role, and to the nodes of other sites by address range.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_config::blueprint::{Blueprint, Group, Site};
-use castrum_config::settings::{CommonSettings, Gateways};
 use castrum_config::stack::{PortScope, ServicePort, Stack};
 use castrum_model::names::{Digest, GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName};
-use castrum_model::network::{AGENT_PORT, Port, Protocol};
+use castrum_model::network::{AGENT_PORT, Port, PortRange, Protocol};
 use castrum_model::os::RELEASE;
 use castrum_model::resource::{
-    Attachments, Capabilities, Egress, FirewallRule, FirewallSpec, ImageSource, ImageSpec, KeySpec,
-    ListedHost, LoadBalancerSpec, MachineSpec, NetworkSpec, ResourceSpec, SubnetSpec, TrafficSource,
-    VolumeSpec,
+    Attachments, Capabilities, FirewallRule, FirewallSpec, ImageSource, ImageSpec, ListedHost,
+    LoadBalancerSpec, MachineSpec, NetworkSpec, ResourceSpec, TrafficSource, VolumeSpec,
 };
 
 use super::ResolveError;
-use crate::lock::group_zones;
+use crate::lock::{group_zones, inherited_settings};
 
 // The names of the resources that exist once per site.
 const NETWORK: &str = "nodes";
-/// The firewall that is attached to every machine.
-const COMMON_FIREWALL: &str = "nodes";
-const GATEWAY: &str = "gateway";
-const KEY: &str = "access";
-const MASTERS: &str = "masters";
-const PUBLIC: &str = "public";
+const FIREWALL: &str = "nodes";
 const SSH: Port = Port { number: 22, protocol: Protocol::Tcp };
 pub(super) const AGENT: Port = Port { number: AGENT_PORT, protocol: Protocol::Tcp };
 
@@ -47,9 +30,6 @@ pub(super) struct Infrastructure<'a> {
     stack: &'a Stack,
     site: &'a SiteName,
     capabilities: &'a Capabilities,
-    settings: CommonSettings,
-    /// The site's zones. Empty if the provider has no subnets.
-    zones: Vec<String>,
 }
 
 impl<'a> Infrastructure<'a> {
@@ -59,18 +39,11 @@ impl<'a> Infrastructure<'a> {
         site: &'a SiteName,
         capabilities: &'a Capabilities,
     ) -> Result<Self, ResolveError> {
-        let settings = blueprint.sites[site].common_settings();
-        let mut infrastructure = Self { blueprint, stack, site, capabilities, settings, zones: Vec::new() };
+        let infrastructure = Self { blueprint, stack, site, capabilities };
         let boots_sources = capabilities.image_sources && infrastructure.supports(ResourceKind::Image);
         if infrastructure.image_source().is_some() && !boots_sources {
             let provider = blueprint.sites[site].provider.clone();
             return Err(ResolveError::ImageUnsupported { site: site.clone(), provider });
-        }
-        if infrastructure.supports(ResourceKind::Subnet) {
-            infrastructure.zones = blueprint.zones(site);
-            if infrastructure.zones.is_empty() {
-                return Err(ResolveError::NoZones { site: site.clone() });
-            }
         }
         if infrastructure.supports(ResourceKind::Firewall) && infrastructure.has_nodes(site) {
             let unknown = infrastructure
@@ -100,12 +73,9 @@ impl<'a> Infrastructure<'a> {
         self.other_sites().flat_map(|(_, site)| cidr_sources(site))
     }
 
-    /// The sources that match all masters, for the firewall of `role`.
-    fn master_sources(&self, role: Role) -> Vec<TrafficSource> {
-        let local = match role {
-            Role::Master => TrafficSource::SameFirewall,
-            Role::Agent | Role::PublicAgent => TrafficSource::Firewall(MASTERS.to_owned()),
-        };
+    /// The sources that match all masters.
+    fn master_sources(&self) -> Vec<TrafficSource> {
+        let local = TrafficSource::Role(Role::Master);
         let has_masters =
             |site| self.blueprint.populated_groups(site).any(|group| group.role == Role::Master);
         let remote = self.other_sites().filter(|&(name, _)| has_masters(name));
@@ -128,11 +98,7 @@ impl<'a> Infrastructure<'a> {
     }
 
     fn has_role(&self, role: Role) -> bool {
-        self.count(role) > 0
-    }
-
-    fn count(&self, role: Role) -> u32 {
-        self.groups().filter(|(_, group)| group.role == role).map(|(_, group)| group.count).sum()
+        self.blueprint.populated_groups(self.site).any(|group| group.role == role)
     }
 
     /// All resources except machines and their volumes and addresses.
@@ -141,19 +107,9 @@ impl<'a> Infrastructure<'a> {
         let mut specs = vec![
             (self.image(), ResourceSpec::Image(image)),
             (NETWORK.to_owned(), ResourceSpec::Network(self.network())),
+            (FIREWALL.to_owned(), ResourceSpec::Firewall(self.firewall())),
         ];
-        if !self.zones.is_empty() {
-            specs.extend(self.subnets().into_iter().map(|(name, spec)| (name, ResourceSpec::Subnet(spec))));
-            specs.extend(self.gateways().into_values().map(|name| (name, ResourceSpec::Address)));
-            specs.extend(self.firewalls());
-            specs.extend(self.balancers());
-        }
-        if let Some(public_key) = self.blueprint.access.authorized_keys.first().cloned() {
-            specs.push((KEY.to_owned(), ResourceSpec::Key(KeySpec { public_key })));
-        }
-        if self.count(Role::Master) > 1 {
-            specs.push((MASTERS.to_owned(), ResourceSpec::Placement));
-        }
+        specs.extend(Role::ALL.into_iter().filter_map(|role| self.balancer(role)));
         specs.retain(|(_, spec)| self.supports(spec.kind()));
         self.with_paths(specs)
     }
@@ -165,95 +121,71 @@ impl<'a> Infrastructure<'a> {
 
     fn network(&self) -> NetworkSpec {
         let nodes = self.groups().map(|(_, group)| group.count).sum();
-        let cidr = self.settings.cidr.map(|cidr| cidr.to_string());
-        NetworkSpec { nodes, cidr }
+        let cidr = self.blueprint.sites[self.site].common_settings().cidr.map(|cidr| cidr.to_string());
+        let network = NetworkSpec { nodes, cidr, ..NetworkSpec::default() };
+        if !self.supports(ResourceKind::Firewall) {
+            return network;
+        }
+        NetworkSpec { zones: self.blueprint.zones(self.site), egress: self.has_role(Role::Agent), ..network }
     }
 
-    /// The name of the NAT gateway's address resource, for each zone that has a gateway.
-    fn gateways(&self) -> BTreeMap<&str, String> {
-        let per_zone = self.settings.gateways == Gateways::PerZone;
-        let zones = self.zones.iter().take(if per_zone { self.zones.len() } else { 1 });
-        let zones = zones.filter(|_| self.has_role(Role::Agent) && self.supports(ResourceKind::Address));
-        zones.map(|zone| (zone.as_str(), format!("{GATEWAY}-{zone}"))).collect()
+    /// The `name` of a resource that another one refers to; `None` if the provider lacks the kind.
+    fn reference(&self, kind: ResourceKind, name: &str) -> Option<String> {
+        self.supports(kind).then(|| name.to_owned())
     }
 
-    fn subnets(&self) -> Vec<(String, SubnetSpec)> {
-        let gateways = self.gateways();
-        let subnet = |zone: &str, egress, gateway| SubnetSpec {
-            network: NETWORK.to_owned(),
-            zone: zone.to_owned(),
-            egress,
-            gateway,
+    fn firewall(&self) -> FirewallSpec {
+        let roles = Role::ALL.into_iter().filter(|role| self.has_role(*role));
+        let rules: BTreeSet<_> = roles.flat_map(|role| self.rules(role)).collect();
+        FirewallSpec { network: self.reference(ResourceKind::Network, NETWORK), rules: merge_ranges(rules) }
+    }
+
+    /// The firewall rules for a role's nodes. Ports that a component exposes externally are open to administrators, or to
+    /// the internet on public agents.
+    fn rules(&self, to: Role) -> Vec<FirewallRule> {
+        let mut rules = Vec::new();
+        let mut allow = |port: Port, sources: &[TrafficSource]| {
+            let rule = |from: &TrafficSource| FirewallRule { to, from: from.clone(), ports: port.into() };
+            rules.extend(sources.iter().map(rule));
         };
-        let mut subnets = Vec::new();
-        for zone in &self.zones {
-            let own = gateways.get(zone.as_str());
-            subnets.push((public(zone), subnet(zone, Egress::Direct, own.cloned())));
-            let through = if own.is_some() { Some(zone.as_str()) } else { gateways.keys().next().copied() };
-            if let Some(through) = through {
-                subnets.push((private(zone), subnet(zone, Egress::Nat(public(through)), None)));
-            }
+        let nodes: Vec<_> = self.remote_nodes().chain([TrafficSource::Nodes]).collect();
+        let masters = self.master_sources();
+        allow(SSH, &[TrafficSource::Admin]);
+        allow(AGENT, &nodes);
+        match to {
+            Role::Master => allow(AGENT, &[TrafficSource::Admin]),
+            // Private agents have no public address, so SSH goes through a master.
+            Role::Agent => allow(SSH, &masters),
+            Role::PublicAgent => {}
         }
-        subnets
-    }
-
-    fn firewalls(&self) -> Vec<(String, ResourceSpec)> {
-        // On every node, allow SSH from administrators, and traffic between the node agent daemons.
-        let mut common =
-            BTreeSet::from([rule(SSH, TrafficSource::Admin), rule(AGENT, TrafficSource::SameFirewall)]);
-        common.extend(self.remote_nodes().map(|from| rule(AGENT, from)));
-        let mut firewalls = vec![firewall(COMMON_FIREWALL, common)];
-        for role in Role::ALL.into_iter().filter(|role| self.has_role(*role)) {
-            firewalls.push(firewall(role_firewall(role), self.role_rules(role)));
-        }
-        for (name, group) in self.groups().filter(|(_, group)| !group.open_ports.is_empty()) {
-            let rules = group.open_ports.iter().map(|port| rule(*port, TrafficSource::Anywhere));
-            firewalls.push(firewall(&group_firewall(name), rules.collect()));
-        }
-        for (name, role, source) in BALANCERS {
-            let rules = self.balanced_ports(role).into_iter().map(|port| rule(port, source.clone()));
-            let rules: BTreeSet<_> = rules.collect();
-            if !rules.is_empty() {
-                firewalls.push(firewall(&balancer(name), rules));
-            }
-        }
-        firewalls
-    }
-
-    /// The firewall rules for a role's nodes. Ports that a component exposes externally are open to
-    /// administrators, or to the internet on public agents. The load balancer may reach them too.
-    fn role_rules(&self, role: Role) -> BTreeSet<FirewallRule> {
-        let mut rules = BTreeSet::new();
-        for ServicePort { number, protocol, from, .. } in self.stack.ports(role) {
-            let port = Port { number: *number, protocol: *protocol };
-            let sources = match (from, role) {
-                (PortScope::Node, _) => continue,
-                (PortScope::Masters, _) => self.master_sources(role),
-                (PortScope::Cluster, _) => {
-                    self.remote_nodes().chain([TrafficSource::Firewall(COMMON_FIREWALL.to_owned())]).collect()
+        for port in self.stack.ports(to) {
+            match port.from {
+                PortScope::Node => {}
+                PortScope::Masters => allow(port.port(), &masters),
+                PortScope::Cluster => allow(port.port(), &nodes),
+                PortScope::Outside if to == Role::PublicAgent => {
+                    allow(port.port(), &[TrafficSource::Anywhere]);
                 }
-                (PortScope::Outside, Role::PublicAgent) => vec![TrafficSource::Anywhere],
-                (PortScope::Outside, Role::Master | Role::Agent) => vec![TrafficSource::Admin],
-            };
-            rules.extend(sources.into_iter().map(|from| rule(port, from)));
+                PortScope::Outside => allow(port.port(), &[TrafficSource::Admin]),
+            }
         }
-        if role == Role::Master {
-            rules.insert(rule(AGENT, TrafficSource::Admin));
+        for (_, group) in self.groups().filter(|(_, group)| group.role == to) {
+            for port in &group.open_ports {
+                allow(*port, &[TrafficSource::Anywhere]);
+            }
         }
-        // Private agents have no public address, so SSH goes through a master.
-        if role == Role::Agent {
-            rules.extend(self.master_sources(role).into_iter().map(|from| rule(SSH, from)));
-        }
-        for (name, balanced, _) in BALANCERS.into_iter().filter(|(_, balanced, _)| *balanced == role) {
-            let from = || TrafficSource::Firewall(balancer(name));
-            rules.extend(self.balanced_ports(balanced).into_iter().map(|port| rule(port, from())));
+        for port in self.balanced_ports(to) {
+            let health = Port { number: LoadBalancerSpec::health_port(port), protocol: Protocol::Tcp };
+            allow(port, &[TrafficSource::LoadBalancer]);
+            allow(health, &[TrafficSource::LoadBalancer]);
         }
         rules
     }
 
     /// The ports that a role's load balancer forwards: its groups' open ports. Empty without a balancer.
     fn balanced_ports(&self, role: Role) -> BTreeSet<Port> {
-        if !self.supports(ResourceKind::LoadBalancer) || !self.has_role(role) {
+        if !self.supports(ResourceKind::LoadBalancer) || !self.has_role(role) || balancer_name(role).is_none()
+        {
             return BTreeSet::new();
         }
         self.groups()
@@ -268,22 +200,18 @@ impl<'a> Infrastructure<'a> {
         external.map(ServicePort::port).chain(group.open_ports.iter().copied()).collect()
     }
 
-    fn balancers(&self) -> Vec<(String, ResourceSpec)> {
-        let mut balancers = Vec::new();
-        for (name, role, _) in BALANCERS {
-            let ports: Vec<Port> = self.balanced_ports(role).into_iter().collect();
-            if ports.is_empty() {
-                continue;
-            }
-            let spec = LoadBalancerSpec {
-                network: NETWORK.to_owned(),
-                subnets: self.zones.iter().map(|zone| public(zone)).collect(),
-                firewalls: vec![balancer(name)],
-                ports,
-            };
-            balancers.push((name.to_owned(), ResourceSpec::LoadBalancer(spec)));
-        }
-        balancers
+    /// The name and spec of a role's load balancer, if it has one.
+    fn balancer(&self, role: Role) -> Option<(String, ResourceSpec)> {
+        let ports: Vec<Port> = self.balanced_ports(role).into_iter().collect();
+        let name = balancer_name(role).filter(|_| !ports.is_empty())?;
+        let spec = LoadBalancerSpec {
+            network: self.reference(ResourceKind::Network, NETWORK),
+            firewall: self.reference(ResourceKind::Firewall, FIREWALL),
+            role,
+            zones: self.blueprint.zones(self.site),
+            ports,
+        };
+        Some((name.to_owned(), ResourceSpec::LoadBalancer(spec)))
     }
 
     /// The resources of one node: its machine, and any data volumes and public address.
@@ -296,16 +224,18 @@ impl<'a> Infrastructure<'a> {
         image: Option<&str>,
     ) -> BTreeMap<ResourcePath, ResourceSpec> {
         let (index, node) = (ordinal as usize - 1, NodeName::of(name, ordinal));
-        let zones = group_zones(self.blueprint, group, self.capabilities);
+        let zones = group_zones(group, self.capabilities);
         let zone = (!zones.is_empty()).then(|| zones[index % zones.len()].clone());
         let own_image = self.supports(ResourceKind::Image).then(|| self.image());
-        let attached = self.attachments(name, group, &node, zone.as_deref());
+        let attached = self.attachments(group, &node, zone.as_deref());
         let mut specs: Vec<_> =
             attached.address.iter().map(|name| (name.clone(), ResourceSpec::Address)).collect();
         for (name, disk) in attached.volumes.iter().zip(&group.disks) {
             let volume = VolumeSpec { zone: zone.clone().unwrap_or_default(), size_gib: disk.size_gib };
             specs.push((name.clone(), ResourceSpec::Volume(volume)));
         }
+        // A load balancer forwards the ports of the whole role, so a change in any of its groups updates this machine.
+        let open_ports = &self.open_ports(group) | &self.balanced_ports(group.role);
         let spec = MachineSpec {
             node: node.clone(),
             role: group.role,
@@ -313,10 +243,10 @@ impl<'a> Infrastructure<'a> {
             disks: group.disks.clone(),
             zone,
             image: own_image.or_else(|| image.map(str::to_owned)),
-            open_ports: self.open_ports(group).into_iter().collect(),
+            open_ports: open_ports.into_iter().collect(),
             existing: host.and_then(ListedHost::ssh).cloned(),
             attached,
-            settings: self.capabilities.machine_settings.get(&group.role).cloned().unwrap_or_default(),
+            settings: inherited_settings(group, self.capabilities),
             group_settings: group.settings.clone(),
             host: host.and_then(ListedHost::inventory).cloned(),
         };
@@ -324,86 +254,57 @@ impl<'a> Infrastructure<'a> {
         self.with_paths(specs)
     }
 
-    fn attachments(
-        &self,
-        name: &GroupName,
-        group: &Group,
-        node: &NodeName,
-        zone: Option<&str>,
-    ) -> Attachments {
+    fn attachments(&self, group: &Group, node: &NodeName, zone: Option<&str>) -> Attachments {
         // A volume cannot change zones, so the zone is part of its name. The old volume is deleted once it is
         // detached.
         let suffix = zone.map(|zone| format!("-{zone}")).unwrap_or_default();
         let disks = (1..=group.disks.len()).map(|number| format!("{node}-{number}{suffix}"));
         let volumes = disks.filter(|_| self.supports(ResourceKind::Volume)).collect();
-        let Some(zone) = zone.filter(|_| self.supports(ResourceKind::Subnet)) else {
-            return Attachments { volumes, ..Attachments::default() };
-        };
-        let if_supported = |kind, name: String| self.supports(kind).then_some(name);
-        let is_private = group.role == Role::Agent && !self.gateways().is_empty();
-        let group_rules = (!group.open_ports.is_empty()).then(|| group_firewall(name));
-        let firewalls =
-            [COMMON_FIREWALL, role_firewall(group.role)].map(str::to_owned).into_iter().chain(group_rules);
-        let is_master = group.role == Role::Master;
-        let key = (!self.blueprint.access.authorized_keys.is_empty()).then(|| KEY.to_owned());
-        let balancers = BALANCERS.into_iter().filter(|(_, role, _)| *role == group.role);
-        let balancers = balancers.filter(|(_, role, _)| !self.balanced_ports(*role).is_empty());
+        let firewall = self.reference(ResourceKind::Firewall, FIREWALL);
         Attachments {
-            subnet: Some(if is_private { private(zone) } else { public(zone) }),
-            firewalls: firewalls.filter(|_| self.supports(ResourceKind::Firewall)).collect(),
-            address: if_supported(ResourceKind::Address, node.to_string()).filter(|_| is_master),
-            key: key.filter(|_| self.supports(ResourceKind::Key)),
-            placement: if_supported(ResourceKind::Placement, MASTERS.to_owned())
-                .filter(|_| is_master && self.count(Role::Master) > 1),
+            network: self.reference(ResourceKind::Network, NETWORK).filter(|_| firewall.is_some()),
+            firewall,
+            address: self
+                .reference(ResourceKind::Address, node.as_str())
+                .filter(|_| group.role == Role::Master),
             volumes,
-            balancers: balancers.map(|(name, ..)| name.to_owned()).collect(),
+            balancer: self.balancer(group.role).map(|(name, _)| name),
         }
     }
 }
 
-/// A load balancer: its name, the role that it forwards to, and the allowed source.
-type Balancer = (&'static str, Role, TrafficSource);
-const BALANCERS: [Balancer; 2] =
-    [(MASTERS, Role::Master, TrafficSource::Admin), (PUBLIC, Role::PublicAgent, TrafficSource::Anywhere)];
+fn balancer_name(role: Role) -> Option<&'static str> {
+    match role {
+        Role::Master => Some("masters"),
+        Role::PublicAgent => Some("public"),
+        Role::Agent => None,
+    }
+}
+
+/// Joins rules for adjacent ports into ranges, because clouds limit the number of rules.
+fn merge_ranges(rules: BTreeSet<FirewallRule>) -> Vec<FirewallRule> {
+    let mut merged: Vec<FirewallRule> = Vec::new();
+    for rule in rules {
+        let PortRange { protocol, first, last } = rule.ports;
+        match merged.last_mut() {
+            Some(previous)
+                if (previous.to, &previous.from, previous.ports.protocol)
+                    == (rule.to, &rule.from, protocol)
+                    && previous.ports.last.checked_add(1) == Some(first) =>
+            {
+                previous.ports.last = last;
+            }
+            _ => merged.push(rule),
+        }
+    }
+    merged
+}
 
 /// The name of the image resource for the file with this digest.
 pub(crate) fn image_name(sha256: &Digest) -> String {
     format!("sha256-{}", sha256.short())
 }
 
-fn role_firewall(role: Role) -> &'static str {
-    match role {
-        Role::Master => MASTERS,
-        Role::Agent => "agents",
-        Role::PublicAgent => "public-agents",
-    }
-}
-
-fn public(zone: &str) -> String {
-    format!("public-{zone}")
-}
-
-fn private(zone: &str) -> String {
-    format!("private-{zone}")
-}
-
-fn group_firewall(group: &GroupName) -> String {
-    format!("open-{group}")
-}
-
-fn balancer(name: &str) -> String {
-    format!("{name}-balancer")
-}
-
 fn cidr_sources(site: &Site) -> impl Iterator<Item = TrafficSource> {
     site.node_ranges.iter().cloned().map(TrafficSource::Cidr)
-}
-
-fn rule(port: Port, from: TrafficSource) -> FirewallRule {
-    FirewallRule { port, from }
-}
-
-fn firewall(name: &str, rules: BTreeSet<FirewallRule>) -> (String, ResourceSpec) {
-    let spec = FirewallSpec { network: NETWORK.to_owned(), rules: rules.into_iter().collect() };
-    (name.to_owned(), ResourceSpec::Firewall(spec))
 }

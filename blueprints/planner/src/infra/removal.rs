@@ -38,6 +38,8 @@ pub(crate) fn plan<'a>(draft: &mut Draft<'a>) -> Vec<&'a ResourcePath> {
         {
             // Refuse to delete the resource: machines that could not be listed may still use it.
             fail_removal(draft, path, FailureReason::MachinesUnobserved { message });
+        } else if path.kind == ResourceKind::Leftover {
+            remove(draft, path, StepReason::MachineGone);
         } else if let Some(user) = users.get(&path.site).filter(|user| user.kind > path.kind) {
             wait_for_user(draft, path, user);
         } else if needs_no_decommission(draft, path) {

@@ -70,10 +70,16 @@ impl<'a> Prerequisites<'a> {
         let all_exist = desired.masters().all(|(_, node)| observed.resources.contains_key(&node.machine));
         let refused = if all_exist { None } else { refusal(draft) };
         let mut missing: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
-        for path in desired.resources.keys().filter(|path| path.kind != ResourceKind::Machine) {
+        for (path, spec) in desired.resources.iter().filter(|(path, _)| path.kind != ResourceKind::Machine) {
             let observation = observed.resources.get(path);
-            if !observation.is_some_and(|observation| observation.ready) {
+            // A machine joins each port of its load balancer, so the ports must be up to date first.
+            let is_outdated = path.kind == ResourceKind::LoadBalancer
+                && observation
+                    .and_then(|found| found.spec.as_ref())
+                    .is_some_and(|applied| *applied != spec.digest());
+            if is_outdated || !observation.is_some_and(|observation| observation.ready) {
                 let note = observation.and_then(|observation| observation.note.clone());
+                let note = note.or_else(|| is_outdated.then(|| "not updated yet".to_owned()));
                 let unobserved = unobserved_reason(draft, path);
                 // If unobserved, give up for now: the site is only listed again once the run is idle.
                 let can_progress = unobserved.is_none() && !draft.has_failed_permanently(&ensure_id(path));
@@ -195,7 +201,24 @@ fn plan_machine(
         let lost = members::has_all_member_lists(draft.desired) && is_majority_gone(draft);
         return draft.wait_or_stall(wait, prerequisites.refused.is_none() && !lost);
     }
+    if !exists && let Some(leftover) = pending_leftover(draft, path) {
+        let waits_for = WaitReason::ResourceRemoval { path: leftover };
+        return draft.wait(resource_wait(
+            draft,
+            path,
+            waits_for,
+            "objects of an earlier machine still exist",
+        ));
+    }
     ensure(draft, path, spec, joins);
+}
+
+/// The leftover of an earlier machine at `path`, unless it cannot be deleted. Its objects may not suit the new machine, for
+/// example because they are in another zone.
+fn pending_leftover(draft: &Draft<'_>, path: &ResourcePath) -> Option<ResourcePath> {
+    let leftover = ResourcePath { kind: ResourceKind::Leftover, ..path.clone() };
+    let has_id = !draft.observed.resources.get(&leftover)?.id.is_empty();
+    (has_id && !draft.has_failed_permanently(&StepId::Remove { path: leftover.clone() })).then_some(leftover)
 }
 
 /// Whether the node sent a heartbeat after its eventually consistent site was listed, which proves that the
@@ -354,8 +377,13 @@ mod tests {
 
     #[test]
     fn network_update_after_scaling_is_explained_by_the_node_count() {
-        let network =
-            |nodes, cidr: &str| ResourceSpec::Network(NetworkSpec { nodes, cidr: Some(cidr.to_owned()) });
+        let network = |nodes, cidr: &str| {
+            ResourceSpec::Network(NetworkSpec {
+                nodes,
+                cidr: Some(cidr.to_owned()),
+                ..NetworkSpec::default()
+            })
+        };
         let applied = network(4, "10.1.0.0/24").digest();
         for to in [3, 6] {
             assert_eq!(

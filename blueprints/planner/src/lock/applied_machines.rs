@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use castrum_config::blueprint::{Blueprint, Group};
-use castrum_model::names::{Digest, GroupName, ResourceKind, Role, SiteName};
+use castrum_model::names::{Digest, GroupName, Role, SiteName};
 use castrum_model::resource::{Capabilities, MachineSettings};
 use castrum_model::settings::Settings;
 use serde::{Deserialize, Serialize};
@@ -55,7 +55,6 @@ pub fn machine_configs(
     let config_of = |group: &Group| {
         let provider = capabilities.get(&group.site);
         let image = blueprint.sites.get(&group.site).and_then(|site| site.image.as_ref());
-        let settings = provider.and_then(|provider| provider.machine_settings.get(&group.role));
         let config = MachineConfig {
             site: group.site.clone(),
             role: Some(group.role),
@@ -65,9 +64,8 @@ pub fn machine_configs(
             disk_gib: group.size.disk_gib,
             disks: group.disks.iter().map(|disk| disk.mount.clone()).collect(),
             disk_sizes_gib: group.disks.iter().map(|disk| disk.size_gib).collect(),
-            zones: provider
-                .map_or_else(|| group.zones.clone(), |provider| group_zones(blueprint, group, provider)),
-            settings: settings.cloned().unwrap_or_default(),
+            zones: provider.map_or_else(|| group.zones.clone(), |provider| group_zones(group, provider)),
+            settings: provider.map(|provider| inherited_settings(group, provider)).unwrap_or_default(),
             group_settings: group.settings.clone(),
             image: image.map(|image| image.sha256.clone()),
         };
@@ -76,12 +74,17 @@ pub fn machine_configs(
     blueprint.groups.iter().map(|(name, group)| (name.clone(), config_of(group))).collect()
 }
 
-/// The zones over which a group's machines are spread: its own, or else all zones of the site.
-pub(crate) fn group_zones(blueprint: &Blueprint, group: &Group, provider: &Capabilities) -> Vec<String> {
+/// The site's settings for a group's machines, without those that the group overrides.
+pub(crate) fn inherited_settings(group: &Group, provider: &Capabilities) -> MachineSettings {
+    let mut settings = provider.machine_settings.get(&group.role).cloned().unwrap_or_default();
+    settings.retain(|name, _| !group.settings.contains_key(name));
+    settings
+}
+
+/// The zones over which a group's machines are spread: its own, or else those of the provider.
+pub(crate) fn group_zones(group: &Group, provider: &Capabilities) -> Vec<String> {
     if !group.zones.is_empty() || !group.machines.is_empty() {
         group.zones.clone()
-    } else if provider.kinds.contains(&ResourceKind::Subnet) {
-        blueprint.zones(&group.site)
     } else {
         provider.zones.clone()
     }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_config::blueprint::{Blueprint, Site};
 use castrum_model::names::{NodeName, SiteName};
-use castrum_model::resource::ListedHost;
+use castrum_model::resource::{ExistingMachine, ListedHost};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -22,6 +22,9 @@ pub struct LockedSite {
     /// The provider settings of the site. They never contain credentials.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, Value>,
+    /// The bastion, through which the nodes are still reached after the site has left the blueprint.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bastion: Option<ExistingMachine>,
     /// The site's listed hosts by node name, until they are released.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub hosts: BTreeMap<NodeName, ListedHost>,

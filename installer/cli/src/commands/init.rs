@@ -45,8 +45,21 @@ fn template(name: &ClusterName, provider: &str) -> Result<String, Error> {
     };
     // Nodes of `local` share this machine, so they have no size.
     let groups = if provider == "local" { groups.replace(SIZE, "") } else { groups.to_owned() };
+    let cloud = |settings: &[&str]| {
+        TEMPLATE.replace(SITE, CLOUD_SITE).replace("@settings@", &settings.join("\n      "))
+    };
     let template = match provider {
-        "aws" => TEMPLATE.replace(SITE, AWS_SITE),
+        "aws" => cloud(&["region: eu-central-1", "zones: [eu-central-1a, eu-central-1b]"]),
+        "gcp" => {
+            cloud(&["project: my-project", "region: europe-west3", "zones: [europe-west3-a, europe-west3-b]"])
+        }
+        "azure" => cloud(&[
+            "subscription: 00000000-0000-0000-0000-000000000000",
+            "resourceGroup: my-existing-group",
+            "region: germanywestcentral",
+            r#"zones: ["1", "2"]"#,
+        ]),
+        "openstack" => cloud(&["# The entry of your clouds.yaml.", "cloud: openstack"]),
         "libvirt" => TEMPLATE.replace(SITE, LIBVIRT_SITE),
         "metal" => TEMPLATE.replace(SITE, METAL_SITE),
         _ => TEMPLATE.to_owned(),
@@ -60,11 +73,11 @@ fn template(name: &ClusterName, provider: &str) -> Result<String, Error> {
 
 const SIZE: &str = "    # size: { cpus: 2, memory: 4GiB, disk: 20GiB }\n";
 const SITE: &str = "  here: { provider: @provider@ }\n";
-const AWS_SITE: &str = "  here:
-    provider: aws
+/// The site of a cloud. `@settings@` stands for the lines that differ between the clouds.
+const CLOUD_SITE: &str = "  here:
+    provider: @provider@
     settings:
-      region: eu-central-1
-      zones: [eu-central-1a, eu-central-1b]
+      @settings@
       # CIDR ranges that may administer the cluster. Replace the example with your own address.
       admin: [203.0.113.7/32]
 ";
@@ -214,7 +227,7 @@ mod tests {
     #[test]
     fn every_template_is_valid_and_formatted() {
         let name: ClusterName = "first".parse().expect("a name");
-        for provider in ["local", "ssh", "sim", "aws", "libvirt", "metal"] {
+        for provider in ["local", "ssh", "sim", "aws", "gcp", "azure", "openstack", "libvirt", "metal"] {
             let text = template(&name, provider).expect("a blueprint");
             let verdict = validate("cluster.yaml", text.as_bytes());
             assert_eq!(verdict.findings.list, [], "{provider}");

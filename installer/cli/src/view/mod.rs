@@ -9,6 +9,7 @@ mod blocked;
 pub mod boot;
 pub mod changes;
 pub mod condition;
+mod endpoints;
 pub mod events;
 pub mod explain_wait;
 pub mod get;

@@ -7,6 +7,7 @@ use castrum_planner::plan::{FailureArea, FailureReason, Plan, PlanFailure, StepI
 
 use super::blocked::{failure_section, wait_section};
 use super::boot::failed_boot_sections;
+use super::endpoints::endpoint_section;
 use super::health::{NodeSummary, nodes};
 use super::logs::log_sections;
 use super::names::ranges;
@@ -48,6 +49,7 @@ pub fn finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
         text.line("");
         text.out.push_str(&critical_lines(&timeline, opts));
     }
+    endpoint_section(&mut text, cluster);
     let hint = |failure: &PlanFailure| {
         provider_hint(failure, finish.events).or_else(|| Some(hint(failure, Some(finish.blueprint))))
     };

@@ -11,6 +11,7 @@ use castrum_planner::plan::Progress;
 use serde_json::{Value, json};
 
 use super::blocked::{failure_section, group_waits, wait_section};
+use super::endpoints::{endpoint_section, endpoints_json};
 use super::health::{AgentReachability, ComponentCounts, NodeSummary, nodes, version};
 use super::logs::{log_sections, logs};
 use super::names::ranges;
@@ -35,6 +36,7 @@ pub fn status_text(cluster: &ClusterView<'_>, opts: &Opts) -> String {
     text.out.push_str(&nodes_table(&all, opts));
     text.heading("Components");
     text.out.push_str(&components_table(cluster, &all, opts));
+    endpoint_section(&mut text, cluster);
     certificates(&mut text, &all);
     if !cluster.observed.unobserved.is_empty() {
         text.heading("Not observed");
@@ -267,6 +269,7 @@ pub fn status_json(cluster: &ClusterView<'_>, now: Timestamp) -> Value {
         "taken_at": cluster.observed.taken_at,
         "nodes": all.iter().map(|node| node_fields(node, now)).collect::<Vec<_>>(),
         "components": components_json(cluster, &all),
+        "endpoints": endpoints_json(cluster),
         "steps": cluster.plan.steps.len(),
         "failures": cluster.plan.failures,
         "waits": waits.collect::<Value>(),

@@ -11,16 +11,24 @@ use tempfile::TempDir;
 /// The S3 secret key, which must never appear in output or stored data.
 pub const SECRET: &str = "the-secret-of-the-bucket";
 
+type Environment = Vec<(&'static str, String)>;
+
 /// The checkouts of all users and their shared simulated cloud.
 pub struct Team {
     dir: TempDir,
     state: String,
+    /// Additional variables for every command.
+    pub environment: Environment,
 }
 
 impl Team {
     /// Creates a team whose blueprint has the fields `state` in its `state` section.
     pub fn new(state: &str) -> Self {
-        Self { dir: tempfile::tempdir().expect("a directory"), state: state.to_owned() }
+        Self {
+            dir: tempfile::tempdir().expect("a directory"),
+            state: state.to_owned(),
+            environment: Vec::new(),
+        }
     }
 
     /// Creates a team that uses the S3 emulator on `port` and leases of `lease` seconds.
@@ -51,13 +59,14 @@ impl Team {
             self.state
         );
         fs::write(dir.join("cluster.yaml"), blueprint).expect("written");
-        Checkout { dir }
+        Checkout { dir, environment: self.environment.clone() }
     }
 }
 
 /// One user's project directory.
 pub struct Checkout {
     dir: PathBuf,
+    environment: Environment,
 }
 
 impl Checkout {
@@ -73,6 +82,7 @@ impl Checkout {
             .env("AWS_ACCESS_KEY_ID", "test-user")
             .env("AWS_SECRET_ACCESS_KEY", SECRET)
             .env("CASTRUM_KEYRING_PASSPHRASE", "of the whole team")
+            .envs(self.environment.clone())
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());

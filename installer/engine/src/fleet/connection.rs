@@ -7,16 +7,12 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use castrum_model::manifest::SignedManifest;
 use castrum_model::names::NodeName;
-use castrum_model::network::AGENT_PORT;
 use castrum_model::wire::WatchResponse;
 use castrum_provider::{Failure, FailureClass, FleetEvent, NodeEndpoint};
 use futures_util::future::join_all;
@@ -24,8 +20,9 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
+use super::dial::FallbackDialer;
 use super::{FleetShared, admit, lock};
-use crate::client::{Dial, DirectDialer, MasterApiError, MasterClient, Stream};
+use crate::client::{MasterApiError, MasterClient};
 use crate::text::chain;
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
@@ -35,7 +32,6 @@ const MAX_BACKOFF: Duration = Duration::from_secs(2);
 pub(super) const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The assumed speed of a slow link. The publish timeout grows with the payload at this rate.
 const MIN_BYTES_PER_SECOND: usize = 256 << 10;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A connection to one master, which reconnects until it is dropped.
 pub(super) struct MasterConnection {
@@ -57,35 +53,11 @@ pub(super) struct MasterHandle {
     up: Arc<AtomicBool>,
 }
 
-/// Dials a master's API directly. Falls back to an SSH tunnel, unless the connection was actively refused.
-struct FallbackDialer {
-    shared: Arc<FleetShared>,
-    endpoint: NodeEndpoint,
-}
-
-#[async_trait]
-impl Dial for FallbackDialer {
-    async fn dial(&self) -> io::Result<Box<dyn Stream>> {
-        let address = SocketAddr::new(self.endpoint.address, AGENT_PORT);
-        let error = match timeout(CONNECT_TIMEOUT, DirectDialer(address).dial()).await {
-            Ok(Ok(stream)) => return Ok(stream),
-            // Skip the tunnel: the machine is reachable, but its node agent is not listening yet.
-            Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => return Err(error),
-            Ok(Err(error)) => error,
-            Err(_) => ErrorKind::TimedOut.into(),
-        };
-        let Ok(session) = self.shared.session(&self.endpoint).await else { return Err(error) };
-        let tunnel =
-            session.tunnel("127.0.0.1", AGENT_PORT, CONNECT_TIMEOUT).await.map_err(io::Error::other)?;
-        Ok(Box::new(tunnel))
-    }
-}
-
 impl MasterConnection {
     pub(super) fn spawn(shared: Arc<FleetShared>, endpoint: NodeEndpoint) -> Self {
         let (attempted_sender, attempted) = watch::channel(false);
         let retry_now = Arc::new(Notify::new());
-        let dialer = FallbackDialer { shared: Arc::clone(&shared), endpoint: endpoint.clone() };
+        let dialer = FallbackDialer::new(Arc::clone(&shared), endpoint.clone());
         let client = MasterClient::new(endpoint.peer.name.clone(), Arc::new(dialer), shared.tls.clone());
         let handle = MasterHandle { shared, client: Arc::new(client), up: Arc::default() };
         let task = tokio::spawn(watch_loop(handle.clone(), attempted_sender, Arc::clone(&retry_now)));

@@ -15,8 +15,8 @@ use futures_util::future::join_all;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 
-use super::RecoveredNode;
 use super::login::pinned_to;
+use super::{Bastions, RecoveredNode};
 use crate::keyring::trust::{Trust, is_signed};
 use crate::text::chain;
 
@@ -29,6 +29,7 @@ pub struct IdentifyOptions<'a> {
     pub cluster: &'a ClusterId,
     /// The user's SSH configuration and identities.
     pub ssh: &'a SshOptions,
+    pub bastions: &'a Bastions,
     /// The keyring, if there is one. Some machines may already trust it.
     pub trust: Option<&'a Trust>,
     /// Host keys that the user has accepted, by machine.
@@ -99,8 +100,9 @@ async fn open(
     path: &ResourcePath,
     endpoint: &NodeEndpoint,
 ) -> Result<Session, SshError> {
+    let bastion = options.bastions.get(&endpoint.site);
     if let Some(machine) = &endpoint.existing {
-        return Session::open(&options.ssh.route(machine)?, CONNECT_TIMEOUT).await;
+        return Session::open(&options.ssh.route(machine)?.behind(bastion), CONNECT_TIMEOUT).await;
     }
     let keyring = options.trust.and_then(|trust| trust.keyring().ok());
     let login_keys = keyring.as_ref().and_then(|keyring| keyring.ssh_keys().ok()).unwrap_or_default();
@@ -115,7 +117,7 @@ async fn open(
         auth,
         policy: pinned_to(&host_keys),
     })?;
-    Session::open(&route, CONNECT_TIMEOUT).await
+    Session::open(&route.behind(bastion), CONNECT_TIMEOUT).await
 }
 
 impl IdentifyResults {

@@ -4,16 +4,17 @@
 //! CLI ──▶ node                    a directly reachable node
 //! CLI ──▶ master ──▶ node         an agent node with only a private address, using the same key
 //! ```
+//!
+//! In a site with a bastion, both routes begin at the bastion.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use castrum_model::boot::LOGIN_USER;
 use castrum_model::names::{NodeName, Role};
-use castrum_model::network::AGENT_PORT;
 use castrum_model::trust::{JoinToken, verify_host_key};
 use castrum_provider::{Failure, FailureClass, NodeEndpoint};
 use castrum_transport::{
@@ -21,7 +22,8 @@ use castrum_transport::{
 };
 
 use super::FleetShared;
-use crate::client::{DirectDialer, MasterClient};
+use super::dial::AgentDialer;
+use crate::client::MasterClient;
 use crate::text::{chain, denied};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,6 +45,7 @@ impl FleetShared {
     async fn open(&self, endpoint: &NodeEndpoint) -> Result<Session, Failure> {
         if let Some(machine) = &endpoint.existing {
             let route = self.ssh.route(machine).map_err(|error| classify(&error, false))?;
+            let route = route.behind(self.bastions.get(&endpoint.site));
             return Session::open(&route, CONNECT_TIMEOUT).await.map_err(|error| classify(&error, false));
         }
         let host_key_policy = self.host_key_policy(&endpoint.peer.name);
@@ -65,21 +68,28 @@ impl FleetShared {
     async fn connect(&self, endpoint: &NodeEndpoint, direct: Route) -> Result<Session, SshError> {
         let opened = Session::open(&direct, CONNECT_TIMEOUT).await;
         let needs_jump_host = |error: &SshError| {
-            matches!(error, SshError::Unreachable { .. } | SshError::TimedOut { .. })
-                && endpoint.role == Role::Agent
+            matches!(
+                error,
+                SshError::Unreachable { .. }
+                    | SshError::UnreachableFromBastion { .. }
+                    | SshError::TimedOut { .. }
+            ) && endpoint.role == Role::Agent
                 && endpoint.address == endpoint.peer.address
         };
         if !opened.as_ref().is_err_and(needs_jump_host) {
             return opened;
         }
-        for master in self.masters() {
+        let has_bastion = self.bastions.contains_key(&endpoint.site);
+        for master in self.masters().into_iter().filter(|master| !has_bastion || master.site == endpoint.site)
+        {
             // Use only masters with pinned host keys, because an impostor jump host would carry the whole
             // connection.
             let Ok(pinned @ HostKeyPolicy::Pinned(_)) = self.host_key_policy(&master.peer.name) else {
                 continue;
             };
             let Ok(jump) = self.hop(master.address, pinned) else { continue };
-            match Session::open(&direct.clone().through(jump), CONNECT_TIMEOUT).await {
+            let route = direct.clone().through(jump).behind(self.bastions.get(&master.site));
+            match Session::open(&route, CONNECT_TIMEOUT).await {
                 Ok(session) => return Ok(session),
                 Err(error) => {
                     tracing::debug!(master = %master.peer.name, error = chain(&error), "failed to connect through jump host");
@@ -91,7 +101,7 @@ impl FleetShared {
 
     fn route(&self, endpoint: &NodeEndpoint, host_keys: HostKeyPolicy) -> Result<Route, Failure> {
         let Hop { target, auth, policy } = self.hop(endpoint.address, host_keys)?;
-        Ok(Route::direct(target, auth, policy))
+        Ok(Route::direct(target, auth, policy).behind(self.bastions.get(&endpoint.site)))
     }
 
     fn hop(&self, address: IpAddr, policy: HostKeyPolicy) -> Result<Hop, Failure> {
@@ -115,9 +125,9 @@ impl FleetShared {
         Ok(HostKeyPolicy::Proven(Arc::new(TokenHostKeyVerifier(token))))
     }
 
-    /// Fetches the SSH host keys directly from the node agent over mutual TLS; `None` on any failure.
+    /// Fetches the SSH host keys from the node agent over mutual TLS; `None` on any failure.
     async fn fetch_host_keys(&self, endpoint: &NodeEndpoint) -> Option<HostKeyPolicy> {
-        let dialer = Arc::new(DirectDialer(SocketAddr::new(endpoint.address, AGENT_PORT)));
+        let dialer = Arc::new(AgentDialer::new(self, endpoint));
         let client = MasterClient::new(endpoint.peer.name.clone(), dialer, self.tls.clone())
             .with_connect_timeout(HOST_KEYS_TIMEOUT);
         let response = client.host_keys().await;
@@ -145,6 +155,7 @@ impl HostKeyProof for TokenHostKeyVerifier {
 
 /// Classifies an SSH error. With `booting`, an unreachable host or a refused login is only "not ready".
 pub(super) fn classify(error: &SshError, booting: bool) -> Failure {
+    let booting = booting && !matches!(error, SshError::Bastion { .. });
     let class = match error.kind() {
         SshErrorKind::Unreachable | SshErrorKind::Refused if booting => FailureClass::NotReady,
         SshErrorKind::Refused | SshErrorKind::HostKey => FailureClass::Denied,

@@ -3,6 +3,7 @@
 
 mod admit;
 mod connection;
+mod dial;
 mod enroll;
 pub mod identify;
 mod login;
@@ -18,10 +19,10 @@ use async_trait::async_trait;
 use castrum_artifacts::Cache;
 use castrum_model::availability::{DecommissionProgress, DecommissionStep};
 use castrum_model::manifest::{Blob, SignedManifest};
-use castrum_model::names::{ClusterId, NodeName, Role};
+use castrum_model::names::{ClusterId, NodeName, Role, SiteName};
 use castrum_provider::{Enrollment, Failure, FailureClass, Fleet, FleetEvent, NodeEndpoint, Publication};
 use castrum_provider_ssh::SshOptions;
-use castrum_transport::Session;
+use castrum_transport::{Bastion, Session};
 use tokio::sync::{Mutex as AsyncMutex, mpsc};
 
 use crate::backup::Snapshots;
@@ -32,6 +33,9 @@ use connection::{MasterConnection, MasterHandle};
 use manifest_sync::ManifestDistribution;
 pub use manifest_sync::ManifestSyncScope;
 pub use readmit::RecoveredNode;
+
+/// The bastions of the sites that have one.
+pub type Bastions = BTreeMap<SiteName, Arc<Bastion>>;
 
 /// The nodes of a real cluster.
 pub struct RealFleet {
@@ -48,6 +52,7 @@ struct FleetShared {
     blobs: Cache,
     snapshots: Snapshots,
     ssh: SshOptions,
+    bastions: Bastions,
     tls: ClientTls,
     /// Per node, the newest manifest that this run published. A master that reconnects receives these.
     latest: Mutex<BTreeMap<NodeName, SignedManifest>>,
@@ -68,6 +73,7 @@ pub struct FleetOptions {
     pub snapshots: Snapshots,
     /// The user's SSH configuration and identities, for existing hosts.
     pub ssh: SshOptions,
+    pub bastions: Bastions,
     pub tls: ClientTls,
     /// The nodes whose manifests are synced between masters after connecting.
     pub manifest_sync_scope: ManifestSyncScope,
@@ -77,13 +83,15 @@ impl RealFleet {
     /// Creates a fleet without connecting to any node.
     pub fn new(options: FleetOptions) -> Self {
         let (updates_sender, updates_receiver) = mpsc::unbounded_channel();
-        let FleetOptions { cluster, trust, blobs, snapshots, ssh, tls, manifest_sync_scope } = options;
+        let FleetOptions { cluster, trust, blobs, snapshots, ssh, bastions, tls, manifest_sync_scope } =
+            options;
         let shared = FleetShared {
             cluster,
             trust,
             blobs,
             snapshots,
             ssh,
+            bastions,
             tls,
             latest: Mutex::default(),
             distribution: Mutex::default(),

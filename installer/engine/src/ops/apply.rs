@@ -20,10 +20,11 @@ use super::frontend::{Confirmation, Frontend, Report};
 use super::operation::{Operation, RunResult, classify};
 use super::preview::{PlanReport, Preview, preview};
 use super::safeguards::{
-    irreversible_differences, pin_identities, preflight, refuse_forbidden, refuse_unapproved_irreversible,
+    irreversible_differences, pin_identities, refuse_forbidden, refuse_unapproved_irreversible,
     refuse_without_keyring, warn_without_keyring,
 };
 use super::saved_plan::{SavedPlan, plan_digest};
+use super::site_preflight::{NewImages, is_cloud, preflight};
 use crate::backup::BackupStore;
 use crate::fleet::ManifestSyncScope;
 use crate::keyring::trust::unix_seconds;
@@ -57,7 +58,14 @@ pub async fn plan(context: &Context, frontend: &dyn Frontend, retry: bool) -> Re
     warn_without_keyring(context, frontend, &preview.observed)?;
     let plan = preview.plan(context, lock.as_ref())?;
     frontend.note(&context.release_mismatch_notes(lock.as_ref()));
-    Ok(plan)
+    if lock.is_none() && !is_simulated(context) {
+        for (site, _) in preview.sites.0.iter().filter(|(_, provider)| !is_cloud(provider.as_ref())) {
+            frontend.note(&format!(
+                "note: site `{site}` was not contacted, because the cluster does not exist yet; `castrum preflight` checks it\n"
+            ));
+        }
+    }
+    Ok(PlanReport { preflight: preview.cloud_preflight().await, ..plan })
 }
 
 /// Makes the cluster match its blueprint.
@@ -125,7 +133,7 @@ pub(super) async fn converge(operation: &Operation<'_>, request: Request<'_>) ->
     }
     frontend.note(&context.release_mismatch_notes(lock.as_ref()));
     plan.check()?;
-    preflight(&preview).await?;
+    let images = preflight(&preview).await?;
     refuse_without_keyring(context, &preview.observed)?;
     // Also ask for approval if the forecast ends in a wait, because unlisted steps may follow it.
     let may_change =
@@ -148,7 +156,7 @@ pub(super) async fn converge(operation: &Operation<'_>, request: Request<'_>) ->
         write_blueprint(blueprint, edit.to)?;
     }
     let next = back_up_before(context, frontend, next, &plan.changes, &plan.deployed_versions).await?;
-    let (engine, desired, lock) = start(operation, preview, &plan.deployed_versions, next).await?;
+    let (engine, desired, lock) = start(operation, preview, &plan.deployed_versions, next, images).await?;
     let outcome = operation.run(&engine, engine.converge(desired.clone())).await??;
     record_outcome(context, &desired, &engine.sites, &outcome)?;
     operation.run(&engine, report_failed_boots(&engine, &desired, &outcome)).await?;
@@ -166,6 +174,7 @@ async fn start(
     preview: Preview,
     deployed: &DeployedVersions,
     next: Option<Lock>,
+    images: NewImages,
 ) -> Result<(Engine, Desired, Lock), Error> {
     let context = operation.context;
     let (project, removals) = (&context.project, preview.removals());
@@ -177,6 +186,7 @@ async fn start(
     context.keyring(&lock.pins.cluster_id)?.open_or_create(unix_seconds(), &SystemRandom::new())?;
     let trust = context.trust(&lock.pins.cluster_id)?;
     let events = operation.start_run(&lock.pins.cluster_id, &preview.clock)?;
+    lock.pins.images.extend(images);
     pin_images(&preview.sites, &mut lock.pins).await?;
     pin_artifacts(context, &mut lock, &events).await?;
     let configs = context.component_configs(&lock);

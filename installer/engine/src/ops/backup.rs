@@ -147,7 +147,7 @@ async fn backup_context<'a>(
     store: &'a BackupStore,
 ) -> Result<BackupContext<'a>, Error> {
     let Preview { desired, observed, .. } = preview(context, frontend, Some(lock.clone())).await?;
-    let fleet = real_fleet(&lock.pins.cluster_id, &context.trust(&lock.pins.cluster_id)?)?;
+    let fleet = real_fleet(context, &lock, &context.trust(&lock.pins.cluster_id)?)?;
     let keyring = context.keyring(&lock.pins.cluster_id)?;
     let progress = Box::new(move |text: String| frontend.note(&format!("{text}\n")));
     Ok(BackupContext { desired, observed, lock, fleet, keyring, store, progress })

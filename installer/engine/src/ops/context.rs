@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use castrum_artifacts::{ArtifactSpec, artifact_specs};
 use castrum_config::blueprint::Blueprint;
@@ -21,6 +21,7 @@ use super::error::{Error, ErrorClass, WithClass as _};
 use super::files::read_blueprint;
 use super::site_networks::complete_node_ranges;
 use super::validation;
+use crate::fleet::Bastions;
 use crate::keyring::trust::Trust;
 use crate::keyring::{KeyringFile, Unlock, storage_of};
 use crate::pin::PinError;
@@ -41,6 +42,7 @@ pub struct Context {
     /// Every warning, including those about sites whose provider could not validate their settings.
     pub findings: Findings,
     document: Document,
+    pub(super) bastions: OnceLock<Bastions>,
 }
 
 impl Context {
@@ -118,6 +120,7 @@ impl Context {
             warnings,
             findings,
             document,
+            bastions: OnceLock::new(),
         };
         // Parse every template now, so that a syntax error is found before anything is created.
         let lock = lock_with_placeholders(&context, None);

@@ -10,6 +10,7 @@ use super::environment::clock;
 use super::error::Error;
 use super::frontend::{Confirmation, Frontend, Report};
 use super::operation::{Operation, RunResult, classify_progress};
+use super::site_preflight::refuse_inaccessible_clouds;
 use crate::keyring::{Keyring, KeyringError};
 use crate::reconcile::{Engine, Noop};
 use crate::text::clean;
@@ -19,6 +20,7 @@ pub async fn destroy(context: &Context, frontend: &dyn Frontend) -> Result<Optio
     let operation = Operation::begin(context, frontend, "destroy")?;
     let Some(lock) = context.lock()? else { return Ok(None) };
     let sites = context.sites(&lock).await?;
+    refuse_inaccessible_clouds(&sites).await?;
     let clock = clock(&sites);
     let inventory =
         Engine::observer(sites.clone(), Arc::new(Noop), Arc::clone(&clock), None).inventory().await;

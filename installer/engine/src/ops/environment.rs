@@ -6,7 +6,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use castrum_artifacts::Cache;
-use castrum_model::names::ClusterId;
 use castrum_planner::lock::Lock;
 use castrum_provider::{Clock, Fleet};
 use tokio::runtime::{Builder, Runtime};
@@ -60,13 +59,14 @@ pub(super) fn simulated_fleet(sites: &Sites) -> Option<Arc<dyn Fleet>> {
 
 /// Access to the nodes for observing. Without a keyring, real nodes are not contacted and report nothing.
 pub(super) fn observer_fleet(
-    cluster: &ClusterId,
+    context: &Context,
+    lock: &Lock,
     sites: &Sites,
     trust: Option<&Arc<Trust>>,
 ) -> Result<Arc<dyn Fleet>, Error> {
     Ok(match (simulated_fleet(sites), trust) {
         (Some(fleet), _) => fleet,
-        (None, Some(trust)) => Arc::new(real_fleet(cluster, trust)?),
+        (None, Some(trust)) => Arc::new(real_fleet(context, lock, trust)?),
         (None, None) => Arc::new(Noop),
     })
 }
@@ -83,23 +83,24 @@ pub(super) fn run_fleet(
         return Ok(fleet);
     }
     let snapshots = Snapshots::from_lock(lock, &context.project);
-    let options = fleet_options(&lock.pins.cluster_id, trust)?;
+    let options = fleet_options(context, lock, trust)?;
     Ok(Arc::new(RealFleet::new(FleetOptions { snapshots, manifest_sync_scope, ..options })))
 }
 
 /// Access to the nodes of a real cluster, over SSH and the node agent's API.
-pub(super) fn real_fleet(cluster: &ClusterId, trust: &Arc<Trust>) -> Result<RealFleet, Error> {
-    Ok(RealFleet::new(fleet_options(cluster, trust)?))
+pub(super) fn real_fleet(context: &Context, lock: &Lock, trust: &Arc<Trust>) -> Result<RealFleet, Error> {
+    Ok(RealFleet::new(fleet_options(context, lock, trust)?))
 }
 
-fn fleet_options(cluster: &ClusterId, trust: &Arc<Trust>) -> Result<FleetOptions, Error> {
+fn fleet_options(context: &Context, lock: &Lock, trust: &Arc<Trust>) -> Result<FleetOptions, Error> {
     let tls = trust.tls().with_class(ErrorClass::Other)?;
     Ok(FleetOptions {
-        cluster: cluster.clone(),
+        cluster: lock.pins.cluster_id.clone(),
         trust: Arc::clone(trust),
         blobs: cache()?,
         snapshots: Snapshots::default(),
         ssh: ssh_options()?,
+        bastions: context.bastions(lock).clone(),
         tls,
         manifest_sync_scope: ManifestSyncScope::Nothing,
     })

@@ -12,6 +12,7 @@ use castrum_planner::plan::Plan;
 use castrum_planner::planner::plan;
 use tokio::time::{Instant, sleep};
 
+use super::bastions::warn_about_bastions;
 use super::context::{Context, lock_with_placeholders};
 use super::environment::{clock, observer_fleet};
 use super::error::{Error, ErrorClass, WithClass as _};
@@ -65,7 +66,8 @@ impl Watcher {
         let (sites, desired) = context.resolve(Some(lock.clone())).await?;
         let trust = context.trust(&lock.pins.cluster_id)?;
         let desired = desired.with_keys(trust.keys()?);
-        let (fleet, clock) = (observer_fleet(&lock.pins.cluster_id, &sites, Some(&trust))?, clock(&sites));
+        warn_about_bastions(context.bastions(&lock), frontend).await;
+        let (fleet, clock) = (observer_fleet(context, &lock, &sites, Some(&trust))?, clock(&sites));
         let engine = Engine::observer(sites, fleet, clock, None);
         Ok(Self { desired, engine, stop_times: stop_times(context), started, timeout })
     }

@@ -9,7 +9,8 @@ use super::error::Error;
 use super::frontend::{Confirmation, Frontend};
 use super::operation::Operation;
 use super::preview::{Preview, preview};
-use super::safeguards::{preflight, refuse_without_keyring};
+use super::safeguards::refuse_without_keyring;
+use super::site_preflight::preflight;
 use crate::keyring::{KeyInfo, Keyring, KeyringError, Unlock};
 
 /// The keys of a cluster, and which of them the nodes use.

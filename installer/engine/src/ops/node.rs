@@ -8,6 +8,7 @@ use castrum_planner::observed::Observed;
 use castrum_provider::{Clock, FailureClass, Provider};
 use castrum_transport::{Session, command_line};
 
+use super::bastions::bastion_failure;
 use super::context::Context;
 use super::environment::{clock, is_simulated, real_fleet};
 use super::error::{Error, ErrorClass, WithClass as _};
@@ -95,8 +96,11 @@ pub async fn node_session(context: &Context, name: &NodeName) -> Result<Session,
         return Err(Error::other("simulated nodes do not accept SSH logins")
             .hint(format!("run `castrum status --node {name}` to inspect the node")));
     }
+    if let Some(failure) = bastion_failure(context.bastions(&lock), &reach.site).await {
+        return Err(failure.into());
+    }
     let trust = context.trust(&lock.pins.cluster_id)?;
-    let fleet = real_fleet(&lock.pins.cluster_id, &trust)?;
+    let fleet = real_fleet(context, &lock, &trust)?;
     fleet.remember(&endpoints(&desired, &observed));
     let may_be_private = reach.role == Role::Agent && reach.existing.is_none();
     let session = fleet.session(&reach).await.map_err(|failure| match failure.class {

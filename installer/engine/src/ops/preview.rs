@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use castrum_model::names::{ComponentName, ResourceKind, ResourcePath, SiteName, Timestamp};
-use castrum_model::resource::{MachineSpec, ResourceSpec};
+use castrum_model::names::{ComponentName, ResourcePath, Timestamp};
 use castrum_planner::change::{Change, DeployedVersions, MachineChange, MachineDiff};
 use castrum_planner::deployed;
 use castrum_planner::desired::Desired;
@@ -13,13 +12,16 @@ use castrum_planner::lock::{AppliedConfig, Lock, machine_configs};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Action, Forecast, Progress};
 use castrum_planner::safety::{DisruptionReport, check_disruption};
-use castrum_provider::{Clock, Failure};
+use castrum_provider::Clock;
 
-use super::context::{Context, UNPINNED_IMAGE, lock_with_placeholders};
+use super::bastions::warn_about_bastions;
+use super::context::{Context, lock_with_placeholders};
 use super::environment::{clock, observer_fleet};
 use super::error::{Error, ErrorClass, WithClass as _};
 use super::frontend::{Activity, Frontend};
 use super::safeguards::{refuse_forbidden, refuse_violations};
+use super::site_preflight::{SiteFailure, refuse_failures};
+use crate::fleet::Bastions;
 use crate::keyring::trust::Trust;
 use crate::reconcile::{Engine, Sites};
 
@@ -33,6 +35,7 @@ pub struct Preview {
     pub(super) machines: Vec<MachineChange>,
     pub observed: Observed,
     pub(super) sites: Sites,
+    pub(super) bastions: Bastions,
     /// The clock, which is virtual in a simulation.
     pub clock: Arc<dyn Clock>,
 }
@@ -66,8 +69,10 @@ pub(super) async fn preview_with(
         .with_keys(trust.as_deref().map(Trust::keys).transpose()?.unwrap_or_default());
     let component_configs = context.component_configs(&lock);
     let clock = clock(&sites);
+    let bastions = context.bastions(&lock).clone();
     let observed = if exists {
-        let fleet = observer_fleet(&lock.pins.cluster_id, &sites, trust.as_ref())?;
+        warn_about_bastions(&bastions, frontend).await;
+        let fleet = observer_fleet(context, &lock, &sites, trust.as_ref())?;
         let engine =
             Engine::observer(sites.clone(), fleet, Arc::clone(&clock), frontend.listener(Activity::Observe));
         observe(&engine, &desired).await
@@ -78,7 +83,7 @@ pub(super) async fn preview_with(
     machine_drift.record(&mut lock.state, &desired, &observed);
     let machines = machine_drift.changes(&lock.state);
     desired.state = lock.state;
-    Ok(Preview { desired, component_configs, machine_drift, machines, observed, sites, clock })
+    Ok(Preview { desired, component_configs, machine_drift, machines, observed, sites, bastions, clock })
 }
 
 impl Preview {
@@ -105,32 +110,11 @@ impl Preview {
             machines: Vec::new(),
             disruption: DisruptionReport::default(),
             blocked_removals: BTreeSet::new(),
+            preflight: Vec::new(),
             observed: self.observed.clone(),
             now: self.clock.now(),
             deployed_versions: DeployedVersions::default(),
         }
-    }
-
-    /// Runs the preflight checks of every provider, including those of each machine that a run would create.
-    pub async fn site_preflight(&self) -> Vec<SiteFailure> {
-        self.run_site_preflight(true).await
-    }
-
-    /// Runs the checks that must pass before a run starts. A machine that cannot be created blocks the run only if the
-    /// run also deletes a machine.
-    pub(super) async fn blocking_site_preflight(&self) -> Vec<SiteFailure> {
-        self.run_site_preflight(self.removals().iter().any(|path| path.kind == ResourceKind::Machine)).await
-    }
-
-    async fn run_site_preflight(&self, checks_machines: bool) -> Vec<SiteFailure> {
-        let mut failures = Vec::new();
-        for (site, provider) in &self.sites.0 {
-            let machines = if checks_machines { self.new_machines(site) } else { Vec::new() };
-            for Failure { message, hint, .. } in provider.preflight(&machines).await {
-                failures.push(SiteFailure { site: site.to_string(), message, hint });
-            }
-        }
-        failures
     }
 
     /// The existing resources that are no longer declared or will be replaced. A run deletes no others.
@@ -139,23 +123,6 @@ impl Preview {
         let is_removed =
             |path: &&ResourcePath| !desired.resources.contains_key(*path) || desired.is_replaced(path);
         self.observed.resources.keys().filter(is_removed).cloned().collect()
-    }
-
-    /// The machines that a run will create in `site`.
-    fn new_machines(&self, site: &SiteName) -> Vec<MachineSpec> {
-        let removals = self.removals();
-        let is_new =
-            |path: &ResourcePath| removals.contains(path) || !self.observed.resources.contains_key(path);
-        let created = self.desired.resources.iter().filter(|(path, _)| path.site == *site && is_new(path));
-        let machines = created.filter_map(|(_, spec)| match spec {
-            ResourceSpec::Machine(machine) => Some(machine),
-            _ => None,
-        });
-        // Leave the image unset if it is a placeholder; a new site's image is pinned when the run starts.
-        let pinned = |image: &String| image != UNPINNED_IMAGE;
-        machines
-            .map(|machine| MachineSpec { image: machine.image.clone().filter(pinned), ..(**machine).clone() })
-            .collect()
     }
 
     pub(super) fn forecast(&self) -> Result<Forecast, Error> {
@@ -181,6 +148,8 @@ pub struct PlanReport {
     pub disruption: DisruptionReport,
     /// Resources whose deletion has to wait, so `forecast` does not list it. The run deletes them if the wait ends.
     pub blocked_removals: BTreeSet<ResourcePath>,
+    /// The reasons why a cloud cannot create the new machines.
+    pub(super) preflight: Vec<SiteFailure>,
     pub observed: Observed,
     pub now: Timestamp,
     pub(super) deployed_versions: DeployedVersions,
@@ -197,17 +166,10 @@ impl PlanReport {
         self.has_steps() || has_failures || self.forecast.progress == Progress::Pending
     }
 
-    /// Fails if the plan contains a forbidden change or an avoidable disruption.
+    /// Fails if the plan contains a forbidden change or an avoidable disruption, or if a cloud cannot create its machines.
     pub fn check(&self) -> Result<(), Error> {
         refuse_forbidden(&self.changes)?;
-        refuse_violations(&self.disruption)
+        refuse_violations(&self.disruption)?;
+        refuse_failures(&self.preflight)
     }
-}
-
-/// A failed preflight check of a site's provider.
-#[derive(Debug, Clone)]
-pub struct SiteFailure {
-    pub site: String,
-    pub message: String,
-    pub hint: Option<String>,
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use castrum_config::settings::CommonSettings;
-use castrum_model::names::{ClusterId, NodeName, ResourceKind, ResourcePath, SiteName};
+use castrum_model::names::{ClusterId, NodeName, ResourcePath, SiteName};
 use castrum_model::os::RELEASE;
 use castrum_model::resource::{Capabilities, ExistingMachine, ImageSource, InventoryHost};
 use castrum_model::settings::{Settings, suggestion};
@@ -20,10 +20,11 @@ use castrum_provider::{
 };
 use castrum_provider_sim::World;
 use castrum_provider_ssh::ExistingHosts;
+use castrum_transport::Bastion;
 use futures_util::future::join_all;
 use serde_json::Value;
 
-use super::context::Context;
+use super::context::{Context, lock_with_placeholders};
 use super::error::{Error, ErrorClass, WithClass as _};
 use super::frontend::{Confirmation, Frontend, Report};
 use super::operation::unless_forced;
@@ -60,6 +61,7 @@ pub async fn list_providers() -> Result<Vec<ProviderInfo>, Error> {
             name,
             Hello::new(dummy_cluster.clone(), site.clone(), BTreeMap::new()),
             ExistingHosts::default(),
+            None,
             &world,
         )
         .await;
@@ -111,6 +113,7 @@ struct ProviderUnderTest {
     /// Setting overrides that make the provider's API unreachable.
     unreachable: BTreeMap<String, Value>,
     machines: BTreeMap<ResourcePath, ExistingMachine>,
+    bastion: Option<Arc<Bastion>>,
     /// The inventory hosts that the checks install.
     hosts: BTreeMap<NodeName, InventoryHost>,
     group_settings: BTreeMap<NodeName, Settings>,
@@ -132,6 +135,7 @@ impl ProviderUnderTest {
             settings: options.settings,
             unreachable: options.unreachable,
             machines: BTreeMap::new(),
+            bastion: None,
             hosts: BTreeMap::new(),
             group_settings: BTreeMap::new(),
             image: None,
@@ -170,6 +174,7 @@ impl ProviderUnderTest {
             self.group_settings =
                 self.nodes().into_iter().map(|(node, _)| (node, group.settings.clone())).collect();
         }
+        self.bastion = context.bastions(&lock_with_placeholders(context, None)).get(name).cloned();
         self.zones = blueprint.zones(name);
         self.image.clone_from(&declared.image);
         self.base_dir = Some(context.base_dir.clone());
@@ -192,7 +197,7 @@ impl ProviderUnderTest {
             base_dir: self.base_dir.clone(),
             ..Hello::new(cluster.clone(), self.site.clone(), settings.clone())
         };
-        providers::open(&self.name, hello, hosts, &world).await
+        providers::open(&self.name, hello, hosts, self.bastion.clone(), &world).await
     }
 
     /// The nodes to test with: the declared hosts, or else two generated names.
@@ -287,11 +292,6 @@ pub async fn check_provider(
     // Fail on a missing provider before asking for confirmation.
     let opened = candidate.opened(&config.clusters[0], &candidate.settings).await;
     let opened = opened.map_err(|error| error.into_error(""))?;
-    if opened.provider.capabilities().kinds.contains(&ResourceKind::Subnet) && config.zones.is_empty() {
-        let text =
-            format!("provider `{}` needs a zone to create subnets in, but none is set", candidate.name);
-        return Err(Error::usage(text).hint("set one with `--setting 'zones=[\"ZONE\"]'`"));
-    }
     if config.image_source.is_some() && !opened.provider.capabilities().image_sources {
         let text = format!("provider `{}` cannot boot machines from the site's `image`", candidate.name);
         return Err(Error::new(ErrorClass::InvalidBlueprint, text).hint("remove `image` from the site"));

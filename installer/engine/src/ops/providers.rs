@@ -8,6 +8,7 @@ use castrum_provider::{CallTimeouts, EXECUTABLE_PREFIX, Executable, Failure, Hel
 use castrum_provider_local::{LocalOptions, LocalProvider};
 use castrum_provider_sim::{Sim, World};
 use castrum_provider_ssh::{ExistingHosts, SshOptions, SshProvider};
+use castrum_transport::Bastion;
 
 use super::error::{Error, ErrorClass, WithClass as _};
 use crate::reconcile::HOST_DEADLINE;
@@ -65,6 +66,7 @@ pub(super) async fn open(
     name: &str,
     hello: Hello,
     hosts: ExistingHosts,
+    bastion: Option<Arc<Bastion>>,
     world: &Arc<World>,
 ) -> Result<ProviderInstance, OpenError> {
     let (cluster, site) = (hello.cluster.clone(), hello.site.clone());
@@ -73,7 +75,7 @@ pub(super) async fn open(
             Ok(ProviderInstance::in_process(LocalProvider::new(cluster, site, LocalOptions::default())))
         }
         "ssh" => {
-            let options = ssh_options().map_err(OpenError::Other)?;
+            let options = SshOptions { bastion, ..ssh_options().map_err(OpenError::Other)? };
             Ok(ProviderInstance::in_process(SshProvider { cluster, hosts, options }))
         }
         SIM => {

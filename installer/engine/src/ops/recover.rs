@@ -133,7 +133,8 @@ impl<'a> Discovery<'a> {
         machines
             .retain(|path, _| !matches!(self.responses.answers.get(path), Some(ProbeResult::Identified(_))));
         let trust = self.trust.as_deref();
-        let options = IdentifyOptions { cluster: &self.lock.pins.cluster_id, ssh, trust, accepted };
+        let bastions = self.context.bastions(&self.lock);
+        let options = IdentifyOptions { cluster: &self.lock.pins.cluster_id, ssh, bastions, trust, accepted };
         let identified = identify_all(&options, &machines).await;
         self.responses.answers.extend(identified.answers.clone());
         self.identified.sessions.extend(identified.sessions);
@@ -170,15 +171,15 @@ impl<'a> Discovery<'a> {
         let events = operation.start_run(&self.lock.pins.cluster_id, clock)?;
         // Use the local node agent binary, because the installed ones may be too old to switch keyrings.
         let Self { context, mut lock, preview, identified, .. } = self;
-        let cluster = lock.pins.cluster_id.clone();
         if !is_simulated(context) {
             pin_agent(&mut lock.pins, &cache()?)?;
         }
-        let desired = context.desired(&lock_with_placeholders(context, Some(lock)), &preview.sites)?;
+        let lock = lock_with_placeholders(context, Some(lock));
+        let desired = context.desired(&lock, &preview.sites)?;
         let fleet: Arc<dyn Fleet> = if let Some(fleet) = simulated_fleet(&preview.sites) {
             fleet
         } else {
-            let fleet = real_fleet(&cluster, &trust)?;
+            let fleet = real_fleet(context, &lock, &trust)?;
             fleet.adopt_sessions(identified.sessions, identified.node_states).await;
             Arc::new(fleet)
         };

@@ -2,16 +2,20 @@
 
 use std::collections::BTreeSet;
 
+use castrum_config::blueprint::Site;
 use castrum_config::settings::CommonSettings;
 use castrum_config::stack::{ChangeClass, Reversibility};
 use castrum_model::names::{ComponentName, NodeName, ResourceKind, SiteName};
+use castrum_model::resource::Capabilities;
+use castrum_model::settings::Settings;
 use castrum_planner::backup::all_masters_lost;
 use castrum_planner::change::{Change, Difference, ShrunkVolume, shrunk_volume};
-use castrum_planner::lock::Lock;
+use castrum_planner::lock::{Lock, LockedSite};
 use castrum_planner::membership::masters_to_pin;
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Action, EnsureStep};
 use castrum_planner::safety::DisruptionReport;
+use serde_json::Value;
 
 use super::context::Context;
 use super::environment::clock;
@@ -40,6 +44,49 @@ pub(super) async fn verify_identity(sites: &mut Sites, site: &SiteName, lock: &L
     }
     sites.require_identity(site, pinned);
     Ok(())
+}
+
+/// Refuses a change of a cloud site's `private` or `network` setting, except for added subnets.
+pub(super) fn refuse_changed_network(
+    name: &SiteName,
+    site: &Site,
+    provider: &Capabilities,
+    lock: &Lock,
+) -> Result<(), Error> {
+    // Nothing is created in a site before its identity is pinned.
+    let is_in_use = |pinned: &&LockedSite| pinned.provider == site.provider && pinned.identity.is_some();
+    let is_cloud = provider.kinds.contains(&ResourceKind::Firewall);
+    let Some(pinned) = lock.pins.sites.get(name).filter(|pinned| is_cloud && is_in_use(pinned)) else {
+        return Ok(());
+    };
+    for (setting, default) in [("network", Value::Null), ("private", Value::Bool(false))] {
+        let value = |settings: &Settings| settings.get(setting).unwrap_or(&default).clone();
+        let (declared, applied) = (value(&site.settings), value(&pinned.settings));
+        if !extends(&declared, &applied) {
+            let text =
+                format!("`sites.{name}.settings.{setting}` cannot change after the site has been created");
+            let revert = if applied == default {
+                format!("remove `{setting}` again")
+            } else {
+                format!("restore `{setting}: {applied}`")
+            };
+            return Err(Error::refused(text).hint(revert).hint(
+                "to move the cluster, declare a second site with the new setting and move the groups there",
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Whether `declared` equals `applied`, apart from additional keys and list items.
+fn extends(declared: &Value, applied: &Value) -> bool {
+    match (declared, applied) {
+        (Value::Object(declared), Value::Object(applied)) => {
+            applied.iter().all(|(key, old)| declared.get(key).is_some_and(|new| extends(new, old)))
+        }
+        (Value::Array(declared), Value::Array(applied)) => applied.iter().all(|item| declared.contains(item)),
+        _ => declared == applied,
+    }
 }
 
 /// Pins the identity of each site that reports one and has none in the lock file yet, and the parts that the
@@ -267,17 +314,23 @@ fn without_keyring(context: &Context, observed: &Observed) -> Result<Option<(Str
     Ok(Some((text, format!("restore the keyring, or create a new one with `castrum recover {blueprint}`"))))
 }
 
-/// Refuses to continue if a provider's preflight check fails.
-pub(super) async fn preflight(preview: &Preview) -> Result<(), Error> {
-    let mut failures = preview.blocking_site_preflight().await;
-    // A site that is down must not block the other sites of an existing cluster: the run reports it and leaves it unchanged.
-    // A deletion is blocked, because the site may be needed for the replacement.
-    if !preview.observed.resources.is_empty() && preview.removals().is_empty() {
-        let down = || preview.observed.unobserved.iter().filter(|unobserved| unobserved.kind.is_none());
-        failures.retain(|failure| down().all(|unobserved| unobserved.site.as_str() != failure.site));
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn existing_network_may_only_gain_subnets() {
+        let applied = json!({ "id": "net", "subnets": ["a"] });
+        for (declared, is_allowed) in [
+            (json!({ "id": "net", "subnets": ["b", "a"], "publicSubnets": ["c"] }), true),
+            (json!({ "id": "net", "subnets": ["b"] }), false),
+            (json!({ "id": "other", "subnets": ["a"] }), false),
+            (Value::Null, false),
+        ] {
+            assert_eq!(extends(&declared, &applied), is_allowed, "{declared}");
+        }
+        assert!(!extends(&applied, &Value::Null));
     }
-    let mut lines = failures.iter().map(|failure| format!("site `{}`: {}", failure.site, failure.message));
-    let Some(first) = lines.next() else { return Ok(()) };
-    let error = Error { causes: lines.collect(), ..Error::new(ErrorClass::Preflight, first) };
-    Err(error.with_hints(failures.into_iter().filter_map(|failure| failure.hint)))
 }

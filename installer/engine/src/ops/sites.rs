@@ -16,7 +16,7 @@ use super::context::{Context, unknown_reference};
 use super::environment::is_simulated;
 use super::error::{Error, ErrorClass};
 use super::providers::{self, BUILT_IN, OpenError, SIM};
-use super::safeguards::verify_identity;
+use super::safeguards::{refuse_changed_network, verify_identity};
 use crate::reconcile::Sites;
 
 impl Context {
@@ -35,6 +35,7 @@ impl Context {
             }
             let opened = self.open(name, site, lock, &world).await;
             let provider = opened.map_err(|error| self.open_error(name, error))?;
+            refuse_changed_network(name, site, &provider.capabilities(), lock)?;
             sites.0.insert(name.clone(), Arc::clone(&provider));
             verify_identity(&mut sites, name, lock).await?;
             self.refuse_moved_site(name, site, &provider, lock).await?;
@@ -97,7 +98,8 @@ impl Context {
             base_dir: Some(self.base_dir.clone()),
             ..Hello::new(lock.pins.cluster_id.clone(), name.clone(), settings)
         };
-        Ok(providers::open(&site.provider, hello, hosts, world).await?.provider)
+        let bastion = self.bastions(lock).get(name).cloned();
+        Ok(providers::open(&site.provider, hello, hosts, bastion, world).await?.provider)
     }
 
     /// Converts an error from opening a site's provider. An unknown provider is reported at its position in
@@ -196,6 +198,7 @@ fn as_declared(pinned: &LockedSite) -> Site {
         provider: pinned.provider.clone(),
         image: None,
         node_ranges: Vec::new(),
+        bastion: pinned.bastion.clone(),
         settings: pinned.settings.clone(),
     }
 }

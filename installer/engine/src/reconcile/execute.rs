@@ -338,7 +338,8 @@ pub(super) fn machine_endpoint(
 ) -> Option<NodeEndpoint> {
     let machine = resource.machine.as_ref()?;
     let peer = Peer { name: name.clone(), address: machine.address? };
-    Some(NodeEndpoint { address: machine.public_address.unwrap_or(peer.address), peer, role, existing })
+    let (site, address) = (resource.path.site.clone(), machine.public_address.unwrap_or(peer.address));
+    Some(NodeEndpoint { peer, role, site, address, existing })
 }
 
 fn enrollment(name: &NodeName, desired: &Desired, observed: &Observed) -> Result<Enrollment, Failure> {

@@ -149,6 +149,7 @@ mod tests {
             ready: false,
             note: None,
             machine: None,
+            address: None,
         };
         assert!(is_lost(Some(&remnants)));
         let incomplete = ObservedResource { spec: spec.clone(), ..remnants.clone() };

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use castrum_model::names::{ResourcePath, SiteName};
+use castrum_model::names::{ResourceKind, ResourcePath, SiteName};
 use castrum_provider::{
     Capabilities, Console, EnsureRequest, EnsureResponse, Failure, FailureClass, IDENTITY_SEPARATOR,
     ImageLookup, MachineSpec, Observation, PowerControl, Provider, RemoveOutcome, SimulatedSite,
@@ -23,7 +23,8 @@ impl Sites {
         }
     }
 
-    /// Wraps every provider so that deleting a resource that is not in `listed` fails.
+    /// Wraps every provider so that deleting a resource that is not in `listed` fails. A leftover may always be deleted,
+    /// because the run itself can cause one, for example through a failed launch.
     #[must_use]
     pub fn removing_only(mut self, listed: &BTreeSet<ResourcePath>) -> Self {
         for provider in self.0.values_mut() {
@@ -79,7 +80,8 @@ impl Provider for Guarded {
     }
 
     async fn remove(&self, path: &ResourcePath) -> Result<RemoveOutcome, Failure> {
-        if matches!(&self.guard, Guard::Removals(listed) if !listed.contains(path)) {
+        let is_unlisted = matches!(&self.guard, Guard::Removals(listed) if !listed.contains(path));
+        if is_unlisted && path.kind != ResourceKind::Leftover {
             let text =
                 format!("`{path}` was not deleted because the approved plan did not include its deletion");
             return Err(Failure::new(FailureClass::Denied, text)
@@ -126,7 +128,7 @@ mod tests {
             let world = World::new(ClusterId::from_bytes([7; 6]));
             let sim = Sim::with(&world, paths[0].site.clone(), settings).unwrap();
             for path in paths.clone() {
-                let spec = ResourceSpec::Network(NetworkSpec { nodes: 1, cidr: None });
+                let spec = ResourceSpec::Network(NetworkSpec { nodes: 1, ..NetworkSpec::default() });
                 sim.ensure(&EnsureRequest { path, spec, user_data: None }).await.unwrap();
             }
             test(Sites([(paths[0].site.clone(), Arc::new(sim) as Arc<dyn Provider>)].into()), paths).await;
@@ -140,6 +142,8 @@ mod tests {
             let provider = sites.provider_for(&listed).unwrap();
             assert_eq!(provider.remove(&listed).await.unwrap(), RemoveOutcome::Removed);
             assert!(!provider.remove(&other).await.unwrap_err().class.is_retryable());
+            let leftover = ResourcePath { kind: ResourceKind::Leftover, ..other.clone() };
+            assert_eq!(provider.remove(&leftover).await.unwrap(), RemoveOutcome::Absent);
             assert_eq!(sites.observe().await.resources.into_keys().collect::<Vec<_>>(), [other]);
         });
     }

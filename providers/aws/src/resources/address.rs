@@ -1,85 +1,116 @@
 //! Elastic IP addresses.
 
 use aws_sdk_ec2::types::{Address, DomainType, ResourceType};
-use castrum_model::names::ResourcePath;
+use castrum_kit::failure::{Dependent, require_unused};
+use castrum_kit::status::change_of;
+use castrum_model::names::{ResourceKind, ResourcePath};
 use castrum_provider::{Change, EnsureRequest, Failure, ObservedResource};
 
-use crate::failure::{NOT_FOUND, SdkResult, not_ready};
+use crate::cloud::Aws;
+use crate::create::choose;
+use crate::failure::{NOT_FOUND, SdkResult};
 use crate::labels::pending;
 use crate::list::{OwnedObject, Scope};
-use crate::site::AwsProvider;
-use crate::status::{StatusBuilder, change_of, split_duplicates};
-use crate::wait::relist_while;
 
 pub(crate) const ADDRESS: &str = "address";
 
-fn used(address: &Address) -> bool {
-    address.association_id().is_some()
+pub(crate) fn is_used(address: &Address) -> bool {
+    address.association_id().is_some_and(|id| !id.is_empty())
 }
 
-pub(crate) fn status_of(
-    aws: &AwsProvider,
-    path: &ResourcePath,
-    parts: &[OwnedObject<Address>],
-) -> Option<ObservedResource> {
-    let (Some(primary), others) = split_duplicates(parts.to_vec(), used) else { return None };
-    aws.cache_id(path, ADDRESS, &primary.id);
-    let mut status = StatusBuilder::new(aws, &primary);
-    status.duplicates(&others);
-    Some(status.build())
+/// The instance that the address is associated with.
+pub(crate) fn holder(address: &Address) -> Option<&str> {
+    address.instance_id().filter(|id| !id.is_empty())
 }
 
-/// Allocates the Elastic IP if it does not exist, releases unused duplicates and updates its tags.
-pub(crate) async fn ensure(aws: &AwsProvider, request: &EnsureRequest) -> Result<Change, Failure> {
+pub(crate) fn status_of(aws: &Aws, addresses: &[OwnedObject<Address>]) -> Option<ObservedResource> {
+    let address = choose(addresses, is_used)?;
+    aws.cache_id(&address.label.path, ADDRESS, &address.id);
+    let mut status = aws.status(address);
+    for other in addresses.iter().filter(|other| other.id != address.id) {
+        if is_used(&other.inner) {
+            let (one, other) = (&address.id, &other.id);
+            status.add_problem(format!(
+                "it exists as {one} and {other}, and the one that its machine lacks will be deleted"
+            ));
+        } else {
+            status.duplicate(&other.id);
+        }
+    }
+    Some(ObservedResource { address: address.inner.public_ip.clone(), ..status.build() })
+}
+
+/// Allocates the Elastic IP if it does not exist, releases duplicates and updates its tags.
+pub(crate) async fn ensure(aws: &Aws, request: &EnsureRequest) -> Result<Change, Failure> {
     let path = &request.path;
-    let tags = aws.tags(request, ADDRESS);
-    let mut listed = aws.addresses(Scope::One(path)).await?;
-    let created = listed.is_empty();
-    if created {
-        aws.require_not_recently_created(path, ADDRESS)?;
-        let call = aws.ec2.allocate_address().domain(DomainType::Vpc);
-        let response = call.tag_specifications(pending(ResourceType::ElasticIp, &tags)).send().await;
-        aws.record_created(
-            path,
-            ADDRESS,
-            response.classify("AllocateAddress")?.allocation_id().unwrap_or_default(),
-        );
-        // List again, because a concurrent call may have allocated one too.
-        listed = relist_while(aws, Vec::is_empty, || aws.addresses(Scope::One(path))).await?;
+    let listed = aws.addresses(Scope::One(path)).await?;
+    let mut chosen = choose(&listed, is_used);
+    if listed.len() > 1 {
+        // Several may be in use. Keep the one of the machine, which has the same name.
+        let instances = aws.instances(Scope::One(&aws.site.path(ResourceKind::Machine, &path.name))).await?;
+        let is_machine = |id: &str| instances.iter().any(|instance| instance.id == id);
+        chosen = listed.iter().find(|address| holder(&address.inner).is_some_and(is_machine)).or(chosen);
     }
-    let (primary, duplicates) = split_duplicates(listed, used);
-    let address = primary.ok_or_else(|| not_ready(format!("`{path}` is not yet listed by AWS")))?;
-    for other in duplicates.iter().filter(|other| !used(&other.inner)) {
-        release(aws, &other.id).await?;
+    let address = match chosen {
+        Some(address) => address.clone(),
+        None => allocate(aws, path, ADDRESS).await?,
+    };
+    for other in &listed {
+        if other.id != address.id {
+            delete(aws, other).await?;
+        }
     }
-    Ok(change_of(created, aws.retag(&address.id, &address.label, &tags).await?))
+    let is_retagged = aws.retag(&address, aws.final_tags(request, ADDRESS)).await?;
+    Ok(change_of(listed.is_empty(), is_retagged || listed.len() > 1))
 }
 
-async fn release(aws: &AwsProvider, id: &str) -> Result<(), Failure> {
-    let call = aws.ec2.release_address().allocation_id(id);
-    call.send().await.tolerate("ReleaseAddress", NOT_FOUND)?;
+pub(crate) async fn allocate(
+    aws: &Aws,
+    path: &ResourcePath,
+    part: &str,
+) -> Result<OwnedObject<Address>, Failure> {
+    let tags = pending(ResourceType::ElasticIp, aws.tags(path, part));
+    let call = aws.ec2.allocate_address().domain(DomainType::Vpc).tag_specifications(tags);
+    let create = Box::pin(async { Ok(call.send().await.classify("AllocateAddress").map(drop)?) });
+    aws.create_once(path, part, create, || aws.addresses(Scope::Part(path, part))).await
+}
+
+pub(crate) async fn release(aws: &Aws, id: &str) -> Result<(), Failure> {
+    aws.ec2.release_address().allocation_id(id).send().await.tolerate("ReleaseAddress", NOT_FOUND)?;
     aws.mark_deleted(id);
     Ok(())
 }
 
 /// Disassociates the Elastic IP from its instance, if it has one. The address stays allocated.
-pub(crate) async fn disassociate(aws: &AwsProvider, address: &Address) -> Result<(), Failure> {
-    let Some(association) = address.association_id() else { return Ok(()) };
-    let call = aws.ec2.disassociate_address().association_id(association);
-    call.send().await.tolerate("DisassociateAddress", NOT_FOUND).map(drop)
+pub(crate) async fn disassociate(aws: &Aws, address: &Address) -> Result<(), Failure> {
+    if is_used(address) {
+        let call = aws.ec2.disassociate_address().set_association_id(address.association_id.clone());
+        call.send().await.tolerate("DisassociateAddress", NOT_FOUND)?;
+    }
+    Ok(())
 }
 
-/// Releases the address. Disassociates it from an instance first, but fails if a NAT gateway uses it.
-pub(crate) async fn remove(aws: &AwsProvider, path: &ResourcePath) -> Result<bool, Failure> {
-    let all = aws.addresses(Scope::One(path)).await?;
-    for address in &all {
-        let on_instance = address.inner.instance_id().is_some_and(|id| !id.is_empty());
-        if used(&address.inner) && !on_instance {
-            let by = address.inner.network_interface_id().unwrap_or("unknown");
-            return Err(not_ready(format!("`{path}` is in use by a NAT gateway (network interface {by})")));
-        }
-        disassociate(aws, &address.inner).await?;
-        release(aws, &address.id).await?;
+/// Disassociates and releases the address. Fails if anything but an instance of the site uses it.
+async fn delete(aws: &Aws, address: &OwnedObject<Address>) -> Result<(), Failure> {
+    let user = match holder(&address.inner) {
+        Some(instance) => aws.foreign_instance(instance).await?,
+        None => is_used(&address.inner).then(|| Dependent {
+            description: format!(
+                "network interface {}",
+                address.inner.network_interface_id().unwrap_or_default()
+            ),
+            is_owned: false,
+        }),
+    };
+    require_unused(&address.label.path, user)?;
+    disassociate(aws, &address.inner).await?;
+    release(aws, &address.id).await
+}
+
+pub(crate) async fn remove(aws: &Aws, path: &ResourcePath) -> Result<bool, Failure> {
+    let addresses = aws.addresses(Scope::One(path)).await?;
+    for address in &addresses {
+        delete(aws, address).await?;
     }
-    Ok(!all.is_empty())
+    Ok(!addresses.is_empty())
 }

@@ -1,47 +1,112 @@
-//! Networks: a VPC with an internet gateway and a public route table.
+//! Networks: a VPC with an internet gateway, public and private subnets, route tables and NAT gateways.
+//!
+//! This module decides which objects a network needs, and compares them with those that exist.
+
+mod build;
+mod delete;
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use aws_sdk_ec2::types::{
-    AttributeBooleanValue, InternetGateway, ResourceType, RouteState, RouteTable, Vpc, VpcAttributeName,
+    Address, InternetGateway, NatGateway, NatGatewayState, RouteState, RouteTable, Subnet, SubnetState, Vpc,
     VpcState,
 };
-use castrum_model::names::{ClusterId, ResourcePath};
-use castrum_provider::{Change, EnsureRequest, Failure, NetworkSpec, ObservedResource};
+use castrum_kit::failure::invalid;
+use castrum_kit::status::StatusBuilder;
+use castrum_model::names::{ResourceKind, ResourcePath};
+use castrum_model::network::parse_cidr;
+use castrum_provider::{Failure, ObservedResource};
 
-use crate::failure::{NOT_FOUND, SdkResult, TOKEN_MISMATCH, invalid, not_listed, not_ready};
-use crate::labels::pending;
+pub(crate) use build::ensure;
+pub(crate) use delete::remove;
+
+use crate::cloud::Aws;
+use crate::create::choose;
+use crate::labels::OwnerTags;
 use crate::list::{OwnedObject, Scope, filter};
-use crate::site::{AwsProvider, MAX_TOKEN_ATTEMPTS};
-use crate::status::{StatusBuilder, change_of, split_duplicates};
-use crate::wait::relist_while;
+use crate::resources::address;
+use crate::settings::Gateways;
 
-pub(crate) const VPC: &str = "vpc";
-pub(crate) const PUBLIC: &str = "public-route-table";
-const GATEWAY: &str = "internet-gateway";
 /// The range of all IPv4 addresses.
 pub(crate) const ANY_IPV4: &str = "0.0.0.0/0";
+// The names of the parts. Those that exist once per zone are followed by the zone.
+const VPC: &str = "vpc";
+const GATEWAY: &str = "internet-gateway";
+const PUBLIC_TABLE: &str = "public-route-table";
+const PUBLIC_SUBNET: &str = "public-subnet-";
+const PRIVATE_SUBNET: &str = "private-subnet-";
+const PRIVATE_TABLE: &str = "private-route-table-";
+const NAT: &str = "nat-gateway-";
+const NAT_ADDRESS: &str = "nat-address-";
 
-/// The AWS objects that make up a network.
-#[derive(Debug, Default)]
+impl Aws {
+    /// The ID of the VPC: that of the network resource `name`, or else the site's existing one.
+    pub(crate) async fn vpc_id(&self, name: Option<&str>) -> Result<String, Failure> {
+        match (name, &self.site.settings.network) {
+            (Some(name), _) => self.resolve(ResourceKind::Network, name, VPC).await,
+            (None, Some(existing)) => Ok(existing.id.clone()),
+            (None, None) => {
+                Err(invalid("the request names no network, and the site has no `network`".to_owned()))
+            }
+        }
+    }
+
+    /// The ID of a zone's public or private subnet in the network resource `name`, or else in the site's existing VPC.
+    pub(crate) async fn subnet_id(
+        &self,
+        name: Option<&str>,
+        zone: &str,
+        is_public: bool,
+    ) -> Result<String, Failure> {
+        let Some(name) = name else {
+            return Ok(self.existing_subnet(zone, is_public).await?.subnet_id.clone().unwrap_or_default());
+        };
+        let part = format!("{}{zone}", if is_public { PUBLIC_SUBNET } else { PRIVATE_SUBNET });
+        self.resolve(ResourceKind::Network, name, &part).await
+    }
+
+    /// The subnet that the site's `network` setting lists for a zone.
+    pub(crate) async fn existing_subnet(&self, zone: &str, is_public: bool) -> Result<&Subnet, Failure> {
+        let vpc = self.vpc_id(None).await?;
+        let list = || self.describe_subnets(vec![filter("vpc-id", &vpc)]);
+        let subnets = self.existing_subnets.get_or_try_init(list).await?;
+        let setting = if is_public { "network.publicSubnets" } else { "network.subnets" };
+        let problem = |text: String| {
+            invalid(text).with_hint(format!("list one subnet of {vpc} per zone in `{setting}`"))
+        };
+        let network = self.site.settings.network.iter();
+        let mut in_zone = Vec::new();
+        for id in
+            network.flat_map(|network| if is_public { &network.public_subnets } else { &network.subnets })
+        {
+            let subnet = subnets.iter().find(|subnet| subnet.subnet_id.as_ref() == Some(id));
+            let subnet =
+                subnet.ok_or_else(|| problem(format!("the subnet {id} does not exist in the VPC {vpc}")))?;
+            in_zone.extend((subnet.availability_zone() == Some(zone)).then_some(subnet));
+        }
+        match in_zone[..] {
+            [subnet] => Ok(subnet),
+            _ => Err(problem(format!("`{setting}` has {} subnets in the zone `{zone}`", in_zone.len()))),
+        }
+    }
+}
+
+/// The AWS objects of a network.
+#[derive(Debug, Clone)]
 pub(crate) struct Parts {
-    pub(crate) vpcs: Vec<OwnedObject<Vpc>>,
-    pub(crate) gateways: Vec<OwnedObject<InternetGateway>>,
-    pub(crate) tables: Vec<OwnedObject<RouteTable>>,
+    vpcs: Vec<OwnedObject<Vpc>>,
+    gateways: Vec<OwnedObject<InternetGateway>>,
+    subnets: Vec<OwnedObject<Subnet>>,
+    tables: Vec<OwnedObject<RouteTable>>,
+    addresses: Vec<OwnedObject<Address>>,
+    nats: Vec<OwnedObject<NatGateway>>,
 }
 
-/// The default range of a network without `cidr`. The second octet is derived from the cluster id.
-pub(crate) fn default_cidr(cluster: &ClusterId) -> String {
-    let number = u8::from_str_radix(&cluster.as_str()[..2], 16).unwrap_or_default();
-    format!("10.{number}.0.0/16")
+fn of_part<'a, T>(objects: &'a [OwnedObject<T>], part: &str) -> impl Iterator<Item = &'a OwnedObject<T>> {
+    objects.iter().filter(move |object| object.label.part() == part)
 }
 
-pub(crate) async fn parts(aws: &AwsProvider, path: &ResourcePath) -> Result<Parts, Failure> {
-    let scope = Scope::One(path);
-    let (vpcs, gateways, tables) =
-        tokio::try_join!(aws.vpcs(scope), aws.internet_gateways(scope), aws.route_tables(scope))?;
-    Ok(Parts { vpcs, gateways, tables })
-}
-
-fn attached(gateway: &InternetGateway) -> Option<&str> {
+fn attached_vpc(gateway: &InternetGateway) -> Option<&str> {
     gateway.attachments().iter().find_map(|attachment| attachment.vpc_id())
 }
 
@@ -52,275 +117,225 @@ pub(crate) fn default_route(table: &RouteTable) -> Option<(&str, bool)> {
     Some((target, route.state() != Some(&RouteState::Blackhole)))
 }
 
-/// Splits VPCs into the one to keep, preferably one with an attached gateway, and its duplicates.
-fn choose(parts: &Parts) -> (Option<OwnedObject<Vpc>>, Vec<OwnedObject<Vpc>>) {
-    let used = |vpc: &Vpc| parts.gateways.iter().any(|gateway| attached(&gateway.inner) == vpc.vpc_id());
-    split_duplicates(parts.vpcs.clone(), used)
+pub(crate) fn is_associated(table: &RouteTable, subnet: &str) -> bool {
+    table.associations().iter().any(|link| link.subnet_id() == Some(subnet))
 }
 
-/// Splits route tables into the one to keep and its duplicates.
-pub(crate) fn choose_table(
-    tables: Vec<OwnedObject<RouteTable>>,
-) -> (Option<OwnedObject<RouteTable>>, Vec<OwnedObject<RouteTable>>) {
-    split_duplicates(tables, |table| !table.associations().is_empty())
+/// The number of addresses in use, besides the five that AWS reserves in every subnet.
+fn used_addresses(subnet: &Subnet) -> usize {
+    let size = subnet.cidr_block().and_then(parse_cidr).map_or(0, |range| 1_i64 << (32 - range.prefix_len()));
+    let free = subnet.available_ip_address_count().map_or(0, i64::from);
+    usize::try_from(size - 5 - free).unwrap_or(0)
 }
 
-/// The status of a network. It names every duplicate that [`ensure`] will delete.
-pub(crate) fn status_of(aws: &AwsProvider, path: &ResourcePath, parts: &Parts) -> Option<ObservedResource> {
-    let (vpc, other_vpcs) = choose(parts);
-    let is_attached =
-        |gateway: &InternetGateway| vpc.as_ref().is_some_and(|vpc| attached(gateway) == Some(&vpc.id));
-    let (gateway, other_gateways) = split_duplicates(parts.gateways.clone(), is_attached);
-    let (table, other_tables) = choose_table(parts.tables.clone());
-    let mut status = match (&vpc, &gateway, &table) {
-        (Some(vpc), ..) => StatusBuilder::new(aws, vpc),
-        (None, Some(gateway), _) => StatusBuilder::remnant(path, &gateway.id, "internet gateway"),
-        (None, None, Some(table)) => StatusBuilder::remnant(path, &table.id, "route table"),
-        (None, None, None) => return None,
+/// Each method that is named after a type of object selects the one to keep.
+impl Parts {
+    pub(crate) async fn list(aws: &Aws, scope: Scope<'_>) -> Result<Self, Failure> {
+        let (vpcs, gateways, subnets, tables, addresses, nats) = tokio::try_join!(
+            aws.vpcs(scope),
+            aws.gateways(scope),
+            aws.subnets(scope),
+            aws.route_tables(scope),
+            aws.addresses(scope),
+            aws.nat_gateways(scope),
+        )?;
+        Ok(Self { vpcs, gateways, subnets, tables, addresses, nats })
+    }
+
+    /// The tags and ID of every object.
+    fn objects(&self) -> Vec<(&OwnerTags, &str)> {
+        fn of<T>(objects: &[OwnedObject<T>]) -> Vec<(&OwnerTags, &str)> {
+            objects.iter().map(|object| (&object.label, object.id.as_str())).collect()
+        }
+        let Self { vpcs, gateways, subnets, tables, addresses, nats } = self;
+        [of(vpcs), of(gateways), of(subnets), of(tables), of(addresses), of(nats)].concat()
+    }
+
+    fn retain(mut self, keep: impl Fn(&OwnerTags, &str) -> bool) -> Self {
+        self.vpcs.retain(|object| keep(&object.label, &object.id));
+        self.gateways.retain(|object| keep(&object.label, &object.id));
+        self.subnets.retain(|object| keep(&object.label, &object.id));
+        self.tables.retain(|object| keep(&object.label, &object.id));
+        self.addresses.retain(|object| keep(&object.label, &object.id));
+        self.nats.retain(|object| keep(&object.label, &object.id));
+        self
+    }
+
+    fn vpc(&self) -> Option<&OwnedObject<Vpc>> {
+        choose(&self.vpcs, |vpc| {
+            self.gateways.iter().any(|gateway| attached_vpc(&gateway.inner) == vpc.vpc_id())
+        })
+    }
+
+    fn gateway(&self, vpc: &str) -> Option<&OwnedObject<InternetGateway>> {
+        choose(&self.gateways, |gateway| attached_vpc(gateway) == Some(vpc))
+    }
+
+    fn subnet(&self, part: &str, vpc: &str) -> Option<&OwnedObject<Subnet>> {
+        let subnets = of_part(&self.subnets, part).filter(|subnet| subnet.inner.vpc_id() == Some(vpc));
+        choose(subnets, |subnet| used_addresses(subnet) > 0)
+    }
+
+    fn table(&self, part: &str, vpc: &str) -> Option<&OwnedObject<RouteTable>> {
+        let tables = of_part(&self.tables, part).filter(|table| table.inner.vpc_id() == Some(vpc));
+        choose(tables, |table| !table.associations().is_empty())
+    }
+
+    fn nat(&self, subnet: &str) -> Option<&OwnedObject<NatGateway>> {
+        let in_subnet = self.nats.iter().filter(|nat| nat.inner.subnet_id() == Some(subnet));
+        let usable = in_subnet.filter(|nat| nat.inner.state() != Some(&NatGatewayState::Deleting));
+        choose(usable, |nat| nat.state() == Some(&NatGatewayState::Available))
+    }
+
+    fn address(&self, part: &str, nat: Option<&OwnedObject<NatGateway>>) -> Option<&OwnedObject<Address>> {
+        let held = nat
+            .and_then(|nat| nat.inner.nat_gateway_addresses().iter().find_map(|held| held.allocation_id()));
+        let of_nat = self.addresses.iter().find(|address| Some(address.id.as_str()) == held);
+        of_nat.or_else(|| choose(of_part(&self.addresses, part), address::is_used))
+    }
+
+    /// The zones of the public or private subnets that contain anything but a NAT gateway of the network.
+    fn occupied_zones(&self, prefix: &str) -> Vec<String> {
+        let occupied = self.subnets.iter().filter(|subnet| {
+            let nats = self.nats.iter().filter(|nat| nat.inner.subnet_id() == Some(&subnet.id));
+            used_addresses(&subnet.inner) > nats.count()
+        });
+        occupied.filter_map(|subnet| subnet.label.part().strip_prefix(prefix)).map(str::to_owned).collect()
+    }
+}
+
+/// The zones in which a network needs each type of object.
+struct Layout {
+    public: BTreeSet<String>,
+    /// The zones of the private subnets, each with the zone of its NAT gateway.
+    private: BTreeMap<String, String>,
+    nats: BTreeSet<String>,
+}
+
+impl Layout {
+    /// The value of the VPC's state tag, from which the layout can be derived without the spec.
+    fn state(has_private_subnets: bool, zones: &[String]) -> String {
+        format!("{} {}", if has_private_subnets { "nat" } else { "public" }, zones.join(" "))
+    }
+
+    /// A subnet that is no longer declared stays, with its outbound route, until it is empty. The planner changes the
+    /// network before it moves or removes the machines.
+    fn new(state: &str, gateways: Gateways, parts: &Parts) -> Self {
+        let mut words = state.split_whitespace();
+        let has_private_subnets = words.next() == Some("nat");
+        let zones: Vec<String> = words.map(str::to_owned).collect();
+        let shared = zones.first().filter(|_| gateways == Gateways::Single);
+        let private =
+            zones.iter().filter(|_| has_private_subnets).cloned().chain(parts.occupied_zones(PRIVATE_SUBNET));
+        let private: BTreeMap<_, _> =
+            private.map(|zone| (zone.clone(), shared.cloned().unwrap_or(zone))).collect();
+        let nats: BTreeSet<_> = private.values().cloned().collect();
+        let public = zones.iter().chain(&nats).cloned().chain(parts.occupied_zones(PUBLIC_SUBNET)).collect();
+        Self { public, private, nats }
+    }
+}
+
+/// Compares the objects of a network with its layout.
+struct Inspection<'a> {
+    aws: &'a Aws,
+    status: StatusBuilder,
+    needed: BTreeSet<&'a str>,
+}
+
+impl<'a> Inspection<'a> {
+    fn need<T>(&mut self, part: &str, object: Option<&'a OwnedObject<T>>) -> Option<&'a OwnedObject<T>> {
+        if let Some(object) = object {
+            self.needed.insert(&object.id);
+            self.aws.cache_id(&object.label.path, part, &object.id);
+            self.aws.check_tags(&object.label, &mut self.status);
+        } else {
+            self.status.add_problem(format!("its {part} is missing"));
+        }
+        object
+    }
+
+    /// Checks a subnet, and that `table` routes its outbound traffic to `target`.
+    fn subnet(
+        &mut self,
+        part: &str,
+        subnet: Option<&'a OwnedObject<Subnet>>,
+        table: Option<&OwnedObject<RouteTable>>,
+        target: Option<&str>,
+    ) {
+        let Some(subnet) = self.need(part, subnet) else { return };
+        self.status.require(
+            subnet.inner.state() != Some(&SubnetState::Pending),
+            &format!("its {part} is being created"),
+        );
+        if let (Some(table), Some(target)) = (table, target) {
+            let is_routed = is_associated(&table.inner, &subnet.id)
+                && default_route(&table.inner) == Some((target, true));
+            self.status.require(is_routed, &format!("its {part} has no default route to {target}"));
+        }
+    }
+
+    /// Returns `None` if the network has no objects.
+    fn new(aws: &'a Aws, path: &ResourcePath, parts: &'a Parts) -> Option<Self> {
+        let Some(vpc) = parts.vpc() else {
+            let (label, id) = parts.objects().into_iter().next()?;
+            return Some(Self {
+                aws,
+                status: StatusBuilder::remnant(path, id, label.part()),
+                needed: [id].into(),
+            });
+        };
+        aws.cache_id(path, VPC, &vpc.id);
+        let mut this = Self { aws, status: aws.status(vpc), needed: [vpc.id.as_str()].into() };
+        this.status.require(vpc.inner.state() != Some(&VpcState::Pending), "it is being created");
+        this.status.require(vpc.label.state().is_some(), "its `castrum-state` tag is missing");
+        let layout = Layout::new(vpc.label.state().unwrap_or_default(), aws.settings.gateways, parts);
+        let incomplete = vpc.label.spec().is_none().then(|| aws.status(vpc));
+        let vpc = vpc.id.as_str();
+        let gateway = this.need(GATEWAY, parts.gateway(vpc));
+        let is_attached = gateway.is_none_or(|gateway| attached_vpc(&gateway.inner) == Some(vpc));
+        this.status.require(is_attached, "its internet gateway is detached");
+        let table = this.need(PUBLIC_TABLE, parts.table(PUBLIC_TABLE, vpc));
+        let mut nats = BTreeMap::new();
+        for zone in &layout.public {
+            let [part, nat_part, address] =
+                [PUBLIC_SUBNET, NAT, NAT_ADDRESS].map(|prefix| format!("{prefix}{zone}"));
+            let subnet = parts.subnet(&part, vpc);
+            this.subnet(&part, subnet, table, gateway.map(|gateway| gateway.id.as_str()));
+            if layout.nats.contains(zone) {
+                let nat = this.need(&nat_part, subnet.and_then(|subnet| parts.nat(&subnet.id)));
+                this.need(&address, parts.address(&address, nat));
+                let is_pending = nat.is_some_and(|nat| nat.inner.state() == Some(&NatGatewayState::Pending));
+                this.status.require(!is_pending, &format!("its {nat_part} is being created"));
+                nats.extend(nat.map(|nat| (zone, nat.id.as_str())));
+            }
+        }
+        for (zone, nat_zone) in &layout.private {
+            let [part, table] = [PRIVATE_SUBNET, PRIVATE_TABLE].map(|prefix| format!("{prefix}{zone}"));
+            let table = this.need(&table, parts.table(&table, vpc));
+            this.subnet(&part, parts.subnet(&part, vpc), table, nats.get(nat_zone).copied());
+        }
+        // A list of all that an interrupted creation lacks would only be noise.
+        this.status = incomplete.unwrap_or(this.status);
+        Some(this)
+    }
+}
+
+/// The status of a network, regardless of objects that it does not need. A subnet may become empty at any time after
+/// `ensure`, which must not keep the caller waiting.
+pub(crate) fn status_of(aws: &Aws, path: &ResourcePath, parts: &Parts) -> Option<ObservedResource> {
+    Some(Inspection::new(aws, path, parts)?.status.build())
+}
+
+/// The statuses of the site's networks. They name every object that [`ensure`] will delete.
+pub(crate) fn statuses(aws: &Aws, all: &Parts) -> Vec<ObservedResource> {
+    let paths: BTreeSet<_> = all.objects().into_iter().map(|(label, _)| &label.path).collect();
+    let status_of = |path: &ResourcePath| {
+        let parts = all.clone().retain(|label, _| label.path == *path);
+        let Inspection { mut status, needed, .. } = Inspection::new(aws, path, &parts)?;
+        for (label, id) in parts.objects().into_iter().filter(|(_, id)| !needed.contains(id)) {
+            status.add_problem(format!("the {} {id} is not needed and will be deleted", label.part()));
+        }
+        Some(status.build())
     };
-    status.duplicates(&other_vpcs);
-    status.duplicates(&other_gateways);
-    status.duplicates(&other_tables);
-    let Some(vpc) = &vpc else { return Some(status.build()) };
-    aws.cache_id(path, VPC, &vpc.id);
-    status.require(vpc.inner.state() != Some(&VpcState::Pending), "it is being created");
-    let gateway = gateway.filter(|gateway| is_attached(&gateway.inner));
-    status.require(gateway.is_some(), "its internet gateway is missing");
-    if let Some(table) = table.filter(|table| table.inner.vpc_id() == Some(&vpc.id)) {
-        aws.cache_id(path, PUBLIC, &table.id);
-        let routed = gateway.is_some_and(|gateway| default_route(&table.inner) == Some((&gateway.id, true)));
-        status.require(routed, "its route table has no route to its internet gateway");
-    } else {
-        status.add_problem("its route table is missing");
-    }
-    Some(status.build())
-}
-
-/// Creates whichever of the VPC, internet gateway and public route table is missing, and deletes duplicates.
-pub(crate) async fn ensure(
-    aws: &AwsProvider,
-    request: &EnsureRequest,
-    spec: &NetworkSpec,
-) -> Result<Change, Failure> {
-    let before = parts(aws, &request.path).await?;
-    let vpc = ensure_vpc(aws, request, spec, &before).await?;
-    let mut changed = ensure_dns_hostnames(aws, &vpc.id).await?;
-    let gateway = ensure_gateway(aws, request, &vpc.id, &mut changed).await?;
-    let (table, created) = ensure_route_table(aws, request, &vpc.id, PUBLIC).await?;
-    changed |= created;
-    changed |= ensure_route(aws, &table, &gateway.id).await?;
-    // Tag the VPC last: its tag marks the whole network as up to date, so any work that came after it would
-    // not be resumed after an interruption.
-    for (id, label, part) in [
-        (&gateway.id, &gateway.label, GATEWAY),
-        (&table.id, &table.label, PUBLIC),
-        (&vpc.id, &vpc.label, VPC),
-    ] {
-        changed |= aws.retag(id, label, &aws.tags(request, part)).await?;
-    }
-    Ok(change_of(before.vpcs.is_empty(), changed))
-}
-
-async fn ensure_vpc(
-    aws: &AwsProvider,
-    request: &EnsureRequest,
-    spec: &NetworkSpec,
-    before: &Parts,
-) -> Result<OwnedObject<Vpc>, Failure> {
-    let path = &request.path;
-    let cidr = spec.cidr.clone().unwrap_or_else(|| default_cidr(&aws.cluster));
-    let (mut primary, mut duplicates) = choose(before);
-    if primary.is_none() {
-        aws.require_not_recently_created(path, VPC)?;
-        let tags = pending(ResourceType::Vpc, &aws.tags(request, VPC));
-        let response = aws.ec2.create_vpc().cidr_block(&cidr).tag_specifications(tags).send().await;
-        let response = response.classify("CreateVpc")?;
-        aws.record_created(path, VPC, response.vpc().and_then(Vpc::vpc_id).unwrap_or_default());
-        // List again, because a concurrent call may have created one too.
-        let is_missing = |parts: &Parts| parts.vpcs.is_empty();
-        (primary, duplicates) = choose(&relist_while(aws, is_missing, || parts(aws, path)).await?);
-    }
-    let vpc = primary.ok_or_else(|| not_listed("VPC", path))?;
-    for other in duplicates {
-        aws.ec2.delete_vpc().vpc_id(&other.id).send().await.tolerate("DeleteVpc", NOT_FOUND)?;
-    }
-    let current = vpc.inner.cidr_block().unwrap_or("?");
-    if current != cidr {
-        let text = format!("cannot change the range of `{path}` from {current} to {cidr}");
-        let hint = "restore the site's previous `cidr`, or destroy the cluster first";
-        return Err(invalid(text).with_hint(hint));
-    }
-    Ok(vpc)
-}
-
-/// Enables DNS hostnames in the VPC. Returns `false` if they were enabled already.
-async fn ensure_dns_hostnames(aws: &AwsProvider, vpc: &str) -> Result<bool, Failure> {
-    let attribute =
-        aws.ec2.describe_vpc_attribute().vpc_id(vpc).attribute(VpcAttributeName::EnableDnsHostnames);
-    let attribute = attribute.send().await.classify("DescribeVpcAttribute")?;
-    if attribute.enable_dns_hostnames().and_then(AttributeBooleanValue::value) == Some(true) {
-        return Ok(false);
-    }
-    let on = AttributeBooleanValue::builder().value(true).build();
-    let call = aws.ec2.modify_vpc_attribute().vpc_id(vpc).enable_dns_hostnames(on);
-    call.send().await.classify("ModifyVpcAttribute")?;
-    Ok(true)
-}
-
-async fn ensure_gateway(
-    aws: &AwsProvider,
-    request: &EnsureRequest,
-    vpc: &str,
-    changed: &mut bool,
-) -> Result<OwnedObject<InternetGateway>, Failure> {
-    let path = &request.path;
-    let mut listed = aws.internet_gateways(Scope::One(path)).await?;
-    if listed.is_empty() {
-        aws.require_not_recently_created(path, GATEWAY)?;
-        let tags = pending(ResourceType::InternetGateway, &aws.tags(request, GATEWAY));
-        let response = aws.ec2.create_internet_gateway().tag_specifications(tags).send().await;
-        let response = response.classify("CreateInternetGateway")?;
-        let id =
-            response.internet_gateway().and_then(InternetGateway::internet_gateway_id).unwrap_or_default();
-        aws.record_created(path, GATEWAY, id);
-        *changed = true;
-        listed = relist_while(aws, Vec::is_empty, || aws.internet_gateways(Scope::One(path))).await?;
-    }
-    let (primary, duplicates) = split_duplicates(listed, |gateway| attached(gateway) == Some(vpc));
-    let gateway = primary.ok_or_else(|| not_listed("internet gateway", path))?;
-    for other in duplicates {
-        remove_gateway(aws, &other).await?;
-    }
-    if attached(&gateway.inner) != Some(vpc) {
-        if let Some(elsewhere) = attached(&gateway.inner) {
-            detach(aws, &gateway.id, elsewhere).await?;
-        }
-        let call = aws.ec2.attach_internet_gateway().internet_gateway_id(&gateway.id).vpc_id(vpc);
-        call.send().await.tolerate("AttachInternetGateway", &["Resource.AlreadyAssociated"])?;
-        *changed = true;
-    }
-    Ok(gateway)
-}
-
-async fn detach(aws: &AwsProvider, gateway: &str, vpc: &str) -> Result<(), Failure> {
-    let call = aws.ec2.detach_internet_gateway().internet_gateway_id(gateway).vpc_id(vpc);
-    call.send()
-        .await
-        .tolerate("DetachInternetGateway", &[NOT_FOUND, &["Gateway.NotAttached"]].concat())
-        .map(drop)
-}
-
-async fn remove_gateway(aws: &AwsProvider, gateway: &OwnedObject<InternetGateway>) -> Result<(), Failure> {
-    if let Some(vpc) = attached(&gateway.inner) {
-        detach(aws, &gateway.id, vpc).await?;
-    }
-    let call = aws.ec2.delete_internet_gateway().internet_gateway_id(&gateway.id);
-    call.send().await.tolerate("DeleteInternetGateway", NOT_FOUND)?;
-    aws.mark_deleted(&gateway.id);
-    Ok(())
-}
-
-/// Finds or creates a resource's route table. Also returns whether the table was created.
-pub(crate) async fn ensure_route_table(
-    aws: &AwsProvider,
-    request: &EnsureRequest,
-    vpc: &str,
-    part: &'static str,
-) -> Result<(OwnedObject<RouteTable>, bool), Failure> {
-    let path = &request.path;
-    let list = || aws.route_tables(Scope::One(path));
-    let mut listed = list().await?;
-    let created = listed.is_empty();
-    // Try idempotency tokens in turn: one that was used in another VPC or for a deleted table is spent.
-    for attempt in 0..MAX_TOKEN_ATTEMPTS {
-        if !listed.is_empty() {
-            break;
-        }
-        let tags = pending(ResourceType::RouteTable, &aws.tags(request, part));
-        let call = aws.ec2.create_route_table().vpc_id(vpc).tag_specifications(tags);
-        let call = call.client_token(aws.token(request, part, attempt));
-        if call.send().await.tolerate("CreateRouteTable", TOKEN_MISMATCH)?.is_some() {
-            listed = relist_while(aws, Vec::is_empty, list).await?;
-        }
-    }
-    let (primary, duplicates) = choose_table(listed);
-    let table = primary.ok_or_else(|| not_listed("route table", path))?;
-    aws.cache_id(path, part, &table.id);
-    for other in duplicates {
-        remove_table(aws, &other).await?;
-    }
-    Ok((table, created))
-}
-
-/// Disassociates a route table from its subnets and deletes it.
-pub(crate) async fn remove_table(aws: &AwsProvider, table: &OwnedObject<RouteTable>) -> Result<(), Failure> {
-    for association in table.inner.associations().iter().filter(|link| link.main() != Some(true)) {
-        let Some(id) = association.route_table_association_id() else { continue };
-        let call = aws.ec2.disassociate_route_table().association_id(id);
-        call.send().await.tolerate("DisassociateRouteTable", NOT_FOUND)?;
-    }
-    let call = aws.ec2.delete_route_table().route_table_id(&table.id);
-    call.send().await.tolerate("DeleteRouteTable", NOT_FOUND)?;
-    aws.mark_deleted(&table.id);
-    Ok(())
-}
-
-/// Points the default route at an internet or NAT gateway. Returns whether the route changed.
-pub(crate) async fn ensure_route(
-    aws: &AwsProvider,
-    table: &OwnedObject<RouteTable>,
-    to: &str,
-) -> Result<bool, Failure> {
-    let nat = to.starts_with("nat-").then(|| to.to_owned());
-    let internet = nat.is_none().then(|| to.to_owned());
-    match default_route(&table.inner) {
-        Some((current, true)) if current == to => return Ok(false),
-        Some(_) => {
-            let call = aws.ec2.replace_route().route_table_id(&table.id).destination_cidr_block(ANY_IPV4);
-            let call = call.set_gateway_id(internet).set_nat_gateway_id(nat);
-            call.send().await.classify("ReplaceRoute")?;
-        }
-        None => {
-            let call = aws.ec2.create_route().route_table_id(&table.id).destination_cidr_block(ANY_IPV4);
-            let call = call.set_gateway_id(internet).set_nat_gateway_id(nat);
-            call.send().await.tolerate("CreateRoute", &["RouteAlreadyExists"])?;
-        }
-    }
-    Ok(true)
-}
-
-/// Deletes the network. Fails with `NotReady` while it has instances or subnets.
-pub(crate) async fn remove(aws: &AwsProvider, path: &ResourcePath) -> Result<bool, Failure> {
-    let parts = parts(aws, path).await?;
-
-    for vpc in &parts.vpcs {
-        aws.require_no_instance(path, filter("vpc-id", &vpc.id)).await?;
-        let call = aws.ec2.describe_subnets().filters(filter("vpc-id", &vpc.id));
-        let subnets = call.send().await.classify("DescribeSubnets")?;
-        if let Some(subnet) = subnets.subnets().first().and_then(|subnet| subnet.subnet_id()) {
-            return Err(not_ready(format!("`{path}` is in use by subnet {subnet}")));
-        }
-    }
-    for table in &parts.tables {
-        remove_table(aws, table).await?;
-    }
-    for gateway in &parts.gateways {
-        remove_gateway(aws, gateway).await?;
-    }
-    for vpc in &parts.vpcs {
-        aws.ec2.delete_vpc().vpc_id(&vpc.id).send().await.tolerate("DeleteVpc", NOT_FOUND)?;
-        aws.mark_deleted(&vpc.id);
-    }
-    Ok(!(parts.vpcs.is_empty() && parts.gateways.is_empty() && parts.tables.is_empty()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn default_cidr_is_derived_from_the_cluster_id() {
-        assert_eq!(default_cidr(&ClusterId::from_bytes([7; 6])), "10.7.0.0/16");
-        assert_eq!(default_cidr(&ClusterId::from_bytes([255, 0, 0, 0, 0, 0])), "10.255.0.0/16");
-    }
+    paths.into_iter().filter(|path| path.kind == ResourceKind::Network).filter_map(status_of).collect()
 }

@@ -6,8 +6,8 @@ use castrum_model::resource::{Disk, MachineProperty, Size};
 
 use super::{CheckResult, TestedProvider, skipped};
 use crate::{
-    Attachments, Egress, EnsureRequest, FirewallRule, FirewallSpec, ImageSource, ImageSpec, KeySpec,
-    LoadBalancerSpec, MachineSpec, NetworkSpec, ResourceSpec, SubnetSpec, TrafficSource, VolumeSpec,
+    Attachments, EnsureRequest, FirewallRule, FirewallSpec, ImageSource, ImageSpec, LoadBalancerSpec,
+    MachineSpec, NetworkSpec, ResourceSpec, TrafficSource, VolumeSpec,
 };
 
 const MEMORY_MIB: u64 = 512;
@@ -15,57 +15,44 @@ const VOLUME_GIB: u64 = 1;
 const RELEASE: &str = "debian-12";
 const NETWORK: &str = "nodes";
 const PORT: Port = Port { number: 7443, protocol: Protocol::Tcp };
-/// The SSH key for the key resource. Its private key was discarded, so it grants no access.
-const PUBLIC_KEY: &str =
-    "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAICTDjY7u8MD+OUft4gjibMmsxDFBHmX+lIrOcvu8of9v castrum-check";
 
 /// One resource of each kind except machines, in creation order.
-pub(super) fn one_of_each(zone: &str, source: Option<ImageSource>) -> Vec<(&'static str, ResourceSpec)> {
-    let (network, zone) = (NETWORK.to_owned(), zone.to_owned());
-    let subnet = |egress, gateway: Option<&str>| {
-        let (network, zone, gateway) = (network.clone(), zone.clone(), gateway.map(str::to_owned));
-        ResourceSpec::Subnet(SubnetSpec { network, zone, egress, gateway })
-    };
+pub(super) fn one_of_each(
+    kinds: &[ResourceKind],
+    zone: Option<String>,
+    source: Option<ImageSource>,
+) -> Vec<(&'static str, ResourceSpec)> {
+    let Attachments { network, firewall, .. } = attachments(kinds, false);
+    let zones: Vec<String> = zone.iter().filter(|_| firewall.is_some()).cloned().collect();
+    let rule = |from, port: Port| FirewallRule { to: Role::PublicAgent, from, ports: port.into() };
     let rules = vec![
-        FirewallRule { port: PORT, from: TrafficSource::SameFirewall },
-        FirewallRule { port: Port { number: 22, ..PORT }, from: TrafficSource::Admin },
+        rule(TrafficSource::Nodes, PORT),
+        rule(TrafficSource::LoadBalancer, PORT),
+        rule(TrafficSource::Admin, Port { number: 22, ..PORT }),
     ];
+    let layout = NetworkSpec { nodes: 8, cidr: None, zones: zones.clone(), egress: firewall.is_some() };
+    let (role, ports) = (Role::PublicAgent, vec![PORT]);
     vec![
         (RELEASE, ResourceSpec::Image(ImageSpec { release: RELEASE.to_owned(), source })),
-        (NETWORK, ResourceSpec::Network(NetworkSpec { nodes: 8, cidr: None })),
-        ("gateway", ResourceSpec::Address),
+        (NETWORK, ResourceSpec::Network(layout)),
         ("machine", ResourceSpec::Address),
-        ("public", subnet(Egress::Direct, Some("gateway"))),
-        ("private", subnet(Egress::Nat("public".to_owned()), None)),
         ("nodes", ResourceSpec::Firewall(FirewallSpec { network: network.clone(), rules })),
-        ("access", ResourceSpec::Key(KeySpec { public_key: PUBLIC_KEY.to_owned() })),
-        ("spread", ResourceSpec::Placement),
-        ("data", ResourceSpec::Volume(VolumeSpec { zone: zone.clone(), size_gib: VOLUME_GIB })),
-        (
-            "public",
-            ResourceSpec::LoadBalancer(LoadBalancerSpec {
-                network: network.clone(),
-                subnets: vec!["public".to_owned()],
-                firewalls: vec!["nodes".to_owned()],
-                ports: vec![PORT],
-            }),
-        ),
+        ("data", ResourceSpec::Volume(VolumeSpec { zone: zone.unwrap_or_default(), size_gib: VOLUME_GIB })),
+        ("public", ResourceSpec::LoadBalancer(LoadBalancerSpec { network, firewall, role, zones, ports })),
     ]
 }
 
 impl TestedProvider<'_> {
-    /// The zone of all resources; `None` if the provider has neither zones nor subnets.
+    /// The zone of all resources; `None` if the provider has no zones.
     fn zone(&self) -> Option<String> {
-        let capabilities = self.provider.capabilities();
-        let has_zones = !capabilities.zones.is_empty() || capabilities.kinds.contains(&ResourceKind::Subnet);
-        let first = self.suite.config.zones.first().or(capabilities.zones.first());
-        has_zones.then(|| first.map_or("a", String::as_str).to_owned())
+        let zones = self.provider.capabilities().zones;
+        zones.first().map(|first| self.suite.config.zones.first().unwrap_or(first).clone())
     }
 
     /// The supported resources that machines depend on.
     pub(super) fn dependencies(&self) -> Vec<EnsureRequest> {
         let kinds = self.provider.capabilities().kinds;
-        let all = one_of_each(&self.zone().unwrap_or_default(), self.suite.config.image_source.clone());
+        let all = one_of_each(&kinds, self.zone(), self.suite.config.image_source.clone());
         let supported = all.into_iter().filter(|(_, spec)| kinds.contains(&spec.kind()));
         supported.map(|(name, spec)| self.suite.request(name, spec)).collect()
     }
@@ -86,7 +73,7 @@ impl TestedProvider<'_> {
         let disk = Disk { size_gib: VOLUME_GIB, mount: "/data".to_owned() };
         let spec = MachineSpec {
             node: node.clone(),
-            role: Role::Agent,
+            role: if attached.balancer.is_some() { Role::PublicAgent } else { Role::Agent },
             size: Size { cpus: 1, memory_mib: if grows { 2 * MEMORY_MIB } else { MEMORY_MIB }, disk_gib: 4 },
             disks: vec![disk; attached.volumes.len()],
             zone: self.zone(),
@@ -108,12 +95,10 @@ fn attachments(kinds: &[ResourceKind], first: bool) -> Attachments {
     let shared = |kind, name: &str| kinds.contains(&kind).then(|| name.to_owned());
     let first_only = |kind, name: &str| shared(kind, name).filter(|_| first);
     Attachments {
-        subnet: shared(ResourceKind::Subnet, "public"),
-        firewalls: shared(ResourceKind::Firewall, "nodes").into_iter().collect(),
+        network: shared(ResourceKind::Network, NETWORK).filter(|_| kinds.contains(&ResourceKind::Firewall)),
+        firewall: shared(ResourceKind::Firewall, "nodes"),
         address: first_only(ResourceKind::Address, "machine"),
-        key: shared(ResourceKind::Key, "access"),
-        placement: shared(ResourceKind::Placement, "spread"),
         volumes: first_only(ResourceKind::Volume, "data").into_iter().collect(),
-        balancers: shared(ResourceKind::LoadBalancer, "public").into_iter().collect(),
+        balancer: shared(ResourceKind::LoadBalancer, "public"),
     }
 }

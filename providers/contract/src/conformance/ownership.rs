@@ -10,7 +10,7 @@ impl Suite<'_> {
     pub(super) async fn unsupported(&self) -> CheckResult {
         let instance = self.open().await?;
         let kinds = instance.provider.capabilities().kinds;
-        let all = one_of_each("a", None).into_iter().map(|(_, spec)| spec);
+        let all = one_of_each(&kinds, None, None).into_iter().map(|(_, spec)| spec);
         let missing: Vec<_> = all.filter(|spec| !kinds.contains(&spec.kind())).collect();
         if missing.is_empty() {
             return Err(skipped("the provider supports every resource kind"));

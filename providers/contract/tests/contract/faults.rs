@@ -65,7 +65,7 @@ async fn start_failure(text: &str) -> Failure {
 }
 
 fn network() -> EnsureRequest {
-    let spec = ResourceSpec::Network(NetworkSpec { nodes: 1, cidr: None });
+    let spec = ResourceSpec::Network(NetworkSpec { nodes: 1, ..NetworkSpec::default() });
     let user_data = Some(UserData::new(format!("#cloud-config\ntoken: {CANARY}\n")));
     EnsureRequest { path: "here/network/nodes".parse().expect("a path"), spec, user_data }
 }

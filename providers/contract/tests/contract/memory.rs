@@ -184,7 +184,15 @@ impl MemoryProvider {
         let spec = Some(request.spec.digest());
         let id = format!("thing-{number}");
         self.created.lock().expect("a lock").push(request.path.clone());
-        ObservedResource { path: request.path.clone(), id, spec, ready: false, note: None, machine }
+        ObservedResource {
+            path: request.path.clone(),
+            id,
+            spec,
+            ready: false,
+            note: None,
+            machine,
+            address: None,
+        }
     }
 
     fn finish(&self, request: &EnsureRequest) -> Result<ObservedResource, Failure> {

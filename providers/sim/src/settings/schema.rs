@@ -30,7 +30,7 @@ pub(super) fn site() -> Value {
                     "The IPv4 range of machine addresses, from /8 to /24. Defaults to a part of 10.0.0.0/8.",
                 ),
             ),
-            ("cloud", flag("Whether the site has subnets, firewalls and other cloud resources.")),
+            ("cloud", flag("Whether the site has load balancers, firewalls and other cloud resources.")),
             ("component", component("The behavior of all components.")),
             (
                 "components",
@@ -50,10 +50,6 @@ pub(super) fn site() -> Value {
                     "The properties that cannot change on an existing machine.",
                     &json!({ "enum": properties }),
                 ),
-            ),
-            (
-                "gateways",
-                json!({ "enum": ["single", "per-zone"], "description": "The NAT gateways. Needs `cloud`." }),
             ),
             ("image", flag("Whether the site builds machine images as resources.")),
             ("instanceType", text("The instance type of new machines. A change replaces the machines.")),

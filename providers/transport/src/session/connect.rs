@@ -18,6 +18,7 @@ use crate::host_key::{HostKeyCheck, HostKeyPolicy, key_line};
 use crate::route::{Hop, Route, Target};
 use crate::session::exec::Limits;
 use crate::session::stream::{AbortOnDrop, AbortableStream, ByteStream};
+use crate::session::tunnel::Tunnel;
 use crate::session::{Inner, Session};
 
 /// The interval between keepalives on an idle connection.
@@ -174,14 +175,28 @@ impl Session {
     /// Connects and authenticates to each hop of `route`. `time_limit` covers all hops together, except for the proof
     /// of the last hop's host key: the first command on a booting machine waits long for its login session.
     pub async fn open(route: &Route, time_limit: Duration) -> Result<Self, SshError> {
+        let Target { address, port, .. } = &route.jumps.first().unwrap_or(&route.last).target;
+        let tunnel = match &route.bastion {
+            Some(bastion) => Some(bastion.tunnel(address, *port, time_limit).boxed().await?),
+            None => None,
+        };
+        Self::open_after(tunnel, route, time_limit).await
+    }
+
+    /// Like [`Self::open`], but ignores the route's bastion. `tunnel`, if given, is connected to the first hop.
+    pub(crate) async fn open_after(
+        mut tunnel: Option<Tunnel>,
+        route: &Route,
+        time_limit: Duration,
+    ) -> Result<Self, SshError> {
         let mut phase = String::new();
         let work = async {
             let mut via = None;
             for hop in &route.jumps {
-                let jump = open_hop(hop, via, &mut phase).await?;
+                let jump = open_hop(hop, tunnel.take(), via, &mut phase).await?;
                 via = Some(prove_host_key(jump, &hop.policy).await?);
             }
-            open_hop(&route.last, via, &mut phase).await
+            open_hop(&route.last, tunnel.take(), via, &mut phase).await
         };
         // Box the large handshake future so that it does not bloat every caller's future.
         let result = timeout(time_limit, work.boxed()).await;
@@ -190,14 +205,22 @@ impl Session {
     }
 }
 
-/// Opens a session to one host, through `via` if given. Keeps `phase` up to date for the timeout message.
-async fn open_hop(hop: &Hop, via: Option<Session>, phase: &mut String) -> Result<Session, SshError> {
+/// Opens a session to one host, over `tunnel` or through `via` if given. Keeps `phase` up to date for the timeout message.
+async fn open_hop(
+    hop: &Hop,
+    tunnel: Option<Tunnel>,
+    via: Option<Session>,
+    phase: &mut String,
+) -> Result<Session, SshError> {
     let (address, user) = (hop.target.to_string(), hop.target.user.clone());
     let check = HostKeyCheck::new(&hop.policy, &hop.target)?;
     *phase = format!("connecting to `{address}`");
     let abort = AbortOnDrop::default();
-    let stream =
-        AbortableStream { inner: open_stream(&hop.target, via.as_ref()).await?, abort: abort.0.clone() };
+    let inner: Box<dyn ByteStream> = match tunnel {
+        Some(tunnel) => Box::new(tunnel),
+        None => open_stream(&hop.target, via.as_ref()).await?,
+    };
+    let stream = AbortableStream { inner, abort: abort.0.clone() };
 
     *phase = format!("the SSH handshake with `{address}`");
     let info = Arc::new(ConnectionInfo::default());

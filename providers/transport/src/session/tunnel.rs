@@ -35,7 +35,7 @@ impl Session {
             russh::Error::ChannelOpenFailure(reason) => SshError::TunnelRefused {
                 address: self.address().to_owned(),
                 destination: format!("{host}:{port}"),
-                reason: format!("{reason:?}"),
+                reason,
             },
             _ => self.lost(),
         });

@@ -1,8 +1,12 @@
 //! Tests with hosts in separate network namespaces: jump hosts and link failure.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use castrum_transport::{Auth, ClientConfig, Limits, RouteRequest, Session, SshErrorKind, Stdin};
+use castrum_transport::{
+    Auth, Bastion, ClientConfig, HostKeyPolicy, Limits, Route, RouteRequest, Session, SshError, SshErrorKind,
+    Stdin,
+};
 
 use crate::support::{KeyPair, Server, Setup, TIMEOUT};
 
@@ -109,4 +113,44 @@ async fn dead_link_is_detected_before_the_command_timeout() {
     assert_eq!(idle.unwrap_err().kind(), SshErrorKind::Lost);
     assert_eq!(stream.unwrap_err().kind(), SshErrorKind::Lost);
     assert!(cut.elapsed() < Duration::from_secs(40), "{:?}", cut.elapsed());
+}
+
+fn bastion(server: &Server, policy: HostKeyPolicy) -> Arc<Bastion> {
+    Arc::new(Bastion::new("gate".to_owned(), Ok(Route::direct(server.target(), server.auth(), policy))))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bastion_shares_one_session_and_reconnects_after_it_ends() {
+    let (jump_host, inner) = jump_host_and_inner();
+    let bastion = bastion(&jump_host, jump_host.pinned());
+    let route = Route::direct(inner.target(), inner.auth(), inner.pinned()).behind(Some(&bastion));
+    let logins = || std::fs::read_to_string(jump_host.path("log")).unwrap().matches("Accepted").count();
+    for expected in [1, 2] {
+        let upload = || async {
+            let session = Session::open(&route, TIMEOUT).await.unwrap();
+            let counted = session.check("wc -c", vec![1; 5_000_000], &Limits::default()).await.unwrap();
+            assert_eq!(&counted.stdout[..], b"5000000\n");
+        };
+        tokio::join!(upload(), upload(), upload());
+        assert_eq!(logins(), expected);
+        let session = bastion.session().await.unwrap();
+        session.close().await;
+        session.closed().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn errors_distinguish_the_bastion_from_the_machine_behind_it() {
+    let open = Server::start();
+    let strict = Server::with(&Setup { config: "AllowTcpForwarding no\n".to_owned(), ..Setup::default() });
+    let cases = [
+        (bastion(&open, open.pinned()), SshErrorKind::Unreachable, false),
+        (bastion(&open, strict.pinned()), SshErrorKind::HostKey, true),
+        (bastion(&strict, strict.pinned()), SshErrorKind::Refused, true),
+    ];
+    for (bastion, kind, is_at_fault) in cases {
+        let error = bastion.tunnel("127.0.0.1", 1, TIMEOUT).await.err().unwrap();
+        assert_eq!((error.kind(), matches!(error, SshError::Bastion { .. })), (kind, is_at_fault), "{error}");
+        assert!(error.to_string().contains("bastion `gate`") && error.hint().is_some(), "{error}");
+    }
 }

@@ -76,6 +76,7 @@ fn resource(cluster: &ClusterView<'_>, path: &ResourcePath) -> Value {
         _ => "up to date",
     };
     let machine = observed.and_then(|observed| observed.machine.as_ref());
+    let address = machine.and_then(|machine| machine.public_address.or(machine.address));
     json!({
         "path": path,
         "site": path.site,
@@ -85,7 +86,7 @@ fn resource(cluster: &ClusterView<'_>, path: &ResourcePath) -> Value {
         "id": observed.map(|observed| &observed.id),
         "note": observed.and_then(|observed| observed.note.as_ref()),
         "power": machine.map(|machine| machine.power),
-        "address": machine.and_then(|machine| machine.public_address.or(machine.address)),
+        "address": address.map(|address| address.to_string()).or_else(|| observed?.address.clone()),
         "created_at": machine.map(|machine| machine.created_at),
     })
 }

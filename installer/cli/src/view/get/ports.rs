@@ -9,12 +9,12 @@
 //! | `anywhere` | any address |
 //!
 //! A component's external ports are open to `admin` on masters and private agents, and to `anywhere` on public
-//! agents. A group's `openPorts` are open to `anywhere`.
+//! agents. A group's `openPorts` are open to `anywhere`, in a cloud on all of the site's nodes with the group's role.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_config::stack::PortScope;
-use castrum_model::names::{GroupName, Role};
+use castrum_model::names::{GroupName, ResourceKind, Role};
 use castrum_model::network::{AGENT_PORT, Port, Protocol};
 use castrum_model::resource::ResourceSpec;
 use serde_json::{Value, json};
@@ -139,12 +139,22 @@ pub(super) fn firewall(cluster: &ClusterView<'_>, filter: &Filter) -> Vec<Value>
 
 /// Returns the groups of the matching nodes, with their role and external ports.
 fn groups<'a>(cluster: &ClusterView<'a>, filter: &Filter) -> BTreeMap<&'a GroupName, (Role, BTreeSet<Port>)> {
-    let mut groups: BTreeMap<&GroupName, (Role, BTreeSet<Port>)> = BTreeMap::new();
-    for node in cluster.desired.nodes.values().filter(|node| filter.matches(node)) {
-        let group = groups.entry(&node.group).or_insert_with(|| (node.role, BTreeSet::new()));
-        if let Some(ResourceSpec::Machine(spec)) = cluster.desired.resources.get(&node.machine) {
-            group.1.extend(spec.open_ports.iter().copied());
+    let resources = &cluster.desired.resources;
+    let firewalls = resources.keys().filter(|path| path.kind == ResourceKind::Firewall);
+    let clouds: BTreeSet<_> = firewalls.map(|path| &path.site).collect();
+    let by_group: BTreeMap<_, _> = cluster.desired.nodes.values().map(|node| (&node.group, node)).collect();
+    let mut groups = BTreeMap::new();
+    for node in by_group.values().filter(|node| filter.matches(node)) {
+        let (site, mut ports) = (&node.machine.site, BTreeSet::new());
+        for other in by_group.values().filter(|other| other.role == node.role && other.machine.site == *site)
+        {
+            if (other.group == node.group || clouds.contains(site))
+                && let Some(ResourceSpec::Machine(spec)) = resources.get(&other.machine)
+            {
+                ports.extend(spec.open_ports.iter().copied());
+            }
         }
+        groups.insert(&node.group, (node.role, ports));
     }
     groups
 }

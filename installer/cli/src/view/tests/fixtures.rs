@@ -172,7 +172,15 @@ pub(super) fn machine(case: &Case, name: &NodeName, power: PowerState, last: u8)
         created_at: Timestamp(T),
         incarnation: "one".to_owned(),
     };
-    ObservedResource { path, id: format!("i-{last}"), spec, ready: true, note: None, machine: Some(machine) }
+    ObservedResource {
+        path,
+        id: format!("i-{last}"),
+        spec,
+        ready: true,
+        note: None,
+        machine: Some(machine),
+        address: None,
+    }
 }
 
 pub(super) fn status(case: &Case, name: &NodeName) -> NodeStatus {
@@ -338,6 +346,7 @@ pub(super) fn hostile(text: &str) -> Case {
         ready: true,
         note: Some(text.to_owned()),
         machine: None,
+        address: None,
     });
     for blocked in &mut case.plan.blocked {
         blocked.subject = Subject::Resource { path: surplus.clone() };

@@ -57,6 +57,20 @@ fn status_shows_nodes_components_and_problems() {
 }
 
 #[test]
+fn status_lists_the_public_addresses_of_nodes_without_a_load_balancer() {
+    let mut case = small();
+    for machine in case.observed.resources.values_mut().filter_map(|resource| resource.machine.as_mut()) {
+        machine.public_address = Some([203, 0, 113, 7].into());
+    }
+    let status = status_json(&case.cluster(), NOW);
+    let endpoints = status["endpoints"].as_array().unwrap();
+    let roles: Vec<_> = endpoints.iter().map(|endpoint| endpoint["role"].as_str().unwrap()).collect();
+    assert_eq!(roles, ["master", "master", "master", "public-agent"]);
+    let text = status_text(&case.cluster(), &opts(60));
+    assert!(text.contains("203.0.113.7  80/tcp, 8080/tcp"), "{text}");
+}
+
+#[test]
 fn status_of_a_cluster_without_resources_says_that_it_does_not_exist() {
     let mut case = blank(GROUPS);
     case.observed = castrum_planner::observed::Observed::default();

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use aws_sdk_ec2::types::{IpPermission, IpRange, Ipv6Range, PrefixListId, UserIdGroupPair};
 use castrum_model::names::Digest;
-use castrum_model::network::Port;
+use castrum_model::network::PortRange;
 
 /// The description that Castrum gives its rules, to tell them from manually added ones.
-pub(crate) const RULE_DESCRIPTION: &str = "castrum";
+const RULE_DESCRIPTION: &str = "castrum";
 
 /// Allows a port range from one source.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,9 +30,8 @@ pub(crate) enum Source {
 }
 
 impl Rule {
-    pub(crate) fn for_port(port: Port, source: Source) -> Self {
-        let (protocol, number) = (port.protocol.as_str().to_owned(), port.number.into());
-        Self { protocol, from: number, to: number, source }
+    pub(crate) fn new(PortRange { protocol, first, last }: PortRange, source: Source) -> Self {
+        Self { protocol: protocol.as_str().to_owned(), from: first.into(), to: last.into(), source }
     }
 
     pub(crate) fn everything(source: Source) -> Self {
@@ -85,48 +84,49 @@ pub(crate) fn digest(rules: &Rules) -> String {
     Digest::of(lines.concat().as_bytes()).short().to_owned()
 }
 
-/// Converts rules to the EC2 API type.
-pub(crate) fn permissions(rules: impl Iterator<Item = Rule>) -> Vec<IpPermission> {
-    let permission = |rule: Rule| {
-        let all = rule.protocol == "-1";
-        let permission = IpPermission::builder().ip_protocol(rule.protocol);
-        let permission =
-            permission.set_from_port((!all).then_some(rule.from)).set_to_port((!all).then_some(rule.to));
-        let permission = match rule.source {
-            Source::V4(id) => {
-                permission.ip_ranges(IpRange::builder().cidr_ip(id).description(RULE_DESCRIPTION).build())
-            }
-            Source::V6(id) => permission
-                .ipv6_ranges(Ipv6Range::builder().cidr_ipv6(id).description(RULE_DESCRIPTION).build()),
-            Source::Group(id) => permission.user_id_group_pairs(
-                UserIdGroupPair::builder().group_id(id).description(RULE_DESCRIPTION).build(),
-            ),
-            Source::List(id) => permission.prefix_list_ids(
-                PrefixListId::builder().prefix_list_id(id).description(RULE_DESCRIPTION).build(),
-            ),
-        };
-        permission.build()
+pub(crate) fn to_authorize(rules: &Rules) -> Vec<IpPermission> {
+    rules.iter().map(|rule| permission(rule.clone(), Some(RULE_DESCRIPTION.to_owned()))).collect()
+}
+
+/// Omits the descriptions, because a description must match that of the existing rule.
+pub(crate) fn to_revoke(rules: &Rules) -> Vec<IpPermission> {
+    rules.iter().map(|rule| permission(rule.clone(), None)).collect()
+}
+
+fn permission(Rule { protocol, from, to, source }: Rule, text: Option<String>) -> IpPermission {
+    let has_ports = protocol != "-1";
+    let permission = IpPermission::builder().ip_protocol(protocol);
+    let permission = permission.set_from_port(has_ports.then_some(from)).set_to_port(has_ports.then_some(to));
+    let permission = match source {
+        Source::V4(id) => permission.ip_ranges(IpRange::builder().cidr_ip(id).set_description(text).build()),
+        Source::V6(id) => {
+            permission.ipv6_ranges(Ipv6Range::builder().cidr_ipv6(id).set_description(text).build())
+        }
+        Source::Group(id) => permission
+            .user_id_group_pairs(UserIdGroupPair::builder().group_id(id).set_description(text).build()),
+        Source::List(id) => permission
+            .prefix_list_ids(PrefixListId::builder().prefix_list_id(id).set_description(text).build()),
     };
-    rules.map(permission).collect()
+    permission.build()
 }
 
 #[cfg(test)]
 mod tests {
-    use castrum_model::network::Protocol;
+    use castrum_model::network::{Port, Protocol};
 
     use super::*;
 
     fn open_to_all(ports: &[u16]) -> Rules {
         let sources = [Source::V4("0.0.0.0/0".to_owned()), Source::V6("::/0".to_owned())];
         let ports = ports.iter().map(|number| Port { number: *number, protocol: Protocol::Tcp });
-        ports.flat_map(|port| sources.clone().map(|source| Rule::for_port(port, source))).collect()
+        ports.flat_map(|port| sources.clone().map(|source| Rule::new(port.into(), source))).collect()
     }
 
     #[test]
     fn rules_round_trip_through_the_ec2_types() {
         let rules = open_to_all(&[80, 443]);
         assert_eq!(rules.len(), 4);
-        let existing = present(&permissions(rules.clone().into_iter()));
+        let existing = present(&to_authorize(&rules));
         assert!(existing.iter().all(|(_, ours)| *ours));
         let existing: Rules = existing.into_iter().map(|(rule, _)| rule).collect();
         assert_eq!((digest(&existing), &existing), (digest(&rules), &rules));
@@ -153,7 +153,7 @@ mod tests {
         let all = all.user_id_group_pairs(UserIdGroupPair::builder().group_id("sg-1").build()).build();
         let rule = present(&[all])[0].0.clone();
         assert_eq!(rule.to_string(), "all traffic from sg-1");
-        let again = permissions(std::iter::once(rule));
+        let again = to_revoke(&[rule].into());
         assert_eq!((again[0].from_port(), again[0].to_port()), (None, None));
     }
 }

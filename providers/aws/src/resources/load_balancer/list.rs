@@ -2,24 +2,22 @@
 //!
 //! The ELB API cannot filter by tag, so listings are narrowed by a name prefix and ownership is then checked by tag.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use aws_sdk_elasticloadbalancingv2::types::{
-    Listener, LoadBalancer, Tag, TargetDescription, TargetGroup, TargetHealthStateEnum,
+    Listener, LoadBalancer, ProtocolEnum, Tag, TargetDescription, TargetGroup, TargetHealthStateEnum,
 };
+use castrum_kit::failure::not_ready;
+use castrum_kit::labels::Labels;
 use castrum_model::names::{ClusterId, Digest, ResourcePath};
 use castrum_provider::Failure;
 use futures_util::future::try_join_all;
 
-use crate::failure::{SdkResult, not_ready};
-use crate::labels::{OwnerTags, Tags};
+use crate::cloud::Aws;
+use crate::failure::{NOT_FOUND, SdkResult};
+use crate::labels::OwnerTags;
 use crate::list::{OwnedObject, Scope};
-use crate::site::AwsProvider;
 
-/// The part name under which a load balancer's target group ARNs are cached.
-pub(crate) const TARGETS: &str = "target-groups";
-/// ELB error code patterns for an object that does not exist.
-const ELB_NOT_FOUND: &[&str] = &["*NotFound", "*NotFoundException"];
 /// The maximum number of ARNs in one `DescribeTags` call.
 const BATCH: usize = 20;
 
@@ -30,11 +28,19 @@ pub(crate) struct Balancer {
     pub(crate) listeners: Vec<Listener>,
 }
 
-/// A target group with its registered instances.
+/// A target group with its instances.
 #[derive(Debug, Clone)]
 pub(crate) struct Targets {
     pub(crate) inner: TargetGroup,
-    pub(crate) machines: BTreeSet<String>,
+    pub(crate) machines: BTreeMap<String, Membership>,
+}
+
+/// The state of an instance in a target group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Membership {
+    /// Healthy or not.
+    Registered,
+    Draining,
 }
 
 /// Listed load balancers and target groups.
@@ -44,25 +50,36 @@ pub(crate) struct Balancers {
     pub(crate) targets: Vec<OwnedObject<Targets>>,
 }
 
-pub(crate) fn elb_tags(tags: &Tags) -> Vec<Tag> {
-    tags.iter().map(|(key, value)| Tag::builder().key(*key).value(value).build()).collect()
+pub(crate) fn elb_tags(tags: &Labels) -> Vec<Tag> {
+    tags.iter().map(|(key, value)| Tag::builder().key(key).value(value).build()).collect()
 }
 
-fn prefix(cluster: &ClusterId) -> String {
+pub(crate) fn name_prefix(cluster: &ClusterId) -> String {
     format!("c{cluster}-")
 }
 
 /// The name of a load balancer. It is short enough that target groups can add a port suffix within the limit
 /// of 32 characters.
 pub(crate) fn name(cluster: &ClusterId, path: &ResourcePath) -> String {
-    format!("{}{}", prefix(cluster), &Digest::of(path.to_string().as_bytes()).as_str()[..10])
+    format!("{}{}", name_prefix(cluster), &Digest::of(path.to_string().as_bytes()).as_str()[..10])
+}
+
+/// Identifies a protocol and port in the name of a target group, as in `t443`.
+pub(crate) fn port_suffix(protocol: Option<&ProtocolEnum>, port: Option<i32>) -> String {
+    let letter = match protocol {
+        Some(ProtocolEnum::Tcp) => 't',
+        Some(ProtocolEnum::Udp) => 'u',
+        Some(ProtocolEnum::TcpUdp) => 'b',
+        _ => 'x',
+    };
+    format!("{letter}{}", port.unwrap_or_default())
 }
 
 /// Lists the cluster's load balancers and target groups.
-pub(crate) async fn list(aws: &AwsProvider, scope: Scope<'_>) -> Result<Balancers, Failure> {
-    let name_prefix = match scope {
-        Scope::All => prefix(&aws.cluster),
-        Scope::One(path) => name(&aws.cluster, path),
+pub(crate) async fn list(aws: &Aws, scope: Scope<'_>) -> Result<Balancers, Failure> {
+    let prefix = match scope {
+        Scope::All => name_prefix(&aws.site.cluster),
+        Scope::One(path) | Scope::Part(path, _) => name(&aws.site.cluster, path),
     };
     let (mut balancers, mut targets) = tokio::try_join!(
         async {
@@ -74,19 +91,19 @@ pub(crate) async fn list(aws: &AwsProvider, scope: Scope<'_>) -> Result<Balancer
             pages.try_collect().await.classify("DescribeTargetGroups")
         },
     )?;
-    let has_prefix = |name: Option<&str>| name.is_some_and(|name| name.starts_with(&name_prefix));
+    let has_prefix = |name: Option<&str>| name.is_some_and(|name| name.starts_with(&prefix));
     balancers.retain(|balancer| has_prefix(balancer.load_balancer_name()));
     targets.retain(|group| has_prefix(group.target_group_name()));
     let arns = balancers.iter().filter_map(LoadBalancer::load_balancer_arn);
     let arns: Vec<String> =
         arns.chain(targets.iter().filter_map(TargetGroup::target_group_arn)).map(str::to_owned).collect();
     let mut labels = labels(aws, &arns).await?;
-    labels.retain(|_, label| scope.includes(aws, &label.path));
+    labels.retain(|_, label| scope.includes(aws, label));
     // Require the name that derives from the path, which excludes copies that merely have our tags.
     let ours = |arn: Option<String>, found: Option<&str>, suffix: &str| {
         let id = arn?;
         let label = labels.get(&id)?;
-        (found?.strip_suffix(suffix)? == name(&aws.cluster, &label.path)).then(|| (label.clone(), id))
+        (found?.strip_suffix(suffix)? == name(&aws.site.cluster, &label.path)).then(|| (label.clone(), id))
     };
     let balancers = balancers.into_iter().filter_map(|inner| {
         Some((ours(inner.load_balancer_arn.clone(), inner.load_balancer_name(), "")?, inner))
@@ -96,29 +113,30 @@ pub(crate) async fn list(aws: &AwsProvider, scope: Scope<'_>) -> Result<Balancer
         Ok::<_, Failure>(OwnedObject { label, id, inner: Balancer { inner, listeners } })
     });
     let targets = targets.into_iter().filter_map(|inner| {
-        let protocol = inner.protocol()?.as_str().get(..1)?.to_lowercase();
-        let suffix = format!("-{protocol}{}", inner.port()?);
+        let suffix = format!("-{}", port_suffix(inner.protocol(), inner.port()));
         Some((ours(inner.target_group_arn.clone(), inner.target_group_name(), &suffix)?, inner))
     });
     let targets = targets.map(|((label, id), inner)| async move {
-        let machines = registered(aws, &id).await?;
+        let machines = members(aws, &id).await?;
         Ok::<_, Failure>(OwnedObject { label, id, inner: Targets { inner, machines } })
     });
     let (balancers, targets) = tokio::try_join!(try_join_all(balancers), try_join_all(targets))?;
     Ok(Balancers { balancers, targets })
 }
 
-async fn labels(aws: &AwsProvider, arns: &[String]) -> Result<BTreeMap<String, OwnerTags>, Failure> {
+async fn labels(aws: &Aws, arns: &[String]) -> Result<BTreeMap<String, OwnerTags>, Failure> {
     let mut labels = BTreeMap::new();
     for batch in arns.chunks(BATCH) {
         let call = aws.elb.describe_tags().set_resource_arns(Some(batch.to_vec()));
-        let Some(found) = call.send().await.tolerate("DescribeTags", ELB_NOT_FOUND)? else {
+        let Some(found) = call.send().await.tolerate("DescribeTags", NOT_FOUND)? else {
             // An object was deleted after it was listed, so the caller must list again.
             return Err(not_ready("load balancers changed while they were being listed".to_owned()));
         };
         for described in found.tag_descriptions() {
-            let tags = described.tags().iter().filter_map(|tag| Some((tag.key()?, tag.value()?)));
-            if let (Some(arn), Some(label)) = (described.resource_arn(), OwnerTags::read(&aws.cluster, tags))
+            let tags =
+                described.tags().iter().filter_map(|tag| tag.key.clone().zip(tag.value.clone())).collect();
+            if let (Some(arn), Some(label)) =
+                (described.resource_arn(), OwnerTags::read(&aws.site.cluster, tags))
             {
                 labels.insert(arn.to_owned(), label);
             }
@@ -127,34 +145,39 @@ async fn labels(aws: &AwsProvider, arns: &[String]) -> Result<BTreeMap<String, O
     Ok(labels)
 }
 
-async fn listeners(aws: &AwsProvider, balancer: &str) -> Result<Vec<Listener>, Failure> {
+async fn listeners(aws: &Aws, balancer: &str) -> Result<Vec<Listener>, Failure> {
     let call = aws.elb.describe_listeners().load_balancer_arn(balancer).into_paginator().items().send();
-    Ok(call.try_collect().await.tolerate("DescribeListeners", ELB_NOT_FOUND)?.unwrap_or_default())
+    Ok(call.try_collect().await.tolerate("DescribeListeners", NOT_FOUND)?.unwrap_or_default())
 }
 
-/// The instances that are registered with a target group, healthy or not, except draining ones.
-pub(crate) async fn registered(aws: &AwsProvider, targets: &str) -> Result<BTreeSet<String>, Failure> {
+/// The instances in a target group.
+pub(crate) async fn members(aws: &Aws, targets: &str) -> Result<BTreeMap<String, Membership>, Failure> {
     let call = aws.elb.describe_target_health().target_group_arn(targets);
-    let found = call.send().await.tolerate("DescribeTargetHealth", ELB_NOT_FOUND)?;
-    let Some(found) = found else { return Ok(BTreeSet::new()) };
-    let existing = found.target_health_descriptions().iter().filter(|described| {
-        let state = described.target_health().and_then(|health| health.state());
-        state != Some(&TargetHealthStateEnum::Draining)
+    let found = call.send().await.tolerate("DescribeTargetHealth", NOT_FOUND)?;
+    let found = found.and_then(|found| found.target_health_descriptions).unwrap_or_default();
+    let members = found.into_iter().filter_map(|described| {
+        let membership = match described.target_health.and_then(|health| health.state) {
+            Some(TargetHealthStateEnum::Draining | TargetHealthStateEnum::UnhealthyDraining) => {
+                Membership::Draining
+            }
+            _ => Membership::Registered,
+        };
+        Some((described.target?.id?, membership))
     });
-    Ok(existing.filter_map(|described| described.target()?.id.clone()).collect())
+    Ok(members.collect())
 }
 
-pub(crate) async fn register(aws: &AwsProvider, targets: &str, machine: &str) -> Result<(), Failure> {
+pub(crate) async fn register(aws: &Aws, targets: &str, machine: &str) -> Result<(), Failure> {
     let target = TargetDescription::builder().id(machine).build();
     let call = aws.elb.register_targets().target_group_arn(targets).targets(target);
     call.send().await.classify("RegisterTargets")?;
     Ok(())
 }
 
-pub(crate) async fn deregister(aws: &AwsProvider, targets: &str, machine: &str) -> Result<(), Failure> {
+pub(crate) async fn deregister(aws: &Aws, targets: &str, machine: &str) -> Result<(), Failure> {
     let target = TargetDescription::builder().id(machine).build();
     let call = aws.elb.deregister_targets().target_group_arn(targets).targets(target);
-    call.send().await.tolerate("DeregisterTargets", &[ELB_NOT_FOUND, &["InvalidTarget*"]].concat()).map(drop)
+    call.send().await.tolerate("DeregisterTargets", &[NOT_FOUND, &["InvalidTarget*"]].concat()).map(drop)
 }
 
 #[cfg(test)]
@@ -168,6 +191,6 @@ mod tests {
         let (edge, other) = (path("here/load-balancer/edge"), path("there/load-balancer/edge"));
         assert!(format!("{}-u65535", name(&cluster, &edge)).len() <= 32);
         assert_ne!(name(&cluster, &edge), name(&cluster, &other));
-        assert!(name(&cluster, &edge).starts_with(&prefix(&cluster)));
+        assert!(name(&cluster, &edge).starts_with(&name_prefix(&cluster)));
     }
 }

@@ -1,0 +1,28 @@
+# yaml-language-server: $schema=../schema/blueprint.schema.json
+
+# A cluster in an OpenStack project. Credentials come from your clouds.yaml.
+apiVersion: castrum/v1
+name: demo
+
+sites:
+  cloud:
+    provider: openstack
+    settings:
+      # The entry of your clouds.yaml.
+      cloud: openstack
+      # Address ranges that may administer the cluster. Put the address that you run `castrum` from here.
+      admin: [203.0.113.7/32]
+
+groups:
+  masters: { role: master, count: 3, size: { cpus: 2, memory: 4GiB, disk: 20GiB } }
+  # Private subnets, with outbound traffic through a NAT gateway.
+  agents:
+    role: agent
+    count: 2
+    size: { cpus: 2, memory: 4GiB, disk: 20GiB }
+  # Reachable from outside through a load balancer. The edge proxy runs here.
+  public: { role: public-agent, count: 1, openPorts: [8080/tcp] }
+
+stack: { name: swarm }
+
+timeouts: { boot: 10m }

@@ -1,0 +1,72 @@
+//! The addresses at which clients reach the cluster: those of load balancers, or else the public addresses of nodes.
+
+use std::collections::BTreeSet;
+
+use castrum_model::names::{ResourcePath, Role};
+use castrum_model::network::Port;
+use castrum_model::resource::ResourceSpec;
+use serde_json::{Value, json};
+
+use super::ClusterView;
+use super::names::natural;
+use super::style::{Text, comma_list};
+use super::table::{Table, cell};
+
+/// The maximum number of endpoints shown on a terminal.
+const MAX_SHOWN: usize = 12;
+
+struct Endpoint<'a> {
+    resource: &'a ResourcePath,
+    role: Role,
+    address: String,
+    ports: &'a [Port],
+}
+
+fn endpoints<'a>(cluster: &ClusterView<'a>) -> Vec<Endpoint<'a>> {
+    let (mut all, mut balanced) = (Vec::new(), BTreeSet::new());
+    // A site's load balancers sort before its machines.
+    for (resource, spec) in cluster.desired.resources.iter() {
+        let Some(observed) = cluster.observed.resources.get(resource) else { continue };
+        let (role, address, ports) = match spec {
+            ResourceSpec::LoadBalancer(balancer) if observed.address.is_some() => {
+                balanced.insert((&resource.site, balancer.role));
+                (balancer.role, observed.address.clone(), &balancer.ports)
+            }
+            ResourceSpec::Machine(machine)
+                if machine.role != Role::Agent && !balanced.contains(&(&resource.site, machine.role)) =>
+            {
+                let address = observed.machine.as_ref().and_then(|machine| machine.public_address);
+                (machine.role, address.map(|address| address.to_string()), &machine.open_ports)
+            }
+            _ => continue,
+        };
+        all.extend(address.map(|address| Endpoint { resource, role, address, ports }));
+    }
+    all.sort_by_key(|endpoint| (&endpoint.resource.site, endpoint.role, natural(&endpoint.resource.name)));
+    all
+}
+
+/// Adds the section that lists the endpoints, unless there are none.
+pub(super) fn endpoint_section(text: &mut Text, cluster: &ClusterView<'_>) {
+    let (all, opts) = (endpoints(cluster), text.opts);
+    if all.is_empty() {
+        return;
+    }
+    let mut table = Table::new(&["RESOURCE", "ROLE", "ADDRESS", "PORTS"]).optional_columns(&["ROLE"]);
+    for Endpoint { resource, role, address, ports } in all.iter().take(opts.limit(MAX_SHOWN)) {
+        table.row([cell(resource.to_string()), cell(role.as_str()), cell(address), cell(comma_list(*ports))]);
+    }
+    text.heading("Endpoints");
+    text.out.push_str(&table.render(&opts));
+    if all.len() > opts.limit(MAX_SHOWN) {
+        text.line(&format!("and {} more; `castrum get resources` lists all", all.len() - MAX_SHOWN));
+    }
+}
+
+pub(super) fn endpoints_json(cluster: &ClusterView<'_>) -> Vec<Value> {
+    let fields = |Endpoint { resource, role, address, ports }: Endpoint<'_>| {
+        let ports: Vec<_> = ports.iter().map(Port::to_string).collect();
+        json!({ "resource": resource, "site": resource.site, "role": role, "address": address, "ports": ports })
+    };
+    endpoints(cluster).into_iter().map(fields).collect()
+}

@@ -1,0 +1,73 @@
+//! Tests state in Azure Blob Storage against Azurite, Microsoft's emulator.
+
+use std::io::{BufRead as _, BufReader};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+use crate::APPLY;
+use crate::team::Team;
+
+const ACCOUNT: &str = "team";
+/// The account key, in Base64.
+const KEY: &str = "dGhlLWtleS1vZi10aGUtYWNjb3VudA==";
+
+/// A running Azurite (`azurite.py`) with the container `clusters`.
+struct Azurite {
+    child: Child,
+    endpoint: String,
+}
+
+impl Azurite {
+    fn start() -> Self {
+        let mut child = Command::new("python3")
+            .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/state/azurite.py"))
+            .arg(Path::new(env!("CARGO_TARGET_TMPDIR")).join("azurite"))
+            .args([ACCOUNT, KEY])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("Python runs");
+        let mut line = String::new();
+        BufReader::new(child.stdout.take().expect("a pipe")).read_line(&mut line).expect("a line");
+        let port: u16 = line.trim().parse().expect("the emulator should print its port");
+        Self { child, endpoint: format!("http://127.0.0.1:{port}") }
+    }
+
+    fn team(&self, container: &str) -> Team {
+        let mut team = Team::new(&format!("url: \"az://{container}/small\""));
+        // Azurite needs the account in the URL's path, which `state.endpoint` does not allow.
+        team.environment = vec![
+            ("AZURE_STORAGE_USE_EMULATOR", "true".to_owned()),
+            ("AZURITE_BLOB_STORAGE_URL", self.endpoint.clone()),
+            ("AZURE_STORAGE_ACCOUNT_NAME", ACCOUNT.to_owned()),
+            ("AZURE_STORAGE_ACCOUNT_KEY", KEY.to_owned()),
+        ];
+        team
+    }
+}
+
+impl Drop for Azurite {
+    fn drop(&mut self) {
+        // `wait` closes the standard input, at whose end the emulator exits.
+        self.child.wait().ok();
+    }
+}
+
+#[test]
+#[ignore = "needs Node.js, and installs Azurite with npm"]
+fn checkouts_share_their_state_in_a_blob_container() {
+    let azurite = Azurite::start();
+    let team = azurite.team("clusters");
+    let (ada, ben) = (team.checkout("ada"), team.checkout("ben"));
+    ben.run(&["status"]).assert(1, &["does not exist yet"]);
+    // Taking the lease also verifies that the store enforces conditional writes.
+    ada.run(&APPLY).assert(0, &["everything is healthy"]);
+    assert!(ben.run(&["status"]).assert(0, &[]).out.contains("5 of 5 nodes healthy"));
+    ben.run(&APPLY).assert(0, &["everything is healthy"]);
+    assert_eq!(ada.lock(), ben.lock());
+    let events = ben.run(&["events", "--all", "-o", "json"]).assert(0, &[]).out;
+    assert_eq!(events.matches("run-started").count(), 2, "{events}");
+    ben.run(&["destroy", "--yes"]).assert(0, &[]);
+    ada.run(&["plan", "--detailed-exitcode"]).assert(2, &[]);
+    azurite.team("nowhere").checkout("ada").run(&["status"]).assert(1, &["the bucket does not exist"]);
+}

@@ -1,0 +1,47 @@
+//! The bastions of a cluster's sites. All connections of one command share one SSH session to each.
+
+use std::sync::Arc;
+
+use castrum_model::names::SiteName;
+use castrum_planner::lock::Lock;
+use castrum_provider::{Failure, FailureClass};
+use castrum_provider_ssh::SshOptions;
+use castrum_transport::Bastion;
+
+use super::context::Context;
+use super::frontend::Frontend;
+use crate::fleet::Bastions;
+use crate::text::{chain, clean};
+
+impl Context {
+    /// The bastions of the declared sites, and of the former sites in `lock`. Connects to none of them.
+    pub(super) fn bastions(&self, lock: &Lock) -> &Bastions {
+        self.bastions.get_or_init(|| {
+            let declared = self.blueprint.sites.iter().map(|(name, site)| (name, &site.bastion));
+            let former = lock.pins.former_sites(&self.blueprint).map(|(name, site)| (name, &site.bastion));
+            let bastions = declared.chain(former).filter_map(|(site, host)| {
+                let host = host.as_ref()?;
+                let route = SshOptions::from_environment().and_then(|options| options.route(host));
+                Some((site.clone(), Arc::new(Bastion::new(host.address.clone(), route))))
+            });
+            bastions.collect()
+        })
+    }
+}
+
+/// Logs in to the site's bastion, if it has one. Returns the failure, which always has a hint.
+pub(super) async fn bastion_failure(bastions: &Bastions, site: &SiteName) -> Option<Failure> {
+    let error = bastions.get(site)?.session().await.err()?;
+    let hint = error.hint().unwrap_or_else(|| format!("check `sites.{site}.bastion`"));
+    Some(Failure::new(FailureClass::Denied, chain(&error)).with_hint(hint))
+}
+
+/// Warns about each bastion that cannot be used. Otherwise the nodes behind it would be unreachable for no visible reason.
+pub(super) async fn warn_about_bastions(bastions: &Bastions, frontend: &dyn Frontend) {
+    for site in bastions.keys() {
+        if let Some(Failure { message, hint, .. }) = bastion_failure(bastions, site).await {
+            let (message, hint) = (clean(&message), clean(&hint.unwrap_or_default()));
+            frontend.note(&format!("warning: site `{site}`: {message}\nhint: {hint}\n"));
+        }
+    }
+}

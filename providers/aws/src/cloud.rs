@@ -1,0 +1,174 @@
+//! The AWS account and region: API clients, identity, zones and instance types.
+
+use std::collections::BTreeSet;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use aws_config::retry::RetryConfig;
+use aws_config::timeout::TimeoutConfig;
+use aws_config::{BehaviorVersion, Region};
+use aws_sdk_ec2::types::{ArchitectureType, InstanceTypeInfo, LocationType, Subnet};
+use aws_smithy_http_client::tls;
+use castrum_kit::cidr;
+use castrum_kit::failure::invalid;
+use castrum_kit::preflight::Demand;
+use castrum_kit::settings::{CloudSettings, parse};
+use castrum_kit::sizes::MachineType;
+use castrum_kit::{Cloud, PowerAction, Site};
+use castrum_model::network::Ipv4Net;
+use castrum_model::settings::{SettingProblem, Settings};
+use castrum_provider::{Capabilities, Failure, ObservedResource};
+use tokio::sync::OnceCell;
+
+use crate::cache::Cache;
+use crate::failure::SdkResult;
+use crate::list::filter;
+use crate::resources::machine;
+use crate::settings::AwsSettings;
+use crate::{images, preflight, settings};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The instance families from which a machine's size selects a type. The first one with a type of that size wins.
+const FAMILIES: [&str; 11] = ["t3", "c7i", "m7i-flex", "m7i", "r7i", "c6i", "m6i", "r6i", "c5", "m5", "r5"];
+
+/// The provider for one AWS site.
+pub(crate) struct Aws {
+    pub(crate) site: Site,
+    pub(crate) settings: AwsSettings,
+    pub(crate) ec2: aws_sdk_ec2::Client,
+    pub(crate) elb: aws_sdk_elasticloadbalancingv2::Client,
+    sts: aws_sdk_sts::Client,
+    /// The subnets of the site's existing VPC.
+    pub(crate) existing_subnets: OnceCell<Vec<Subnet>>,
+    instance_types: OnceCell<Vec<MachineType>>,
+    cache: Mutex<Cache>,
+}
+
+impl Aws {
+    pub(crate) fn cache(&self) -> MutexGuard<'_, Cache> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn list_instance_types(&self) -> Result<Vec<MachineType>, Failure> {
+        let pages = self.ec2.describe_instance_types().into_paginator().items().send();
+        Ok(pages
+            .try_collect()
+            .await
+            .classify("DescribeInstanceTypes")?
+            .iter()
+            .filter_map(machine_type)
+            .collect())
+    }
+}
+
+fn machine_type(info: &InstanceTypeInfo) -> Option<MachineType> {
+    let name = info.instance_type()?.as_str();
+    let (family, size) = name.split_once('.')?;
+    // A `nano` instance has too little memory for a node.
+    let is_special = size == "nano" || size.starts_with("metal");
+    Some(MachineType {
+        name: name.to_owned(),
+        cpus: info.v_cpu_info()?.default_v_cpus()?.try_into().ok()?,
+        memory_mib: info.memory_info()?.size_in_mib()?.try_into().ok()?,
+        is_x86_64: info.processor_info()?.supported_architectures().contains(&ArchitectureType::X8664),
+        preference: FAMILIES.iter().position(|known| *known == family).filter(|_| !is_special),
+        reference: String::new(),
+    })
+}
+
+#[async_trait]
+impl Cloud for Aws {
+    const NAME: &'static str = "aws";
+    const SCHEMA: &'static str = include_str!("site.schema.json");
+    const MAX_DISK_GIB: u64 = 65_536;
+    const NETWORK_SETTINGS: &'static [&'static str] = &["gateways"];
+
+    fn validate(settings: &CloudSettings, zones: &[String]) -> Vec<SettingProblem> {
+        settings::validate(settings, zones)
+    }
+
+    async fn open(site: Site, settings: &Settings) -> Result<Self, Failure> {
+        let ring = tls::Provider::Rustls(tls::rustls_provider::CryptoMode::Ring);
+        let timeouts = TimeoutConfig::builder().connect_timeout(CONNECT_TIMEOUT);
+        let mut loader = aws_config::defaults(BehaviorVersion::v2026_01_12())
+            .http_client(aws_smithy_http_client::Builder::new().tls_provider(ring).build_https())
+            // The engine retries, so the SDK must not.
+            .retry_config(RetryConfig::disabled())
+            .timeout_config(timeouts.operation_attempt_timeout(CALL_TIMEOUT).build());
+        if let Some(region) = &site.settings.region {
+            loader = loader.region(Region::new(region.clone()));
+        }
+        if let Some(endpoint) = &site.settings.endpoint {
+            loader = loader.endpoint_url(endpoint);
+        }
+        let config = loader.load().await;
+        if config.region().is_none() {
+            return Err(invalid("no region is configured for provider `aws`".to_owned())
+                .with_hint("set `region` for the site, as in `region: eu-central-1`, or set `AWS_REGION`"));
+        }
+        Ok(Self {
+            site,
+            settings: parse(Self::NAME, settings)?,
+            ec2: aws_sdk_ec2::Client::new(&config),
+            elb: aws_sdk_elasticloadbalancingv2::Client::new(&config),
+            sts: aws_sdk_sts::Client::new(&config),
+            existing_subnets: OnceCell::new(),
+            instance_types: OnceCell::new(),
+            cache: Mutex::default(),
+        })
+    }
+
+    fn site(&self) -> &Site {
+        &self.site
+    }
+
+    fn adjust_capabilities(&self, capabilities: &mut Capabilities) {
+        capabilities.stale_ms = self.settings.stale_ms;
+    }
+
+    /// Each zone has a public and a private subnet.
+    fn capacity(range: Ipv4Net, zones: usize) -> usize {
+        cidr::capacity(cidr::subnet_prefix(range)) * 2 * zones
+    }
+
+    async fn identity(&self) -> Result<String, Failure> {
+        let caller = self.sts.get_caller_identity().send().await.classify("GetCallerIdentity")?;
+        match (caller.account(), self.ec2.config().region()) {
+            (Some(account), Some(region)) => Ok(format!("account {account}, region {region}")),
+            _ => Err(invalid("GetCallerIdentity returned no account".to_owned())),
+        }
+    }
+
+    async fn find_image(&self, release: &str) -> Result<String, Failure> {
+        images::find(self, release).await
+    }
+
+    async fn zones(&self) -> Result<Vec<String>, Failure> {
+        let found =
+            self.ec2.describe_availability_zones().send().await.classify("DescribeAvailabilityZones")?;
+        Ok(found.availability_zones().iter().filter_map(|zone| zone.zone_name.clone()).collect())
+    }
+
+    async fn machine_types(&self, zone: Option<&str>) -> Result<Vec<MachineType>, Failure> {
+        let all = self.instance_types.get_or_try_init(|| self.list_instance_types()).await?;
+        let no_zone =
+            || invalid("a group has no zone".to_owned()).with_hint("set `zones` for the site or the group");
+        let zone = zone.ok_or_else(no_zone)?;
+        let call = self.ec2.describe_instance_type_offerings().location_type(LocationType::AvailabilityZone);
+        let pages = call.filters(filter("location", zone)).into_paginator().items().send();
+        let offerings = pages.try_collect().await.classify("DescribeInstanceTypeOfferings")?;
+        let offered: BTreeSet<_> =
+            offerings.iter().filter_map(|one| Some(one.instance_type()?.as_str())).collect();
+        Ok(all.iter().filter(|known| offered.contains(known.name.as_str())).cloned().collect())
+    }
+
+    async fn preflight(&self, demand: &Demand<'_>) -> Vec<Failure> {
+        Box::pin(preflight::check(self, demand)).await
+    }
+
+    async fn set_power(&self, machine: &ObservedResource, action: PowerAction) -> Result<(), Failure> {
+        Box::pin(machine::set_power(self, &machine.path, &machine.id, action)).await.map(drop)
+    }
+}

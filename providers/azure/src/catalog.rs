@@ -1,0 +1,174 @@
+//! The machine sizes and images that the region offers.
+
+use std::collections::BTreeSet;
+
+use castrum_kit::failure::invalid;
+use castrum_kit::json::{items, text};
+use castrum_kit::sizes::MachineType;
+use castrum_provider::Failure;
+use serde_json::{Value, json};
+
+use crate::Azure;
+use crate::arm::{COMPUTE_API, GALLERY_API, SKU_API};
+use crate::json::{named, reference};
+
+/// The families from which a size is selected automatically, best first. All support premium disks over SCSI.
+const FAMILIES: [&str; 8] = [
+    "standardDSv5Family",
+    "standardDASv5Family",
+    "standardDLSv5Family",
+    "standardDSv4Family",
+    "standardDSv3Family",
+    "standardFSv2Family",
+    "standardESv5Family",
+    "standardEASv5Family",
+];
+
+/// A virtual machine entry of the Resource SKUs API.
+pub struct Size(Value);
+
+impl Size {
+    pub fn name(&self) -> &str {
+        text(&self.0["name"])
+    }
+
+    /// The value of a capability, such as `PremiumIO`; empty if the size does not list it.
+    pub fn capability(&self, name: &str) -> &str {
+        text(&named(&self.0["capabilities"], name)["value"])
+    }
+
+    fn zones(&self) -> impl Iterator<Item = &str> {
+        items(&self.0["locationInfo"][0]["zones"]).iter().map(text)
+    }
+
+    /// Whether the subscription may use the size in `zone`, or else for a machine without a zone.
+    pub fn is_offered_in(&self, zone: Option<&str>) -> bool {
+        let applies = |restriction: &Value| {
+            restriction["type"] == "Location"
+                || items(&restriction["restrictionInfo"]["zones"])
+                    .iter()
+                    .any(|restricted| restricted.as_str() == zone)
+        };
+        zone.is_none_or(|zone| self.zones().any(|offered| offered == zone))
+            && !items(&self.0["restrictions"]).iter().any(applies)
+    }
+
+    pub fn machine_type(&self) -> MachineType {
+        let family = text(&self.0["family"]);
+        let memory_mib = self.capability("MemoryGB").parse::<f64>().unwrap_or_default() * 1024.0;
+        // A size such as `Standard_E4-2s_v5` has fewer usable CPUs than it lists.
+        let is_constrained = self.name().contains('-');
+        MachineType {
+            name: self.name().to_owned(),
+            cpus: self.capability("vCPUs").parse().unwrap_or_default(),
+            #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a memory size")]
+            memory_mib: memory_mib as u64,
+            is_x86_64: self.capability("CpuArchitectureType") != "Arm64",
+            preference: FAMILIES
+                .iter()
+                .position(|known| known.eq_ignore_ascii_case(family) && !is_constrained),
+            reference: family.to_owned(),
+        }
+    }
+}
+
+/// A pinned image.
+pub enum Image<'a> {
+    Marketplace {
+        publisher: &'a str,
+        offer: &'a str,
+        sku: &'a str,
+        version: &'a str,
+    },
+    /// The resource ID of a managed image or a gallery image version.
+    Resource(&'a str),
+}
+
+impl<'a> Image<'a> {
+    pub fn parse(id: &'a str) -> Result<Self, Failure> {
+        match id.split(':').collect::<Vec<_>>()[..] {
+            [publisher, offer, sku, version] => Ok(Self::Marketplace { publisher, offer, sku, version }),
+            [_] if id.starts_with("/subscriptions/") => Ok(Self::Resource(id)),
+            _ => Err(missing_image(id)),
+        }
+    }
+
+    /// The `imageReference` of a machine.
+    pub fn reference(&self) -> Value {
+        match self {
+            Self::Marketplace { publisher, offer, sku, version } => {
+                json!({ "publisher": publisher, "offer": offer, "sku": sku, "version": version })
+            }
+            Self::Resource(id) => reference(id),
+        }
+    }
+}
+
+fn missing_image(id: &str) -> Failure {
+    invalid(format!("the image `{id}` does not exist in the region"))
+        .with_hint("correct the site's `image` setting, or pin a newer image with `castrum upgrade --images`")
+}
+
+impl Azure {
+    pub(crate) async fn sizes(&self) -> Result<&[Size], Failure> {
+        let list = || async {
+            let (subscription, region) = (self.subscription_id(), &self.settings.region);
+            let path =
+                format!("{subscription}/providers/Microsoft.Compute/skus?$filter=location eq '{region}'");
+            let mut skus = self.arm.list(&path, SKU_API).await?;
+            skus.retain(|sku| {
+                sku["resourceType"] == "virtualMachines"
+                    && text(&sku["locations"][0]).eq_ignore_ascii_case(region)
+            });
+            if skus.is_empty() {
+                return Err(invalid(format!(
+                    "the subscription has no machine sizes in the region `{region}`"
+                ))
+                .with_hint("choose a `region` that `az account list-locations` lists"));
+            }
+            Ok(skus.into_iter().map(Size).collect())
+        };
+        Ok(self.sizes.get_or_try_init(list).await?)
+    }
+
+    pub(crate) async fn region_zones(&self) -> Result<Vec<String>, Failure> {
+        let zones: BTreeSet<_> = self.sizes().await?.iter().flat_map(Size::zones).collect();
+        Ok(zones.into_iter().map(str::to_owned).collect())
+    }
+
+    fn versions_path(&self, publisher: &str, offer: &str, sku: &str) -> String {
+        let region = self.region_path("Microsoft.Compute");
+        format!("{region}/publishers/{publisher}/artifacttypes/vmimage/offers/{offer}/skus/{sku}/versions")
+    }
+
+    pub(crate) async fn newest_image(&self, release: &str) -> Result<String, Failure> {
+        // https://wiki.debian.org/Cloud/MicrosoftAzure
+        let debian = release.strip_prefix("debian-").map(|number| format!("Debian:{release}:{number}-gen2"));
+        let unknown = || {
+            invalid(format!("no Azure image is known for `{release}`")).with_hint("set the site's `image`")
+        };
+        let image = self.settings.image.clone().or(debian).ok_or_else(unknown)?;
+        let [publisher, offer, sku] = image.split(':').collect::<Vec<_>>()[..] else {
+            self.image(&image).await?;
+            return Ok(image);
+        };
+        let versions =
+            self.arm.get(&self.versions_path(publisher, offer, sku), COMPUTE_API).await?.unwrap_or_default();
+        let numbers =
+            |version: &&str| version.split('.').map(|part| part.parse::<u64>().ok()).collect::<Vec<_>>();
+        let newest = items(&versions).iter().map(|version| text(&version["name"])).max_by_key(numbers);
+        Ok(format!("{image}:{}", newest.ok_or_else(|| missing_image(&image))?))
+    }
+
+    /// The description of a pinned image.
+    pub(crate) async fn image(&self, id: &str) -> Result<Value, Failure> {
+        let (path, api_version) = match Image::parse(id)? {
+            Image::Marketplace { publisher, offer, sku, version } => {
+                (format!("{}/{version}", self.versions_path(publisher, offer, sku)), COMPUTE_API)
+            }
+            Image::Resource(id) if id.contains("/galleries/") => (id.to_owned(), GALLERY_API),
+            Image::Resource(id) => (id.to_owned(), COMPUTE_API),
+        };
+        self.arm.get(&path, api_version).await?.ok_or_else(|| missing_image(id))
+    }
+}

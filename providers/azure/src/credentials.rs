@@ -1,0 +1,143 @@
+//! Gets access tokens from the first credential source that is configured.
+
+use std::env;
+use std::error::Error;
+use std::sync::Arc;
+use std::time::Duration;
+
+use azure_core::credentials::{AccessToken, TokenCredential};
+use azure_core::http::{ClientOptions, RetryOptions, Transport};
+use azure_core::time::OffsetDateTime;
+use azure_identity::{
+    AzureCliCredential, AzureCliCredentialOptions, AzureDeveloperCliCredential,
+    ClientAssertionCredentialOptions, ClientSecretCredential, ClientSecretCredentialOptions,
+    ManagedIdentityCredential, ManagedIdentityCredentialOptions, UserAssignedId, WorkloadIdentityCredential,
+    WorkloadIdentityCredentialOptions,
+};
+use castrum_provider::{Failure, FailureClass};
+use tokio::sync::Mutex;
+
+/// A token is renewed this long before it expires.
+const RENEWAL_MARGIN: Duration = Duration::from_mins(2);
+/// Outside Azure, requests to the instance metadata service often get no answer at all.
+const METADATA_TIMEOUT: Duration = Duration::from_secs(3);
+const HINT: &str = "run `az login`, or set `AZURE_TENANT_ID`, `AZURE_CLIENT_ID` and `AZURE_CLIENT_SECRET`";
+
+type Source = Arc<dyn TokenCredential>;
+
+pub struct Credentials {
+    http: reqwest::Client,
+    scope: String,
+    subscription: String,
+    /// The source that worked first, with its latest token. The source never changes, so neither does the principal.
+    session: Mutex<Option<(Source, AccessToken)>>,
+}
+
+fn variable(name: &str) -> Option<String> {
+    env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+fn denied(cause: &str) -> Failure {
+    Failure::new(FailureClass::Denied, format!("cannot get Azure credentials: {cause}")).with_hint(HINT)
+}
+
+/// The first line of the error, because `azure_identity` appends troubleshooting links.
+fn summary(error: &azure_core::Error) -> String {
+    error.to_string().lines().next().unwrap_or_default().trim().to_owned()
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "an argument for `map_err`")]
+fn classify(error: azure_core::Error) -> Failure {
+    let mut causes = std::iter::successors(Some(&error as &dyn Error), |&cause| cause.source());
+    let is_temporary = causes.any(|cause| {
+        let status = cause.downcast_ref().and_then(azure_core::Error::http_status).map(u16::from);
+        cause.is::<reqwest::Error>() || matches!(status, Some(408 | 429 | 500..))
+    });
+    let failure = denied(&summary(&error));
+    if is_temporary { Failure::new(FailureClass::Transient, failure.message) } else { failure }
+}
+
+impl Credentials {
+    pub fn new(http: reqwest::Client, scope: String, subscription: &str) -> Self {
+        Self { http, scope, subscription: subscription.to_owned(), session: Mutex::default() }
+    }
+
+    pub async fn token(&self) -> Result<String, Failure> {
+        let mut session = self.session.lock().await;
+        let (source, token) = match &mut *session {
+            Some(session) => session,
+            empty => empty.insert(self.sign_in().await?),
+        };
+        if token.expires_on < OffsetDateTime::now_utc() + RENEWAL_MARGIN {
+            *token = source.get_token(&[&self.scope], None).await.map_err(classify)?;
+        }
+        Ok(token.token.secret().to_owned())
+    }
+
+    async fn sign_in(&self) -> Result<(Source, AccessToken), Failure> {
+        let try_source = |source: azure_core::Result<Source>| async move {
+            let source = source?;
+            let token = source.get_token(&[&self.scope], None).await?;
+            Ok::<_, azure_core::Error>((source, token))
+        };
+        // If the environment selects a source, falling back to another one would act as the wrong principal.
+        if let Some(source) = self.configured_source()? {
+            return try_source(source).await.map_err(classify);
+        }
+        let subscription = Some(self.subscription.clone());
+        let az =
+            AzureCliCredential::new(Some(AzureCliCredentialOptions { subscription, ..Default::default() }));
+        let cause = match try_source(az.map(|source| source as Source)).await {
+            Ok(session) => return Ok(session),
+            Err(error) => summary(&error),
+        };
+        if let Ok(session) =
+            try_source(AzureDeveloperCliCredential::new(None).map(|source| source as Source)).await
+        {
+            return Ok(session);
+        }
+        match tokio::time::timeout(METADATA_TIMEOUT, try_source(self.managed_identity())).await {
+            Ok(Ok(session)) => Ok(session),
+            _ => Err(denied(&format!(
+                "the environment, `az`, `azd` and the host's managed identity have none: {cause}"
+            ))),
+        }
+    }
+
+    fn configured_source(&self) -> Result<Option<azure_core::Result<Source>>, Failure> {
+        let client_options = self.client_options();
+        if let Some(secret) = variable("AZURE_CLIENT_SECRET") {
+            let (Some(tenant), Some(client)) = (variable("AZURE_TENANT_ID"), variable("AZURE_CLIENT_ID"))
+            else {
+                return Err(denied(
+                    "`AZURE_CLIENT_SECRET` is set without `AZURE_TENANT_ID` and `AZURE_CLIENT_ID`",
+                ));
+            };
+            let options = Some(ClientSecretCredentialOptions { client_options });
+            let source = ClientSecretCredential::new(&tenant, client, secret.into(), options);
+            return Ok(Some(source.map(|source| source as Source)));
+        }
+        if variable("AZURE_FEDERATED_TOKEN_FILE").is_some() {
+            let credential_options = ClientAssertionCredentialOptions { client_options };
+            let options = WorkloadIdentityCredentialOptions { credential_options, ..Default::default() };
+            return Ok(Some(WorkloadIdentityCredential::new(Some(options)).map(|source| source as Source)));
+        }
+        if variable("AZURE_CLIENT_CERTIFICATE_PATH").is_some() {
+            let hint = "unset it, and pass the certificate to `az login --service-principal`";
+            return Err(denied("`AZURE_CLIENT_CERTIFICATE_PATH` is not supported").with_hint(hint));
+        }
+        Ok(variable("IDENTITY_ENDPOINT").map(|_| self.managed_identity()))
+    }
+
+    fn managed_identity(&self) -> azure_core::Result<Source> {
+        let user_assigned_id = variable("AZURE_CLIENT_ID").map(UserAssignedId::ClientId);
+        let options =
+            ManagedIdentityCredentialOptions { user_assigned_id, client_options: self.client_options() };
+        Ok(ManagedIdentityCredential::new(Some(options))?)
+    }
+
+    fn client_options(&self) -> ClientOptions {
+        let transport = Some(Transport::new(Arc::new(self.http.clone())));
+        ClientOptions { retry: RetryOptions::none(), transport, ..ClientOptions::default() }
+    }
+}

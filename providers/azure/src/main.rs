@@ -1,0 +1,174 @@
+//! The Azure provider. A site is one region of one existing resource group.
+//!
+//! [`layout`] describes the objects of each resource, and [`objects`] reads and writes them. Changes to machines and disks go
+//! through the SDK in [`compute`]. All requests end in [`arm`].
+
+mod arm;
+mod catalog;
+mod compute;
+mod credentials;
+mod json;
+mod layout;
+mod objects;
+mod preflight;
+mod removal;
+mod types;
+
+use std::collections::BTreeSet;
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use castrum_kit::cidr;
+use castrum_kit::preflight::Demand;
+use castrum_kit::settings::{self, CloudSettings};
+use castrum_kit::sizes::MachineType;
+use castrum_kit::{Cloud, PowerAction, Site};
+use castrum_model::network::Ipv4Net;
+use castrum_model::resource::MachineProperty;
+use castrum_model::settings::{SettingProblem, Settings};
+use castrum_provider::{Capabilities, Failure, ObservedResource};
+use serde::Deserialize;
+use tokio::sync::OnceCell;
+
+use crate::arm::Arm;
+use crate::catalog::Size;
+use crate::types::Type;
+
+/// Azure allows 50 tags on an object, and Castrum uses up to 8.
+const MAX_USER_TAGS: usize = 42;
+
+fn main() -> ExitCode {
+    // Fails only if a provider is installed already.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    castrum_kit::run::<Azure>()
+}
+
+/// The site settings in addition to [`CloudSettings`]. `site.schema.json` describes each one.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct AzureSettings {
+    subscription: String,
+    resource_group: String,
+    region: String,
+    image: Option<String>,
+}
+
+struct Azure {
+    site: Site,
+    settings: AzureSettings,
+    arm: Arc<Arm>,
+    /// The region's machine sizes, listed on first use.
+    sizes: OnceCell<Vec<Size>>,
+}
+
+impl Azure {
+    fn subscription_id(&self) -> String {
+        format!("/subscriptions/{}", self.settings.subscription)
+    }
+
+    fn group_id(&self) -> String {
+        format!("{}/resourceGroups/{}", self.subscription_id(), self.settings.resource_group)
+    }
+
+    /// The path of a resource provider's regional API, such as that of `Microsoft.Compute`.
+    fn region_path(&self, namespace: &str) -> String {
+        format!("{}/providers/{namespace}/locations/{}", self.subscription_id(), self.settings.region)
+    }
+
+    fn collection_path(&self, object_type: Type) -> String {
+        format!("{}/providers/{}", self.group_id(), object_type.resource_type())
+    }
+
+    fn id(&self, object_type: Type, name: &str) -> String {
+        format!("{}/{name}", self.collection_path(object_type))
+    }
+}
+
+#[async_trait]
+impl Cloud for Azure {
+    const NAME: &'static str = "azure";
+    const SCHEMA: &'static str = include_str!("site.schema.json");
+    const MAX_DISK_GIB: u64 = 32_767;
+
+    fn validate(settings: &CloudSettings, zones: &[String]) -> Vec<SettingProblem> {
+        let mut problems = Vec::new();
+        let mut report = |name, text: String, hint| problems.push(SettingProblem::new(name, text, hint));
+        for zone in zones.iter().filter(|zone| zone.parse::<u8>().is_err()) {
+            let hint = r#"use zone numbers in quotes, as in `zones: ["1", "2"]`"#;
+            report("zones", format!("`{zone}` is not an Azure availability zone"), hint);
+        }
+        // https://learn.microsoft.com/azure/azure-resource-manager/management/tag-resources#limitations
+        for (key, value) in &settings.tags {
+            let has_valid_length = (1..=512).contains(&key.chars().count()) && value.chars().count() <= 256;
+            if !has_valid_length || key.contains(['<', '>', '%', '&', '\\', '?', '/']) {
+                let hint = r"use at most 512 characters without `<>%&\?/` for a name, and 256 for a value";
+                report("tags", format!("Azure does not accept the tag `{key}`"), hint);
+            }
+        }
+        let distinct: BTreeSet<_> = settings.tags.keys().map(|key| key.to_lowercase()).collect();
+        if distinct.len() < settings.tags.len() {
+            report(
+                "tags",
+                "two tags differ only in case, which Azure ignores".to_owned(),
+                "remove one of them",
+            );
+        }
+        if settings.tags.len() > MAX_USER_TAGS {
+            report(
+                "tags",
+                format!("Azure has room for only {MAX_USER_TAGS} of your tags"),
+                "remove some tags",
+            );
+        }
+        problems
+    }
+
+    async fn open(site: Site, settings: &Settings) -> Result<Self, Failure> {
+        let settings: AzureSettings = settings::parse(Self::NAME, settings)?;
+        let arm = Arc::new(Arm::new(site.settings.endpoint.as_deref(), &settings.subscription)?);
+        Ok(Self { site, settings, arm, sizes: OnceCell::new() })
+    }
+
+    fn site(&self) -> &Site {
+        &self.site
+    }
+
+    fn adjust_capabilities(&self, capabilities: &mut Capabilities) {
+        // Azure resizes an OS disk only while its machine is deallocated.
+        capabilities.immutable.insert(MachineProperty::Disk);
+    }
+
+    /// The subnet has half of the range.
+    fn capacity(range: Ipv4Net, _zones: usize) -> usize {
+        cidr::capacity(range.prefix_len() + 1)
+    }
+
+    async fn identity(&self) -> Result<String, Failure> {
+        self.arm.get(&self.group_id(), arm::RESOURCES_API).await?;
+        let AzureSettings { subscription, resource_group, region, .. } = &self.settings;
+        Ok(format!("subscription {subscription}, resource group {resource_group}, region {region}")
+            .to_lowercase())
+    }
+
+    async fn find_image(&self, release: &str) -> Result<String, Failure> {
+        self.newest_image(release).await
+    }
+
+    async fn zones(&self) -> Result<Vec<String>, Failure> {
+        self.region_zones().await
+    }
+
+    async fn machine_types(&self, zone: Option<&str>) -> Result<Vec<MachineType>, Failure> {
+        let offered = self.sizes().await?.iter().filter(|size| size.is_offered_in(zone));
+        Ok(offered.map(Size::machine_type).collect())
+    }
+
+    async fn preflight(&self, demand: &Demand<'_>) -> Vec<Failure> {
+        preflight::check(self, demand).await
+    }
+
+    async fn set_power(&self, machine: &ObservedResource, action: PowerAction) -> Result<(), Failure> {
+        self.power(machine, action).await
+    }
+}

@@ -1,0 +1,192 @@
+//! Compares what a plan needs with the subscription's images, identities, network, permissions and quotas.
+
+use std::collections::BTreeMap;
+
+use castrum_kit::failure::{invalid, matches};
+use castrum_kit::json::{items, text};
+use castrum_kit::preflight::{Demand, NewMachine, Quota};
+use castrum_model::names::ResourceKind;
+use castrum_provider::{Failure, FailureClass};
+use serde_json::Value;
+
+use crate::Azure;
+use crate::arm::{AUTHORIZATION_API, COMPUTE_API, IDENTITY_API, NETWORK_API, QUOTA_HINT, ROLE_HINT};
+use crate::json::named;
+use crate::types::one_or_many;
+
+const GROUP_ROLE: &str = include_str!("../roles/resource-group.json");
+/// The addresses that Azure reserves in each subnet.
+const RESERVED_ADDRESSES: u64 = 5;
+
+/// The problems that a check found, or the failure that kept it from running.
+type Findings = Result<Vec<Failure>, Failure>;
+
+pub async fn check(azure: &Azure, demand: &Demand<'_>) -> Vec<Failure> {
+    let findings = tokio::join!(
+        machines(azure, demand),
+        identities(azure, demand),
+        existing_network(azure, demand),
+        permissions(azure, demand),
+        quotas(azure, demand),
+    );
+    <[Findings; 5]>::from(findings)
+        .into_iter()
+        .flat_map(|found| found.unwrap_or_else(|failure| vec![failure]))
+        .collect()
+}
+
+/// Checks that each machine's image exists, and that its size supports the image, the disks and spot pricing.
+async fn machines(azure: &Azure, demand: &Demand<'_>) -> Findings {
+    let (mut failures, mut generations) = (Vec::new(), BTreeMap::new());
+    for id in demand.images() {
+        let properties = &azure.image(id).await?["properties"];
+        if properties["plan"].is_object() || properties["architecture"] == "Arm64" {
+            let text = format!(
+                "the image `{id}` needs a purchase plan or an Arm machine, which Castrum does not support"
+            );
+            failures.push(invalid(text).with_hint("change the site's `image` setting"));
+        }
+        generations.insert(id, text(&properties["hyperVGeneration"]).to_owned());
+    }
+    let sizes = azure.sizes().await?;
+    for NewMachine { spec, options, machine_type, .. } in &demand.machines {
+        let Some(size) = sizes.iter().find(|size| size.name() == machine_type.name) else { continue };
+        let lacks =
+            |name, value: &str| !size.capability(name).is_empty() && !size.capability(name).contains(value);
+        let generation = spec.image.as_deref().and_then(|id| generations.get(id)).map_or("", String::as_str);
+        let max_disks = size.capability("MaxDataDiskCount").parse().unwrap_or(usize::MAX);
+        let problems = [
+            (lacks("PremiumIO", "True"), "premium disks"),
+            (lacks("HyperVGenerations", generation), "the image's Hyper-V generation"),
+            (options.spot && lacks("LowPriorityCapable", "True"), "spot machines"),
+            (!spec.disks.is_empty() && lacks("DiskControllerTypes", "SCSI"), "SCSI data disks"),
+            (spec.disks.len() > max_disks, "this many data disks"),
+        ];
+        failures.extend(problems.into_iter().filter(|(applies, _)| *applies).map(|(_, feature)| {
+            invalid(format!("the machine type `{}` does not support {feature}", size.name()))
+                .with_hint("set `instanceType` to a size that does")
+        }));
+    }
+    Ok(failures)
+}
+
+async fn identities(azure: &Azure, demand: &Demand<'_>) -> Findings {
+    let mut failures = Vec::new();
+    for id in demand.identities() {
+        if azure.arm.get(id, IDENTITY_API).await?.is_none() {
+            let hint = "create it with `az identity create`, or correct `identity`";
+            failures.push(invalid(format!("the managed identity `{id}` does not exist")).with_hint(hint));
+        }
+    }
+    Ok(failures)
+}
+
+async fn existing_network(azure: &Azure, demand: &Demand<'_>) -> Findings {
+    let Some(existing) = &azure.site.settings.network else { return Ok(Vec::new()) };
+    let (id, name) = (&existing.id, existing.subnets.first().map_or("", String::as_str));
+    let wrong = |problem: &str| {
+        invalid(format!("the virtual network `{id}` {problem}"))
+            .with_hint("correct the site's `network` setting")
+    };
+    let network = azure.arm.get(id, NETWORK_API).await?.ok_or_else(|| wrong("does not exist"))?;
+    let is_in_subscription = id.to_lowercase().starts_with(&azure.subscription_id().to_lowercase());
+    if !is_in_subscription || !text(&network["location"]).eq_ignore_ascii_case(&azure.settings.region) {
+        return Err(wrong("is not in the site's subscription and region"));
+    }
+    let subnet = &named(&network["properties"]["subnets"], name)["properties"];
+    if subnet.is_null() {
+        return Err(wrong(&format!("has no subnet `{name}`")));
+    }
+    let mut failures = Vec::new();
+    let has_egress = subnet["defaultOutboundAccess"] != false
+        || subnet["natGateway"].is_object()
+        || subnet["routeTable"].is_object();
+    if !has_egress && demand.machines.iter().any(|machine| !machine.options.is_public) {
+        let text = format!("the subnet `{name}` gives machines without a public address no outbound access");
+        failures.push(invalid(text).with_hint("attach a NAT gateway or a route table to the subnet"));
+    }
+    let size = |range: &str| 1u64.checked_shl(32u32.checked_sub(range.split_once('/')?.1.parse().ok()?)?);
+    let sizes = one_or_many(subnet, "addressPrefix", "addressPrefixes").into_iter().filter_map(size);
+    let addresses = Quota {
+        name: format!("addresses of subnet {name}"),
+        limit: sizes.map(|size| size.saturating_sub(RESERVED_ADDRESSES)).sum(),
+        used: items(&subnet["ipConfigurations"]).len() as u64,
+    };
+    failures
+        .extend(addresses.check(demand.additional().count() as u64, "use a larger subnet or fewer machines"));
+    Ok(failures)
+}
+
+/// Checks the actions of the resource group role. Azure cannot list deny assignments or policies in this way.
+async fn permissions(azure: &Azure, demand: &Demand<'_>) -> Findings {
+    if demand.machines.is_empty() {
+        return Ok(Vec::new());
+    }
+    let path = format!("{}/providers/Microsoft.Authorization/permissions", azure.group_id());
+    let granted = azure.arm.list(&path, AUTHORIZATION_API).await?;
+    let covers = |patterns: &Value, action: &str| {
+        items(patterns).iter().any(|pattern| matches(&text(pattern).to_lowercase(), &action.to_lowercase()))
+    };
+    let is_granted = |action: &str| {
+        granted.iter().any(|role| covers(&role["actions"], action) && !covers(&role["notActions"], action))
+    };
+    // Existing networks, identities and images may be in other resource groups.
+    let is_needed = |action: &str| match action.split('/').nth(1) {
+        Some("virtualNetworks" | "natGateways") => azure.site.settings.network.is_none(),
+        Some("userAssignedIdentities" | "images" | "galleries") => false,
+        _ => true,
+    };
+    let role: Value = serde_json::from_str(GROUP_ROLE).expect("the role is valid JSON");
+    let missing: Vec<_> = items(&role["Actions"])
+        .iter()
+        .map(text)
+        .filter(|action| is_needed(action) && !is_granted(action))
+        .collect();
+    if missing.is_empty() {
+        return Ok(Vec::new());
+    }
+    let (group, missing) = (&azure.settings.resource_group, missing.join(", "));
+    let text = format!("the credentials lack these permissions on the resource group `{group}`: {missing}");
+    Ok(vec![Failure::new(FailureClass::Denied, text).with_hint(ROLE_HINT)])
+}
+
+async fn quotas(azure: &Azure, demand: &Demand<'_>) -> Findings {
+    let mut needed: BTreeMap<String, u64> = BTreeMap::new();
+    let mut add = |quota: &str, amount: u64| *needed.entry(quota.to_lowercase()).or_default() += amount;
+    for NewMachine { options, machine_type, .. } in demand.additional() {
+        add("virtualMachines", 1);
+        if options.spot {
+            add("lowPriorityCores", machine_type.cpus.into());
+        } else {
+            add("cores", machine_type.cpus.into());
+            add(&machine_type.reference, machine_type.cpus.into());
+        }
+    }
+    let (networks, balancers) =
+        (demand.missing(ResourceKind::Network), demand.missing(ResourceKind::LoadBalancer));
+    let has_gateway = demand.machines.iter().any(|machine| !machine.options.is_public);
+    let gateways = if has_gateway { networks.len() } else { 0 };
+    let frontends = if azure.site.settings.private { 0 } else { balancers.len() };
+    let addresses = (demand.machine_addresses() + gateways + frontends) as u64;
+    add("PublicIPAddresses", addresses);
+    add("IPv4StandardSkuPublicIpAddresses", addresses);
+    add("VirtualNetworks", networks.len() as u64);
+    add("StandardSkuLoadBalancers", balancers.len() as u64);
+    needed.retain(|_, amount| *amount > 0);
+    if needed.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut failures = Vec::new();
+    for (namespace, version) in [("Microsoft.Compute", COMPUTE_API), ("Microsoft.Network", NETWORK_API)] {
+        for usage in azure.arm.list(&format!("{}/usages", azure.region_path(namespace)), version).await? {
+            let amount = needed.get(&text(&usage["name"]["value"]).to_lowercase());
+            if let (Some(amount), Some(limit), Some(used)) =
+                (amount, usage["limit"].as_u64(), usage["currentValue"].as_u64())
+            {
+                let name = text(&usage["name"]["localizedValue"]).to_owned();
+                failures.extend(Quota { name, limit, used }.check(*amount, QUOTA_HINT));
+            }
+        }
+    }
+    Ok(failures)
+}

@@ -1,0 +1,251 @@
+//! One region of one project: its settings, zones, machine types and images.
+
+use async_trait::async_trait;
+use castrum_kit::failure::invalid;
+use castrum_kit::json::{items, text};
+use castrum_kit::preflight::Demand;
+use castrum_kit::settings::{self, CloudSettings};
+use castrum_kit::sizes::MachineType;
+use castrum_kit::{Cloud, PowerAction, Site};
+use castrum_model::settings::{SettingProblem, Settings};
+use castrum_provider::{Failure, ObservedResource, PowerState};
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::sync::OnceCell;
+
+use crate::api::{Api, InstanceChange};
+use crate::errors::optional;
+use crate::types::Type;
+use crate::{link, preflight};
+
+/// The machine series that are selected by size, cheapest first. All of them support Persistent Disk.
+const GENERAL_PURPOSE: [&str; 3] = ["e2", "n2d", "n2"];
+
+/// The site settings that only this provider has, or requires.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct GcpSettings {
+    pub project: String,
+    pub region: String,
+    image: Option<String>,
+    #[serde(default = "default_disk_type")]
+    pub disk_type: String,
+}
+
+fn default_disk_type() -> String {
+    "pd-balanced".to_owned()
+}
+
+pub struct Gcp {
+    pub site: Site,
+    pub settings: GcpSettings,
+    api: OnceCell<Api>,
+}
+
+/// The links of the network and subnet that the site's machines are in.
+#[derive(Debug)]
+pub struct Placement {
+    pub network: String,
+    pub subnet: String,
+}
+
+impl Gcp {
+    /// The clients. They are created on first use, because some commands need no credentials.
+    pub async fn api(&self) -> Result<&Api, Failure> {
+        self.api.get_or_try_init(|| Box::pin(Api::new(self.site.settings.endpoint.as_deref()))).await
+    }
+
+    /// The project that has the objects of a type. The firewall rules of a Shared VPC are in its host project.
+    fn project_of(&self, object_type: Type) -> String {
+        match self.existing_network() {
+            Some(existing) if object_type == Type::Firewall => link::project(&existing.network).to_owned(),
+            _ => self.settings.project.clone(),
+        }
+    }
+
+    /// The link of the site's region in the project that has the objects of a type.
+    pub fn region_link(&self, object_type: Type) -> String {
+        format!("projects/{}/regions/{}", self.project_of(object_type), self.settings.region)
+    }
+
+    pub fn zone_link(&self, zone: &str) -> String {
+        format!("projects/{}/zones/{zone}", self.settings.project)
+    }
+
+    /// The link of the object `name`. Only zonal types use `zone`.
+    pub fn link(&self, object_type: Type, zone: &str, name: &str) -> String {
+        let scope = match object_type {
+            Type::Network | Type::Firewall => format!("projects/{}/global", self.project_of(object_type)),
+            Type::Disk | Type::Instance | Type::InstanceGroup => self.zone_link(zone),
+            _ => self.region_link(object_type),
+        };
+        format!("{scope}/{}/{name}", object_type.collection())
+    }
+
+    pub fn disk_type_link(&self, zone: &str) -> String {
+        format!("{}/diskTypes/{}", self.zone_link(zone), self.settings.disk_type)
+    }
+
+    /// The site's `network` setting as links.
+    pub fn existing_network(&self) -> Option<Placement> {
+        let existing = self.site.settings.network.as_ref()?;
+        let project =
+            if existing.id.contains('/') { link::project(&existing.id) } else { &self.settings.project };
+        let (region, subnet) = (&self.settings.region, existing.subnets.first()?);
+        Some(Placement {
+            network: format!("projects/{project}/global/networks/{}", link::name(&existing.id)),
+            subnet: format!("projects/{project}/regions/{region}/subnetworks/{subnet}"),
+        })
+    }
+
+    /// The region, with its zones and quotas.
+    pub async fn region(&self) -> Result<Value, Failure> {
+        let GcpSettings { project, region, .. } = &self.settings;
+        let found = optional(self.api().await?.region(&self.region_link(Type::Instance)).await)?;
+        found.ok_or_else(|| {
+            invalid(format!("the project `{project}` or its region `{region}` does not exist"))
+                .with_hint("check the site's `project` and `region` settings")
+        })
+    }
+
+    pub async fn image(&self, link: &str) -> Result<Value, Failure> {
+        optional(self.api().await?.image(link).await)?.ok_or_else(|| {
+            invalid(format!("the image `{link}` does not exist")).with_hint(
+                "check the site's `image` setting, or run `castrum upgrade --images` to pin a newer image",
+            )
+        })
+    }
+}
+
+/// The series of a machine type, such as `n2` for `n2-standard-4`.
+pub fn series(machine_type: &str) -> &str {
+    machine_type.split('-').next().unwrap_or_default()
+}
+
+fn machine_type(body: &Value) -> MachineType {
+    let name = text(&body["name"]);
+    let rank = GENERAL_PURPOSE.iter().position(|general| *general == series(name));
+    MachineType {
+        name: name.to_owned(),
+        cpus: body["guestCpus"].as_u64().and_then(|cpus| cpus.try_into().ok()).unwrap_or_default(),
+        memory_mib: body["memoryMb"].as_u64().unwrap_or_default(),
+        is_x86_64: body["architecture"] != "ARM64",
+        // A shared-core type reports two CPUs, but sustains at most one.
+        preference: rank.filter(|_| body["isSharedCpu"] != true),
+        reference: link::of(&body["selfLink"]).to_owned(),
+    }
+}
+
+/// See <https://cloud.google.com/compute/docs/labeling-resources#requirements>.
+fn is_valid_label(key: &str, value: &str) -> bool {
+    let is_letter = |c: char| c.is_alphabetic() && !c.is_uppercase();
+    let is_valid = |text: &str| {
+        text.chars().count() <= 63 && text.chars().all(|c| is_letter(c) || c.is_numeric() || "_-".contains(c))
+    };
+    key.starts_with(is_letter) && is_valid(key) && is_valid(value)
+}
+
+#[async_trait]
+impl Cloud for Gcp {
+    const NAME: &'static str = "gcp";
+    const SCHEMA: &'static str = include_str!("site.schema.json");
+    const MAX_DISK_GIB: u64 = 65_536;
+
+    fn validate(settings: &CloudSettings, zones: &[String]) -> Vec<SettingProblem> {
+        let mut problems = Vec::new();
+        if let Some(region) = &settings.region {
+            let hint = format!("list zones of the region, as in `zones: [{region}-b, {region}-c]`");
+            if zones.is_empty() {
+                problems.push(SettingProblem::new("zones", "the site has no zones", &hint));
+            }
+            for zone in
+                zones.iter().filter(|zone| zone.rsplit_once('-').is_none_or(|(start, _)| start != region))
+            {
+                let message = format!("the zone `{zone}` is not in the region `{region}`");
+                problems.push(SettingProblem::new("zones", message, &hint));
+            }
+        }
+        for (key, _) in settings.tags.iter().filter(|(key, value)| !is_valid_label(key, value)) {
+            let hint =
+                "use at most 63 lowercase letters, digits, `_` and `-`, and begin the key with a letter";
+            problems.push(SettingProblem::new(
+                "tags",
+                format!("the tag `{key}` is not a valid Google Cloud label"),
+                hint,
+            ));
+        }
+        problems
+    }
+
+    async fn open(site: Site, settings: &Settings) -> Result<Self, Failure> {
+        // This fails only if a default is installed already.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        Ok(Self { site, settings: settings::parse(Self::NAME, settings)?, api: OnceCell::new() })
+    }
+
+    fn site(&self) -> &Site {
+        &self.site
+    }
+
+    async fn identity(&self) -> Result<String, Failure> {
+        self.region().await?;
+        Ok(format!("project {}, region {}", self.settings.project, self.settings.region))
+    }
+
+    async fn find_image(&self, release: &str) -> Result<String, Failure> {
+        let default = format!("projects/debian-cloud/global/images/family/{release}");
+        let image = self.image(self.settings.image.as_ref().unwrap_or(&default)).await?;
+        Ok(link::of(&image["selfLink"]).to_owned())
+    }
+
+    async fn zones(&self) -> Result<Vec<String>, Failure> {
+        Ok(items(&self.region().await?["zones"])
+            .iter()
+            .map(|zone| link::name(text(zone)).to_owned())
+            .collect())
+    }
+
+    async fn machine_types(&self, zone: Option<&str>) -> Result<Vec<MachineType>, Failure> {
+        let zone = self.zone_link(require_zone(zone)?);
+        Ok(self.api().await?.machine_types(&zone).await?.iter().map(machine_type).collect())
+    }
+
+    async fn preflight(&self, demand: &Demand<'_>) -> Vec<Failure> {
+        preflight::check(self, demand).await
+    }
+
+    async fn set_power(&self, machine: &ObservedResource, action: PowerAction) -> Result<(), Failure> {
+        let change = match (action, machine.machine.as_ref().map(|machine| machine.power)) {
+            (PowerAction::Start, Some(PowerState::Paused)) => InstanceChange::Resume,
+            _ => InstanceChange::Power(action),
+        };
+        Ok(self.api().await?.change_instance(&machine.id, change).await?)
+    }
+}
+
+pub fn require_zone(zone: Option<&str>) -> Result<&str, Failure> {
+    zone.filter(|zone| !zone.is_empty()).ok_or_else(|| {
+        invalid("machines and volumes need a zone".to_owned()).with_hint("set `zones` in the site's settings")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn settings_that_compute_engine_would_refuse_are_reported() {
+        let problems = |settings: Value, zones: &[&str]| {
+            let zones: Vec<_> = zones.iter().map(|zone| (*zone).to_owned()).collect();
+            Gcp::validate(&serde_json::from_value(settings).unwrap(), &zones).len()
+        };
+        let valid =
+            json!({ "region": "europe-west1", "admin": ["10.0.0.0/8"], "tags": { "cost_center": "" } });
+        assert_eq!(problems(valid.clone(), &["europe-west1-b"]), 0);
+        assert_eq!(problems(valid.clone(), &[]), 1);
+        assert_eq!(problems(valid, &["europe-west10-b"]), 1);
+        assert_eq!(problems(json!({ "tags": { "Team": "a", "team": "a.b", "1st": "a" } }), &[]), 3);
+    }
+}

@@ -1,0 +1,246 @@
+//! The objects that make up a network, a firewall, a volume and a load balancer.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use castrum_kit::cidr;
+use castrum_kit::failure::invalid;
+use castrum_kit::objects::{self, Builder};
+use castrum_model::names::{Digest, ResourceKind, Role};
+use castrum_model::network::{Port, Protocol};
+use castrum_provider::{Failure, FirewallSpec, LoadBalancerSpec, NetworkSpec, TrafficSource, VolumeSpec};
+use futures_util::future::{try_join, try_join_all};
+use serde_json::{Value, json};
+
+use crate::cloud::{Gcp, Placement, require_zone};
+use crate::link;
+use crate::types::Type;
+
+/// Lower numbers win. Both precede the default of 1000, so that the broad rules of an existing network do not apply.
+const ALLOW_PRIORITY: u16 = 900;
+const DENY_PRIORITY: u16 = 901;
+
+/// The sources of health checks: <https://cloud.google.com/load-balancing/docs/health-check-concepts#ip-ranges>.
+const EXTERNAL_PROBES: &[&str] = &["35.191.0.0/16", "209.85.152.0/22", "209.85.204.0/22"];
+const INTERNAL_PROBES: &[&str] = &["35.191.0.0/16", "130.211.0.0/22"];
+
+/// How long a machine that leaves a load balancer keeps its connections.
+const DRAIN_SECONDS: u16 = 30;
+
+impl Gcp {
+    /// The network resource `name`, or else the site's existing network.
+    pub async fn placement(&self, name: Option<&str>) -> Result<Placement, Failure> {
+        let Some(name) = name else {
+            let missing =
+                || invalid("the spec names no network, and the site has no `network` setting".to_owned());
+            return self.existing_network().ok_or_else(missing);
+        };
+        let subnet = objects::find(self, &self.site.path(ResourceKind::Network, name), Type::Subnet).await?;
+        Ok(Placement { network: link::of(&subnet.body["network"]).to_owned(), subnet: subnet.id })
+    }
+
+    /// The network tag that makes the firewall's rules for `role` apply to an instance.
+    pub fn network_tag(&self, role: Role) -> String {
+        self.site.object_name(role.as_str())
+    }
+
+    pub fn group_name(&self, balancer: &str, zone: &str) -> String {
+        self.site.object_name(&format!("{balancer}-{zone}"))
+    }
+
+    pub async fn build_network(
+        &self,
+        name: &str,
+        spec: &NetworkSpec,
+        builder: &Builder<'_, Self>,
+    ) -> Result<(), Failure> {
+        let name = self.site.object_name(name);
+        // Container networks assume an MTU of 1500, and the default is 1460.
+        let network = json!({ "autoCreateSubnetworks": false, "mtu": 1500 });
+        let network = builder.ensure(Type::Network, &name, network).await?.id;
+        let range = cidr::of_network(&self.site.cluster, spec);
+        let subnet = json!({ "network": network, "ipCidrRange": range, "privateIpGoogleAccess": true });
+        builder.ensure(Type::Subnet, &name, subnet).await?;
+        let nat = (spec.egress || self.site.settings.private).then(|| {
+            json!({
+                "name": name,
+                "natIpAllocateOption": "AUTO_ONLY",
+                "sourceSubnetworkIpRangesToNat": "ALL_SUBNETWORKS_ALL_IP_RANGES",
+                // Static allocation limits a machine to 64 connections per destination.
+                "enableDynamicPortAllocation": true,
+                "enableEndpointIndependentMapping": false,
+            })
+        });
+        builder.ensure(Type::Router, &name, json!({ "network": network, "nats": nat.as_slice() })).await?;
+        Ok(())
+    }
+
+    pub async fn build_firewall(
+        &self,
+        name: &str,
+        spec: &FirewallSpec,
+        builder: &Builder<'_, Self>,
+    ) -> Result<(), Failure> {
+        let network = self.placement(spec.network.as_deref()).await?.network;
+        // Every managed field is present, so that an update clears those that someone else has set.
+        let rule = |fields: Value| {
+            let defaults = json!({
+                "network": network, "direction": "INGRESS", "disabled": false, "allowed": [], "denied": [],
+                "sourceRanges": [], "sourceTags": [], "sourceServiceAccounts": [],
+                "destinationRanges": [], "targetServiceAccounts": [],
+            });
+            overlay(defaults, &fields)
+        };
+        let deny = json!({
+            "priority": DENY_PRIORITY,
+            "denied": [{ "IPProtocol": "all" }],
+            "sourceRanges": ["0.0.0.0/0"],
+            "targetTags": Role::ALL.map(|role| self.network_tag(role)),
+        });
+        builder.ensure(Type::Firewall, &self.site.object_name(&format!("{name}-deny")), rule(deny)).await?;
+
+        let mut grouped: BTreeMap<_, BTreeMap<Protocol, Vec<String>>> = BTreeMap::new();
+        for rule in &spec.rules {
+            let by_protocol = grouped.entry((rule.to, &rule.from)).or_default();
+            by_protocol.entry(rule.ports.protocol).or_default().push(rule.ports.numbers());
+        }
+        let mut rules = Vec::new();
+        for ((to, from), ports) in grouped {
+            let (source_name, source) = self.source(from);
+            let allowed: Vec<_> = ports
+                .iter()
+                .map(|(protocol, ports)| json!({ "IPProtocol": protocol, "ports": ports }))
+                .collect();
+            let allow = json!({ "priority": ALLOW_PRIORITY, "allowed": allowed, "targetTags": [self.network_tag(to)] });
+            rules.push((
+                self.site.object_name(&format!("{to}-from-{source_name}")),
+                rule(overlay(allow, &source)),
+            ));
+        }
+        ensure_all(builder, Type::Firewall, rules).await?;
+        Ok(())
+    }
+
+    /// The part of a rule's name, and the fields, that select a source.
+    fn source(&self, source: &TrafficSource) -> (String, Value) {
+        let ranges = |name: &str, ranges: Value| (name.to_owned(), json!({ "sourceRanges": ranges }));
+        let roles = |name: &str, roles: &[Role]| {
+            let tags: Vec<_> = roles.iter().map(|role| self.network_tag(*role)).collect();
+            (name.to_owned(), json!({ "sourceTags": tags }))
+        };
+        match source {
+            TrafficSource::Nodes => roles("nodes", &Role::ALL),
+            TrafficSource::Role(role) => roles(role.as_str(), &[*role]),
+            // A passthrough load balancer keeps the client's address, so the other rules decide who may connect.
+            TrafficSource::LoadBalancer if self.site.settings.private => {
+                ranges("probes", json!(INTERNAL_PROBES))
+            }
+            TrafficSource::LoadBalancer => ranges("probes", json!(EXTERNAL_PROBES)),
+            TrafficSource::Admin => {
+                ranges("admin", self.site.settings.admin.iter().map(ToString::to_string).collect())
+            }
+            TrafficSource::Anywhere => ranges("anywhere", json!(["0.0.0.0/0"])),
+            TrafficSource::Cidr(range) => ranges(&Digest::of(range.as_bytes()).as_str()[..8], json!([range])),
+        }
+    }
+
+    pub async fn build_address(&self, name: &str, builder: &Builder<'_, Self>) -> Result<(), Failure> {
+        builder.ensure(Type::Address, &self.site.object_name(name), external_address()).await?;
+        Ok(())
+    }
+
+    pub async fn build_volume(
+        &self,
+        name: &str,
+        spec: &VolumeSpec,
+        builder: &Builder<'_, Self>,
+    ) -> Result<(), Failure> {
+        let zone = require_zone(Some(&spec.zone))?;
+        let disk =
+            json!({ "zone": zone, "sizeGb": spec.size_gib.to_string(), "type": self.disk_type_link(zone) });
+        builder.ensure(Type::Disk, &self.site.object_name(name), disk).await?;
+        Ok(())
+    }
+
+    /// A passthrough Network Load Balancer. Each port has its own backend service, because that has only one health check.
+    pub async fn build_balancer(
+        &self,
+        name: &str,
+        spec: &LoadBalancerSpec,
+        builder: &Builder<'_, Self>,
+    ) -> Result<(), Failure> {
+        let Placement { network, subnet } = self.placement(spec.network.as_deref()).await?;
+        let (address, service_scheme, rule_scheme) = if self.site.settings.private {
+            (
+                json!({ "addressType": "INTERNAL", "purpose": "SHARED_LOADBALANCER_VIP", "subnetwork": subnet }),
+                json!({ "loadBalancingScheme": "INTERNAL", "network": network }),
+                json!({ "loadBalancingScheme": "INTERNAL", "network": network, "subnetwork": subnet }),
+            )
+        } else {
+            let scheme = json!({ "loadBalancingScheme": "EXTERNAL" });
+            (external_address(), scheme.clone(), overlay(scheme, &json!({ "networkTier": "PREMIUM" })))
+        };
+        let address = builder.ensure(Type::Address, &self.site.object_name(name), address).await?;
+
+        // An empty group needs a network before a backend service accepts it.
+        let group =
+            |zone: &String| (self.group_name(name, zone), json!({ "zone": zone, "network": network }));
+        let check_name = |port: u16| self.site.object_name(&format!("{name}-{port}"));
+        let check = |port| (check_name(port), json!({ "type": "TCP", "tcpHealthCheck": { "port": port } }));
+        let health_ports: BTreeSet<_> =
+            spec.ports.iter().copied().map(LoadBalancerSpec::health_port).collect();
+        let (groups, _) = try_join(
+            ensure_all(builder, Type::InstanceGroup, spec.zones.iter().map(group).collect()),
+            ensure_all(builder, Type::HealthCheck, health_ports.into_iter().map(check).collect()),
+        )
+        .await?;
+
+        let backends: Vec<_> =
+            groups.iter().map(|group| json!({ "group": group, "balancingMode": "CONNECTION" })).collect();
+        let (mut services, mut rules) = (Vec::new(), Vec::new());
+        for port @ Port { number, protocol } in spec.ports.iter().copied() {
+            let name = self.site.object_name(&format!("{name}-{}-{number}", protocol.as_str()));
+            let protocol = protocol.as_str().to_uppercase();
+            let service = json!({
+                "protocol": protocol,
+                "backends": backends,
+                "healthChecks": [self.link(Type::HealthCheck, "", &check_name(LoadBalancerSpec::health_port(port)))],
+                "connectionDraining": { "drainingTimeoutSec": DRAIN_SECONDS },
+            });
+            let rule = json!({
+                "IPAddress": address.body["address"],
+                "IPProtocol": protocol,
+                "ports": [number.to_string()],
+                "backendService": self.link(Type::BackendService, "", &name),
+            });
+            services.push((name.clone(), overlay(service, &service_scheme)));
+            rules.push((name, overlay(rule, &rule_scheme)));
+        }
+        ensure_all(builder, Type::BackendService, services).await?;
+        ensure_all(builder, Type::ForwardingRule, rules).await?;
+        Ok(())
+    }
+}
+
+/// The tier is explicit, because an address and its user must agree on it whatever the project's default is.
+fn external_address() -> Value {
+    json!({ "addressType": "EXTERNAL", "networkTier": "PREMIUM" })
+}
+
+/// Ensures objects, given by name and body, concurrently. Returns their links.
+async fn ensure_all(
+    builder: &Builder<'_, Gcp>,
+    object_type: Type,
+    objects: Vec<(String, Value)>,
+) -> Result<Vec<String>, Failure> {
+    let ensure =
+        |(name, body): (String, Value)| async move { Ok(builder.ensure(object_type, &name, body).await?.id) };
+    try_join_all(objects.into_iter().map(ensure)).await
+}
+
+/// Replaces the top-level fields of `base` with those of `fields`.
+pub fn overlay(mut base: Value, fields: &Value) -> Value {
+    for (key, value) in fields.as_object().into_iter().flatten() {
+        base[key] = value.clone();
+    }
+    base
+}

@@ -1,0 +1,15 @@
+//! The Google Compute Engine provider. `docs/providers/gcp.md` describes its settings and the objects that it creates.
+
+mod api;
+mod cloud;
+mod errors;
+mod layout;
+mod link;
+mod machine;
+mod objects;
+mod preflight;
+mod types;
+
+fn main() -> std::process::ExitCode {
+    castrum_kit::run::<cloud::Gcp>()
+}

@@ -1,0 +1,197 @@
+//! Checks permissions, images, service accounts, the existing network and quotas.
+
+use std::collections::BTreeMap;
+
+use castrum_kit::failure::invalid;
+use castrum_kit::json::{items, text};
+use castrum_kit::preflight::{Demand, NewMachine, Quota};
+use castrum_model::names::ResourceKind;
+use castrum_provider::{Failure, FailureClass};
+use futures_util::FutureExt;
+use futures_util::future::join_all;
+use serde_json::Value;
+
+use crate::cloud::{Gcp, Placement, series};
+use crate::errors::{ApiError, QUOTA_HINT, ROLE_HINT, optional};
+use crate::link;
+use crate::machine::root_gib;
+use crate::types::{Type, number};
+
+const ROLE: &str = include_str!("../role.yaml");
+
+pub async fn check(gcp: &Gcp, demand: &Demand<'_>) -> Vec<Failure> {
+    let mut checks = vec![permissions(gcp).boxed(), existing_network(gcp).boxed()];
+    checks.extend(demand.images().into_iter().map(|link| image(gcp, link, demand).boxed()));
+    checks.extend(demand.identities().into_iter().map(|email| service_account(gcp, email).boxed()));
+    let mut failures: Vec<_> = join_all(checks).await.into_iter().filter_map(Result::err).collect();
+    failures.extend(demand.machines.iter().filter_map(|machine| disk_type(gcp, machine).err()));
+    failures.extend(demand.machines.iter().filter_map(|machine| internal_ports(gcp, machine).err()));
+    failures.extend(quotas(gcp, demand).await.unwrap_or_else(|failure| vec![failure]));
+    failures
+}
+
+/// Whether `testIamPermissions` cannot answer because its API is disabled or blocked. Castrum needs only Compute Engine.
+fn cannot_tell(error: &ApiError) -> bool {
+    error.status == 403 && error.failure.class == FailureClass::Denied
+}
+
+/// The permissions of `role.yaml` that the site needs in its own project.
+fn needed_permissions(gcp: &Gcp) -> Vec<&'static str> {
+    // Images and subnets can be in other projects, or have policies of their own.
+    let mut unneeded = vec!["images.", "subnetworks.use"];
+    if let Some(existing) = gcp.existing_network() {
+        unneeded.extend(["networks.create", "networks.delete", "subnetworks.create", "subnetworks.delete"]);
+        unneeded.extend(["routers.create", "routers.delete", "routers.update"]);
+        if link::project(&existing.network) != gcp.settings.project {
+            unneeded.extend(["firewalls.", "networks.updatePolicy", "networks.use"]);
+        }
+    }
+    let is_needed =
+        |permission: &&str| !unneeded.iter().any(|start| permission["compute.".len()..].starts_with(start));
+    ROLE.lines().filter_map(|line| line.strip_prefix("  - ")).filter(is_needed).collect()
+}
+
+async fn permissions(gcp: &Gcp) -> Result<(), Failure> {
+    let (project, mut missing) = (&gcp.settings.project, needed_permissions(gcp));
+    match gcp.api().await?.granted("cloudresourcemanager", &format!("projects/{project}"), &missing).await {
+        Ok(granted) => missing.retain(|needed| !granted.iter().any(|permission| permission == needed)),
+        Err(error) if cannot_tell(&error) => missing.clear(),
+        Err(error) => return Err(error.into()),
+    }
+    if missing.is_empty() {
+        return Ok(());
+    }
+    let message =
+        format!("the credentials lack permissions in the project `{project}`: {}", missing.join(", "));
+    Err(Failure::new(FailureClass::Denied, message).with_hint(ROLE_HINT))
+}
+
+async fn service_account(gcp: &Gcp, email: &str) -> Result<(), Failure> {
+    let account = format!("projects/-/serviceAccounts/{email}");
+    match optional(gcp.api().await?.granted("iam", &account, &["iam.serviceAccounts.actAs"]).await) {
+        Ok(None) => Err(invalid(format!("the service account `{email}` does not exist"))
+            .with_hint("create it, or change `identity` in the blueprint")),
+        Ok(Some(granted)) if granted.is_empty() => Err(Failure::new(
+            FailureClass::Denied,
+            format!("the credentials may not use the service account `{email}`"),
+        )
+        .with_hint("grant them `roles/iam.serviceAccountUser` on the service account")),
+        Err(error) if !cannot_tell(&error) => Err(error.into()),
+        _ => Ok(()),
+    }
+}
+
+async fn existing_network(gcp: &Gcp) -> Result<(), Failure> {
+    let Some(Placement { network, subnet }) = gcp.existing_network() else { return Ok(()) };
+    let problem = match optional(gcp.api().await?.get(Type::Subnet, &subnet).await)? {
+        None => "does not exist".to_owned(),
+        Some(found) if link::of(&found["network"]) != network => format!("is not in the network `{network}`"),
+        Some(found) => match text(&found["purpose"]) {
+            "" | "PRIVATE" | "PRIVATE_RFC_1918" => return Ok(()),
+            purpose => format!("has the purpose {purpose}, so it cannot hold machines"),
+        },
+    };
+    Err(invalid(format!("the subnet `{subnet}` {problem}")).with_hint("check the site's `network` setting"))
+}
+
+async fn image(gcp: &Gcp, link: &str, demand: &Demand<'_>) -> Result<(), Failure> {
+    let image = gcp.image(link).await?;
+    let unusable = |problem: &str| {
+        invalid(format!("the image `{link}` {problem}"))
+            .with_hint("change the site's `image` setting if it has one, then run `castrum upgrade --images`")
+    };
+    if matches!(text(&image["deprecated"]["state"]), "OBSOLETE" | "DELETED") {
+        return Err(unusable("is obsolete"));
+    }
+    if image["architecture"] == "ARM64" {
+        return Err(unusable("is not for x86-64"));
+    }
+    let size = number(&image["diskSizeGb"]);
+    let mut specs = demand.machines.iter().map(|machine| machine.spec);
+    match specs.find(|spec| spec.image.as_deref() == Some(link) && root_gib(spec) < size) {
+        Some(spec) => Err(invalid(format!("the image `{link}` does not fit the root disk of {}", spec.node))
+            .with_hint(format!("set the group's `size.disk` to at least {size}GiB"))),
+        None => Ok(()),
+    }
+}
+
+/// Each port has a forwarding rule, and at most ten of those can share an internal address.
+fn internal_ports(gcp: &Gcp, NewMachine { spec, .. }: &NewMachine<'_>) -> Result<(), Failure> {
+    let ports = spec.open_ports.len();
+    match &spec.attached.balancer {
+        Some(name) if gcp.site.settings.private && ports > 10 => Err(invalid(format!(
+            "the internal load balancer `{name}` needs {ports} ports, but can forward at most ten"
+        ))
+        .with_hint("list fewer `openPorts`")),
+        _ => Ok(()),
+    }
+}
+
+/// See <https://cloud.google.com/compute/docs/disks/persistent-disks#machine-series-support>.
+fn disk_type(gcp: &Gcp, machine: &NewMachine<'_>) -> Result<(), Failure> {
+    let (name, disk_type) = (&machine.machine_type.name, &gcp.settings.disk_type);
+    let generation = series(name).chars().find_map(|c| c.to_digit(10)).unwrap_or_default();
+    let is_supported = if disk_type.starts_with("pd-") { generation <= 3 } else { generation >= 3 };
+    if is_supported {
+        return Ok(());
+    }
+    Err(invalid(format!("the machine type `{name}` does not support disks of type `{disk_type}`"))
+        .with_hint("change `diskType` or `instanceType`; from the fourth generation on, machines need `hyperdisk-balanced`"))
+}
+
+/// See <https://cloud.google.com/compute/resource-usage>. A quota that the API does not report is not checked.
+async fn quotas(gcp: &Gcp, demand: &Demand<'_>) -> Result<Vec<Failure>, Failure> {
+    if demand.machines.is_empty() {
+        return Ok(Vec::new());
+    }
+    let regional = read_quotas(&gcp.region().await?);
+    let global = read_quotas(&gcp.api().await?.project(&gcp.settings.project).await?);
+    // Spot machines use the standard quotas until the project is granted one for them.
+    let has_spot_quota = regional.iter().any(|quota| quota.name == "PREEMPTIBLE_CPUS" && quota.limit > 0);
+    let disk_metric = match gcp.settings.disk_type.as_str() {
+        "pd-standard" => "DISKS_TOTAL_GB",
+        "hyperdisk-balanced" => "HDB_TOTAL_GB",
+        _ => "SSD_TOTAL_GB",
+    };
+    let mut needed = BTreeMap::<String, u64>::new();
+    let mut need = |metric: &str, amount: u64| *needed.entry(metric.to_owned()).or_default() += amount;
+    for machine in demand.additional() {
+        let cpu_metric = match series(&machine.machine_type.name) {
+            _ if machine.options.spot && has_spot_quota => "PREEMPTIBLE_CPUS".to_owned(),
+            "e2" | "n1" | "f1" | "g1" => "CPUS".to_owned(),
+            series => format!("{}_CPUS", series.to_uppercase()),
+        };
+        need(&cpu_metric, machine.machine_type.cpus.into());
+        need("CPUS_ALL_REGIONS", machine.machine_type.cpus.into());
+        need("INSTANCES", 1);
+        need(disk_metric, root_gib(machine.spec));
+    }
+    need(disk_metric, demand.volume_gib());
+    let missing = |kind| demand.missing(kind).len() as u64;
+    let public_balancers = if gcp.site.settings.private { 0 } else { missing(ResourceKind::LoadBalancer) };
+    need("STATIC_ADDRESSES", missing(ResourceKind::Address) + public_balancers);
+    need("IN_USE_ADDRESSES", demand.machine_addresses() as u64 + public_balancers);
+    for metric in ["NETWORKS", "SUBNETWORKS", "ROUTERS"] {
+        need(metric, missing(ResourceKind::Network));
+    }
+    // The project's address quotas have the same names as the region's, but count global addresses.
+    let applicable = regional.iter().chain(global.iter().filter(|quota| !quota.name.ends_with("_ADDRESSES")));
+    Ok(applicable.filter_map(|quota| quota.check(*needed.get(&quota.name)?, QUOTA_HINT)).collect())
+}
+
+fn read_quotas(owner: &Value) -> Vec<Quota> {
+    #[expect(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "the API gives whole numbers as doubles"
+    )]
+    let whole = |field: &Value| field.as_f64().unwrap_or_default() as u64;
+    // A limit of -1 means unlimited.
+    let limited = items(&owner["quotas"]).iter().filter(|quota| quota["limit"].as_f64() >= Some(0.0));
+    let quota = |quota: &Value| Quota {
+        name: text(&quota["metric"]).to_owned(),
+        limit: whole(&quota["limit"]),
+        used: whole(&quota["usage"]),
+    };
+    limited.map(quota).collect()
+}

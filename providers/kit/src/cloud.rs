@@ -1,0 +1,92 @@
+//! The traits that a cloud provider implements.
+
+use async_trait::async_trait;
+use castrum_model::names::{ResourceKind, ResourcePath};
+use castrum_model::network::Ipv4Net;
+use castrum_model::settings::{SettingProblem, Settings};
+use castrum_provider::{Capabilities, Change, EnsureRequest, Failure, ObservedResource};
+
+use crate::cidr;
+use crate::preflight::Demand;
+use crate::settings::CloudSettings;
+use crate::site::Site;
+use crate::sizes::MachineType;
+
+/// One region of one cloud account.
+#[async_trait]
+pub trait Cloud: Resources + Sized + 'static {
+    /// The provider's name, as in `castrum-provider-NAME`.
+    const NAME: &'static str;
+    /// A JSON merge patch (RFC 7386) for the schema of the common site settings, `site.schema.json`. It adds the cloud's own
+    /// settings, refines descriptions and patterns, and removes unsupported settings with `null`.
+    const SCHEMA: &'static str;
+    /// The cloud's own settings for the network that Castrum creates. A site with an existing network must not have them.
+    const NETWORK_SETTINGS: &'static [&'static str] = &[];
+    /// The size of the largest disk, in GiB.
+    const MAX_DISK_GIB: u64;
+
+    /// The problems in the site's settings that the schema cannot express. `zones` also has those of the groups.
+    fn validate(settings: &CloudSettings, zones: &[String]) -> Vec<SettingProblem>;
+
+    /// Creates the API clients. Must succeed while the API is unreachable.
+    async fn open(site: Site, settings: &Settings) -> Result<Self, Failure>;
+
+    fn site(&self) -> &Site;
+
+    /// Changes the capabilities in which this cloud differs from the others.
+    fn adjust_capabilities(&self, _capabilities: &mut Capabilities) {}
+
+    /// The most machines that fit into the subnets of a new network. By default, one subnet has the whole `range`.
+    fn capacity(range: Ipv4Net, _zones: usize) -> usize {
+        cidr::capacity(range.prefix_len())
+    }
+
+    /// The account and region that the credentials and settings select, such as `project shop, region europe-west3`.
+    async fn identity(&self) -> Result<String, Failure>;
+
+    /// The id of the newest image that matches the site's `image` setting, or else of `release`, such as `debian-12`.
+    async fn find_image(&self, release: &str) -> Result<String, Failure>;
+
+    /// The zones of the region that the account may use.
+    async fn zones(&self) -> Result<Vec<String>, Failure>;
+
+    /// The machine types that the account may use in `zone`, or in the region. [`Site::machine_type`] caches the result.
+    async fn machine_types(&self, zone: Option<&str>) -> Result<Vec<MachineType>, Failure>;
+
+    /// Compares `demand` with the account's images, identities, existing network, permissions and quotas. Zones and
+    /// machine types have been checked already.
+    async fn preflight(&self, demand: &Demand<'_>) -> Vec<Failure>;
+
+    /// Starts or stops an existing machine, and waits until that is complete.
+    async fn set_power(&self, machine: &ObservedResource, action: PowerAction) -> Result<(), Failure>;
+}
+
+/// A change of a machine's power state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PowerAction {
+    Start,
+    /// Shuts the operating system down first.
+    Stop,
+    /// Stops the machine immediately, or like `Stop` if the cloud cannot do that.
+    ForceStop,
+}
+
+/// The resources of one kind, or the failure of a listing that the kind needs.
+pub type KindListing = (ResourceKind, Result<Vec<ObservedResource>, Failure>);
+
+/// Manages whole resources. Every [`ObjectApi`](crate::objects::ObjectApi) implements this trait. Calls that change the same
+/// resource never overlap within one process.
+#[async_trait]
+pub trait Resources: Send + Sync {
+    /// Lists all resources of the site. The number of API calls must not grow with the number of nodes.
+    async fn observe(&self) -> Vec<KindListing>;
+
+    /// The status of one resource; `None` if it does not exist.
+    async fn observe_one(&self, path: &ResourcePath) -> Result<Option<ObservedResource>, Failure>;
+
+    /// Creates or updates the resource. The caller then waits until it is ready.
+    async fn ensure(&self, request: &EnsureRequest) -> Result<Change, Failure>;
+
+    /// Deletes the resource and waits until it is gone. Returns whether it existed.
+    async fn remove(&self, path: &ResourcePath) -> Result<bool, Failure>;
+}

@@ -1,0 +1,185 @@
+//! Compares what a plan needs with what the account offers and allows, before anything is created.
+
+use std::collections::BTreeSet;
+
+use castrum_model::names::{ResourceKind, ResourcePath};
+use castrum_model::network::parse_cidr;
+use castrum_provider::{Failure, FailureClass, MachineSpec};
+use futures_util::future::try_join;
+
+use crate::cloud::Cloud;
+use crate::failure::invalid;
+use crate::site::{MachineOptions, Site};
+use crate::sizes::MachineType;
+
+/// A machine that the plan creates.
+#[derive(Debug)]
+pub struct NewMachine<'a> {
+    pub spec: &'a MachineSpec,
+    pub options: MachineOptions<'a>,
+    pub machine_type: MachineType,
+    /// Whether the machine replaces an existing one, which is deleted first.
+    pub is_replacement: bool,
+}
+
+/// What the plan needs from the account.
+#[derive(Debug)]
+pub struct Demand<'a> {
+    pub machines: Vec<NewMachine<'a>>,
+    site: &'a Site,
+    existing: BTreeSet<ResourcePath>,
+}
+
+impl<'a> Demand<'a> {
+    /// The machines that count against quotas. A replacement is assumed to fit where its predecessor did.
+    pub fn additional(&self) -> impl Iterator<Item = &NewMachine<'a>> {
+        self.machines.iter().filter(|machine| !machine.is_replacement)
+    }
+
+    /// The names of the resources of `kind` that the machines are attached to and that do not exist yet.
+    pub fn missing(&self, kind: ResourceKind) -> BTreeSet<&'a str> {
+        let needed = self.machines.iter().flat_map(|machine| machine.spec.attached.references());
+        let missing = needed.filter(|(of, name)| *of == kind && !self.exists(kind, name));
+        missing.map(|(_, name)| name).collect()
+    }
+
+    /// The number of new public addresses for machines, static or not. Gateways and load balancers need more.
+    pub fn machine_addresses(&self) -> usize {
+        let own =
+            self.additional().filter(|new| new.options.is_public && new.spec.attached.address.is_none());
+        own.count() + self.missing(ResourceKind::Address).len()
+    }
+
+    /// The total size of the new data volumes, in GiB.
+    pub fn volume_gib(&self) -> u64 {
+        let disks =
+            self.machines.iter().flat_map(|new| new.spec.attached.volumes.iter().zip(&new.spec.disks));
+        disks
+            .filter(|(name, _)| !self.exists(ResourceKind::Volume, name))
+            .map(|(_, disk)| disk.size_gib)
+            .sum()
+    }
+
+    /// The distinct images of the machines.
+    pub fn images(&self) -> BTreeSet<&'a str> {
+        self.machines.iter().filter_map(|machine| machine.spec.image.as_deref()).collect()
+    }
+
+    /// The distinct cloud identities of the machines.
+    pub fn identities(&self) -> BTreeSet<&'a str> {
+        self.machines.iter().filter_map(|machine| machine.options.identity).collect()
+    }
+
+    fn exists(&self, kind: ResourceKind, name: &str) -> bool {
+        self.existing.contains(&self.site.path(kind, name))
+    }
+}
+
+/// A limit of the account, with its current usage.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Quota {
+    /// The cloud's name for the quota.
+    pub name: String,
+    pub limit: u64,
+    pub used: u64,
+}
+
+impl Quota {
+    /// The failure if `needed` more units exceed the limit. `hint` says where to request an increase.
+    pub fn check(&self, needed: u64, hint: &str) -> Option<Failure> {
+        let Self { name, limit, used } = self;
+        (needed > limit.saturating_sub(*used)).then(|| {
+            let text = format!(
+                "the plan needs {needed} more of the quota `{name}`, but {used} of {limit} are in use"
+            );
+            Failure::new(FailureClass::Exhausted, text).with_hint(hint)
+        })
+    }
+}
+
+/// Returns the distinct failures of all checks, each with a hint.
+pub(crate) async fn check<C: Cloud>(cloud: &C, machines: &[MachineSpec]) -> Vec<Failure> {
+    let mut distinct = Vec::new();
+    for mut failure in failures(cloud, machines).await {
+        failure.hint.get_or_insert_with(|| {
+            "check the site's settings, and that this host can reach the API".to_owned()
+        });
+        if !distinct.contains(&failure) {
+            distinct.push(failure);
+        }
+    }
+    distinct
+}
+
+async fn failures<C: Cloud>(cloud: &C, machines: &[MachineSpec]) -> Vec<Failure> {
+    let site = cloud.site();
+    // Without credentials or connectivity, every other check would repeat this error.
+    let offered = match try_join(cloud.identity(), cloud.zones()).await {
+        Ok((_, offered)) => offered,
+        Err(failure) => return vec![failure],
+    };
+    let zones = site.settings.zones.iter().chain(machines.iter().filter_map(|machine| machine.zone.as_ref()));
+    let hint = if offered.is_empty() {
+        "remove `zones`, because the region has none".to_owned()
+    } else {
+        format!("choose `zones` from {}", offered.join(", "))
+    };
+    let unknown = zones.filter(|zone| !offered.contains(zone));
+    let mut failures: Vec<_> = unknown
+        .map(|zone| invalid(format!("zone `{zone}` does not exist in the region")).with_hint(&hint))
+        .collect();
+    let mut demand = Demand { machines: Vec::new(), site, existing: BTreeSet::new() };
+    if !machines.is_empty() {
+        for (_, listing) in cloud.observe().await {
+            match listing {
+                Ok(found) => demand.existing.extend(found.into_iter().map(|resource| resource.path)),
+                Err(failure) => failures.push(failure),
+            }
+        }
+    }
+    for spec in machines.iter().filter(|spec| spec.zone.as_ref().is_none_or(|zone| offered.contains(zone))) {
+        let is_replacement = demand.exists(ResourceKind::Machine, spec.node.as_str());
+        match site.machine_type(cloud, spec).await {
+            Ok(machine_type) => {
+                demand.machines.push(NewMachine {
+                    spec,
+                    options: site.options(spec),
+                    machine_type,
+                    is_replacement,
+                });
+            }
+            Err(failure) => failures.push(failure),
+        }
+    }
+    failures.extend(check_addresses::<C>(&demand));
+    failures.extend(machines.iter().filter_map(check_disk_sizes::<C>));
+    failures.extend(cloud.preflight(&demand).await);
+    failures
+}
+
+/// The failure if the site's `cidr` has too few addresses for its existing and new machines.
+fn check_addresses<C: Cloud>(demand: &Demand<'_>) -> Option<Failure> {
+    let settings = &demand.site.settings;
+    let range = parse_cidr(settings.cidr.as_ref().filter(|_| demand.additional().next().is_some())?)?;
+    let zones: BTreeSet<_> = settings
+        .zones
+        .iter()
+        .chain(demand.machines.iter().filter_map(|new| new.spec.zone.as_ref()))
+        .collect();
+    let existing = demand.existing.iter().filter(|path| path.kind == ResourceKind::Machine).count();
+    let (needed, capacity) = (existing + demand.additional().count(), C::capacity(range, zones.len()));
+    (needed > capacity).then(|| {
+        invalid(format!(
+            "the range {range} has room for at most {capacity} machines, but the site has {needed}"
+        ))
+        .with_hint("use fewer machines, or a larger `cidr` in a new site")
+    })
+}
+
+fn check_disk_sizes<C: Cloud>(machine: &MachineSpec) -> Option<Failure> {
+    let largest = machine.disks.iter().map(|disk| disk.size_gib).fold(machine.size.disk_gib, u64::max);
+    (largest > C::MAX_DISK_GIB).then(|| {
+        invalid(format!("a disk of {largest} GiB exceeds the cloud's limit of {} GiB", C::MAX_DISK_GIB))
+            .with_hint("use several smaller `disks`")
+    })
+}

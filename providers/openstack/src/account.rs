@@ -1,0 +1,283 @@
+//! The site's settings, and what the project offers: networks, zones, flavors and images.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use castrum_kit::failure::invalid;
+use castrum_kit::json::{items, text};
+use castrum_kit::preflight::Demand;
+use castrum_kit::settings::{self, CloudSettings};
+use castrum_kit::sizes::MachineType;
+use castrum_kit::{Cloud, PowerAction, Site};
+use castrum_model::names::ResourceKind;
+use castrum_model::resource::MachineProperty;
+use castrum_model::settings::{SettingProblem, Settings};
+use castrum_provider::{Capabilities, Failure, ObservedResource};
+use http::Method;
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::sync::{Mutex, OnceCell};
+
+use crate::session::{Query, Service, Session};
+
+/// How long `open` waits for the service catalog.
+const CATALOG_TIMEOUT: Duration = Duration::from_secs(20);
+/// The prefixes of the extra specs that give a flavor special hardware.
+const SPECIAL_SPECS: [&str; 4] = ["pci_passthrough:", "resources:", "accel:", "baremetal"];
+
+/// The settings that `site.schema.json` adds to the common ones.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct OwnSettings {
+    cloud: Option<String>,
+    pub dns_servers: Vec<String>,
+    external_network: Option<String>,
+    image: Option<String>,
+    load_balancers: Option<bool>,
+    pub root_disk: RootDisk,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum RootDisk {
+    #[default]
+    Volume,
+    Local,
+}
+
+/// One region of one project.
+pub struct OpenStack {
+    pub site: Site,
+    pub settings: OwnSettings,
+    pub session: Session,
+    /// Held while a change is sent to Octavia.
+    pub octavia_turn: Mutex<()>,
+    pub has_load_balancers: bool,
+    external_network: OnceCell<String>,
+    existing_subnet: OnceCell<Value>,
+    flavors: OnceCell<Vec<Value>>,
+    volume_zones: OnceCell<Vec<String>>,
+}
+
+/// The only one of `candidates` that has the name or id `wanted`, or the only one at all.
+fn select(candidates: &[Value], wanted: Option<&str>, noun: &str, setting: &str) -> Result<Value, Failure> {
+    let is_wanted = |one: &&Value| wanted.is_none_or(|wanted| one["id"] == wanted || one["name"] == wanted);
+    let subject = wanted.map_or_else(|| noun.to_owned(), |wanted| format!("{noun} `{wanted}`"));
+    let problem = match candidates.iter().filter(is_wanted).collect::<Vec<_>>()[..] {
+        [only] => return Ok(only.clone()),
+        [] => format!("the project has no {subject}"),
+        _ => format!("the project has more than one {subject}"),
+    };
+    let choices: Vec<_> = candidates
+        .iter()
+        .take(10)
+        .map(|one| format!("{} ({})", text(&one["name"]), text(&one["id"])))
+        .collect();
+    Err(invalid(problem).with_hint(if choices.is_empty() {
+        format!("check the site's `{setting}` and `region`")
+    } else {
+        format!("set `{setting}` to one of {}", choices.join(", "))
+    }))
+}
+
+/// Whether the properties or the name of a Glance image show an x86-64 image of `release`, such as `debian-12`.
+fn is_release(image: &Value, release: &str) -> bool {
+    let name = text(&image["name"]).to_lowercase();
+    let words: Vec<_> = name.split(|letter: char| !letter.is_ascii_alphanumeric()).collect();
+    let described = format!("{}-{}", text(&image["os_distro"]), text(&image["os_version"]));
+    let is_other_architecture = !matches!(text(&image["architecture"]), "" | "x86_64" | "amd64")
+        || words.iter().any(|word| matches!(*word, "arm" | "arm64" | "aarch64"));
+    // Snapshots and backups of servers inherit the properties of their image.
+    let is_copy = image["image_type"] == "snapshot"
+        || image["image_type"] == "backup"
+        || image["base_image_ref"].is_string();
+    (described == release || words.iter().copied().take(2).eq(release.split('-')))
+        && !is_other_architecture
+        && !is_copy
+}
+
+impl OpenStack {
+    async fn select_network(
+        &self,
+        query: Query<'_>,
+        wanted: Option<&str>,
+        noun: &str,
+        setting: &str,
+    ) -> Result<String, Failure> {
+        let networks = self.session.list(Service::Neutron, "networks", query).await?;
+        Ok(text(&select(&networks, wanted, noun, setting)?["id"]).to_owned())
+    }
+
+    /// The id of the network for floating IPs and outbound traffic.
+    pub async fn external_network(&self) -> Result<&str, Failure> {
+        let wanted = self.settings.external_network.as_deref();
+        let find = || {
+            self.select_network(&[("router:external", "true")], wanted, "external network", "externalNetwork")
+        };
+        Ok(self.external_network.get_or_try_init(find).await?)
+    }
+
+    /// The subnet that the site's `network` setting names.
+    pub async fn existing_subnet(&self) -> Result<&Value, Failure> {
+        let existing = self.site.settings.network.as_ref();
+        let existing = existing
+            .ok_or_else(|| invalid("the site has neither its own nor an existing network".to_owned()))?;
+        let find = || async {
+            let network = self.select_network(&[], Some(&existing.id), "network", "network.id").await?;
+            let query = [("network_id", network.as_str()), ("ip_version", "4")];
+            let subnets = self.session.list(Service::Neutron, "subnets", &query).await?;
+            select(&subnets, existing.subnets.first().map(String::as_str), "IPv4 subnet", "network.subnets")
+        };
+        self.existing_subnet.get_or_try_init(find).await
+    }
+
+    async fn zones_of(&self, service: Service) -> Result<Vec<String>, Failure> {
+        let response = self.session.call(service, Method::GET, "os-availability-zone", None).await?;
+        let available = items(&response["availabilityZoneInfo"])
+            .iter()
+            .filter(|zone| zone["zoneState"]["available"] == true);
+        Ok(available.map(|zone| text(&zone["zoneName"]).to_owned()).collect())
+    }
+
+    pub async fn volume_zones(&self) -> Result<&[String], Failure> {
+        Ok(self.volume_zones.get_or_try_init(|| self.zones_of(Service::Cinder)).await?)
+    }
+
+    pub async fn flavors(&self) -> Result<&[Value], Failure> {
+        Ok(self.flavors.get_or_try_init(|| self.session.list(Service::Nova, "flavors/detail", &[])).await?)
+    }
+}
+
+#[async_trait]
+impl Cloud for OpenStack {
+    const NAME: &'static str = "openstack";
+    const SCHEMA: &'static str = include_str!("site.schema.json");
+    const MAX_DISK_GIB: u64 = u64::MAX;
+    const NETWORK_SETTINGS: &'static [&'static str] = &["dnsServers"];
+
+    fn validate(_settings: &CloudSettings, _zones: &[String]) -> Vec<SettingProblem> {
+        Vec::new()
+    }
+
+    async fn open(site: Site, settings: &Settings) -> Result<Self, Failure> {
+        let settings: OwnSettings = settings::parse(Self::NAME, settings)?;
+        let session = Session::new(settings.cloud.clone(), site.settings.region.clone());
+        // Without the catalog, assume Octavia: the opposite guess could plan the removal of existing load balancers.
+        let has_load_balancers = settings.load_balancers != Some(false)
+            && match tokio::time::timeout(CATALOG_TIMEOUT, session.login()).await {
+                Ok(Ok(login)) => login.offers(Service::Octavia),
+                _ => true,
+            };
+        Ok(Self {
+            site,
+            settings,
+            session,
+            octavia_turn: Mutex::default(),
+            has_load_balancers,
+            external_network: OnceCell::new(),
+            existing_subnet: OnceCell::new(),
+            flavors: OnceCell::new(),
+            volume_zones: OnceCell::new(),
+        })
+    }
+
+    fn site(&self) -> &Site {
+        &self.site
+    }
+
+    fn adjust_capabilities(&self, capabilities: &mut Capabilities) {
+        capabilities.kinds.retain(|kind| self.has_load_balancers || *kind != ResourceKind::LoadBalancer);
+        if self.settings.root_disk == RootDisk::Local {
+            capabilities.immutable.insert(MachineProperty::Disk);
+            for settings in capabilities.machine_settings.values_mut() {
+                settings.insert("rootDisk".to_owned(), "local".to_owned());
+            }
+        }
+    }
+
+    /// Includes the external network, because a floating IP cannot move to another one.
+    async fn identity(&self) -> Result<String, Failure> {
+        let (login, site) = (self.session.login().await?, &self.site.settings);
+        let mut parts = vec![format!("project {}", login.project)];
+        parts.extend(login.region.as_ref().map(|region| format!("region {region}")));
+        if site.network.is_none() || !site.private {
+            parts.push(format!("external network {}", self.external_network().await?));
+        }
+        Ok(parts.join(", "))
+    }
+
+    async fn find_image(&self, release: &str) -> Result<String, Failure> {
+        // The listing omits community images and unaccepted shared ones, which any project can publish.
+        let images =
+            self.session.list(Service::Glance, "images", &[("status", "active"), ("limit", "1000")]).await?;
+        let wanted = self.settings.image.as_deref();
+        let matching = images.iter().filter(|image| match wanted {
+            Some(wanted) => image["id"] == wanted || image["name"] == wanted,
+            None => is_release(image, release),
+        });
+        let newest = matching.max_by_key(|image| text(&image["created_at"])).ok_or_else(|| {
+            invalid(format!("the project has no active image `{}`", wanted.unwrap_or(release)))
+                .with_hint("set `image` to a name or id from `openstack image list`")
+        })?;
+        Ok(text(&newest["id"]).to_owned())
+    }
+
+    async fn zones(&self) -> Result<Vec<String>, Failure> {
+        self.zones_of(Service::Nova).await
+    }
+
+    /// Nova does not tell which flavors a zone can run, or their architecture.
+    async fn machine_types(&self, _zone: Option<&str>) -> Result<Vec<MachineType>, Failure> {
+        let types = self.flavors().await?.iter().map(|flavor| {
+            let number = |field: &str| flavor[field].as_u64().unwrap_or_default();
+            let mut specs = flavor["extra_specs"].as_object().into_iter().flat_map(serde_json::Map::keys);
+            let is_special = specs.any(|key| SPECIAL_SPECS.iter().any(|prefix| key.starts_with(prefix)));
+            let disk = usize::try_from(number("disk")).unwrap_or(usize::MAX);
+            let preference = match self.settings.root_disk {
+                RootDisk::Volume => Some(disk),
+                RootDisk::Local => (disk > 0).then_some(usize::MAX - disk),
+            };
+            MachineType {
+                name: text(&flavor["name"]).to_owned(),
+                cpus: u32::try_from(number("vcpus")).unwrap_or(u32::MAX),
+                memory_mib: number("ram"),
+                is_x86_64: true,
+                preference: preference.filter(|_| !is_special),
+                reference: text(&flavor["id"]).to_owned(),
+            }
+        });
+        Ok(types.collect())
+    }
+
+    async fn preflight(&self, demand: &Demand<'_>) -> Vec<Failure> {
+        self.check(demand).await
+    }
+
+    async fn set_power(&self, machine: &ObservedResource, action: PowerAction) -> Result<(), Failure> {
+        self.power(&machine.id, action).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn default_image_is_recognized_by_its_properties_or_its_name() {
+        for (image, expected) in [
+            (json!({ "name": "bookworm", "os_distro": "debian", "os_version": "12" }), true),
+            (json!({ "name": "Debian 12 (Bookworm)" }), true),
+            (json!({ "name": "debian-12-genericcloud-amd64" }), true),
+            (json!({ "name": "debian-12-genericcloud-arm64" }), false),
+            (json!({ "name": "Debian 11" }), false),
+            (
+                json!({ "name": "web", "os_distro": "debian", "os_version": "12", "image_type": "snapshot" }),
+                false,
+            ),
+        ] {
+            assert_eq!(is_release(&image, "debian-12"), expected, "{image}");
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! Classifies the errors of the services and of the SDK.
+
+use castrum_kit::failure::{ErrorResponse, ErrorRule, invalid, no_response};
+use castrum_provider::Failure;
+use castrum_provider::FailureClass::{Denied, Exhausted, Invalid, NotReady, Transient};
+use openstack_sdk::api::ApiError;
+use openstack_sdk::{AuthError, OpenStackError, RestError};
+use serde_json::Value;
+
+pub const QUOTA_HINT: &str =
+    "delete unused objects, or ask the cloud's operator to raise the project's quota";
+pub const ROLE_HINT: &str =
+    "use credentials with the `member` role in the project; Octavia may also need `load-balancer_member`";
+const LOGIN_HINT: &str = "set the site's `cloud` or `OS_CLOUD` to an entry of `clouds.yaml` with valid credentials, \
+                          or set the `OS_*` variables";
+const ADDRESS_HINT: &str = "the subnet has no free address; release some, or choose another network";
+const ROUTER_HINT: &str =
+    "connect the subnet to the external network with a router, or set `private: true` in the site's settings";
+
+/// The code given to Octavia's refusal to change a load balancer while another change is in progress.
+pub const LOCKED: &str = "LoadBalancerLocked";
+
+/// Neutron's codes are the class names in `neutron_lib.exceptions`. Nova and Cinder have one code per HTTP status.
+const RULES: &[ErrorRule] = &[
+    ("OverQuota", Exhausted, Some(QUOTA_HINT)),
+    ("IpAddressGenerationFailure", Exhausted, Some(ADDRESS_HINT)),
+    ("ExternalIpAddressExhausted", Exhausted, Some(ADDRESS_HINT)),
+    ("ExternalGatewayForFloatingIPNotFound", Invalid, Some(ROUTER_HINT)),
+    ("*InUse*", NotReady, None),
+    ("SecurityGroupRuleExists", NotReady, None),
+    ("FloatingIPPortAlreadyAssociated", NotReady, None),
+    ("conflictingRequest", NotReady, None),
+    (LOCKED, NotReady, None),
+];
+
+/// The failure for an error response. Each service has its own format.
+pub fn of_response(operation: &str, status: u16, body: &Value) -> Failure {
+    let wrapped = body.as_object().into_iter().flatten().find(|(_, error)| error["message"].is_string());
+    let (code, message) = match wrapped {
+        Some((key, error)) => (error["type"].as_str().unwrap_or(key), &error["message"]),
+        None => ("", body.get("faultstring").unwrap_or(&body["message"])),
+    };
+    let message = message.as_str().unwrap_or_default();
+    let code = match status {
+        403 | 413 if message.to_lowercase().contains("quota") => "OverQuota",
+        413 if code == "overLimit" => "OverQuota",
+        400 if message.contains("status must be") || message.contains("already attached") => "VolumeInUse",
+        409 if message.contains("immutable") || message.contains("Invalid state PENDING") => LOCKED,
+        _ => code,
+    };
+    // Nova's schema errors quote the rejected value.
+    let message = if message.contains("user_data") { "the user data is not valid" } else { message };
+    let mut failure = ErrorResponse { operation, status, code, message }.classify(RULES);
+    if failure.class == Denied {
+        failure.hint = Some(ROLE_HINT.to_owned());
+    }
+    failure
+}
+
+/// The failure for a request that got no response.
+pub fn of_request(operation: &str, error: &ApiError<RestError>) -> Failure {
+    match error {
+        ApiError::Client { source } => no_response(operation, source),
+        _ => invalid(format!("{operation} failed: {error}")),
+    }
+}
+
+pub fn login_failed(cause: impl std::fmt::Display) -> Failure {
+    Failure::new(Denied, format!("cannot authenticate to OpenStack: {cause}")).with_hint(LOGIN_HINT)
+}
+
+/// The failure of authentication or of version discovery.
+pub fn of_session(error: &OpenStackError) -> Failure {
+    let operation = "authentication";
+    let rejected = |status, message| {
+        let failure = ErrorResponse { operation, status, code: "", message }.classify(&[]);
+        if failure.class.is_retryable() { failure } else { login_failed(message) }
+    };
+    match error {
+        OpenStackError::Discovery { service, url, .. } => {
+            Failure::new(Transient, format!("the {service} service at {url} did not report its API versions"))
+        }
+        OpenStackError::Communication { source }
+        | OpenStackError::AuthError { source: AuthError::Reqwest { source } } => {
+            no_response(operation, source)
+        }
+        OpenStackError::AuthError { source: AuthError::Identity(error) } => {
+            rejected(u16::try_from(error.code).unwrap_or_default(), &error.message)
+        }
+        OpenStackError::AuthError { source: AuthError::UnknownAuth { code, .. } } => {
+            rejected(*code, "Keystone rejected the request")
+        }
+        _ => login_failed(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn errors_of_each_service_are_classified() {
+        let neutron = |code| json!({ "NeutronError": { "type": code, "message": "no" } });
+        for (status, body, class) in [
+            (409, neutron("OverQuota"), Exhausted),
+            (409, neutron("SubnetInUse"), NotReady),
+            (403, neutron("PolicyNotAuthorized"), Denied),
+            (403, json!({ "forbidden": { "message": "Quota exceeded for cores" } }), Exhausted),
+            (413, json!({ "overLimit": { "message": "VolumeLimitExceeded" } }), Exhausted),
+            (409, json!({ "faultstring": "Load Balancer 1 is immutable and cannot be updated." }), NotReady),
+            (409, json!({ "faultstring": "Another listener is already using this port" }), Invalid),
+            (
+                400,
+                json!({ "badRequest": { "message": "Invalid volume: status must be available" } }),
+                NotReady,
+            ),
+            (
+                409,
+                json!({ "faultstring": "Invalid state PENDING_UPDATE of loadbalancer resource 1" }),
+                NotReady,
+            ),
+            (503, Value::Null, Transient),
+        ] {
+            assert_eq!(of_response("POST", status, &body).class, class, "{body}");
+        }
+    }
+
+    #[test]
+    fn rejected_user_data_is_not_repeated() {
+        let message = "Invalid input for field/attribute user_data. Value: c2VjcmV0.";
+        let failure = of_response("POST servers", 400, &json!({ "badRequest": { "message": message } }));
+        assert_eq!(failure.message, "POST servers failed: badRequest: the user data is not valid");
+    }
+}

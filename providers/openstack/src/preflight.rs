@@ -1,0 +1,158 @@
+//! Compares the plan's demand with the project's roles, images, network and quotas.
+
+use castrum_kit::failure::invalid;
+use castrum_kit::preflight::{Demand, Quota};
+use castrum_kit::sizes::MachineType;
+use castrum_model::names::{ResourceKind, Role};
+use castrum_provider::{Failure, FailureClass, MachineSpec};
+use futures_util::future::join5;
+use http::Method;
+use serde_json::Value;
+
+use crate::account::{OpenStack, RootDisk};
+use crate::error::{QUOTA_HINT, ROLE_HINT};
+use crate::session::Service;
+
+/// The failed checks, or the failure that prevented them.
+type Findings = Result<Vec<Failure>, Failure>;
+
+/// The failure if `needed` more units exceed a quota. A limit of -1 means no limit.
+fn exceeds(name: &str, limit: &Value, used: &Value, needed: u64) -> Option<Failure> {
+    Quota { name: name.to_owned(), limit: limit.as_u64()?, used: used.as_u64()? }.check(needed, QUOTA_HINT)
+}
+
+impl OpenStack {
+    pub async fn check(&self, demand: &Demand<'_>) -> Vec<Failure> {
+        let checks = join5(
+            self.check_access(),
+            self.check_root_disks(demand),
+            self.check_compute_quotas(demand),
+            self.check_network_quotas(demand),
+            self.check_volume_quotas(demand),
+        );
+        let findings: [Findings; 5] = Box::pin(checks).await.into();
+        findings.into_iter().flat_map(|findings| findings.unwrap_or_else(|failure| vec![failure])).collect()
+    }
+
+    /// The services have no call that evaluates a policy, so this recognizes only read-only credentials.
+    async fn check_access(&self) -> Findings {
+        let mut failures = Vec::new();
+        if self.session.login().await?.roles == ["reader"] {
+            let failure = Failure::new(FailureClass::Denied, "the credentials have only the `reader` role");
+            failures.push(failure.with_hint(ROLE_HINT));
+        }
+        if self.site.settings.network.is_some() {
+            failures.extend(self.existing_subnet().await.err());
+        }
+        Ok(failures)
+    }
+
+    /// Fails if the machine boots from a local disk that is smaller than its `size.disk`.
+    pub async fn require_root_disk(&self, spec: &MachineSpec, flavor: &MachineType) -> Result<(), Failure> {
+        let listed = self.flavors().await?.iter().find(|listed| listed["id"] == flavor.reference);
+        let (offered, needed) =
+            (listed.and_then(|listed| listed["disk"].as_u64()).unwrap_or_default(), spec.size.disk_gib);
+        if self.settings.root_disk == RootDisk::Volume || offered >= needed {
+            return Ok(());
+        }
+        Err(invalid(format!(
+            "the flavor `{}` has a root disk of {offered} GiB, but `size.disk` is {needed} GiB",
+            flavor.name
+        ))
+        .with_hint("reduce `size.disk`, choose another `instanceType`, or set `rootDisk: volume`"))
+    }
+
+    async fn check_root_disks(&self, demand: &Demand<'_>) -> Findings {
+        let mut failures = Vec::new();
+        for new in &demand.machines {
+            failures.extend(self.require_root_disk(new.spec, &new.machine_type).await.err());
+        }
+        for id in demand.images() {
+            let image = self.session.get(Service::Glance, &format!("images/{id}")).await?;
+            let Some(image) = image.filter(|image| image["status"] == "active") else {
+                let failure = invalid(format!("the image `{id}` does not exist or is not active"));
+                failures.push(failure.with_hint("run `castrum upgrade --images` to select a current image"));
+                continue;
+            };
+            let size = image["virtual_size"].as_u64().map(|bytes| bytes.div_ceil(1 << 30));
+            let needed = size.max(image["min_disk"].as_u64()).unwrap_or_default();
+            let mut users = demand.machines.iter().filter(|new| new.spec.image.as_deref() == Some(id));
+            if users.any(|new| new.spec.size.disk_gib < needed) {
+                let failure = invalid(format!("the image `{id}` needs a root disk of at least {needed} GiB"));
+                failures.push(failure.with_hint("increase `size.disk`"));
+            }
+        }
+        Ok(failures)
+    }
+
+    async fn limits(&self, service: Service) -> Result<Value, Failure> {
+        Ok(self.session.call(service, Method::GET, "limits", None).await?["limits"]["absolute"].take())
+    }
+
+    async fn check_compute_quotas(&self, demand: &Demand<'_>) -> Findings {
+        let limits = self.limits(Service::Nova).await?;
+        let total = |of: fn(&MachineType) -> u64| demand.additional().map(|new| of(&new.machine_type)).sum();
+        let failures = [
+            exceeds("instances", &limits["maxTotalInstances"], &limits["totalInstancesUsed"], total(|_| 1)),
+            exceeds(
+                "cores",
+                &limits["maxTotalCores"],
+                &limits["totalCoresUsed"],
+                total(|flavor| flavor.cpus.into()),
+            ),
+            exceeds(
+                "ram",
+                &limits["maxTotalRAMSize"],
+                &limits["totalRAMUsed"],
+                total(|flavor| flavor.memory_mib),
+            ),
+        ];
+        Ok(failures.into_iter().flatten().collect())
+    }
+
+    async fn check_network_quotas(&self, demand: &Demand<'_>) -> Findings {
+        let path = format!("quotas/{}/details", self.session.login().await?.project);
+        // The extension `quota_details` is optional.
+        let Some(details) = self.session.get(Service::Neutron, &path).await? else { return Ok(Vec::new()) };
+        let [networks, firewalls, balancers] =
+            [ResourceKind::Network, ResourceKind::Firewall, ResourceKind::LoadBalancer]
+                .map(|kind| demand.missing(kind).len());
+        let needs = [
+            ("network", networks),
+            ("subnet", networks),
+            ("router", networks),
+            ("security_group", firewalls * (Role::ALL.len() + 1)),
+            ("port", demand.additional().count() + balancers + networks),
+            (
+                "floatingip",
+                demand.machine_addresses() + if self.site.settings.private { 0 } else { balancers },
+            ),
+        ];
+        let failures = needs.into_iter().filter_map(|(name, needed)| {
+            let quota = &details["quota"][name];
+            exceeds(name, &quota["limit"], &quota["used"], needed as u64)
+        });
+        Ok(failures.collect())
+    }
+
+    async fn check_volume_quotas(&self, demand: &Demand<'_>) -> Findings {
+        let roots = || demand.additional().filter(|_| self.settings.root_disk == RootDisk::Volume);
+        let count = (roots().count() + demand.missing(ResourceKind::Volume).len()) as u64;
+        if count == 0 {
+            return Ok(Vec::new());
+        }
+        if !self.session.login().await?.offers(Service::Cinder) {
+            return Err(invalid(
+                "the plan needs volumes, but the catalog has no block storage service (Cinder)".to_owned(),
+            )
+            .with_hint("set `rootDisk: local`, and remove the groups' `disks`"));
+        }
+        let limits = self.limits(Service::Cinder).await?;
+        let gib = roots().map(|new| new.spec.size.disk_gib).sum::<u64>() + demand.volume_gib();
+        let failures = [
+            exceeds("volumes", &limits["maxTotalVolumes"], &limits["totalVolumesUsed"], count),
+            exceeds("gigabytes", &limits["maxTotalVolumeGigabytes"], &limits["totalGigabytesUsed"], gib),
+        ];
+        Ok(failures.into_iter().flatten().collect())
+    }
+}

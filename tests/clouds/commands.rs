@@ -1,0 +1,100 @@
+//! Runs the CLI on the example blueprints.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use castrum_artifacts::Cache;
+use castrum_tests::cloud::{Account, Cloud, castrum};
+use serde_json::json;
+
+use crate::support::mutations;
+
+/// Splits a cloud's example into the text before its `sites` and the text after them. Drops the header comment.
+fn example_without_sites(cloud: Cloud) -> (String, String) {
+    let text = fs::read_to_string(cloud.example()).unwrap();
+    let (head, rest) = text[text.find("apiVersion:").unwrap()..].split_once("\nsites:\n").unwrap();
+    let tail = rest.split_inclusive('\n').skip_while(|line| line.starts_with(' ')).collect();
+    (head.to_owned(), tail)
+}
+
+/// Runs the CLI in `dir`, and returns its output. The command must exit with `code`.
+fn run(account: &Account, dir: &Path, args: &[&str], code: i32) -> String {
+    let mut command = Command::new(castrum());
+    command.args(args).current_dir(dir).env("HOME", dir).envs(&account.environment);
+    let output = command.env("XDG_CACHE_HOME", Cache::default_root().parent().unwrap()).output().unwrap();
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert_eq!(output.status.code(), Some(code), "`castrum {}`\n{text}", args.join(" "));
+    text
+}
+
+pub async fn example_is_valid_and_can_be_planned(account: &Account) {
+    let (head, tail) = example_without_sites(account.cloud);
+    let expected = example_without_sites(Cloud::Aws);
+    assert_eq!((&head, &tail), (&expected.0, &expected.1), "the examples should differ only in `sites`");
+    let dir = tempfile::tempdir().unwrap();
+    let blueprint = dir.path().join("cluster.yaml");
+    fs::copy(account.cloud.example(), &blueprint).unwrap();
+    run(account, dir.path(), &["validate"], 0);
+    assert_eq!(account.proxy.take_calls(), [], "`validate` should work offline");
+
+    let mut sites = json!({ "cloud": { "provider": account.cloud.name(), "settings": account.settings } });
+    fs::write(&blueprint, format!("{head}\nsites: {sites}\n{tail}")).unwrap();
+    let before = account.inventory().await;
+    let plan = run(account, dir.path(), &["plan"], 0);
+    for expected in ["network in cloud: nodes", "masters-1..masters-3 in cloud"] {
+        assert!(plan.contains(expected), "the plan lacks `{expected}`\n{plan}");
+    }
+    let mut calls = account.proxy.take_calls();
+    assert!(!calls.is_empty(), "the first `plan` should contact the cloud\n{plan}");
+
+    let mistyped = match account.cloud {
+        Cloud::Aws | Cloud::OpenStack => "m5.larg",
+        Cloud::Gcp => "e2-standar-2",
+        Cloud::Azure => "Standard_D2s_v",
+    };
+    sites["cloud"]["settings"]["instanceType"] = json!(mistyped);
+    fs::write(&blueprint, format!("{head}\nsites: {sites}\n{tail}")).unwrap();
+    let refusal = run(account, dir.path(), &["apply", "--yes"], 11);
+    assert!(refusal.contains(&format!("`{mistyped}` is not offered")), "{refusal}");
+    sites["cloud"]["settings"].as_object_mut().unwrap().remove("instanceType");
+    sites["cloud"]["settings"]["cidr"] = json!("10.0.0.0/24");
+    fs::write(&blueprint, format!("{head}\nsites: {sites}\n{}", tail.replace("count: 2", "count: 300")))
+        .unwrap();
+    let refusal = run(account, dir.path(), &["plan"], 11);
+    assert!(refusal.contains("has room for at most"), "{refusal}");
+    calls.extend(account.proxy.take_calls());
+    assert_eq!(mutations(&calls), [""; 0]);
+    account.inventory().await.assert_eq(&before, "after `plan` and a refused `apply`");
+}
+
+/// Asserts that the commands of an existing cluster end with exit code 11 if `setting` names a missing account.
+async fn assert_missing_account_is_refused(cloud: Cloud, setting: &str) {
+    let (account, dir) = (Account::start(cloud).await, tempfile::tempdir().unwrap());
+    let (head, tail) = example_without_sites(cloud);
+    let mut sites = json!({ "cloud": { "provider": cloud.name(), "settings": account.settings } });
+    sites["cloud"]["settings"][setting] = json!("missing-account");
+    fs::write(dir.path().join("cluster.yaml"), format!("{head}\nsites: {sites}\n{tail}")).unwrap();
+    let site = json!({ "provider": cloud.name(), "identity": "an earlier account" });
+    let pins = json!({ "cluster_id": "0123456789ab", "cluster_name": "demo", "sites": { "cloud": site } });
+    fs::write(dir.path().join("castrum.lock"), json!({ "format_version": 2, "pins": pins }).to_string())
+        .unwrap();
+    for command in [&["plan"][..], &["apply", "--yes"], &["destroy", "--yes"]] {
+        let output = run(&account, dir.path(), command, 11);
+        assert!(output.contains("missing-account"), "{output}");
+    }
+}
+
+mod gcp {
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn missing_project_is_refused() {
+        super::assert_missing_account_is_refused(super::Cloud::Gcp, "project").await;
+    }
+}
+
+mod azure {
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn missing_resource_group_is_refused() {
+        super::assert_missing_account_is_refused(super::Cloud::Azure, "resourceGroup").await;
+    }
+}

@@ -1,0 +1,194 @@
+//! Creates, changes, repairs and destroys a cluster in an account that has other owners too.
+
+use std::time::Duration;
+
+use castrum_model::names::{ResourceKind, ResourcePath};
+use castrum_model::resource::{INSTANCE_TYPE, MachineProperty};
+use castrum_planner::plan::Progress;
+use castrum_provider::{PowerState, Provider as _};
+use castrum_tests::cloud::{Account, CallKind, Cloud, CloudCluster, Fault};
+use serde_json::{Value, json};
+
+use crate::support::{CLUSTER, Command, assert_nothing_to_do, group, large_type, site_settings, three_roles};
+
+fn tags() -> Value {
+    json!({ "team": "platform", "cost-center": "4711" })
+}
+
+pub async fn lifecycle_leaves_foreign_objects_alone(account: &Account) {
+    let mut expected_at_end = account.inventory().await;
+    let mut declared = three_roles();
+    site_settings(&mut declared).insert("tags".to_owned(), tags());
+    group(&mut declared, "edges").settings.insert(INSTANCE_TYPE.to_owned(), json!(large_type(account.cloud)));
+    if account.cloud != Cloud::OpenStack {
+        group(&mut declared, "agents").settings.insert("spot".to_owned(), json!(true));
+    }
+    let mut cluster = account.declare(declared).await;
+    Command::Apply.run(&cluster).await;
+    assert_created_as_declared(account, &cluster).await;
+
+    let created = account.inventory().await;
+    account.ask::<Value>("foreign", json!({ "cluster": CLUSTER })).await;
+    let foreign = account.inventory().await.without(&created);
+    assert!(!foreign.is_empty(), "the emulator created no foreign objects");
+    expected_at_end.0.extend(foreign);
+    assert_nothing_to_do(account, &cluster).await;
+
+    assert_scales(account, &mut cluster).await;
+    assert_disks_grow_in_place(account, &mut cluster).await;
+    assert_power_is_switched(account, &cluster).await;
+    assert_drift_is_repaired(account, &cluster).await;
+    assert_nothing_to_do(account, &cluster).await;
+    assert_blocked_destroy_names_the_blocker(account, &cluster).await;
+    Command::Destroy.run(&cluster).await;
+    account.inventory().await.assert_eq(&expected_at_end, "after `destroy`");
+}
+
+async fn assert_created_as_declared(account: &Account, cluster: &CloudCluster) {
+    let (instances, observed) = (account.instances().await, cluster.cloud.observe().await.resources);
+    assert_eq!(instances.keys().collect::<Vec<_>>(), ["agents-1", "edges-1", "masters-1"]);
+    for (node, instance) in &instances {
+        let machine = observed[&machine_path(node)].machine.as_ref().unwrap();
+        assert_eq!(machine.address, instance.address.map(Into::into), "{node}");
+        assert_eq!(machine.public_address, instance.public_address.map(Into::into), "{node}");
+        assert_eq!(instance.public_address.is_some(), node != "agents-1", "the public address of {node}");
+    }
+    if cluster.cloud.capabilities().kinds.contains(&ResourceKind::LoadBalancer) {
+        let balancers = observed.values().filter(|resource| resource.path.kind == ResourceKind::LoadBalancer);
+        assert_eq!(balancers.filter(|balancer| balancer.address.is_some()).count(), 2, "{observed:#?}");
+    }
+    let inventory = account.inventory().await.0;
+    let mentions = |text: &str| inventory.iter().filter(|line| line.to_lowercase().contains(text)).count();
+    assert_eq!(mentions(&large_type(account.cloud).to_lowercase()), 1, "the type of edges-1: {inventory:#?}");
+    assert!(account.cloud == Cloud::OpenStack || mentions("spot") > 0, "no spot machine: {inventory:#?}");
+    let public: Vec<Value> = account.ask("public-addresses", json!({})).await;
+    assert!(public.len() >= 2, "{public:?}");
+    if let Some(untagged) = account.try_ask::<Vec<String>>("untagged", json!({ "tags": tags() })).await {
+        assert_eq!(untagged, [""; 0], "these objects lack the user's tags");
+    }
+    if let Some(mut listed) = account.try_ask::<Vec<String>>("vendor-list", json!({})).await {
+        listed.sort();
+        assert_eq!(listed, ["agents-1", "edges-1", "masters-1"], "the list from the vendor's SDK");
+    }
+}
+
+fn machine_path(node: &str) -> ResourcePath {
+    format!("here/machine/{node}").parse().unwrap()
+}
+
+/// The calls that a plan makes, except for further pages.
+async fn calls_of_plan(account: &Account, cluster: &CloudCluster) -> Vec<String> {
+    account.proxy.take_calls();
+    cluster.plan().await;
+    let reads = account.proxy.take_calls().into_iter().filter(|call| call.kind == CallKind::Read);
+    let mut operations: Vec<_> = reads.map(|call| call.operation).collect();
+    operations.sort();
+    operations
+}
+
+async fn assert_scales(account: &Account, cluster: &mut CloudCluster) {
+    let (inventory, instances) = (account.inventory().await, account.instances().await);
+    let calls = calls_of_plan(account, cluster).await;
+    for name in ["agents", "edges"] {
+        group(&mut cluster.cluster, name).count = 2;
+    }
+    account.proxy.inject(|call| call.is_launch().then_some(Fault::HoldResponse));
+    let overlap = async {
+        let both = tokio::time::timeout(Duration::from_mins(1), account.proxy.wait_until_held(2)).await;
+        account.proxy.stop_injecting();
+        account.proxy.release().await;
+        both
+    };
+    let ((), both) = tokio::join!(Command::Apply.run(cluster), overlap);
+    assert!(both.is_ok(), "the second machine was not created before the first one was complete");
+    assert_eq!(account.proxy.take_calls().iter().filter(|call| call.is_launch()).count(), 2);
+    assert_eq!(calls_of_plan(account, cluster).await, calls, "more nodes should not need more calls");
+
+    for name in ["agents", "edges"] {
+        group(&mut cluster.cluster, name).count = 1;
+    }
+    Command::Apply.run(cluster).await;
+    account.inventory().await.assert_eq(&inventory, "after scaling up and down");
+    assert!(account.instances().await == instances, "scaling changed another instance");
+}
+
+async fn assert_disks_grow_in_place(account: &Account, cluster: &mut CloudCluster) {
+    let instance = account.instances().await["agents-1"].id.clone();
+    let root_disk_grows = !cluster.cloud.capabilities().immutable.contains(&MachineProperty::Disk);
+    let agents = group(&mut cluster.cluster, "agents");
+    agents.disks[0].size_gib = 17;
+    let mut sizes = vec![17];
+    if root_disk_grows {
+        agents.size.disk_gib = 47;
+        sizes.push(47);
+    }
+    let before = account.inventory().await;
+    Command::Apply.run(cluster).await;
+    let changed = account.inventory().await.without(&before);
+    for size in sizes {
+        let mut numbers = changed.iter().flat_map(|line| line.split(|letter: char| !letter.is_ascii_digit()));
+        assert!(numbers.any(|number| number.parse() == Ok(size)), "no disk grew to {size} GiB: {changed:#?}");
+    }
+    assert_eq!(account.instances().await["agents-1"].id, instance, "agents-1 was replaced");
+}
+
+async fn assert_power_is_switched(account: &Account, cluster: &CloudCluster) {
+    for state in [PowerState::Off, PowerState::On] {
+        cluster.cloud.power().unwrap().set(&machine_path("agents-1"), state).await.unwrap();
+        assert_eq!(account.instances().await["agents-1"].running, state == PowerState::On, "{state:?}");
+    }
+}
+
+async fn assert_drift_is_repaired(account: &Account, cluster: &CloudCluster) {
+    let expected = account.inventory().await;
+    let drifts: [(_, &[_]); 3] = [
+        ("rule", &["ensure here/firewall/nodes"]),
+        ("target", &["ensure here/machine/edges-1", "ensure here/load-balancer/public"]),
+        (
+            "instance",
+            &["ensure here/machine/agents-1", "force-remove agents-1", "remove here/leftover/agents-1"],
+        ),
+    ];
+    for (what, repairs) in drifts {
+        if account.try_ask::<Value>("drift", json!({ "cluster": CLUSTER, "what": what })).await.is_none() {
+            continue;
+        }
+        assert!(account.inventory().await != expected, "the inventory does not show the drift `{what}`");
+        let plan = cluster.plan().await;
+        assert!(repairs.iter().any(|step| plan.contains_key(*step)), "the plan misses `{what}`: {plan:#?}");
+        Command::Apply.run(cluster).await;
+        account.inventory().await.assert_eq(&expected, &format!("after the repair of `{what}`"));
+    }
+}
+
+async fn assert_blocked_destroy_names_the_blocker(account: &Account, cluster: &CloudCluster) {
+    let Some(blocker) = account.try_ask::<Value>("block", json!({ "cluster": CLUSTER })).await else {
+        return;
+    };
+    let (outcome, failures) = Command::Destroy.attempt(cluster).await;
+    assert_eq!(outcome.progress, Some(Progress::Partial), "{failures}");
+    let name = blocker["name"].as_str().unwrap();
+    assert!(failures.contains(name), "the error does not name `{name}`\n{failures}");
+    account.ask::<Value>("unblock", json!({})).await;
+}
+
+pub async fn private_cluster_leaves_an_existing_network_unchanged(account: &Account) {
+    let mut declared = three_roles();
+    *site_settings(&mut declared) = account.private_site_in_existing_network("10.77.1.0/24").await;
+    account.ask::<Value>("foreign", json!({ "cluster": CLUSTER })).await;
+    let before = account.inventory().await;
+    let public_before: Vec<Value> = account.ask("public-addresses", json!({})).await;
+
+    let cluster = account.declare(declared).await;
+    Command::Apply.run(&cluster).await;
+    assert_eq!(before.without(&account.inventory().await), [""; 0], "these objects were changed");
+    assert_eq!(account.ask::<Vec<Value>>("public-addresses", json!({})).await, public_before);
+    let instances = account.instances().await;
+    for node in ["agents-1", "edges-1", "masters-1"] {
+        assert_eq!(instances[node].address.unwrap().octets()[..3], [10, 77, 1], "the address of {node}");
+    }
+    assert_nothing_to_do(account, &cluster).await;
+
+    Command::Destroy.run(&cluster).await;
+    account.inventory().await.assert_eq(&before, "after `destroy`");
+}

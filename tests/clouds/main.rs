@@ -1,0 +1,50 @@
+//! The tests that every cloud provider must pass, named `CLOUD::TEST`. Each test starts an emulator of its own, and runs
+//! the provider's executable against it. docs/testing.md describes the emulators.
+
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+mod commands;
+mod conformance;
+mod failures;
+mod lifecycle;
+#[path = "../azure/specific.rs"]
+mod only_azure;
+#[path = "../gcp/specific.rs"]
+mod only_gcp;
+#[path = "../openstack/specific.rs"]
+mod only_openstack;
+mod orphans;
+mod support;
+
+/// Defines each test for each cloud.
+macro_rules! cloud_tests {
+    ($($module:ident::$test:ident),* $(,)?) => {
+        cloud_tests!(@cloud aws, Aws, $($module::$test),*);
+        cloud_tests!(@cloud gcp, Gcp, $($module::$test),*);
+        cloud_tests!(@cloud azure, Azure, $($module::$test),*);
+        cloud_tests!(@cloud openstack, OpenStack, $($module::$test),*);
+    };
+    (@cloud $name:ident, $cloud:ident, $($module:ident::$test:ident),*) => {
+        mod $name {
+            $(
+                #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+                async fn $test() {
+                    let account = castrum_tests::cloud::Account::start(castrum_tests::cloud::Cloud::$cloud).await;
+                    Box::pin(crate::$module::$test(&account)).await;
+                }
+            )*
+        }
+    };
+}
+
+cloud_tests!(
+    commands::example_is_valid_and_can_be_planned,
+    conformance::conformance_suite_passes,
+    failures::failed_launch_is_reported_and_not_repeated,
+    failures::preflight_rejects_unknown_type_unknown_zone_and_exceeded_quota,
+    failures::throttled_calls_are_retried_by_the_engine,
+    lifecycle::lifecycle_leaves_foreign_objects_alone,
+    lifecycle::private_cluster_leaves_an_existing_network_unchanged,
+    orphans::kills_leave_no_orphans,
+    orphans::lost_responses_leave_no_orphans,
+);
