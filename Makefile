@@ -7,9 +7,12 @@ TRIPLE := x86_64-unknown-linux-gnu
 DIST := $(TARGET)/dist
 # It would replace the wrapper that links the agent statically (.cargo/config.toml).
 unexport RUSTC_WRAPPER
+# `make demo DEMO=blueprints/examples/swarm.yaml` runs Docker Swarm instead of Kubernetes.
 DEMO ?= blueprints/examples/local.yaml
 VM_PROVIDERS := castrum-provider-libvirt castrum-provider-metal
 export CASTRUM_BMC_VENV := $(abspath $(TARGET)/bmc-venv)
+OIDC_VERSION := 8.8.1
+export CASTRUM_OIDC_PREFIX := $(abspath $(TARGET)/oidc-provider-$(OIDC_VERSION))
 
 # Each cloud provider is built alone, so that nothing else waits for its SDK or changes the SDK's features.
 CLOUDS := aws gcp azure openstack
@@ -19,10 +22,10 @@ EMULATED := $(filter-out openstack,$(CLOUDS))
 PROVIDERS ?= local libvirt metal $(EMULATED)
 
 .PHONY: demo demo-libvirt demo-metal clean-demo clean-demo-libvirt clean-demo-metal \
-	build build-quick build-quick-vm agent imager bench bench-clouds setup setup-test setup-vm format deny lint list-providers \
-	test test-providers test-openstack test-clouds-boot test-e2e test-vm test-soak test-all \
+	build build-quick build-quick-vm agent imager bench bench-clouds setup setup-test setup-oidc setup-vm format deny lint list-providers \
+	test test-providers test-openstack test-clouds-boot test-e2e test-kubernetes test-vm test-soak test-all \
 	test-unit test-sim test-smoke test-provider-local test-provider-libvirt test-provider-metal test-aws-faults \
-	test-scenarios test-scenarios-vm test-soak-sim test-soak-mutants test-soak-aws test-soak-clouds test-azurite \
+	test-scenarios test-scenarios-kubernetes test-scenarios-vm test-soak-sim test-soak-mutants test-soak-aws test-soak-clouds test-azurite \
 	$(foreach step,build lint test-unit test-provider test-boot,$(CLOUDS:%=$(step)-%))
 # Compiling the AWS SDK takes 8 GiB, and tests on real nodes need all CPUs.
 .NOTPARALLEL:
@@ -74,8 +77,9 @@ $(CLOUDS:%=build-%): build-%:
 	cargo build --package castrum-provider-$*
 	install -D --strip -t $(DIST) $(TARGET)/debug/castrum-provider-$*
 
-bench: setup-vm build bench-clouds
-	cargo run --release --package castrum-tests --bin bench
+# ONLY=kubernetes selects benchmarks by name.
+bench: setup-vm build $(if $(ONLY),,bench-clouds)
+	cargo run --release --package castrum-tests --bin bench -- $(ONLY)
 
 # Counts API calls, so it needs no optimized build. OpenStack is included while its testbed is up.
 BENCH_CLOUDS ?= $(EMULATED) $(if $(wildcard $(TARGET)/openstack/run/ready),openstack)
@@ -103,6 +107,9 @@ test-clouds-boot:
 test-e2e:
 	$(SUITE) setup-test lint agent test-scenarios
 
+test-kubernetes:
+	$(SUITE) setup-test setup-oidc lint agent test-scenarios-kubernetes
+
 test-vm:
 	$(SUITE) setup-test setup-vm lint agent imager test-scenarios-vm
 
@@ -110,7 +117,7 @@ test-soak:
 	$(SUITE) setup-test lint $(EMULATED:%=lint-%) test-soak-sim test-soak-mutants test-soak-aws test-soak-clouds test-azurite
 
 test-all:
-	$(SUITE) test test-providers test-openstack test-clouds-boot test-e2e test-vm test-soak
+	$(SUITE) test test-providers test-openstack test-clouds-boot test-e2e test-kubernetes test-vm test-soak
 
 list-providers:
 	@echo $(PROVIDERS)
@@ -120,6 +127,10 @@ list-providers:
 setup-test:
 	@tests/packages.sh build demo test
 	@tests/venv.sh $(TARGET)/moto-venv tests/aws/requirements.txt >/dev/null
+
+setup-oidc:
+	@test -e $(CASTRUM_OIDC_PREFIX)/package-lock.json || \
+		npm install --prefix $(CASTRUM_OIDC_PREFIX) --ignore-scripts --no-audit --no-fund --silent oidc-provider@$(OIDC_VERSION)
 
 setup-vm:
 	@tests/packages.sh build demo vm
@@ -160,7 +171,7 @@ test-unit: lint
 test-sim: lint
 	$(CARGO_TEST) --test sim
 
-SMOKE := lifecycle:: existing::
+SMOKE := kubernetes::smoke::
 test-smoke: lint
 	$(CARGO_TEST) --test e2e -- $(SMOKE)
 
@@ -188,7 +199,12 @@ test-aws-faults: lint lint-aws
 # With the release agent, whose size and memory use these tests check. ONLY=backup:: selects tests by name.
 test-scenarios: lint agent
 	install -D -t $(TESTED)/release $(TESTED)/castrum $(DIST)/castrum-agent
-	CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- $(SMOKE:%=--skip %) $(ONLY)
+	CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- --skip kubernetes:: $(ONLY)
+
+# One cluster at a time, because each needs all CPUs. ONLY=upgrade selects a test by name.
+test-scenarios-kubernetes: lint agent
+	install -D -t $(TESTED)/release $(TESTED)/castrum $(DIST)/castrum-agent
+	CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- --test-threads 1 --skip $(SMOKE) kubernetes::$(ONLY)
 
 # Emulated machines need the optimized agent and imager, and all CPUs. ONLY=mixed selects a test by name.
 test-scenarios-vm: lint agent imager

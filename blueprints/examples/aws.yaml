@@ -20,9 +20,9 @@ groups:
     role: agent
     count: 2
     size: { cpus: 2, memory: 4GiB, disk: 20GiB }
-  # Reachable from outside through a load balancer. The edge proxy runs here.
+  # Reachable from outside through a load balancer. The ingress controller runs here.
   public: { role: public-agent, count: 1, openPorts: [8080/tcp] }
 
-stack: { name: swarm }
+stack: { name: kubernetes }
 
 timeouts: { boot: 10m }

@@ -13,14 +13,14 @@ sites:
       pool: default
 
 groups:
-  masters: { role: master, count: 1, size: { cpus: 2, memory: 2GiB, disk: 20GiB } }
+  masters: { role: master, count: 1, size: { cpus: 2, memory: 4GiB, disk: 20GiB } }
   agents:
     role: agent
     count: 1
     size: { cpus: 2, memory: 2GiB, disk: 20GiB }
     disks: [{ size: 10GiB, mount: /srv }]
 
-stack: { name: swarm }
+stack: { name: kubernetes }
 
 # Without KVM, the machines are emulated and start much more slowly.
 timeouts: { boot: 15m, ready: 10m }

@@ -8,10 +8,11 @@ sites:
   here: { provider: local }
 
 groups:
-  masters: { role: master, count: 3 }
+  # Use 3 masters to tolerate the failure of one.
+  masters: { role: master, count: 1 }
   # Reachable only from inside the cluster. Workloads run here.
   agents: { role: agent, count: 1 }
-  # Reachable from outside. The edge proxy runs here.
+  # Reachable from outside. The ingress controller runs here.
   public: { role: public-agent, count: 1 }
 
-stack: { name: swarm }
+stack: { name: kubernetes }

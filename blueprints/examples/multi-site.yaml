@@ -42,4 +42,4 @@ groups:
       - { address: 10.30.0.21, user: root }
       - { address: worker-two.example.org, user: root }
 
-stack: { name: swarm }
+stack: { name: kubernetes }

@@ -37,7 +37,7 @@ groups:
     openPorts: [8080/tcp, 4433/udp]
 
 stack:
-  name: swarm
+  name: kubernetes
   settings:
     prometheus: { retention: 7d }
 

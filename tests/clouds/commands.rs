@@ -5,14 +5,15 @@ use std::path::Path;
 use std::process::Command;
 
 use castrum_artifacts::Cache;
-use castrum_tests::cloud::{Account, Cloud, castrum};
+use castrum_tests::cloud::{Account, Cloud, castrum, with_swarm};
 use serde_json::json;
 
 use crate::support::mutations;
 
-/// Splits a cloud's example into the text before its `sites` and the text after them. Drops the header comment.
+/// Splits a cloud's example into the text before its `sites` and the text after them. Drops the header comment,
+/// and selects the stack `swarm`.
 fn example_without_sites(cloud: Cloud) -> (String, String) {
-    let text = fs::read_to_string(cloud.example()).unwrap();
+    let text = with_swarm(&fs::read_to_string(cloud.example()).unwrap());
     let (head, rest) = text[text.find("apiVersion:").unwrap()..].split_once("\nsites:\n").unwrap();
     let tail = rest.split_inclusive('\n').skip_while(|line| line.starts_with(' ')).collect();
     (head.to_owned(), tail)

@@ -428,7 +428,7 @@ const ETCDCTL: &str = "env ETCDCTL_API=3 /opt/castrum/active/etcd/store/usr/bin/
 fn assert_no_scratch_left(world: &TestCluster) {
     let left = world.ssh(
         "masters-1",
-        "sudo sh -c 'ls -d /var/lib/castrum/backup.scratch-* 2>/dev/null; pgrep -f \"name scratc[h]\"; true'",
+        "sudo sh -c 'ls -d /var/lib/castrum/script.scratch-* 2>/dev/null; pgrep -f \"name scratc[h]\"; true'",
     );
     assert_eq!(left.trim(), "", "backup verification left files or processes on the master");
 }

@@ -1,6 +1,6 @@
-//! The smoke test of `make test`: one cluster with three masters goes through every main operation once.
+//! One swarm cluster with three masters goes through every main operation once.
 //!
-//! The other modules examine each operation in depth, on clusters of their own (`make test-e2e`).
+//! The other modules examine each operation in depth, on clusters of their own.
 
 use std::time::{Duration, Instant};
 

@@ -21,6 +21,7 @@ mod full;
 mod health;
 mod keys;
 mod killed;
+mod kubernetes;
 mod lifecycle;
 mod members;
 mod preflight;

@@ -6,14 +6,44 @@ use std::time::Duration;
 use castrum_model::boot_log::BootStage;
 use castrum_planner::event::{Event, EventKind};
 use castrum_tests::testbed::Testbed;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::full::assert_workload_runs;
 use crate::killed::kill_when;
+use crate::kubernetes::workloads::{SYSTEM_IMAGE, job, run_job};
 use crate::world::{ExistingHosts, TestCluster, poll_until};
 
 /// The longest time for one command.
 const TIMEOUT: Duration = Duration::from_mins(40);
+
+#[test]
+#[ignore = "boots virtual machines; run `make test-vm`"]
+fn kubernetes_enforces_a_memory_limit_on_a_single_machine() {
+    let Some(testbed) = Testbed::enter("--uplink") else { return };
+    let world = TestCluster::with_blueprint("kubernetes", include_str!("../vm/kubernetes.yaml"));
+    let image = build_image(&world, &testbed, "vm");
+    world.edit("provider: libvirt,", &format!("provider: libvirt, image: {image},"));
+    assert_becomes_healthy(&world);
+
+    // The machine has room for either buffer, so only the limit can kill the process.
+    let allocate = |name: &str, size: &str| {
+        let mut job =
+            job(name, SYSTEM_IMAGE, &format!("exec busybox dd if=/dev/zero of=/dev/null count=1 bs={size}"));
+        job["spec"]["template"]["spec"]["containers"][0]["resources"] =
+            json!({ "limits": { "memory": "64Mi" } });
+        job
+    };
+    run_job(&world, &allocate("modest", "8M"));
+    world.apply_object(&allocate("greedy", "256M"));
+    // The reason is not reliable: containerd can miss the OOM event if systemd removes the container's cgroup first.
+    let code = "--output=jsonpath={.items[*].status.containerStatuses[*].state.terminated.exitCode}";
+    let code =
+        world.await_kubectl(&["get", "pods", "--selector=job-name=greedy", code], |text| !text.is_empty());
+    assert_eq!(code, "137", "the container was not killed");
+    let kernel_log = world.ssh("masters-1", "sudo dmesg");
+    assert!(kernel_log.contains("Memory cgroup out of memory: Killed process"), "{kernel_log}");
+    world.destroy_ok();
+}
 
 #[test]
 #[ignore = "boots virtual machines; run `make test-vm`"]

@@ -132,7 +132,7 @@ fn drain_timeout_restarts_on_a_recreated_machine() {
 #[test]
 fn remaining_tasks_are_awaited_until_the_drain_timeout() {
     let mut fixture = with_reported_availability(Availability::Drained, false, Some(3));
-    assert_eq!(fixture.waits_for("workload on agents-1"), "3 tasks to stop on agents-1");
+    assert_eq!(fixture.waits_for("workload on agents-1"), "3 workloads to stop on agents-1");
     assert_eq!(
         fixture.condition("workload on agents-1"),
         Some(Condition::Availability { workload: Some(3) })

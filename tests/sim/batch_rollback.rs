@@ -295,7 +295,12 @@ fn irreversible_upgrade_has_no_batch_rollback() {
     for (next, batches) in [("1.6.21", 4), ("1.7.0", 0)] {
         on_sim(async {
             let (before, after) = (with_runtime("1.6.20"), with_runtime(next));
-            let previous = component_configs(&before.stack, &before.blueprint.stack, &before.lock.pins);
+            let previous = component_configs(
+                &before.stack,
+                &before.blueprint.stack,
+                &before.blueprint.groups,
+                &before.lock.pins,
+            );
             let harness = Harness::new(before, Settings::default());
             let observed = apply_expecting(&harness, Progress::Converged).await.observed;
             harness.project.change(|lock| {

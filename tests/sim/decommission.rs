@@ -80,7 +80,7 @@ fn drain_timeout_forces_the_decommission() {
         .iter()
         .find(|step| step.id.to_string() == "force-remove agents-2")
         .expect("the node is force-removed");
-    assert_eq!(force_remove.reason.to_string(), "the drain timed out with 3 of its tasks still running");
+    assert_eq!(force_remove.reason.to_string(), "the drain timed out with 3 of its workloads still running");
     failed(&mut fixture, &StepId::Decommission { node: name("agents-2"), stage: DecommissionStep::Force });
     fixture.now = fixture.now.plus(1_000_000);
     let plan = fixture.plan();
@@ -256,6 +256,27 @@ fn endless_workload_is_cut_off_by_the_drain_timeout() {
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         let stages: Vec<_> = decommission_log(&harness).into_iter().map(|(_, stage)| stage).collect();
         assert_eq!(stages, ["cordoned", "forced", "off"]);
+    });
+}
+
+#[test]
+fn blocked_drain_fails_the_scale_down_and_names_the_blocker() {
+    on_sim(async {
+        let mut settings = with_task_duration(1_000);
+        settings.component.undrainable_on.insert(name("agents-2"));
+        let mut harness = Harness::new(small(2).limits(|limits| limits.drain_seconds = 60), settings);
+        harness.apply().await.expect("manifests render");
+        harness.world.record();
+        scale_agents(&mut harness, 1);
+        let (outcome, _) = harness.apply().await.expect("manifests render");
+        let reasons: Vec<_> =
+            outcome.plan.failures.iter().map(|failure| failure.reason.to_string()).collect();
+        let expected = "not drained within 60 s: simulated: a disruption budget blocks the drain";
+        assert!(reasons.iter().any(|reason| reason.contains(expected)), "{reasons:?}");
+        assert_eq!(decommission_stages(&harness, "agents-2"), ["cordoned"]);
+        harness.set_settings(with_task_duration(1_000));
+        harness.apply().await.expect("manifests render");
+        assert_converged(&harness);
     });
 }
 

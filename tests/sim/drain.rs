@@ -135,6 +135,21 @@ fn failed_reload_rolls_back_on_the_first_node_and_stops_the_rollout() {
 }
 
 #[test]
+fn rollback_after_a_blocked_drain_names_the_blocker() {
+    on_sim(async {
+        let mut settings = tasks(1_000);
+        settings.component.undrainable_on.insert(name("agents-1"));
+        let harness =
+            with_pending_change(small(2).limits(|limits| limits.drain_seconds = 40), settings).await;
+        let (outcome, _) = harness.apply().await.expect("manifests render");
+        let reasons: Vec<_> =
+            outcome.plan.failures.iter().map(|failure| failure.reason.to_string()).collect();
+        let expected = "not drained within 36 s: simulated: a disruption budget blocks the drain";
+        assert!(reasons.iter().any(|reason| reason.contains(expected)), "{reasons:?}");
+    });
+}
+
+#[test]
 fn drain_timeout_stops_the_rollout_and_leaves_the_node_unchanged() {
     on_sim(async {
         let cluster = small(2).limits(|limits| limits.drain_seconds = 40);
@@ -146,7 +161,10 @@ fn drain_timeout_stops_the_rollout_and_leaves_the_node_unchanged() {
         assert!(!health.is_empty(), "{:#?}", outcome.plan.failures);
         for failure in &health {
             assert!(
-                failure.reason.to_string().contains("the node was not drained within 36 s: 3 tasks are left"),
+                failure
+                    .reason
+                    .to_string()
+                    .contains("the node was not drained within 36 s: 3 workloads are left"),
                 "{}",
                 failure.reason
             );

@@ -61,6 +61,35 @@ fn firewall_rules_are_derived_from_the_stack() {
 }
 
 #[test]
+fn port_range_is_only_opened_in_the_firewall_and_a_repeated_port_is_checked_once() {
+    let mut cluster = cloud(1);
+    let port = |number, last, from| ServicePort {
+        number,
+        last,
+        protocol: Protocol::Tcp,
+        from,
+        purpose: String::new(),
+    };
+    cluster.stack.components.get_mut("edge").expect("a component").ports = vec![
+        port(443, None, PortScope::Outside),
+        port(443, None, PortScope::Cluster),
+        port(30000, Some(32767), PortScope::Outside),
+    ];
+    let ResourceSpec::Firewall(firewall) = spec(&cluster, "here/firewall/nodes") else {
+        panic!("a firewall")
+    };
+    let public = firewall.rules.iter().filter(|rule| rule.from == TrafficSource::Anywhere);
+    assert_eq!(public.map(|rule| rule.ports.to_string()).collect::<Vec<_>>(), ["443/tcp", "30000-32767/tcp"]);
+    let ResourceSpec::LoadBalancer(balancer) = spec(&cluster, "here/load-balancer/public") else {
+        panic!("a load balancer")
+    };
+    assert_eq!(balancer.ports, [Port { number: 443, protocol: Protocol::Tcp }]);
+    let desired = cluster.desired();
+    let [served] = &desired.preflight[&Role::PublicAgent].requirements.ports[..] else { panic!("one port") };
+    assert_eq!((served.port.number, &served.from), (443, &Role::ALL.into()));
+}
+
+#[test]
 fn udp_port_is_health_checked_at_the_node_agent() {
     let mut cluster = cloud(1);
     let edges = cluster.blueprint.groups.get_mut("edges").expect("a group");
@@ -91,7 +120,13 @@ fn with_remote_masters(ranges: &[&str]) -> Cluster {
 #[test]
 fn firewalls_allow_the_nodes_of_other_sites() {
     let mut cluster = with_remote_masters(&["10.2.0.0/16"]);
-    let port = |number, from| ServicePort { number, protocol: Protocol::Tcp, from, purpose: String::new() };
+    let port = |number, from| ServicePort {
+        number,
+        last: None,
+        protocol: Protocol::Tcp,
+        from,
+        purpose: String::new(),
+    };
     for component in cluster.stack.components.values_mut() {
         component.ports = vec![port(7946, PortScope::Cluster), port(9100, PortScope::Masters)];
     }

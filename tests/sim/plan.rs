@@ -131,7 +131,7 @@ fn component_whose_config_lists_all_nodes_waits_for_all_their_addresses() {
     assert_eq!(fixture.newly_enabled("masters-1"), ["panel"]);
     fixture.observed.record_deletion(&machine("agents-2"));
     assert_eq!(fixture.newly_enabled("masters-1"), NONE);
-    assert!(fixture.waits_for("panel on masters-1").starts_with("the addresses of 1 more nodes"));
+    assert!(fixture.waits_for("panel on masters-1").starts_with("the address of 1 more node"));
 }
 
 #[test]

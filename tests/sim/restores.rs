@@ -224,6 +224,7 @@ fn backup(cluster: &ClusterId, version: &str) -> Backup {
         sha256: Digest::of(b"x"),
         content: SnapshotSummary::new(),
         verified: true,
+        seed: None,
     }
 }
 

@@ -227,7 +227,12 @@ fn last_master_of_an_irreversible_upgrade_does_not_roll_back() {
     for (broken, rolls_back) in [("masters-1", true), ("masters-3", false)] {
         on_sim(async {
             let (before, after) = (with_store_version("3.4.23"), with_store_version("3.5.16"));
-            let applied = component_configs(&before.stack, &before.blueprint.stack, &before.lock.pins);
+            let applied = component_configs(
+                &before.stack,
+                &before.blueprint.stack,
+                &before.blueprint.groups,
+                &before.lock.pins,
+            );
             let mut harness = Harness::new(before, Settings::default());
             harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
             harness.project.change(|lock| {
@@ -272,7 +277,12 @@ fn last_master_of_an_irreversible_upgrade_does_not_roll_back() {
 /// The desired state during an irreversible store upgrade, with the membership of `current`.
 fn during_irreversible_upgrade(mut cluster: Cluster, current: &Desired) -> Desired {
     let before = with_store_version("3.4.23");
-    let applied = component_configs(&before.stack, &before.blueprint.stack, &before.lock.pins);
+    let applied = component_configs(
+        &before.stack,
+        &before.blueprint.stack,
+        &before.blueprint.groups,
+        &before.lock.pins,
+    );
     cluster.lock.state.apply(StateChange::BeginRollout {
         components: applied,
         undeployed: std::collections::BTreeSet::new(),

@@ -66,3 +66,10 @@ fn target_dir() -> PathBuf {
     let profile = program.ancestors().find(|dir| dir.ends_with("debug") || dir.ends_with("release"));
     profile.and_then(Path::parent).expect("this program is inside Cargo's target directory").to_owned()
 }
+
+/// Switches an example blueprint to the stack `swarm`, so that `apply` does not download Kubernetes.
+pub fn with_swarm(example: &str) -> String {
+    let default = "stack: { name: kubernetes }";
+    assert!(example.contains(default), "the example lacks `{default}`\n{example}");
+    example.replace(default, "stack: { name: swarm }")
+}

@@ -75,6 +75,8 @@ impl Cluster {
             zones: Vec::new(),
             open_ports: Vec::new(),
             labels: BTreeMap::new(),
+            taints: Vec::new(),
+            schedulable: None,
             settings: BTreeMap::new(),
             machines: Vec::new(),
         };

@@ -37,7 +37,7 @@ const MACHINE_SECONDS: f64 = 30.0;
 
 /// A single component, so that machine creation dominates the run.
 const STACK: &str = r#"
-apiVersion: castrum.stack/v1
+apiVersion: castrum.stack/v2
 name: bare
 version: 1.0.0
 description: A minimal stack.

@@ -4,7 +4,7 @@
 use castrum_config::stack::{Stack, StackFiles};
 
 const STACK: &str = r#"
-apiVersion: castrum.stack/v1
+apiVersion: castrum.stack/v2
 name: sample
 version: 1.0.0
 description: A small stack for tests.
@@ -58,18 +58,7 @@ components:
     members: {remove: script.hbs}
     backup: {engine: engine, snapshot: script.hbs, verify: script.hbs, restore: script.hbs}
     outputs: {token: {call: {url: "http://localhost/token"}, pointer: /token, roles: [master, agent, public-agent]}}
-    availability:
-      members: {call: {url: "http://localhost/members/${node}"}, id: /id, version: /version, spec: /spec}
-      set: {call: {url: "http://localhost/members/${id}/${version}", method: POST}, key: work, active: "on", cordoned: held, drained: "off"}
-      workload: {url: "http://localhost/work"}
-      leave:
-        alive: {pointer: /state, equals: ready}
-        tasks: {url: "http://localhost/tasks/${id}"}
-        state: /is
-        ended: [ended]
-        forget: {url: "http://localhost/members/${id}", method: DELETE}
-        own: {url: "http://localhost/self"}
-        ownId: /id
+    availability: {set: drain.hbs, remove: drain.hbs}
     checks: [{name: member, description: It is a member., assert: {http: {url: "http://{{node.address}}/"}}}]
   net:
     category: networking
@@ -113,6 +102,7 @@ pub fn files() -> StackFiles {
         ("stack.yaml", STACK),
         ("store.hbs", "quota: {{settings.quota}}\n"),
         ("members.hbs", "{{node.name}} {{existing}}\n{{#each members}}- {{name}}={{address}}\n{{/each}}"),
+        ("drain.hbs", "echo workloads 0\n"),
         ("edge.hbs", "page = {{settings.page}}\nnode = {{node.name}}\n"),
         ("script.hbs", "for {{node.name}} of {{#each masters}}{{name}} {{/each}}"),
         ("runtime.hbs", "level = {{settings.level}}\nnode = {{node.name}}\n"),

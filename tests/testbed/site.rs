@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 const SITE: &str = "lab";
 const IMAGE: &str = "base";
 const STACK: &str = r#"
-apiVersion: castrum.stack/v1
+apiVersion: castrum.stack/v2
 name: idle
 version: 1.0.0
 description: Needs no package.

@@ -1,4 +1,4 @@
-# The cluster of `make demo-libvirt` and of the first test of `make test-vm`.
+# The cluster of `make demo-libvirt` and of the libvirt test of `make test-vm`.
 apiVersion: castrum/v1
 name: demo-libvirt
 

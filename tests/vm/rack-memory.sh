@@ -61,7 +61,7 @@ stack: { name: ./stack }
 EOF
 # A stack without packages needs no mirror.
 cat >stack/stack.yaml <<EOF
-apiVersion: castrum.stack/v1
+apiVersion: castrum.stack/v2
 name: idle
 version: 1.0.0
 description: Does nothing.

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_model::names::{ClusterName, GroupName, Role, SiteName};
+use castrum_model::names::{ClusterName, Digest, GroupName, Role, SiteName};
 use castrum_model::network::Port;
 use castrum_model::preflight::PreflightCategory;
 use castrum_model::resource::{Disk, ExistingMachine, ImageSource, ListedHost, Size};
@@ -95,11 +95,24 @@ pub struct Group {
     /// Ports to open to the outside, in addition to the stack's ports.
     pub open_ports: Vec<Port>,
     pub labels: BTreeMap<String, String>,
+    /// Taints, as `KEY[=VALUE]:EFFECT`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub taints: Vec<String>,
+    /// The field as written. [`Group::is_schedulable`] applies the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedulable: Option<bool>,
     /// Provider-specific settings for the group's machines.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: Settings,
     /// The hosts, all of one kind, for providers that do not create machines. If set, `count` is their number.
     pub machines: Vec<ListedHost>,
+}
+
+impl Group {
+    /// Whether the group's nodes run ordinary workloads. By default, only private agents do.
+    pub fn is_schedulable(&self) -> bool {
+        self.schedulable.unwrap_or(self.role == Role::Agent)
+    }
 }
 
 /// A user-defined health check: a script that nodes run periodically.
@@ -127,7 +140,13 @@ pub struct PreflightConfig {
 pub struct StackConfig {
     /// The name of a built-in stack, or the path (containing a `/`) of a directory with a `stack.yaml`.
     pub name: String,
-    /// The distribution release to take packages from. Defaults to the release that the nodes run.
+    /// The version of the stack, as `MAJOR.MINOR` or `MAJOR.MINOR.PATCH`.
+    pub version: Option<String>,
+    /// The name or URL of the conda channel.
+    pub channel: Option<String>,
+    /// Archives that replace the stack's sources, by component.
+    pub sources: BTreeMap<String, SourceOverride>,
+    /// The distribution release to take packages from. Defaults to the one that the stack names for a component.
     pub release: Option<String>,
     /// Per-component overrides of `release`.
     pub releases: BTreeMap<String, String>,
@@ -137,11 +156,24 @@ pub struct StackConfig {
 
 impl StackConfig {
     /// Returns the distribution release for a component's packages, or `None` for the release that the nodes
-    /// run.
-    pub fn release_of(&self, component: &str) -> Option<&str> {
+    /// run. `default` is the release that the stack names.
+    pub fn release_of<'a>(&'a self, component: &str, default: Option<&'a str>) -> Option<&'a str> {
         let named = self.releases.get(component).or(self.release.as_ref());
-        named.map(String::as_str).filter(|release| *release != castrum_model::os::SUITE)
+        named.map(String::as_str).or(default).filter(|release| *release != castrum_model::os::SUITE)
     }
+}
+
+/// A tar archive or conda package that replaces a component's source, such as an upstream release.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct SourceOverride {
+    pub url: String,
+    pub sha256: Digest,
+    /// The version of the component's main package in the archive.
+    pub version: Option<String>,
+    /// How many leading path parts are dropped.
+    pub strip: u32,
+    /// Files or directories to move, from the path in the bundle to the path in the archive after `strip`.
+    pub files: BTreeMap<String, String>,
 }
 
 /// Rollout limits and timeouts. All durations are in seconds.

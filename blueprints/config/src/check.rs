@@ -215,8 +215,10 @@ impl<'a> Validator<'a> {
                 self.error(Code::Quorum, path, &message, &hint);
             }
         }
-        if self.total(|role| role != Role::Master) == Some(0) {
-            let hint = "add a group with `role: agent`";
+        let masters_run_workloads = groups.iter().any(|group| group.schedulable == Some(true));
+        if self.total(|role| role != Role::Master) == Some(0) && !masters_run_workloads {
+            let hint =
+                "add a group with `role: agent`, or with Kubernetes, set `schedulable: true` on the masters";
             self.warn(steps!["groups"], "the cluster has no agent, so it cannot run workloads", hint);
         }
     }

@@ -8,7 +8,7 @@ pub mod explain;
 mod fields;
 mod finding;
 pub mod fmt;
-mod formats;
+pub(crate) mod formats;
 pub(crate) mod path;
 pub(crate) mod raw;
 mod scalar;
@@ -24,6 +24,7 @@ use serde_json::Value;
 pub use fields::API_VERSION;
 pub use finding::{Code, Finding, Findings};
 pub(crate) use finding::{DiagnosticCollector, SpanDiagnostic};
+pub(crate) use formats::is_download_url;
 pub use formats::seconds;
 
 use castrum_model::diagnostic::is_unprintable;

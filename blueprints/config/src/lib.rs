@@ -7,6 +7,7 @@ pub mod check;
 pub mod document;
 pub mod overlaps;
 pub mod render;
+pub mod scheduling;
 pub mod settings;
 pub mod stack;
 pub mod stacks;

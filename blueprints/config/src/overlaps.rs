@@ -73,9 +73,10 @@ fn listed_machines(blueprint: &Blueprint, ranges: &[ContainerRange]) -> Vec<Prob
 }
 
 /// The container ranges of `stack` with the blueprint's settings applied. Malformed values are skipped.
+/// The ranges of disabled components count, because other components or the user's own network plugin may use them.
 pub fn container_ranges(blueprint: &Blueprint, stack: &Stack) -> Vec<ContainerRange> {
     let mut ranges = Vec::new();
-    for (component, declared) in &stack.components {
+    for (component, declared) in stack.declared_components() {
         let values = blueprint.stack.settings.get(component.as_str());
         for (name, setting) in declared.settings.iter().filter(|(_, setting)| setting.container_range) {
             let value = values.and_then(|values| values.get(name));

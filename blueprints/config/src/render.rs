@@ -1,14 +1,14 @@
 //! Renders a stack component into one node's manifest by expanding its templates and settings.
 //!
-//! Templates can use `cluster.{id,name}`, `node.{name,role,address,group,labels}`, `masters` and `nodes`
-//! (lists of `{name,role,address,labels}`), `settings.*`, and the paths `store`, `config` and `pki`.
-//! Bootstrap config templates also use the component's `members`, the flag `existing` (the node joins a
-//! running cluster), and the directory `bootstrapConfig`.
+//! `variables.rs` defines the template variables, and `helpers.rs` the helpers.
 //!
-//! A component whose templates do not mention `node.` is rendered once per role, which keeps rendering linear
-//! in the number of nodes.
+//! A component whose templates read no field of `node` except `role` is rendered once per role. A template gets the
+//! large variables only if it reads them. Both keep rendering linear in the number of nodes.
 
+mod credentials;
+mod helpers;
 mod scripts;
+mod variables;
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
@@ -18,17 +18,18 @@ use std::sync::Arc;
 
 use castrum_model::call::{Call, Target};
 use castrum_model::manifest::{
-    ACTIVE_DIR, Assertion, BOOTSTRAP_CONFIG_DIR, Blob, Check, ComponentManifest, DigestCache,
-    DirectoryManifest, HttpAssertion, MembershipManifest, OutputManifest, OwnElement, PKI_DIR, Peer,
+    Assertion, Blob, Check, ComponentManifest, DigestCache, DirectoryManifest, ElementFilter, HttpAssertion,
+    MembershipManifest, OutputManifest, OwnElement, Peer, TlsFiles,
 };
 use castrum_model::membership::{MemberLists, MemberOrigin};
 use castrum_model::names::{ClusterId, ClusterName, ComponentName, Digest, NodeName, Role};
 use castrum_model::network::Protocol;
+use castrum_model::resource::Disk;
 use handlebars::{Context, Handlebars, RenderErrorReason};
 use serde_json::{Value, json};
 
 use crate::blueprint::Blueprint;
-use crate::stack::{CheckTemplate, Component, ServicePort, Stack};
+use crate::stack::{CheckTemplate, Component, ServicePort, SharedSecret, Stack, Variables};
 
 /// An error while rendering a component.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -38,7 +39,7 @@ pub enum RenderError {
     #[error("failed to render {location} for component `{component}`: {message}")]
     Render {
         component: ComponentName,
-        /// The template file and line, or the field of `stack.yaml`, that failed.
+        /// The template file and line, or the field of the component's definition, that failed.
         location: String,
         message: String,
     },
@@ -52,16 +53,12 @@ pub struct NodeContext<'a> {
     /// The node's address inside the cluster.
     pub address: IpAddr,
     pub group: &'a str,
+    pub site: &'a str,
+    pub zone: Option<&'a str>,
     pub labels: &'a BTreeMap<String, String>,
-}
-
-impl NodeContext<'_> {
-    fn value(&self) -> Value {
-        json!({
-            "name": self.name, "role": self.role, "address": self.address,
-            "group": self.group, "labels": self.labels,
-        })
-    }
+    pub taints: &'a [String],
+    pub schedulable: bool,
+    pub disks: &'a [Disk],
 }
 
 /// The template variables for the cluster. The list of all nodes is built lazily, because most components
@@ -154,7 +151,7 @@ pub struct ComponentInputs {
 pub struct Renderer {
     templates: Handlebars<'static>,
     components: BTreeMap<ComponentName, PreparedComponent>,
-    cluster: Value,
+    secrets: BTreeMap<String, SharedSecret>,
 }
 
 #[derive(Debug, Clone)]
@@ -162,7 +159,11 @@ struct PreparedComponent {
     component: Component,
     inputs: ComponentInputs,
     wave: u32,
-    settings: Value,
+    /// The file that defines the component, for error messages.
+    file: String,
+    /// The template variables that depend on no node.
+    constants: Value,
+    read: Variables,
     is_per_node: bool,
     needs_nodes: bool,
 }
@@ -173,34 +174,43 @@ impl Renderer {
         let mut templates = Handlebars::new();
         templates.set_strict_mode(true);
         templates.register_escape_fn(handlebars::no_escape);
-        let inline = stack.components.values().flat_map(inline_templates).map(|text| (text.clone(), text));
+        helpers::register(&mut templates);
+        // An inline template is registered under its own text.
+        let inline = stack.components.values().flat_map(Component::inline_templates);
+        let inline = inline.map(|text| (text.clone(), text));
         for (path, text) in stack.templates.clone().into_iter().chain(inline) {
             let registered = templates.register_template_string(&path, text);
             registered.map_err(|error| RenderError::Template { path, message: error.to_string() })?;
         }
-        let chosen = &blueprint.stack.settings;
         let components = stack.components.iter().map(|(name, component)| {
-            let mentions = |variable: &str| mentions(component, &stack.templates, variable);
+            let read = stack.variables(component);
             let mut prepared = PreparedComponent {
                 component: component.clone(),
                 inputs: inputs.components[name].clone(),
                 wave: stack.waves[name],
-                settings: merged_settings(component, chosen.get(name.as_str())),
-                is_per_node: mentions("node.") || !component.bootstrap_config.is_empty(),
-                needs_nodes: mentions("nodes"),
+                file: stack.component_files.get(name).map_or("stack.yaml", String::as_str).to_owned(),
+                constants: variables::constants(name, &read, stack, &blueprint.stack, inputs),
+                is_per_node: read.differ_within_role(),
+                needs_nodes: read.contains("nodes"),
+                read,
             };
             for check in &mut prepared.component.checks {
                 check.timeout = check.timeout.max(blueprint.limits.check_seconds.unwrap_or(0));
             }
             (name.clone(), prepared)
         });
-        let cluster = json!({ "id": inputs.cluster, "name": inputs.name });
-        Ok(Self { components: components.collect(), templates, cluster })
+        Ok(Self { components: components.collect(), templates, secrets: stack.secrets.clone() })
     }
 
     /// The components that must be healthy before `name` is started.
     pub fn requires(&self, name: &ComponentName) -> &BTreeSet<ComponentName> {
         &self.components[name].component.requires
+    }
+
+    /// The enabled components that must be upgraded on every master before `name` is upgraded.
+    pub fn upgrade_after(&self, name: &ComponentName) -> impl Iterator<Item = &ComponentName> {
+        let listed = self.components[name].component.upgrade_after.iter();
+        listed.filter(|listed| self.components.contains_key(*listed))
     }
 
     /// Whether `name` is a quorum component such as etcd, whose dependents need a healthy majority of it.
@@ -277,23 +287,9 @@ impl Renderer {
         node: &NodeContext<'_>,
         cluster: &ClusterContext<'_>,
     ) -> TemplateExpander<'a> {
-        let PreparedComponent { settings, needs_nodes, .. } = &self.components[name];
-        let active = format!("{ACTIVE_DIR}/{name}");
-        let (members, existing) = cluster.members(name, node);
-        let context = Context::from(json!({
-            "members": members,
-            "existing": existing,
-            "bootstrapConfig": format!("{BOOTSTRAP_CONFIG_DIR}/{name}"),
-            "cluster": self.cluster,
-            "node": node.value(),
-            "masters": cluster.masters,
-            "nodes": if *needs_nodes { cluster.nodes() } else { &[] },
-            "settings": settings,
-            "store": format!("{active}/store"),
-            "config": format!("{active}/config"),
-            "pki": PKI_DIR,
-        }));
-        TemplateExpander { templates: &self.templates, component: name, context }
+        let prepared = &self.components[name];
+        let context = Context::from(variables::for_node(name, prepared, node, cluster));
+        TemplateExpander { templates: &self.templates, component: name, file: &prepared.file, context }
     }
 
     /// The name and description of each check of `name` that must pass before a master is changed.
@@ -311,8 +307,7 @@ impl Renderer {
         self.components.keys()
     }
 
-    /// Renders each component for up to 7 sample nodes per group, to find undefined variables without a
-    /// cluster. Backup and member scripts are not rendered.
+    /// Renders each component and its scripts for sample nodes, to find undefined variables without a cluster.
     pub fn check_templates(&self, blueprint: &Blueprint) -> Result<(), RenderError> {
         // Seven nodes per group are enough to list every master.
         let mut samples = Vec::new();
@@ -325,7 +320,12 @@ impl Renderer {
             role: group.role,
             address,
             group: group_name.as_str(),
+            site: group.site.as_str(),
+            zone: group.zones.first().map(String::as_str),
             labels: &group.labels,
+            taints: &group.taints,
+            schedulable: group.is_schedulable(),
+            disks: &group.disks,
         });
         let nodes: Vec<_> = nodes.collect();
         let cluster = ClusterContext::new(&nodes);
@@ -340,6 +340,12 @@ impl Renderer {
             };
             for name in self.names().filter(|name| self.roles(name).contains(&node.role)) {
                 session.render(name, node, membership_role.clone())?;
+                if bootstrap_node == Some(node) {
+                    let expander = self.expander(name, node, &cluster);
+                    for path in self.components[name].component.script_paths() {
+                        expander.file(path)?;
+                    }
+                }
             }
         }
         Ok(())
@@ -397,13 +403,20 @@ impl Session<'_> {
             config: expander.files(&component.config)?,
             reload: component.reload.clone(),
             bootstrap_config: expander.files(&component.bootstrap_config)?,
-            unit: component.unit.as_ref().map(|template| expander.file(template)).transpose()?,
+            live_config: expander.live_files(&component.live_config)?,
+            unit: expander.unit(component)?,
             membership: expander.membership(component, membership_role, inputs.epoch)?,
             outputs: expander.outputs(component)?,
             checks: expander.checks(component, node.role)?,
             restore: None,
-            availability: component.availability.clone(),
+            availability: component
+                .availability
+                .as_ref()
+                .map(|paths| expander.availability(paths))
+                .transpose()?,
             credentials: None,
+            secrets: expander.secret_files(component, &self.renderer.secrets, node.role)?,
+            sealed: None,
             digest: Digest::of(b""),
             digests: DigestCache::default(),
         }))
@@ -414,6 +427,7 @@ impl Session<'_> {
 struct TemplateExpander<'a> {
     templates: &'a Handlebars<'static>,
     component: &'a ComponentName,
+    file: &'a str,
     context: Context,
 }
 
@@ -436,18 +450,41 @@ impl TemplateExpander<'_> {
         })
     }
 
+    fn unit(&self, component: &Component) -> Result<Option<String>, RenderError> {
+        let Some(template) = &component.unit else { return Ok(None) };
+        Ok(Some(component.kernel_setup() + &self.file(template)?))
+    }
+
+    /// Like [`Self::files`], but the template under `*` renders a YAML map of files whose paths depend on the settings.
+    fn live_files(
+        &self,
+        templates: &BTreeMap<String, String>,
+    ) -> Result<BTreeMap<String, String>, RenderError> {
+        let mut files = self.files(templates)?;
+        if let Some(listing) = files.remove("*") {
+            let listed: Option<BTreeMap<String, String>> =
+                serde_saphyr::from_str(&listing).map_err(|error| RenderError::Render {
+                    component: self.component.clone(),
+                    location: format!("the template `{}`", templates["*"]),
+                    message: error.to_string(),
+                })?;
+            files.extend(listed.unwrap_or_default());
+        }
+        Ok(files)
+    }
+
     /// Renders a map from file path to template path into a map from file path to content.
     fn files(&self, templates: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>, RenderError> {
         templates.iter().map(|(path, template)| Ok((path.clone(), self.file(template)?))).collect()
     }
 
-    /// Expands a string from `stack.yaml`. `location` names its field for error messages.
+    /// Expands a string from the component's definition. `location` names its field for error messages.
     fn text(&self, location: &str, text: &str) -> Result<String, RenderError> {
         if !text.contains("{{") {
             return Ok(text.to_owned());
         }
         let rendered = self.templates.render_with_context(text, &self.context);
-        rendered.map_err(|error| self.error(format!("`{location}` in `stack.yaml`"), &error))
+        rendered.map_err(|error| self.error(format!("`{location}` in `{}`", self.file), &error))
     }
 
     fn value(&self, location: &str, value: &Value) -> Result<Value, RenderError> {
@@ -468,6 +505,13 @@ impl TemplateExpander<'_> {
         Ok(match assertion {
             Assertion::Http(http) => Assertion::Http(HttpAssertion {
                 url: self.text(location, &http.url)?,
+                tls: http.tls.as_ref().map(|tls| self.tls_files(location, tls)).transpose()?.map(Box::new),
+                filter: http
+                    .filter
+                    .as_ref()
+                    .map(|filter| self.filter(location, filter))
+                    .transpose()?
+                    .map(Box::new),
                 equals: http.equals.as_ref().map(|value| self.value(location, value)).transpose()?,
                 body: http.body.as_ref().map(|value| self.value(location, value)).transpose()?,
                 own: http.own.as_ref().map(|own| self.own_element(location, own)).transpose()?.map(Box::new),
@@ -478,6 +522,19 @@ impl TemplateExpander<'_> {
                 Assertion::Exec(args.iter().map(|arg| self.text(location, arg)).collect::<Result<_, _>>()?)
             }
         })
+    }
+
+    fn tls_files(&self, location: &str, tls: &TlsFiles) -> Result<TlsFiles, RenderError> {
+        let optional = |path: Option<&str>| path.map(|path| self.text(location, path)).transpose();
+        Ok(TlsFiles {
+            ca: self.text(location, &tls.ca)?,
+            certificate: optional(tls.certificate.as_deref())?,
+            key: optional(tls.key.as_deref())?,
+        })
+    }
+
+    fn filter(&self, location: &str, filter: &ElementFilter) -> Result<ElementFilter, RenderError> {
+        Ok(ElementFilter { at: filter.at.clone(), equals: self.value(location, &filter.equals)? })
     }
 
     fn own_element(&self, location: &str, own: &OwnElement) -> Result<OwnElement, RenderError> {
@@ -517,7 +574,7 @@ impl TemplateExpander<'_> {
         let member = self.assertion("membership.member", &membership.member)?;
         let frees_ports = is_rebootstrap && !leave.is_empty();
         let ports = component.ports.iter().filter(|port| frees_ports && port.protocol == Protocol::Tcp);
-        let ports = ports.map(ServicePort::port).collect();
+        let ports = ports.filter_map(ServicePort::port).collect();
         Ok(Some(MembershipManifest { member, calls, outputs_from, epoch, leave, ports }))
     }
 
@@ -557,52 +614,6 @@ fn directories(component: &Component) -> Vec<DirectoryManifest> {
     manifests.collect()
 }
 
-/// Collects the template strings inlined in the component. Each is parsed once and registered under its own
-/// text.
-fn inline_templates(component: &Component) -> BTreeSet<String> {
-    fn collect(value: &Value, texts: &mut BTreeSet<String>) {
-        match value {
-            Value::String(text) if text.contains("{{") => {
-                texts.insert(text.clone());
-            }
-            Value::Array(items) => items.iter().for_each(|item| collect(item, texts)),
-            Value::Object(map) => map.values().for_each(|item| collect(item, texts)),
-            _ => {}
-        }
-    }
-    let parts = json!([component.checks, component.membership, component.outputs]);
-    let mut texts = BTreeSet::new();
-    collect(&parts, &mut texts);
-    texts
-}
-
-/// Whether the component's own templates, checks or calls mention `variable`. Partials are not searched.
-fn mentions(component: &Component, templates: &BTreeMap<String, String>, variable: &str) -> bool {
-    let paths = component.config.values().chain(component.bootstrap_config.values()).chain(&component.unit);
-    let files = paths.filter_map(|path| templates.get(path));
-    let data = serde_json::to_string(&(&component.checks, &component.membership, &component.outputs))
-        .expect("a component is plain data");
-    files.map(String::as_str).chain([data.as_str()]).any(|text| mentions_in(text, variable))
-}
-
-/// Whether `text` mentions `variable` inside a `{{ }}`. A name that ends with a dot, such as `node.`, matches the
-/// variable and all its fields.
-pub fn mentions_in(text: &str, variable: &str) -> bool {
-    let expressions = text.split("{{").skip(1).map(|rest| rest.split("}}").next().unwrap_or_default());
-    let is_separator = |c: char| !(c.is_alphanumeric() || c == '.' || c == '_');
-    expressions.flat_map(|expression| expression.split(is_separator)).any(|token| {
-        match variable.strip_suffix('.') {
-            Some(parent) => token == parent || token.starts_with(variable),
-            None => token == variable,
-        }
-    })
-}
-
-fn merged_settings(component: &Component, chosen: Option<&BTreeMap<String, Value>>) -> Value {
-    let value = |name: &String, default: &Value| chosen.and_then(|c| c.get(name)).unwrap_or(default).clone();
-    Value::Object(component.settings.iter().map(|(n, s)| (n.clone(), value(n, &s.default))).collect())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -620,7 +631,7 @@ mod tests {
     }
 
     fn renderer(blueprint: &Blueprint, files: &StackFiles) -> Result<Renderer, RenderError> {
-        let stack = Stack::read(files).expect("a valid stack");
+        let stack = Stack::read(files).expect("a valid stack").without_disabled(&blueprint.stack);
         let unpinned = ComponentInputs { epoch: 0, bundle: None, retired_bundles: BTreeSet::new() };
         let inputs = RenderInputs {
             cluster: ClusterId::from_bytes([1; 6]),
@@ -631,6 +642,22 @@ mod tests {
     }
 
     #[test]
+    fn live_config_listing_becomes_files_and_may_be_empty() {
+        let live_files = |listing: &str| {
+            let mut templates = Handlebars::new();
+            templates.register_template_string("listing", listing).unwrap();
+            let component = "mirror".parse().unwrap();
+            let context = Context::null();
+            let expander =
+                TemplateExpander { templates: &templates, component: &component, file: "", context };
+            expander.live_files(&[("*".to_owned(), "listing".to_owned())].into())
+        };
+        assert_eq!(live_files("a/b: |\n  text\n"), Ok([("a/b".to_owned(), "text\n".to_owned())].into()));
+        assert_eq!(live_files("# Only a comment.\n"), Ok(BTreeMap::new()));
+        assert!(live_files("- a\n").unwrap_err().to_string().contains("the template `listing`"));
+    }
+
+    #[test]
     fn check_timeout_of_the_blueprint_raises_only_shorter_timeouts() {
         let mut blueprint = blueprint();
         blueprint.limits.check_seconds = Some(30);
@@ -638,6 +665,127 @@ mod tests {
         let timeouts: Vec<_> =
             renderer.checks(&"docker".parse().unwrap()).map(|check| check.timeout).collect();
         assert_eq!(timeouts, [30, 60]);
+    }
+
+    #[test]
+    fn built_in_stacks_render_with_defaults_and_with_each_optional_component_toggled() {
+        for name in crate::stacks::NAMES {
+            let files = crate::stacks::files(name).unwrap();
+            let stack = Stack::read(&files).unwrap();
+            let mut all_toggled = blueprint();
+            all_toggled.stack.settings.clear();
+            let defaults = all_toggled.clone();
+            let check = |blueprint: &Blueprint| {
+                let result =
+                    renderer(blueprint, &files).and_then(|renderer| renderer.check_templates(blueprint));
+                assert_eq!(result, Ok(()), "{name} with {:?}", blueprint.stack.settings);
+            };
+            check(&defaults);
+            let switches =
+                stack.components.iter().filter_map(|(name, component)| component.enabling_setting(name));
+            for (owner, setting) in switches.collect::<BTreeSet<_>>() {
+                let toggled = match &stack.components[owner].settings[setting].default {
+                    Value::Bool(enabled) => json!(!enabled),
+                    Value::String(text) if text.is_empty() => json!("192.0.2.10"),
+                    Value::String(_) => json!("none"),
+                    other => panic!("add a way to toggle the default {other} of `{owner}.{setting}`"),
+                };
+                let mut one_toggled = defaults.clone();
+                for blueprint in [&mut one_toggled, &mut all_toggled] {
+                    let settings = blueprint.stack.settings.entry(owner.to_owned()).or_default();
+                    settings.insert(setting.to_owned(), toggled.clone());
+                }
+                check(&one_toggled);
+            }
+            check(&all_toggled);
+        }
+    }
+
+    /// A stack whose component `web` has these further `fields`, and whose component `cache` is disabled.
+    fn small_stack(fields: &str, templates: &[(&str, &str)]) -> StackFiles {
+        let common = "category: storage\ndescription: A.\nroles: [agent]\ntask: task\n";
+        let cache =
+            format!("{common}enabledBy: mode\nsettings: {{mode: {{description: A., default: none}}}}");
+        let web = format!("{common}{fields}");
+        let files = [
+            ("stack.yaml", "{apiVersion: castrum.stack/v2, name: a, version: 1.0.0, description: A.}"),
+            ("cache/component.yaml", cache.as_str()),
+            ("web/component.yaml", web.as_str()),
+            ("task", "echo {{component}}"),
+        ];
+        files.iter().chain(templates).map(|(path, text)| ((*path).to_owned(), (*text).to_owned())).collect()
+    }
+
+    /// Renders `web` for two agents in one session.
+    fn render_web(files: &StackFiles) -> [Arc<ComponentManifest>; 2] {
+        let names: [NodeName; 2] = ["agents-1", "agents-2"].map(|name| name.parse().unwrap());
+        let labels = BTreeMap::new();
+        let nodes = names.each_ref().map(|name| NodeContext {
+            name,
+            role: Role::Agent,
+            address: IpAddr::from([192, 0, 2, 1]),
+            group: "agents",
+            site: "here",
+            zone: None,
+            labels: &labels,
+            taints: &[],
+            schedulable: true,
+            disks: &[],
+        });
+        let (renderer, cluster) = (renderer(&blueprint(), files).unwrap(), ClusterContext::new(&nodes));
+        let mut session = renderer.session(&cluster);
+        let web = "web".parse().unwrap();
+        nodes.each_ref().map(|node| session.render(&web, node, MembershipRole::None).unwrap().manifest)
+    }
+
+    #[test]
+    fn nodes_share_a_rendering_unless_a_template_or_partial_reads_the_node() {
+        let with_partial = |partial| {
+            let templates = [("outer", "a:\n  {{> inner}}\nz\n"), ("inner", partial)];
+            render_web(&small_stack("liveConfig: {file: outer}", &templates))
+        };
+        let [first, second] = with_partial("{{node.role}}\n");
+        assert!(Arc::ptr_eq(&first, &second));
+        let [_, second] = with_partial("b\n{{@root.node.name}}\n");
+        assert_eq!(second.live_config["file"], "a:\n  b\n  agents-2\nz\n");
+    }
+
+    #[test]
+    fn disabled_component_is_not_required_but_can_be_read() {
+        let template = [("file", "{{components.cache.enabled}} {{components.cache.settings.mode}}")];
+        let [web, _] = render_web(&small_stack("requires: [cache]\nconfig: {file: file}", &template));
+        assert_eq!((web.config["file"].as_str(), web.requires.len()), ("false none", 0));
+    }
+
+    #[test]
+    fn task_runs_in_a_oneshot_unit_after_the_kernel_is_prepared() {
+        let [web, _] = render_web(&small_stack("modules: [vxlan]\nsysctls: {net.ipv4.ip_forward: 1}", &[]));
+        assert_eq!(web.config["task.sh"], "echo web");
+        let unit = web.unit.as_deref().unwrap();
+        let parts =
+            ["modprobe -q vxlan", "> /proc/sys/net/ipv4/ip_forward", "Type=oneshot", "/web/config/task.sh"];
+        assert!(parts.map(|part| unit.find(part).expect(part)).is_sorted(), "{unit}");
+    }
+
+    #[test]
+    fn stack_errors_name_the_component_file() {
+        for (fields, template, expected) in [
+            ("rolse: []", "", "rolse"),
+            ("unit: file", "", "both a `unit` and a `task`"),
+            ("enabledBy: cache.typo", "", "undeclared setting `cache.typo`"),
+            ("sysctls: {a: \"1; reboot\"}", "", "set `a` to a number"),
+            ("config: {a: file}", "{{> file}}", "`file` includes itself"),
+            ("config: {a: file}", "{{#if components.typo.enabled}}{{/if}}", "reads `components.typo`"),
+        ] {
+            let findings = Stack::read(&small_stack(fields, &[("file", template)])).unwrap_err().findings;
+            assert!(
+                findings[0].starts_with("web/component.yaml: ") && findings[0].contains(expected),
+                "{findings:?}"
+            );
+        }
+        let old = [("stack.yaml", "{apiVersion: castrum.stack/v1, removedKey: 1}")];
+        let error = Stack::read(&small_stack("", &old)).unwrap_err().to_string();
+        assert!(error.contains("convert the stack to `castrum.stack/v2`"), "{error}");
     }
 
     #[test]

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 
-use castrum_model::names::ComponentName;
 use castrum_model::network::{Ipv4Net, parse_cidr};
 use castrum_model::settings::{SettingProblem, Settings, check_range, suggestion};
 use serde::Deserialize;
@@ -47,10 +46,11 @@ pub fn check_site(settings: &Settings) -> Vec<SettingProblem> {
     settings.iter().filter_map(check).collect()
 }
 
-/// Checks `stack.settings` and `stack.componentReleases` against the stack.
+/// Checks the blueprint's `stack` section against the stack.
 pub fn check_stack(choice: &StackConfig, stack: &Stack) -> Vec<Problem> {
-    let mut problems = Vec::new();
-    let packaged = stack.components.iter().filter(|(_, known)| matches!(known.source, Some(Source::Deb(_))));
+    let mut problems = check_sources(choice, stack);
+    let packaged =
+        stack.declared_components().filter(|(_, known)| matches!(known.source, Some(Source::Deb(_))));
     let packaged: Vec<&str> = packaged.map(|(name, _)| name.as_str()).collect();
     for name in choice.releases.keys().filter(|name| !packaged.contains(&name.as_str())) {
         let message = format!("the stack has no component `{name}` that is built from packages");
@@ -58,8 +58,8 @@ pub fn check_stack(choice: &StackConfig, stack: &Stack) -> Vec<Problem> {
         problems.push(locate(problem, &["stack", "componentReleases"]));
     }
     for (name, values) in &choice.settings {
-        let Some(component) = stack.components.get(name.as_str()) else {
-            let known: Vec<&str> = stack.components.keys().map(ComponentName::as_str).collect();
+        let Some(component) = stack.declared_component(name) else {
+            let known: Vec<&str> = stack.declared_components().map(|(name, _)| name.as_str()).collect();
             let message = format!("the stack has no component `{name}`");
             let problem = SettingProblem::new(name, message, suggestion(name, &known));
             problems.push(locate(problem, &["stack", "settings"]));
@@ -71,6 +71,61 @@ pub fn check_stack(choice: &StackConfig, stack: &Stack) -> Vec<Problem> {
             values.iter().filter_map(|(key, value)| component.settings.get(key)?.check(key, value));
         let invalid = unknown.into_iter().chain(malformed);
         problems.extend(invalid.map(|problem| locate(problem, &["stack", "settings", name])));
+    }
+    problems
+}
+
+/// Checks `stack.version`, `stack.channel` and `stack.sources`.
+fn check_sources(choice: &StackConfig, stack: &Stack) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    let mut report = |parent: &[&str], key: &str, message: String, hint: Option<String>| {
+        let keys = parent.iter().copied().chain([key]).map(str::to_owned).collect();
+        problems.push(Problem { keys, code: Code::BadValue, message, hint });
+    };
+    if let Some(version) = &choice.version
+        && stack.newest_version(Some(version), None).is_none()
+    {
+        let hint = match stack.available_versions().as_slice() {
+            [] => "this stack has no versions to select from; remove `stack.version`".to_owned(),
+            available => format!("use one of {}", available.join(", ")),
+        };
+        report(
+            &["stack"],
+            "version",
+            format!("the stack `{}` has no version {version}", stack.name),
+            Some(hint),
+        );
+    }
+    if choice.channel.is_some() && stack.packages.is_empty() && stack.versions.is_empty() {
+        let message = format!("the stack `{}` has no conda packages", stack.name);
+        report(&["stack"], "channel", message, Some("remove `stack.channel`".to_owned()));
+    }
+    for (name, source) in &choice.sources {
+        match stack.components.get(name.as_str()).filter(|component| component.source.is_some()) {
+            None => {
+                let known = stack.components.iter().filter(|(_, component)| component.source.is_some());
+                let known: Vec<&str> = known.map(|(name, _)| name.as_str()).collect();
+                let message = format!("the stack has no component `{name}` with a source");
+                report(
+                    &["stack", "sources"],
+                    name,
+                    message,
+                    Some(format!("use one of {}", known.join(", "))),
+                );
+            }
+            Some(component) if component.changes.versions.is_some() && source.version.is_none() => {
+                let message = format!(
+                    "the source of `{name}` needs a `version`, because the stack restricts its upgrades"
+                );
+                report(
+                    &["stack", "sources"],
+                    name,
+                    message,
+                    Some("add the version of the software in the archive".to_owned()),
+                );
+            }
+            Some(_) => {}
+        }
     }
     problems
 }

@@ -1,4 +1,5 @@
-//! Parses and validates a stack: the platform's components, defined by `stack.yaml` and its templates.
+//! Parses and validates a stack: the platform's components, defined by `stack.yaml`, one
+//! `NAME/component.yaml` for each further component, and their templates.
 //!
 //! Boot waves, firewall rules, port preflight, checks and documentation are all derived from this definition.
 //! [`StackFiles`] holds the contents of the stack directory. [`Stack::read`] validates them and returns all
@@ -6,27 +7,43 @@
 
 mod backup;
 mod changes;
+mod commands;
+mod credentials;
 mod custom_checks;
 mod members;
+mod optional;
 mod setting;
+mod source;
+mod templates;
+mod units;
+mod upgrade_order;
 mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use backup::{BackupScripts, ScriptKind};
-use castrum_model::availability::AvailabilityCalls;
+use castrum_model::availability::AvailabilityScripts;
 use castrum_model::call::Call;
-use castrum_model::manifest::{Assertion, HttpAssertion};
+use castrum_model::manifest::{Assertion, HttpAssertion, is_reloadable_unit};
 use castrum_model::names::{ComponentName, Digest, Role};
-use castrum_model::network::{Port, Protocol};
+use castrum_model::network::{Port, PortRange, Protocol};
 use castrum_model::preflight::ComponentRequirements;
 use castrum_model::status::UNIT_CHECK;
 pub use changes::{ChangeClass, Reversibility};
+pub use commands::{CommandKind, CommandScripts};
+pub use credentials::{
+    Authority, BundledProgram, CertificateTemplate, ComponentCredentials, KubeconfigSpec, SharedSecret,
+};
 pub use custom_checks::{custom_check_file, custom_check_name};
 pub use members::MemberScripts;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 pub use setting::{Setting, SettingType};
+pub use source::{CondaPackage, CondaSource, DebSource, FileSource, OciImage, Source, TarballSource};
+pub use templates::Variables;
 pub use versions::{NEW_BINARY_REASON, VersionRule, VersionStep};
+
+const API_VERSION: &str = "castrum.stack/v2";
 
 /// The files of a stack directory, including `stack.yaml`, by relative path.
 pub type StackFiles = BTreeMap<String, String>;
@@ -36,14 +53,28 @@ pub type StackFiles = BTreeMap<String, String>;
 pub struct Stack {
     /// The stack's name.
     pub name: String,
-    /// Its version.
+    /// Its version. With `versions`, the one that a blueprint gets by default.
     pub version: String,
     /// A one-sentence description.
     pub description: String,
     /// Packages that every node's operating system provides and that are never shipped.
     pub provided: BTreeSet<String>,
-    /// The components.
+    /// The conda packages that are the same in every version, by name.
+    pub packages: BTreeMap<String, CondaPackage>,
+    /// The conda packages of each version (`MAJOR.MINOR.PATCH`) that a blueprint's `stack.version` can select.
+    pub versions: BTreeMap<String, BTreeMap<String, CondaPackage>>,
+    /// The certificate authorities that components get `credentials` from, by name.
+    pub authorities: BTreeMap<String, Authority>,
+    /// The keys that components on different nodes share, by name.
+    pub secrets: BTreeMap<String, SharedSecret>,
+    /// How users reach the stack's Kubernetes API, if it has one.
+    pub kubeconfig: Option<KubeconfigSpec>,
+    /// The components. A file `NAME/component.yaml` in the stack directory defines one more.
     pub components: BTreeMap<ComponentName, Component>,
+    /// The components that [`Stack::without_disabled`] removed from `components`.
+    pub disabled: BTreeMap<ComponentName, Component>,
+    /// The path of each `component.yaml`.
+    pub(crate) component_files: BTreeMap<ComponentName, String>,
     /// The boot wave of each component, starting at 1: one more than the highest wave of its dependencies.
     pub waves: BTreeMap<ComponentName, u32>,
     /// The templates that components name, by path.
@@ -61,7 +92,25 @@ struct StackDocument {
     description: String,
     #[serde(default)]
     provided: BTreeSet<String>,
+    #[serde(default)]
+    packages: BTreeMap<String, CondaPackage>,
+    #[serde(default)]
+    versions: BTreeMap<String, BTreeMap<String, CondaPackage>>,
+    #[serde(default)]
+    authorities: BTreeMap<String, Authority>,
+    #[serde(default)]
+    secrets: BTreeMap<String, SharedSecret>,
+    #[serde(default)]
+    kubeconfig: Option<KubeconfigSpec>,
+    #[serde(default)]
     components: BTreeMap<ComponentName, Component>,
+}
+
+/// The part of `stack.yaml` that is the same in every format version.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct StackHeader {
+    api_version: String,
 }
 
 /// One service of a stack.
@@ -74,18 +123,31 @@ pub struct Component {
     pub description: String,
     /// The roles whose nodes run the component.
     pub roles: BTreeSet<Role>,
+    /// The setting that enables the component, as `SETTING` or `COMPONENT.SETTING`. If its value is `false`, `none`
+    /// or empty, the component is left out and dropped from the `requires` of others.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub enabled_by: Option<String>,
     /// The components that must be healthy, on every node that runs them, before this one starts.
     #[serde(default)]
     pub requires: BTreeSet<ComponentName>,
+    /// The components that must run their new bundle on every master before this one gets its own.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub upgrade_after: BTreeSet<ComponentName>,
     /// Whether dependents need only a majority of this component's nodes to be healthy, rather than all.
     #[serde(default)]
     pub quorum: bool,
     /// The source of the component's files, if it has any.
     #[serde(default)]
     pub source: Option<Source>,
+    /// Packs the source's files as a container image. The bundle then holds only the OCI archive `image.tar`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image: Option<OciImage>,
     /// The system account that runs the component. Defaults to root.
     #[serde(default)]
     pub account: Option<String>,
+    /// The certificates and keys that the component finds in `{{secrets}}`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub credentials: Option<ComponentCredentials>,
     /// Data directories, which are created before the first start and survive upgrades.
     #[serde(default)]
     pub directories: Vec<DataDirectory>,
@@ -109,9 +171,24 @@ pub struct Component {
     /// are installed under `{{bootstrapConfig}}`, and changes to them, such as a new member list, cause no restart.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub bootstrap_config: BTreeMap<String, String>,
-    /// The path of the systemd unit template. Without one, the component has no process.
+    /// Files that change without a restart or a rollout, such as peer lists, as a map from file path to template
+    /// path. They are installed under `{{liveConfig}}`.
+    /// The template under the key `*` renders a YAML map of further paths to their contents.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub live_config: BTreeMap<String, String>,
+    /// The path of the systemd unit template. Without a unit or a `task`, the component has no process.
     #[serde(default)]
     pub unit: Option<String>,
+    /// The path of a script template that replaces `unit`. It runs with `sh -eu` as root until it succeeds, and again
+    /// at boot and whenever its inputs change.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub task: Option<String>,
+    /// Kernel modules to load before each start of the unit. A module that cannot be loaded is skipped.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub modules: Vec<String>,
+    /// Kernel parameters to set before each start of the unit. The unit fails if one cannot be set.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub sysctls: BTreeMap<String, Value>,
     /// The calls that bootstrap or join the component's cluster, if starting it is not enough.
     #[serde(default)]
     pub membership: Option<Membership>,
@@ -127,12 +204,15 @@ pub struct Component {
     /// The backup scripts. Without them, the component is not backed up.
     #[serde(default)]
     pub backup: Option<BackupScripts>,
+    /// The scripts that CLI commands run on the masters.
+    #[serde(default)]
+    pub commands: CommandScripts,
     /// Rules that classify changes whose impact cannot be inferred from the templates.
     #[serde(default)]
     pub changes: ChangeRules,
-    /// The calls that cordon and drain a node, if the component runs workloads.
+    /// The scripts that cordon and drain a node, if the component runs workloads.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub availability: Option<AvailabilityCalls>,
+    pub availability: Option<AvailabilityScripts>,
 }
 
 /// Explicit rules for classifying changes to a component.
@@ -191,72 +271,6 @@ pub enum Category {
     Storage,
 }
 
-/// Where a component's files come from.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub enum Source {
-    /// Debian packages with their library closure, resolved through the machine's own apt configuration.
-    Deb(DebSource),
-    /// An archive from a URL, pinned by its digest.
-    Tarball(TarballSource),
-    /// A file in the stack directory.
-    File(FileSource),
-}
-
-/// Debian packages, extracted side by side.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub struct DebSource {
-    /// The packages to include, with their dependencies, except those that the stack lists as `provided`.
-    pub packages: BTreeSet<String>,
-    /// Additional dependencies to exclude.
-    #[serde(default)]
-    pub without: BTreeSet<String>,
-    /// Packages that always come from the release that the nodes run, because a build against a newer C
-    /// library would not run there.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub native: BTreeSet<String>,
-    /// Additional packages, keyed by the distribution release that needs them.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub also: BTreeMap<String, BTreeSet<String>>,
-    /// Symlinks to create in the bundle, from path to target. Maintainer scripts, which would create them,
-    /// are not run.
-    #[serde(default)]
-    pub links: BTreeMap<String, String>,
-    /// Only paths under these prefixes are kept; empty: all.
-    #[serde(default)]
-    pub keep: BTreeSet<String>,
-    /// Paths under these prefixes are dropped.
-    #[serde(default)]
-    pub drop: BTreeSet<String>,
-}
-
-/// An archive from a URL.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub struct TarballSource {
-    /// An `https://`, `http://` or `file://` URL. The content is verified against the digest.
-    pub url: String,
-    /// The digest of the archive as it is served.
-    pub sha256: Digest,
-    /// How many leading path parts are dropped.
-    #[serde(default)]
-    pub strip: u32,
-}
-
-/// A file in the stack directory.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub struct FileSource {
-    /// The path relative to the stack directory.
-    pub path: String,
-    /// The destination path in the component's store directory.
-    pub target: String,
-    /// Whether the file is executable.
-    #[serde(default)]
-    pub executable: bool,
-}
-
 /// A component's data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
@@ -279,8 +293,11 @@ fn default_mode() -> String {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct ServicePort {
-    /// The number.
+    /// The number, or the first number of a range.
     pub number: u16,
+    /// The last number of a range. A range is only opened in firewalls: it is not checked or load-balanced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last: Option<u16>,
     /// The transport protocol.
     pub protocol: Protocol,
     /// The sources that may connect.
@@ -373,8 +390,29 @@ pub struct StackError {
 }
 
 impl ServicePort {
-    pub fn port(&self) -> Port {
-        Port { number: self.number, protocol: self.protocol }
+    /// The port that the component binds; `None` for a range.
+    pub fn port(&self) -> Option<Port> {
+        self.last.is_none().then_some(Port { number: self.number, protocol: self.protocol })
+    }
+
+    pub fn range(&self) -> PortRange {
+        PortRange { protocol: self.protocol, first: self.number, last: self.last.unwrap_or(self.number) }
+    }
+}
+
+impl Component {
+    /// The paths of all the component's templates, without the partials that they include.
+    pub fn template_paths(&self) -> impl Iterator<Item = &String> {
+        let files = [&self.config, &self.bootstrap_config, &self.live_config];
+        let availability = self.availability.iter().flat_map(AvailabilityScripts::scripts);
+        let rendered = files.into_iter().flat_map(BTreeMap::values).chain(&self.unit).chain(availability);
+        rendered.chain(self.script_paths())
+    }
+
+    /// The paths of the script templates that are rendered only when they are needed.
+    pub(crate) fn script_paths(&self) -> impl Iterator<Item = &String> {
+        let backup = self.backup.iter().flat_map(BackupScripts::templates).chain(self.commands.templates());
+        backup.chain(self.members.iter().flat_map(MemberScripts::templates))
     }
 }
 
@@ -385,38 +423,56 @@ impl Stack {
         components.flat_map(|component| &component.ports)
     }
 
-    /// Parses and validates the files of a stack directory.
+    /// Parses and validates the files of a stack directory. All components are enabled in the result.
     pub fn read(files: &StackFiles) -> Result<Self, StackError> {
         let fail = |finding: String| StackError { findings: vec![finding] };
         let text = files.get("stack.yaml").ok_or_else(|| fail("stack.yaml: the file is missing".into()))?;
-        let document: StackDocument =
-            serde_saphyr::from_str(text).map_err(|error| fail(format!("stack.yaml: {error}")))?;
-        let mut findings = Vec::new();
-        if document.api_version != "castrum.stack/v1" {
-            findings
-                .push(format!("stack.yaml: apiVersion `{}` is not `castrum.stack/v1`", document.api_version));
+        let mut document = parse_document(text).map_err(fail)?;
+        let component_files = add_component_files(files, &mut document.components)?;
+        let locate = |name: &ComponentName, text: &str| match component_files.get(name) {
+            Some(path) => format!("{path}: {text}"),
+            None => format!("components.{name}: {text}"),
+        };
+        let mut sources = files.clone();
+        sources.insert(units::TASK_UNIT_PATH.to_owned(), units::TASK_UNIT.to_owned());
+        let (mut findings, mut templates) = (Vec::new(), BTreeMap::new());
+        for (name, component) in &mut document.components {
+            let mut report = |text: &str| findings.push(locate(name, text));
+            units::expand_task(component, &mut report);
+            templates::collect(component, &sources, &mut templates, &mut report);
         }
-        let templates = collect_templates(&document.components, files, &mut findings);
         for (name, component) in &document.components {
-            let mut report = |text: &str| findings.push(format!("components.{name}: {text}"));
+            let mut report = |text: &str| findings.push(locate(name, text));
+            optional::check(name, &document.components, &mut report);
+            units::check(component, &mut report);
+            templates::check_references(component, &templates, &document.components, &mut report);
             members::check(component, &mut report);
             check_component(component, &document.components, &mut report);
+            upgrade_order::check(name, &document.components, &mut report);
             check_reload(component, &templates, &mut report);
+            source::check(component, &document, &mut report);
         }
+        source::check_versions(&document, &mut findings);
         let waves = waves(&document.components, &mut findings);
-        if !findings.is_empty() {
-            return Err(StackError { findings });
-        }
-        Ok(Self {
+        let stack = Self {
             name: document.name,
             version: document.version,
             description: document.description,
             provided: document.provided,
+            packages: document.packages,
+            versions: document.versions,
+            authorities: document.authorities,
+            secrets: document.secrets,
+            kubeconfig: document.kubeconfig,
             components: document.components,
+            disabled: BTreeMap::new(),
+            component_files,
             waves,
             templates,
             digest: Digest::of_json(files),
-        })
+        };
+        stack.check_credentials(&mut findings);
+        if findings.is_empty() { Ok(stack) } else { Err(StackError { findings }) }
     }
 
     /// The components that nodes of `role` run, in boot order.
@@ -428,35 +484,45 @@ impl Stack {
     }
 }
 
-fn collect_templates(
-    components: &BTreeMap<ComponentName, Component>,
+/// Parses `stack.yaml`. A wrong `apiVersion` is reported instead of the errors that it causes.
+fn parse_document(text: &str) -> Result<StackDocument, String> {
+    let unsupported = |version: &str| {
+        format!(
+            "stack.yaml: apiVersion `{version}` is not supported; convert the stack to `{API_VERSION}`, which \
+             docs/reference/stack.md describes"
+        )
+    };
+    match serde_saphyr::from_str::<StackDocument>(text) {
+        Ok(document) if document.api_version == API_VERSION => Ok(document),
+        Ok(document) => Err(unsupported(&document.api_version)),
+        Err(error) => Err(match serde_saphyr::from_str::<StackHeader>(text) {
+            Ok(header) if header.api_version != API_VERSION => unsupported(&header.api_version),
+            _ => format!("stack.yaml: {error}"),
+        }),
+    }
+}
+
+/// Adds the component that each `NAME/component.yaml` defines, and returns the paths of these files.
+fn add_component_files(
     files: &StackFiles,
-    findings: &mut Vec<String>,
-) -> BTreeMap<String, String> {
-    let mut templates = BTreeMap::new();
-    for (name, component) in components {
-        let scripts = component.backup.iter().flat_map(BackupScripts::templates);
-        let members = component.members.iter().flat_map(MemberScripts::templates);
-        let read =
-            component.config.values().chain(component.bootstrap_config.values()).chain(&component.unit);
-        let mut pending: Vec<&str> = read.chain(scripts).chain(members).map(String::as_str).collect();
-        while let Some(path) = pending.pop() {
-            let Some(text) = files.get(path) else {
-                findings
-                    .push(format!("components.{name}: the template `{path}` is not in the stack directory"));
-                continue;
-            };
-            if templates.insert(path.to_owned(), text.clone()).is_none() {
-                pending.extend(partials(text));
+    components: &mut BTreeMap<ComponentName, Component>,
+) -> Result<BTreeMap<ComponentName, String>, StackError> {
+    let (mut paths, mut findings) = (BTreeMap::new(), Vec::new());
+    for (path, text) in files {
+        let Some(directory) = path.strip_suffix("/component.yaml") else { continue };
+        match (directory.parse::<ComponentName>(), serde_saphyr::from_str(text)) {
+            (Err(error), _) => findings.push(format!("{path}: {error}")),
+            (_, Err(error)) => findings.push(format!("{path}: {error}")),
+            (Ok(name), Ok(component)) => {
+                if components.insert(name.clone(), component).is_some() {
+                    findings
+                        .push(format!("{path}: `stack.yaml` also defines `{name}`; remove one definition"));
+                }
+                paths.insert(name, path.clone());
             }
         }
     }
-    templates
-}
-
-/// Returns the paths of the partials that a template includes as `{{> PATH}}`.
-fn partials(text: &str) -> impl Iterator<Item = &str> {
-    text.split("{{>").skip(1).filter_map(|rest| Some(rest.split_once("}}")?.0.trim()))
+    if findings.is_empty() { Ok(paths) } else { Err(StackError { findings }) }
 }
 
 fn check_component(
@@ -470,11 +536,26 @@ fn check_component(
     for required in component.requires.iter().filter(|required| !all.contains_key(*required)) {
         report(&format!("requires `{required}`, which is not a component of this stack"));
     }
-    if component.unit.is_none() && component.checks.iter().all(|check| check.upgrade_gate) {
-        report("has neither a unit nor a health check, so its health cannot be determined");
+    let has_health_check = component.checks.iter().any(|check| !check.upgrade_gate);
+    if component.unit.is_none() && component.source.is_none() && !has_health_check {
+        report("does nothing: add a `unit`, a `task`, a `source` or a health check");
     }
     if component.backup.is_some() && !component.roles.contains(&Role::Master) {
         report("has a `backup`, but does not run on masters");
+    }
+    if component.commands.templates().next().is_some() && !component.roles.contains(&Role::Master) {
+        report("has `commands`, but does not run on masters");
+    }
+    if let Some(availability) = &component.availability {
+        if !component.roles.contains(&Role::Master) {
+            report("has `availability`, but does not run on masters, which run its scripts");
+        }
+        if availability.stale_members.is_some() && component.membership.is_none() {
+            report("`availability.staleMembers` runs after a join, and needs `membership`");
+        }
+        for name in availability.uncordon_after.iter().filter(|name| !all.contains_key(*name)) {
+            report(&format!("`availability.uncordonAfter`: `{name}` is not a component of this stack"));
+        }
     }
     let cpus = component.requirements.cpus;
     if !(0.0..=1024.0).contains(&cpus) {
@@ -503,15 +584,12 @@ fn check_component(
     for setting in component.changes.settings.keys().filter(|name| !component.settings.contains_key(*name)) {
         report(&format!("`changes` refers to the undeclared setting `{setting}`"));
     }
-    if let Some(rule) = &component.changes.versions
-        && !lists_package(component, &rule.package)
-    {
-        report(&format!("`changes` refers to the package `{}`, which is not in `packages`", rule.package));
+    for port in component.ports.iter().filter(|port| port.last.is_some_and(|last| last <= port.number)) {
+        report(&format!("port {}: `last` must be greater than `number`", port.number));
     }
-    if let Some(Source::Deb(deb)) = &component.source {
-        for package in deb.native.difference(&deb.packages) {
-            report(&format!("`native` refers to the package `{package}`, which is not in `packages`"));
-        }
+    let is_plain = |path: &&String| path.split('/').all(|part| !["", ".", ".."].contains(&part));
+    for path in component.live_config.keys().filter(|path| !is_plain(path)) {
+        report(&format!("`liveConfig` names `{path}`; use a relative path without `.` or `..`"));
     }
     for dir in &component.directories {
         if !dir.path.starts_with('/') || dir.path.contains("..") {
@@ -528,17 +606,10 @@ fn check_reload(component: &Component, templates: &BTreeMap<String, String>, rep
     for path in component.reload.iter().filter(|path| !component.config.contains_key(*path)) {
         report(&format!("`reload` names `{path}`, which is not in its `config`"));
     }
-    let unit = component.unit.as_ref().and_then(|path| templates.get(path));
-    let is_reloadable =
-        |unit: &String| unit.contains("\nExecReload=") || unit.contains("\nType=notify-reload");
-    if !component.reload.is_empty() && !unit.is_some_and(is_reloadable) {
+    let unit = component.unit.as_ref().map(|path| templates::text_with_partials(templates, path));
+    if !component.reload.is_empty() && !unit.as_deref().is_some_and(is_reloadable_unit) {
         report("has `reload`, but no unit with `ExecReload` or `Type=notify-reload`");
     }
-}
-
-fn lists_package(component: &Component, name: &str) -> bool {
-    let Some(Source::Deb(deb)) = &component.source else { return false };
-    deb.packages.iter().any(|package| package.split(['/', '=']).next() == Some(name))
 }
 
 /// Returns an error message if the fields of an HTTP assertion contradict each other.
@@ -549,6 +620,15 @@ fn contradiction(http: &HttpAssertion) -> Option<&'static str> {
     }
     if http.having.is_some() && http.each.is_none() {
         return Some("`having` filters the elements of a list and needs `each`");
+    }
+    if http.filter.is_some() && http.each.is_none() {
+        return Some("`where` filters the elements of a list and needs `each`");
+    }
+    if http.tls.is_some() && !http.url.starts_with("https://") {
+        return Some("`tls` needs a `url` that starts with `https://`");
+    }
+    if http.tls.as_ref().is_some_and(|tls| tls.certificate.is_some() != tls.key.is_some()) {
+        return Some("`tls.certificate` and `tls.key` must be set together");
     }
     if http.own.is_some() != (http.leads.is_some() && http.each.is_some()) {
         return Some("`own` must be set if and only if both `leads` and `each` are set");
@@ -595,7 +675,7 @@ mod tests {
 
     fn validation_error(reload: &str, unit: &str) -> String {
         let stack = format!(
-            "apiVersion: castrum.stack/v1\nname: a\nversion: 1.0.0\ndescription: A.\ncomponents:\n  metrics:\n    \
+            "apiVersion: castrum.stack/v2\nname: a\nversion: 1.0.0\ndescription: A.\ncomponents:\n  metrics:\n    \
              category: storage\n    description: A.\n    roles: [master]\n    unit: unit\n    config: {{a.conf: a}}\n    \
              reload: [{reload}]\n"
         );

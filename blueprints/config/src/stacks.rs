@@ -2,57 +2,18 @@
 
 use crate::stack::StackFiles;
 
-macro_rules! embed_dir {
-    ($root:literal: $($path:literal),+ $(,)?) => {
-        &[$(($path, include_str!(concat!("../../stacks/", $root, "/", $path)))),+]
-    };
-}
-
-/// `stacks/swarm`: etcd, Docker Engine in swarm mode, metrics, admin router and edge proxy.
-const SWARM: &[(&str, &str)] = embed_dir!("swarm":
-    "stack.yaml",
-    "containerd/config.toml.hbs",
-    "containerd/unit.service.hbs",
-    "docker/check.sh.hbs",
-    "docker/daemon.json.hbs",
-    "docker/unit.service.hbs",
-    "edge/Caddyfile.hbs",
-    "edge/unit.service.hbs",
-    "etcd/add-member.sh.hbs",
-    "etcd/etcd.env.hbs",
-    "etcd/initial.env.hbs",
-    "etcd/promote.sh.hbs",
-    "etcd/remove-member.sh.hbs",
-    "etcd/restore.sh.hbs",
-    "etcd/snapshot.sh.hbs",
-    "etcd/unit.service.hbs",
-    "etcd/verify.sh.hbs",
-    "node-exporter/unit.service.hbs",
-    "node-exporter/web.yaml.hbs",
-    "prometheus/prometheus.yaml.hbs",
-    "prometheus/unit.service.hbs",
-    "router/Caddyfile.hbs",
-    "router/index.html.hbs",
-    "router/unit.service.hbs",
-    "swarm/consistent-copy.sh.hbs",
-    "swarm/content.sh.hbs",
-    "swarm/engine.sh.hbs",
-    "swarm/remove-member.sh.hbs",
-    "swarm/restore.sh.hbs",
-    "swarm/snapshot.sh.hbs",
-    "swarm/verify.sh.hbs",
-);
+/// The path, relative to `blueprints/stacks`, and the content of every file that `build.rs` found there.
+const FILES: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/stack_files.rs"));
 
 /// The names of the built-in stacks. The first is the default.
-pub const NAMES: [&str; 1] = ["swarm"];
+pub const NAMES: [&str; 2] = ["kubernetes", "swarm"];
 
 /// Returns the files of the built-in stack `name`, or `None` if there is no such stack.
 pub fn files(name: &str) -> Option<StackFiles> {
-    let embedded = match name {
-        "swarm" => SWARM,
-        _ => return None,
+    let file = |(path, text): &(&str, &str)| {
+        Some((path.strip_prefix(name)?.strip_prefix('/')?.to_owned(), (*text).to_owned()))
     };
-    Some(embedded.iter().map(|(path, text)| ((*path).to_owned(), (*text).to_owned())).collect())
+    NAMES.contains(&name).then(|| FILES.iter().filter_map(file).collect())
 }
 
 #[cfg(test)]

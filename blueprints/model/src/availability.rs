@@ -1,26 +1,24 @@
 //! Cordon and drain: whether a node accepts workload.
 //!
 //! The desired availability is pinned in the lock file and copied into the node's manifest. The node then
-//! requests it from a master, through HTTP calls that the stack declares.
+//! requests it from a master, which runs a script that the stack declares.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
-use crate::call::Call;
-use crate::names::Timestamp;
+use crate::names::{ComponentName, Timestamp};
 
 /// Whether a node accepts workload.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Availability {
-    /// The node accepts new tasks.
+    /// The node accepts new workloads.
     #[default]
     Active,
-    /// The node keeps its tasks and accepts no new ones.
+    /// The node keeps its workloads and accepts no new ones.
     Cordoned,
-    /// The node accepts no new tasks, and its tasks move to other nodes.
+    /// The node accepts no new workloads, and its workloads move to other nodes.
     Drained,
 }
 
@@ -55,7 +53,7 @@ pub struct PinnedAvailability {
     /// The drain timeout in seconds; `None` uses the blueprint's `timeouts.drain`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout_seconds: Option<u32>,
-    /// Whether a drain counts as finished, instead of failed, if tasks still run after the timeout.
+    /// Whether a drain counts as finished, instead of failed, if workloads still run after the timeout.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
 }
@@ -65,9 +63,9 @@ pub struct PinnedAvailability {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AvailabilityStatus {
     pub desired: Availability,
-    /// Whether a master has set the availability and, for a drain, no task is left.
+    /// Whether a master has set the availability and, for a drain, no workload is left.
     pub reached: bool,
-    /// The number of tasks on the node; `None` if they were not counted.
+    /// The number of workloads on the node; `None` if they were not counted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub workload: Option<u32>,
     /// One line on why the availability has not been reached.
@@ -75,18 +73,51 @@ pub struct AvailabilityStatus {
     pub note: Option<String>,
 }
 
-/// The HTTP calls that cordon, drain and decommission a node in one component.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+/// The scripts that cordon, drain and remove nodes: template paths in a stack, and their text in a manifest.
+///
+/// Each runs as root with `sh -eu`, must be idempotent, and is killed after 45 seconds.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub struct AvailabilityCalls {
-    /// Runs on a master: looks up the component's member records for a node.
-    pub members: MemberLookup,
-    /// Runs on a master: sets the availability of one member.
-    pub set: SetAvailability,
-    /// Runs on the node: lists the node's tasks as a JSON array.
-    pub workload: Call,
-    /// The calls that decommission a node.
-    pub leave: DecommissionCalls,
+pub struct AvailabilityScripts {
+    /// Runs on a master: makes the node `$1` `active`, `cordoned` or `drained` (`$2`), without waiting. Prints
+    /// `absent` if the node is not registered. A drain prints `workloads COUNT`, and is repeated until the count
+    /// is 0. It may also print `blocker TEXT`, and `down` if the node cannot stop its workloads.
+    pub set: String,
+    /// Runs on a master: removes the node `$1`, even if it is up or already absent.
+    pub remove: String,
+    /// Removes the entries of replaced machines, if the component registers each machine under a new ID.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stale_members: Option<StaleMemberScripts>,
+    /// Components that must be healthy before a drained node accepts workloads again, besides this component
+    /// and its dependencies. They must be able to become healthy on a drained node.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub uncordon_after: BTreeSet<ComponentName>,
+}
+
+/// The scripts that run after an agent has joined, to remove earlier machines with its name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct StaleMemberScripts {
+    /// Runs on the node: prints its member ID.
+    pub identify: String,
+    /// Runs on a master: removes the entries of the node `$1` except the ID `$2`, which the node supplies.
+    pub prune: String,
+}
+
+impl AvailabilityScripts {
+    pub fn scripts(&self) -> impl Iterator<Item = &String> {
+        let stale = self.stale_members.iter().flat_map(|stale| [&stale.identify, &stale.prune]);
+        [&self.set, &self.remove].into_iter().chain(stale)
+    }
+}
+
+/// The workloads that are left on a draining node.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemainingWorkloads {
+    pub count: u32,
+    /// One line on what keeps a workload from leaving.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub blocker: Option<String>,
 }
 
 /// The decommissioning step that a master is asked to perform for a node.
@@ -95,93 +126,24 @@ pub struct AvailabilityCalls {
 pub enum DecommissionStep {
     /// Cancel the decommissioning and make the node active again.
     Cancel,
-    /// Stop scheduling new tasks on the node.
+    /// Stop scheduling new workloads on the node.
     Cordon,
-    /// Move the node's tasks to other nodes, then remove its membership.
+    /// Move the node's workloads to other nodes, then remove its membership.
     Drain,
-    /// Remove the node's membership even if tasks still run on it.
+    /// Remove the node's membership even if workloads still run on it.
     Force,
 }
 
-/// The memberships and tasks that remain of a node that is being decommissioned.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// The memberships and workloads that remain of a node that is being decommissioned.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DecommissionProgress {
-    /// The number of member records for the node, over all components.
+    /// The number of components in which the node is still registered.
     pub members: u32,
-    /// The number of unfinished tasks on those members.
+    /// The number of unfinished workloads in those components.
     pub workload: u32,
-}
-
-/// The HTTP calls that a master makes to decommission a member.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub struct DecommissionCalls {
-    /// Matches the record of a member that is up. The master does not wait for the tasks of a member that is
-    /// down.
-    pub alive: JsonMatch,
-    /// Lists a member's tasks as a JSON array. `${id}` in the URL is the member ID.
-    pub tasks: Call,
-    /// The JSON pointer (RFC 6901) to the state in each task.
-    pub state: String,
-    /// The task states that count as finished.
-    pub ended: BTreeSet<String>,
-    /// Removes a member, even one that is up. `${id}` in the URL is the member ID.
-    pub forget: Call,
-    /// Runs on a node: returns the node's own member record.
-    pub own: Call,
-    /// The JSON pointer to the member ID in the response of `own`.
-    pub own_id: String,
-}
-
-/// Matches one value in a JSON response.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct JsonMatch {
-    /// The JSON pointer (RFC 6901) to the value.
-    pub pointer: String,
-    /// The expected value.
-    pub equals: Value,
-}
-
-/// How to look up a component's member records for a node.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub struct MemberLookup {
-    /// Lists the members as a JSON array. `${node}` in the URL is the node name.
-    pub call: Call,
-    /// The JSON pointer (RFC 6901) to the ID in each member.
-    pub id: String,
-    /// The JSON pointer to the member's version. The component rejects an update that names an older version.
-    pub version: String,
-    /// The JSON pointer to the member's spec, the part that can be updated.
-    pub spec: String,
-}
-
-/// How to set a member's availability: read its spec, change one value, and send the whole spec back.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub struct SetAvailability {
-    /// Takes the changed spec as its body. `${id}` and `${version}` in the URL are those of the member.
-    pub call: Call,
-    /// The key of the availability in the spec.
-    pub key: String,
-    /// The value for an active node.
-    pub active: String,
-    /// The value for a cordoned node.
-    pub cordoned: String,
-    /// The value for a drained node.
-    pub drained: String,
-}
-
-impl SetAvailability {
-    /// The value that the component's API uses for `availability`.
-    pub fn value_for(&self, availability: Availability) -> &str {
-        match availability {
-            Availability::Active => &self.active,
-            Availability::Cordoned => &self.cordoned,
-            Availability::Drained => &self.drained,
-        }
-    }
+    /// One line on what keeps a workload from leaving.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub blocker: Option<String>,
 }
 
 /// The outcome of the node's last request to set its availability in one component.

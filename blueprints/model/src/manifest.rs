@@ -18,13 +18,14 @@ use std::sync::{Arc, OnceLock};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::availability::{Availability, AvailabilityCalls};
+use crate::availability::{Availability, AvailabilityScripts};
 use crate::call::Call;
 use crate::keys::Credentials;
 use crate::membership::MemberChange;
 use crate::names::{ClusterId, ClusterName, ComponentName, Digest, NodeName, Role};
 use crate::network::Port;
 use crate::preflight::Preflight;
+use crate::secrets::{Sealed, SecretFiles};
 pub use signed::{HeaderError, ManifestHeader, SignedManifest};
 
 /// The manifest format version. A node agent rejects a version that it does not know.
@@ -33,13 +34,15 @@ pub const MANIFEST_FORMAT: u32 = 1;
 /// The directory in which the node agent unpacks component bundles, with all versions side by side.
 pub const STORE_DIR: &str = "/opt/castrum/store";
 /// The symlink to the active release, which one rename switches atomically. The layout is
-/// `ACTIVE_DIR/<component>/{store,config,unit}`.
+/// `ACTIVE_DIR/<component>/{store,config,secrets,unit}`.
 pub const ACTIVE_DIR: &str = "/opt/castrum/active";
 /// The node agent's state directory: state file, keys and artifact store.
 pub const STATE_DIR: &str = "/var/lib/castrum";
 /// The directory for bootstrap config, which a process reads only at its first start. It has one subdirectory
 /// per component.
 pub const BOOTSTRAP_CONFIG_DIR: &str = "/var/lib/castrum/first";
+/// The directory for live config, which changes without a restart. It has one subdirectory per component.
+pub const LIVE_CONFIG_DIR: &str = "/var/lib/castrum/live";
 /// The node's certificates and key: `ca.crt`, `node.crt`, `node.key`; also `admin-ca.crt` on masters and
 /// `local.pem` on agent nodes.
 pub const PKI_DIR: &str = "/var/lib/castrum/pki";
@@ -119,7 +122,7 @@ pub struct BakePolicy {
     pub ready_timeout: u32,
     /// How many seconds the components must stay healthy before the node keeps the change.
     pub min_healthy: u32,
-    /// The seconds allowed to drain the node before a component that runs tasks is restarted; 0 disables
+    /// The seconds allowed to drain the node before a component that runs workloads is restarted; 0 disables
     /// draining.
     #[serde(default)]
     pub drain_timeout: u32,
@@ -159,8 +162,29 @@ impl Manifest {
         // Hash the requirements' own digest, which omits their hints, so that rewording a hint changes nothing.
         let preflight = self.preflight.take();
         let preflight_digest = preflight.as_ref().map(|preflight| &preflight.digest);
-        let content = Digest::of_json(&(&self, digests, restores, preflight_digest));
+        let live_configs: Vec<_> =
+            components.iter().map(|component| component.live_config_digest()).collect();
+        let content = Digest::of_json(&(&self, digests, restores, preflight_digest, live_configs));
         Self { generation, content, preflight, bake, components, ..self }
+    }
+
+    /// Returns the manifest with the live config that `newer` has for its components. `content` is not recomputed.
+    #[must_use]
+    pub fn with_live_config_of(mut self, newer: &Self) -> Self {
+        for component in &mut self.components {
+            let Some(next) = newer.component(&component.name) else { continue };
+            let mut live_config = next.live_config.clone();
+            // The older version of a component may need a file that the newer one has dropped.
+            if next.digest != component.digest {
+                for (path, content) in &component.live_config {
+                    live_config.entry(path.clone()).or_insert_with(|| content.clone());
+                }
+            }
+            if live_config != component.live_config {
+                *component = Arc::new(ComponentManifest { live_config, ..(**component).clone() });
+            }
+        }
+        self
     }
 
     /// Turns the manifest into a placeholder without components. A placeholder supersedes earlier generations but
@@ -251,6 +275,10 @@ pub struct ComponentManifest {
     /// affect a running process.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub bootstrap_config: BTreeMap<String, String>,
+    /// Files that change without a restart, such as peer lists, by path in the component's live config directory.
+    /// They are part of the manifest's `content`, but a change to them is not a change of the component.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub live_config: BTreeMap<String, String>,
     /// The rendered systemd unit `castrum-<name>.service`.
     pub unit: Option<String>,
     pub membership: Option<MembershipManifest>,
@@ -260,15 +288,22 @@ pub struct ComponentManifest {
     /// A snapshot to restore the component's data from, once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<RestoreManifest>,
-    /// The calls that cordon and drain a node in this component.
+    /// The scripts that cordon and drain a node in this component.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub availability: Option<AvailabilityCalls>,
+    pub availability: Option<AvailabilityScripts>,
     /// The digest of the node credentials that the process reads; `None` if it reads none, or if they are
     /// unchanged since the node joined.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<Digest>,
+    /// Describes the files in the component's `secrets` directory. They are issued again when `credentials` changes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secrets: Option<SecretFiles>,
+    /// The files that `secrets` describes. They are added when the manifest is signed and differ each time, so no
+    /// digest covers them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sealed: Option<Sealed>,
     /// The digest that a node's status reports as applied. Only [`Self::with_digest`] computes it. It covers
-    /// neither `restore` nor `bootstrap_config`.
+    /// none of `restore`, `bootstrap_config` and `live_config`.
     pub digest: Digest,
     /// Cached digests. Cloning clears the cache, so modify only a fresh clone.
     #[serde(skip)]
@@ -285,6 +320,7 @@ pub struct DigestCache {
     restart: OnceLock<Digest>,
     config: OnceLock<Digest>,
     unit: OnceLock<Digest>,
+    live_config: OnceLock<Digest>,
 }
 
 impl Clone for DigestCache {
@@ -314,9 +350,11 @@ impl ComponentManifest {
     #[must_use]
     pub fn with_digest(mut self) -> Self {
         let (bootstrap_config, restore) = (std::mem::take(&mut self.bootstrap_config), self.restore.take());
+        let live_config = std::mem::take(&mut self.live_config);
+        let sealed = self.sealed.take();
         self.digest = Digest::of(b"");
         self.digest = Digest::of_json(&self);
-        Self { bootstrap_config, restore, ..self }
+        Self { bootstrap_config, live_config, restore, sealed, ..self }
     }
 
     /// The digest of all inputs of the process. A change needs a restart or a reload.
@@ -327,7 +365,7 @@ impl ComponentManifest {
                 Digest::of_json(&(&self.bundle, &self.account, &self.config, &self.unit, credentials))
             }
         };
-        self.digests.process.get_or_init(compute).clone()
+        self.digests.process.get_or_init(|| self.with_secrets(compute())).clone()
     }
 
     /// The digest of the process inputs that only a restart applies; `None` if the component reloads no
@@ -338,7 +376,8 @@ impl ComponentManifest {
             let config: BTreeMap<_, _> = config.collect();
             Digest::of_json(&(&self.bundle, &self.account, config, &self.unit, &self.credentials))
         };
-        (!self.reload.is_empty()).then(|| self.digests.restart.get_or_init(compute).clone())
+        (!self.reload.is_empty())
+            .then(|| self.digests.restart.get_or_init(|| self.with_secrets(compute())).clone())
     }
 
     pub fn unit_digest(&self) -> Digest {
@@ -346,12 +385,42 @@ impl ComponentManifest {
     }
 
     pub fn config_digest(&self) -> Digest {
-        self.digests.config.get_or_init(|| Digest::of_json(&(&self.config, &self.unit))).clone()
+        let compute = || self.with_secrets(Digest::of_json(&(&self.config, &self.unit)));
+        self.digests.config.get_or_init(compute).clone()
+    }
+
+    /// Extends `digest` with the inputs of the secret files, if the component has any.
+    fn with_secrets(&self, digest: Digest) -> Digest {
+        match &self.secrets {
+            None => digest,
+            Some(secrets) => Digest::of_json(&(digest, secrets, &self.credentials, &self.account)),
+        }
+    }
+
+    /// The digest of the live config; `None` if the component has none.
+    pub fn live_config_digest(&self) -> Option<Digest> {
+        let compute = || Digest::of_json(&self.live_config);
+        (!self.live_config.is_empty()).then(|| self.digests.live_config.get_or_init(compute).clone())
+    }
+
+    /// Whether systemd can reload the component's unit.
+    pub fn is_reloadable(&self) -> bool {
+        self.unit.as_deref().is_some_and(is_reloadable_unit)
+    }
+
+    /// Whether the component's unit runs to completion, and is active once it has succeeded.
+    pub fn is_oneshot(&self) -> bool {
+        self.unit.as_ref().is_some_and(|unit| unit.contains("\nType=oneshot"))
     }
 
     pub fn unit_name(&self) -> String {
         format!("castrum-{}.service", self.name)
     }
+}
+
+/// Whether the text of a systemd unit declares how to reload it.
+pub fn is_reloadable_unit(unit: &str) -> bool {
+    unit.contains("\nExecReload=") || unit.contains("\nType=notify-reload")
 }
 
 /// A request to replace a component's data with a snapshot.
@@ -412,6 +481,7 @@ pub fn is_first_epoch(epoch: &u64) -> bool {
 /// A probe that the agent runs on a node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
+#[expect(clippy::large_enum_variant, reason = "a component has few checks, and most are HTTP")]
 pub enum Assertion {
     /// An HTTP response matches expectations.
     Http(HttpAssertion),
@@ -431,6 +501,9 @@ pub struct HttpAssertion {
     pub socket: Option<String>,
     /// The URL to request.
     pub url: String,
+    /// The files for an `https` URL. Without them, the node's own certificate and the cluster CA are used.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls: Option<Box<TlsFiles>>,
     /// The expected status code; any 2xx if left out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub status: Option<u16>,
@@ -443,6 +516,9 @@ pub struct HttpAssertion {
     /// The JSON pointer to the value in each element. `pointer` must then lead to a non-empty list.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub each: Option<String>,
+    /// With `each`: only elements that match are checked.
+    #[serde(default, rename = "where", skip_serializing_if = "Option::is_none")]
+    pub filter: Option<Box<ElementFilter>>,
     /// With `each`: only elements that have a value at this pointer are checked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub having: Option<String>,
@@ -460,6 +536,30 @@ pub struct HttpAssertion {
     /// A JSON body to send with `POST`. Without a body, the method is `GET`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub body: Option<Value>,
+}
+
+/// The paths of the PEM files for a TLS connection.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TlsFiles {
+    /// The CA certificates that the server's certificate is verified against.
+    pub ca: String,
+    /// The client certificate; `None` connects without one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificate: Option<String>,
+    /// The private key of `certificate`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
+}
+
+/// Selects the list elements that have a given value.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ElementFilter {
+    /// The JSON pointer to the value in each element.
+    pub at: String,
+    /// The value that selects an element.
+    pub equals: Value,
 }
 
 /// Selects the list element that describes this node.

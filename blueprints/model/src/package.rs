@@ -1,20 +1,20 @@
-//! Debian packages as the lock file pins them.
+//! Packages as the lock file pins them.
 
 use serde::{Deserialize, Serialize};
 
 use crate::names::Digest;
 
-/// One Debian package, pinned to a version and a digest.
+/// One Debian package, conda package or archive, pinned to a version and a digest.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LockedPackage {
     pub name: String,
-    /// The full Debian version, with epoch and revision.
+    /// The version. That of a Debian package includes epoch and revision.
     pub version: String,
     /// The Debian architecture, such as `amd64` or `all`.
     pub architecture: String,
-    /// The digest of the `.deb` file.
+    /// The digest of the file.
     pub sha256: Digest,
-    /// The size of the `.deb` file in bytes.
+    /// The size of the file in bytes. For a conda package or an archive, it is 0 until the file is downloaded.
     pub size: u64,
 }

@@ -26,7 +26,9 @@ use crate::network::Port;
 pub use conflicts::{CONFLICTS_SCRIPT, Conflict, Sign};
 pub use evaluate::{CLOCK_HINT, CLOCK_WARNING_MS, ROUTE_HINT, clock_severity, evaluate_requirements};
 pub use paths::{PathMtu, PathState, SitePath};
-pub use requirements::{ComponentRequirements, KernelRequirement, Lookup, Requirements, ServedPort};
+pub use requirements::{
+    ComponentRequirements, KernelRequirement, Lookup, Recommendation, Requirements, ServedPort,
+};
 
 /// A category of preflight checks. Each name is valid in a blueprint's `preflight.ignore`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -36,7 +38,7 @@ pub enum PreflightCategory {
     Memory,
     Disk,
     Inodes,
-    /// Kernel modules, file systems and sysctl values.
+    /// Kernel modules, file systems, cgroup controllers and sysctl values.
     Kernel,
     /// Names and addresses that must resolve.
     Names,
@@ -152,6 +154,12 @@ impl PreflightReport {
         failed_peers: &'a BTreeSet<NodeName>,
     ) -> impl Iterator<Item = &'a PreflightFailure> {
         self.errors().filter(|failure| failure.peer.as_ref().is_none_or(|peer| !failed_peers.contains(peer)))
+    }
+
+    /// The missing kernel features that the node runs without.
+    pub fn kernel_warnings(&self) -> impl Iterator<Item = &PreflightFailure> {
+        let warnings = self.failures.iter().filter(|failure| failure.severity == Severity::Warning);
+        warnings.filter(|failure| failure.category == PreflightCategory::Kernel)
     }
 
     pub fn error_peers(&self) -> impl Iterator<Item = &NodeName> {

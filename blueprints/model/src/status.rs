@@ -175,9 +175,9 @@ pub enum RollbackReason {
     /// The node was not drained in time, so nothing was restarted.
     DrainTimeout {
         seconds: u32,
-        /// The number of tasks that still ran, if they were counted.
-        tasks: Option<u32>,
-        /// Why the drain did not start, if that is known.
+        /// The number of workloads that still ran, if they were counted.
+        workloads: Option<u32>,
+        /// What blocked the drain, if that is known.
         note: Option<String>,
     },
 }
@@ -199,12 +199,13 @@ impl std::fmt::Display for RollbackReason {
                 (Some(phase), None) => write!(f, "{component} {phase}"),
                 (None, _) => write!(f, "{component} was never started"),
             },
-            Self::DrainTimeout { seconds, tasks, note } => {
+            Self::DrainTimeout { seconds, workloads, note } => {
                 write!(f, "the node was not drained within {seconds} s: ")?;
-                match tasks {
-                    Some(1) => f.write_str("1 task is left"),
-                    Some(count) => write!(f, "{count} tasks are left"),
-                    None => f.write_str(note.as_deref().unwrap_or("no master has started the drain")),
+                match (note, workloads) {
+                    (Some(note), _) => f.write_str(note),
+                    (None, Some(1)) => f.write_str("1 workload is left"),
+                    (None, Some(count)) => write!(f, "{count} workloads are left"),
+                    (None, None) => f.write_str("no master has started the drain"),
                 }
             }
         }
@@ -216,6 +217,9 @@ impl std::fmt::Display for RollbackReason {
 pub struct ComponentStatus {
     /// The [`digest`](crate::manifest::ComponentManifest::digest) that the node runs or is converging to.
     pub applied: Digest,
+    /// The digest of the live config that the node has or is converging to; `None` if the component has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub live_config: Option<Digest>,
     pub phase: Phase,
     pub since: Timestamp,
     /// One line on what the component is waiting for, or why it fails.
@@ -227,7 +231,7 @@ pub struct ComponentStatus {
     /// Whether the component's unit keeps crashing soon after each start.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub crash_loop: bool,
-    /// The last journal lines of the component's unit, kept from a crash until the component is healthy again.
+    /// The last journal lines of the component's unit, kept from a crash or a slow start until the component is healthy again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub log: Vec<String>,
     /// The ID of the last completed restore.
@@ -254,7 +258,7 @@ pub enum Phase {
     Waiting,
     Starting,
     Joining,
-    /// The component is running, and some health check has not passed yet.
+    /// The component is running, and some health check has not passed yet or its live config is being applied.
     Settling,
     /// The component is running, and every health check passes.
     Healthy,

@@ -10,7 +10,7 @@
 //! | `GET /v1/output/<component>/<name>` | nodes with one of the output's roles | the output as JSON |
 //! | `GET /v1/nodes` | any node | `Vec<`[`Peer`](crate::manifest::Peer)`>`: the nodes with a recent heartbeat on this master |
 //! | `POST /v1/probe` [`ProbeRequest`] | any node | [`ProbeResponse`]; 503 before the first manifest |
-//! | `PUT /v1/availability/<component>/<node>` [`Availability`](crate::availability::Availability) | that node | 204 once set; 503 if it cannot be set now |
+//! | `PUT /v1/availability/<component>/<node>` [`Availability`](crate::availability::Availability) | that node | [`RemainingWorkloads`](crate::availability::RemainingWorkloads) once set; 503 if it cannot be set now |
 //! | `GET /v1/watch?after=<cursor>` | the CLI | [`WatchResponse`]; waits up to 25 s for a change, except for cursor 0 |
 //! | `PUT /v1/manifests` `Vec<SignedManifest>` | the CLI | [`PublishResponse`] |
 //! | `PUT /v1/joins` `Vec<JoinDecision>` | the CLI | 204 |

@@ -48,6 +48,9 @@ pub struct Backup {
     pub content: SnapshotSummary,
     /// Whether the snapshot passed a test restore outside the cluster.
     pub verified: bool,
+    /// Identifies the keyring seed that the stack's encryption keys were derived from; `None` if it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seed: Option<Digest>,
 }
 
 impl Backup {
@@ -90,15 +93,27 @@ pub fn script(
     component: &ComponentName,
     kind: ScriptKind,
 ) -> Result<Option<String>, RenderError> {
-    let known = desired.nodes.iter().filter_map(|(name, node)| {
-        let address = observed.machine(&node.machine)?.address?;
-        let (role, group) = (node.role, node.group.as_str());
-        Some(NodeContext { name, role, address, group, labels: &node.labels })
+    let script = with_contexts(desired, observed, node, |own, cluster| {
+        desired.renderer.script(component, kind, own, cluster)
     });
+    script.unwrap_or(Ok(None))
+}
+
+/// Calls `render` with the template variables of `node` and of the cluster. Returns `None` if the node's address is
+/// unknown.
+pub fn with_contexts<T>(
+    desired: &Desired,
+    observed: &Observed,
+    node: &NodeName,
+    render: impl FnOnce(&NodeContext<'_>, &ClusterContext<'_>) -> T,
+) -> Option<T> {
+    let known = desired
+        .nodes
+        .iter()
+        .filter_map(|(name, node)| Some(node.context(name, observed.machine(&node.machine)?.address?)));
     let known: Vec<NodeContext<'_>> = known.collect();
     let cluster = ClusterContext::new(&known);
-    let Some(own) = known.iter().find(|context| context.name == node) else { return Ok(None) };
-    desired.renderer.script(component, kind, own, &cluster)
+    Some(render(known.iter().find(|context| context.name == node)?, &cluster))
 }
 
 /// The pinned version of the package that determines the component's data format (its "engine"). The package
@@ -247,6 +262,7 @@ mod tests {
                 ("hash".to_owned(), 1.into()),
             ]),
             verified: true,
+            seed: None,
         }
     }
 

@@ -6,11 +6,12 @@ mod masters;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use castrum_config::blueprint::{Blueprint, Limits};
 use castrum_config::overlaps::container_ranges;
-use castrum_config::render::{ComponentInputs, RenderError, RenderInputs, Renderer};
+use castrum_config::render::{ComponentInputs, NodeContext, RenderError, RenderInputs, Renderer};
 use castrum_config::stack::{ServicePort, Stack};
 use castrum_model::keys::PublicKeys;
 use castrum_model::manifest::Blob;
@@ -19,7 +20,7 @@ use castrum_model::names::{
 };
 use castrum_model::network::{ContainerRange, Port};
 use castrum_model::preflight::{Conflict, Preflight, PreflightCategory};
-use castrum_model::resource::{Capabilities, ListedHost, MachineWarnings, ResourceSpec};
+use castrum_model::resource::{Capabilities, Disk, ListedHost, MachineWarnings, ResourceSpec};
 
 use crate::lock::{
     ClusterState, Lock, NodeLifecycle, Pins, StateChange, irreversibly_upgraded_bundles, node_ordinals,
@@ -126,6 +127,15 @@ impl Desired {
         self.nodes.iter().filter(|(_, node)| node.role == Role::Master)
     }
 
+    /// Whether the masters may hold data. A stack without a bootstrap node forms its cluster from the recorded members.
+    pub fn is_bootstrapped(&self) -> bool {
+        if self.renderer.names().any(|name| self.renderer.has_membership(name)) {
+            !self.state.bootstrap_nodes().is_empty()
+        } else {
+            !self.state.members().is_empty()
+        }
+    }
+
     /// Whether the machine is marked for replacement.
     pub fn is_replaced(&self, path: &ResourcePath) -> bool {
         path.kind == ResourceKind::Machine
@@ -179,11 +189,11 @@ impl Desired {
         }
     }
 
-    /// The components that can cordon and drain nodes of `role`. Masters have none, because they run no
-    /// workloads.
-    pub fn drainable_components(&self, role: Role) -> impl Iterator<Item = &ComponentName> {
+    /// The components that can cordon and drain `node`. A master has none unless it is schedulable.
+    pub fn drainable_components(&self, node: &DesiredNode) -> impl Iterator<Item = &ComponentName> {
+        let runs_workloads = node.role != Role::Master || node.schedulable;
         let components =
-            self.role_components.get(&role).filter(|_| role != Role::Master).into_iter().flatten();
+            self.role_components.get(&node.role).filter(|_| runs_workloads).into_iter().flatten();
         components.filter(|name| self.renderer.has_availability(name))
     }
 }
@@ -203,9 +213,31 @@ pub struct DesiredNode {
     pub user_data: bool,
     /// Labels for workloads.
     pub labels: BTreeMap<String, String>,
+    /// Taints, as `KEY[=VALUE]:EFFECT`.
+    pub taints: Vec<String>,
+    /// Whether the node runs ordinary workloads.
+    pub schedulable: bool,
+    pub zone: Option<String>,
+    pub disks: Vec<Disk>,
 }
 
 impl DesiredNode {
+    /// The node's template variables.
+    pub fn context<'a>(&'a self, name: &'a NodeName, address: IpAddr) -> NodeContext<'a> {
+        NodeContext {
+            name,
+            role: self.role,
+            address,
+            group: self.group.as_str(),
+            site: self.machine.site.as_str(),
+            zone: self.zone.as_deref(),
+            labels: &self.labels,
+            taints: &self.taints,
+            schedulable: self.schedulable,
+            disks: &self.disks,
+        }
+    }
+
     /// Whether the CLI installs the agent over SSH. It does so on masters, which all other nodes download
     /// from, and on machines that read no user data.
     pub fn is_enrolled_over_ssh(&self) -> bool {
@@ -261,6 +293,10 @@ pub fn resolve(
                     next_site: site.clone(),
                     user_data: provider.user_data,
                     labels: group.labels.clone(),
+                    taints: group.taints.clone(),
+                    schedulable: group.is_schedulable(),
+                    zone: infrastructure.zone(group, ordinal),
+                    disks: group.disks.clone(),
                 };
                 nodes.insert(node_name, node);
             }
@@ -309,7 +345,7 @@ pub fn listening_ports(
     pins: &Pins,
     site: &SiteName,
 ) -> BTreeMap<ResourcePath, BTreeSet<Port>> {
-    let ports = |role| stack.ports(role).map(ServicePort::port).chain([AGENT]).collect();
+    let ports = |role| stack.ports(role).filter_map(ServicePort::port).chain([AGENT]).collect();
     site_machines(blueprint, &pins.sites, site).map(|(path, group, _)| (path, ports(group.role))).collect()
 }
 

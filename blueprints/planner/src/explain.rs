@@ -142,7 +142,7 @@ impl Blocked {
             }
             Condition::Checks { component } => &format!("the checks of {component} to pass"),
             Condition::Availability { workload: Some(1..) } => {
-                "the node's tasks to stop; service tasks restart on other nodes if there is capacity"
+                "the node's workloads to stop; replicated ones restart on other nodes if there is capacity"
             }
             Condition::Availability { .. } => {
                 "a master to answer the node's agent; see the agent's log for the cause"

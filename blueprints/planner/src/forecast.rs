@@ -254,6 +254,7 @@ fn healthy(component: &ComponentManifest, manifest: &Manifest, since: Timestamp)
         || CheckResult { verdict: Verdict::Ok, since, at: since, output: String::new(), is_leader: false };
     ComponentStatus {
         applied: manifest.desired_digest(component).clone(),
+        live_config: component.live_config_digest(),
         phase: Phase::Healthy,
         since,
         note: None,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use castrum_config::blueprint::Blueprint;
-use castrum_config::stack::{Component, PortScope, ServicePort, Stack};
+use castrum_config::stack::{Component, PortScope, Stack};
 use castrum_model::manifest::{STATE_DIR, STORE_DIR};
 use castrum_model::names::{ComponentName, Role};
 use castrum_model::preflight::{ComponentRequirements, Conflict, Requirements, ServedPort};
@@ -43,22 +43,26 @@ pub fn for_role(role: Role, blueprint: &Blueprint, stack: &Stack, pins: &Pins) -
 }
 
 fn add_component(requirements: &mut Requirements, name: &ComponentName, component: &Component) {
-    let ComponentRequirements { cpus, memory_mib, disk_mib, kernel, names, mtu, conflicts } =
+    let ComponentRequirements { cpus, memory_mib, disk_mib, kernel, recommended, names, mtu, conflicts } =
         &component.requirements;
     requirements.millicpus += thousandths(*cpus);
     requirements.memory_mib += memory_mib;
     let data_directory = component.directories.first().map_or(STATE_DIR, |directory| &directory.path);
     add_disk_space(requirements, data_directory, *disk_mib);
     requirements.kernel.extend(kernel.iter().cloned());
+    requirements.recommended.extend(recommended.iter().cloned());
     requirements.names.extend(names);
     requirements.mtu = requirements.mtu.max(*mtu);
     requirements.conflicts.extend(conflicts.iter().cloned());
     requirements.conflicts.extend(component.account.as_deref().map(Conflict::with_account));
-    let served = |port: &ServicePort| {
-        let (port, from) = (port.port(), client_roles(port.from));
-        ServedPort { port, component: name.clone(), from }
-    };
-    requirements.ports.extend(component.ports.iter().map(served));
+    for listed in &component.ports {
+        let Some(port) = listed.port() else { continue };
+        let from = client_roles(listed.from);
+        match requirements.ports.iter_mut().find(|served| served.port == port && served.component == *name) {
+            Some(served) => served.from.extend(from),
+            None => requirements.ports.push(ServedPort { port, component: name.clone(), from }),
+        }
+    }
 }
 
 fn add_disk_space(requirements: &mut Requirements, directory: &str, mib: u64) {

@@ -1,6 +1,6 @@
 # The default stack: etcd, Docker in swarm mode, metrics, an admin router and a public edge proxy.
 # Packages are only extracted. No package script runs on a node.
-apiVersion: castrum.stack/v1
+apiVersion: castrum.stack/v2
 name: swarm
 version: 1.0.0
 description: etcd, Docker Engine in swarm mode, Prometheus, an admin router and an edge proxy, all from Debian packages.
@@ -70,6 +70,7 @@ components:
         default: 2147483648
     config:
       etcd.env: etcd/etcd.env.hbs
+      require-data.sh: etcd/require-data.sh.hbs
     # The initial member list. etcd reads this file only while it has no data.
     bootstrapConfig:
       initial.env: etcd/initial.env.hbs
@@ -320,31 +321,9 @@ components:
         pointer: /JoinTokens/Worker
         roles: [agent, public-agent]
     availability:
-      # Selects swarm nodes by engine label. After a machine replacement, the result may include stale nodes.
-      members:
-        call:
-          socket: /run/docker.sock
-          url: "http://docker/nodes?filters=%7B%22label%22%3A%5B%22castrum.node%3D${node}%22%5D%7D"
-        id: /ID
-        version: /Version/Index
-        spec: /Spec
-      set:
-        call: {socket: /run/docker.sock, url: "http://docker/nodes/${id}/update?version=${version}", method: POST}
-        key: Availability
-        active: active
-        cordoned: pause
-        drained: drain
-      workload:
-        socket: /run/docker.sock
-        url: "http://docker/containers/json?filters=%7B%22label%22%3A%5B%22com.docker.swarm.task.id%22%5D%7D"
-      leave:
-        alive: {pointer: /Status/State, equals: ready}
-        tasks: {socket: /run/docker.sock, url: "http://docker/tasks?filters=%7B%22node%22%3A%5B%22${id}%22%5D%7D"}
-        state: /Status/State
-        ended: [complete, failed, orphaned, rejected, remove, shutdown]
-        forget: {socket: /run/docker.sock, url: "http://docker/nodes/${id}?force=true", method: DELETE, accept: [200, 404]}
-        own: {socket: /run/docker.sock, url: "http://docker/info"}
-        ownId: /Swarm/NodeID
+      set: swarm/set-availability.sh.hbs
+      remove: swarm/remove-node.sh.hbs
+      staleMembers: {identify: swarm/identify.sh.hbs, prune: swarm/prune.sh.hbs}
     checks:
       # This check is listed first because only the first failure is reported, and this one includes the cause.
       - name: session

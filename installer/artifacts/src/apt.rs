@@ -4,6 +4,7 @@
 //! ignored. Apt gets an empty status file, so every machine with the same package lists resolves the same
 //! packages.
 
+use std::env;
 use std::ffi::OsString;
 use std::path::Path;
 use std::process::{Output, Stdio};
@@ -42,7 +43,7 @@ impl Apt {
         self.run(cache, "apt-get", &with_packages(&["-qq", "download"], specs), Some(dir)).await.map(drop)
     }
 
-    /// Downloads `url` with apt's transports, so that apt's proxy and certificate settings apply.
+    /// Downloads `url` with apt's transports, so that apt's proxies, logins and trust store apply.
     pub(crate) async fn download_url(&self, cache: &Cache, url: &str, to: &Path) -> Result<()> {
         let to = to.to_string_lossy();
         let args = ["-qq", "download-file", url, &to];
@@ -100,6 +101,15 @@ impl Apt {
         }
         // Apt installs nothing here, so it needs no locks. Only root could take them anyway.
         command.args(["-o", "Debug::NoLocking=true", "-o", "APT::Get::AllowUnauthenticated=false"]);
+        // Apt ignores `SSL_CERT_FILE`, and reads the proxy variables only in lower case.
+        if let Some(file) = env::var("SSL_CERT_FILE").ok().filter(|file| !file.is_empty()) {
+            command.arg("-o").arg(format!("Acquire::https::CaInfo={file}"));
+        }
+        for name in ["http_proxy", "https_proxy", "no_proxy"] {
+            command.envs(
+                env::var_os(name).or_else(|| env::var_os(name.to_uppercase())).map(|value| (name, value)),
+            );
+        }
         for option in &self.options {
             command.arg("-o").arg(option);
         }

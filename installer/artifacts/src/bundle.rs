@@ -5,7 +5,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::{io, thread};
 
-use castrum_config::stack::{DebSource, Source};
+use castrum_config::stack::{DebSource, OciImage};
 use castrum_model::manifest::Blob;
 use castrum_model::names::{ComponentName, Digest};
 use castrum_model::package::LockedPackage;
@@ -14,9 +14,11 @@ use serde::Serialize;
 use tokio::sync::watch;
 
 use super::cache::HashingWriter;
+use super::elf::GLIBC_LIBRARIES;
 use super::tree::{EntryError, Filter, Tree};
 use super::{
-    ArtifactError, ArtifactSpec, Cache, Listener, Progress, Result, Stage, fetch, pack, paths, unpack,
+    Archive, ArtifactError, ArtifactSpec, Cache, Listener, Progress, ResolvedSource, Result, Stage, fetch,
+    oci, pack, paths, unpack,
 };
 
 /// Part of the cache key. Increment it whenever the same inputs start to produce different bundle bytes.
@@ -24,6 +26,9 @@ const FORMAT: u32 = 1;
 
 /// Documentation directories, which bundles omit because no binary needs them at run time.
 const DOCUMENTATION: [&str; 4] = ["usr/share/doc", "usr/share/man", "usr/share/locale", "usr/share/lintian"];
+
+/// The directory of shared libraries in Debian packages, below `/` or `/usr`.
+const LIBRARY_DIR: &str = "lib/x86_64-linux-gnu";
 
 /// Packs a component's already fetched files into a cached blob, unless one exists for the same inputs.
 pub async fn bundle(
@@ -75,15 +80,16 @@ pub async fn bundle_all(
     Ok(bundles.into_iter().flatten().collect())
 }
 
-/// The digest of a bundle's inputs: source, file content, package hashes, and the format and zstd settings.
+/// The digest of a bundle's inputs: source, image, package hashes, and the format and zstd settings.
 fn cache_key(spec: &ArtifactSpec, packages: &[LockedPackage]) -> Digest {
     #[derive(Serialize)]
     struct BundleInputs<'a> {
         format: u32,
         zstd: u32,
         level: i32,
-        source: &'a Source,
-        content: &'a str,
+        source: &'a ResolvedSource,
+        image: Option<&'a OciImage>,
+        self_contained: bool,
         packages: Vec<&'a Digest>,
     }
     let inputs = BundleInputs {
@@ -91,7 +97,8 @@ fn cache_key(spec: &ArtifactSpec, packages: &[LockedPackage]) -> Digest {
         zstd: zstd::zstd_safe::version_number(),
         level: pack::LEVEL,
         source: &spec.source,
-        content: &spec.content,
+        image: spec.image.as_ref(),
+        self_contained: spec.self_contained,
         packages: packages.iter().map(|package| &package.sha256).collect(),
     };
     Digest::of_json(&inputs)
@@ -108,13 +115,16 @@ struct BundleJob {
 impl BundleJob {
     fn build(&self, cache_key: &Digest) -> Result<Blob> {
         let staging = self.cache.staging()?;
-        let spool = tempfile::tempfile_in(staging.path());
-        let spool = spool.map_err(|source| ArtifactError::Spool { source })?;
-        let tree = self.build_tree(spool)?;
-        tree.check_glibc_version()?;
-        let (nodes, spool) = tree.finish();
+        let spool_error = |source| ArtifactError::Spool { source };
+        let new_spool = || tempfile::tempfile_in(staging.path()).map_err(spool_error);
+        let (mut nodes, mut spool) = self.build_tree(new_spool()?)?.finish();
         if nodes.is_empty() {
             return Err(ArtifactError::Empty { component: self.name() });
+        }
+        if let Some(image) = &self.spec.image {
+            let archive = oci::archive(image, &nodes, &spool).map_err(spool_error)?;
+            (nodes, spool) =
+                single_file_tree(&image.name, oci::FILE_NAME, 0o644, &archive, new_spool()?)?.finish();
         }
         let (total, staged) = (pack::total_bytes(&nodes), staging.file()?);
         let mut on_progress = |done| self.report_progress(Stage::Pack, done, total).map_err(io::Error::other);
@@ -127,37 +137,40 @@ impl BundleJob {
     }
 
     fn build_tree(&self, spool: File) -> Result<Tree> {
-        match &self.spec.source {
-            Source::Deb(deb) => self.build_package_tree(deb, spool),
-            Source::Tarball(archive) => {
-                let name = fetch::file_name(&archive.url);
-                let path = self.cached_path(name, &archive.sha256)?;
-                let mut tree = Tree::new(Filter::default(), spool);
-                unpack::add_archive(&mut tree, name, &path, archive.strip)?;
-                tree.check_parents_are_dirs()?;
-                Ok(tree)
-            }
-            Source::File(file) => {
-                let mut tree = Tree::new(Filter::default(), spool);
-                tree.begin(&file.path);
+        let tree = match &self.spec.source {
+            ResolvedSource::Deb(deb) => self.build_package_tree(deb, spool)?,
+            ResolvedSource::Archive(archive) => self.build_archive_tree(archive, spool)?,
+            ResolvedSource::File(file, content) => {
                 let mode = if file.executable { 0o755 } else { 0o644 };
-                let refused = |why| ArtifactError::ForbiddenEntry {
-                    package: file.path.clone(),
-                    path: file.target.clone(),
-                    why,
-                };
-                let target = paths::normalize_entry_path(file.target.as_bytes(), 0).map_err(refused)?;
-                let target = target.ok_or_else(|| refused("is not a file path"))?;
-                match tree.add_file(target, mode, self.spec.content.as_bytes()) {
-                    Ok(_) => Ok(tree),
-                    Err(EntryError::Rule(why)) => Err(refused(why)),
-                    Err(EntryError::Conflict(_)) => Err(refused("appears twice")),
-                    Err(EntryError::Read(source) | EntryError::Spool(source)) => {
-                        Err(ArtifactError::Spool { source })
-                    }
-                }
+                single_file_tree(&file.path, &file.target, mode, content.as_bytes(), spool)?
             }
+        };
+        tree.check_glibc_version()?;
+        if self.spec.image.is_some() {
+            tree.check_libraries(&[])?;
+        } else if self.spec.self_contained {
+            tree.check_libraries(&GLIBC_LIBRARIES)?;
         }
+        Ok(tree)
+    }
+
+    fn build_archive_tree(&self, archive: &Archive, spool: File) -> Result<Tree> {
+        let name = fetch::file_name(&archive.url);
+        let keep: Vec<String> = archive.files.keys().chain(&archive.keep).cloned().collect();
+        let mut tree = Tree::new(Filter { keep: keep.clone(), drop: Vec::new() }, spool);
+        unpack::add_archive(&mut tree, name, &self.cached_path(name, &archive.sha256)?, archive)?;
+        tree.check_parents_are_dirs()?;
+        // An upstream build may need none of the libraries that a Debian build needs.
+        let is_library = |pattern: &str| pattern.contains(LIBRARY_DIR) || pattern.contains(".so");
+        let is_missing = |pattern: &&String| {
+            !is_library(pattern) && !archive.links.contains_key(*pattern) && !tree.has_match(pattern)
+        };
+        if let Some(pattern) = keep.iter().find(is_missing) {
+            let path = archive.files.get(pattern).unwrap_or(pattern).clone();
+            return Err(ArtifactError::MissingPath { archive: name.to_owned(), path });
+        }
+        add_links(&mut tree, &archive.links)?;
+        Ok(tree)
     }
 
     fn build_package_tree(&self, deb: &DebSource, spool: File) -> Result<Tree> {
@@ -172,10 +185,7 @@ impl BundleJob {
         }
         self.report_progress(Stage::Unpack, done, total)?;
         tree.check_parents_are_dirs()?;
-        for (path, target) in &deb.links {
-            let bad = |why| ArtifactError::Link { path: path.clone(), target: target.clone(), why };
-            tree.add_declared_link(path, target).map_err(bad)?;
-        }
+        add_links(&mut tree, &deb.links)?;
         Ok(tree)
     }
 
@@ -209,5 +219,28 @@ impl BundleJob {
             return ArtifactError::Cancelled { artifact: self.name() };
         }
         ArtifactError::File { action: "write", path: path.to_owned(), source }
+    }
+}
+
+fn add_links(tree: &mut Tree, links: &BTreeMap<String, String>) -> Result<()> {
+    for (path, target) in links {
+        let bad = |why| ArtifactError::Link { path: path.clone(), target: target.clone(), why };
+        tree.add_declared_link(path, target).map_err(bad)?;
+    }
+    Ok(())
+}
+
+/// A tree that holds only `content`, at `path`. Errors attribute the file to `origin`.
+fn single_file_tree(origin: &str, path: &str, mode: u32, content: &[u8], spool: File) -> Result<Tree> {
+    let mut tree = Tree::new(Filter::default(), spool);
+    tree.begin(origin);
+    let refused =
+        |why| ArtifactError::ForbiddenEntry { package: origin.to_owned(), path: path.to_owned(), why };
+    let target = paths::normalize_entry_path(path.as_bytes(), 0).map_err(refused)?;
+    match tree.add_file(target.ok_or_else(|| refused("is not a file path"))?, mode, content) {
+        Ok(_) => Ok(tree),
+        Err(EntryError::Rule(why)) => Err(refused(why)),
+        Err(EntryError::Conflict(_)) => Err(refused("appears twice")),
+        Err(EntryError::Read(source) | EntryError::Spool(source)) => Err(ArtifactError::Spool { source }),
     }
 }

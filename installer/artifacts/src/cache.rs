@@ -3,6 +3,7 @@
 //! ```text
 //! blobs/<sha256>      complete, verified packages, archives and bundles
 //! recipes/<sha256>    digest and size of the bundle built from the inputs with this digest
+//! programs/<sha256>/  programs extracted from the bundle with this digest, to run on this machine
 //! staging/<random>/   work in progress, locked by its process; the next run removes it if unlocked
 //! apt/                apt's scratch files: an empty dpkg status file and the binary cache
 //! ```
@@ -10,6 +11,7 @@
 use std::env;
 use std::fs::{self, File};
 use std::io::{self, BufReader, Write};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use castrum_model::manifest::Blob;
@@ -68,6 +70,31 @@ impl Cache {
             self.verify_and_store(&name, &copy, &digest)?;
         }
         Ok(Blob { digest, size })
+    }
+
+    /// Returns the path of an executable copy of the regular file `path` in a bundle, extracting it on first use.
+    pub fn program(&self, bundle: &Digest, path: &str) -> Result<PathBuf> {
+        let target = self.root.join("programs").join(bundle.as_str()).join(path);
+        if target.is_file() {
+            return Ok(target);
+        }
+        create_dir(atomic::directory_of(&target))?;
+        let (source, staging) = (self.blob_path(bundle), self.staging()?);
+        let mut staged = staging.file()?;
+        let extract = || {
+            let mut archive = tar::Archive::new(zstd::Decoder::new(File::open(&source)?)?);
+            for entry in archive.entries()? {
+                let mut entry = entry?;
+                if entry.header().entry_type().is_file() && entry.path()? == Path::new(path) {
+                    io::copy(&mut entry, &mut staged)?;
+                    staged.as_file().set_permissions(fs::Permissions::from_mode(0o755))?;
+                    return atomic::persist(staged, &target);
+                }
+            }
+            Err(io::Error::other(format!("the bundle has no regular file `{path}`")))
+        };
+        extract().map_err(ArtifactError::file("extract a program from", &source))?;
+        Ok(target)
     }
 
     /// Returns apt's scratch directory. Its `status` file is empty, so apt considers no package installed.

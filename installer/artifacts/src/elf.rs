@@ -1,16 +1,31 @@
-//! Finds the glibc version that a binary needs, without running it. Reads the symbol versions in the ELF
-//! section `.gnu.version_r` (Linux Standard Base).
+//! Finds the libraries and the glibc version that a binary needs, without running it. Reads the ELF sections
+//! `.dynamic` and `.gnu.version_r` (Linux Standard Base).
 
 use std::io::{Read, Seek};
 
-use object::elf::FileHeader64;
+use object::elf::{DT_NEEDED, FileHeader64};
 use object::read::elf::FileHeader as _;
 use object::{Endianness, ReadCache};
 
 /// A glibc version as (major, minor), such as 2.36.
 pub(crate) type Version = (u32, u32);
 
-/// How many required symbol versions are read per file; the rest is ignored. Only a hostile file has more.
+/// The libraries of Debian's `libc6` that programs link against.
+pub(crate) const GLIBC_LIBRARIES: [&str; 11] = [
+    "ld-linux-x86-64.so.2",
+    "libanl.so.1",
+    "libBrokenLocale.so.1",
+    "libc.so.6",
+    "libdl.so.2",
+    "libm.so.6",
+    "libmvec.so.1",
+    "libpthread.so.0",
+    "libresolv.so.2",
+    "librt.so.1",
+    "libutil.so.1",
+];
+
+/// How many required libraries or symbol versions are read per file; the rest is ignored. Only a hostile file has more.
 const MAX_ENTRIES: usize = 4096;
 
 /// The minimum glibc version that a file needs. `None` if the file is not 64-bit ELF or does not use glibc.
@@ -23,6 +38,16 @@ pub(crate) fn needed_libc(file: impl Read + Seek) -> Option<Version> {
     let strings = sections.strings(endian, data, link).ok()?;
     let needs = libraries.flatten().flat_map(|(_, needs)| needs.flatten());
     needs.take(MAX_ENTRIES).filter_map(|need| version(need.name(endian, strings).ok()?)).max()
+}
+
+/// The shared libraries that a file needs. `None` if the file is not 64-bit ELF.
+pub(crate) fn needed_libraries(file: impl Read + Seek) -> Option<Vec<String>> {
+    let data = &ReadCache::new(file);
+    let header = FileHeader64::<Endianness>::parse(data).ok()?;
+    let endian = header.endian().ok()?;
+    let table = header.sections(endian, data).ok()?.dynamic_table(endian, data).ok()?;
+    let needed = table.iter().filter(|entry| entry.tag == DT_NEEDED).take(MAX_ENTRIES);
+    needed.map(|entry| Some(String::from_utf8_lossy(table.string(entry).ok()?).into_owned())).collect()
 }
 
 /// Parses a symbol version such as `GLIBC_2.34`.

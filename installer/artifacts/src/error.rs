@@ -26,6 +26,16 @@ pub enum ArtifactError {
         /// The required glibc version as (major, minor).
         needs: (u32, u32),
     },
+    #[error("`{path}` in package `{package}` needs the library `{library}`, which is not in the bundle")]
+    MissingLibrary { package: String, path: String, library: String },
+    #[error("`{archive}` has nothing at `{path}`, which the component needs")]
+    MissingPath { archive: String, path: String },
+    #[error("version {version} of the stack has no conda package `{name}`")]
+    NoCondaPackage { name: String, version: String },
+    #[error("`stack.channel` is neither the name nor the URL of a conda channel")]
+    InvalidChannel,
+    #[error("failed to download `{name}` from {host}: {detail}")]
+    Download { name: String, host: String, detail: String },
     #[error("failed to resolve `{packages}`: {detail}")]
     Unsatisfiable {
         /// The requested packages, separated by spaces.
@@ -89,7 +99,7 @@ impl ArtifactError {
     pub fn hint(&self) -> Option<String> {
         Some(match self {
             Self::Spawn { program, .. } => {
-                format!("install `{program}`; Castrum needs the packages apt, dpkg, gzip, xz-utils and bzip2")
+                format!("install `{program}`; Castrum needs the packages apt, dpkg and xz-utils")
             }
             Self::NoPackageLists | Self::StaleLists { .. } => "run `apt-get update`".to_owned(),
             Self::UnknownPackage { .. } => {
@@ -103,6 +113,19 @@ impl ArtifactError {
                 "list `{package}` under `native` in the stack's component, or keep the component on an \
                  older release with `stack.componentReleases`"
             ),
+            Self::MissingLibrary { .. } => {
+                "add the library to the source's `packages` and `keep`, or exclude the file with `drop`"
+                    .to_owned()
+            }
+            Self::MissingPath { .. } => {
+                "compare the archive's layout with the source's `strip`, and map other paths with `files`"
+                    .to_owned()
+            }
+            Self::Download { .. } => {
+                "check the URL, `https_proxy` and `SSL_CERT_FILE`, or name a mirror in `stack.channel` or \
+                 `stack.sources`"
+                    .to_owned()
+            }
             Self::PinnedVersionMissing { name, .. } => format!(
                 "run `apt-get update`; if the version is still missing, remove `{name}` from \
                  `castrum.lock` to pin the current version, or add an apt source that keeps old versions"

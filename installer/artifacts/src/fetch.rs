@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use castrum_config::stack::{Source, TarballSource};
 use castrum_model::names::{ComponentName, Digest};
 use castrum_model::package::LockedPackage;
 use futures_util::future::{self, FutureExt as _};
@@ -13,9 +12,11 @@ use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use tokio::time::{self, MissedTickBehavior};
 
 use super::packages::parse_file_name;
-use super::{Apt, ArtifactError, ArtifactSpec, Cache, Listener, Progress, Result, Stage};
+use super::{
+    Apt, Archive, ArtifactError, ArtifactSpec, Cache, Listener, Progress, ResolvedSource, Result, Stage,
+};
 
-/// Maximum number of concurrent download jobs. A job is one tarball or one batch of packages.
+/// Maximum number of concurrent download jobs. A job is one archive or one batch of packages.
 const DOWNLOADS: usize = 3;
 /// How many `apt-get download` processes a large package download is split across. Each uses one connection.
 const APT_CALLS: usize = 2;
@@ -25,7 +26,7 @@ const PARALLEL_THRESHOLD_BYTES: u64 = 128 << 20;
 /// How often download progress is polled.
 const TICK: Duration = Duration::from_millis(200);
 
-/// Downloads the packages in `locked` and the tarballs in `specs` that are not yet cached.
+/// Downloads the Debian packages in `locked` and the archives in `specs` that are not yet cached.
 pub async fn fetch(
     apt: &Apt,
     cache: &Cache,
@@ -34,10 +35,13 @@ pub async fn fetch(
     listener: Listener<'_>,
 ) -> Result<()> {
     let mut downloads = Vec::new();
-    for batch in batches(missing_packages(cache, locked)) {
+    let archives = missing_archives(cache, specs);
+    let mut packages = missing_packages(cache, locked);
+    packages.retain(|package| archives.iter().all(|archive| archive.sha256 != package.sha256));
+    for batch in batches(packages) {
         downloads.push(fetch_packages(apt, cache, batch, listener).left_future());
     }
-    for archive in missing_archives(cache, specs) {
+    for archive in archives {
         downloads.push(fetch_archive(apt, cache, archive, listener).right_future());
     }
     stream::iter(downloads).buffer_unordered(DOWNLOADS).try_for_each(future::ok).await
@@ -52,10 +56,10 @@ fn missing_packages(
     each.into_values().cloned().collect()
 }
 
-fn missing_archives(cache: &Cache, specs: &BTreeMap<ComponentName, ArtifactSpec>) -> Vec<TarballSource> {
-    let mut each: BTreeMap<&Digest, &TarballSource> = BTreeMap::new();
+fn missing_archives(cache: &Cache, specs: &BTreeMap<ComponentName, ArtifactSpec>) -> Vec<Archive> {
+    let mut each: BTreeMap<&Digest, &Archive> = BTreeMap::new();
     for spec in specs.values() {
-        if let Source::Tarball(archive) = &spec.source
+        if let ResolvedSource::Archive(archive) = &spec.source
             && cache.blob(&archive.sha256).is_none()
         {
             each.insert(&archive.sha256, archive);
@@ -105,12 +109,7 @@ async fn fetch_packages(
     Ok(())
 }
 
-async fn fetch_archive(
-    apt: &Apt,
-    cache: &Cache,
-    archive: TarballSource,
-    listener: Listener<'_>,
-) -> Result<()> {
+async fn fetch_archive(apt: &Apt, cache: &Cache, archive: Archive, listener: Listener<'_>) -> Result<()> {
     let staging = cache.staging()?;
     let to = staging.path().join("archive");
     let name = file_name(&archive.url);
@@ -118,11 +117,27 @@ async fn fetch_archive(
         tokio::fs::copy(path, &to).await.map_err(ArtifactError::file("copy", path))?;
     } else {
         let watch = || size_of(&to).map(|size| progress(name, size, 0)).into_iter().collect();
-        with_progress(apt.download_url(cache, &archive.url, &to), watch, listener).await?;
+        let downloaded = with_progress(apt.download_url(cache, &archive.url, &to), watch, listener).await;
+        downloaded.map_err(|error| download_error(&archive.url, error))?;
     }
     let size = verify_and_store(cache, to, name, &archive.sha256).await?;
     listener(progress(name, size, size));
     Ok(())
+}
+
+/// Rewords apt's error for the download of `url`. URLs are left out, because a path or a redirect may hold a token.
+fn download_error(url: &str, error: ArtifactError) -> ArtifactError {
+    let (ArtifactError::Apt { detail, .. }
+    | ArtifactError::Offline { detail }
+    | ArtifactError::StaleLists { detail }
+    | ArtifactError::Unauthenticated { detail }) = &error
+    else {
+        return error;
+    };
+    let cause = detail.trim_start_matches("Failed to fetch").trim_end_matches("; Download Failed");
+    let words: Vec<&str> = cause.split_whitespace().filter(|word| !word.contains("://")).collect();
+    let host = url.split('/').nth(2).unwrap_or_default().to_owned();
+    ArtifactError::Download { name: file_name(url).to_owned(), host, detail: words.join(" ") }
 }
 
 fn spec(package: &LockedPackage) -> String {
@@ -131,8 +146,7 @@ fn spec(package: &LockedPackage) -> String {
 
 /// The last path segment of the URL, used as the archive's display name.
 pub(crate) fn file_name(url: &str) -> &str {
-    let path = url.split(['?', '#']).next().unwrap_or(url);
-    path.rsplit('/').next().unwrap_or(path)
+    url.rsplit('/').next().unwrap_or(url)
 }
 
 fn progress(artifact: &str, done: u64, total: u64) -> Progress {

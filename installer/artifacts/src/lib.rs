@@ -1,4 +1,4 @@
-//! Turns a stack's sources (Debian packages, tarballs, files) into content-addressed blobs for the artifact
+//! Turns a stack's sources (Debian and conda packages, tarballs, files) into content-addressed blobs for the artifact
 //! store.
 //!
 //! There are three idempotent steps:
@@ -21,6 +21,7 @@ mod cache;
 mod elf;
 mod error;
 mod fetch;
+mod oci;
 mod pack;
 mod packages;
 mod paths;
@@ -40,7 +41,7 @@ pub use error::ArtifactError;
 pub use fetch::fetch;
 pub use release::ListFreshness;
 pub use resolve::resolve;
-pub use spec::{ArtifactSpec, artifact_specs};
+pub use spec::{Archive, ArtifactSpec, ResolvedSource, artifact_specs};
 
 /// Progress of downloading, unpacking or packing one artifact.
 #[derive(Debug, Clone, PartialEq, Eq)]

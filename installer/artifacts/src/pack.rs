@@ -19,7 +19,17 @@ pub(crate) fn write<W: Write>(
     out: W,
     on_progress: &mut dyn FnMut(u64) -> io::Result<()>,
 ) -> io::Result<W> {
-    let mut builder = Builder::new(zstd::Encoder::new(out, LEVEL)?);
+    write_tar(nodes, spool, zstd::Encoder::new(out, LEVEL)?, on_progress)?.finish()
+}
+
+/// Like [`write`], but without compression.
+pub(crate) fn write_tar<W: Write>(
+    nodes: &BTreeMap<String, Node>,
+    spool: &Spool,
+    out: W,
+    on_progress: &mut dyn FnMut(u64) -> io::Result<()>,
+) -> io::Result<W> {
+    let mut builder = Builder::new(out);
     let mut written: HashMap<u64, &str> = HashMap::new();
     let mut done = 0;
     for (path, node) in nodes {
@@ -47,7 +57,7 @@ pub(crate) fn write<W: Write>(
             }
         }
     }
-    builder.into_inner()?.finish()
+    builder.into_inner()
 }
 
 /// The total number of file bytes that [`write`] will report. Hard links count once.
@@ -59,7 +69,7 @@ pub(crate) fn total_bytes(nodes: &BTreeMap<String, Node>) -> u64 {
     sizes.collect::<HashMap<_, _>>().values().sum()
 }
 
-fn header(kind: EntryType, mode: u32, size: u64) -> io::Result<Header> {
+pub(crate) fn header(kind: EntryType, mode: u32, size: u64) -> io::Result<Header> {
     let mut header = Header::new_gnu();
     header.set_entry_type(kind);
     header.set_mode(mode);

@@ -75,7 +75,10 @@ impl Apt {
             };
             added_release |= written != text;
             let to = dir.join("sources").join(format!("{at}.{kind}"));
-            fs::write(&to, written).map_err(ArtifactError::file("write", &to))?;
+            // Apt rebuilds its package cache, which takes seconds, if a source file is newer than the cache.
+            if !fs::read_to_string(&to).is_ok_and(|current| current == written) {
+                fs::write(&to, written).map_err(ArtifactError::file("write", &to))?;
+            }
         }
         if added_release { Ok(()) } else { Err(ArtifactError::NoRelease { release: release.to_owned() }) }
     }

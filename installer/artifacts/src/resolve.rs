@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use castrum_config::stack::Source;
 use castrum_model::names::ComponentName;
 use castrum_model::package::LockedPackage;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 
 use super::packages::{self, Paragraph, SelectedPackage};
-use super::{Apt, ArtifactError, ArtifactSpec, Cache, ListFreshness, Result};
+use super::{Apt, ArtifactError, ArtifactSpec, Cache, ListFreshness, ResolvedSource, Result};
 
 /// Maximum number of concurrent apt solver runs. Each is CPU-bound, and more bring no gain.
 const SOLVERS: usize = 2;
@@ -16,8 +15,8 @@ const SOLVERS: usize = 2;
 /// The packages that apt selected, by name.
 type Solution = BTreeMap<String, SelectedPackage>;
 
-/// Pins the exact packages of each component, dependencies included, sorted by name. Tarball and file sources
-/// get an empty list, because the stack itself pins them.
+/// Pins the exact packages of each component, dependencies included, sorted by name. An archive is pinned
+/// as one package if it has a version.
 ///
 /// All packages of a Debian release are solved together, so all components get the same versions. If
 /// components conflict, each one is solved separately.
@@ -64,12 +63,10 @@ async fn resolve_parts(
     }
     let mut pinned = BTreeMap::new();
     for (component, spec) in specs {
-        let mut packages = Vec::new();
+        let mut packages = Vec::from_iter(spec.archive_package());
         let solution = solutions.get(&Some(component.clone())).or_else(|| solutions.get(&None));
-        if let (Source::Deb(deb), Some(solution)) = (&spec.source, solution) {
-            // A stack may also write a package as `name/suite` or `name=version`.
-            let name = |package: &String| package.split(['/', '=']).next().unwrap_or("").to_owned();
-            let roots: Vec<String> = deb.packages.iter().map(name).collect();
+        if let (ResolvedSource::Deb(deb), Some(solution)) = (&spec.source, solution) {
+            let roots: Vec<String> = deb.package_names().map(str::to_owned).collect();
             let missing = |detail| ArtifactError::Unsatisfiable { packages: roots.join(" "), detail };
             let found = packages::closure(solution, &roots, &spec.provided).map_err(missing)?;
             packages = found.into_values().map(to_locked_package).collect::<Result<_>>()?;
@@ -87,7 +84,7 @@ async fn solve_all(
 ) -> Result<BTreeMap<Option<ComponentName>, Solution>> {
     let mut requested: Vec<(ComponentName, Vec<String>)> = Vec::new();
     for (component, spec) in specs {
-        if let Source::Deb(deb) = &spec.source {
+        if let ResolvedSource::Deb(deb) = &spec.source {
             requested.push((component.clone(), deb.packages.iter().cloned().collect()));
         }
     }

@@ -2,44 +2,103 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_config::blueprint::StackConfig;
-use castrum_config::stack::{DebSource, Source, Stack, StackFiles};
+use castrum_config::blueprint::{SourceOverride, StackConfig};
+use castrum_config::stack::{
+    Component, CondaSource, DebSource, FileSource, OciImage, Source, Stack, StackFiles, TarballSource,
+};
 use castrum_model::names::{ComponentName, Digest};
+use castrum_model::package::LockedPackage;
+use rattler_conda_types::{Channel, ChannelConfig, Subdir};
+use serde::Serialize;
 
-use super::ArtifactError;
+use super::{ArtifactError, Result};
+
+const DEFAULT_CHANNEL: &str = "conda-forge";
+
+/// The Debian and OCI name of the nodes' architecture.
+pub(crate) const ARCHITECTURE: &str = "amd64";
 
 /// All inputs needed to resolve and bundle one component.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ArtifactSpec {
-    /// The source as the stack declares it.
-    pub source: Source,
+    pub source: ResolvedSource,
     /// Packages that the node's operating system provides. Bundles omit them and the dependencies that only
     /// they need.
     pub provided: BTreeSet<String>,
-    /// The content of a file source; empty for other sources.
-    pub content: String,
+    /// Whether the stack expects no library from the node except glibc.
+    pub self_contained: bool,
+    /// The container image to pack the files into.
+    pub image: Option<OciImage>,
     /// The Debian release to take packages from; `None` means the nodes' release. Changing it does not
     /// invalidate existing pins.
     pub release: Option<String>,
 }
 
+/// A component's source, with the blueprint's version, channel and overrides applied.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub enum ResolvedSource {
+    Deb(DebSource),
+    Archive(Archive),
+    /// A file of the stack, with its content.
+    File(FileSource, String),
+}
+
+/// A tar archive or a conda package, and the files to take from it.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct Archive {
+    /// Not part of any digest, so that a change of mirror changes nothing in the cluster.
+    #[serde(skip)]
+    pub url: String,
+    pub sha256: Digest,
+    /// The name and version under which the lock file lists the archive, if it has a version.
+    pub package: Option<(String, String)>,
+    pub strip: u32,
+    pub keep: BTreeSet<String>,
+    /// Paths to move, from the path in the bundle to the path in the archive.
+    pub files: BTreeMap<String, String>,
+    /// Symlinks to create, from path to target.
+    pub links: BTreeMap<String, String>,
+}
+
+impl Archive {
+    /// All files of the archive at `url`.
+    pub fn new(url: String, sha256: Digest) -> Self {
+        let (keep, files, links) = Default::default();
+        Self { url, sha256, package: None, strip: 0, keep, files, links }
+    }
+}
+
 impl ArtifactSpec {
-    /// The digest of all fields but `release`. If the lock file has another, the pins are resolved again.
+    pub fn new(source: ResolvedSource) -> Self {
+        Self { source, provided: BTreeSet::new(), self_contained: false, image: None, release: None }
+    }
+
+    /// The digest of the inputs that select the files. If the lock file has another, the pins are resolved again.
     pub fn digest(&self) -> Digest {
-        // The provided packages affect only Debian package sources.
-        let provided = matches!(self.source, Source::Deb(_)).then_some(&self.provided);
-        Digest::of_json(&(&self.source, provided, &self.content))
+        Digest::of_json(&(&self.source, self.is_deb().then_some(&self.provided), &self.image))
+    }
+
+    pub fn is_deb(&self) -> bool {
+        matches!(self.source, ResolvedSource::Deb(_))
+    }
+
+    /// The lock file's entry for an archive that has a version. It is known without a download.
+    pub fn archive_package(&self) -> Option<LockedPackage> {
+        let ResolvedSource::Archive(archive) = &self.source else { return None };
+        let (name, version) = archive.package.clone()?;
+        let (architecture, sha256) = (ARCHITECTURE.to_owned(), archive.sha256.clone());
+        Some(LockedPackage { name, version, architecture, sha256, size: 0 })
     }
 
     /// Splits the spec by Debian release. Returns two specs if some packages are `native`, that is, must come
     /// from the nodes' release; otherwise one. If both resolve a package, the first spec's version is used.
     pub(crate) fn split_by_release(&self) -> Vec<Self> {
-        let (Source::Deb(deb), Some(release)) = (&self.source, &self.release) else {
-            return vec![self.clone()];
+        let (ResolvedSource::Deb(deb), Some(release)) = (&self.source, &self.release) else {
+            return vec![Self { release: None, ..self.clone() }];
         };
         let also = deb.also.get(release).into_iter().flatten();
         let others = deb.packages.difference(&deb.native).chain(also).cloned().collect();
-        let source_for = |packages| Source::Deb(DebSource { packages, ..deb.clone() });
+        let source_for = |packages| ResolvedSource::Deb(DebSource { packages, ..deb.clone() });
         let provided = self.provided.union(&deb.native).cloned().collect();
         let rest = Self { source: source_for(others), provided, ..self.clone() };
         if deb.native.is_empty() {
@@ -49,28 +108,69 @@ impl ArtifactSpec {
     }
 }
 
-/// Returns the spec of each component of `stack` that has a source. `files` is the content of the stack
-/// directory.
+/// Returns the spec of each component that has a source, for `version` of `stack`. `files` is the content of the
+/// stack directory.
 pub fn artifact_specs(
     stack: &Stack,
     files: &StackFiles,
     choice: &StackConfig,
-) -> Result<BTreeMap<ComponentName, ArtifactSpec>, ArtifactError> {
-    let mut artifact_specs = BTreeMap::new();
+    version: &str,
+) -> Result<BTreeMap<ComponentName, ArtifactSpec>> {
+    let self_contained = stack.provided.iter().all(|name| name == "libc6" || !name.starts_with("lib"));
+    let mut specs = BTreeMap::new();
     for (name, component) in &stack.components {
-        let Some(source) = &component.source else { continue };
-        let (mut provided, mut content) = (stack.provided.clone(), String::new());
-        match source {
-            Source::Deb(deb) => provided.extend(deb.without.iter().cloned()),
-            Source::Tarball(_) => {}
-            Source::File(file) => {
-                let missing = || ArtifactError::NoFile { component: name.clone(), path: file.path.clone() };
-                files.get(&file.path).ok_or_else(missing)?.clone_into(&mut content);
+        let Some(declared) = &component.source else { continue };
+        let source = match (choice.sources.get(name.as_str()), declared) {
+            (Some(archive), _) => ResolvedSource::Archive(override_archive(name, component, archive)),
+            (None, Source::Deb(deb)) => ResolvedSource::Deb(DebSource { release: None, ..deb.clone() }),
+            (None, Source::Conda(conda)) => {
+                ResolvedSource::Archive(conda_archive(stack, choice, version, conda)?)
             }
+            (None, Source::Tarball(tarball)) => {
+                let TarballSource { url, sha256, strip, keep, files } = tarball.clone();
+                ResolvedSource::Archive(Archive { strip, keep, files, ..Archive::new(url, sha256) })
+            }
+            (None, Source::File(file)) => {
+                let missing = || ArtifactError::NoFile { component: name.clone(), path: file.path.clone() };
+                ResolvedSource::File(file.clone(), files.get(&file.path).ok_or_else(missing)?.clone())
+            }
+        };
+        let (mut provided, mut release) = (stack.provided.clone(), None);
+        if let Source::Deb(deb) = declared {
+            provided.extend(deb.without.iter().cloned());
+            release = choice.release_of(name.as_str(), deb.release.as_deref()).map(str::to_owned);
         }
-        let release = choice.release_of(name.as_str()).filter(|_| matches!(source, Source::Deb(_)));
-        let (source, release) = (source.clone(), release.map(str::to_owned));
-        artifact_specs.insert(name.clone(), ArtifactSpec { source, provided, content, release });
+        let image = component.image.clone();
+        specs.insert(name.clone(), ArtifactSpec { source, provided, self_contained, image, release });
     }
-    Ok(artifact_specs)
+    Ok(specs)
+}
+
+fn conda_archive(stack: &Stack, choice: &StackConfig, version: &str, conda: &CondaSource) -> Result<Archive> {
+    let name = &conda.package;
+    let missing = || ArtifactError::NoCondaPackage { name: name.clone(), version: version.to_owned() };
+    let pinned = stack.conda_package(version, name).ok_or_else(missing)?;
+    let package = Some((name.clone(), pinned.version(name).ok_or_else(missing)?.to_owned()));
+    // The root directory is only used for relative paths, which a blueprint cannot contain.
+    let config = ChannelConfig::default_with_root_dir("/".into());
+    let channel = Channel::from_str(choice.channel.as_deref().unwrap_or(DEFAULT_CHANNEL), &config);
+    let directory = channel.map_err(|_| ArtifactError::InvalidChannel)?.platform_url(Subdir::Linux64);
+    let url = format!("{directory}{}", pinned.file);
+    Ok(Archive { package, keep: conda.keep.clone(), ..Archive::new(url, pinned.sha256.clone()) })
+}
+
+/// The blueprint's archive, reduced to the paths that the component's own source would provide.
+fn override_archive(name: &ComponentName, component: &Component, archive: &SourceOverride) -> Archive {
+    let SourceOverride { url, sha256, version, strip, files } = archive.clone();
+    let (keep, links) = match component.source.clone() {
+        Some(Source::Deb(deb)) => (deb.keep, deb.links),
+        Some(Source::Conda(conda)) => (conda.keep, BTreeMap::new()),
+        Some(Source::Tarball(tarball)) => {
+            (tarball.keep.into_iter().chain(tarball.files.into_keys()).collect(), BTreeMap::new())
+        }
+        Some(Source::File(file)) => ([file.target].into(), BTreeMap::new()),
+        None => Default::default(),
+    };
+    let package = version.map(|version| (component.main_package(name).to_owned(), version));
+    Archive { url, sha256, package, strip, keep, files, links }
 }

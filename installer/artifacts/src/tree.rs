@@ -11,7 +11,7 @@ use std::os::unix::fs::FileExt as _;
 
 use castrum_model::os::LIBC;
 
-use super::elf::needed_libc;
+use super::elf::{needed_libc, needed_libraries};
 use super::{ArtifactError, Result, paths};
 
 /// Size limit of a bundle's uncompressed files. A larger one indicates an attack or a mistake.
@@ -88,6 +88,16 @@ impl Tree {
         self.current.clear();
     }
 
+    /// Whether the filter keeps `path`.
+    pub(crate) fn includes(&self, path: &str) -> bool {
+        self.filter.includes(path)
+    }
+
+    /// Whether any entry is under the `keep` pattern `pattern`.
+    pub(crate) fn has_match(&self, pattern: &str) -> bool {
+        self.nodes.keys().any(|path| paths::matches_prefix(pattern, path))
+    }
+
     pub(crate) fn add_dir(&mut self, path: String, mode: u32) -> Result<(), EntryError> {
         self.insert(path, Node::Dir { mode: mode & 0o1777 })
     }
@@ -151,6 +161,22 @@ impl Tree {
             {
                 let (package, path) = (self.packages[*origin].clone(), path.clone());
                 return Err(ArtifactError::NewerLibc { package, path, needs });
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that every shared library that a file needs is in the tree, or is one of `host_libraries`.
+    pub(crate) fn check_libraries(&self, host_libraries: &[&str]) -> Result<()> {
+        let present = self.nodes.iter().filter(|(_, (node, _))| !is_dir(node) && !self.is_dangling(node));
+        let names = present.filter_map(|(path, _)| path.rsplit('/').next());
+        let available: HashSet<&str> = names.chain(host_libraries.iter().copied()).collect();
+        for (path, (node, origin)) in &self.nodes {
+            let Node::File { content, .. } = node else { continue };
+            let needed = needed_libraries(self.spool.reader(*content)).unwrap_or_default();
+            if let Some(library) = needed.into_iter().find(|library| !available.contains(library.as_str())) {
+                let (package, path) = (self.packages[*origin].clone(), path.clone());
+                return Err(ArtifactError::MissingLibrary { package, path, library });
             }
         }
         Ok(())

@@ -7,18 +7,21 @@ use std::io::{self, Read, Seek as _};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use tar::{Archive, Entry, EntryType};
+use bzip2::read::MultiBzDecoder;
+use flate2::read::MultiGzDecoder;
+use tar::{Entry, EntryType};
+use zip::ZipArchive;
 
 use super::tree::{EntryError, Tree};
-use super::{ArtifactError, Result, paths};
+use super::{Archive, ArtifactError, Result, paths};
 
 /// How an archive's entry paths map to bundle paths.
 #[derive(Clone, Copy)]
-pub(crate) enum PathMapping {
+enum PathMapping<'a> {
     /// Paths are relative to the root of a Debian system.
     Debian,
-    /// This many leading directories are stripped.
-    Strip(u32),
+    /// The archive's `strip` and `files` apply.
+    Archive(&'a Archive),
 }
 
 /// Adds the files of the Debian package at `path`.
@@ -28,38 +31,53 @@ pub(crate) fn add_deb(tree: &mut Tree, package: &str, path: &Path) -> Result<()>
     add_stream(tree, package, Stream::from_program(command)?, PathMapping::Debian)
 }
 
-/// Adds the files of the archive at `path`: a tar, plain or compressed with gzip, xz, bzip2 or zstd.
-pub(crate) fn add_archive(tree: &mut Tree, package: &str, path: &Path, strip: u32) -> Result<()> {
+/// Adds the files of `archive`, which is stored at `path`: a `.conda` package, or a tar that is plain or
+/// compressed with gzip, xz, bzip2 or zstd.
+pub(crate) fn add_archive(tree: &mut Tree, package: &str, path: &Path, archive: &Archive) -> Result<()> {
     let unreadable = |source| ArtifactError::File { action: "read", path: path.to_owned(), source };
     let mut file = File::open(path).map_err(unreadable)?;
     let mut magic = Vec::new();
     file.by_ref().take(6).read_to_end(&mut magic).map_err(unreadable)?;
     file.rewind().map_err(unreadable)?;
-    let unpacker = match magic.as_slice() {
-        [0x1f, 0x8b, ..] => Some("gzip"),
-        [0xfd, b'7', b'z', b'X', b'Z', 0] => Some("xz"),
-        [b'B', b'Z', b'h', ..] => Some("bzip2"),
-        _ => None,
+    let mapping = PathMapping::Archive(archive);
+    let stream = match magic.as_slice() {
+        [b'P', b'K', 3, 4, ..] => return add_conda(tree, package, file, mapping),
+        [0x1f, 0x8b, ..] => Stream::from_reader(MultiGzDecoder::new(file)),
+        [b'B', b'Z', b'h', ..] => Stream::from_reader(MultiBzDecoder::new(file)),
+        [0x28, 0xb5, 0x2f, 0xfd, ..] => Stream::from_reader(zstd::Decoder::new(file).map_err(unreadable)?),
+        [0xfd, b'7', b'z', b'X', b'Z', 0] => {
+            let mut command = Command::new("xz");
+            command.arg("-dc").stdin(file);
+            Stream::from_program(command)?
+        }
+        _ => Stream::from_reader(file),
     };
-    let stream = if let Some(unpacker) = unpacker {
-        let mut command = Command::new(unpacker);
-        command.arg("-dc").stdin(file);
-        Stream::from_program(command)?
-    } else if magic.starts_with(&[0x28, 0xb5, 0x2f, 0xfd]) {
-        Stream { reader: Box::new(zstd::Decoder::new(file).map_err(unreadable)?), child: None }
-    } else {
-        Stream { reader: Box::new(file), child: None }
-    };
-    add_stream(tree, package, stream, PathMapping::Strip(strip))
+    add_stream(tree, package, stream, mapping)
+}
+
+/// Adds the files of a `.conda` package, which is an uncompressed zip with the files in `pkg-*.tar.zst`
+/// (conda's package specification).
+fn add_conda(tree: &mut Tree, package: &str, file: File, mapping: PathMapping<'_>) -> Result<()> {
+    let corrupt = |detail: String| ArtifactError::Corrupt { package: package.to_owned(), detail };
+    let mut zip = ZipArchive::new(file).map_err(|error| corrupt(error.to_string()))?;
+    let index = zip.file_names().position(|name| name.is_ok_and(|name| name.starts_with("pkg-")));
+    let index = index.ok_or_else(|| corrupt("the zip file is not a conda package".to_owned()))?;
+    let payload = zip.by_index(index).map_err(|error| corrupt(error.to_string()))?;
+    let tar = zstd::Decoder::new(payload).map_err(|error| corrupt(error.to_string()))?;
+    add_stream(tree, package, Stream::from_reader(tar), mapping)
 }
 
 /// An uncompressed tar stream, and the child process that produces it, if any.
-struct Stream {
-    reader: Box<dyn Read>,
+struct Stream<'a> {
+    reader: Box<dyn Read + 'a>,
     child: Option<ChildGuard>,
 }
 
-impl Stream {
+impl<'a> Stream<'a> {
+    fn from_reader(reader: impl Read + 'a) -> Self {
+        Self { reader: Box::new(reader), child: None }
+    }
+
     fn from_program(mut command: Command) -> Result<Self> {
         let program = command.get_program().to_string_lossy().into_owned();
         let failed = |source| ArtifactError::Spawn { program, source };
@@ -105,7 +123,12 @@ impl Drop for ChildGuard {
     }
 }
 
-fn add_stream(tree: &mut Tree, package: &str, mut stream: Stream, mapping: PathMapping) -> Result<()> {
+fn add_stream(
+    tree: &mut Tree,
+    package: &str,
+    mut stream: Stream<'_>,
+    mapping: PathMapping<'_>,
+) -> Result<()> {
     tree.begin(package);
     let detail = match add_entries(tree, package, &mut stream.reader, mapping) {
         Ok(()) => stream.finish(),
@@ -119,10 +142,15 @@ fn add_stream(tree: &mut Tree, package: &str, mut stream: Stream, mapping: PathM
     detail.map_or(Ok(()), |detail| Err(ArtifactError::Corrupt { package: package.to_owned(), detail }))
 }
 
-fn add_entries(tree: &mut Tree, package: &str, reader: &mut dyn Read, mapping: PathMapping) -> Result<()> {
+fn add_entries(
+    tree: &mut Tree,
+    package: &str,
+    reader: &mut dyn Read,
+    mapping: PathMapping<'_>,
+) -> Result<()> {
     let corrupt =
         |error: io::Error| ArtifactError::Corrupt { package: package.to_owned(), detail: error.to_string() };
-    let mut archive = Archive::new(reader);
+    let mut archive = tar::Archive::new(reader);
     let mut members = 0_u64;
     for entry in archive.entries().map_err(corrupt)? {
         let mut entry = entry.map_err(corrupt)?;
@@ -151,14 +179,19 @@ fn add_entries(tree: &mut Tree, package: &str, reader: &mut dyn Read, mapping: P
 fn add_entry(
     tree: &mut Tree,
     entry: &mut Entry<'_, impl Read>,
-    mapping: PathMapping,
+    mapping: PathMapping<'_>,
 ) -> Result<(), EntryError> {
     let Some(original) = mapping.path(&entry.path_bytes())? else { return Ok(()) };
     let path = mapping.bundle_path(&original);
+    let is_debian = matches!(mapping, PathMapping::Debian);
+    // An archive may hold hundreds of megabytes that the component does not keep, so those are not spooled.
+    if !is_debian && !tree.includes(&path) {
+        return Ok(());
+    }
     let mode = entry.header().mode().map_err(EntryError::Read)?;
     match entry.header().entry_type() {
         // Skips top-level symlinks such as `bin -> usr/bin`, which every node already has.
-        EntryType::Symlink if path != original && !original.contains('/') => Ok(()),
+        EntryType::Symlink if is_debian && path != original && !original.contains('/') => Ok(()),
         EntryType::Directory => tree.add_dir(path, mode),
         EntryType::Symlink => {
             let target = link_target(entry)?;
@@ -169,7 +202,11 @@ fn add_entry(
         EntryType::Link => {
             let target = mapping.path(&link_target(entry)?)?;
             let target = target.ok_or(EntryError::Rule("is a hard link without a target"))?;
-            tree.add_hard_link(path, &mapping.bundle_path(&target))
+            let target = mapping.bundle_path(&target);
+            if !is_debian && !tree.includes(&target) {
+                return Err(EntryError::Rule("is a hard link to a file that `keep` omits"));
+            }
+            tree.add_hard_link(path, &target)
         }
         EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
             let size = entry.size();
@@ -183,11 +220,11 @@ fn add_entry(
     }
 }
 
-impl PathMapping {
+impl PathMapping<'_> {
     fn path(self, name: &[u8]) -> Result<Option<String>, EntryError> {
         let strip = match self {
             Self::Debian => 0,
-            Self::Strip(count) => count,
+            Self::Archive(archive) => archive.strip,
         };
         paths::normalize_entry_path(name, strip).map_err(EntryError::Rule)
     }
@@ -195,7 +232,13 @@ impl PathMapping {
     fn bundle_path(self, path: &str) -> String {
         match self {
             Self::Debian => paths::merged_usr(path),
-            Self::Strip(_) => path.to_owned(),
+            Self::Archive(archive) => {
+                let moved = archive.files.iter().find_map(|(to, from)| {
+                    let rest = path.strip_prefix(from.as_str())?;
+                    (rest.is_empty() || rest.starts_with('/')).then(|| format!("{to}{rest}"))
+                });
+                moved.unwrap_or_else(|| path.to_owned())
+            }
         }
     }
 }

@@ -3,6 +3,8 @@
 mod backup;
 mod conflicts;
 mod keys;
+mod kubernetes;
+mod logs;
 mod machine;
 
 use std::path::PathBuf;
@@ -15,7 +17,11 @@ use crate::view::graph::GraphFormat;
 pub use backup::{Backup, BackupCommand, BackupCreate, BackupVerify, Restore};
 pub use conflicts::reject_ignored;
 pub use keys::{AdminCert, Keys, KeysCommand};
-pub use machine::{BootDevice, Console, Image, ImageBuild, ImageTarget, Power, PowerStart, PowerStop};
+pub use kubernetes::{Kubeconfig, Kubectl};
+pub use logs::Logs;
+pub use machine::{
+    BootDevice, Console, Image, ImageBuild, ImagePush, ImageTarget, Power, PowerStart, PowerStop,
+};
 
 /// Provision and operate a cluster on any infrastructure from one blueprint file.
 #[derive(Debug, Parser)]
@@ -106,6 +112,10 @@ pub enum Command {
     Keys(Keys),
     /// Issue a short-lived client certificate for the admin router
     AdminCert(AdminCert),
+    /// Write a kubeconfig file with a short-lived client certificate
+    Kubeconfig(Kubeconfig),
+    /// Run the cluster's version of kubectl as an administrator
+    Kubectl(Kubectl),
     /// Show the status of the cluster
     Status(Status),
     /// Check that machines meet the stack's requirements
@@ -114,6 +124,8 @@ pub enum Command {
     WaitFor(WaitFor),
     /// List nodes, components, resources, checks and other objects
     Get(Get),
+    /// Search the logs that the masters have collected, also of removed nodes and pods
+    Logs(Logs),
     /// Show the events recorded in the journal
     Events(Events),
     /// Show how long each step of a run took
@@ -123,7 +135,7 @@ pub enum Command {
     /// Access, cordon, drain, replace or power-cycle a node
     #[command(subcommand)]
     Node(Node),
-    /// Build the image that virtual machines and physical hosts boot
+    /// Build a node image for machines to boot, or push a container image to the cluster
     #[command(subcommand)]
     Image(Image),
     /// List providers, or run the conformance checks against one
@@ -154,6 +166,9 @@ pub struct Init {
     /// Name of the cluster
     #[arg(long, default_value = "demo")]
     pub name: String,
+    /// Software to install
+    #[arg(long, default_value = castrum_config::stacks::NAMES[0], value_parser = castrum_config::stacks::NAMES)]
+    pub stack: String,
 }
 
 /// Arguments of `castrum explain`.
@@ -387,7 +402,7 @@ pub enum Node {
         #[arg(last = true)]
         command: Vec<String>,
     },
-    /// Show a node's logs
+    /// Show a node's logs; if the node is unreachable or gone, show those that the masters collected
     Logs {
         /// Name of the node
         node: String,

@@ -148,6 +148,56 @@ fn rolling_back_a_replacement_uncordons_the_agent() {
 }
 
 #[test]
+fn stack_version_moves_one_minor_version_at_a_time_and_rolls_back_only_patches() {
+    let cluster = TestDir(tempfile::tempdir().expect("a directory"));
+    let versions = ["1.1.0", "1.2.0", "1.3.0", "1.3.1"].map(|version| {
+        format!("{version}: {{p: {{file: p-{version}-h0.conda, sha256: {}}}}}", "a".repeat(64))
+    });
+    let stack = format!(
+        "apiVersion: castrum.stack/v2
+name: versioned
+version: 1.3.1
+description: A.
+versions: {{{}}}
+components:
+  app:
+    category: storage
+    description: A.
+    roles: [master, agent]
+    source: {{conda: {{package: p}}}}
+    unit: unit
+    changes: {{versions: {{package: p, forward: minor, back: patch, reason: A.}}}}
+",
+        versions.join(", ")
+    );
+    fs::create_dir(cluster.path("stack")).expect("created");
+    fs::write(cluster.path("stack/stack.yaml"), stack).expect("written");
+    fs::write(cluster.path("stack/unit"), "[Service]\nExecStart={{store}}/bin/p\n").expect("written");
+    let lock = || fs::read_to_string(cluster.path("castrum.lock")).unwrap_or_default();
+    for (field, command, code, pinned, message) in [
+        ("version: '1.1'", "apply", 0, "1.1.0", ""),
+        ("", "apply", 0, "1.1.0", ""),
+        ("", "upgrade", 24, "1.1.0", "skips too many versions"),
+        ("version: '1.3'", "apply", 24, "1.1.0", "skips too many versions"),
+        ("version: '1.2'", "apply", 0, "1.2.0", "irreversible change to `app`"),
+        ("version: '1.1'", "apply", 24, "1.2.0", "downgrade is not supported"),
+        ("", "rollback", 24, "1.2.0", "downgrade is not supported"),
+        ("version: 1.3.0", "upgrade", 0, "1.3.0", "irreversible change to `app`"),
+        ("", "upgrade", 0, "1.3.1", ""),
+        ("", "rollback", 0, "1.3.0", ""),
+    ] {
+        cluster.write_blueprint(&SMALL.replace("name: swarm", &format!("name: ./stack, {field}")));
+        let before = lock();
+        let output = cluster.run(&[command, "--yes"], code).1;
+        assert!(output.contains(message), "{command} with `{field}`: {output}");
+        assert!(code == 0 || lock() == before, "the refused {command} changed the lock file");
+        let pins = &serde_json::from_str::<serde_json::Value>(&lock()).expect("JSON")["pins"];
+        assert_eq!(pins["stack"]["version"], pinned, "{command} with `{field}`");
+        assert_eq!(pins["components"]["app"]["packages"][0]["version"], pinned, "{command} with `{field}`");
+    }
+}
+
+#[test]
 fn upgrade_without_newer_images_applies_no_other_changes() {
     let cluster = TestDir::applied();
     cluster.write_blueprint(&SMALL.replace("agent, count: 2", "agent, count: 1"));

@@ -37,7 +37,7 @@ fn drain_affects_one_node_and_lasts_until_uncordon() {
     run(&["node", "cordon", "agents-1"], 1);
     run(&["apply", "--yes"], 0);
     for (args, expected_code, expected) in [
-        (["node", "drain", "masters-1"], 24, "masters run no workloads"),
+        (["node", "drain", "masters-1"], 24, "a master that runs no workloads"),
         (["node", "cordon", "agents-3"], 64, "its nodes are agents-1, agents-2"),
         (["node", "drain", "agents-1"], 64, "pass `--yes`"),
     ] {
@@ -103,7 +103,7 @@ fn drain_neither_waits_for_nor_applies_changes_on_other_nodes() {
 }
 
 #[test]
-fn drain_timeout_reports_remaining_tasks_and_force_overrides_it() {
+fn drain_timeout_reports_remaining_workloads_and_force_overrides_it() {
     let dir = tempfile::tempdir().expect("a directory");
     let endless = SMALL.replace("end: 3000", "end: 3600000");
     std::fs::write(dir.path().join("cluster.yaml"), endless).expect("written");
@@ -114,7 +114,24 @@ fn drain_timeout_reports_remaining_tasks_and_force_overrides_it() {
     assert_eq!(run(&["apply", "--yes"]).0, Some(0));
     let (code, output) = run(&["node", "drain", "agents-1", "--yes", "--timeout", "30"]);
     assert_eq!(code, Some(30), "{output}");
-    assert!(output.contains("2 tasks"), "{output}");
+    assert!(output.contains("2 workloads"), "{output}");
     let (code, output) = run(&["node", "drain", "agents-1", "--yes", "--timeout", "30", "--force"]);
     assert_eq!(code, Some(0), "{output}");
+}
+
+#[test]
+fn schedulable_master_is_drained_and_uncordoned() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let blueprint =
+        SMALL.replace("role: master", "role: master, schedulable: true").replace("swarm", "kubernetes");
+    std::fs::write(dir.path().join("cluster.yaml"), blueprint).expect("written");
+    assert!(castrum(dir.path(), &["apply", "--yes"]).status.success());
+    for (args, expected) in [
+        (&["node", "drain", "masters-1", "--yes"][..], "masters-1 is drained"),
+        (&["node", "uncordon", "masters-1"], "masters-1 accepts workloads again"),
+    ] {
+        let ran = castrum(dir.path(), args);
+        let output = String::from_utf8_lossy(&ran.stderr);
+        assert!(ran.status.success() && output.contains(expected), "{output}");
+    }
 }

@@ -60,6 +60,7 @@ fn every_command_has_help() {
         "status",
         "wait-for",
         "get",
+        "logs",
         "events",
         "timeline",
         "graph",
@@ -77,6 +78,7 @@ fn every_command_has_help() {
         "node replace",
         "image",
         "image build",
+        "image push",
         "provider",
         "provider list",
         "provider check",
@@ -163,6 +165,15 @@ fn init_writes_a_valid_and_formatted_blueprint() {
     assert_eq!(code(&castrum(dir.path(), &["init", "--provider", "sim"])), 0);
     assert_eq!(code(&castrum(dir.path(), &["validate"])), 0);
     assert_eq!(code(&castrum(dir.path(), &["fmt", "--check"])), 0);
+}
+
+#[test]
+fn init_selects_kubernetes_unless_another_built_in_stack_is_named() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let init = |args: &[&str]| castrum(dir.path(), &[&["init", "-"], args].concat());
+    assert!(text(&init(&[]).stdout).contains("stack: { name: kubernetes }"));
+    assert!(text(&init(&["--stack", "swarm"]).stdout).contains("stack: { name: swarm }"));
+    assert_eq!(code(&init(&["--stack", "nomad"])), 64);
 }
 
 #[test]

@@ -21,6 +21,7 @@ sites:
 groups:
   masters: { role: master, count: 1 }
   agents: { role: agent, count: 1 }
+stack: { name: swarm }
 ";
 
 /// Creates a directory with a blueprint and with the example provider in `bin`.

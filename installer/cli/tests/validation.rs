@@ -16,7 +16,7 @@ fn blueprint(site: &str, agents: &str, settings: &str) -> String {
     format!(
         "apiVersion: castrum/v1\nname: small\nsites: {{ here: {{ provider: {site} }} }}\ngroups:\n  \
          masters: {{ role: master{machines} }}\n  agents: {{ role: agent{agents} }}\n\
-         stack: {{ settings: {{ {settings} }} }}\n"
+         stack: {{ name: swarm, settings: {{ {settings} }} }}\n"
     )
 }
 

@@ -10,5 +10,6 @@ pub mod keyring;
 pub mod ops;
 pub mod pin;
 pub mod reconcile;
+mod script;
 pub mod state;
 pub mod text;

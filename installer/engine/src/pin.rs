@@ -7,12 +7,11 @@ use std::path::PathBuf;
 use castrum_artifacts::{
     Apt, ArtifactError, ArtifactSpec, Cache, ListFreshness, Progress, bundle_all, digest_of, fetch, resolve,
 };
-use castrum_config::stack::{Source, Stack};
 use castrum_model::manifest::Blob;
 use castrum_model::names::{ComponentName, Digest, SiteName};
 use castrum_model::os::RELEASE;
 use castrum_planner::event::EventKind;
-use castrum_planner::lock::{LockedComponent, LockedImage, LockedStack, Pins, upgrade_pins};
+use castrum_planner::lock::{LockedComponent, LockedImage, Pins};
 use castrum_planner::plan::{StepId, StepReason};
 use castrum_provider::Failure;
 
@@ -28,13 +27,14 @@ pub enum PinError {
     NoAgent,
     #[error("site `{site}`: failed to find an image for {RELEASE}")]
     Image { site: SiteName, source: Failure },
+    #[error("the cluster runs version {pinned}, which the stack no longer has")]
+    UnknownVersion { pinned: String, available: String },
     #[error("the bundle of {component} has the digest {built}, but the lock file pins {pinned}")]
     BundleMismatch { component: ComponentName, built: Digest, pinned: Digest },
 }
 
 /// Pins the local agent binary and each new or changed component, and caches all pinned bundles.
 pub async fn pin(
-    stack: &Stack,
     sources: &BTreeMap<ComponentName, ArtifactSpec>,
     pins: &mut Pins,
     cache: &Cache,
@@ -47,27 +47,38 @@ pub async fn pin(
         let (id, reason) = (StepId::ResolvePackages, StepReason::UnpinnedComponents { count: new.len() });
         pins.components.extend(resolve_step(id, reason, new, ListFreshness::Cached, cache, events).await?);
     }
-    bundle_missing(sources, pins, cache, events).await?;
-    let (name, version, digest) = (stack.name.clone(), stack.version.clone(), stack.digest.clone());
-    pins.stack = Some(LockedStack { name, version, digest });
-    Ok(())
+    bundle_missing(sources, pins, cache, events).await
 }
 
-/// Re-resolves the `chosen` components (all if empty) against fresh package lists and pins the result. Keeps
-/// the previous pins for rollback. Downloads no packages.
+/// Re-resolves the Debian packages of the `chosen` components (all if empty) against fresh package lists.
+/// Downloads no packages.
 pub async fn resolve_newest(
     mut sources: BTreeMap<ComponentName, ArtifactSpec>,
-    pins: &mut Pins,
     chosen: &BTreeSet<ComponentName>,
     cache: &Cache,
     events: &Events,
-) -> Result<(), PinError> {
-    sources.retain(|name, spec| {
-        matches!(spec.source, Source::Deb(_)) && (chosen.is_empty() || chosen.contains(name))
-    });
+) -> Result<BTreeMap<ComponentName, LockedComponent>, PinError> {
+    sources.retain(|name, spec| spec.is_deb() && (chosen.is_empty() || chosen.contains(name)));
     let (id, reason) = (StepId::CheckPackages, StepReason::PackagedComponents { count: sources.len() });
-    upgrade_pins(pins, resolve_step(id, reason, sources, ListFreshness::Fresh, cache, events).await?);
-    Ok(())
+    resolve_step(id, reason, sources, ListFreshness::Fresh, cache, events).await
+}
+
+/// New pins for the archives that have a version and differ from `pins`. Needs no download. Only an archive from
+/// before the last upgrade has a known bundle, which tells whether nodes still run it.
+pub fn changed_archives(
+    sources: &BTreeMap<ComponentName, ArtifactSpec>,
+    pins: &Pins,
+) -> BTreeMap<ComponentName, LockedComponent> {
+    let changed = unpinned(sources, pins).into_iter().filter_map(|(name, spec)| {
+        let (source, packages) = (Some(spec.digest()), vec![spec.archive_package()?]);
+        let previous =
+            pins.previous_components.get(&name).filter(|previous| previous.source == source).cloned();
+        Some((
+            name,
+            previous.unwrap_or(LockedComponent { source, release: spec.release, packages, bundle: None }),
+        ))
+    });
+    changed.collect()
 }
 
 /// Resolves the packages of `sources`, and reports that work as the step `id`.
@@ -145,7 +156,7 @@ fn unpinned(
             return None;
         }
         let packages = pinned.filter(|pinned| !pinned.packages.is_empty());
-        let packages = packages.filter(|_| matches!(spec.source, Source::Deb(_)));
+        let packages = packages.filter(|_| spec.is_deb());
         let release = packages.map_or_else(|| spec.release.clone(), |pinned| pinned.release.clone());
         Some((name.clone(), ArtifactSpec { release, ..spec.clone() }))
     });
@@ -181,7 +192,7 @@ async fn bundle_missing(
     };
     let mut by_release: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
     for (name, spec) in &missing {
-        let release = pins.components[name].release.as_deref();
+        let release = pins.components[name].release.as_deref().filter(|_| spec.is_deb());
         by_release.entry(release).or_default().insert(name.clone(), spec.clone());
     }
     for (release, specs) in by_release {
@@ -198,6 +209,9 @@ async fn bundle_missing(
             return Err(PinError::BundleMismatch { component, built, pinned });
         }
         locked.bundle = Some(bundle);
+        for package in &mut locked.packages {
+            package.size = cache.blob(&package.sha256).map_or(package.size, |blob| blob.size);
+        }
     }
     Ok(())
 }
@@ -213,6 +227,7 @@ fn agent_binary() -> Result<PathBuf, PinError> {
 mod tests {
     use castrum_artifacts::artifact_specs;
     use castrum_config::blueprint::StackConfig;
+    use castrum_config::stack::Stack;
     use castrum_config::stacks;
     use castrum_model::package::LockedPackage;
     use castrum_planner::lock::Lock;
@@ -234,7 +249,7 @@ mod tests {
         let specs_of = |paths: &str, release| {
             let files = files(paths);
             let stack = Stack::read(&files).expect("valid");
-            artifact_specs(&stack, &files, &choice(release)).expect("artifact specs")
+            artifact_specs(&stack, &files, &choice(release), &stack.version).expect("artifact specs")
         };
         let etcd: ComponentName = "etcd".parse().expect("a name");
         let mut pins =

@@ -208,9 +208,9 @@ impl Bake {
             return BakeOutcome::Pending(end);
         }
         let availability = decision.availability.as_ref();
-        let (tasks, note) = availability
+        let (workloads, note) = availability
             .map_or((None, None), |availability| (availability.workload, availability.note.clone()));
-        BakeOutcome::Failed(RollbackReason::DrainTimeout { seconds, tasks, note })
+        BakeOutcome::Failed(RollbackReason::DrainTimeout { seconds, workloads, note })
     }
 }
 

@@ -36,7 +36,7 @@ pub fn needs_pre_batch_manifest(
 }
 
 /// Replaces the components that `manifest` rolls back with their versions from `pre_batch`. If `pre_batch`
-/// lacks any component's desired digest, `manifest` is returned unchanged.
+/// lacks any component's desired digest, `manifest` is returned unchanged. Live config is not rolled back.
 pub fn apply_batch_rollback(manifest: Arc<Manifest>, pre_batch: Option<&Manifest>) -> Arc<Manifest> {
     let Some(pre_batch) = pre_batch.filter(|_| !manifest.batch_rollback.is_empty()) else { return manifest };
     let pre_batch_version = |component: &Arc<ComponentManifest>| {
@@ -44,7 +44,9 @@ pub fn apply_batch_rollback(manifest: Arc<Manifest>, pre_batch: Option<&Manifest
         pre_batch.components.iter().find(|previous| previous.digest == *desired).cloned()
     };
     match manifest.components.iter().map(pre_batch_version).collect() {
-        Some(components) => Arc::new(Manifest { components, ..(*manifest).clone() }),
+        Some(components) => {
+            Arc::new(Manifest { components, ..(*manifest).clone() }.with_live_config_of(&manifest))
+        }
         None => manifest,
     }
 }

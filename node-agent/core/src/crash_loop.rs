@@ -31,10 +31,13 @@ struct History {
     crashes: u32,
     first_crash: Timestamp,
     log: Vec<String>,
+    /// When the log of a start that is still in progress was last read.
+    log_read: Timestamp,
 }
 
 impl Crashes {
-    /// Records the units' state. Returns those whose log to read: after crashes 1 to 5, then every tenth.
+    /// Records the units' state. Returns those whose log to read: after crashes 1 to 5, then every tenth, and
+    /// periodically during a slow start, such as that of a task that waits for something.
     pub(crate) fn observe(
         &mut self,
         manifest: &Manifest,
@@ -54,7 +57,10 @@ impl Crashes {
             }
             let mut history = previous.remove(name).unwrap_or_default();
             let crashed = units.get(name).is_some_and(|unit| history.observe(unit, now));
-            if crashed && (history.crashes <= LOOP_CRASHES || history.crashes.is_multiple_of(10)) {
+            let is_slow = units.get(name).is_some_and(|unit| history.is_slow_start(unit, now));
+            if is_slow || (crashed && (history.crashes <= LOOP_CRASHES || history.crashes.is_multiple_of(10)))
+            {
+                history.log_read = now;
                 read_logs.push(name.clone());
             }
             self.units.insert(name.clone(), history);
@@ -79,7 +85,7 @@ impl Crashes {
         self.units.get(name).is_some_and(History::is_looping)
     }
 
-    /// The last journal lines of the component's unit; empty unless it has crashed.
+    /// The last journal lines of the component's unit; empty unless it has crashed or is slow to start.
     pub(crate) fn log(&self, name: &ComponentName) -> Vec<String> {
         self.units.get(name).map(|history| history.log.clone()).unwrap_or_default()
     }
@@ -104,6 +110,11 @@ impl History {
         }
         self.crashes += 1;
         true
+    }
+
+    /// Whether the unit has been starting for [`STABLE_MS`] since its log was last read.
+    fn is_slow_start(&self, unit: &UnitSnapshot, now: Timestamp) -> bool {
+        unit.state == UnitState::Activating && now.since(self.started.max(self.log_read)) >= STABLE_MS
     }
 
     fn is_looping(&self) -> bool {

@@ -2,6 +2,7 @@
 
 mod availability;
 mod drain;
+mod live_config;
 mod membership;
 mod reload;
 mod restore;
@@ -83,6 +84,7 @@ pub fn decide(manifest: &Manifest, facts: &NodeFacts, now: Timestamp) -> Decisio
         if !unprepared.contains(&component.name) {
             decider.run(component, switched, &unprepared);
         }
+        decider.apply_live_config(component);
     }
     decider.reconcile_availability(decider.effective_availability(unprepared.is_empty()));
     decider.run_member_operations();
@@ -147,17 +149,20 @@ impl Decider<'_> {
             phase = Phase::Fetching;
             due.push(Action::Fetch { component: name.clone(), blob: blob.clone() });
         }
+        let missing_account = component.account.as_ref().filter(|name| !self.facts.accounts.contains(*name));
+        // The account owns the secret files, so it must exist before they are written.
         if let Some(tree) = config_name(component)
             && !self.facts.configs.contains(&tree)
+            && (component.secrets.is_none() || missing_account.is_none())
         {
             due.push(Action::Configure { component: name.clone(), tree });
         }
-        match &component.account {
-            Some(account) if !self.facts.accounts.contains(account) => {
+        match missing_account {
+            Some(account) => {
                 due.push(Action::CreateAccount { component: name.clone(), account: account.clone() });
             }
             // Directories are created after the account, which may own them.
-            _ => {
+            None => {
                 for directory in component
                     .directories
                     .iter()
@@ -249,7 +254,11 @@ impl Decider<'_> {
             return self.evaluate_running(component, state, switched);
         }
         let name = &component.name;
-        if !switched {
+        // Like a running process, an unchanged component without one is not affected by the changes of others.
+        let is_unaffected = component.unit.is_none()
+            && component.membership.is_none()
+            && state.healthy_with.as_ref() == Some(&component.process_digest());
+        if !switched && !is_unaffected {
             let note = match unprepared.first() {
                 Some(other) => format!("waits for the files of `{other}`"),
                 None if self.draining => "waits for the node to drain".to_owned(),
@@ -312,6 +321,13 @@ impl Decider<'_> {
         let is_satisfied = |other: &ComponentManifest| self.is_healthy(other);
         if let Some(note) = self.unmet_dependency(component, is_satisfied) {
             return self.set_phase(&component.name, Phase::Waiting, Some(note));
+        }
+        if !self.is_live_config_written(component) {
+            return self.set_phase(
+                &component.name,
+                Phase::Waiting,
+                Some("waits for its live config".to_owned()),
+            );
         }
         let failed = state.unit.state == UnitState::Failed;
         let tried = self.facts.attempt(&action).is_some();
@@ -474,7 +490,7 @@ fn unmet_check(component: &ComponentManifest, state: &ComponentFacts) -> Option<
 /// When the process will have been up for long enough to count as healthy; 0 if it need not wait.
 fn stable_at(component: &ComponentManifest, state: &ComponentFacts) -> Timestamp {
     let min_uptime = match state.unit.restarts {
-        _ if component.unit.is_none() => return Timestamp(0),
+        _ if component.unit.is_none() || component.is_oneshot() => return Timestamp(0),
         0 if component.health_checks().next().is_some() => return Timestamp(0),
         0 => MIN_UPTIME_WITHOUT_CHECKS_MS,
         _ => MIN_UPTIME_AFTER_CRASH_MS,

@@ -22,6 +22,12 @@ pub fn apply_to_files(manifest: &Manifest, facts: &mut NodeFacts, action: &Actio
         Action::Configure { tree, .. } => {
             facts.configs.insert(tree.clone());
         }
+        Action::WriteLiveConfig { component, files: Some(files) } => {
+            facts.live_configs.insert(component.clone(), files.clone());
+        }
+        Action::WriteLiveConfig { component, files: None } => {
+            facts.live_configs.remove(component);
+        }
         Action::AuthorizeKeys => facts.authorized_keys = Some(manifest.authorized_keys.clone()),
         Action::InstallCredentials { credentials } => facts.credentials = Some(credentials.clone()),
         Action::Activate { release } => {
@@ -32,6 +38,7 @@ pub fn apply_to_files(manifest: &Manifest, facts: &mut NodeFacts, action: &Actio
         }
         Action::Forget { component } => {
             facts.linked.remove(component);
+            facts.live_configs.remove(component);
         }
         Action::CollectGarbage { stores, configs, releases, blobs } => {
             facts.stores.retain(|name| !stores.contains(name));

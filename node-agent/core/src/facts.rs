@@ -23,6 +23,8 @@ pub struct NodeFacts {
     pub stores: BTreeSet<String>,
     /// The installed config trees, by [`config_name`].
     pub configs: BTreeSet<String>,
+    /// The digest of the files in each component's live config directory, unless it has none.
+    pub live_configs: BTreeMap<ComponentName, Digest>,
     /// The installed releases, by [`release_name`]. A release is a directory of links to each component's
     /// bundle and config.
     pub releases: BTreeMap<String, ReleaseFacts>,
@@ -93,6 +95,8 @@ pub struct ComponentFacts {
     /// The position in the boot order. Components that left the manifest are stopped in reverse order.
     pub wave: u32,
     pub unit: UnitFacts,
+    /// Whether the live config was written after the process last read it.
+    pub needs_reload: bool,
     /// Whether the node is a member of the component's cluster.
     pub member: bool,
     /// Which bootstrap of that cluster the node joined: 0 for the first, 1 after one re-bootstrap, etc.
@@ -105,8 +109,13 @@ pub struct ComponentFacts {
     /// The last request to cordon, drain or uncordon the node in this component.
     #[serde(default)]
     pub availability_request: AvailabilityRequest,
-    /// The number of the component's tasks on the node; `None` if they are not counted.
+    /// The number of the component's workloads on the node; `None` if they are not counted.
     pub workload: Option<u32>,
+    /// Whether `workload` is due to be counted again.
+    #[serde(default)]
+    pub recount_workload: bool,
+    /// What keeps a workload from leaving the node.
+    pub drain_blocker: Option<String>,
     /// The process digest with which the component was last healthy.
     pub healthy_with: Option<Digest>,
     pub restored: Option<CompletedRestore>,
@@ -205,6 +214,10 @@ pub enum Action {
     CreateDirectory { component: ComponentName, path: String },
     /// Write the config files of a component into the directory `tree`, which is named by [`config_name`].
     Configure { component: ComponentName, tree: String },
+    /// Replace the files in a component's live config directory. `files` is their digest; `None` removes all.
+    WriteLiveConfig { component: ComponentName, files: Option<Digest> },
+    /// Make a process reload its live config, which has the digest `files`.
+    ReloadLiveConfig { component: ComponentName, files: Option<Digest> },
     /// Install the manifest's SSH keys in place of the previous ones.
     AuthorizeKeys,
     /// Install the node's certificate and trusted keys. The agent then restarts to use them.
@@ -221,7 +234,7 @@ pub enum Action {
     ReloadUnit { component: ComponentName, process: Digest },
     /// Stop a component's unit.
     Stop { component: ComponentName },
-    /// Unlink a stopped component's unit and drop its state.
+    /// Unlink a stopped component's unit, and drop its live config and its state.
     Forget { component: ComponentName },
     /// Restore the data of a stopped component from a snapshot.
     Restore { component: ComponentName, id: String },
@@ -251,6 +264,8 @@ impl Action {
             | Self::CreateAccount { component, .. }
             | Self::CreateDirectory { component, .. }
             | Self::Configure { component, .. }
+            | Self::WriteLiveConfig { component, .. }
+            | Self::ReloadLiveConfig { component, .. }
             | Self::Start { component, .. }
             | Self::Restart { component, .. }
             | Self::ReloadUnit { component, .. }
@@ -321,6 +336,8 @@ impl Action {
             Self::CreateAccount { .. } => "create-account",
             Self::CreateDirectory { .. } => "create-directory",
             Self::Configure { .. } => "configure",
+            Self::WriteLiveConfig { .. } => "write-live-config",
+            Self::ReloadLiveConfig { .. } => "reload-live-config",
             Self::AuthorizeKeys => "authorize-keys",
             Self::InstallCredentials { .. } => "install-credentials",
             Self::Activate { .. } => "activate",
@@ -359,8 +376,8 @@ pub fn backoff(action: &Action, count: u32) -> u64 {
             (200, 3_000)
         }
         Action::Preflight { .. } => (1_000, PREFLIGHT_RETRY_MS),
-        // A draining node repeats this request until its tasks have ended.
-        Action::SetAvailability { .. } => (2_000, 16_000),
+        // A draining node repeats this request until its workloads have ended.
+        Action::SetAvailability { .. } => (1_000, 4_000),
         _ => (200, 10_000),
     };
     (initial_ms << count.saturating_sub(1).min(16)).min(max_ms)
@@ -371,9 +388,9 @@ pub fn store_name(component: &ComponentName, blob: &Blob) -> String {
     format!("{component}-{}", blob.digest.short())
 }
 
-/// The name of a component's config tree, which also holds its unit; `None` if it has neither.
+/// The name of a component's config tree, which also holds its unit and secret files; `None` if it has none of these.
 pub fn config_name(component: &ComponentManifest) -> Option<String> {
-    if component.config.is_empty() && component.unit.is_none() {
+    if component.config.is_empty() && component.unit.is_none() && component.secrets.is_none() {
         return None;
     }
     Some(format!("{}-{}", component.name, component.config_digest().short()))

@@ -20,6 +20,7 @@ use std::error::Error;
 use std::fmt::Debug;
 use std::sync::Arc;
 
+use castrum_model::availability::RemainingWorkloads;
 use castrum_model::manifest::{ComponentManifest, Manifest};
 use castrum_model::names::{ComponentName, NodeName, Timestamp};
 use castrum_model::status::{CheckResult, NodeStatus, Phase};
@@ -95,8 +96,10 @@ pub struct ComponentObservation {
     pub unit: UnitSnapshot,
     /// The last results of the current checks against the current process.
     pub checks: BTreeMap<String, CheckResult>,
-    /// The number of the component's tasks on this node; `None` if they are not counted.
-    pub workload: Option<u32>,
+    /// The answer to the last drain request; `None` if the node is not draining or has no answer yet.
+    pub workloads: Option<RemainingWorkloads>,
+    /// Whether that answer is old enough to repeat the request.
+    pub recount_workload: bool,
 }
 
 /// The result of [`NodeMachine::reconcile`].
@@ -110,7 +113,7 @@ pub struct Round {
     pub decision: Decision,
     /// How this round judged the baking change; `None` if no change was baking.
     pub bake: Option<BakeOutcome>,
-    /// Components that just crashed. The driver passes their last log lines to [`NodeMachine::set_log`].
+    /// Components that just crashed or are slow to start. The driver passes their last log lines to [`NodeMachine::set_log`].
     pub read_logs: Vec<ComponentName>,
     /// When to run the next round, unless an event comes first.
     pub wake_at: Option<Timestamp>,
@@ -144,7 +147,7 @@ impl<B: Backend> NodeMachine<B> {
         let [last_good, pre_batch] =
             [&state.last_good, &state.pre_batch].map(|stored| stored.as_ref()?.contents());
         let accepted = state.manifest.as_ref().and_then(|stored| backend.verify(stored).ok());
-        Self {
+        let mut machine = Self {
             accepted: accepted.map(|manifest| apply_batch_rollback(manifest, pre_batch.as_deref())),
             backend,
             state,
@@ -156,13 +159,19 @@ impl<B: Backend> NodeMachine<B> {
             attempts: BTreeMap::new(),
             crashes: Crashes::default(),
             warm_up_until: None,
-        }
+        };
+        machine.keep_newest_live_config();
+        machine
     }
 
     /// Starts the timers of a new agent process whose first status is `status`. An interrupted bake starts over.
     pub fn start(&mut self, status: &NodeStatus, now: Timestamp) {
         self.restart_bake(now);
         self.warm_up_until = (!status.components.is_empty()).then(|| now.plus(WARM_UP_MS));
+        // A missing kernel feature is fixed by a reboot, so measure again. A failed save only keeps the old warning.
+        if self.state.preflight.as_ref().is_some_and(|report| report.kernel_warnings().next().is_some()) {
+            drop(self.update(|state| state.preflight = None));
+        }
     }
 
     pub fn backend(&self) -> &B {
@@ -247,11 +256,14 @@ impl<B: Backend> NodeMachine<B> {
                     started_with: state.started.clone(),
                     restart_digest: state.restart_digest.clone(),
                 },
+                needs_reload: state.needs_reload,
                 member: state.member,
                 epoch: state.epoch,
                 joining: state.joining,
                 availability_request: state.availability_request,
-                workload: observed.workload,
+                workload: observed.workloads.as_ref().map(|left| left.count),
+                recount_workload: observed.recount_workload,
+                drain_blocker: observed.workloads.take().and_then(|left| left.blocker),
                 healthy_with: state.healthy_with.clone(),
                 restored: state.restored.clone(),
                 last_member_operation: state.last_member_operation,
@@ -276,7 +288,12 @@ impl<B: Backend> NodeMachine<B> {
                 // These requests can keep failing while the component is healthy, so they keep their backoff.
                 let is_request =
                     matches!(action, Action::ChangeMembers { .. } | Action::SetAvailability { .. });
-                action.component() != Some(&component.name) || (is_request && attempt.error.is_some())
+                // The backoff also paces the requests of a drain that is in progress.
+                let is_polling = matches!(action, Action::SetAvailability { .. })
+                    && decision.availability.as_ref().is_some_and(|status| !status.reached);
+                action.component() != Some(&component.name)
+                    || (is_request && attempt.error.is_some())
+                    || is_polling
             });
             self.update_component(&component.name, |state| {
                 (state.healthy_with, state.restart_digest) =

@@ -68,6 +68,9 @@ pub struct ComponentState {
     pub restart_digest: Option<Digest>,
     /// A start whose outcome is not known yet.
     pub intent: Option<StartIntent>,
+    /// Whether the live config was written after the process last read it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_reload: bool,
     /// Whether the node is a member of the component's cluster.
     pub member: bool,
     /// Which bootstrap of that cluster the node joined: 0 for the first, 1 after one re-bootstrap, etc.

@@ -37,6 +37,7 @@ fn component(text: &str, wave: u32, requires: &[&str], version: u32) -> Componen
         config: BTreeMap::from([("a.conf".to_owned(), format!("version = {version}"))]),
         reload: std::collections::BTreeSet::new(),
         bootstrap_config: std::collections::BTreeMap::new(),
+        live_config: std::collections::BTreeMap::new(),
         unit: Some(format!("[Service]\nExecStart=/opt/castrum/active/{text}/store/run\n")),
         membership: None,
         outputs: BTreeMap::new(),
@@ -45,6 +46,8 @@ fn component(text: &str, wave: u32, requires: &[&str], version: u32) -> Componen
         availability: None,
         credentials: None,
         digest: Digest::of(b""),
+        secrets: None,
+        sealed: None,
         digests: castrum_model::manifest::DigestCache::default(),
     }
 }
@@ -320,6 +323,22 @@ fn crashing_process_is_not_healthy_between_crashes() {
 }
 
 #[test]
+fn oneshot_unit_is_starting_while_it_runs_and_healthy_as_soon_as_it_succeeds() {
+    let unit = Some("[Service]\nType=oneshot\nRemainAfterExit=yes\n".to_owned());
+    let task = ComponentManifest { unit, checks: Vec::new(), ..component("task", 1, &[], 1) };
+    let (manifest, mut facts) = (manifest(Role::Agent, 1, vec![task]), NodeFacts::default());
+    let _ = converge(&manifest, &mut facts);
+    for (state, restarts, expected) in
+        [(UnitState::Activating, 0, Phase::Starting), (UnitState::Active, 2, Phase::Healthy)]
+    {
+        let unit = &mut facts.components.get_mut(&name("task")).expect("installed").unit;
+        (unit.state, unit.restarts, unit.since) = (state, restarts, NOW);
+        let decision = decide(&manifest, &facts, NOW);
+        assert_eq!((decision.actions.len(), phase(&decision, "task")), (0, expected));
+    }
+}
+
+#[test]
 fn new_manifest_restarts_a_crash_looping_unit() {
     let mut facts = NodeFacts::default();
     let _ = converge(&pair(1), &mut facts);
@@ -472,7 +491,11 @@ fn restore_runs_once_per_id_while_the_process_is_stopped() {
         let _ = converge(&restoring(1, role, None), &mut facts);
         let with_restore = restoring(2, role, Some("one"));
         let rounds = describe(&converge(&with_restore, &mut facts));
-        assert_eq!(rounds[..4], ["fetch base", "stop base", "restore base", "start base"], "{role}");
+        assert_eq!(
+            rounds[..6],
+            ["fetch base", "stop top", "stop base", "restore base", "start base", "start top"],
+            "{role}"
+        );
         assert_eq!(describe(&converge(&with_restore, &mut facts)), NONE, "the restore runs only once");
         assert_eq!(has(&facts), role == Role::Master, "masters keep the snapshot for other nodes");
         let _ = converge(&restoring(3, role, None), &mut facts);
@@ -489,6 +512,7 @@ fn interrupted_restore_resumes_from_any_unit_state() {
     let _ = converge(&restoring(1, Role::Master, None), &mut facts);
     let with_restore = restoring(2, Role::Master, Some("one"));
     facts.blobs.insert(Digest::of(b"snapshot"));
+    facts.components.get_mut(&name("top")).expect("installed").unit.state = UnitState::Inactive;
     let unit = |facts: &mut NodeFacts, state| {
         facts.components.get_mut(&name("base")).expect("installed").unit.state = state;
         decide(&with_restore, facts, NOW)
@@ -512,7 +536,9 @@ const NONE: [&str; 0] = [];
 mod bake;
 mod digests;
 mod drains;
+mod live_config;
 mod machine;
 mod membership;
 pub(crate) mod model;
 mod reloads;
+mod secrets;

@@ -1,13 +1,14 @@
 //! Runs the actions that [`castrum_agent_core`] decides on. This module makes no decisions of its own.
 
 mod activation;
-mod availability;
+pub(crate) mod availability;
 mod bundle;
 pub(crate) mod call;
-mod decommission;
 pub mod facts;
+mod live_config;
 mod membership;
 mod script;
+mod secrets;
 #[cfg(test)]
 mod tests;
 
@@ -15,8 +16,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use castrum_agent_core::{Action, store_name};
+use castrum_model::availability::{Availability, RemainingWorkloads};
 use castrum_model::manifest::Manifest;
-use castrum_model::names::{ComponentName, Digest};
+use castrum_model::names::{ComponentName, Digest, Role};
 use castrum_model::preflight::Measurements;
 
 use crate::api::Context;
@@ -35,9 +37,8 @@ use activation::{activate, configure, create_data_dir, unit_link, write_bootstra
 use bundle::{UnpackError, unpack};
 use membership::{JoinError, join, leave, wait_until_joined};
 use script::{RESTORE_TIMEOUT, ScriptError, lock_scripts, restore, run_member_operation};
+use secrets::{SecretsError, write_secret_files};
 
-pub(crate) use availability::NodeMembers;
-pub(crate) use decommission::DRAIN_WAIT;
 pub(crate) use membership::read_output;
 
 /// Why an action failed.
@@ -64,8 +65,12 @@ pub enum ActionError {
     MemberOperation(#[source] ScriptError),
     #[error("failed to request a change of this node's availability")]
     Availability(#[from] MasterRequestError),
+    #[error("failed to change this master's availability: {0}")]
+    OwnAvailability(String),
     #[error("failed to access the artifact store")]
     ArtifactStore(#[from] ArtifactStoreError),
+    #[error("failed to decrypt the component's secret files")]
+    Secrets(#[from] SecretsError),
     #[error("failed to install new credentials")]
     Credentials(#[from] CredentialsError),
     /// The manifest changed after the action was decided, and no longer contains the named item.
@@ -102,14 +107,28 @@ impl ActionExecutor {
         Ok(measurements)
     }
 
+    /// Asks a master to set this node's availability. Returns the workloads that a drain still waits for.
+    pub async fn set_availability(
+        &self,
+        component: &ComponentName,
+        desired: Availability,
+    ) -> Result<RemainingWorkloads, ActionError> {
+        let Context { identity, cluster, peers, .. } = &*self.context;
+        if identity.role != Role::Master {
+            return Ok(cluster.request_availability(component, desired).await?);
+        }
+        let request = peers.set_availability(component.clone(), identity.node.clone(), desired);
+        request.await.map_err(ActionError::OwnAvailability)
+    }
+
     pub async fn perform(&self, manifest: &Manifest, action: &Action) -> Result<(), ActionError> {
         let Self { paths, context, tls, systemd } = self;
         let find = |name: &ComponentName| {
             manifest.component(name).ok_or_else(|| ActionError::Outdated(name.to_string()))
         };
         match action {
-            // Preflight changes nothing; `measure` handles it.
-            Action::Preflight { .. } => {}
+            // These return a value, so `measure` and `set_availability` handle them.
+            Action::Preflight { .. } | Action::SetAvailability { .. } => {}
             Action::Fetch { blob, .. } => drop(context.artifact_store.fetch(blob).await?),
             Action::Unpack { component, blob } => {
                 let bundle = self.verified_blob(&blob.digest).await?;
@@ -122,7 +141,15 @@ impl ActionExecutor {
                 let directory = directory.ok_or_else(|| ActionError::Outdated(path.clone()))?;
                 create_data_dir(paths, directory, accounts::ids(paths, &directory.owner)?)?;
             }
-            Action::Configure { component, tree } => configure(paths, find(component)?, tree)?,
+            Action::Configure { component, tree } => {
+                let component = find(component)?;
+                configure(paths, component, tree, |dir| {
+                    write_secret_files(&context.identity, component, dir)
+                })?;
+            }
+            Action::WriteLiveConfig { component, .. } => {
+                live_config::write(paths, component, &find(component)?.live_config)?;
+            }
             Action::AuthorizeKeys => set_access_keys(paths, &manifest.authorized_keys)?,
             Action::InstallCredentials { credentials } => {
                 let entry = manifest.credentials.as_ref().filter(|entry| entry.digest == *credentials);
@@ -140,8 +167,12 @@ impl ActionExecutor {
                 systemd.restart(component).await?;
             }
             Action::ReloadUnit { component, .. } => systemd.reload_unit(component).await?,
+            Action::ReloadLiveConfig { component, .. } => systemd.reload_live_config(component).await?,
             Action::Stop { component } => systemd.stop(component).await?,
-            Action::Forget { component } => remove(&unit_link(paths, component))?,
+            Action::Forget { component } => {
+                remove(&unit_link(paths, component))?;
+                remove(&live_config::directory(paths, component))?;
+            }
             Action::Restore { component, id } => {
                 let restored = find(component)?;
                 let entry = restored.restore.as_ref().filter(|restore| restore.id == *id);
@@ -163,9 +194,6 @@ impl ActionExecutor {
                 leave(paths, systemd, tls, find(component)?).await?;
             }
             Action::Join { component } => join(context, tls, find(component)?).await?,
-            Action::SetAvailability { component, desired } => {
-                context.cluster.request_availability(component, *desired).await?;
-            }
             Action::CollectGarbage { stores, configs, releases, blobs } => {
                 let garbage: Vec<PathBuf> =
                     [(paths.releases(), releases), (paths.store(), stores), (paths.config(), configs)]

@@ -22,7 +22,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use castrum_model::availability::{Availability, DecommissionProgress, DecommissionStep};
+use castrum_model::availability::{Availability, DecommissionProgress, DecommissionStep, RemainingWorkloads};
 use castrum_model::manifest::Peer;
 use castrum_model::names::{ComponentName, Digest, NodeName, Role};
 use castrum_model::preflight::Preflight;
@@ -75,7 +75,7 @@ pub trait PeerService: Send + Sync {
         component: ComponentName,
         node: NodeName,
         availability: Availability,
-    ) -> PeerFuture<'_, ()>;
+    ) -> PeerFuture<'_, RemainingWorkloads>;
 
     /// Removes the entries of `node` from the component's member list, except the one with the ID `keep`.
     fn remove_stale_members(
@@ -154,7 +154,7 @@ pub struct Context {
     pub identity: Arc<Identity>,
     pub artifact_store: Arc<ArtifactStore>,
     tls: Tls,
-    peers: Arc<dyn PeerService>,
+    pub(crate) peers: Arc<dyn PeerService>,
     status: watch::Receiver<NodeStatus>,
     pub(crate) cluster: Arc<Cluster>,
     agents: AgentBinaries,

@@ -38,13 +38,7 @@ impl Client {
         Ok(Endpoint::for_agent(&self.tls, SocketAddr::new(peer.address, self.port), server))
     }
 
-    /// Makes one call on a new connection. A status other than 2xx is an error.
-    pub(crate) async fn call(&self, peer: &Peer, call: Call<'_>) -> Result<HttpResponse, HttpError> {
-        let response = Connection::default().call(self, peer, call).await?;
-        check_status(&self.endpoint(peer)?.name, &response)?;
-        Ok(response)
-    }
-
+    /// Makes one call on a new connection, and parses the response. A status other than 2xx is an error.
     pub(crate) async fn json<T: DeserializeOwned>(
         &self,
         peer: &Peer,

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use castrum_model::availability::Availability;
+use castrum_model::availability::{Availability, RemainingWorkloads};
 use castrum_model::manifest::Peer;
 use castrum_model::names::{ComponentName, Digest, NodeName};
 use futures_util::future::join_all;
 use hyper::Method;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tracing::debug;
 
 use crate::client::{Call, Client, MasterSelector};
@@ -21,8 +22,8 @@ const HOLDERS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size limit for a master's response to `GET /v1/nodes`, in bytes.
 const NODES_LIMIT: usize = 256 * 1024;
 
-/// The timeout for asking one master to update this node's entries in a component's member list.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The timeout for asking one master to run an availability script, which may take 45 s.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(50);
 
 /// Why a request to the masters failed.
 #[derive(Debug, thiserror::Error)]
@@ -50,7 +51,7 @@ impl Cluster {
         &self,
         component: &ComponentName,
         availability: Availability,
-    ) -> Result<(), MasterRequestError> {
+    ) -> Result<RemainingWorkloads, MasterRequestError> {
         self.put(&format!("/v1/availability/{component}/{}", self.node), &availability).await
     }
 
@@ -63,11 +64,15 @@ impl Cluster {
         self.put(&format!("/v1/member/{component}/{}", self.node), &keep).await
     }
 
-    async fn put(&self, path: &str, body: &impl Serialize) -> Result<(), MasterRequestError> {
+    async fn put<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<T, MasterRequestError> {
         let mut last_error = MasterRequestError::NoMaster;
         for master in self.masters.all() {
-            match self.client.call(&master, Call::with_body(Method::PUT, path, body, CHANGE_TIMEOUT)).await {
-                Ok(_) => return Ok(()),
+            match self.client.json(&master, Call::with_body(Method::PUT, path, body, CHANGE_TIMEOUT)).await {
+                Ok(response) => return Ok(response),
                 Err(error) => last_error = MasterRequestError::Refused(error),
             }
         }

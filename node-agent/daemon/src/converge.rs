@@ -12,18 +12,15 @@ mod agent_update;
 mod journal;
 mod peers;
 mod status;
-mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use castrum_agent_core::{
-    Action, BakeOutcome, ComponentFacts, ComponentObservation, NodeMachine, Now, Observation, Rejection,
-    Round,
+    Action, BakeOutcome, ComponentObservation, NodeMachine, Now, Observation, Rejection, Round,
 };
-use castrum_model::availability::Availability;
-use castrum_model::call::Call;
+use castrum_model::availability::{Availability, RemainingWorkloads};
 use castrum_model::manifest::{ComponentManifest, Manifest, SignedManifest};
 use castrum_model::names::{ComponentName, Digest, Role, Timestamp};
 use castrum_model::preflight::Measurements;
@@ -45,7 +42,6 @@ use journal::read_journal;
 pub use peers::PeerHandler;
 use status::StatusPublisher;
 pub use status::first_status;
-use workload::WorkloadCounter;
 
 /// The longest wait for the next round after a failed one, in milliseconds.
 const RETRY_ROUND_MS: u64 = 5_000;
@@ -54,6 +50,9 @@ const COLLECT_EVERY_MS: u64 = 3_600_000;
 /// How long a backup snapshot is kept after the last manifest stops referencing it. Another node may be about
 /// to restore from it.
 const SNAPSHOT_GRACE: Duration = Duration::from_secs(15);
+
+/// How often a drained node checks that it still has no workloads.
+const RECOUNT_EVERY: Duration = Duration::from_mins(1);
 
 /// Why a round failed.
 #[derive(Debug, thiserror::Error)]
@@ -69,6 +68,8 @@ struct FinishedAction {
     action: Action,
     /// The measurements, which only a preflight action returns, or the action's error.
     result: Result<Option<Measurements>, String>,
+    /// The answer to an availability request.
+    workloads: Option<RemainingWorkloads>,
 }
 
 /// The node's main loop.
@@ -78,7 +79,8 @@ pub struct Converger {
     machine: NodeMachine<StateFile>,
     checks: CheckRunner,
     journal_reads: JoinSet<(ComponentName, Vec<String>)>,
-    workload: WorkloadCounter,
+    /// The answer to the last drain request of each component, and when it arrived.
+    workloads: BTreeMap<ComponentName, (RemainingWorkloads, Instant)>,
     status: StatusPublisher,
     accepted: watch::Sender<Option<Arc<Manifest>>>,
     self_update: SelfUpdateState,
@@ -105,7 +107,7 @@ impl Converger {
         machine.start(&status.borrow(), monotonic());
         let converger = Self {
             checks: CheckRunner::new(Arc::clone(&executor.tls.components), history),
-            workload: WorkloadCounter::new(Arc::clone(&executor.tls.components)),
+            workloads: BTreeMap::new(),
             status: StatusPublisher::new(executor.paths.clone(), status),
             executor,
             machine,
@@ -153,7 +155,6 @@ impl Converger {
                         self.machine.set_log(&component, log);
                     }
                 }
-                (component, count) = self.workload.next_count() => self.workload.record(&component, count),
                 () = tokio::time::sleep_until(wake.into()) => {}
             }
             while let Ok(finished) = self.finished.try_recv() {
@@ -249,11 +250,13 @@ impl Converger {
                 self.spawn(&round.manifest, action);
             }
         }
-        self.workload.sync(&workloads_to_count(&round));
         self.checks.sync(self.scheduled_checks(&round));
         self.collect_relayed_blobs(&round, now.monotonic);
 
-        let pending = self.checks.is_pending() || self.workload.is_pending();
+        let uncounted = round.decision.availability.as_ref().is_some_and(|status| {
+            status.desired == Availability::Drained && status.workload.is_none() && status.note.is_none()
+        });
+        let pending = self.checks.is_pending() || uncounted;
         let warm_up_until = self.machine.warming_up(&round, pending, now.monotonic);
         if warm_up_until.is_none() {
             self.status.report(&self.machine, &round, self.executor.systemd.is_connected());
@@ -268,8 +271,10 @@ impl Converger {
             let checks = component.map_or_else(BTreeMap::new, |component| {
                 self.checks.fresh_results(&name, &component.checks, &self.invocations(&manifest, component))
             });
-            let (unit, workload) = (self.executor.systemd.snapshot(&name), self.workload.latest(&name));
-            (name, ComponentObservation { unit, checks, workload })
+            let (unit, answer) = (self.executor.systemd.snapshot(&name), self.workloads.get(&name));
+            let workloads = answer.map(|(workloads, _)| workloads.clone());
+            let recount_workload = answer.is_some_and(|(_, at)| at.elapsed() > RECOUNT_EVERY);
+            (name, ComponentObservation { unit, checks, workloads, recount_workload })
         };
         let components = self.machine.watched_components().into_iter().map(observe).collect();
         let mut files = probe(&self.executor.paths, &manifest)?;
@@ -294,17 +299,31 @@ impl Converger {
         let (executor, manifest, action, finished_sender) =
             (Arc::clone(&self.executor), Arc::clone(manifest), action.clone(), self.finished_sender.clone());
         tokio::spawn(async move {
+            let mut workloads = None;
             let result = match &action {
                 Action::Preflight { is_fresh, .. } => executor.measure(&manifest, *is_fresh).await.map(Some),
+                Action::SetAvailability { component, desired } => {
+                    executor.set_availability(component, *desired).await.map(|answer| {
+                        workloads = Some(answer);
+                        None
+                    })
+                }
                 _ => executor.perform(&manifest, &action).await.map(|()| None),
             };
             let result = result.map_err(|error| chain(&error));
             // Sending fails only when the agent is shutting down.
-            drop(finished_sender.send(FinishedAction { action, result }));
+            drop(finished_sender.send(FinishedAction { action, result, workloads }));
         });
     }
 
-    fn finish(&mut self, FinishedAction { action, result }: FinishedAction) {
+    fn finish(&mut self, FinishedAction { action, result, workloads }: FinishedAction) {
+        if let (Action::SetAvailability { component, desired }, Some(workloads)) = (&action, workloads) {
+            self.workloads.remove(component);
+            if *desired == Availability::Drained {
+                info!(%component, count = workloads.count, blocker = workloads.blocker, "counted workloads");
+                self.workloads.insert(component.clone(), (workloads, Instant::now()));
+            }
+        }
         match (self.machine.finish_action(&action, result, now()), &action) {
             (None, Action::InstallCredentials { .. }) => self.credentials_changed = true,
             (None, Action::Forget { .. }) => self.announce_manifest(),
@@ -366,20 +385,6 @@ impl Converger {
             warn!(error = chain(&error), "failed to remove unused blobs");
         }
     }
-}
-
-/// The components in which this non-master is confirmed as drained, each with the call that lists its tasks.
-fn workloads_to_count(round: &Round) -> BTreeMap<&ComponentName, &Call> {
-    let wants_drained =
-        round.decision.availability.as_ref().is_some_and(|status| status.desired == Availability::Drained);
-    if !wants_drained || round.manifest.role == Role::Master {
-        return BTreeMap::new();
-    }
-    let is_drained =
-        |facts: &ComponentFacts| facts.member && facts.availability_request.confirms(Availability::Drained);
-    let components = round.manifest.components.iter();
-    let drained = components.filter(|c| round.facts.components.get(&c.name).is_some_and(is_drained));
-    drained.filter_map(|c| Some((&c.name, &c.availability.as_ref()?.workload))).collect()
 }
 
 fn now() -> Now {

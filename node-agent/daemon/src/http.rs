@@ -24,6 +24,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 
 use crate::host::net::parse_host;
+use crate::identity::IdentityError;
 use crate::sync::Task;
 
 /// How long connecting to a peer and the TLS handshake may take together.
@@ -43,6 +44,8 @@ pub enum HttpError {
     /// The TLS handshake failed, usually because one side rejected a certificate.
     #[error("TLS handshake with {to} failed")]
     Tls { to: String, source: std::io::Error },
+    #[error("failed to load the TLS files for {to}")]
+    TlsFiles { to: String, source: Box<IdentityError> },
     /// The connection broke, or the server does not speak HTTP.
     #[error("the request to {to} failed")]
     Exchange { to: String, source: hyper::Error },

@@ -20,7 +20,9 @@ use std::{fs, io};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use castrum_model::boot::BootConfig;
-use castrum_model::manifest::{HeaderError, MANIFEST_FORMAT, Manifest, ManifestHeader, Peer, SignedManifest};
+use castrum_model::manifest::{
+    HeaderError, MANIFEST_FORMAT, Manifest, ManifestHeader, Peer, SignedManifest, TlsFiles,
+};
 use castrum_model::names::{ClusterId, Digest, NodeName, Role};
 use castrum_model::status::CertificateUse;
 use castrum_model::trust::{Validity, signing_input};
@@ -297,6 +299,28 @@ fn read_boot(root: &Path) -> Result<BootConfig, IdentityError> {
 fn certificates(kind: &'static str, all: &[String]) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
     let all = all.iter().map(|pem| CertificateDer::from_pem_slice(pem.as_bytes()));
     all.collect::<Result<_, _>>().map_err(|source| IdentityError::Pem { kind, source })
+}
+
+/// A TLS client configuration that uses only `files`, and nothing of the node's identity.
+pub(crate) fn client_from_files(files: &TlsFiles) -> Result<Arc<ClientConfig>, IdentityError> {
+    let read =
+        |path: &str| fs::read(path).map(Zeroizing::new).map_err(FileError::context("read", Path::new(path)));
+    let read_certificates = |kind, path: &str| -> Result<Vec<CertificateDer<'static>>, IdentityError> {
+        let all: Result<_, _> = CertificateDer::pem_slice_iter(&read(path)?).collect();
+        all.map_err(|source| IdentityError::Pem { kind, source })
+    };
+    let mut roots = RootCertStore::empty();
+    for authority in read_certificates("CA certificate", &files.ca)? {
+        roots.add(authority).map_err(IdentityError::Tls)?;
+    }
+    let builder = client_builder(roots)?;
+    let Some((certificate, key)) = files.certificate.as_ref().zip(files.key.as_ref()) else {
+        return Ok(Arc::new(builder.with_no_client_auth()));
+    };
+    let chain = read_certificates("client certificate", certificate)?;
+    let key = PrivateKeyDer::from_pem_slice(&read(key)?)
+        .map_err(|source| IdentityError::Pem { kind: "client key", source })?;
+    Ok(Arc::new(builder.with_client_auth_cert(chain, key).map_err(IdentityError::Tls)?))
 }
 
 fn client_builder(

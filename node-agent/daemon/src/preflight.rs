@@ -40,12 +40,14 @@ pub fn measure(
     is_fresh: bool,
     probe_ports: &BTreeSet<Port>,
 ) -> Measurements {
+    let recommended = requirements.recommended.iter().map(|recommendation| &recommendation.kernel);
+    let features = requirements.kernel.iter().chain(recommended).cloned().collect();
     let mut measurements = Measurements {
         is_fresh,
         millicpus: std::thread::available_parallelism().ok().map(|cpus| cpus.get() as u64 * 1000),
         memory_mib: memory(paths),
         disks: BTreeMap::new(),
-        kernel: kernel::measure_kernel(paths, &requirements.kernel),
+        kernel: kernel::measure_kernel(paths, &features),
         names: requirements.names.iter().map(|lookup| (*lookup, resolve(*lookup, address))).collect(),
         ports: BTreeMap::new(),
         conflicts: None,

@@ -58,7 +58,7 @@ pub trait Fleet: Send + Sync {
     /// the reason.
     async fn publish(&self, manifests: &[Publication]) -> Result<BTreeMap<NodeName, String>, Failure>;
 
-    /// Asks a master to perform one step of decommissioning a node. Returns the memberships and tasks that the
+    /// Asks a master to perform one step of decommissioning a node. Returns the memberships and workloads that the
     /// node still has. May block for a while if any remain.
     async fn decommission(
         &self,

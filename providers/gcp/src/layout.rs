@@ -81,7 +81,7 @@ impl Gcp {
         builder: &Builder<'_, Self>,
     ) -> Result<(), Failure> {
         let network = self.placement(spec.network.as_deref()).await?.network;
-        // Every managed field is present, so that an update clears those that someone else has set.
+        // Every managed field is present, so that an update clears those that were set by hand.
         let rule = |fields: Value| {
             let defaults = json!({
                 "network": network, "direction": "INGRESS", "disabled": false, "allowed": [], "denied": [],

@@ -26,6 +26,18 @@ use crate::sys;
 /// Devices that a node shares with the host. One that the host lacks is skipped.
 const DEVICES: [&str; 8] = ["null", "zero", "full", "random", "urandom", "tty", "fuse", "net/tun"];
 
+/// Host-wide kernel settings that the kubelet exits on if it can neither find nor set these values. A node sees the
+/// values in files of its own, and the host keeps its settings. See `setupKernelTunables` in Kubernetes'
+/// `pkg/kubelet/cm/container_manager_linux.go`.
+const KUBELET_SETTINGS: [(&str, &str); 6] = [
+    ("vm/overcommit_memory", "1"),
+    ("vm/panic_on_oom", "0"),
+    ("kernel/panic", "10"),
+    ("kernel/panic_on_oops", "1"),
+    ("kernel/keys/root_maxkeys", "1000000"),
+    ("kernel/keys/root_maxbytes", "25000000"),
+];
+
 /// The flags for file systems of the kernel, which hold no programs or devices.
 const RESTRICTED: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV).union(MountFlags::NOEXEC);
 const READ_ONLY: MountFlags = RESTRICTED.union(MountFlags::BIND).union(MountFlags::RDONLY);
@@ -192,6 +204,8 @@ fn make_devices(root: &Path) -> Result<(), String> {
     mount_tmpfs(&dev.join("shm"), c"mode=1777")?;
     for (name, link_target) in [
         ("ptmx", "pts/ptmx"),
+        // The kubelet exits without `/dev/kmsg`, but a node must not read or write the host's kernel log.
+        ("kmsg", "null"),
         ("fd", "/proc/self/fd"),
         ("stdin", "/proc/self/fd/0"),
         ("stdout", "/proc/self/fd/1"),
@@ -209,7 +223,12 @@ fn protect_host(root: &Path) -> Result<(), String> {
     step("protect /proc/sys", mount_bind(&settings, &settings))?;
     step("protect /proc/sys/net", mount_bind(&network, &network))?;
     step("protect /proc/sys", mount_remount(&settings, READ_ONLY, c""))?;
-    new_boot_id(root)?;
+    // A new boot id on every start makes journald and reboot detection see a new boot.
+    let boot_id = step("generate a boot id", fs::read_to_string("/proc/sys/kernel/random/uuid"))?;
+    cover_setting(root, "kernel/random/boot_id", boot_id.trim())?;
+    for (name, value) in KUBELET_SETTINGS.into_iter().filter(|(name, _)| settings.join(name).exists()) {
+        cover_setting(root, name, value)?;
+    }
     let trigger = root.join("proc/sysrq-trigger");
     if trigger.exists() {
         step("protect sysrq", mount_bind(&trigger, &trigger))?;
@@ -218,14 +237,13 @@ fn protect_host(root: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// Gives the node a new boot id on every start, so that journald and reboot detection see a new boot.
-fn new_boot_id(root: &Path) -> Result<(), String> {
-    let file = root.join("run/castrum-boot-id");
-    let target = root.join("proc/sys/kernel/random/boot_id");
-    let id = step("generate a boot id", fs::read("/proc/sys/kernel/random/uuid"))?;
-    step("write the boot id", fs::write(&file, id))?;
-    step("give the node a boot id", mount_bind(&file, &target))?;
-    step("protect the boot id", mount_remount(&target, READ_ONLY, c""))
+/// Mounts a read-only file that holds `value` over the kernel setting `name`, a path below `/proc/sys`.
+fn cover_setting(root: &Path, name: &str, value: &str) -> Result<(), String> {
+    let file = root.join(format!("run/castrum-{}", name.replace('/', "-")));
+    let (target, action) = (root.join("proc/sys").join(name), format!("cover /proc/sys/{name}"));
+    step(&action, fs::write(&file, format!("{value}\n")))?;
+    step(&action, mount_bind(&file, &target))?;
+    step(&action, mount_remount(&target, READ_ONLY, c""))
 }
 
 /// Opens the bind mount sources while host paths are still visible.

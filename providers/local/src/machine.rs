@@ -72,10 +72,10 @@ pub(crate) fn start(store: &Store, record: &Record) -> Result<()> {
     }
     preflight::raise_inotify_limit()?;
     cgroup.kill()?;
+    // Start from a new cgroup. The old one still has the cgroups of the last boot's pods, and no process can join it
+    // once the node's systemd has enabled controllers for its children.
+    cgroup.remove()?;
     cgroup.create()?;
-    if cgroup.is_frozen() {
-        cgroup.freeze(false)?;
-    }
     ip::delete(&details.veth)?;
     let spec = node_spec(store, record, details, &cgroup)?;
     let started = launch(&store.options.launcher, &spec, |pid| create_veth(store, record, details, pid));

@@ -6,7 +6,7 @@ mod membership;
 use std::sync::Arc;
 
 use castrum_agent_core::{Action, Now, Round, UnitState, apply_to_files, update_status};
-use castrum_model::availability::{Availability, DecommissionProgress, DecommissionStep};
+use castrum_model::availability::{Availability, DecommissionProgress, DecommissionStep, RemainingWorkloads};
 use castrum_model::manifest::Manifest;
 use castrum_model::names::{ClusterId, ComponentName, NodeName, Role, Timestamp};
 use castrum_model::status::{CheckResult, Phase, Verdict};
@@ -170,6 +170,7 @@ impl NodeContext<'_> {
             Action::Fetch { .. }
             | Action::Unpack { .. }
             | Action::Configure { .. }
+            | Action::WriteLiveConfig { .. }
             | Action::Activate { .. }
                 if faults.disk_full =>
             {
@@ -225,6 +226,9 @@ impl NodeContext<'_> {
             Action::Stop { component } => {
                 self.node.set_unit(component, UnitState::Inactive, self.now);
             }
+            Action::ReloadLiveConfig { component, .. } => {
+                self.log_event(|| SimEventKind::LiveConfigReloaded(component.clone()));
+            }
             Action::Forget { component } => {
                 self.node.tasks.remove(component);
             }
@@ -252,7 +256,11 @@ impl NodeContext<'_> {
     fn set_availability(&mut self, component: &ComponentName, desired: Availability) {
         self.log_event(|| SimEventKind::AvailabilitySet(component.clone(), desired));
         if desired == Availability::Drained {
-            self.node.tasks.entry(component.clone()).or_insert(self.settings.behavior(component).tasks);
+            let behavior = self.settings.behavior(component);
+            let initial = RemainingWorkloads { count: behavior.tasks, blocker: None };
+            let left = self.node.tasks.entry(component.clone()).or_insert(initial);
+            let is_blocked = left.count > 0 && behavior.undrainable_on.contains(self.name);
+            left.blocker = is_blocked.then(|| "simulated: a disruption budget blocks the drain".to_owned());
             self.schedule_task_end(component);
         } else {
             self.node.tasks.remove(component);
@@ -264,11 +272,11 @@ impl NodeContext<'_> {
     pub(crate) fn decommission(&mut self, step: DecommissionStep) -> DecommissionProgress {
         let manifest = self.node.core.manifest().cloned();
         let components = manifest.iter().flat_map(|manifest| &manifest.components);
-        let names = components.filter(|component| component.availability.is_some()).map(|c| c.name.clone());
         let mut progress = DecommissionProgress::default();
-        for component in names {
-            let is_member =
-                self.node.is_member(&component) && !self.node.run.removed_from.contains(&component);
+        for declared in components.filter(|component| component.availability.is_some()) {
+            let component = declared.name.clone();
+            let is_member = (declared.membership.is_none() || self.node.is_member(&component))
+                && !self.node.run.removed_from.contains(&component);
             if !is_member || step <= DecommissionStep::Cordon {
                 progress.members += u32::from(is_member);
                 continue;
@@ -276,10 +284,11 @@ impl NodeContext<'_> {
             if step == DecommissionStep::Drain && self.node.is_reporting() {
                 self.set_availability(&component, Availability::Drained);
             }
-            let tasks = self.node.tasks.get(&component).copied();
+            let tasks = self.node.tasks.get(&component).cloned();
             match tasks.filter(|_| step == DecommissionStep::Drain && self.node.system == OsState::Up) {
-                Some(tasks @ 1..) => {
-                    (progress.members, progress.workload) = (progress.members + 1, progress.workload + tasks);
+                Some(RemainingWorkloads { count: count @ 1.., blocker }) => {
+                    (progress.members, progress.workload) = (progress.members + 1, progress.workload + count);
+                    progress.blocker = progress.blocker.or(blocker);
                 }
                 _ => drop(self.node.run.removed_from.insert(component)),
             }
@@ -288,7 +297,8 @@ impl NodeContext<'_> {
     }
 
     fn schedule_task_end(&mut self, component: &ComponentName) {
-        let left = self.node.tasks.get(component).copied();
+        let left =
+            self.node.tasks.get(component).filter(|left| left.blocker.is_none()).map(|left| left.count);
         if left.is_some_and(|left| left > 0) && self.node.run.ending.insert(component.clone()) {
             let range = self.settings.behavior(component).end;
             let millis = self.settings.rng().within(range, ("end", self.name, component, left)).max(1);
@@ -299,7 +309,7 @@ impl NodeContext<'_> {
     fn end_task(&mut self, component: &ComponentName) {
         self.node.run.ending.remove(component);
         if let Some(left) = self.node.tasks.get_mut(component) {
-            *left = left.saturating_sub(1);
+            left.count = left.count.saturating_sub(1);
             self.schedule_task_end(component);
         }
     }

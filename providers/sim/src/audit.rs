@@ -52,6 +52,8 @@ pub enum SimEventKind {
     Failed(Action, String),
     /// A process was started or restarted.
     Started(ComponentName),
+    /// A running process reloaded its live config.
+    LiveConfigReloaded(ComponentName),
     /// The node bootstrapped or joined a component's cluster.
     Joined(ComponentName, JoinMode),
     /// The node agent attempted an update to this binary. The old one resumes if the new one fails to start.

@@ -8,6 +8,7 @@ use castrum_agent_core::{
     Action, Backend, ComponentObservation, NodeFacts, NodeMachine, NodeState, Observation, UnitSnapshot,
     UnitState, resume_status,
 };
+use castrum_model::availability::RemainingWorkloads;
 use castrum_model::boot::{BOOT_FILE, BootConfig};
 use castrum_model::manifest::{Check, ComponentManifest, Manifest};
 use castrum_model::names::{ClusterId, ComponentName, Digest, NodeName, ResourcePath, Role, Timestamp};
@@ -62,8 +63,8 @@ pub(crate) struct Node {
     /// The node's files, blobs and accounts. The other fields of `NodeFacts` are unused.
     pub(crate) files: NodeFacts,
     pub(crate) units: BTreeMap<ComponentName, Unit>,
-    /// For each component that is draining this node, the number of workload tasks that still run.
-    pub(crate) tasks: BTreeMap<ComponentName, u32>,
+    /// For each component that is draining this node, the workloads that still run.
+    pub(crate) tasks: BTreeMap<ComponentName, RemainingWorkloads>,
     /// The digest of the running node agent binary.
     #[serde(default)]
     pub(crate) agent_binary: Option<Digest>,
@@ -265,7 +266,7 @@ impl Node {
         for unit in self.units.values_mut() {
             (unit.state, unit.started_since_boot) = (UnitState::Inactive, false);
         }
-        self.tasks.values_mut().for_each(|tasks| *tasks = 0);
+        self.tasks.values_mut().for_each(|tasks| *tasks = RemainingWorkloads::default());
         self.run.boot_count += 1;
         self.run.report_scheduled = false;
         self.run.jobs.clear();
@@ -317,7 +318,8 @@ impl Node {
             let observed = ComponentObservation {
                 unit: snapshot(self.units.get(&name)),
                 checks: checks.map(|(component, checks)| checks.results_of(component)).unwrap_or_default(),
-                workload: self.tasks.get(&name).copied(),
+                workloads: self.tasks.get(&name).cloned(),
+                recount_workload: false,
             };
             (name, observed)
         };

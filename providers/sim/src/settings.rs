@@ -161,6 +161,8 @@ pub struct ComponentBehavior {
     pub breaks_with: BTreeSet<String>,
     /// Nodes on which restoring the component's data fails.
     pub unrestorable_on: BTreeSet<NodeName>,
+    /// Nodes on which a drain is blocked, so that no task ends.
+    pub undrainable_on: BTreeSet<NodeName>,
 }
 
 impl Default for Latencies {
@@ -209,6 +211,7 @@ impl Default for ComponentBehavior {
             alarmed_on: BTreeSet::new(),
             breaks_with: BTreeSet::new(),
             unrestorable_on: BTreeSet::new(),
+            undrainable_on: BTreeSet::new(),
         }
     }
 }
@@ -331,6 +334,7 @@ fn read_component(reader: Reader<'_>, defaults: &ComponentBehavior) -> Component
         alarmed_on: reader.list("alarmedOn"),
         breaks_with: reader.list("breaksWith"),
         unrestorable_on: reader.list("unrestorableOn"),
+        undrainable_on: reader.list("undrainableOn"),
     }
 }
 

@@ -5,6 +5,7 @@ mod existing_hosts;
 mod faults;
 mod host;
 mod journal;
+mod kubernetes;
 mod monitor;
 mod nodes;
 mod process;
@@ -24,6 +25,7 @@ use castrum_model::names::ClusterId;
 pub use existing_hosts::ExistingHosts;
 pub use faults::Partition;
 pub use journal::{FollowedRun, Journal, is_component_phase, is_event, is_node_event, is_step_event};
+pub use kubernetes::SETTLE_TIMEOUT;
 pub use monitor::AvailabilityMonitor;
 pub use process::{RunOutput, RunningProcess, ok_if, poll_fast_until, poll_until};
 pub use site::block_on;
@@ -178,6 +180,13 @@ impl Drop for TestCluster {
         if failing {
             eprintln!("the end of the journal:\n{}", self.journal().tail(200));
             eprintln!("the last log lines of the components:\n{}", recent_node_logs(&self.dir));
+            if std::env::var_os("CASTRUM_KEEP_FAILED").is_some() {
+                let dir = self.dir.display();
+                eprintln!(
+                    "the cluster is kept until the next test starts: cd {dir}; export XDG_CONFIG_HOME={dir}/config"
+                );
+                return;
+            }
         }
         let left = clean_up(&self.dir);
         assert!(failing || left.is_empty(), "left behind: {left:#?}");

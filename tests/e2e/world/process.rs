@@ -123,7 +123,8 @@ impl RunningProcess {
         self.child.wait().expect("the child process can be waited for");
     }
 
-    pub(super) fn output(&self, code: i32) -> RunOutput {
+    /// The output so far, with `code` as the exit code.
+    pub fn output(&self, code: i32) -> RunOutput {
         let read = |path: &Path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
         RunOutput { code, stdout: read(&self.out), stderr: read(&self.err), took: self.started.elapsed() }
     }

@@ -141,7 +141,7 @@ fn keys(definitions: &Definitions, definition: &Definition) -> String {
     for member in definitions.members(definition) {
         let key = definition.key(member);
         let description = match (definition.item.name.as_str(), key.as_str()) {
-            ("StackDocument", "apiVersion") => "Must be `castrum.stack/v1`.",
+            ("StackDocument", "apiVersion") => "Must be `castrum.stack/v2`.",
             // The other top-level keys are documented on the validated type.
             ("StackDocument", _) => definitions.field_doc("Stack", &member.name),
             _ => member.doc.as_str(),
@@ -181,10 +181,19 @@ fn bundled_stack(name: &str) -> [String; 5] {
         for (key, setting) in &component.settings {
             settings.push([
                 format!("`{name}.{key}`"),
-                code_list(serde_json::json!(setting.kind).as_str()),
+                format!("`{}`", setting.type_name()),
                 format!("`{}`", setting.default),
                 setting.description.clone(),
             ]);
+            let path = format!("stack.settings.{name}.{key}");
+            let explanation =
+                setting.schema.as_ref().and_then(|_| castrum_engine::ops::explain_stack_setting(&path));
+            for field in explanation.into_iter().flat_map(|explanation| explanation.fields) {
+                let separator = if field.path.starts_with('[') { "" } else { "." };
+                let presence = if field.required { "required" } else { "" };
+                let path = format!("`{name}.{key}{separator}{}`", field.path);
+                settings.push([path, field.kind, presence.to_owned(), field.description]);
+            }
         }
     }
     [

@@ -1,8 +1,9 @@
 //! `make bench`: measures the cost of planning and applying, and compares boot time with its critical path.
 //!
 //! Each case runs in its own process so that peak memory is measured separately. Goals are printed next to
-//! the measurements. With `--check`, a missed goal gives exit code 1. The argument `imaging` selects only the
-//! bare-metal measurements, which need root. `clouds CLOUD..` counts the API calls of these providers instead.
+//! the measurements. With `--check`, a missed goal gives exit code 1. Other arguments select
+//! entries of `BENCHMARKS`; `imaging` and `kubernetes` need root. `clouds CLOUD..` counts the API calls of these
+//! providers instead.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -21,12 +22,23 @@ use castrum_tests::cloud::{Account, Call, CallKind, Cloud};
 use castrum_tests::cluster::{Cluster, small};
 use castrum_tests::harness::{Harness, on_sim};
 use castrum_tests::state::DesiredFixture as _;
-use castrum_tests::{clouds, footprint, imaging, makespan, stack};
+use castrum_tests::{clouds, footprint, imaging, local_cluster, makespan, scale_out, stack};
 
 type Error = Box<dyn std::error::Error>;
 
 /// The measurements of one case, by name.
 type Measurements = BTreeMap<String, f64>;
+
+/// A name, and a function that measures and prints rows.
+type Benchmark = (&'static str, fn(&mut Table) -> Result<(), Error>);
+
+const BENCHMARKS: &[Benchmark] = &[
+    ("planning", report_planning),
+    ("simulation", report_simulation),
+    ("footprint", report_footprint),
+    ("imaging", report_imaging),
+    ("kubernetes", report_kubernetes),
+];
 
 fn main() -> Result<(), Error> {
     let args: Vec<String> = std::env::args().skip(1).collect();
@@ -35,30 +47,30 @@ fn main() -> Result<(), Error> {
     {
         return run_case(case, size.parse()?, world.first());
     }
-    let goals_met = if args.iter().any(|arg| arg == "imaging") {
-        let mut table = Table { met: true };
-        report_imaging(&mut table)?;
-        table.met
-    } else if args.iter().any(|arg| arg == "clouds") {
-        let mut table = Table { met: true };
+    let mut table = Table { met: true };
+    if args.iter().any(|arg| arg == "clouds") {
         for cloud in Cloud::ALL.into_iter().filter(|cloud| args.iter().any(|arg| arg == cloud.name())) {
             tokio::runtime::Runtime::new()?.block_on(report_api_calls(&mut table, cloud));
         }
-        table.met
     } else {
-        report()?
-    };
-    if args.iter().any(|arg| arg == "--check") && !goals_met {
+        let selected: Vec<_> = args.iter().map(String::as_str).filter(|arg| *arg != "--check").collect();
+        let names = BENCHMARKS.iter().map(|(name, _)| *name).collect::<Vec<_>>();
+        if let Some(unknown) = selected.iter().find(|name| !names.contains(name)) {
+            return Err(format!("unknown benchmark `{unknown}`; use one of {}", names.join(", ")).into());
+        }
+        for (_, report) in
+            BENCHMARKS.iter().filter(|(name, _)| selected.is_empty() || selected.contains(name))
+        {
+            report(&mut table)?;
+        }
+    }
+    if args.iter().any(|arg| arg == "--check") && !table.met {
         return Err("a goal was missed".into());
     }
     Ok(())
 }
 
-/// Runs every case and prints the measurements. Returns whether all goals were met.
-fn report() -> Result<bool, Error> {
-    let mut table = Table { met: true };
-    let dir = tempfile::tempdir()?;
-    report_planning(&mut table, dir.path())?;
+fn report_simulation(table: &mut Table) -> Result<(), Error> {
     let (thousand, ten_thousand) = (case("run", 1_000, None)?, case("run", 10_000, None)?);
     // Scaling is linear except for two effects: 1,000 nodes fit into the CPU caches, and each burst that
     // probes the provider's rate limit costs one more full plan.
@@ -76,6 +88,7 @@ fn report() -> Result<bool, Error> {
             goal_ratio,
         );
     }
+    report_scale_out(table)?;
     for (nodes, goal) in [(50, 1.10), (500, 1.25)] {
         let boot = case("boot", nodes, None)?;
         let label =
@@ -90,6 +103,10 @@ fn report() -> Result<bool, Error> {
         let label = format!("  API calls: {} / {} needed", value("calls"), value("needed"));
         table.print_row(&label, value("calls") / value("needed"), "", 1.05);
     }
+    Ok(())
+}
+
+fn report_footprint(table: &mut Table) -> Result<(), Error> {
     let agent = footprint::agent(&footprint::binary_path("castrum-agent"))?;
     table.print_row("agent binary size", agent.file, "MiB", 6.0);
     table.print_row("  resident memory when idle", agent.resident, "MiB", 8.0);
@@ -100,8 +117,23 @@ fn report() -> Result<bool, Error> {
         "ms",
         30.0,
     );
-    report_imaging(&mut table)?;
-    Ok(table.met)
+    Ok(())
+}
+
+fn report_kubernetes(table: &mut Table) -> Result<(), Error> {
+    let cost = local_cluster::creation_cost(&footprint::binary_path("castrum"))?;
+    table.print_row("Kubernetes on 3 local nodes, apply to healthy", cost.elapsed, "s", 90.0);
+    let label = format!("  Castrum's share: {:.1} / {:.1} CPU-s", cost.castrum_cpu, cost.total_cpu);
+    table.print_row(&label, 100.0 * cost.castrum_cpu / cost.total_cpu, "%", 15.0);
+    Ok(())
+}
+
+fn report_scale_out(table: &mut Table) -> Result<(), Error> {
+    let added = case("add", 1_000, None)?;
+    table.print_row("add a node to 1,000 (kubernetes): restarts on others", added["restarts"], "", 0.0);
+    table.print_row("  manifests published to others", added["manifests"], "", f64::INFINITY);
+    table.print_row("  time", added["seconds"], "s", f64::INFINITY);
+    Ok(())
 }
 
 fn report_imaging(table: &mut Table) -> Result<(), Error> {
@@ -158,10 +190,11 @@ async fn report_api_calls(table: &mut Table, cloud: Cloud) {
     }
 }
 
-fn report_planning(table: &mut Table, dir: &Path) -> Result<(), Error> {
+fn report_planning(table: &mut Table) -> Result<(), Error> {
+    let dir = tempfile::tempdir()?;
     let mut all = Vec::new();
     for nodes in [10_000, 100_000] {
-        let world = dir.join(format!("{nodes}.json"));
+        let world = dir.path().join(format!("{nodes}.json"));
         let fresh = case("fresh", nodes, None)?;
         let preview = case("preview", nodes, Some(&world))?;
         all.push((fresh, preview, case("converged", nodes, Some(&world))?));
@@ -238,6 +271,7 @@ fn run_case(name: &str, nodes: u32, world: Option<&String>) -> Result<(), Error>
         "converged" => bench_plan_converged(nodes, world()?)?,
         "run" => bench_run(nodes)?,
         "boot" => bench_boot(nodes),
+        "add" => bench_scale_out(nodes)?,
         "make" => bench_create(nodes),
         _ => return Err(format!("unknown case `{name}`").into()),
     };
@@ -333,6 +367,15 @@ async fn apply_and_destroy(nodes: u32) -> Result<Measurements, Error> {
     let destroy = cpu()? - before;
     assert_eq!((outcome.progress, harness.world.audit().resources), (Some(Progress::Converged), 0));
     Ok(named([("apply", apply), ("destroy", destroy), ("rss", peak_mib()?)]))
+}
+
+fn bench_scale_out(nodes: u32) -> Result<Measurements, Error> {
+    let added = scale_out::add_one_agent(nodes);
+    Ok(named([
+        ("restarts", u32::try_from(added.restarts.len())?.into()),
+        ("manifests", u32::try_from(added.manifests)?.into()),
+        ("seconds", added.elapsed.as_secs_f64()),
+    ]))
 }
 
 /// Compares the time to create machines (30 s each) under the EC2 rate limits with its lower bound.

@@ -190,6 +190,7 @@ impl InvariantChecker {
             | SimEventKind::Started(_)
             | SimEventKind::Healthy(_)
             | SimEventKind::Failed(..)
+            | SimEventKind::LiveConfigReloaded(_)
             | SimEventKind::AvailabilitySet(..)
             | SimEventKind::Decommissioned(_)
             | SimEventKind::Joined(_, JoinMode::Bootstrapped)

@@ -6,6 +6,7 @@ use castrum_model::network::Port;
 use super::Validator;
 use crate::blueprint::Group;
 use crate::document::Code;
+use crate::document::formats::parse_taint;
 use crate::document::path::{Step, steps};
 use crate::document::raw::{FieldValue, RawGroup};
 
@@ -41,10 +42,25 @@ impl Validator<'_> {
         self.check_unique(&at("zones"), group.zones.iter().map(Some), |zone| (*zone).clone());
         self.check_unique(&at("openPorts"), group.open_ports.iter().copied(), Port::to_string);
         self.disks(group);
+        self.taints(group);
         for key in group.labels.keys().filter(|key| key.starts_with("castrum")) {
             let message = format!("the label {} is reserved for Castrum", quote(key));
             let path = steps!["groups", group.name.as_str(), "labels", key.as_str()];
             self.key_error(Code::Reserved, path, &message, "labels that begin with `castrum` are reserved");
+        }
+    }
+
+    /// Kubernetes rejects a node with two taints that have the same key and effect.
+    fn taints(&mut self, group: &RawGroup) {
+        let taints = || group.taints.iter().map(|taint| parse_taint(taint));
+        let identities = taints().map(|taint| taint.map(|(key, effect)| format!("{key}:{effect}")));
+        self.check_unique(steps!["groups", group.name.as_str(), "taints"], identities, String::clone);
+        for (index, taint) in taints().enumerate() {
+            if let Some((key, _)) = taint.filter(|(key, _)| key.starts_with("castrum")) {
+                let message = format!("the taint {} is reserved for Castrum", quote(key));
+                let path = steps!["groups", group.name.as_str(), "taints", index];
+                self.error(Code::Reserved, path, &message, "taints that begin with `castrum` are reserved");
+            }
         }
     }
 
@@ -131,6 +147,8 @@ impl Validator<'_> {
             zones: group.zones.clone(),
             open_ports: group.open_ports.iter().copied().collect::<Option<_>>()?,
             labels: group.labels.clone(),
+            taints: group.taints.clone(),
+            schedulable: group.schedulable,
             settings: group.settings.clone(),
             machines,
         })

@@ -25,7 +25,7 @@ fn blueprint_with_groups(groups: &str) -> String {
 #[test]
 fn examples_are_valid() {
     let examples = [
-        include_str!("../../../examples/local.yaml"),
+        include_str!("../../../examples/swarm.yaml"),
         include_str!("../../../examples/aws.yaml"),
         include_str!("../../../examples/sim.yaml"),
         include_str!("../../../examples/ssh.yaml"),
@@ -33,11 +33,11 @@ fn examples_are_valid() {
     for example in examples {
         assert_eq!(valid_blueprint(example).1.list, []);
     }
-    let (local, _) = valid_blueprint(examples[0]);
+    let (local, _) = valid_blueprint(include_str!("../../../examples/local.yaml"));
     assert_eq!(local.name.as_str(), "demo");
     let counts: Vec<(&str, u32)> =
         local.groups.iter().map(|(name, group)| (name.as_str(), group.count)).collect();
-    assert_eq!(counts, [("agents", 1), ("masters", 3), ("public", 1)]);
+    assert_eq!(counts, [("agents", 1), ("masters", 1), ("public", 1)]);
 }
 
 #[test]
@@ -49,7 +49,7 @@ fn omitted_fields_get_their_defaults() {
     assert_eq!((workers.count, workers.site.as_str()), (1, "here"));
     assert_eq!((workers.size.cpus, workers.size.memory_mib, workers.size.disk_gib), (2, 2048, 20));
     assert_eq!(blueprint.limits, Limits::default());
-    assert_eq!(blueprint.stack.name, "swarm");
+    assert_eq!(blueprint.stack.name, "kubernetes");
 }
 
 #[test]

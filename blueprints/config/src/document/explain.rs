@@ -180,16 +180,20 @@ impl Explanation {
         for (name, setting) in &self.settings {
             let _ = writeln!(out, "  {name}: {}, default {}", setting.type_name(), setting.default);
             let _ = writeln!(out, "      {}", wrapped(setting.description.trim(), 6));
+            if setting.schema.is_some() {
+                let _ = writeln!(out, "      Details: `castrum explain stack.settings.{name}`");
+            }
         }
         out
     }
 
     fn render_fields(&self, out: &mut String) {
+        let is_setting = self.provider.is_some() || self.path.starts_with("stack.settings.");
         let path_width = self.fields.iter().map(|field| field.path.len()).max().unwrap_or(0);
         let _ = writeln!(out, "{}fields (* = required):", if self.path.is_empty() { "" } else { "\n" });
         for NestedField { path, kind, required, description } in &self.fields {
             let _ = writeln!(out, "{} {path:path_width$}  {kind}", if *required { "*" } else { " " });
-            if self.provider.is_some() && !description.is_empty() {
+            if is_setting && !description.is_empty() {
                 let _ = writeln!(out, "      {}", wrapped(description, 6));
             }
         }

@@ -82,7 +82,7 @@ pub(crate) static BLUEPRINT: Record = Record {
         Field {
             key: "stack",
             shape: Shape::Record(&STACK),
-            presence: Presence::Optional("the `swarm` stack with its default settings"),
+            presence: Presence::Optional("the `kubernetes` stack with its default settings"),
             description: "The platform that the nodes run, and its settings.",
             example: "{ name: swarm }",
         },
@@ -297,6 +297,22 @@ static GROUP: Record = Record {
             example: "{ tier: gold }",
         },
         Field {
+            key: "taints",
+            shape: Shape::List(&Shape::Text(StringFormat::Taint)),
+            presence: Presence::Default("[]"),
+            description: "Kubernetes taints, which keep workloads without a matching toleration off the nodes. Keys \
+                 that begin with `castrum` are reserved. The `swarm` stack does not support taints.",
+            example: "[\"dedicated=gpu:NoSchedule\"]",
+        },
+        Field {
+            key: "schedulable",
+            shape: Shape::Boolean,
+            presence: Presence::Optional("only nodes with the role `agent` are schedulable"),
+            description: "Whether the nodes run ordinary workloads. With schedulable masters, one machine is a \
+                 complete cluster. The `swarm` stack does not support this field.",
+            example: "true",
+        },
+        Field {
             key: "settings",
             shape: SETTINGS,
             presence: Presence::Default("{}"),
@@ -413,14 +429,41 @@ static STACK: Record = Record {
         Field {
             key: "name",
             shape: Shape::Text(StringFormat::Stack),
-            presence: Presence::Default("swarm"),
+            presence: Presence::Default("kubernetes"),
             description: "The name of a built-in stack, or the path (containing a `/`) of a directory with a `stack.yaml`.",
             example: "swarm",
         },
         Field {
+            key: "version",
+            shape: Shape::Text(StringFormat::Version),
+            presence: Presence::Optional(
+                "the pinned version, until `castrum upgrade` pins the stack's default",
+            ),
+            description: "The version of the stack. With `MAJOR.MINOR`, which needs quotes, `castrum upgrade` pins the \
+                 newest patch release.",
+            example: "\"1.34\"",
+        },
+        Field {
+            key: "channel",
+            shape: Shape::Text(StringFormat::Channel),
+            presence: Presence::Optional("`conda-forge`"),
+            description: "The name or URL of the channel from which conda packages are downloaded, such as a mirror.",
+            example: "https://mirror.example.org/conda-forge",
+        },
+        Field {
+            key: "sources",
+            shape: Shape::map("COMPONENT", StringFormat::Name, &Shape::Record(&SOURCE)),
+            presence: Presence::Default("{}"),
+            description: "Archives that replace the sources of components, such as upstream releases. The stack still \
+                 decides which paths a component keeps.",
+            example: "{}",
+        },
+        Field {
             key: "release",
             shape: Shape::Text(StringFormat::Name),
-            presence: Presence::Optional("the release that the nodes run"),
+            presence: Presence::Optional(
+                "the release that the stack names for a component, or else that of the nodes",
+            ),
             description: "The distribution release from which `castrum upgrade` pins packages.",
             example: "trixie",
         },
@@ -437,6 +480,49 @@ static STACK: Record = Record {
             presence: Presence::Default("{}"),
             description: "Settings by component. The stack defines the available settings.",
             example: "{ prometheus: { retention: 7d } }",
+        },
+    ],
+};
+
+static SOURCE: Record = Record {
+    title: "a source",
+    fields: &[
+        Field {
+            key: "url",
+            shape: Shape::Text(StringFormat::Download),
+            presence: Presence::Required,
+            description: "The URL of a tar archive, plain or compressed, or of a conda package.",
+            example: "https://mirror.example.org/kubernetes-server-linux-amd64.tar.gz",
+        },
+        Field {
+            key: "sha256",
+            shape: Shape::Text(StringFormat::Sha256),
+            presence: Presence::Required,
+            description: "The digest that the archive must have.",
+            example: "9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08",
+        },
+        Field {
+            key: "version",
+            shape: Shape::Text(StringFormat::Version),
+            presence: Presence::Optional("the version is unknown"),
+            description: "The version of the software in the archive. It is required if the stack restricts the \
+                 component's upgrades.",
+            example: "1.34.3",
+        },
+        Field {
+            key: "strip",
+            shape: Shape::Integer(0, 16),
+            presence: Presence::Default("0"),
+            description: "How many leading directories are removed from each path in the archive.",
+            example: "2",
+        },
+        Field {
+            key: "files",
+            shape: Shape::map("PATH", StringFormat::ArchivePath, &Shape::Text(StringFormat::ArchivePath)),
+            presence: Presence::Default("{}"),
+            description: "Files or directories to move, from the path that the stack expects to the path in the \
+                 archive after `strip`.",
+            example: "{ usr/bin/etcd: etcd }",
         },
     ],
 };

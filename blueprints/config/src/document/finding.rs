@@ -238,6 +238,8 @@ impl DiagnosticCollector {
     /// Returns the collected diagnostics, sorted by position.
     pub(crate) fn into_findings(mut self, file: &str) -> Findings {
         self.list.sort_by_key(|finding| (finding.line, finding.column, finding.severity));
-        Findings { file: file.to_owned(), list: self.list, omitted: self.omitted }
+        let mut findings = Findings { file: file.to_owned(), list: self.list, omitted: self.omitted };
+        findings.hide_secrets();
+        findings
     }
 }

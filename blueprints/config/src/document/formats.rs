@@ -21,6 +21,8 @@ pub(crate) enum StringFormat {
     Zone,
     LabelKey,
     LabelValue,
+    /// A Kubernetes taint: `KEY[=VALUE]:EFFECT`.
+    Taint,
     /// A host name, address or SSH alias.
     Host,
     User,
@@ -43,6 +45,14 @@ pub(crate) enum StringFormat {
     Endpoint,
     /// The URL of a file to download.
     Url,
+    /// The URL of a file or directory on a server or on this machine, without credentials or a query.
+    Download,
+    /// The name or URL of a conda channel.
+    Channel,
+    /// A relative path in an archive.
+    ArchivePath,
+    /// `MAJOR.MINOR` or `MAJOR.MINOR.PATCH`.
+    Version,
     Sha256,
 }
 
@@ -86,8 +96,13 @@ impl StringFormat {
             ),
             Self::LabelKey => (
                 "the key of a label",
-                "^[a-z]([a-z0-9._-]{0,61}[a-z0-9])?$",
-                "use 1 to 63 of a-z, 0-9, `.`, `_` and `-`, beginning with a letter",
+                "^([a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?/)?[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?$",
+                "use 1 to 63 letters, digits, `.`, `_` and `-`, optionally after a DNS name and `/`, as in `example.com/tier`",
+            ),
+            Self::Taint => (
+                "a taint",
+                "^[A-Za-z0-9._/-]+(=[A-Za-z0-9._-]*)?:(NoSchedule|PreferNoSchedule|NoExecute)$",
+                "write `KEY:EFFECT` or `KEY=VALUE:EFFECT`, with the key and value of a label and the effect `NoSchedule`, `PreferNoSchedule` or `NoExecute`",
             ),
             Self::LabelValue => (
                 "the value of a label",
@@ -157,6 +172,26 @@ impl StringFormat {
                 "^https?://[!-?A-~]+$",
                 "write an `https://` or `http://` URL without spaces, `@` or credentials",
             ),
+            Self::Download => (
+                "a URL",
+                "^(https?://|file:///)[!->A-~]+$",
+                "write an `https://`, `http://` or `file:///` URL without spaces",
+            ),
+            Self::Channel => (
+                "a conda channel",
+                "^([a-z][a-z0-9-]*|(https?://|file:///)[!->A-~]+)$",
+                "write a name such as `conda-forge`, or an `https://`, `http://` or `file:///` URL",
+            ),
+            Self::ArchivePath => (
+                "a path in an archive",
+                "^[A-Za-z0-9_][A-Za-z0-9._-]{0,62}(/[A-Za-z0-9_][A-Za-z0-9._-]{0,62}){0,7}$",
+                "write a relative path without `.` or `..`, such as `usr/bin/etcd`",
+            ),
+            Self::Version => (
+                "a version",
+                "^[0-9]+(\\.[0-9]+){1,2}$",
+                "write `MAJOR.MINOR` in quotes, or `MAJOR.MINOR.PATCH`, as in `1.34.3`",
+            ),
             Self::Range => (
                 "an IPv4 range",
                 "^[0-9]{1,3}(\\.[0-9]{1,3}){3}/[0-9]{1,2}$",
@@ -179,10 +214,8 @@ impl StringFormat {
             Self::Disk => gibibytes(text).is_some(),
             Self::Port => port(text).is_some(),
             Self::Zone => matches_charset(text, 63, alphanumeric, dotted),
-            Self::LabelKey => {
-                let lower = !text.bytes().any(|b| b.is_ascii_uppercase());
-                lower && text.starts_with(|c: char| c.is_ascii_lowercase()) && Self::Zone.accepts(text)
-            }
+            Self::LabelKey => label_key(text),
+            Self::Taint => parse_taint(text).is_some(),
             Self::LabelValue => text.is_empty() || matches_charset(text, 63, alphanumeric, dotted),
             Self::Host => host(text),
             Self::User => {
@@ -192,7 +225,13 @@ impl StringFormat {
             }
             Self::File => printable(text) && (1..=1024).contains(&text.chars().count()),
             Self::Directory => text.strip_prefix('/').is_some_and(is_safe_relative_path),
-            Self::Script => is_safe_relative_path(text),
+            Self::Script | Self::ArchivePath => is_safe_relative_path(text),
+            Self::Download => is_download_url(text),
+            Self::Channel => is_label(text) || is_download_url(text),
+            Self::Version => {
+                let is_number = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
+                matches!(text.split('.').count(), 2 | 3) && text.split('.').all(is_number)
+            }
             Self::Sentence => printable(text) && (1..=200).contains(&text.chars().count()),
             Self::PublicKey => public_key(text),
             Self::Address => text.parse::<IpAddr>().is_ok(),
@@ -214,6 +253,25 @@ impl StringFormat {
     }
 }
 
+/// The syntax is that of <https://kubernetes.io/docs/concepts/overview/working-with-objects/labels/>.
+fn label_key(text: &str) -> bool {
+    let is_name = |name: &str| matches_charset(name, 63, alphanumeric, dotted);
+    let Some((prefix, name)) = text.split_once('/') else { return is_name(text) };
+    let edge = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
+    let inner = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
+    prefix.len() <= 253
+        && prefix.split('.').all(|part| matches_charset(part, 63, edge, inner))
+        && is_name(name)
+}
+
+/// Returns the key and the effect of a valid taint.
+pub(crate) fn parse_taint(text: &str) -> Option<(&str, &str)> {
+    let (pair, effect) = text.split_once(':')?;
+    let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
+    let is_effect = matches!(effect, "NoSchedule" | "PreferNoSchedule" | "NoExecute");
+    (label_key(key) && StringFormat::LabelValue.accepts(value) && is_effect).then_some((key, effect))
+}
+
 /// Splits `s3://bucket/prefix` into store kind, bucket and prefix.
 pub(crate) fn parse_state_url(text: &str) -> Option<(ObjectStoreKind, &str, &str)> {
     let (scheme, rest) = text.split_once("://")?;
@@ -228,6 +286,13 @@ pub(crate) fn parse_state_url(text: &str) -> Option<(ObjectStoreKind, &str, &str
 
 fn after_http_scheme(text: &str) -> Option<&str> {
     text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"))
+}
+
+/// Whether `text` is an HTTP or file URL without a user or a query, either of which may hold credentials.
+pub(crate) fn is_download_url(text: &str) -> bool {
+    let is_allowed = |b: u8| b.is_ascii_graphic() && !matches!(b, b'@' | b'?');
+    let rest = after_http_scheme(text).or_else(|| text.strip_prefix("file:///"));
+    rest.is_some_and(|rest| !rest.is_empty() && rest.bytes().all(is_allowed))
 }
 
 fn endpoint(text: &str) -> bool {
@@ -351,6 +416,17 @@ mod tests {
         }
         for bad in ["4GB", "4G", "4", "GiB", "0GiB", "4gib", "99999999GiB", "é"] {
             assert_eq!(mebibytes(bad), None, "{bad}");
+        }
+    }
+
+    #[test]
+    fn taint_follows_the_kubernetes_syntax() {
+        assert_eq!(parse_taint("example.com/gpu=A100:NoExecute"), Some(("example.com/gpu", "NoExecute")));
+        assert_eq!(parse_taint("CriticalAddonsOnly:NoSchedule"), Some(("CriticalAddonsOnly", "NoSchedule")));
+        for bad in
+            ["a", "a=b", "a:Never", ":NoSchedule", "a=b c:NoSchedule", "A.b/c:NoSchedule", "a/b/c:NoSchedule"]
+        {
+            assert_eq!(parse_taint(bad), None, "{bad}");
         }
     }
 

@@ -17,7 +17,9 @@ use super::formats::{gibibytes, mebibytes, parse_state_url, port, seconds};
 use super::scalar::ScalarValue;
 use super::tree::{Kind, Node};
 use super::types::{Presence, Record, Shape};
-use crate::blueprint::{Access, CustomCheck, Limits, PreflightConfig, StackConfig, StateBackendConfig};
+use crate::blueprint::{
+    Access, CustomCheck, Limits, PreflightConfig, SourceOverride, StackConfig, StateBackendConfig,
+};
 
 /// A blueprint as written.
 #[derive(Debug, Clone)]
@@ -56,6 +58,8 @@ pub(crate) struct RawGroup {
     pub(crate) zones: Vec<String>,
     pub(crate) open_ports: Vec<Option<Port>>,
     pub(crate) labels: BTreeMap<String, String>,
+    pub(crate) taints: Vec<String>,
+    pub(crate) schedulable: Option<bool>,
     pub(crate) settings: Settings,
     /// An entry is `Absent` if it has neither an `address` nor a `name`.
     pub(crate) machines: FieldValue<Vec<FieldValue<ListedHost>>>,
@@ -168,6 +172,7 @@ pub(crate) fn read(root: Option<&Node>) -> RawBlueprint {
         settings: site.map("settings", value),
     });
     let stack = view.record("stack");
+    let sources = stack.named("sources").into_iter();
     let ignored = view.record("preflight").list("ignore").filter_map(|node| preflight_category(node.text()?));
     RawBlueprint {
         name: view.owned("name"),
@@ -175,6 +180,9 @@ pub(crate) fn read(root: Option<&Node>) -> RawBlueprint {
         groups: view.named("groups").into_iter().map(|(name, group)| read_group(name, group)).collect(),
         stack: StackConfig {
             name: stack.owned("name").unwrap_or_default(),
+            version: stack.owned("version"),
+            channel: stack.owned("channel"),
+            sources: sources.filter_map(|(name, source)| Some((name, read_source(source)?))).collect(),
             release: stack.owned("release"),
             releases: stack.map("componentReleases", |release| release.text().map(str::to_owned)),
             settings: stack.map("settings", |component| Some(read_map(component, value))),
@@ -190,6 +198,16 @@ pub(crate) fn read(root: Option<&Node>) -> RawBlueprint {
 fn read_image(image: View<'_>) -> Option<ImageSource> {
     let location = image.owned("url").or_else(|| image.owned("path"))?;
     Some(ImageSource { location, sha256: image.read("sha256", |text| text.parse().ok())? })
+}
+
+fn read_source(source: View<'_>) -> Option<SourceOverride> {
+    Some(SourceOverride {
+        url: source.owned("url")?,
+        sha256: source.read("sha256", |text| text.parse().ok())?,
+        version: source.owned("version"),
+        strip: source.number("strip")?,
+        files: source.map("files", |path| path.text().map(str::to_owned)),
+    })
 }
 
 fn read_check(check: View<'_>) -> Option<CustomCheck> {
@@ -247,6 +265,8 @@ fn read_group(name: String, group: View<'_>) -> RawGroup {
         zones: group.texts("zones"),
         open_ports: group.list("openPorts").map(|node| node.text().and_then(port)).collect(),
         labels: group.map("labels", |node| node.text().map(str::to_owned)),
+        taints: group.texts("taints"),
+        schedulable: group.node("schedulable").and_then(value).and_then(|value| value.as_bool()),
         settings: group.map("settings", value),
         machines,
     }

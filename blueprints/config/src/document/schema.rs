@@ -52,6 +52,7 @@ fn shape(value_shape: &Shape) -> Value {
     match value_shape {
         Shape::Text(format) => json!({ "type": "string", "pattern": format.spec().pattern }),
         Shape::Integer(min, max) => json!({ "type": "integer", "minimum": min, "maximum": max }),
+        Shape::Boolean => json!({ "type": "boolean" }),
         Shape::Choice(choices) => json!({ "type": "string", "enum": choices }),
         Shape::Record(inner) => record(inner),
         Shape::Map(map) => {

@@ -47,6 +47,11 @@ fn findings_of(data: &Value) -> Findings {
     read("test", format!("{data:#}").as_bytes()).findings()
 }
 
+/// Whether a step of a field's path stands for any key of a map.
+fn is_placeholder(step: &str) -> bool {
+    matches!(step, "NAME" | "COMPONENT")
+}
+
 /// Returns a copy of `data` modified at `path`. `change` receives the parent object and the key.
 fn changed(data: &Value, path: &str, change: impl Fn(&mut Value, &str)) -> Value {
     let mut data = data.clone();
@@ -54,7 +59,7 @@ fn changed(data: &Value, path: &str, change: impl Fn(&mut Value, &str)) -> Value
     let mut at = &mut data;
     for step in parents.split('.').filter(|step| !step.is_empty()) {
         let (step, is_list) = step.strip_suffix("[]").map_or((step, false), |step| (step, true));
-        at = &mut at[if step == "NAME" { "here" } else { step }];
+        at = &mut at[if is_placeholder(step) { "here" } else { step }];
         if is_list {
             at = &mut at[0];
         }
@@ -97,7 +102,7 @@ fn every_field_description_reaches_the_schema_and_explain() {
         let mut at = &schema;
         for step in path.split('.') {
             let (step, is_list) = step.strip_suffix("[]").map_or((step, false), |step| (step, true));
-            at = if step == "NAME" { &at["additionalProperties"] } else { &at["properties"][step] };
+            at = if is_placeholder(step) { &at["additionalProperties"] } else { &at["properties"][step] };
             at = if is_list { &at["items"] } else { at };
         }
         assert!(
@@ -144,7 +149,9 @@ fn parser_and_schema_reject_wrong_types() {
         for value in &wrong {
             let takes_maps =
                 matches!(field.shape, Shape::Map(map) if matches!(map.value, Shape::Free | Shape::Map(_)));
-            if value.is_object() && takes_maps {
+            if (value.is_object() && takes_maps)
+                || (value.is_boolean() && matches!(field.shape, Shape::Boolean))
+            {
                 continue;
             }
             let data = changed(&full(&BLUEPRINT), &path, |object, key| object[key] = value.clone());
@@ -181,6 +188,7 @@ groups:
   workers: { role: agent, site: here, disks: [{ size: 1GiB, mount: /a }] }
   old: { role: agent, site: rack, machines: [{ address: h }] }
   bare: { role: agent, site: there, machines: [{ name: u1 }] }
+stack: { sources: { etcd: { url: \"file:///a.tar\", sha256: cccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccc } } }
 checks: { c: { description: It passes., run: c.sh } }
 state: { url: \"s3://b/p\" }
 ";
@@ -214,6 +222,8 @@ state: { url: \"s3://b/p\" }
         ("groups.NAME.disks[].mount", "mount: /a", "mount: /b"),
         ("groups.NAME.openPorts", "count: 3", "count: 3, openPorts: [1/udp]"),
         ("groups.NAME.labels", "count: 3", "count: 3, labels: { a: b }"),
+        ("groups.NAME.taints", "count: 3", "count: 3, taints: [\"a:NoSchedule\"]"),
+        ("groups.NAME.schedulable", "count: 3", "count: 3, schedulable: true"),
         ("groups.NAME.settings", "count: 3", "count: 3, settings: { a: b }"),
         ("groups.NAME.machines[].address", "address: h", "address: i"),
         ("groups.NAME.machines[].privateAddress", "address: h", "address: h, privateAddress: 10.0.0.1"),
@@ -223,10 +233,17 @@ state: { url: \"s3://b/p\" }
         ("groups.NAME.machines[].hostKey", "address: h", "address: h, hostKey: ssh-ed25519 AAAA"),
         ("groups.NAME.machines[].name", "name: u1", "name: u2"),
         ("groups.NAME.machines[].settings", "name: u1", "name: u1, settings: { a: b }"),
-        ("stack.name", "groups:", "stack: { name: other }\ngroups:"),
-        ("stack.release", "groups:", "stack: { release: trixie }\ngroups:"),
-        ("stack.componentReleases", "groups:", "stack: { componentReleases: { etcd: trixie } }\ngroups:"),
-        ("stack.settings", "groups:", "stack: { settings: { etcd: { a: 1 } } }\ngroups:"),
+        ("stack.name", "sources:", "name: other, sources:"),
+        ("stack.version", "sources:", "version: 1.2.3, sources:"),
+        ("stack.channel", "sources:", "channel: other, sources:"),
+        ("stack.sources.COMPONENT.url", "a.tar", "b.tar"),
+        ("stack.sources.COMPONENT.sha256", "sha256: c", "sha256: d"),
+        ("stack.sources.COMPONENT.version", "a.tar\"", "a.tar\", version: 1.2.3"),
+        ("stack.sources.COMPONENT.strip", "a.tar\"", "a.tar\", strip: 1"),
+        ("stack.sources.COMPONENT.files", "a.tar\"", "a.tar\", files: { a: b }"),
+        ("stack.release", "sources:", "release: trixie, sources:"),
+        ("stack.componentReleases", "sources:", "componentReleases: { etcd: trixie }, sources:"),
+        ("stack.settings", "sources:", "settings: { etcd: { a: 1 } }, sources:"),
         ("checks.NAME.description", "It passes.", "It works."),
         ("checks.NAME.run", "c.sh", "d.sh"),
         ("checks.NAME.roles", "c.sh", "c.sh, roles: [agent]"),
@@ -255,6 +272,25 @@ state: { url: \"s3://b/p\" }
     // `apiVersion` has only one value.
     let leaves: Vec<String> = leaves.map(|(path, _)| path).filter(|path| path != "apiVersion").collect();
     assert_eq!(changes.map(|(path, ..)| path).to_vec(), leaves);
+}
+
+#[test]
+fn unquoted_minor_version_is_not_read_as_a_number() {
+    let findings =
+        check(&read("test", b"stack: { version: 1.30 }")).map(drop).expect_err("a number").render();
+    assert!(findings.contains("quote it: \"1.30\""), "{findings}");
+}
+
+#[test]
+fn url_with_credentials_is_refused_without_being_shown() {
+    for url in ["https://me:hunter2@mirror.test/c", "https://mirror.test/c?token=hunter2"] {
+        let text = format!("stack: {{ channel: \"{url}\" }}");
+        let findings = check(&read("test", text.as_bytes())).map(drop).expect_err("credentials").render();
+        assert!(
+            findings.contains("must not contain credentials") && !findings.contains("hunter2"),
+            "{findings}"
+        );
+    }
 }
 
 #[test]
@@ -334,6 +370,6 @@ fn key_in_the_wrong_section_gets_a_hint_that_names_the_right_section() {
 #[test]
 fn explain_lists_the_settings_of_the_default_stack() {
     let text = explain("stack.settings").expect("a field").render();
-    assert!(text.contains("  prometheus.retention: duration, default "), "{text}");
+    assert!(text.contains("  kubelet.extraArgs: flags, default {}"), "{text}");
     assert!(explain("stack").expect("a field").settings.is_empty());
 }

@@ -8,6 +8,7 @@ pub(crate) enum Shape {
     Text(StringFormat),
     /// A whole number, with its bounds.
     Integer(u32, u32),
+    Boolean,
     /// One of a few fixed strings.
     Choice(&'static [&'static str]),
     Record(&'static Record),
@@ -68,6 +69,7 @@ impl Shape {
         match self {
             Self::Text(format) => format.spec().title.to_owned(),
             Self::Integer(min, max) => format!("a whole number from {min} to {max}"),
+            Self::Boolean => "`true` or `false`".to_owned(),
             Self::Choice([only]) => format!("`{only}`"),
             Self::Choice(choices) => format!("one of {}", listed(choices)),
             Self::Record(_) | Self::Map(_) => "a map of keys and values".to_owned(),
@@ -85,6 +87,7 @@ impl Shape {
                 noun.to_owned()
             }
             Self::Integer(..) => "whole number".to_owned(),
+            Self::Boolean => "true or false".to_owned(),
             Self::Choice(_) => "word".to_owned(),
             Self::Record(_) => "map".to_owned(),
             Self::Map(map) => format!("map of {} to {}", map.key, map.value.kind()),
@@ -101,7 +104,7 @@ impl Shape {
             Self::Choice(choices) => Some(listed(choices)),
             Self::List(item) => item.allowed(),
             Self::Map(map) => Some(format!("{}: {}", map.key, map.key_format.spec().rule)),
-            Self::Record(_) | Self::Free => None,
+            Self::Boolean | Self::Record(_) | Self::Free => None,
         }
     }
 

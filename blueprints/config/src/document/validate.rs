@@ -53,6 +53,7 @@ impl<'a> Walker<'a> {
     fn value(&mut self, node: &'a Node, shape: &Shape, at: Span) {
         match (shape, &node.kind) {
             (_, Kind::Rejected) => {}
+            (Shape::Boolean, _) if matches!(node.scalar_value(), Some(ScalarValue::Bool(_))) => {}
             (Shape::Record(record), Kind::Map(..)) => self.record(node, record, at),
             (Shape::Map(map), Kind::Map(..)) => self.map(node, map, at),
             (Shape::List(item), Kind::List(..)) => self.list(node, item),
@@ -97,6 +98,13 @@ impl<'a> Walker<'a> {
         let is_text = resolved == Some(ScalarValue::Text);
         if is_text && format.accepts(text) {
             return;
+        }
+        if matches!(format, StringFormat::Download | StringFormat::Channel) && text.contains(['@', '?']) {
+            return self.report(|path| {
+                let message = format!("{path} must not contain credentials or a query");
+                SpanDiagnostic::new(Code::BadSecret, at, message)
+                    .hint("put the login for the server into apt's `auth.conf`; see `man apt_auth.conf`")
+            });
         }
         let code = match format {
             _ if !is_text => Code::WrongType,

@@ -1,13 +1,14 @@
-//! Renders a component's backup and membership scripts for one node.
+//! Renders a component's backup, membership, availability and command scripts for one node.
 
 use std::collections::BTreeMap;
 
+use castrum_model::availability::{AvailabilityScripts, StaleMemberScripts};
 use castrum_model::manifest::{Blob, ComponentManifest, MemberOperation, RestoreManifest};
 use castrum_model::membership::{MemberChange, MemberLists, PendingMemberChange};
 use castrum_model::names::ComponentName;
 
-use super::{ClusterContext, NodeContext, RenderError, Rendered, Renderer, Session};
-use crate::stack::{BackupScripts, ScriptKind};
+use super::{ClusterContext, NodeContext, RenderError, Rendered, Renderer, Session, TemplateExpander};
+use crate::stack::{BackupScripts, CommandKind, ScriptKind};
 
 impl Renderer {
     /// Whether `name` declares scripts that change its members, so that the lock file tracks its members.
@@ -36,6 +37,21 @@ impl Renderer {
         self.component(name)?.backup.as_ref()
     }
 
+    /// Renders a command script of the component `name` for one master.
+    ///
+    /// # Panics
+    /// If the component does not declare that script.
+    pub fn command_script(
+        &self,
+        name: &ComponentName,
+        kind: CommandKind,
+        node: &NodeContext<'_>,
+        cluster: &ClusterContext<'_>,
+    ) -> Result<String, RenderError> {
+        let template = self.component(name).and_then(|component| component.commands.template(kind));
+        self.expander(name, node, cluster).file(template.expect("the component declares the script"))
+    }
+
     /// Renders a backup script of the component `name` for one node; `None` if the component has no backup scripts.
     pub fn script(
         &self,
@@ -46,6 +62,23 @@ impl Renderer {
     ) -> Result<Option<String>, RenderError> {
         let Some(scripts) = self.backup(name) else { return Ok(None) };
         self.expander(name, node, cluster).file(scripts.template(kind)).map(Some)
+    }
+}
+
+impl TemplateExpander<'_> {
+    pub(super) fn availability(
+        &self,
+        paths: &AvailabilityScripts,
+    ) -> Result<AvailabilityScripts, RenderError> {
+        let stale_members = paths.stale_members.as_ref().map(|stale| {
+            Ok(StaleMemberScripts { identify: self.file(&stale.identify)?, prune: self.file(&stale.prune)? })
+        });
+        Ok(AvailabilityScripts {
+            set: self.file(&paths.set)?,
+            remove: self.file(&paths.remove)?,
+            stale_members: stale_members.transpose()?,
+            uncordon_after: paths.uncordon_after.clone(),
+        })
     }
 }
 

@@ -69,7 +69,7 @@ mod tests {
 
     fn validation_error(members: &str) -> String {
         let stack = format!(
-            "apiVersion: castrum.stack/v1\nname: a\nversion: 1.0.0\ndescription: A.\ncomponents:\n  store:\n    \
+            "apiVersion: castrum.stack/v2\nname: a\nversion: 1.0.0\ndescription: A.\ncomponents:\n  store:\n    \
              category: storage\n    description: A.\n    roles: [master]\n    unit: x\n    {members}\n"
         );
         let files: StackFiles = [("stack.yaml", stack.as_str()), ("x", "x")]

@@ -15,9 +15,12 @@ pub struct Setting {
     pub description: String,
     /// The value when the blueprint does not set one.
     pub default: Value,
-    /// The accepted values. Without a type, any value of the same JSON type as `default` is accepted.
+    /// The accepted values. Without a type or a `schema`, any value of the same JSON type as `default` is accepted.
     #[serde(default, rename = "type")]
     pub kind: Option<SettingType>,
+    /// A JSON Schema (draft 2020-12) that describes the accepted values, instead of `type`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schema: Option<Value>,
     /// The smallest value of an `integer`.
     #[serde(default)]
     pub min: Option<i64>,
@@ -49,11 +52,16 @@ pub enum SettingType {
     HostCidr,
     /// A list of IPv4 or IPv6 addresses of other hosts: no loopback, unspecified or multicast address.
     IpList,
+    /// `true` or `false`.
+    Boolean,
+    /// Command-line flags for the `flags` helper: a map from a name without dashes in front to a scalar, or to a list
+    /// of scalars that repeats the flag.
+    Flags,
 }
 
 impl Setting {
     /// The declared type, or else the JSON type of the default.
-    pub(crate) fn type_name(&self) -> String {
+    pub fn type_name(&self) -> String {
         match (serde_json::json!(self.kind), &self.default) {
             (Value::String(name), _) => name,
             (_, Value::Bool(_)) => "boolean".to_owned(),
@@ -70,6 +78,9 @@ impl Setting {
         if (self.min.is_some() || self.max.is_some()) && self.kind != Some(SettingType::Integer) {
             errors.push("`min` and `max` need `type: integer`".to_owned());
         }
+        if self.schema.as_ref().is_some_and(|schema| self.kind.is_some() || !schema.is_object()) {
+            errors.push("`schema` must be a map, and cannot be combined with `type`".to_owned());
+        }
         let is_range = matches!(self.kind, Some(SettingType::Cidr | SettingType::HostCidr));
         if (self.max_prefix.is_some() || self.container_range) && !is_range {
             errors.push("`maxPrefix` and `containerRange` need `type: cidr` or `type: hostCidr`".to_owned());
@@ -79,6 +90,7 @@ impl Setting {
         errors.into_iter().map(|error| format!("setting `{name}`: {error}")).collect()
     }
 
+    /// Checks `value` against the type. The engine checks a value with a `schema`, because it has the validator.
     pub(crate) fn check(&self, name: &str, value: &Value) -> Option<SettingProblem> {
         let require =
             |valid: bool, expected: &str| (!valid).then(|| SettingProblem::malformed(name, value, expected));
@@ -86,7 +98,7 @@ impl Setting {
             |range: RangeInclusive<i64>| value.as_i64().is_some_and(|number| range.contains(&number));
         let Some(kind) = self.kind else {
             let same_type = std::mem::discriminant(value) == std::mem::discriminant(&self.default);
-            return require(same_type, &format!("a value like `{}`", self.default));
+            return require(same_type || self.schema.is_some(), &format!("a value like `{}`", self.default));
         };
         match kind {
             SettingType::Integer => {
@@ -99,6 +111,11 @@ impl Setting {
                 let range = self.min.unwrap_or(i64::MIN)..=self.max.unwrap_or(i64::MAX);
                 require(within(range), &format!("a whole number{bounds}"))
             }
+            SettingType::Boolean => require(value.is_boolean(), "`true` or `false`"),
+            SettingType::Flags => require(
+                value.as_object().is_some_and(|flags| flags.iter().all(|(name, value)| is_flag(name, value))),
+                "a map such as `{ v: 2 }`, from flag names without `--` to scalars or lists of scalars",
+            ),
             SettingType::Port => require(within(1..=65_535), "a port number from 1 to 65535"),
             SettingType::Duration => require(
                 value.as_str().is_some_and(is_duration),
@@ -119,6 +136,13 @@ impl Setting {
             }
         }
     }
+}
+
+fn is_flag(name: &str, value: &Value) -> bool {
+    let is_scalar = |value: &Value| value.is_string() || value.is_number() || value.is_boolean();
+    name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
+        && value.as_array().map_or_else(|| is_scalar(value), |items| items.iter().all(is_scalar))
 }
 
 fn is_duration(text: &str) -> bool {
@@ -181,6 +205,12 @@ mod tests {
                 json!([[], ["192.0.2.1", "2001:db8::1"]]),
                 json!(["192.0.2.1", ["dns"], [1], ["127.0.0.1"], ["0.0.0.0"]]),
             ),
+            ("type: boolean", json!([true, false]), json!(["true", 1])),
+            (
+                "type: flags",
+                json!([{}, { "v": 2, "log.level": ["a", true] }]),
+                json!([["--v=2"], { "--v": 2 }, { "a b": 1 }, { "v": null }, { "v": [[1]] }]),
+            ),
             ("containerRange: false", json!([3]), json!(["3", null])),
         ];
         for (declaration, valid, invalid) in cases {
@@ -206,7 +236,8 @@ mod tests {
         for name in crate::stacks::NAMES {
             let stack = Stack::read(&crate::stacks::files(name).expect("a stack")).expect("valid");
             for (name, setting) in stack.components.values().flat_map(|component| &component.settings) {
-                assert!(setting.kind.is_some(), "add a `type` to the setting `{name}`");
+                let is_typed = setting.kind.is_some() || setting.schema.is_some();
+                assert!(is_typed, "add a `type` or a `schema` to the setting `{name}`");
             }
         }
     }

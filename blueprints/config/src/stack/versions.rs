@@ -62,7 +62,7 @@ impl VersionRule {
         if is_upgrade && gap > self.forward {
             let package = &self.package;
             let hint = format!(
-                "upgrade in smaller steps: take `{package}` from a release with an intermediate version"
+                "upgrade in smaller steps: select an intermediate version of `{package}` in the blueprint's `stack`"
             );
             return forbidden(format!("the upgrade skips too many versions. {}", self.reason), hint);
         }

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use super::{
     DiskMeasurement, KernelRequirement, Lookup, Measurements, PathMtu, PathState, PeerMeasurement,
-    PreflightCategory, PreflightFailure, Reachability, Requirements, ServedPort, Severity, SitePath,
+    PreflightCategory, PreflightFailure, Reachability, Recommendation, Requirements, ServedPort, Severity,
+    SitePath,
 };
 use crate::names::NodeName;
 use crate::network::{AGENT_PORT, Port};
@@ -157,29 +158,19 @@ impl Evaluator<'_> {
     }
 
     fn kernel(&mut self, measured: &BTreeMap<KernelRequirement, u64>) {
-        let category = PreflightCategory::Kernel;
-        for requirement in &self.requirements.kernel {
-            match (requirement, measured.get(requirement)) {
-                (_, None) => self.not_measured(category, &format!("whether the kernel has `{requirement}`")),
-                (KernelRequirement::Sysctl(name, minimum), Some(value)) if value < minimum => {
-                    let message = format!("`{name}` is {value}, but at least {minimum} is required");
-                    let hint = format!("set it with `sysctl -w {name}={minimum}`, and in `/etc/sysctl.d/`");
-                    self.error(category, message, &hint);
-                }
-                (KernelRequirement::Filesystem(name), Some(0)) => {
-                    let message = format!("the kernel does not support the `{name}` file system");
-                    let hint = format!("run `modprobe {name}`, or boot a kernel that supports it");
-                    self.error(category, message, &hint);
-                }
-                (KernelRequirement::Module(name), Some(0)) => {
-                    let message = format!("the kernel has no `{name}`, neither built in nor as a module");
-                    self.error(
-                        category,
-                        message,
-                        "boot a kernel that includes it, such as the Debian kernel",
-                    );
-                }
-                (_, Some(_)) => {}
+        let (category, requirements) = (PreflightCategory::Kernel, self.requirements);
+        for requirement in &requirements.kernel {
+            if !measured.contains_key(requirement) {
+                self.not_measured(category, &format!("whether the kernel has `{requirement}`"));
+            } else if let Some((message, hint)) = unmet_kernel_requirement(requirement, measured) {
+                self.error(category, message, &hint);
+            }
+        }
+        for Recommendation { kernel, warning } in &requirements.recommended {
+            // Several features may share a warning, which is then reported once.
+            let is_reported = self.failures.iter().any(|failure| failure.message.starts_with(warning));
+            if let Some((cause, hint)) = unmet_kernel_requirement(kernel, measured).filter(|_| !is_reported) {
+                self.warning(category, format!("{warning}: {cause}"), hint, None);
             }
         }
     }
@@ -294,6 +285,34 @@ impl Evaluator<'_> {
         let failure = self.error(PreflightCategory::Clock, message, CLOCK_HINT);
         // `Warning` sorts after `Error`, so this keeps the milder severity.
         failure.severity = failure.severity.max(severity);
+    }
+}
+
+/// The message and the hint for a kernel requirement that is not met. A missing measurement counts as 0.
+fn unmet_kernel_requirement(
+    requirement: &KernelRequirement,
+    measured: &BTreeMap<KernelRequirement, u64>,
+) -> Option<(String, String)> {
+    let value = measured.get(requirement).copied().unwrap_or_default();
+    match requirement {
+        KernelRequirement::Sysctl(name, minimum) if value < *minimum => Some((
+            format!("`{name}` is {value}, but at least {minimum} is required"),
+            format!("set it with `sysctl -w {name}={minimum}`, and in `/etc/sysctl.d/`"),
+        )),
+        KernelRequirement::Filesystem(name) if value == 0 => Some((
+            format!("the kernel does not support the `{name}` file system"),
+            format!("run `modprobe {name}`, or boot a kernel that supports it"),
+        )),
+        KernelRequirement::Module(name) if value == 0 => Some((
+            format!("the kernel has no `{name}`, neither built in nor as a module"),
+            "boot a kernel that includes it, such as the Debian kernel".to_owned(),
+        )),
+        KernelRequirement::Cgroup(name) if value == 0 => Some((
+            format!("the cgroup v2 controller `{name}` is not available"),
+            "boot the machine, or the host of a `local` site, with `systemd.unified_cgroup_hierarchy=1`"
+                .to_owned(),
+        )),
+        _ => None,
     }
 }
 

@@ -25,12 +25,24 @@ pub struct ComponentRequirements {
     pub disk_mib: u64,
     /// Required kernel features.
     pub kernel: BTreeSet<KernelRequirement>,
+    /// Kernel features without which the component still runs. A missing one causes a warning.
+    pub recommended: Vec<Recommendation>,
     /// Name lookups that must succeed on the node.
     pub names: BTreeSet<Lookup>,
     /// The packet size in bytes that must pass between nodes without fragmentation; 0 for no requirement.
     pub mtu: u32,
     /// Software that must not be on the machine before the component is installed.
     pub conflicts: Vec<Conflict>,
+}
+
+/// A recommended kernel feature.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Recommendation {
+    /// The feature, written as in `requirements.kernel`.
+    pub kernel: KernelRequirement,
+    /// The consequence for the user if the feature is missing.
+    pub warning: String,
 }
 
 /// A required kernel feature.
@@ -41,13 +53,18 @@ pub enum KernelRequirement {
     Filesystem(String),
     /// A built-in or loadable module: `module:vxlan`.
     Module(String),
+    /// A cgroup v2 controller that is available at `/sys/fs/cgroup`: `cgroup:memory`.
+    Cgroup(String),
     /// A minimum sysctl value: `sysctl:fs.inotify.max_user_instances>=128`.
     Sysctl(String, u64),
 }
 
 /// A string is not a valid kernel requirement.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not a kernel requirement: use `filesystem:NAME`, `module:NAME` or `sysctl:NAME>=NUMBER`")]
+#[error(
+    "`{0}` is not a kernel requirement: use `filesystem:NAME`, `module:NAME`, `cgroup:CONTROLLER` or \
+     `sysctl:NAME>=NUMBER`"
+)]
 pub struct KernelRequirementError(String);
 
 impl FromStr for KernelRequirement {
@@ -62,6 +79,7 @@ impl FromStr for KernelRequirement {
         match text.split_once(':') {
             Some(("filesystem", rest)) => Ok(Self::Filesystem(name(rest)?)),
             Some(("module", rest)) => Ok(Self::Module(name(rest)?)),
+            Some(("cgroup", rest)) => Ok(Self::Cgroup(name(rest)?)),
             Some(("sysctl", rest)) => {
                 let (key, minimum) = rest.split_once(">=").ok_or_else(error)?;
                 Ok(Self::Sysctl(name(key)?, minimum.parse().map_err(|_| error())?))
@@ -76,6 +94,7 @@ impl fmt::Display for KernelRequirement {
         match self {
             Self::Filesystem(name) => write!(f, "filesystem:{name}"),
             Self::Module(name) => write!(f, "module:{name}"),
+            Self::Cgroup(name) => write!(f, "cgroup:{name}"),
             Self::Sysctl(name, minimum) => write!(f, "sysctl:{name}>={minimum}"),
         }
     }
@@ -123,6 +142,8 @@ pub struct Requirements {
     /// Free disk space by directory, in MiB.
     pub disk_mib: BTreeMap<String, u64>,
     pub kernel: BTreeSet<KernelRequirement>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub recommended: Vec<Recommendation>,
     pub names: BTreeSet<Lookup>,
     pub ports: Vec<ServedPort>,
     /// The packet size in bytes that must pass between nodes without fragmentation; 0 for no requirement.

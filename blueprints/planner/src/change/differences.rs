@@ -3,16 +3,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_config::render::mentions_in;
-use castrum_config::stack::{ChangeClass, Component, NEW_BINARY_REASON, Reversibility};
+use castrum_config::stack::{ChangeClass, Component, NEW_BINARY_REASON, Reversibility, Stack, Variables};
 use castrum_model::names::{ComponentName, Role};
 use serde_json::Value;
 
 use super::{ComponentDeployment, Difference};
-use crate::lock::{AppliedConfig, Attribute};
+use crate::lock::{AppliedConfig, AppliedConfigs, Attribute};
 
 const RESTARTS_FOR_FILE: &str = "the process must restart to read the changed file";
 const RELOADS_FILE: &str = "the process reloads the changed file";
+const LIVE_FILE: &str = "the file is replaced at once, without a restart";
 const KEYS: &str = "the process reads the node's certificates and keys, which change";
 const BOOTSTRAP_ONLY: &str =
     "the value is only read when the component is bootstrapped, so the change would have no effect";
@@ -22,17 +22,27 @@ const UNRECORDED: &str = "the lock file does not record the applied configuratio
 pub(super) struct ComponentComparison<'a> {
     pub(super) name: &'a ComponentName,
     pub(super) component: &'a Component,
-    pub(super) templates: &'a BTreeMap<String, String>,
+    pub(super) stack: &'a Stack,
+    /// The applied configurations of all components.
+    pub(super) applied: &'a AppliedConfigs,
     pub(super) desired: &'a AppliedConfig,
 }
 
-/// The difference for a component that was removed from the stack.
-pub(super) fn removal(applied: &AppliedConfig) -> Difference {
+/// The difference for a component that is new in a running cluster.
+pub(super) fn addition() -> Difference {
+    Difference::new(Attribute::Added, ChangeClass::Live, "it starts once its dependencies are healthy")
+}
+
+/// The difference for a component that was disabled, or else removed from the stack.
+pub(super) fn removal(applied: &AppliedConfig, is_disabled: bool) -> Difference {
     let (class, reason) = match (applied.quorum, &applied.unit) {
         (true, _) => (ChangeClass::Forbidden, "the component is a quorum store, and its data would be lost"),
         (false, Some(_)) => (ChangeClass::Restart, "the component is stopped and its data is left in place"),
         (false, None) => (ChangeClass::Live, "the component has no running process"),
     };
+    if is_disabled {
+        return Difference::new(Attribute::Disabled, class, reason).with_hint("enable the component again");
+    }
     Difference::new(Attribute::Removed, class, reason).with_hint("add the component back to the stack")
 }
 
@@ -56,7 +66,7 @@ impl ComponentComparison<'_> {
             return vec![self.unrecorded()];
         }
         let nodes = (worst.is_empty() && differing > deployment.rekeyed).then(|| self.node_list_difference());
-        let keys = (deployment.rekeyed > 0)
+        let keys = (deployment.rekeyed > 0 && !worst.contains_key(&Attribute::Credentials))
             .then(|| Difference::new(Attribute::Credentials, self.process_impact(), KEYS));
         worst.into_values().chain(nodes).chain(keys).collect()
     }
@@ -70,10 +80,26 @@ impl ComponentComparison<'_> {
         }
         all.extend(versions);
         all.extend(self.account(before));
+        if before.credentials != self.desired.credentials {
+            let reason = "the process must restart to read its new credentials";
+            all.push(Difference::new(Attribute::Credentials, self.process_impact(), reason));
+        }
         all.extend(self.directories(before));
         let settings = changed_values(&before.settings, &self.desired.settings);
         all.extend(settings.map(|(name, from, to)| self.setting(name, from, to, before)));
+        let inputs = changed_values(&before.inputs, &self.desired.inputs);
+        all.extend(inputs.map(|(key, from, to)| self.input(key, from, to, before)));
         all.extend(self.config_files_and_unit(before));
+        if before.live_config != self.desired.live_config {
+            all.push(Difference::new(Attribute::LiveConfig, ChangeClass::Live, LIVE_FILE));
+        }
+        if before.kernel != self.desired.kernel {
+            all.push(Difference::new(
+                Attribute::Kernel,
+                ChangeClass::Restart,
+                "they are applied when the unit starts",
+            ));
+        }
         if before.bootstrap.is_some() && before.bootstrap != self.desired.bootstrap {
             let class = self.component.changes.bootstrap.unwrap_or(ChangeClass::Forbidden);
             let hint = "revert `membership.bootstrap` in the stack";
@@ -185,55 +211,90 @@ impl ComponentComparison<'_> {
     }
 
     fn setting(&self, setting: &str, from: &Value, to: &Value, before: &AppliedConfig) -> Difference {
-        let [from, to] =
-            [from, to].map(|value| value.as_str().map_or_else(|| value.to_string(), str::to_owned));
-        let (mut class, mut reason) = self.setting_impact(setting, before);
+        let [from, to] = [from, to].map(show);
+        let variables =
+            [format!("settings.{setting}"), format!("components.{}.settings.{setting}", self.name)];
+        let reads = |read: &Variables| variables.iter().any(|variable| read.contains(variable));
+        let (mut class, mut reason) = self.setting_impact(reads, before);
         let rule = self.component.changes.settings.get(setting);
         if let Some(rule) = rule {
             class = rule.class.unwrap_or(class);
             reason.clone_from(&rule.reason);
         }
-        let hint =
-            format!("set `stack.settings.{}.{setting}` back to {from}, or create a new cluster", self.name);
+        let hint = revert_hint(self.name.as_str(), setting, &from);
         let difference = Difference::new(Attribute::Setting(setting.to_owned()), class, reason)
             .with_values(from, to)
             .with_hint(hint);
         Difference { reversibility: rule.map(|rule| rule.undo).unwrap_or_default(), ..difference }
     }
 
-    /// The impact of changing a setting, inferred from the templates that read it.
-    fn setting_impact(&self, setting: &str, before: &AppliedConfig) -> (ChangeClass, String) {
-        let variable = format!("settings.{setting}");
-        let bootstrap = self.component.membership.as_ref().map(|membership| &membership.bootstrap);
-        let bootstrap =
-            bootstrap.map(|calls| serde_json::to_string(calls).expect("a component is plain data"));
-        if bootstrap.is_some_and(|text| mentions_in(&text, &variable)) {
-            return (ChangeClass::Forbidden, BOOTSTRAP_ONLY.to_owned());
-        }
-        match self.variable_impact(&[&variable], before) {
-            (ChangeClass::Live, _) => (ChangeClass::Live, "no process reads it".to_owned()),
-            (class, None) => (class, "the systemd unit uses the setting".to_owned()),
-            (ChangeClass::Reload, Some(path)) => {
-                (ChangeClass::Reload, format!("the process reloads `{path}`"))
+    /// The difference for a changed value of another component or of a node group.
+    fn input(&self, key: &str, from: &Value, to: &Value, before: &AppliedConfig) -> Difference {
+        let [from, to] = [from, to].map(show);
+        let node_field = key.strip_prefix("groups.").and_then(|rest| rest.rsplit('.').next());
+        let reads =
+            |read: &Variables| node_field.map_or(read.contains(key), |field| read.contains_node_field(field));
+        let (mut class, mut reason) = self.setting_impact(reads, before);
+        let mut hint = format!("set `{key}` back to {from}");
+        if let Some((owner, setting)) =
+            key.strip_prefix("components.").and_then(|rest| rest.split_once(".settings."))
+        {
+            hint = revert_hint(owner, setting, &from);
+            // The owner of the setting enforces its rule only if it runs both before and after the change.
+            let is_enforced = self.applied.contains_key(owner) && self.stack.components.contains_key(owner);
+            let rule =
+                self.stack.declared_component(owner).and_then(|owner| owner.changes.settings.get(setting));
+            if let Some(rule) = rule.filter(|rule| !is_enforced && rule.class == Some(ChangeClass::Forbidden))
+            {
+                class = ChangeClass::Forbidden;
+                reason.clone_from(&rule.reason);
             }
-            (class, Some(path)) => (class, format!("the process reads the setting from `{path}`")),
         }
+        Difference::new(Attribute::Input(key.to_owned()), class, reason).with_values(from, to).with_hint(hint)
     }
 
-    /// The impact of changing any of the template `variables`, and the config file that causes it
-    /// (`None` for the unit).
-    fn variable_impact(&self, variables: &[&str], before: &AppliedConfig) -> (ChangeClass, Option<&str>) {
-        let mentions = |template: &String| {
-            self.templates
-                .get(template)
-                .is_some_and(|text| variables.iter().any(|variable| mentions_in(text, variable)))
-        };
-        let files = self.component.config.iter().filter(|(_, template)| mentions(template));
-        let files = files.map(|(path, _)| (self.file_impact(path, before), Some(path.as_str())));
-        let unit =
-            self.component.unit.iter().filter(|unit| mentions(unit)).map(|_| (ChangeClass::Restart, None));
-        let worst = files.chain(unit).rev().max_by_key(|(class, _)| *class);
-        worst.unwrap_or((ChangeClass::Live, None))
+    /// The impact of changing a setting, inferred from the templates for which `reads` is true.
+    fn setting_impact(
+        &self,
+        reads: impl Fn(&Variables) -> bool,
+        before: &AppliedConfig,
+    ) -> (ChangeClass, String) {
+        let bootstrap = self.component.membership.as_ref().map(|membership| &membership.bootstrap);
+        if reads(&Variables::in_fields(&bootstrap)) {
+            return (ChangeClass::Forbidden, BOOTSTRAP_ONLY.to_owned());
+        }
+        self.variable_impact(reads, before)
+    }
+
+    /// The most disruptive impact among the templates for which `reads` is true, and its reason.
+    fn variable_impact(
+        &self,
+        reads: impl Fn(&Variables) -> bool,
+        before: &AppliedConfig,
+    ) -> (ChangeClass, String) {
+        let is_read_in = |template: &String| reads(&Variables::in_text(&self.stack.template_text(template)));
+        let mut impacts = Vec::new();
+        for (path, _) in self.component.config.iter().filter(|(_, template)| is_read_in(template)) {
+            match self.file_impact(path, before) {
+                ChangeClass::Live => {}
+                ChangeClass::Reload => {
+                    impacts.push((ChangeClass::Reload, format!("the process reloads `{path}`")));
+                }
+                class => impacts.push((class, format!("the process reads the setting from `{path}`"))),
+            }
+        }
+        if self.component.unit.iter().any(is_read_in) {
+            impacts.push((ChangeClass::Restart, "the systemd unit uses the setting".to_owned()));
+        }
+        if reads(&Variables::in_fields(&self.component.credentials)) {
+            impacts
+                .push((self.process_impact(), "the component's certificates contain the setting".to_owned()));
+        }
+        if self.component.live_config.values().any(is_read_in) {
+            impacts.push((ChangeClass::Live, LIVE_FILE.to_owned()));
+        }
+        let worst = impacts.into_iter().rev().max_by_key(|(class, _)| *class);
+        worst.unwrap_or_else(|| (ChangeClass::Live, "no process reads it".to_owned()))
     }
 
     fn config_files_and_unit(&self, before: &AppliedConfig) -> Vec<Difference> {
@@ -255,7 +316,9 @@ impl ComponentComparison<'_> {
     /// The difference when the component's own configuration is unchanged, so the cause must be the node data
     /// in its templates.
     fn node_list_difference(&self) -> Difference {
-        let (class, _) = self.variable_impact(&["node.", "masters", "nodes", "cluster."], self.desired);
+        let reads =
+            |read: &Variables| ["node", "masters", "nodes", "cluster"].iter().any(|name| read.contains(name));
+        let (class, _) = self.variable_impact(reads, self.desired);
         let reason = match class {
             ChangeClass::Live => "no process reads it",
             _ => "its files list the cluster's nodes, which have changed",
@@ -273,6 +336,14 @@ impl ComponentComparison<'_> {
         Difference::new(Attribute::Unknown, class, UNRECORDED)
             .with_hint("restore the lock file from version control")
     }
+}
+
+fn show(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+}
+
+fn revert_hint(component: &str, setting: &str, value: &str) -> String {
+    format!("set `stack.settings.{component}.{setting}` back to {value}, or create a new cluster")
 }
 
 /// The keys that both maps have with different values, each with its old and its new value.

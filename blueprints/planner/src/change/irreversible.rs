@@ -11,8 +11,8 @@ use castrum_model::names::ComponentName;
 use super::{Change, DeployedVersions, Difference};
 use crate::lock::{ClusterState, IrreversibleChange, IrreversibleChanges};
 
-/// The irreversible differences in `changes` that need a backup first, because a component with backups
-/// depends on the changed component. If no node has begun the change, an earlier backup does not count, because
+/// The irreversible differences in `changes` that need a backup first, because they can affect the data of a
+/// component with backups. If no node has begun the change, an earlier backup does not count, because
 /// data may have been written since. Returns nothing during a restore, when the data cannot be read.
 pub fn to_back_up(
     stack: &Stack,
@@ -40,10 +40,11 @@ pub fn to_back_up(
     recorded.filter(is_new).collect()
 }
 
-/// Whether `dependency` has backups, or a component with backups depends on it.
-fn affects_backed_up_data(stack: &Stack, dependency: &ComponentName) -> bool {
+/// Whether `changed` has backups, or a component with backups depends on it, or it depends on such a component and
+/// may therefore store its data there.
+fn affects_backed_up_data(stack: &Stack, changed: &ComponentName) -> bool {
     let mut backed_up = stack.components.iter().filter(|(_, component)| component.backup.is_some());
-    backed_up.any(|(name, _)| depends_on(stack, name, dependency))
+    backed_up.any(|(name, _)| depends_on(stack, name, changed) || depends_on(stack, changed, name))
 }
 
 fn depends_on(stack: &Stack, name: &ComponentName, dependency: &ComponentName) -> bool {

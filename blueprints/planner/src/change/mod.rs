@@ -127,7 +127,7 @@ impl DeployedVersions {
 }
 
 /// The components, by name, whose applied and desired configurations differ. Skips those that no node may
-/// run.
+/// run, unless they are added to a running cluster.
 pub fn changes(
     applied: &AppliedConfigs,
     stack: &Stack,
@@ -135,19 +135,27 @@ pub fn changes(
     deployed: &DeployedVersions,
 ) -> Vec<Change> {
     let names: BTreeSet<&ComponentName> = desired.keys().chain(applied.keys()).collect();
+    let is_running = applied.keys().any(|name| deployed.of_component(name).may_be_deployed());
     let change = |name: &ComponentName| {
         let (previous, deployment) =
             (applied.get(name).map_or(&[][..], Vec::as_slice), deployed.of_component(name));
-        if !deployment.may_be_deployed() {
+        let is_added = is_running
+            && previous.is_empty()
+            && deployment.differing.is_empty()
+            && deployment.up_to_date == 0;
+        if !is_added && !deployment.may_be_deployed() {
             return None;
         }
         let mut differences = match stack.components.get(name).zip(desired.get(name)) {
+            Some(_) if is_added => vec![differences::addition()],
             Some((component, desired)) => {
-                let comparison =
-                    ComponentComparison { name, component, templates: &stack.templates, desired };
+                let comparison = ComponentComparison { name, component, stack, applied, desired };
                 comparison.compare_all(previous, deployment)
             }
-            None => previous.last().map(differences::removal).into_iter().collect(),
+            None => {
+                let is_disabled = stack.disabled.contains_key(name);
+                previous.last().map(|last| differences::removal(last, is_disabled)).into_iter().collect()
+            }
         };
         differences.sort_by_key(|difference| Reverse((difference.class, difference.reversibility)));
         Some(Change {

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use castrum_config::blueprint::StackConfig;
+use castrum_config::blueprint::{Group, StackConfig};
 use castrum_config::stack::StackFiles;
 use castrum_model::manifest::Blob;
 use castrum_model::names::Digest;
@@ -16,6 +16,7 @@ use crate::lock::{Lock, LockedComponent, component_configs};
 struct Platform {
     files: StackFiles,
     stack_config: StackConfig,
+    groups: BTreeMap<GroupName, Group>,
     lock: Lock,
 }
 
@@ -29,7 +30,7 @@ impl Platform {
         let files = castrum_config::stacks::files("swarm").expect("a built-in stack");
         let stack_config = StackConfig { name: "swarm".to_owned(), ..StackConfig::default() };
         let lock = Lock::new("0123456789ab".parse().expect("an id"), "demo".parse().expect("a name"));
-        let mut platform = Self { files, stack_config, lock };
+        let mut platform = Self { files, stack_config, groups: BTreeMap::new(), lock };
         for (component, package, version) in [
             ("etcd", "etcd-server", "3.4.23-4+b4"),
             ("containerd", "containerd", "1.6.20~ds1-1+b1"),
@@ -66,11 +67,11 @@ impl Platform {
     }
 
     fn stack(&self) -> Stack {
-        Stack::read(&self.files).expect("valid")
+        Stack::read(&self.files).expect("valid").without_disabled(&self.stack_config)
     }
 
     fn configs(&self) -> BTreeMap<ComponentName, AppliedConfig> {
-        component_configs(&self.stack(), &self.stack_config, &self.lock.pins)
+        component_configs(&self.stack(), &self.stack_config, &self.groups, &self.lock.pins)
     }
 
     fn applied(&self) -> AppliedConfigs {
@@ -273,6 +274,11 @@ fn irreversible_changes_that_affect_data_are_backed_up_once() {
     let docker = |version| swarm().version("docker", "docker.io", version);
     assert_eq!(needs_backup(&docker("26.1.5+dfsg1-9"), &state), ["docker"], "docker writes the swarm's data");
     assert_eq!(needs_backup(&swarm().version("etcd", "etcd-server", "3.5.16-4"), &state), ["etcd"]);
+    let mut stack = swarm().stack();
+    stack.components.get_mut("swarm").expect("a component").backup = None;
+    stack.components.get_mut("docker").expect("a component").requires.insert("etcd".parse().expect("a name"));
+    let reported = changes(&swarm().applied(), &stack, &docker("26.1.5+dfsg1-9").configs(), &all_same());
+    assert_eq!(to_back_up(&stack, &reported, &begun(), &state).len(), 1, "docker may store data in etcd");
     assert_eq!(
         needs_backup(&swarm().version("etcd", "etcd-server", "3.4.27-1"), &state),
         [""; 0],
@@ -425,4 +431,73 @@ fn removed_component_is_stopped_unless_it_is_a_quorum_store() {
         ..DeployedVersions::default()
     };
     insta::assert_snapshot!(lines(&applied, &swarm, &deployed).join("\n"));
+}
+
+/// `swarm` with an optional component `network`, whose range Docker reads in a partial.
+fn with_optional_network() -> Platform {
+    let mut platform = Platform::swarm().replace("docker/daemon.json.hbs", "warn", "{{> network/range.hbs}}");
+    let component = "category: networking\ndescription: A.\nroles: [master]\ntask: network/task\nenabledBy: enabled\n\
+        settings: {enabled: {description: A., default: true}, range: {description: A., default: a}}\n\
+        changes: {settings: {range: {class: forbidden, reason: It is in use.}}}\nsysctls: {vm.swappiness: 1}\n";
+    let files = [
+        ("network/component.yaml", component),
+        ("network/task", "true"),
+        ("network/range.hbs", "{{components.network.settings.range}}"),
+    ];
+    platform.files.extend(files.map(|(path, text)| (path.to_owned(), text.to_owned())));
+    platform
+}
+
+#[test]
+fn optional_component_and_its_readers_report_their_causes() {
+    let (on, mut deployed) = (with_optional_network, all_same());
+    let off = || on().set("network", "enabled", false);
+    deployed
+        .components
+        .insert(name("network"), ComponentDeployment { unknown: 1, ..ComponentDeployment::default() });
+    let range = "components.network.settings.range: a -> b";
+    let cases = [
+        (on(), off(), vec!["network restart reversible: the component is disabled".to_owned()]),
+        (off(), on(), vec!["network live reversible: the component is added".to_owned()]),
+        (off(), off().set("network", "range", "b"), vec![format!("docker forbidden reversible: {range}")]),
+        (
+            on(),
+            on().set("network", "range", "b"),
+            vec![
+                format!("docker restart reversible: {range}"),
+                "network forbidden reversible: setting range: a -> b".to_owned(),
+            ],
+        ),
+        (
+            on(),
+            on().replace("network/range.hbs", "}}", "}}!").replace("network/component.yaml", ": 1}", ": 2}"),
+            vec![
+                "docker restart reversible: config file daemon.json".to_owned(),
+                "network restart reversible: kernel modules and parameters".to_owned(),
+            ],
+        ),
+    ];
+    for (before, after, expected) in cases {
+        let reported = lines(&before.applied(), &after, &deployed);
+        assert_eq!(
+            reported.iter().filter_map(|line| line.split(" -- ").next()).collect::<Vec<_>>(),
+            expected
+        );
+    }
+}
+
+#[test]
+fn changed_label_is_reported_for_the_components_that_read_it() {
+    let labelled = |tier: &str| {
+        let text = format!(
+            "apiVersion: castrum/v1\nname: a\nsites: {{a: {{provider: sim}}}}\n\
+             groups: {{masters: {{role: master, labels: {{tier: {tier}}}}}}}\n"
+        );
+        let document = castrum_config::document::read("a.yaml", text.as_bytes());
+        let groups = castrum_config::check::check(&document).expect("a valid blueprint").blueprint.groups;
+        Platform { groups, ..Platform::swarm() }
+    };
+    let reported = lines(&labelled("a").applied(), &labelled("b"), &all_same());
+    let expected = r#"docker restart reversible: groups.masters.labels: {"tier":"a"} -> {"tier":"b"}"#;
+    assert!(reported.len() == 1 && reported[0].starts_with(expected), "{reported:?}");
 }

@@ -80,6 +80,8 @@ pub(crate) struct NodeUpdate<'a> {
     pub(crate) content: Digest,
     /// The running components that the update changes.
     pub(crate) differing: Vec<&'a ComponentName>,
+    /// Whether the update changes the live config of a running component.
+    pub(crate) changes_live_config: bool,
     pub(crate) agent: AgentChange,
     /// Whether a manifest with this content is already published.
     pub(crate) published: bool,
@@ -95,6 +97,11 @@ impl NodeUpdate<'_> {
     pub(crate) fn is_due(&self) -> bool {
         let has_changes = self.agent == AgentChange::Due || !self.differing.is_empty();
         !self.published && has_changes && self.agent != AgentChange::NotUploaded && self.failed.is_none()
+    }
+
+    /// Whether the node's new live config is held back, because it comes with a change that the node has not received.
+    pub(crate) fn withholds_live_config(&self) -> bool {
+        self.changes_live_config && !self.published && self.is_behind()
     }
 
     /// Whether the node's complete desired manifest is published.

@@ -144,40 +144,40 @@ impl<'a> Infrastructure<'a> {
     /// the internet on public agents.
     fn rules(&self, to: Role) -> Vec<FirewallRule> {
         let mut rules = Vec::new();
-        let mut allow = |port: Port, sources: &[TrafficSource]| {
-            let rule = |from: &TrafficSource| FirewallRule { to, from: from.clone(), ports: port.into() };
+        let mut allow = |ports: PortRange, sources: &[TrafficSource]| {
+            let rule = |from: &TrafficSource| FirewallRule { to, from: from.clone(), ports };
             rules.extend(sources.iter().map(rule));
         };
         let nodes: Vec<_> = self.remote_nodes().chain([TrafficSource::Nodes]).collect();
         let masters = self.master_sources();
-        allow(SSH, &[TrafficSource::Admin]);
-        allow(AGENT, &nodes);
+        allow(SSH.into(), &[TrafficSource::Admin]);
+        allow(AGENT.into(), &nodes);
         match to {
-            Role::Master => allow(AGENT, &[TrafficSource::Admin]),
+            Role::Master => allow(AGENT.into(), &[TrafficSource::Admin]),
             // Private agents have no public address, so SSH goes through a master.
-            Role::Agent => allow(SSH, &masters),
+            Role::Agent => allow(SSH.into(), &masters),
             Role::PublicAgent => {}
         }
         for port in self.stack.ports(to) {
             match port.from {
                 PortScope::Node => {}
-                PortScope::Masters => allow(port.port(), &masters),
-                PortScope::Cluster => allow(port.port(), &nodes),
+                PortScope::Masters => allow(port.range(), &masters),
+                PortScope::Cluster => allow(port.range(), &nodes),
                 PortScope::Outside if to == Role::PublicAgent => {
-                    allow(port.port(), &[TrafficSource::Anywhere]);
+                    allow(port.range(), &[TrafficSource::Anywhere]);
                 }
-                PortScope::Outside => allow(port.port(), &[TrafficSource::Admin]),
+                PortScope::Outside => allow(port.range(), &[TrafficSource::Admin]),
             }
         }
         for (_, group) in self.groups().filter(|(_, group)| group.role == to) {
             for port in &group.open_ports {
-                allow(*port, &[TrafficSource::Anywhere]);
+                allow((*port).into(), &[TrafficSource::Anywhere]);
             }
         }
         for port in self.balanced_ports(to) {
             let health = Port { number: LoadBalancerSpec::health_port(port), protocol: Protocol::Tcp };
-            allow(port, &[TrafficSource::LoadBalancer]);
-            allow(health, &[TrafficSource::LoadBalancer]);
+            allow(port.into(), &[TrafficSource::LoadBalancer]);
+            allow(health.into(), &[TrafficSource::LoadBalancer]);
         }
         rules
     }
@@ -197,7 +197,7 @@ impl<'a> Infrastructure<'a> {
     /// The ports of a group's nodes that are reachable from outside: those of the stack and those that the group adds.
     fn open_ports(&self, group: &Group) -> BTreeSet<Port> {
         let external = self.stack.ports(group.role).filter(|port| port.from == PortScope::Outside);
-        external.map(ServicePort::port).chain(group.open_ports.iter().copied()).collect()
+        external.filter_map(ServicePort::port).chain(group.open_ports.iter().copied()).collect()
     }
 
     /// The name and spec of a role's load balancer, if it has one.
@@ -223,9 +223,7 @@ impl<'a> Infrastructure<'a> {
         host: Option<&ListedHost>,
         image: Option<&str>,
     ) -> BTreeMap<ResourcePath, ResourceSpec> {
-        let (index, node) = (ordinal as usize - 1, NodeName::of(name, ordinal));
-        let zones = group_zones(group, self.capabilities);
-        let zone = (!zones.is_empty()).then(|| zones[index % zones.len()].clone());
+        let (node, zone) = (NodeName::of(name, ordinal), self.zone(group, ordinal));
         let own_image = self.supports(ResourceKind::Image).then(|| self.image());
         let attached = self.attachments(group, &node, zone.as_deref());
         let mut specs: Vec<_> =
@@ -252,6 +250,12 @@ impl<'a> Infrastructure<'a> {
         };
         specs.push((node.to_string(), ResourceSpec::Machine(Box::new(spec))));
         self.with_paths(specs)
+    }
+
+    /// The zone of the group's node number `ordinal`. Nodes take the zones in turn.
+    pub(super) fn zone(&self, group: &Group, ordinal: u32) -> Option<String> {
+        let zones = group_zones(group, self.capabilities);
+        (!zones.is_empty()).then(|| zones[(ordinal as usize - 1) % zones.len()].clone())
     }
 
     fn attachments(&self, group: &Group, node: &NodeName, zone: Option<&str>) -> Attachments {
@@ -281,7 +285,7 @@ fn balancer_name(role: Role) -> Option<&'static str> {
     }
 }
 
-/// Joins rules for adjacent ports into ranges, because clouds limit the number of rules.
+/// Joins rules for adjacent or overlapping ports into ranges, because clouds limit the number of rules.
 fn merge_ranges(rules: BTreeSet<FirewallRule>) -> Vec<FirewallRule> {
     let mut merged: Vec<FirewallRule> = Vec::new();
     for rule in rules {
@@ -290,9 +294,9 @@ fn merge_ranges(rules: BTreeSet<FirewallRule>) -> Vec<FirewallRule> {
             Some(previous)
                 if (previous.to, &previous.from, previous.ports.protocol)
                     == (rule.to, &rule.from, protocol)
-                    && previous.ports.last.checked_add(1) == Some(first) =>
+                    && first <= previous.ports.last.saturating_add(1) =>
             {
-                previous.ports.last = last;
+                previous.ports.last = last.max(previous.ports.last);
             }
             _ => merged.push(rule),
         }

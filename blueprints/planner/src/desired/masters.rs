@@ -27,13 +27,21 @@ pub(super) fn still_needed(desired: &Desired, observed: &Observed) -> Vec<(NodeN
     if declared_voters * 2 >= voters.len() || declared_voters == desired.masters().count() {
         return Vec::new();
     }
-    // Borrow the labels of a declared master: if the group was only renamed, they match the old ones.
-    let labels = desired.masters().next().map(|(_, node)| node.labels.clone()).unwrap_or_default();
+    // Borrow the other fields from a declared master: if the group was only renamed, they match the old ones.
+    let declared = desired.masters().next().map(|(_, node)| node);
     let former = voters.into_iter().filter(|name| !desired.nodes.contains_key(*name)).filter_map(|name| {
-        let (machine, labels) = (machines[name.as_str()].clone(), labels.clone());
+        let machine = machines[name.as_str()].clone();
         let (group, role) = (group_of(name)?, Role::Master);
         let next_site = machine.site.clone();
-        let node = DesiredNode { role, next_role: role, group, machine, next_site, user_data: true, labels };
+        let node = DesiredNode {
+            role,
+            next_role: role,
+            group,
+            machine,
+            next_site,
+            user_data: true,
+            ..declared?.clone()
+        };
         Some((name.clone(), node))
     });
     former.collect()

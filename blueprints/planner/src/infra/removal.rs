@@ -145,5 +145,19 @@ fn has_replacement(desired: &Desired, path: &ResourcePath) -> bool {
 fn needs_no_decommission(draft: &Draft<'_>, path: &ResourcePath) -> bool {
     let machine = path.kind == ResourceKind::Machine && !has_replacement(draft.desired, path);
     let gone = draft.observed.decommissioning.get(path.name.as_str()) == Some(&DecommissionStage::Removed);
-    !machine || gone || draft.desired.state.bootstrap_nodes().is_empty()
+    !machine || gone || (draft.desired.state.bootstrap_nodes().is_empty() && !is_registering_nodes(draft))
+}
+
+/// Whether nodes may be registered in a component that can drain them. A component without `membership` has no
+/// bootstrap node, so it counts unless every master reports that it is not installed yet.
+pub(crate) fn is_registering_nodes(draft: &Draft<'_>) -> bool {
+    let Desired { renderer, state, .. } = draft.desired;
+    renderer.names().filter(|name| renderer.has_availability(name)).any(|name| {
+        if renderer.has_membership(name) {
+            return !state.bootstrap_nodes().is_empty();
+        }
+        let mut heartbeats = draft.desired.masters().map(|(master, _)| draft.observed.heartbeat(master));
+        heartbeats
+            .any(|heartbeat| heartbeat.is_none_or(|heartbeat| heartbeat.status.components.contains_key(name)))
+    })
 }

@@ -299,7 +299,7 @@ fn refusal(draft: &Draft<'_>) -> Option<FailureReason> {
             return Some(FailureReason::StoreRunsElsewhere { store: store.clone(), node: node.clone() });
         }
     }
-    if desired.state.bootstrap_nodes().is_empty() {
+    if !desired.is_bootstrapped() {
         return None;
     }
     // The cluster was bootstrapped, and only a restore may bootstrap it a second time.

@@ -4,11 +4,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_config::blueprint::StackConfig;
+use castrum_config::blueprint::{Group, StackConfig};
 use castrum_config::stack::{CheckTemplate, Component, DataDirectory, Reversibility, Source, Stack};
-use castrum_model::names::{ComponentName, Digest, Role};
+use castrum_model::names::{ComponentName, Digest, GroupName, Role};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{Lock, Pins};
 
@@ -19,6 +19,10 @@ pub type AppliedConfigs = BTreeMap<ComponentName, Vec<AppliedConfig>>;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(tag = "kind", content = "name", rename_all = "kebab-case")]
 pub enum Attribute {
+    /// The component was enabled, or added to the stack.
+    Added,
+    /// A setting disables the component.
+    Disabled,
     /// The component was removed from the stack.
     Removed,
     Credentials,
@@ -37,6 +41,12 @@ pub enum Attribute {
     Directory(String),
     /// The stack setting with this name.
     Setting(String),
+    /// A value outside the component that its templates read, by its key in [`AppliedConfig::inputs`].
+    Input(String),
+    /// The files that change without a restart or a rollout.
+    LiveConfig,
+    /// The kernel modules and parameters.
+    Kernel,
     /// The config file at this path.
     ConfigFile(String),
     Unit,
@@ -51,6 +61,8 @@ pub enum Attribute {
 impl std::fmt::Display for Attribute {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
+            Self::Added => write!(f, "the component is added"),
+            Self::Disabled => write!(f, "the component is disabled"),
             Self::Removed => write!(f, "the component is no longer in the stack"),
             Self::Credentials => write!(f, "certificates and keys"),
             Self::Files => write!(f, "files"),
@@ -62,6 +74,9 @@ impl std::fmt::Display for Attribute {
             Self::Account => write!(f, "account"),
             Self::Directory(name) => write!(f, "directory {name}"),
             Self::Setting(name) => write!(f, "setting {name}"),
+            Self::Input(key) => write!(f, "{key}"),
+            Self::LiveConfig => write!(f, "live config files"),
+            Self::Kernel => write!(f, "kernel modules and parameters"),
             Self::ConfigFile(name) => write!(f, "config file {name}"),
             Self::Unit => write!(f, "unit"),
             Self::Nodes => write!(f, "nodes of the cluster"),
@@ -97,13 +112,26 @@ pub struct AppliedConfig {
     pub bundle: Option<Digest>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub account: Option<String>,
+    /// The digest of the component's `credentials` section.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub credentials: Option<Digest>,
     /// The owner and mode of each data directory, by path.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub directories: BTreeMap<String, String>,
     /// The settings, including defaults.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, Value>,
-    /// The digest of each config file template, by path in the config tree.
+    /// The values outside the component that its templates read. The keys are `components.NAME.enabled`,
+    /// `components.NAME.settings.SETTING` and `groups.NAME.FIELD`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub inputs: BTreeMap<String, Value>,
+    /// The digest of the templates of the live config files.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub live_config: Option<Digest>,
+    /// The digest of the kernel modules and parameters.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kernel: Option<Digest>,
+    /// The digest of each config file template with its partials, by path in the config tree.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub config: BTreeMap<String, Digest>,
     /// The config files that the process can reload without a restart.
@@ -115,7 +143,7 @@ pub struct AppliedConfig {
     /// The digest of the calls that bootstrap the component's cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bootstrap: Option<Digest>,
-    /// The digest of the parts whose change restarts nothing: checks, outputs, join calls and dependencies.
+    /// The digest of the parts whose change restarts nothing: checks, outputs, join calls, availability scripts and dependencies.
     pub metadata: Digest,
 }
 
@@ -123,11 +151,14 @@ pub struct AppliedConfig {
 pub fn component_configs(
     stack: &Stack,
     stack_config: &StackConfig,
+    groups: &BTreeMap<GroupName, Group>,
     pins: &Pins,
 ) -> BTreeMap<ComponentName, AppliedConfig> {
     let components = stack.components.iter();
     components
-        .map(|(name, component)| (name.clone(), component_config(stack, name, component, stack_config, pins)))
+        .map(|(name, component)| {
+            (name.clone(), component_config(stack, name, component, stack_config, groups, pins))
+        })
         .collect()
 }
 
@@ -136,16 +167,20 @@ fn component_config(
     name: &ComponentName,
     component: &Component,
     stack_config: &StackConfig,
+    groups: &BTreeMap<GroupName, Group>,
     pins: &Pins,
 ) -> AppliedConfig {
-    let overrides = stack_config.settings.get(name.as_str());
-    let setting = |setting: &String, default: &Value| {
-        overrides.and_then(|overrides| overrides.get(setting)).unwrap_or(default).clone()
+    let digest = |path: &String| Digest::of(stack.template_text(path).as_bytes());
+    let digests = |files: &BTreeMap<String, String>| -> BTreeMap<String, Digest> {
+        files.iter().map(|(path, template)| (path.clone(), digest(template))).collect()
     };
-    let digest =
-        |path: &String| Digest::of(stack.templates.get(path).map(String::as_bytes).unwrap_or_default());
+    let kernel_setup = component.kernel_setup();
     let membership = component.membership.as_ref();
     let join_calls = membership.map(|membership| (&membership.member, &membership.join));
+    let availability = component
+        .availability
+        .as_ref()
+        .map(|scripts| (scripts.scripts().map(digest).collect::<Vec<_>>(), &scripts.uncordon_after));
     let without_description =
         |check: &CheckTemplate| CheckTemplate { description: String::new(), ..check.clone() };
     let checks: Vec<_> = component.checks.iter().map(without_description).collect();
@@ -159,24 +194,70 @@ fn component_config(
         versions: versions(component, pins, name),
         bundle: pins.components.get(name).and_then(|locked| Some(locked.bundle.as_ref()?.digest.clone())),
         account: component.account.clone(),
+        credentials: component.credentials.as_ref().map(Digest::of_json),
         directories: component.directories.iter().map(directory).collect(),
-        settings: component.settings.iter().map(|(n, s)| (n.clone(), setting(n, &s.default))).collect(),
-        config: component.config.iter().map(|(path, template)| (path.clone(), digest(template))).collect(),
+        settings: stack.settings(name.as_str(), stack_config),
+        inputs: inputs(stack, name, stack_config, groups),
+        live_config: (!component.live_config.is_empty())
+            .then(|| Digest::of_json(&digests(&component.live_config))),
+        kernel: (!kernel_setup.is_empty()).then(|| Digest::of(kernel_setup.as_bytes())),
+        config: digests(&component.config),
         reload: component.reload.clone(),
         unit: component.unit.as_ref().map(digest),
         bootstrap: membership.map(|membership| Digest::of_json(&membership.bootstrap)),
-        metadata: Digest::of_json(&(&component.requires, checks, &component.outputs, join_calls)),
+        metadata: Digest::of_json(&(
+            &component.requires,
+            checks,
+            &component.outputs,
+            join_calls,
+            availability,
+        )),
     }
+}
+
+/// The values of other components and of node groups that the templates of the component `name` read.
+fn inputs(
+    stack: &Stack,
+    name: &ComponentName,
+    stack_config: &StackConfig,
+    groups: &BTreeMap<GroupName, Group>,
+) -> BTreeMap<String, Value> {
+    let component = &stack.components[name];
+    let read = stack.variables(component);
+    let mut inputs = BTreeMap::new();
+    for (other, _) in stack.declared_components().filter(|(other, _)| *other != name) {
+        let enabled = (format!("components.{other}.enabled"), json!(stack.components.contains_key(other)));
+        let settings = stack.settings(other.as_str(), stack_config).into_iter();
+        let settings =
+            settings.map(|(setting, value)| (format!("components.{other}.settings.{setting}"), value));
+        inputs.extend(settings.chain([enabled]).filter(|(variable, _)| read.contains(variable)));
+    }
+    let is_visible = |role: Role| {
+        component.roles.contains(&role)
+            || read.contains("nodes")
+            || (role == Role::Master && read.contains("masters"))
+    };
+    for (group_name, group) in groups.iter().filter(|(_, group)| is_visible(group.role)) {
+        let fields = [
+            ("labels", json!(group.labels)),
+            ("taints", json!(group.taints)),
+            ("schedulable", json!(group.is_schedulable())),
+        ];
+        let fields = fields.into_iter().filter(|(field, _)| read.contains_node_field(field));
+        inputs.extend(fields.map(|(field, value)| (format!("groups.{group_name}.{field}"), value)));
+    }
+    inputs
 }
 
 /// The versions of the packages that the stack lists by name. Their dependencies are covered by the bundle's
 /// digest.
 fn versions(component: &Component, pins: &Pins, name: &ComponentName) -> BTreeMap<String, String> {
-    let Some(Source::Deb(deb)) = &component.source else { return BTreeMap::new() };
-    let listed: BTreeSet<&str> =
-        deb.packages.iter().map(|package| package.split(['/', '=']).next().unwrap_or(package)).collect();
+    let is_listed = |package: &str| match &component.source {
+        Some(Source::Deb(deb)) => deb.package_names().any(|listed| listed == package),
+        source => source.is_some(),
+    };
     let locked = pins.components.get(name).into_iter().flat_map(|locked| &locked.packages);
-    let listed = locked.filter(|package| listed.contains(package.name.as_str()));
+    let listed = locked.filter(|package| is_listed(&package.name));
     listed.map(|package| (package.name.clone(), package.version.clone())).collect()
 }
 

@@ -38,6 +38,9 @@ pub struct Pins {
     /// The components that the last upgrade changed, as they were before it, for `rollback`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub previous_components: BTreeMap<ComponentName, LockedComponent>,
+    /// The stack's version before the last upgrade, if that upgrade changed it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub previous_version: Option<String>,
 }
 
 impl Pins {
@@ -52,6 +55,7 @@ impl Pins {
             previous_images: BTreeMap::new(),
             components: BTreeMap::new(),
             previous_components: BTreeMap::new(),
+            previous_version: None,
         }
     }
 

@@ -27,6 +27,7 @@ pub fn upgrade_pins(
     for (name, new) in resolved {
         let Some(current) = pins.components.get_mut(&name) else { continue };
         if current.packages == new.packages {
+            current.bundle.take_if(|_| current.source != new.source);
             (current.source, current.release) = (new.source, new.release);
             continue;
         }

@@ -12,7 +12,7 @@ use castrum_model::membership::{Member, MemberChange, MemberList, MemberOrigin, 
 use castrum_model::names::{ComponentName, NodeName};
 
 use crate::cluster::members::{self, MemberHealth};
-use crate::cluster::nodes::{self, NodeState, NodeStates};
+use crate::cluster::nodes::{self, NodeState, NodeStates, NodeUpdates};
 use crate::cluster::readiness::ClusterReadiness;
 use crate::draft::{Draft, Wait};
 use crate::observed::ObservedNode;
@@ -32,6 +32,7 @@ pub(crate) fn plan(
     node_states: &NodeStates<'_>,
     progress: &ProgressAnalysis<'_>,
     readiness: &ClusterReadiness<'_>,
+    updates: &NodeUpdates<'_>,
 ) -> bool {
     let desired = draft.desired;
     let names = desired.renderer.components_with_member_list();
@@ -51,7 +52,7 @@ pub(crate) fn plan(
         continue_change(draft, node_states, name, member_list, pending);
         return true;
     }
-    begin(draft, node_states, progress, readiness)
+    begin(draft, node_states, progress, readiness, updates)
 }
 
 /// Begins the next change among the components that have none in progress. Returns whether a change begins.
@@ -60,12 +61,13 @@ fn begin(
     node_states: &NodeStates<'_>,
     progress: &ProgressAnalysis<'_>,
     readiness: &ClusterReadiness<'_>,
+    updates: &NodeUpdates<'_>,
 ) -> bool {
     let desired = draft.desired;
     let is_unchanging =
         |name: &&ComponentName| members::member_list(desired, name).is_some_and(|list| list.change.is_none());
     let names = desired.renderer.components_with_member_list().into_iter().filter(is_unchanging).collect();
-    match (ChangeSelector { draft, node_states, progress, readiness, names }).next() {
+    match (ChangeSelector { draft, node_states, progress, readiness, updates, names }).next() {
         None => {}
         Some(Selection::Begin { component, member_list, reason }) => {
             let begins =

@@ -5,7 +5,7 @@ use castrum_model::names::{ComponentName, NodeName, Role};
 
 use super::{can_execute, unhealthy_reason};
 use crate::cluster::members::{self, MemberHealth};
-use crate::cluster::nodes::{NodeState, NodeStates, ReachableNode, is_updating, masters};
+use crate::cluster::nodes::{NodeState, NodeStates, NodeUpdates, ReachableNode, is_updating, masters};
 use crate::cluster::readiness::{ClusterReadiness, dependency_wait_reason};
 use crate::desired::DesiredNode;
 use crate::draft::{Draft, Wait};
@@ -19,6 +19,7 @@ pub(super) struct ChangeSelector<'n, 'a> {
     pub(super) node_states: &'n NodeStates<'a>,
     pub(super) progress: &'n ProgressAnalysis<'n>,
     pub(super) readiness: &'n ClusterReadiness<'n>,
+    pub(super) updates: &'n NodeUpdates<'n>,
     /// The components with changeable membership, in boot order.
     pub(super) names: Vec<&'a ComponentName>,
 }
@@ -58,13 +59,29 @@ impl<'a> ChangeSelector<'_, 'a> {
             .or_else(promotion)
             .or_else(|| self.addition())
             .or_else(|| self.removal(false))?;
-        if let Some(next) = self.blocker(&change) {
+        if let Some(next) = self.blocker(&change).or_else(|| self.live_config_wait(&change)) {
             return Some(next);
         }
         if self.removes_unhealthy_member(&change) {
             return Some(self.remove_unhealthy(&change));
         }
         self.upgrade_gate_wait(&change).or_else(|| Some(self.begin(&change)))
+    }
+
+    /// Delays the replacement of a working master while a node has not been sent its live config. That node may not
+    /// know the masters that were replaced earlier, and could be left without any.
+    fn live_config_wait(&self, change: &RequiredChange<'a>) -> Option<Selection<'a>> {
+        let desired = self.draft.desired;
+        let master = desired.nodes.get(&change.node)?;
+        // Never delay the removal of a lost master, one that has begun, or one that the rollout waits for.
+        let begins = change.operation == MemberChange::Remove
+            && !self.is_lost(&change.node)
+            && members::is_listed_to_peers(desired, &change.node, master)
+            && self.all_members().all(|(_, node, _)| self.node_states.contains_key(node));
+        let (node, _) = self.updates.iter().find(|(_, update)| begins && update.withholds_live_config())?;
+        let detail = format!("{node} receives it together with a change that has not been rolled out to it");
+        // The rollout keeps the run going, if it can.
+        Some(Selection::Wait(self.wait(change, MemberCondition::LiveConfig, detail), false))
     }
 
     fn all_members(&self) -> impl Iterator<Item = (&'a ComponentName, &'a NodeName, &'a Member)> {

@@ -205,6 +205,7 @@ pub enum StepReason {
     KeysChanged,
     KeysChangedWithRestart,
     Availability { want: Availability },
+    LiveConfigChanged,
     NoRestart,
     Restore,
     BatchRollback { cause: NodeName },
@@ -237,7 +238,7 @@ impl StepReason {
             }
             Self::MachineGone => "its machine is gone",
             Self::DrainTimeout { workload } => {
-                &format!("the drain timed out with {workload} of its tasks still running")
+                &format!("the drain timed out with {workload} of its workloads still running")
             }
             Self::Destroy => "destroy",
             Self::AgentUnreachable => "its agent has not connected",
@@ -293,6 +294,7 @@ impl StepReason {
             Self::KeysChanged => "its keys change",
             Self::KeysChangedWithRestart => "its keys change, which restarts the components that use them",
             Self::Availability { want } => &format!("it will be {want}"),
+            Self::LiveConfigChanged => "its live config changes, which restarts nothing",
             Self::NoRestart => "its manifest changes without restarting anything",
             Self::Restore => "its data is restored from a backup",
             Self::BatchRollback { cause } => {

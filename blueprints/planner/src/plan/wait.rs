@@ -181,6 +181,7 @@ pub enum WaitReason {
     HealthyMasters { nodes: NodeList },
     MasterRollout { nodes: NodeList },
     MasterRolloutHealth { nodes: NodeList },
+    UpgradeOrder { component: ComponentName, after: ComponentName, nodes: NodeList },
     ZoneCapacity { group: GroupName, zone: String },
     GroupCapacity { group: GroupName, minimum: usize },
     PublicCapacity { minimum: usize, serving: usize },
@@ -252,6 +253,7 @@ impl WaitReason {
             | Self::HealthyMasters { .. }
             | Self::MasterRollout { .. }
             | Self::MasterRolloutHealth { .. }
+            | Self::UpgradeOrder { .. }
             | Self::ZoneCapacity { .. }
             | Self::GroupCapacity { .. }
             | Self::PublicCapacity { .. }
@@ -304,6 +306,7 @@ impl WaitReason {
             Self::HostRelease { path } => &format!("{} to release the host", path.name),
             Self::MachineAddress => "the address of its machine",
             Self::MasterAddresses => "the addresses of all masters, which its user data needs",
+            Self::NodeAddresses { missing: 1 } => "the address of 1 more node, which its config needs",
             Self::NodeAddresses { missing } => {
                 &format!("the addresses of {missing} more nodes, which its config needs")
             }
@@ -321,8 +324,8 @@ impl WaitReason {
             Self::Manifest { generation } => &format!("{its} agent to apply generation {generation}"),
             Self::Availability { node, want, workload } => match workload {
                 Some(0) | None => &format!("a master to mark the node as {want}"),
-                Some(1) => &format!("1 task to stop on {}", name(node)),
-                Some(count) => &format!("{count} tasks to stop on {}", name(node)),
+                Some(1) => &format!("1 workload to stop on {}", name(node)),
+                Some(count) => &format!("{count} workloads to stop on {}", name(node)),
             },
             Self::KeyRotation { node, stage, .. } => match stage {
                 RotationStage::Overlap => &format!("{node} to trust both the old and the new keys"),
@@ -393,6 +396,9 @@ impl WaitReason {
             Self::MasterRolloutHealth { nodes } => {
                 &format!("masters to be healthy with the same change: {nodes}")
             }
+            Self::UpgradeOrder { component, after, nodes } => &format!(
+                "{after} to be healthy with its new version on {nodes}, before {component} is upgraded"
+            ),
             Self::ZoneCapacity { group, zone } => {
                 &format!("another node of {group} in zone {zone} to be available")
             }
@@ -447,6 +453,7 @@ pub enum MemberCondition {
     Majority,
     OtherMembers,
     MasterRollout,
+    LiveConfig,
     Executor,
     UpgradeGate { gate: Box<UpgradeGate> },
 }
@@ -457,6 +464,7 @@ impl fmt::Display for MemberCondition {
             Self::Majority => f.pad("a majority of the members to be healthy"),
             Self::OtherMembers => f.pad("every other member to be healthy"),
             Self::MasterRollout => f.pad("the rollout on the masters to finish"),
+            Self::LiveConfig => f.pad("every node to receive its live config"),
             Self::Executor => f.pad("a healthy member that has not just rolled back"),
             Self::UpgradeGate { gate } => f.pad(&gate.describe(gate.node.as_str())),
         }

@@ -20,6 +20,7 @@ fn requirements() -> Requirements {
         memory_mib: 1000,
         disk_mib: DIRECTORIES.map(|directory| (directory.to_owned(), 600)).into(),
         kernel: ["filesystem:overlay", "module:vxlan", "sysctl:a.b>=128"].map(kernel).into(),
+        recommended: Vec::new(),
         names: [Lookup::HostName, Lookup::Address].into(),
         ports: vec![ServedPort {
             port: port(2379),
@@ -85,6 +86,17 @@ fn failures_after(change: impl FnOnce(&mut Measurements)) -> Vec<(PreflightCateg
 fn site_path(between_masters: bool, state: PathState) -> SitePath {
     let (from, to) = ("rack".parse().expect("a name"), "cloud".parse().expect("a name"));
     SitePath { from, to, peer: other(), between_masters, state }
+}
+
+#[test]
+fn missing_recommended_features_with_the_same_warning_are_one_warning() {
+    let recommend =
+        |text| Recommendation { kernel: kernel(text), warning: "limits are not enforced".to_owned() };
+    let recommended = ["module:vxlan", "cgroup:cpu", "cgroup:memory"].map(recommend).into();
+    let failures = evaluate_requirements(&Requirements { recommended, ..requirements() }, &sufficient());
+    let found: Vec<_> = failures.iter().map(|failure| (failure.severity, failure.message.as_str())).collect();
+    let message = "limits are not enforced: the cgroup v2 controller `cpu` is not available";
+    assert_eq!(found, [(Severity::Warning, message)]);
 }
 
 #[test]
@@ -469,6 +481,7 @@ mod blocked_install {
             config: [("a".to_owned(), "b".to_owned())].into(),
             reload: std::collections::BTreeSet::new(),
             bootstrap_config: std::collections::BTreeMap::new(),
+            live_config: std::collections::BTreeMap::new(),
             unit: None,
             membership: None,
             outputs: BTreeMap::new(),
@@ -477,6 +490,8 @@ mod blocked_install {
             availability: None,
             credentials: None,
             digest: Digest::of(b""),
+            secrets: None,
+            sealed: None,
             digests: DigestCache::default(),
         };
         Manifest {

@@ -26,7 +26,7 @@ pub(super) fn await_availability(draft: &mut Draft<'_>, live: &ReachableNode<'_>
     let workload = reported.workload.filter(|_| want == Availability::Drained);
     let last_seen = match (&reported.note, workload) {
         (Some(note), _) => note.clone(),
-        (None, Some(count)) => format!("{count} tasks still run there"),
+        (None, Some(count)) => format!("{count} workloads still run there"),
         (None, None) => "no master has confirmed it yet".to_owned(),
     };
     let waits_for = WaitReason::Availability { node: node.clone(), want, workload };
@@ -48,7 +48,7 @@ pub(super) fn await_availability(draft: &mut Draft<'_>, live: &ReachableNode<'_>
 fn wait_start(draft: &Draft<'_>, live: &ReachableNode<'_>, pinned: Option<&PinnedAvailability>) -> Timestamp {
     let requested_at = pinned.map(|pinned| pinned.since).or(live.published_at()).unwrap_or(live.heartbeat.at);
     let components = &live.heartbeat.status.components;
-    let drainable = draft.desired.drainable_components(live.node_state.node.role);
+    let drainable = draft.desired.drainable_components(live.node_state.node);
     let phase_changes =
         drainable.filter_map(|name| Some(live.heartbeat.to_local_time(components.get(name)?.since)));
     let republished_at = live.node_state.observed.and_then(|observation| observation.republished_at);

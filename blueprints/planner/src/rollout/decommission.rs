@@ -14,7 +14,7 @@ use crate::cluster::members;
 use crate::cluster::nodes::{NodeState, NodeStates, component_status, infer_role, occupant};
 use crate::desired::{Desired, DesiredNode};
 use crate::draft::{Draft, Wait};
-use crate::infra::removal::{remove, was_master};
+use crate::infra::removal::{is_registering_nodes, remove, was_master};
 use crate::observed::{DecommissionStage, Observed};
 use crate::plan::{Action, Condition, NodeList, StepId, StepReason, Subject, WaitReason};
 use crate::safety::progress::ProgressAnalysis;
@@ -129,9 +129,7 @@ fn decommission_all(draft: &mut Draft<'_>, departures: &[&DepartingNode<'_>]) {
 
 /// Whether this run has removed the node from the orchestrator, or there is none to remove it from.
 pub(super) fn has_left(draft: &Draft<'_>, node: &str) -> bool {
-    let desired = draft.desired;
-    let can_drain = desired.renderer.names().any(|component| desired.renderer.has_availability(component));
-    let is_tracked = can_drain && !desired.state.bootstrap_nodes().is_empty();
+    let is_tracked = is_registering_nodes(draft);
     !is_tracked || draft.observed.decommissioning.get(node) == Some(&DecommissionStage::Removed)
 }
 
@@ -155,7 +153,7 @@ pub(super) fn cancel_decommissions(draft: &mut Draft<'_>, node_states: &NodeStat
         let Some(node_state) = node_states.get(node) else { continue };
         let DesiredNode { machine, role, .. } = node_state.node;
         // A node that has not joined yet needs no uncordon.
-        let drainable = desired.drainable_components(*role);
+        let drainable = desired.drainable_components(node_state.node);
         let mut statuses = drainable.filter_map(|name| component_status(node_state.heartbeat, name));
         let has_joined = statuses.any(|status| matches!(status.phase, Phase::Healthy | Phase::Failing));
         let is_same_machine = observed.machine(machine).is_some_and(|machine| machine.created_at <= since);

@@ -11,7 +11,7 @@ use castrum_config::render::{
 use castrum_model::availability::Availability;
 use castrum_model::keys::Credentials;
 use castrum_model::manifest::{
-    BakePolicy, ComponentManifest, MANIFEST_FORMAT, Manifest, MemberOperation, PKI_DIR, Peer,
+    BakePolicy, Blob, ComponentManifest, MANIFEST_FORMAT, Manifest, MemberOperation, PKI_DIR, Peer,
 };
 use castrum_model::membership::MemberLists;
 use castrum_model::names::{ComponentName, Digest, NodeName, Role};
@@ -48,6 +48,8 @@ pub(crate) struct RenderCache {
     bootstrap_nodes: BTreeMap<ComponentName, NodeName>,
     member_lists: MemberLists,
     restores: RestoreProgress,
+    /// The bundles that components keep instead of their pinned ones.
+    held_bundles: BTreeMap<ComponentName, Blob>,
     nodes: BTreeMap<NodeName, CachedNode>,
 }
 
@@ -122,6 +124,15 @@ impl RenderCache {
         }
     }
 
+    /// Renders these components with the given bundles instead of their pinned ones. Call it after
+    /// [`Self::update_inputs`].
+    pub(crate) fn hold_bundles(&mut self, bundles: BTreeMap<ComponentName, Blob>) {
+        if self.held_bundles != bundles {
+            self.held_bundles = bundles;
+            self.nodes.clear();
+        }
+    }
+
     /// Renders the manifest of `node` with the `enabled` components.
     pub(crate) fn content(
         &mut self,
@@ -153,7 +164,8 @@ impl RenderCache {
         reusable.append(&mut cached.reusable);
         let render = |&name: &&ComponentName| match reusable.iter().find(|old| old.manifest.name == *name) {
             Some(rendered) => Ok(rendered.clone()),
-            None => render_component(session, name, node, join_mode(desired, masters, node, name), restores),
+            None => render_component(session, name, node, join_mode(desired, masters, node, name), restores)
+                .map(|rendered| with_held_bundle(rendered, self.held_bundles.get(name))),
         };
         let rendered = enabled.iter().map(render).collect::<Result<_, _>>()?;
         let content = Arc::new(RenderedNode::new(desired, masters, node, rendered, node_fields, credentials));
@@ -218,18 +230,26 @@ fn render_component(
     }
 }
 
-/// Adds the credentials digest to a component that reads the node's certificates, so that it restarts when
-/// they change.
+/// Adds the credentials digest to a component that reads the node's certificates or has secret files, so that
+/// it restarts when they change.
 fn with_credentials(rendered: Rendered, credentials: &Digest) -> Rendered {
     let component = &rendered.manifest;
     let mut texts = component.config.values().chain(&component.unit);
-    if !texts.any(|text| text.contains(PKI_DIR)) || component.credentials.as_ref() == Some(credentials) {
+    let has_credentials = component.secrets.is_some() || texts.any(|text| text.contains(PKI_DIR));
+    if !has_credentials || component.credentials.as_ref() == Some(credentials) {
         return rendered;
     }
     let manifest =
         ComponentManifest { credentials: Some(credentials.clone()), ..(**component).clone() }.with_digest();
     let digest = manifest.digest.clone();
     Rendered { manifest: Arc::new(manifest), digest }
+}
+
+fn with_held_bundle(rendered: Rendered, held: Option<&Blob>) -> Rendered {
+    let Some(bundle) = held else { return rendered };
+    let manifest =
+        ComponentManifest { bundle: Some(bundle.clone()), ..(*rendered.manifest).clone() }.with_digest();
+    Rendered { digest: manifest.digest.clone(), manifest: Arc::new(manifest) }
 }
 
 /// The policy by which a node keeps or rolls back a change. Its timeouts are shorter than the CLI's, so that
@@ -278,8 +298,7 @@ pub(super) fn context<'a>(
 ) -> Option<NodeContext<'a>> {
     let node = node_state.node;
     let member = || members::find_member(desired, name).map(|member| member.address);
-    let (role, address) = (node.role, node_state.address.or_else(member)?);
-    Some(NodeContext { name, role, address, group: node.group.as_str(), labels: &node.labels })
+    Some(node.context(name, node_state.address.or_else(member)?))
 }
 
 /// The template contexts of the nodes that appear in the configuration of other nodes.

@@ -11,6 +11,7 @@ pub(crate) mod manifests;
 mod publish;
 mod replacement;
 mod schedule;
+mod upgrade_order;
 
 use castrum_config::render::{ClusterContext, RenderError, Rendered};
 use castrum_model::names::{ComponentName, Digest, NodeName, ResourcePath, Role};
@@ -30,6 +31,7 @@ use components::{await_health, enabled_components};
 use manifests::{NodeFields, RenderCache, RenderedNode, context, listed_nodes};
 use publish::{has_stale_disruptive_manifest, publish, revoke_manifest};
 use schedule::schedule_updates;
+use upgrade_order::UpgradeOrder;
 
 pub(crate) fn plan<'a>(
     draft: &mut Draft<'a>,
@@ -47,8 +49,10 @@ pub(crate) fn plan<'a>(
     {
         return Ok(());
     }
+    let Some(order) = UpgradeOrder::observe(draft, node_states) else { return Ok(()) };
     let readiness = ClusterReadiness::new(draft, node_states, uploads);
     cache.update_inputs(desired, &contexts, &readiness.restores);
+    cache.hold_bundles(order.held_bundles());
     let cluster = ClusterContext::new(&contexts).with_member_lists(desired.state.members());
     let mut session = desired.renderer.session(&cluster);
     let progress = ProgressAnalysis::new(draft, node_states, &readiness);
@@ -83,13 +87,15 @@ pub(crate) fn plan<'a>(
         reachable_nodes.extend(live.map(|live| (live, enabled, content)));
     }
     restore::plan(draft, node_states, &progress, &readiness.restores, &updates);
-    let members_change = membership::plan(draft, node_states, &progress, &readiness);
+    let members_change = membership::plan(draft, node_states, &progress, &readiness, &updates);
     replacement::plan(draft, node_states, &progress, &updates);
     decommission::plan(draft, node_states, &progress, to_decommission);
     decommission::cancel_decommissions(draft, node_states);
-    let schedule = schedule_updates(draft, node_states, &progress, &updates, members_change);
+    let mut schedule = schedule_updates(draft, node_states, &progress, &updates, members_change);
+    order.hold_agents(node_states, &progress, &updates, &mut schedule);
     for (live, enabled, content) in &reachable_nodes {
         publish(draft, live, content, &updates[live.name], &schedule, &readiness);
+        order.await_upgrade(draft, live, &progress, &updates[live.name]);
         await_health(draft, live, enabled, updates[live.name].failed.is_some());
         availability::await_availability(draft, live);
         if updates[live.name].published {
@@ -127,5 +133,10 @@ fn node_update<'a>(
         Some(_) if readiness.blobs.contains(&desired.agent.digest) => AgentChange::Due,
         Some(_) => AgentChange::NotUploaded,
     };
-    NodeUpdate { content: content.manifest.content.clone(), differing, agent, published, complete, failed }
+    let changes_live_config = content.manifest.components.iter().any(|component| {
+        let reported = status.and_then(|status| status.components.get(&component.name));
+        reported.is_some_and(|reported| reported.live_config != component.live_config_digest())
+    });
+    let content = content.manifest.content.clone();
+    NodeUpdate { content, differing, changes_live_config, agent, published, complete, failed }
 }

@@ -79,6 +79,10 @@ pub(super) fn publish(
     let mut manifest =
         with_irreversible_components(draft.observed, draft.desired, live.name, &content.manifest);
     if let Some(policy) = manifest.bake.as_mut().filter(|_| live.node_state.node.role != Role::Master) {
+        // A component whose own certificate has expired cannot take part in a drain.
+        if expired && content.components.iter().any(|rendered| rendered.manifest.secrets.is_some()) {
+            policy.drain_timeout = 0;
+        }
         // A manifest that changes no component keeps the node in its current batch.
         let current_batch = live.heartbeat.status.rollback_target.as_ref().map(|target| &target.batch);
         policy.batch =
@@ -110,6 +114,7 @@ fn reason(
         (false, false, _) => StepReason::ComponentsChanged,
         (false, true, Some(want)) => StepReason::Availability { want },
         (false, true, None) if starts_components => StepReason::ComponentsStarted,
+        (false, true, None) if update.changes_live_config => StepReason::LiveConfigChanged,
         (false, true, None) => StepReason::NoRestart,
     }
 }
@@ -176,8 +181,8 @@ fn operation_reason(operation: &MemberOperation) -> StepReason {
     StepReason::MemberOperation { change: operation.kind, node: operation.node.clone() }
 }
 
-/// The manifest for a master that must wait for its turn: its current one, plus member operations and new
-/// components whose dependencies are unchanged. The masters ahead of it may need these to become healthy.
+/// The manifest for a master that must wait for its turn: its current one, plus member operations, live config
+/// and new components whose dependencies are unchanged. The masters ahead of it may need these to become healthy.
 /// Also withdraws an unfinished operation that was reassigned. `None` if there is nothing to publish.
 fn non_disruptive_update(live: &ReachableNode<'_>, target: &Manifest) -> Option<(Manifest, StepReason)> {
     let current = live.node_state.observed?.manifest.as_ref().filter(|current| !current.is_placeholder())?;
@@ -186,16 +191,19 @@ fn non_disruptive_update(live: &ReachableNode<'_>, target: &Manifest) -> Option<
         status.is_some_and(|status| status.last_member_operation == Some(operation.serial))
     };
     let added = independent_new_components(current, target);
+    let mut manifest = (**current).clone().with_live_config_of(target);
+    // Publishing a manifest that the node has rolled back would retry its change out of turn.
+    let changes_live_config = manifest != **current && live.heartbeat.status.rolled_back.is_none();
     let reason = match target.member_operations.values().next() {
         Some(operation) if current.member_operations != target.member_operations => {
             operation_reason(operation)
         }
         None if !current.member_operations.iter().all(done) => StepReason::MemberOperationReassigned,
-        _ if added.is_empty() => return None,
-        _ => StepReason::ComponentsStarted,
+        _ if !added.is_empty() => StepReason::ComponentsStarted,
+        _ if changes_live_config => StepReason::LiveConfigChanged,
+        _ => return None,
     };
-    let mut manifest =
-        Manifest { member_operations: target.member_operations.clone(), ..(**current).clone() };
+    manifest.member_operations.clone_from(&target.member_operations);
     manifest.components.extend(added);
     manifest.components.sort_by_key(|component| component.wave);
     Some((manifest.with_digest(), reason))

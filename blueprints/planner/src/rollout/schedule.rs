@@ -36,7 +36,7 @@ pub(crate) struct ScheduleHold {
 }
 
 impl ScheduleHold {
-    fn new(waits_for: WaitReason, can_progress: bool) -> Box<Self> {
+    pub(super) fn new(waits_for: WaitReason, can_progress: bool) -> Box<Self> {
         Box::new(Self { waits_for, last_seen: None, can_progress, wake: None, failing_since: None })
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::process::Command;
 
-use castrum_config::stack::{FileSource, Source, TarballSource};
+use castrum_config::stack::FileSource;
 use castrum_model::names::Digest;
 
 use super::super::{bundle, fetch};
@@ -41,7 +41,7 @@ fn program() -> Vec<TarEntry> {
 async fn a_bundle_holds_the_files_of_all_packages_in_order() {
     let fixture = TestCache::new();
     let mut spec = deb_spec(&["app"], &[]);
-    if let Source::Deb(deb) = &mut spec.source {
+    if let ResolvedSource::Deb(deb) = &mut spec.source {
         deb.links.insert("usr/sbin/app".into(), "multi".into());
     }
     let blob = fixture.bundle_debs(&spec, &[("app", program()), ("libz", library())]).await.unwrap();
@@ -97,7 +97,7 @@ async fn cached_bundle_is_reused_without_its_packages() {
 async fn keep_and_drop_patterns_select_the_paths_of_a_bundle() {
     let fixture = TestCache::new();
     let mut spec = deb_spec(&["app"], &[]);
-    if let Source::Deb(deb) = &mut spec.source {
+    if let ResolvedSource::Deb(deb) = &mut spec.source {
         deb.keep = names(&["usr/sbin", "usr/lib/*/libz*"]);
         deb.drop = names(&["usr/sbin/again"]);
     }
@@ -112,7 +112,7 @@ usr/lib/x86/libz.so.1 -> libz.so.1.2
 0755 usr/sbin/
 0755 usr/sbin/multi: program";
     assert_eq!(fixture.listing(&blob).join("\n"), expected);
-    if let Source::Deb(deb) = &mut spec.source {
+    if let ResolvedSource::Deb(deb) = &mut spec.source {
         deb.keep = names(&["opt"]);
     }
     let empty = fixture.bundle_debs(&spec, &[("app", program())]).await;
@@ -130,7 +130,7 @@ async fn invalid_declared_symlinks_are_rejected() {
     ] {
         let fixture = TestCache::new();
         let mut spec = deb_spec(&["app"], &[]);
-        if let Source::Deb(deb) = &mut spec.source {
+        if let ResolvedSource::Deb(deb) = &mut spec.source {
             deb.links.insert(path.into(), target.into());
         }
         let error = fixture.bundle_debs(&spec, &[("app", program())]).await.unwrap_err().to_string();
@@ -143,8 +143,8 @@ async fn unpacked(archive: &[u8], strip: u32) -> Vec<String> {
     let path = fixture.dir.path().join("tool-1.2.tar");
     std::fs::write(&path, archive).unwrap();
     let url = format!("file://{}", path.display());
-    let source = Source::Tarball(TarballSource { url, sha256: Digest::of(archive), strip });
-    let spec = ArtifactSpec { source, provided: names(&[]), content: String::new(), release: None };
+    let source = ResolvedSource::Archive(Archive { strip, ..Archive::new(url, Digest::of(archive)) });
+    let spec = ArtifactSpec::new(source);
     let specs = BTreeMap::from([(component("tool"), spec)]);
     let apt = crate::Apt::default();
     fetch(&apt, &fixture.cache, &specs, &BTreeMap::new(), &|_| ()).await.unwrap();
@@ -175,7 +175,7 @@ async fn file_source_in_the_stack_directory_is_bundled() {
     let fixture = TestCache::new();
     let file = FileSource { path: "hello.sh".into(), target: "bin/hello".into(), executable: true };
     let content = "#!/bin/sh\n".to_owned();
-    let spec = ArtifactSpec { source: Source::File(file), provided: names(&[]), content, release: None };
+    let spec = ArtifactSpec::new(ResolvedSource::File(file, content));
     let blob = bundle(&fixture.cache, &component("hello"), &spec, &[], &|_| ()).await.unwrap();
     assert_eq!(fixture.listing(&blob), ["0755 bin/", "0755 bin/hello: #!/bin/sh\n"]);
 }

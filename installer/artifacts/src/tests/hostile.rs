@@ -1,6 +1,5 @@
 //! Tests malicious and corrupt packages, such as ones that try to write outside their bundle.
 
-use castrum_config::stack::{Source, TarballSource};
 use castrum_model::names::Digest;
 use tar::EntryType;
 
@@ -111,8 +110,8 @@ async fn corrupt_tarballs_are_rejected() {
         let fixture = TestCache::new();
         fixture.add_package("tool", bytes);
         let url = "https://downloads.test/tool.tar".to_owned();
-        let source = Source::Tarball(TarballSource { url, sha256: Digest::of(bytes), strip: 0 });
-        let spec = ArtifactSpec { source, provided: names(&[]), content: String::new(), release: None };
+        let source = ResolvedSource::Archive(Archive::new(url, Digest::of(bytes)));
+        let spec = ArtifactSpec::new(source);
         let result = bundle(&fixture.cache, &component("tool"), &spec, &[], &|_| ()).await;
         assert!(
             matches!(&result, Err(ArtifactError::Corrupt { package, .. }) if package == "tool.tar"),

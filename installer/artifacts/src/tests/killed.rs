@@ -6,8 +6,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{env, thread};
 
-use castrum_config::stack::{Source, TarballSource};
-
 use super::super::{Apt, bundle, bundle_all, fetch};
 use super::*;
 
@@ -26,12 +24,8 @@ fn large_tarball_spec(dir: &Path) -> BTreeMap<ComponentName, ArtifactSpec> {
         fs::write(&path, tar_of(&[TarEntry { bytes, ..file("usr/large", "") }])).unwrap();
     }
     let sha256 = Digest::of(&fs::read(&path).unwrap());
-    let source =
-        Source::Tarball(TarballSource { url: format!("file://{}", path.display()), sha256, strip: 0 });
-    BTreeMap::from([(
-        component("large"),
-        ArtifactSpec { source, provided: names(&[]), content: String::new(), release: None },
-    )])
+    let source = ResolvedSource::Archive(Archive::new(format!("file://{}", path.display()), sha256));
+    BTreeMap::from([(component("large"), ArtifactSpec::new(source))])
 }
 
 async fn fetch_and_bundle(dir: &Path) {

@@ -7,20 +7,21 @@ mod hostile;
 mod killed;
 mod real;
 mod releases;
+mod sources;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
-use castrum_config::stack::{DebSource, Source};
+use castrum_config::stack::DebSource;
 use castrum_model::manifest::Blob;
 use castrum_model::names::{ComponentName, Digest};
 use castrum_model::package::LockedPackage;
 use tar::{Builder, EntryType, Header};
 use tempfile::TempDir;
 
-use super::{ArtifactError, ArtifactSpec, Cache};
+use super::{Archive, ArtifactError, ArtifactSpec, Cache, ResolvedSource};
 
 /// A tar entry of a test package. It is written without validation, so it can be malicious.
 #[derive(Clone)]
@@ -177,6 +178,7 @@ fn names(names: &[&str]) -> BTreeSet<String> {
 fn deb_spec(packages: &[&str], provided: &[&str]) -> ArtifactSpec {
     let source = DebSource {
         packages: names(packages),
+        release: None,
         without: BTreeSet::new(),
         native: BTreeSet::new(),
         also: BTreeMap::new(),
@@ -184,10 +186,5 @@ fn deb_spec(packages: &[&str], provided: &[&str]) -> ArtifactSpec {
         keep: BTreeSet::new(),
         drop: BTreeSet::new(),
     };
-    ArtifactSpec {
-        source: Source::Deb(source),
-        provided: names(provided),
-        content: String::new(),
-        release: None,
-    }
+    ArtifactSpec { provided: names(provided), ..ArtifactSpec::new(ResolvedSource::Deb(source)) }
 }

@@ -98,7 +98,8 @@ fn swarm_stack_specs() -> Specs {
             }
         }
     }
-    artifact_specs(&Stack::read(&files).unwrap(), &files, &StackConfig::default()).unwrap()
+    let stack = Stack::read(&files).unwrap();
+    artifact_specs(&stack, &files, &StackConfig::default(), &stack.version).unwrap()
 }
 
 /// Prints timings and sizes. Run with `cargo test -p castrum-artifacts -- --ignored --nocapture`.

@@ -68,12 +68,12 @@ impl Suites {
 }
 
 fn spec_for_release(release: Option<&str>) -> ArtifactSpec {
-    let ArtifactSpec { source: Source::Deb(deb), .. } = deb_spec(&["app", "tool"], &[]) else {
+    let ArtifactSpec { source: ResolvedSource::Deb(deb), .. } = deb_spec(&["app", "tool"], &[]) else {
         unreachable!()
     };
     let (native, also) = (names(&["tool"]), BTreeMap::from([("trixie".to_owned(), names(&["more"]))]));
-    let source = Source::Deb(DebSource { native, also, ..deb });
-    ArtifactSpec { source, provided: names(&[]), content: String::new(), release: release.map(str::to_owned) }
+    let source = ResolvedSource::Deb(DebSource { native, also, ..deb });
+    ArtifactSpec { release: release.map(str::to_owned), ..ArtifactSpec::new(source) }
 }
 
 #[tokio::test]

@@ -18,6 +18,7 @@ pub fn reject_ignored(cli: &Cli, matches: &ArgMatches) -> Result<(), Error> {
         Command::Init(_)
         | Command::Fmt(_)
         | Command::Completion { .. }
+        | Command::Kubectl(_)
         | Command::Node(Node::Ssh { .. } | Node::Logs { .. })
             if cli.global.output != Format::Table && given(matches, "output") =>
         {
@@ -36,6 +37,11 @@ pub fn reject_ignored(cli: &Cli, matches: &ArgMatches) -> Result<(), Error> {
             if is_stream(path) =>
         {
             reject(&format!("`{}` is not a regular file", path.display()), "give the path of a file to write")
+        }
+        Command::Kubeconfig(args)
+            if args.is_to_stdout() && cli.global.output != Format::Table && given(matches, "output") =>
+        {
+            reject("`--out -` prints only the kubeconfig", "remove `--output`")
         }
         Command::Scale(args) => {
             let mut seen = BTreeSet::new();

@@ -65,13 +65,13 @@ pub struct AdminCert {
 }
 
 /// A common name has at most 64 characters (RFC 5280, appendix A.1).
-fn parse_user(text: &str) -> Result<String, &'static str> {
-    let allowed = |c: char| c.is_ascii_alphanumeric() || "._-@+".contains(c);
+pub(super) fn parse_user(text: &str) -> Result<String, &'static str> {
+    let allowed = |c: char| c.is_ascii_alphanumeric() || "._-@+:".contains(c);
     let valid = (1..=64).contains(&text.len()) && text.chars().all(allowed);
-    valid.then(|| text.to_owned()).ok_or("use 1 to 64 letters, digits or characters of `._-@+`")
+    valid.then(|| text.to_owned()).ok_or("use 1 to 64 letters, digits or characters of `._-@+:`")
 }
 
-fn parse_ttl(text: &str) -> Result<u32, &'static str> {
+pub(super) fn parse_ttl(text: &str) -> Result<u32, &'static str> {
     let seconds = castrum_config::document::seconds(text).filter(|seconds| *seconds > 0);
     seconds.ok_or("use a duration from 1s to 24h, such as `30m` or `8h`")
 }

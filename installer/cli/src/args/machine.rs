@@ -11,6 +11,20 @@ use super::BlueprintOption;
 pub enum Image {
     /// Build a bootable Debian node image, in raw and qcow2 format
     Build(ImageBuild),
+    /// Push a container image to the registry on the masters, and print its reference
+    Push(ImagePush),
+}
+
+/// Arguments of `castrum image push`.
+#[derive(Debug, Args)]
+pub struct ImagePush {
+    /// Uncompressed output of `docker save`, or an OCI archive, with one image
+    pub archive: PathBuf,
+    /// Name in the cluster's registry; the default tag is `latest`
+    #[arg(value_name = "NAME[:TAG]")]
+    pub image: String,
+    #[command(flatten)]
+    pub blueprint: BlueprintOption,
 }
 
 /// Arguments of `castrum image build`.

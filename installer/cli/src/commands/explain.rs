@@ -2,7 +2,7 @@
 
 use castrum_config::document::explain::{Explanation, explain};
 use castrum_config::document::schema;
-use castrum_engine::ops::{Error, ErrorClass, explain_settings};
+use castrum_engine::ops::{Error, ErrorClass, explain_settings, explain_stack_setting};
 use serde_json::{Value, json};
 
 use crate::args::{self, Format, Global};
@@ -15,9 +15,11 @@ pub fn run(args: &args::Explain, global: &Global) -> Result<u8, Error> {
         let hint = "give one field, or run `castrum explain wait NODE` to see what blocks a node";
         return Err(usage.hint(hint));
     }
-    let explanation = match &args.provider {
-        Some(provider) => explain_settings(provider, args.path.as_deref().unwrap_or("sites.settings"))?,
-        None => explain(args.path.as_deref().unwrap_or_default()).map_err(|error| {
+    let stack_setting = args.path.as_deref().and_then(explain_stack_setting);
+    let explanation = match (&args.provider, stack_setting) {
+        (Some(provider), _) => explain_settings(provider, args.path.as_deref().unwrap_or("sites.settings"))?,
+        (None, Some(explanation)) => explanation,
+        (None, None) => explain(args.path.as_deref().unwrap_or_default()).map_err(|error| {
             let usage = Error::from_error(ErrorClass::Usage, &error);
             if error.hint.is_empty() { usage } else { usage.hint(error.hint.clone()) }
         })?,

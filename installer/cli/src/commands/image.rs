@@ -1,12 +1,14 @@
-//! `castrum image build`.
+//! `castrum image build` and `castrum image push`.
 
-use castrum_engine::ops::{self, Error, ImageOptions};
+use castrum_engine::ops::{self, Context, Error, ImageOptions};
 use castrum_image::Target;
+use serde_json::json;
 
-use crate::args::{Format, Global, ImageBuild, ImageTarget};
+use crate::args::{Format, Global, ImageBuild, ImagePush, ImageTarget};
 use crate::exit;
 use crate::output::{print, print_json};
 use crate::terminal::Terminal;
+use crate::view::document;
 use crate::view::image::{image_json, image_text};
 
 pub fn build(args: &ImageBuild, global: &Global) -> Result<u8, Error> {
@@ -19,6 +21,16 @@ pub fn build(args: &ImageBuild, global: &Global) -> Result<u8, Error> {
     match global.output {
         Format::Table => print(&image_text(&image, target)),
         format => print_json(&image_json(&image, &options), format),
+    }
+    Ok(exit::SUCCESS)
+}
+
+pub async fn push(args: &ImagePush, global: &Global) -> Result<u8, Error> {
+    let context = Context::load(&args.blueprint.file)?;
+    let pushed = ops::push_image(&context, &Terminal::new(global), &args.archive, &args.image).await?;
+    match global.output {
+        Format::Table => print(&format!("{}\n", pushed.reference)),
+        format => print_json(&document("pushed_image", json!(pushed)), format),
     }
     Ok(exit::SUCCESS)
 }

@@ -9,7 +9,7 @@ use crate::output::{note, print};
 use crate::{args, exit};
 
 pub fn run(args: &args::Init) -> Result<u8, Error> {
-    let text = template(&super::parse(&args.name)?, &args.provider)?;
+    let text = template(&super::parse(&args.name)?, &args.provider, &args.stack)?;
     if args.file == Path::new("-") {
         print(&text);
         return Ok(exit::SUCCESS);
@@ -24,8 +24,8 @@ pub fn run(args: &args::Init) -> Result<u8, Error> {
     Ok(exit::SUCCESS)
 }
 
-/// Returns a starter blueprint for the cluster `name` on `provider`.
-fn template(name: &ClusterName, provider: &str) -> Result<String, Error> {
+/// Returns a starter blueprint for the cluster `name` on `provider`, with the built-in stack `stack`.
+fn template(name: &ClusterName, provider: &str, stack: &str) -> Result<String, Error> {
     // Validate the provider name as a site name, because both follow the same rule.
     if provider.parse::<SiteName>().is_err() {
         return Err(Error::new(ErrorClass::Usage, format!("`{provider}` is not a valid provider name")));
@@ -68,10 +68,11 @@ fn template(name: &ClusterName, provider: &str) -> Result<String, Error> {
         .replace("@groups@", &groups)
         .replace("@about@", site)
         .replace("@provider@", provider)
+        .replace("@stack@", stack)
         .replace("@name@", name.as_str()))
 }
 
-const SIZE: &str = "    # size: { cpus: 2, memory: 4GiB, disk: 20GiB }\n";
+const SIZE: &str = "    size: { cpus: 2, memory: 4GiB, disk: 20GiB }\n";
 const SITE: &str = "  here: { provider: @provider@ }\n";
 /// The site of a cloud. `@settings@` stands for the lines that differ between the clouds.
 const CLOUD_SITE: &str = "  here:
@@ -109,7 +110,7 @@ sites:
 
 @groups@
 # The software to install. Settings are per component, such as `settings: { prometheus: { retention: 7d } }`.
-stack: { name: swarm }
+stack: { name: @stack@ }
 
 # How many agents may be updated at the same time. This is the default.
 rollout:
@@ -133,14 +134,14 @@ groups:
   masters:
     role: master
     count: 3
-    # size: { cpus: 2, memory: 4GiB, disk: 20GiB }
+    size: { cpus: 2, memory: 4GiB, disk: 20GiB }
   # Agents run workloads and are reachable only from inside the cluster.
   agents:
     role: agent
     count: 1
     # labels: { tier: gold }
     # disks: [{ size: 100GiB, mount: /data }]
-  # Public agents run the edge proxy and accept traffic from outside the cluster.
+  # Public agents accept traffic from outside the cluster and pass it to workloads.
   public:
     role: public-agent
     count: 1
@@ -163,7 +164,7 @@ groups:
     role: agent
     machines:
       - { address: 192.0.2.21 }
-  # Public agents run the edge proxy and accept traffic from outside the cluster.
+  # Public agents accept traffic from outside the cluster and pass it to workloads.
   public:
     role: public-agent
     machines:
@@ -228,7 +229,7 @@ mod tests {
     fn every_template_is_valid_and_formatted() {
         let name: ClusterName = "first".parse().expect("a name");
         for provider in ["local", "ssh", "sim", "aws", "gcp", "azure", "openstack", "libvirt", "metal"] {
-            let text = template(&name, provider).expect("a blueprint");
+            let text = template(&name, provider, "kubernetes").expect("a blueprint");
             let verdict = validate("cluster.yaml", text.as_bytes());
             assert_eq!(verdict.findings.list, [], "{provider}");
             let document = castrum_config::document::read("cluster.yaml", text.as_bytes());
@@ -247,8 +248,8 @@ mod tests {
     #[test]
     fn commented_out_examples_are_valid() {
         let name: ClusterName = "first".parse().expect("a name");
-        let text = template(&name, "local").expect("a blueprint");
-        let text = ["size:", "labels:", "disks:", "openPorts:"]
+        let text = template(&name, "local", "kubernetes").expect("a blueprint");
+        let text = ["labels:", "disks:", "openPorts:"]
             .iter()
             .fold(text, |text, key| text.replace(&format!("# {key}"), key));
         let verdict = validate("cluster.yaml", text.as_bytes());
@@ -259,6 +260,6 @@ mod tests {
     #[test]
     fn invalid_provider_name_is_rejected() {
         let name: ClusterName = "first".parse().expect("a name");
-        assert!(template(&name, "x: {").is_err());
+        assert!(template(&name, "x: {", "kubernetes").is_err());
     }
 }

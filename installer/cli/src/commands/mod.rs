@@ -9,6 +9,8 @@ mod init;
 mod inspect;
 mod journal;
 mod keys;
+mod kubernetes;
+mod logs;
 mod machine;
 mod node;
 mod provider;
@@ -57,13 +59,17 @@ pub fn run(cli: &Cli) -> Result<u8, Error> {
         Command::Restore(args) => block_on(&args.blueprint.file, backup::restore(args, global)),
         Command::Keys(args) => block_on(args.file(), keys::keys(args, global)),
         Command::AdminCert(args) => block_on(&args.blueprint.file, keys::admin_cert(args, global)),
+        Command::Kubeconfig(args) => block_on(&args.blueprint.file, kubernetes::kubeconfig(args, global)),
+        Command::Kubectl(args) => kubernetes::kubectl(args),
         Command::Status(args) => block_on(&args.blueprint.file, inspect::status(args, global)),
         Command::Get(args) => block_on(&args.blueprint.file, inspect::get(args, global)),
         Command::Preflight(args) => block_on(&args.blueprint.file, inspect::preflight(args, global)),
         Command::WaitFor(args) => block_on(&args.blueprint.file, inspect::wait_for(args, global)),
+        Command::Logs(args) => block_on(&args.blueprint.file, logs::search(args, global)),
         Command::Events(args) => block_on(&args.blueprint.file, journal::events(args, global)),
         Command::Node(args) => block_on(args.file(), node::run(args, global)),
         Command::Image(Image::Build(args)) => image::build(args, global),
+        Command::Image(Image::Push(args)) => block_on(&args.blueprint.file, image::push(args, global)),
         Command::Provider(Provider::List) => run_on(ops::runtime_for_provider(None)?, provider::list(global)),
         Command::Provider(Provider::Check(args)) => {
             run_on(ops::runtime_for_provider(Some(&args.name))?, provider::check(args, global))

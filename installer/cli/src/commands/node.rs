@@ -4,8 +4,9 @@ use std::io::{ErrorKind, IsTerminal as _};
 use std::path::Path;
 
 use castrum_engine::fleet::shell;
-use castrum_engine::ops::{self, AvailabilityOptions, Context, Error, ErrorClass};
+use castrum_engine::ops::{self, AvailabilityOptions, Context, Error, ErrorClass, LogQuery};
 use castrum_engine::reconcile::Outcome;
+use castrum_engine::text::clean;
 use castrum_model::availability::Availability;
 use castrum_model::names::NodeName;
 use castrum_planner::plan::Progress;
@@ -16,8 +17,9 @@ use super::apply::summarize;
 use super::{load, machine, parse};
 use crate::args::{self, Format, Global, Node};
 use crate::exit;
-use crate::output::{note, print_json};
+use crate::output::{note, print, print_json};
 use crate::terminal::Terminal;
+use crate::view::logs::collected_text;
 
 pub async fn run(args: &Node, global: &Global) -> Result<u8, Error> {
     let file = args.file();
@@ -30,7 +32,16 @@ pub async fn run(args: &Node, global: &Global) -> Result<u8, Error> {
         Node::Logs { node, component, follow, lines, .. } => {
             let context = Context::load(file)?;
             let line = ops::log_command(&context, component.as_deref(), *lines, *follow)?;
-            ssh(&context, node, &[line]).await
+            let node = parse(node)?;
+            match ops::node_session(&context, &node).await {
+                Ok(session) => exit_code(shell::command(&session, &line).await),
+                Err(error) if *follow => Err(error),
+                Err(error) => {
+                    let (node, component) = (Some(&node), component.as_deref());
+                    let query = LogQuery { node, component, limit: (*lines).max(1), ..LogQuery::default() };
+                    collected_logs(&context, query, error, global).await
+                }
+            }
         }
         Node::Console(args) => machine::console(args, global).await,
         Node::Power(args) => Box::pin(machine::power(args, global)).await,
@@ -47,6 +58,26 @@ pub async fn run(args: &Node, global: &Global) -> Result<u8, Error> {
             set_availability(file, &options(node, Availability::Active, &None)?, Terminal::new(global)).await
         }
         Node::Replace(args) => Box::pin(replace(args, global)).await,
+    }
+}
+
+/// Prints the collected logs of a node that `error` makes inaccessible. Returns `error` if there are none.
+async fn collected_logs(
+    context: &Context,
+    query: LogQuery<'_>,
+    error: Error,
+    global: &Global,
+) -> Result<u8, Error> {
+    match ops::search_logs(context, &Terminal::new(global), query).await {
+        Ok(lines) if !lines.is_empty() => {
+            note(&format!(
+                "warning: {}; showing the logs that the masters collected\n",
+                clean(&error.message)
+            ));
+            print(&collected_text(&lines));
+            Ok(exit::SUCCESS)
+        }
+        _ => Err(error),
     }
 }
 

@@ -79,7 +79,7 @@ pub(super) mod tests {
         }
     }
 
-    const GOOD: &str = include_str!("../../../../blueprints/examples/local.yaml");
+    const GOOD: &str = include_str!("../../../../blueprints/examples/swarm.yaml");
 
     #[test]
     fn valid_blueprint_is_summarized_with_its_node_counts() {

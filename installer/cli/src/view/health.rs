@@ -119,8 +119,9 @@ impl NodeSummary<'_> {
         let want = self.pinned.map_or(Availability::Active, |pinned| pinned.desired);
         let reached =
             reported.map_or(want.is_active(), |reported| reported.desired == want && reported.reached);
-        // Masters never run workloads, and the state of a node that has never reported is unknown.
-        let known = self.desired.role != Role::Master && (self.status.is_some() || self.pinned.is_some());
+        // Only a schedulable master runs workloads, and the state of a node that has never reported is unknown.
+        let runs_workloads = self.desired.role != Role::Master || self.desired.schedulable;
+        let known = runs_workloads && (self.status.is_some() || self.pinned.is_some());
         let state = known.then(|| self.availability_text().unwrap_or_else(|| want.to_string()));
         json!({
             "desired": want,
@@ -331,17 +332,17 @@ impl ComponentCounts {
     }
 }
 
-/// A component's pinned version, or a digest if it is not a Debian package. Of the packages that the stack
-/// lists for it, uses the first whose name contains the component's, or else the first.
+/// The pinned version of a component's main package, or the bundle's digest for a file or an archive without one.
 pub(crate) fn version(name: &ComponentName, stack: &Stack, lock: &Lock) -> Option<String> {
-    let locked = lock.pins.components.get(name)?;
-    match stack.components.get(name)?.source.as_ref()? {
-        Source::Deb(deb) => {
-            let listed = || locked.packages.iter().filter(|package| deb.packages.contains(&package.name));
-            let named = listed().find(|package| package.name.contains(name.as_str()));
-            named.or_else(|| listed().next()).map(|package| clean(&package.version))
+    let (component, locked) = (stack.components.get(name)?, lock.pins.components.get(name)?);
+    if let Some(package) = locked.packages.iter().find(|package| package.name == component.main_package(name))
+    {
+        return Some(clean(&package.version));
+    }
+    match component.source.as_ref()? {
+        Source::Deb(_) | Source::Conda(_) => None,
+        Source::Tarball(_) | Source::File(_) => {
+            locked.bundle.as_ref().map(|bundle| format!("sha256:{}", bundle.digest.short()))
         }
-        Source::Tarball(tarball) => Some(format!("sha256:{}", tarball.sha256.short())),
-        Source::File(_) => locked.bundle.as_ref().map(|bundle| format!("sha256:{}", bundle.digest.short())),
     }
 }

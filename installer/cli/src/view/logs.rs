@@ -1,14 +1,16 @@
-//! The last systemd journal lines of crashed units, as their nodes report them.
+//! Log lines: the last ones of crashed units, as their nodes report them, and those that the masters collected.
 
 use std::collections::BTreeSet;
 
+use castrum_engine::ops::LogLine;
 use castrum_engine::text::clean;
 use castrum_model::names::{ComponentName, NodeName};
 use castrum_planner::plan::{Blocked, Condition};
 use serde::Serialize;
+use serde_json::{Value, json};
 
-use super::ClusterView;
 use super::style::Text;
+use super::{ClusterView, document};
 
 /// The end of the systemd journal of one component on one node.
 #[derive(Debug, Serialize)]
@@ -55,4 +57,16 @@ pub(crate) fn log_sections<'a>(
             text.line(&format!("  | {}", clean(line)));
         }
     }
+}
+
+pub(crate) fn collected_text(lines: &[LogLine]) -> String {
+    let text = |line: &LogLine| format!("{} {} {}: {}", line.time, line.node, line.source, line.message);
+    lines.iter().map(|line| clean(&text(line)) + "\n").collect()
+}
+
+/// Unlike the text, the JSON has whole messages. Printing it escapes their control characters.
+pub(crate) fn collected_json(lines: &[LogLine]) -> Value {
+    let mut json = document("logs", json!({}));
+    json["items"] = json!(lines);
+    json
 }

@@ -17,7 +17,7 @@ pub mod graph;
 mod health;
 pub mod image;
 pub mod keys;
-mod logs;
+pub(crate) mod logs;
 mod names;
 pub mod plan;
 pub mod preflight;

@@ -215,7 +215,9 @@ fn describe(step: &Step, tracker: &mut Tracker) -> (char, LineKind, String) {
         Action::Upload { node, blobs } => {
             let size: u64 = blobs.iter().map(|blob| blob.size).sum();
             totals.bytes += size;
-            let load = format!("{}, {}", counted(blobs.len(), "bundle"), bytes(size));
+            // The size of a bundle is unknown until the first `apply` has built it.
+            let known_size = if size == 0 { String::new() } else { format!(", {}", bytes(size)) };
+            let load = counted(blobs.len(), "bundle") + &known_size;
             ('+', LineKind::Upload(load), node.to_string())
         }
         Action::SetMembers { component, member_list } => {

@@ -9,6 +9,7 @@ use castrum_planner::clocks::check_clock_skew;
 use serde_json::{Value, json};
 
 use super::health::{AgentReachability, NodeSummary, nodes};
+use super::names::ranges;
 use super::site_paths::SitePaths;
 use super::style::{Text, Tone, counted};
 use super::table::{Table, cell, toned};
@@ -113,6 +114,42 @@ pub(super) fn clock_lines(text: &mut Text, clocks: &[PreflightFailure], limit: u
     if clocks.len() > limit {
         text.line(&format!("    and {} more", clocks.len() - limit));
     }
+}
+
+/// A warning about a missing kernel feature, and the nodes that report it.
+struct KernelWarning<'a> {
+    failure: &'a PreflightFailure,
+    nodes: Vec<&'a NodeName>,
+}
+
+fn kernel_warnings<'a>(cluster: &ClusterView<'_>, all: &[NodeSummary<'a>]) -> Vec<KernelWarning<'a>> {
+    let mut warnings: Vec<KernelWarning<'a>> = Vec::new();
+    for node in all {
+        for failure in report(cluster, node).into_iter().flat_map(PreflightReport::kernel_warnings) {
+            match warnings.iter_mut().find(|warning| warning.failure == failure) {
+                Some(warning) => warning.nodes.push(node.name),
+                None => warnings.push(KernelWarning { failure, nodes: vec![node.name] }),
+            }
+        }
+    }
+    warnings
+}
+
+/// Writes a section with the kernel features that nodes run without, if any. Each warning appears once.
+pub(super) fn warning_section(text: &mut Text, cluster: &ClusterView<'_>, all: &[NodeSummary<'_>]) {
+    let warnings = kernel_warnings(cluster, all);
+    if !warnings.is_empty() {
+        text.heading("Warnings");
+    }
+    for KernelWarning { failure, nodes } in warnings {
+        let message = format!("{} (on {})", failure.message, ranges(nodes, text.opts.limit(4)));
+        message_with_hint(text, Tone::Warn, &message, &failure.hint);
+    }
+}
+
+pub(super) fn warnings_json(cluster: &ClusterView<'_>, all: &[NodeSummary<'_>]) -> Vec<Value> {
+    let fields = |KernelWarning { failure, nodes }| json!({ "message": failure.message, "hint": failure.hint, "nodes": nodes });
+    kernel_warnings(cluster, all).into_iter().map(fields).collect()
 }
 
 fn state(report: Option<&PreflightReport>) -> (Tone, &'static str) {

@@ -99,6 +99,7 @@ mod tests {
             sha256: Digest::of(b"x"),
             content: SnapshotSummary::from(content.map(|(key, value)| (key.to_owned(), value.into()))),
             verified: true,
+            seed: None,
         }
     }
 

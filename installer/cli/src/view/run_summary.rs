@@ -11,6 +11,7 @@ use super::endpoints::endpoint_section;
 use super::health::{NodeSummary, nodes};
 use super::logs::log_sections;
 use super::names::ranges;
+use super::preflight::warning_section;
 use super::status::{components_table, nodes_table};
 use super::style::{Text, Tone, counted, shell_word};
 use super::timeline::{Detail, bars, critical_lines, headline, timeline};
@@ -50,6 +51,7 @@ pub fn finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
         text.out.push_str(&critical_lines(&timeline, opts));
     }
     endpoint_section(&mut text, cluster);
+    warning_section(&mut text, cluster, &all);
     let hint = |failure: &PlanFailure| {
         provider_hint(failure, finish.events).or_else(|| Some(hint(failure, Some(finish.blueprint))))
     };
@@ -171,6 +173,9 @@ fn next_commands(finish: &RunSummary<'_>, all: &[NodeSummary<'_>]) -> Vec<(Strin
             });
         }
         next.push((format!("castrum apply{argument}"), "resume; completed steps are not repeated"));
+    }
+    if finish.code == 0 && finish.cluster.stack.kubeconfig.is_some() {
+        next.push((format!("castrum kubeconfig{argument}"), "write a kubeconfig file for kubectl"));
     }
     next.push((format!("castrum status{argument}"), "show the cluster's status"));
     if finish.code == 0 {

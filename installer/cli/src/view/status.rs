@@ -15,6 +15,7 @@ use super::endpoints::{endpoint_section, endpoints_json};
 use super::health::{AgentReachability, ComponentCounts, NodeSummary, nodes, version};
 use super::logs::{log_sections, logs};
 use super::names::ranges;
+use super::preflight::{warning_section, warnings_json};
 use super::style::{Text, Tone, age, counted, duration, paint};
 use super::table::{Cell, Table, cell, toned};
 use super::{ClusterView, Opts, document};
@@ -37,6 +38,7 @@ pub fn status_text(cluster: &ClusterView<'_>, opts: &Opts) -> String {
     text.heading("Components");
     text.out.push_str(&components_table(cluster, &all, opts));
     endpoint_section(&mut text, cluster);
+    warning_section(&mut text, cluster, &all);
     certificates(&mut text, &all);
     if !cluster.observed.unobserved.is_empty() {
         text.heading("Not observed");
@@ -270,6 +272,7 @@ pub fn status_json(cluster: &ClusterView<'_>, now: Timestamp) -> Value {
         "nodes": all.iter().map(|node| node_fields(node, now)).collect::<Vec<_>>(),
         "components": components_json(cluster, &all),
         "endpoints": endpoints_json(cluster),
+        "warnings": warnings_json(cluster, &all),
         "steps": cluster.plan.steps.len(),
         "failures": cluster.plan.failures,
         "waits": waits.collect::<Value>(),

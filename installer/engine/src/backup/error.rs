@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use castrum_config::render::RenderError;
 use castrum_model::names::{ComponentName, NodeName};
 use castrum_provider::Failure;
-use castrum_transport::SshError;
 
 use crate::keyring::KeyringError;
+use crate::script::ScriptError;
 use crate::state::StateError;
 
 #[derive(Debug, thiserror::Error)]
@@ -17,18 +17,8 @@ pub enum BackupError {
     NoMaster { component: ComponentName },
     #[error("failed to connect to {node}: {}", failure.message)]
     Node { node: NodeName, failure: Box<Failure> },
-    #[error("SSH session to {node} failed")]
-    Session { node: NodeName, source: Box<SshError> },
-    #[error("{node} sent no output for {seconds} seconds")]
-    IdleTimeout { node: NodeName, seconds: u64 },
-    #[error("the {script_name} script of {component} failed on {node}: {stderr}")]
-    Script {
-        script_name: &'static str,
-        component: ComponentName,
-        node: NodeName,
-        /// The last line of the script's stderr, and its exit status.
-        stderr: String,
-    },
+    #[error(transparent)]
+    Script(#[from] ScriptError),
     /// The node's output is malformed or does not match the snapshot header.
     #[error("received invalid backup data from {node}: {reason}")]
     InvalidOutput { node: NodeName, reason: String },
@@ -88,11 +78,8 @@ impl BackupError {
                  re-creates it from an earlier backup"
             }
             Self::Node { failure, .. } => return failure.hint.clone(),
-            Self::Session { source, .. } => return source.hint(),
-            Self::IdleTimeout { .. } | Self::InvalidOutput { .. } => "try again; no partial backup was saved",
-            Self::Script { component, node, .. } => &format!(
-                "run `castrum node logs {node} {component}` for details; no partial backup was saved"
-            ),
+            Self::Script(error) => &format!("{}; no partial backup was saved", error.hint()?),
+            Self::InvalidOutput { .. } => "try again; no partial backup was saved",
             Self::Mismatch { .. } => {
                 "create a new backup or use an older one; this one would not restore the original data"
             }

@@ -20,7 +20,7 @@ use std::path::Path;
 use std::slice;
 
 use castrum_config::stack::ScriptKind;
-use castrum_model::names::{ComponentName, Timestamp};
+use castrum_model::names::{ComponentName, Digest, Timestamp};
 use castrum_planner::backup::{Backup, healthy_masters, masters, running_version, script};
 use castrum_planner::desired::Desired;
 use castrum_planner::lock::Lock;
@@ -29,13 +29,14 @@ use castrum_planner::observed::Observed;
 pub use error::BackupError;
 use file::{BackupReader, Checksum};
 pub use file::{BackupWriter, authenticate};
-use script::{ScriptRunner, SnapshotHeader};
+use script::SnapshotHeader;
 pub use snapshots::Snapshots;
 pub use store::{BackupEntry, BackupStore};
 
 use crate::fleet::RealFleet;
 use crate::keyring::{KeyringFile, Unlock};
 use crate::reconcile::reach;
+use crate::script::ScriptRunner;
 
 /// An observed cluster whose backups can be created and verified.
 pub(crate) struct BackupContext<'a> {
@@ -45,6 +46,8 @@ pub(crate) struct BackupContext<'a> {
     pub fleet: RealFleet,
     /// Backups are encrypted with the same key as this keyring.
     pub keyring: KeyringFile,
+    /// The value for [`Backup::seed`].
+    pub seed: Option<Digest>,
     pub store: &'a BackupStore,
     /// Receives progress messages.
     pub progress: Box<dyn Fn(String) + Sync + 'a>,
@@ -75,6 +78,7 @@ impl BackupContext<'_> {
             sha256: header.sha256,
             content: header.content,
             verified: verify,
+            seed: self.seed.clone(),
         };
         let metadata = self.receive(&master, path, draft.as_file(), describe).await?;
         if verify {

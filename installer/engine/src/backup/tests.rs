@@ -30,6 +30,7 @@ pub(crate) fn sample_metadata(name: &str, bytes: &[u8]) -> Backup {
         sha256: Digest::of(bytes),
         content: SnapshotSummary::new(),
         verified: true,
+        seed: None,
     }
 }
 

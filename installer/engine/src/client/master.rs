@@ -40,8 +40,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// The timeout for publishing manifests, which may have to go through a slow tunnel.
 const PUBLISH_TIMEOUT: Duration = Duration::from_mins(1);
-/// The timeout of a decommission call, during which the master waits for workloads to stop and retries.
-const DECOMMISSION_TIMEOUT: Duration = Duration::from_secs(45);
+/// The timeout of a decommission call, for which the master runs up to two scripts of 45 s each.
+const DECOMMISSION_TIMEOUT: Duration = Duration::from_secs(100);
 /// How long a master holds a watch request open when nothing changes. A dead connection is then detected
 /// before any node's heartbeat times out.
 const LONG_POLL_SECONDS: u64 = 10;

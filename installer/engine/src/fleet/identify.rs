@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use castrum_model::boot::{BOOT_FILE, BootConfig, LOGIN_USER};
-use castrum_model::manifest::{STATE_DIR, SignedManifest};
-use castrum_model::names::{ClusterId, ComponentName, Digest, NodeName, ResourcePath};
+use castrum_model::manifest::{ACTIVE_DIR, STATE_DIR, SignedManifest};
+use castrum_model::names::{ClusterId, ComponentName, Digest, NodeName, ResourcePath, Role};
+use castrum_model::secrets::{SECRETS_DIR, SEEDS_FILE};
 use castrum_model::status::{NodeStatus, Phase};
 use castrum_planner::recover::{ProbeResult, ReportedIdentity};
 use castrum_provider::NodeEndpoint;
@@ -14,9 +15,11 @@ use castrum_transport::{Auth, Limits, RouteRequest, Session, SshError};
 use futures_util::future::join_all;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
+use zeroize::Zeroizing;
 
 use super::login::pinned_to;
 use super::{Bastions, RecoveredNode};
+use crate::keyring::Seeds;
 use crate::keyring::trust::{Trust, is_signed};
 use crate::text::chain;
 
@@ -46,6 +49,8 @@ pub struct IdentifyResults {
     pub node_states: BTreeMap<NodeName, RecoveredNode>,
     /// Every CA certificate that the nodes reported, in PEM, by fingerprint.
     pub authorities: BTreeMap<Digest, String>,
+    /// The copies of the keyring's seeds that masters of this cluster have.
+    pub seeds: Vec<Seeds>,
     /// Unverified host keys in OpenSSH format, by machine.
     pub unknown_host_keys: BTreeMap<ResourcePath, String>,
 }
@@ -79,19 +84,20 @@ pub async fn identify_all(
     results
 }
 
-/// Reads the boot config, the node state file and the last status from a machine, one per line.
+/// Reads the boot config, the node state file, the last status and any copies of the seeds, one per line.
 async fn read_identity(
     options: &IdentifyOptions<'_>,
     path: &ResourcePath,
     endpoint: &NodeEndpoint,
-) -> Result<(Session, String), SshError> {
+) -> Result<(Session, Zeroizing<String>), SshError> {
     let session = open(options, path, endpoint).await?;
     let script = format!(
-        "for file in {BOOT_FILE} {STATE_DIR}/state.json /run/castrum/status.json; do cat $file 2>/dev/null; echo; done"
+        "for file in {BOOT_FILE} {STATE_DIR}/state.json /run/castrum/status.json \
+         {ACTIVE_DIR}/*/{SECRETS_DIR}/../{SEEDS_FILE}; do cat $file 2>/dev/null; echo; done"
     );
     let limits = Limits { stdout: MAX_OUTPUT_BYTES, ..Limits::default() };
     let output = session.check(&session.as_root(&script)?, (), &limits).await?;
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    let text = Zeroizing::new(String::from_utf8_lossy(&output.stdout).into_owned());
     Ok((session, text))
 }
 
@@ -157,6 +163,9 @@ impl IdentifyResults {
         };
         for pem in boot.former_cas.iter().chain([&boot.ca]) {
             self.authorities.extend(fingerprint(pem).map(|digest| (digest, pem.clone())));
+        }
+        if endpoint.role == Role::Master && boot.cluster == *options.cluster {
+            self.seeds.extend(lines.filter_map(Seeds::parse));
         }
         let name = &endpoint.peer.name;
         self.node_states.insert(name.clone(), RecoveredNode { incarnation: boot.incarnation, manifest });

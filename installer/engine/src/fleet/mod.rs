@@ -197,7 +197,13 @@ impl Fleet for RealFleet {
         step: DecommissionStep,
     ) -> Result<DecommissionProgress, Failure> {
         let mut reason = "no master is reachable yet".to_owned();
-        for master in self.reachable_masters() {
+        // A departing master has already left the quorum store, so it cannot remove itself.
+        let others: Vec<_> = lock(&self.connections)
+            .iter()
+            .filter(|(name, _)| *name != node)
+            .filter_map(|(_, connection)| connection.handle())
+            .collect();
+        for master in others {
             match master.client.decommission(node, step).await {
                 Ok(progress) => return Ok(progress),
                 Err(error) => reason = chain(&error),

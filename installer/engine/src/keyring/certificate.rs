@@ -26,10 +26,10 @@ use super::{IssueError, Keyring};
 
 const DAY: u64 = 24 * 60 * 60;
 /// Seconds by which certificates are backdated, so that a machine with a slow clock can still connect.
-const BACKDATED: u64 = DAY;
+pub(super) const BACKDATED: u64 = DAY;
 const NODE_LIFETIME: u64 = 365 * DAY;
 const CLI_LIFETIME: u64 = DAY;
-const CA_LIFETIME: u64 = 3653 * DAY;
+pub(super) const CA_LIFETIME: u64 = 3653 * DAY;
 /// The years 2020 to 2200 in Unix seconds. A clock outside this range is wrong, and could overflow X.509
 /// dates.
 const PLAUSIBLE_TIMES: std::ops::Range<u64> = 1_577_836_800..7_258_118_400;
@@ -241,12 +241,12 @@ impl NextKeys {
     }
 }
 
-fn generate_p256(rng: &dyn SecureRandom) -> Result<Secret, IssueError> {
+pub(super) fn generate_p256(rng: &dyn SecureRandom) -> Result<Secret, IssueError> {
     let key = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, rng);
     key.map(|key| Secret::from_slice(key.as_ref())).map_err(|_| IssueError::Random)
 }
 
-fn leaf_params(name: &str) -> CertificateParams {
+pub(super) fn leaf_params(name: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, name);
     params.is_ca = IsCa::ExplicitNoCa;
@@ -256,7 +256,7 @@ fn leaf_params(name: &str) -> CertificateParams {
 }
 
 /// Sets the dates and a random serial number, which it returns in hexadecimal.
-fn set_validity_and_serial(
+pub(super) fn set_validity_and_serial(
     params: &mut CertificateParams,
     now: u64,
     not_after: u64,
@@ -276,11 +276,11 @@ fn set_validity_and_serial(
     Ok(format!("{:032x}", u128::from_be_bytes(serial)))
 }
 
-fn dns(name: &str) -> Result<SanType, IssueError> {
+pub(super) fn dns(name: &str) -> Result<SanType, IssueError> {
     name.try_into().map(SanType::DnsName).map_err(IssueError::Sign)
 }
 
-fn p256(key: &Secret) -> Result<Zeroizing<KeyPair>, rcgen::Error> {
+pub(super) fn p256(key: &Secret) -> Result<Zeroizing<KeyPair>, rcgen::Error> {
     let der = PrivatePkcs8KeyDer::from(key.bytes());
     KeyPair::from_pkcs8_der_and_sign_algo(&der, &PKCS_ECDSA_P256_SHA256).map(Zeroizing::new)
 }

@@ -6,8 +6,8 @@ use castrum_model::names::{ClusterId, NodeName};
 use castrum_model::trust::{JoinToken, VerifyingKey, exposed_token};
 use serde::{Deserialize, Serialize};
 
-use super::EnrollmentRecord;
 use super::secret::{Secret, base64_text};
+use super::{EnrollmentRecord, Seeds};
 
 /// All keys of the cluster and the enrollment records. Deliberately not `Debug`.
 #[derive(Serialize, Deserialize)]
@@ -31,6 +31,7 @@ pub(super) struct Contents {
     pub(super) tokens: BTreeMap<NodeName, StoredToken>,
     /// The seed of the Ed25519 key for logging in to nodes over SSH.
     pub(super) ssh_seed: Secret,
+    pub(super) seeds: Seeds,
     /// The CA certificates of this cluster's lost keyrings, in PEM.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) former_cas: Vec<String>,

@@ -38,6 +38,10 @@ pub enum IssueError {
     RotationInProgress,
     #[error("node `{0}` has no certificate from the new CA yet")]
     NotReissued(NodeName),
+    #[error("cannot encode a key or a certificate")]
+    Encode(#[source] Box<dyn std::error::Error + Send + Sync>),
+    #[error("cannot encrypt credentials for node `{0}`: it has not joined with an ECDSA P-256 key")]
+    Recipient(NodeName),
 }
 
 #[derive(Debug, thiserror::Error)]

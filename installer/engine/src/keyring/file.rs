@@ -15,7 +15,7 @@ use zeroize::Zeroizing;
 use super::contents::Contents;
 use super::encryption::{EncryptedFile, EncryptionKey, FileKind};
 use super::storage::Storage;
-use super::{Keyring, KeyringError, Unlock};
+use super::{Keyring, KeyringError, Seeds, Unlock};
 
 /// How long to wait for another writer. An update takes about a second at most.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -67,14 +67,15 @@ impl KeyringFile {
 
     /// Creates the keyring of a new cluster, and its key file if needed. Fails if a keyring already exists.
     pub fn create(&self, now: u64, rng: &dyn SecureRandom) -> Result<Keyring, KeyringError> {
-        self.create_replacement(Vec::new(), now, rng)
+        self.create_replacement(Vec::new(), None, now, rng)
     }
 
     /// Creates a new keyring that records the CA certificates of lost ones, `former_cas`, so that components
-    /// keep trusting them. Fails if a keyring already exists.
+    /// keep trusting them. It takes over the `seeds` of the lost keyring, if given. Fails if a keyring already exists.
     pub fn create_replacement(
         &self,
         former_cas: Vec<String>,
+        seeds: Option<Seeds>,
         now: u64,
         rng: &dyn SecureRandom,
     ) -> Result<Keyring, KeyringError> {
@@ -84,6 +85,9 @@ impl KeyringFile {
         }
         let mut keyring = Keyring::generate(self.cluster.clone(), now, rng)?;
         keyring.contents.former_cas = former_cas;
+        if let Some(seeds) = seeds {
+            keyring.contents.seeds = seeds;
+        }
         self.save(&keyring, &self.unlock.initial_key()?)?;
         Ok(keyring)
     }

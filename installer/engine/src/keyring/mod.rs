@@ -1,9 +1,10 @@
 //! The keyring, which holds all secrets of a cluster.
 //!
 //! It contains the cluster CA, the manifest signing key, the key that join tokens are derived from, the SSH
-//! key for nodes, and the record of which key pair joined as which node. [`Keyring`] is the decrypted form in
+//! key for nodes, the seeds of the stack's CAs and secrets, and the record of which key pair joined as which node. [`Keyring`] is the decrypted form in
 //! memory, and [`KeyringFile`] is the encrypted file.
 
+mod authority;
 mod certificate;
 mod contents;
 pub mod encryption;
@@ -12,6 +13,8 @@ mod error;
 mod file;
 mod rotation;
 mod secret;
+mod secret_files;
+mod seeds;
 mod storage;
 pub mod trust;
 mod unlock;
@@ -37,6 +40,7 @@ pub use enrollment::{EnrolledKey, EnrollmentRecord};
 pub use error::{EnrollError, IssueError, KeyringError};
 pub use file::KeyringFile;
 pub use rotation::{KeyInfo, KeyUse};
+pub use seeds::Seeds;
 pub use storage::{Storage, storage_of};
 pub use unlock::{Passphrase, Unlock};
 
@@ -63,6 +67,7 @@ impl Keyring {
             join_key: Secret::random(rng)?,
             tokens: BTreeMap::new(),
             ssh_seed: Secret::random(rng)?,
+            seeds: Seeds::generate(now, rng)?,
             former_cas: Vec::new(),
             rotation: None,
             rotations: 0,
@@ -96,6 +101,10 @@ impl Keyring {
     /// The CA certificates of keyrings that were lost, in PEM.
     pub fn former_cas(&self) -> &[String] {
         &self.contents.former_cas
+    }
+
+    pub fn seeds(&self) -> &Seeds {
+        &self.contents.seeds
     }
 
     /// Signs `bytes` with Ed25519. `kind`, such as `"manifest"`, separates signatures by purpose; see

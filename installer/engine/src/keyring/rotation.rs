@@ -1,4 +1,4 @@
-//! Rotates the CA, the manifest signing key and the SSH key.
+//! Rotates the CA, the manifest signing key, the SSH key, and the seed of the stack's CAs and secrets.
 //!
 //! ```text
 //! (none) ──begin_rotation──▶ Overlap ──advance──▶ Reissue ──advance──▶ (none)
@@ -69,6 +69,7 @@ impl Keyring {
         }
         let next = NextKeys::generate(&self.contents.cluster, now, rng)?;
         let next_ssh = Some(Secret::random(rng)?);
+        self.contents.seeds.add(now, rng)?;
         self.renew_join_key(rng)?;
         self.contents.rotation = Some(Rotation::Overlap { begun: now, next, next_ssh });
         Ok(())
@@ -94,6 +95,7 @@ impl Keyring {
                 self.contents.ca_key = next.ca_key;
                 self.contents.ca_not_after = next.ca_not_after;
                 self.contents.signing_key = next.signing_key;
+                self.contents.seeds.activate_newest();
                 let former_ssh = next_ssh.map(|next| std::mem::replace(&mut self.contents.ssh_seed, next));
                 self.contents.rotation =
                     Some(Rotation::Reissue { begun, former_ca, former_verify, former_ssh });
@@ -107,6 +109,7 @@ impl Keyring {
                 }
                 self.contents.rotations += 1;
                 self.contents.former_cas.clear();
+                self.contents.seeds.retire_older();
             }
         }
         Ok(())

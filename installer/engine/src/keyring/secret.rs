@@ -42,7 +42,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Only `Contents` has secret fields, and it is serialized only for encryption.
+/// Only `Contents` and `Seeds` have secret fields, and they are serialized only for encryption.
 impl Serialize for Secret {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         to.serialize_str(&Zeroizing::new(STANDARD.encode(self.bytes())))

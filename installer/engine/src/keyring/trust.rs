@@ -18,6 +18,7 @@ use ring::rand::SystemRandom;
 use ring::signature::{ED25519, UnparsedPublicKey};
 
 use crate::client::{ClientTls, MasterApiError};
+use crate::keyring::secret_files::Sealer;
 use crate::keyring::{
     ClientIdentity, EnrollError, EnrollmentRecord, Keyring, KeyringError, KeyringFile, NodeIdentity,
 };
@@ -203,20 +204,22 @@ impl Trust {
         self.file.update(|keyring| Ok(keyring.enroll(request, &identity, unix_seconds(), &self.rng)?.pem))
     }
 
+    /// Adds the secret files of each manifest's components, encrypted for its node, and signs the manifest.
     pub fn sign(&self, publications: &[Publication]) -> Result<Vec<SignedManifest>, KeyringError> {
         let keyring = self.file.open()?;
+        let mut sealer = Sealer::new(&keyring, unix_seconds(), &self.rng);
         let sign = |publication: &Publication| {
-            let manifest: &Manifest = &publication.manifest;
-            let text = serde_json::to_string(manifest).unwrap_or_default();
-            SignedManifest {
+            let manifest = sealer.seal(&publication.manifest)?;
+            let text = serde_json::to_string(&manifest).unwrap_or_default();
+            Ok(SignedManifest {
                 node: manifest.node.clone(),
                 generation: manifest.generation,
                 content: publication.content.clone(),
                 signature: manifest_signature(&keyring, &text),
                 manifest: text,
-            }
+            })
         };
-        Ok(publications.iter().map(sign).collect())
+        publications.iter().map(sign).collect()
     }
 
     /// Verifies and parses a signed manifest. Returns `None` if this keyring did not sign it or this version

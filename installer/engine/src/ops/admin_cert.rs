@@ -13,10 +13,11 @@ use super::context::Context;
 use super::error::{Error, ErrorClass, WithClass as _};
 use super::files::write_file;
 use crate::keyring::trust::unix_seconds;
+use crate::keyring::{IssuedCertificate, Keyring};
 use crate::reconcile::reach;
 
-/// The stack component that serves the admin router.
-const ROUTER: &str = "router";
+/// The names that stacks give to the component that serves the admin router.
+const ROUTER_NAMES: [&str; 2] = ["admin-router", "router"];
 
 /// The admin router of one master.
 #[derive(Serialize)]
@@ -53,12 +54,7 @@ pub struct AdminCert {
 /// Issues a certificate and writes it, its key and the CA bundle to files.
 pub async fn issue_admin_cert(context: &Context, options: AdminCertOptions<'_>) -> Result<AdminCert, Error> {
     let lock = context.existing_lock()?;
-    if !context.has_keyring()? {
-        return Err(Error::other("cannot issue a certificate: the cluster's keyring is missing").hint(
-            "run `castrum apply` to create the cluster, or `castrum recover` if `.castrum/` was lost",
-        ));
-    }
-    let keyring = context.keyring(&lock.pins.cluster_id)?.open()?;
+    let keyring = issuing_keyring(context, &lock)?;
     let keys = keyring.keys().with_class(ErrorClass::Other)?;
     if !keys.former_cas.is_empty() {
         return Err(Error::refused("the admin router still uses the CA from before `castrum recover`")
@@ -76,15 +72,28 @@ pub async fn issue_admin_cert(context: &Context, options: AdminCertOptions<'_>) 
     let key = save("admin.key", &issued.private_key_pem(), 0o600)?;
     let certificate = save("admin.crt", &issued.certificate.pem, 0o644)?;
     let ca = save("ca.crt", &keys.authorities.concat(), 0o644)?;
-    let expires = jiff::Timestamp::from_second(issued.certificate.not_after.cast_signed());
-    let expires = expires.with_class(ErrorClass::Other)?;
+    let expires = expiry(&issued.certificate)?;
     let (user, serial) = (options.user.to_owned(), issued.certificate.serial.clone());
     Ok(AdminCert { user, serial, expires, certificate, key, ca, routers })
 }
 
-/// The routers of all masters that have an address. Empty if the stack has no router.
+/// Opens the keyring to issue a user's certificate.
+pub(super) fn issuing_keyring(context: &Context, lock: &Lock) -> Result<Keyring, Error> {
+    if !context.has_keyring()? {
+        return Err(Error::other("cannot issue a certificate: the cluster's keyring is missing").hint(
+            "run `castrum apply` to create the cluster, or `castrum recover` if `.castrum/` was lost",
+        ));
+    }
+    Ok(context.keyring(&lock.pins.cluster_id)?.open()?)
+}
+
+pub(super) fn expiry(certificate: &IssuedCertificate) -> Result<jiff::Timestamp, Error> {
+    jiff::Timestamp::from_second(certificate.not_after.cast_signed()).with_class(ErrorClass::Other)
+}
+
+/// The routers of all masters that have an address. Empty if the stack has no router, or it is disabled.
 async fn routers(context: &Context, lock: &Lock) -> Result<Vec<Router>, Error> {
-    let component = context.stack.components.iter().find(|(name, _)| name.as_str() == ROUTER);
+    let component = context.stack.components.iter().find(|(name, _)| ROUTER_NAMES.contains(&name.as_str()));
     let Some(port) = component.and_then(|(_, router)| router.ports.first()).map(|port| port.number) else {
         return Ok(Vec::new());
     };

@@ -104,6 +104,9 @@ async fn checked_preview(
     lock: Option<&Lock>,
     retry: bool,
 ) -> Result<Preview, Error> {
+    if let Some(lock) = lock {
+        context.stack_version(&lock.pins)?;
+    }
     let mut preview = preview(context, frontend, lock.cloned()).await?;
     if retry {
         preview.desired = preview.desired.with_retries(&preview.observed);

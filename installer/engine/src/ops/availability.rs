@@ -52,17 +52,17 @@ impl AvailabilityOptions {
         })
     }
 
-    /// Rejects an unknown node, a master, a node with no drainable component, and one without a machine.
+    /// Rejects an unknown node, an unschedulable master, a node with no drainable component, and one without a machine.
     fn check(&self, current: &Preview) -> Result<(), Error> {
         let (desired, node) = (&current.desired, &self.node);
         let Some(declared) = desired.nodes.get(node) else {
             return Err(Error::unknown_node(node, desired.nodes.keys()));
         };
-        if declared.role == Role::Master {
-            return Err(Error::refused(format!("{node} is a master, and masters run no workloads"))
-                .hint("only agents and public agents can be cordoned and drained"));
+        if declared.role == Role::Master && !declared.schedulable {
+            return Err(Error::refused(format!("{node} is a master that runs no workloads"))
+                .hint("a master can be cordoned and drained only if its group is `schedulable`"));
         }
-        if desired.drainable_components(declared.role).next().is_none() {
+        if desired.drainable_components(declared).next().is_none() {
             return Err(Error::refused("no component of the stack has workloads that can be moved")
                 .hint("a component supports cordon and drain by declaring `availability` in the stack"));
         }

@@ -149,6 +149,7 @@ async fn backup_context<'a>(
     let Preview { desired, observed, .. } = preview(context, frontend, Some(lock.clone())).await?;
     let fleet = real_fleet(context, &lock, &context.trust(&lock.pins.cluster_id)?)?;
     let keyring = context.keyring(&lock.pins.cluster_id)?;
+    let seed = context.stack.has_encryption_key().then_some(keyring.open()?.seeds().active_id());
     let progress = Box::new(move |text: String| frontend.note(&format!("{text}\n")));
-    Ok(BackupContext { desired, observed, lock, fleet, keyring, store, progress })
+    Ok(BackupContext { desired, observed, lock, fleet, keyring, seed, store, progress })
 }

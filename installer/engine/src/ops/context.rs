@@ -15,7 +15,9 @@ use castrum_model::names::{ClusterId, ComponentName, Digest};
 use castrum_model::os::{RELEASE, SUITE};
 use castrum_planner::change::{Change, DeployedVersions, changes};
 use castrum_planner::desired::{Desired, renderer, resolve};
-use castrum_planner::lock::{AppliedConfig, AppliedConfigs, Lock, LockedImage, component_configs};
+use castrum_planner::lock::{
+    AppliedConfig, AppliedConfigs, Lock, LockedImage, LockedStack, Pins, component_configs,
+};
 
 use super::error::{Error, ErrorClass, WithClass as _};
 use super::files::read_blueprint;
@@ -99,7 +101,8 @@ impl Context {
         let base_dir = std::path::absolute(project.dir().join(".")).with_class(ErrorClass::Other)?;
         resolve_image_paths(&mut blueprint, &base_dir);
         let mut files = stack_files(&document, &blueprint, &project)?;
-        let stack = Stack::read(&files).and_then(|stack| stack.with_checks(&blueprint.checks));
+        let stack = Stack::read(&files).map(|stack| stack.without_disabled(&blueprint.stack));
+        let stack = stack.and_then(|stack| stack.with_checks(&blueprint.checks));
         let stack = stack.with_class(ErrorClass::InvalidBlueprint)?;
         files.append(&mut custom_check_scripts(&document, &blueprint, project.dir())?);
         let (problems, answers) = validation::check(&blueprint, &stack);
@@ -155,15 +158,39 @@ impl Context {
         Ok((sites, desired))
     }
 
-    pub(super) fn bundle_sources(&self) -> Result<BTreeMap<ComponentName, ArtifactSpec>, PinError> {
-        Ok(artifact_specs(&self.stack, &self.files, &self.blueprint.stack)?)
+    /// The version in `pins`, unless they are for another stack.
+    pub(super) fn pinned_version<'a>(&self, pins: &'a Pins) -> Option<&'a str> {
+        pins.stack.as_ref().filter(|stack| stack.name == self.stack.name).map(|stack| stack.version.as_str())
+    }
+
+    /// The version of the stack that `apply` installs.
+    pub(super) fn stack_version(&self, pins: &Pins) -> Result<&str, PinError> {
+        let pinned = self.pinned_version(pins);
+        self.stack.current_version(self.blueprint.stack.version.as_deref(), pinned).ok_or_else(|| {
+            let available = self.stack.available_versions().join(", ");
+            PinError::UnknownVersion { pinned: pinned.unwrap_or_default().to_owned(), available }
+        })
+    }
+
+    pub(super) fn pin_stack(&self, pins: &mut Pins, version: &str) {
+        let (name, digest) = (self.stack.name.clone(), self.stack.digest.clone());
+        pins.stack = Some(LockedStack { name, version: version.to_owned(), digest });
+    }
+
+    pub(super) fn bundle_sources(
+        &self,
+        pins: &Pins,
+    ) -> Result<BTreeMap<ComponentName, ArtifactSpec>, PinError> {
+        Ok(artifact_specs(&self.stack, &self.files, &self.blueprint.stack, self.stack_version(pins)?)?)
     }
 
     /// Returns a note for each component that is pinned from a different release than the blueprint names.
     pub(super) fn release_mismatch_notes(&self, lock: Option<&Lock>) -> String {
         let mut text = String::new();
-        for (name, locked) in lock.into_iter().flat_map(|lock| &lock.pins.components) {
-            let (named, pinned) = (self.blueprint.stack.release_of(name.as_str()), locked.release.as_deref());
+        let Some(pins) = lock.map(|lock| &lock.pins) else { return text };
+        for (name, spec) in self.bundle_sources(pins).unwrap_or_default() {
+            let Some(locked) = pins.components.get(&name).filter(|_| spec.is_deb()) else { continue };
+            let (named, pinned) = (spec.release.as_deref(), locked.release.as_deref());
             if named != pinned && !locked.packages.is_empty() {
                 let (named, pinned) = (named.unwrap_or(SUITE), pinned.unwrap_or(SUITE));
                 let _ = writeln!(
@@ -178,7 +205,7 @@ impl Context {
 
     /// The desired configuration of each component: the blueprint's settings with the pins of `lock`.
     pub(super) fn component_configs(&self, lock: &Lock) -> BTreeMap<ComponentName, AppliedConfig> {
-        component_configs(&self.stack, &self.blueprint.stack, &lock.pins)
+        component_configs(&self.stack, &self.blueprint.stack, &self.blueprint.groups, &lock.pins)
     }
 
     /// Differences between the desired configuration and the applied configurations that nodes may still run.
@@ -228,7 +255,7 @@ pub(super) fn lock_with_placeholders(context: &Context, lock: Option<Lock>) -> L
         lock.pins.images.entry(site.clone()).or_insert(image);
     }
     // Ignore missing stack files here; `apply` reports them.
-    for (name, spec) in context.bundle_sources().unwrap_or_default() {
+    for (name, spec) in context.bundle_sources(&lock.pins).unwrap_or_default() {
         let (source, locked) = (spec.digest(), lock.pins.components.entry(name.clone()).or_default());
         if locked.bundle.is_none() || locked.source.as_ref() != Some(&source) {
             locked.bundle = Some(placeholder(&format!("{name} of {source}")));

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use castrum_artifacts::Cache;
-use castrum_planner::lock::Lock;
+use castrum_planner::lock::{Lock, upgrade_pins};
 use castrum_provider::{Clock, Fleet};
 use tokio::runtime::{Builder, Runtime};
 
@@ -18,7 +18,7 @@ use crate::clock::SystemClock;
 use crate::events::Events;
 use crate::fleet::{FleetOptions, ManifestSyncScope, RealFleet};
 use crate::keyring::trust::Trust;
-use crate::pin::{local_agent, pin};
+use crate::pin::{changed_archives, local_agent, pin};
 use crate::reconcile::{Noop, Sites};
 
 /// Whether any site uses the `sim` provider. Simulated nodes hold no data and accept no SSH logins.
@@ -120,13 +120,22 @@ pub(super) fn lock_with_local_agent(context: &Context) -> Result<Option<Lock>, E
 
 /// Pins and caches the node agent binary and all bundles. A simulation pins placeholders.
 pub(super) async fn pin_artifacts(context: &Context, lock: &mut Lock, events: &Events) -> Result<(), Error> {
+    let version = context.stack_version(&lock.pins)?;
+    let previous = context.pinned_version(&lock.pins).filter(|pinned| *pinned != version).map(str::to_owned);
+    context.pin_stack(&mut lock.pins, version);
+    let sources = context.bundle_sources(&lock.pins)?;
+    let changed = changed_archives(&sources, &lock.pins);
+    if previous.is_some() && !upgrade_pins(&mut lock.pins, changed.clone()).is_empty() {
+        lock.pins.previous_version = previous;
+    }
+    lock.pins.components.extend(changed);
     if is_simulated(context) {
         let images = lock.pins.images.clone();
         *lock = lock_with_placeholders(context, Some(lock.clone()));
         lock.pins.images = images;
         return Ok(());
     }
-    Ok(pin(&context.stack, &context.bundle_sources()?, &mut lock.pins, &cache()?, events).await?)
+    Ok(pin(&sources, &mut lock.pins, &cache()?, events).await?)
 }
 
 /// Opens the user's cache of downloaded packages and built bundles.

@@ -8,6 +8,7 @@ use crate::backup::BackupError;
 use crate::keyring::KeyringError;
 use crate::pin::PinError;
 use crate::reconcile::EngineError;
+use crate::script::ScriptError;
 use crate::state::{ProjectError, StateError};
 
 /// The kind of a failure. The discriminants are stable: the journal records them, and the CLI exits with them.
@@ -204,6 +205,9 @@ impl From<PinError> for Error {
         let hint = match &error {
             PinError::Artifact(artifact) => artifact.hint(),
             PinError::Image { source, .. } => source.hint.clone(),
+            PinError::UnknownVersion { available, .. } => {
+                Some(format!("run `castrum upgrade`, or set `stack.version` to one of {available}"))
+            }
             PinError::NoAgent => {
                 Some("build it with `make build`, or set `CASTRUM_AGENT` to its path".to_owned())
             }
@@ -213,6 +217,12 @@ impl From<PinError> for Error {
             )),
         };
         Self::from_error(ErrorClass::Preflight, &error).with_hints(hint)
+    }
+}
+
+impl From<ScriptError> for Error {
+    fn from(error: ScriptError) -> Self {
+        Self::from_error(ErrorClass::Other, &error).with_hints(error.hint())
     }
 }
 

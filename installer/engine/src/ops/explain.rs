@@ -50,15 +50,6 @@ pub fn explain_settings(provider: &str, path: &str) -> Result<Explanation, Error
         (schema, path, required) = (child.schema, join(&path, &child.key), child.required);
     }
     let key = steps.last().copied().unwrap_or_default();
-    let fields =
-        schema.descendants().into_iter().filter(|child| !child.key.ends_with(ANY_ITEM)).map(|child| {
-            NestedField {
-                path: child.key,
-                kind: child.schema.kind(),
-                required: child.required,
-                description: child.schema.description().unwrap_or_default(),
-            }
-        });
     Ok(Explanation {
         path,
         provider: Some(provider.to_owned()),
@@ -70,7 +61,18 @@ pub fn explain_settings(provider: &str, path: &str) -> Result<Explanation, Error
             .unwrap_or_else(|| format!("The {scope} settings of provider `{provider}`.")),
         example: schema.example().map(|example| format!("{key}: {example}")).unwrap_or_default(),
         allowed: schema.bounds(),
-        fields: fields.collect(),
+        fields: nested_fields(schema),
         ..Explanation::default()
     })
+}
+
+pub(super) fn nested_fields(schema: Schema<'_>) -> Vec<NestedField> {
+    let children = schema.descendants().into_iter().filter(|child| !child.key.ends_with(ANY_ITEM));
+    let fields = children.map(|child| NestedField {
+        path: child.key,
+        kind: child.schema.kind(),
+        required: child.required,
+        description: child.schema.description().unwrap_or_default(),
+    });
+    fields.collect()
 }

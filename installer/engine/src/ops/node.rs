@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use castrum_model::names::{ComponentName, NodeName, ResourcePath, Role};
 use castrum_model::resource::PowerState;
+use castrum_planner::desired::Desired;
+use castrum_planner::lock::Lock;
 use castrum_planner::observed::Observed;
 use castrum_provider::{Clock, FailureClass, Provider};
 use castrum_transport::{Session, command_line};
@@ -78,39 +80,58 @@ fn require_running(name: &NodeName, power: PowerState) -> Result<(), Error> {
 
 /// Opens an SSH session to a node, directly or through a master.
 pub async fn node_session(context: &Context, name: &NodeName) -> Result<Session, Error> {
-    let lock = context.existing_lock()?;
-    let (sites, desired) = context.resolve(Some(lock.clone())).await?;
-    let declared = desired.nodes.get(name).ok_or_else(|| Error::unknown_node(name, desired.nodes.keys()))?;
-    let observed = Observed { resources: sites.observe().await.resources, ..Observed::default() };
-    let machine = observed.machine(&declared.machine);
-    if let Some(machine) = machine {
-        require_running(name, machine.power)?;
+    NodeAccess::observe(context).await?.session(name).await
+}
+
+/// The cluster's machines, observed once for any number of SSH sessions.
+pub(super) struct NodeAccess<'a> {
+    context: &'a Context,
+    lock: Lock,
+    pub(super) desired: Desired,
+    pub(super) observed: Observed,
+}
+
+impl<'a> NodeAccess<'a> {
+    pub(super) async fn observe(context: &'a Context) -> Result<Self, Error> {
+        let lock = context.existing_lock()?;
+        let (sites, desired) = context.resolve(Some(lock.clone())).await?;
+        let observed = Observed { resources: sites.observe().await.resources, ..Observed::default() };
+        Ok(Self { context, lock, desired, observed })
     }
-    let Some(reach) = reach(name, declared, &desired, &observed) else {
-        let text = format!("the machine of {name} does not exist or has no address");
-        return Err(Error::new(ErrorClass::Infrastructure, text)
-            .hint("run `castrum status` to see the cluster's machines"));
-    };
-    // Never connect to a simulated node: its address may belong to an unrelated real host.
-    if is_simulated(context) {
-        return Err(Error::other("simulated nodes do not accept SSH logins")
-            .hint(format!("run `castrum status --node {name}` to inspect the node")));
-    }
-    if let Some(failure) = bastion_failure(context.bastions(&lock), &reach.site).await {
-        return Err(failure.into());
-    }
-    let trust = context.trust(&lock.pins.cluster_id)?;
-    let fleet = real_fleet(context, &lock, &trust)?;
-    fleet.remember(&endpoints(&desired, &observed));
-    let may_be_private = reach.role == Role::Agent && reach.existing.is_none();
-    let session = fleet.session(&reach).await.map_err(|failure| match failure.class {
-        FailureClass::NotReady | FailureClass::Transient if may_be_private => failure.with_hint(
-            "the node is unreachable both directly and through the masters; run `castrum status` to \
+
+    pub(super) async fn session(&self, name: &NodeName) -> Result<Session, Error> {
+        let Self { context, lock, desired, observed } = self;
+        let declared =
+            desired.nodes.get(name).ok_or_else(|| Error::unknown_node(name, desired.nodes.keys()))?;
+        if let Some(machine) = observed.machine(&declared.machine) {
+            require_running(name, machine.power)?;
+        }
+        let Some(reach) = reach(name, declared, desired, observed) else {
+            let text = format!("the machine of {name} does not exist or has no address");
+            return Err(Error::new(ErrorClass::Infrastructure, text)
+                .hint("run `castrum status` to see the cluster's machines"));
+        };
+        // Never connect to a simulated node: its address may belong to an unrelated real host.
+        if is_simulated(context) {
+            return Err(Error::other("simulated nodes do not accept SSH logins")
+                .hint(format!("run `castrum status --node {name}` to inspect the node")));
+        }
+        if let Some(failure) = bastion_failure(context.bastions(lock), &reach.site).await {
+            return Err(failure.into());
+        }
+        let trust = context.trust(&lock.pins.cluster_id)?;
+        let fleet = real_fleet(context, lock, &trust)?;
+        fleet.remember(&endpoints(desired, observed));
+        let may_be_private = reach.role == Role::Agent && reach.existing.is_none();
+        let session = fleet.session(&reach).await.map_err(|failure| match failure.class {
+            FailureClass::NotReady | FailureClass::Transient if may_be_private => failure.with_hint(
+                "the node is unreachable both directly and through the masters; run `castrum status` to \
                  see which masters are up",
-        ),
-        _ => failure,
-    });
-    session.map_err(Error::from)
+            ),
+            _ => failure,
+        });
+        session.map_err(Error::from)
+    }
 }
 
 #[cfg(test)]

@@ -23,6 +23,7 @@ use super::safeguards::{refuse_forbidden, refuse_violations};
 use super::site_preflight::{SiteFailure, refuse_failures};
 use crate::fleet::Bastions;
 use crate::keyring::trust::Trust;
+use crate::pin::changed_archives;
 use crate::reconcile::{Engine, Sites};
 
 /// The input of a plan: the desired cluster and a read-only observation of it.
@@ -53,10 +54,15 @@ pub(super) async fn preview(
 pub(super) async fn preview_with(
     context: &Context,
     frontend: &dyn Frontend,
-    lock: Option<Lock>,
+    mut lock: Option<Lock>,
     observe: impl AsyncFnOnce(&Engine, &Desired) -> Observed,
 ) -> Result<Preview, Error> {
     let exists = lock.is_some();
+    if let Some(pins) = lock.as_mut().map(|lock| &mut lock.pins) {
+        // The versions of archives are known before they are downloaded, so the plan can classify their changes.
+        let changed = changed_archives(&context.bundle_sources(pins).unwrap_or_default(), pins);
+        pins.components.extend(changed);
+    }
     let mut lock = lock_with_placeholders(context, lock);
     let sites = context.sites(&lock).await?;
     let capabilities = sites.capabilities();

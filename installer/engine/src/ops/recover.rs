@@ -33,6 +33,7 @@ use super::providers::ssh_options;
 use crate::fleet::identify::{
     IdentifyOptions, IdentifyResults, fingerprint, identify_all, identity_from_status,
 };
+use crate::keyring::Seeds;
 use crate::keyring::trust::{Trust, unix_seconds};
 use crate::pin::pin_agent;
 use crate::reconcile::reach;
@@ -140,11 +141,12 @@ impl<'a> Discovery<'a> {
         self.identified.sessions.extend(identified.sessions);
         self.identified.node_states.extend(identified.node_states);
         self.identified.authorities.extend(identified.authorities);
+        self.identified.seeds.extend(identified.seeds);
         self.identified.unknown_host_keys = identified.unknown_host_keys;
     }
 
     /// Fails if a machine's SSH host key is unverified, or if the keyring is missing and no node can be
-    /// reached to install a new one.
+    /// reached to install a new one, or no master to read the seeds from.
     fn check_access(&self, to_readmit: &OldCaNodes) -> Result<(), Error> {
         if !self.identified.unknown_host_keys.is_empty() {
             let text = "some machines have unknown SSH host keys; nothing was changed";
@@ -157,17 +159,26 @@ impl<'a> Discovery<'a> {
             return Err(Error::refused(text)
                 .hint("make a key from `access.authorizedKeys` available in `ssh-agent` or `~/.ssh`"));
         }
+        let needs_seeds =
+            self.login.is_some() && self.trust.is_none() && self.context.stack.has_credentials();
+        if needs_seeds && self.identified.seeds.is_empty() {
+            let text = "the keys of the stack's CAs and secrets could not be read from any master; nothing was changed";
+            return Err(Error::refused(text)
+                .hint("start a master and make it reachable over SSH, or restore `.castrum/keyring` from a copy")
+                .hint("if all masters are lost too, run `castrum destroy` and create a new cluster"));
+        }
         Ok(())
     }
 
     /// Creates the keyring if necessary, and re-enrolls the nodes that do not trust it yet.
-    async fn readmit(self, frontend: &dyn Frontend, to_readmit: &OldCaNodes) -> Result<RunResult, Error> {
+    async fn readmit(mut self, frontend: &dyn Frontend, to_readmit: &OldCaNodes) -> Result<RunResult, Error> {
         let operation = Operation::begin(self.context, frontend, "recover")?;
+        let seeds = Seeds::most_recent(std::mem::take(&mut self.identified.seeds));
         let Preview { desired, observed, clock, .. } = &self.preview;
         let plan = self.preview.report(forecast_recover(desired, observed, to_readmit, clock.now()));
         frontend.report(Report::Plan { plan: &plan, for_approval: true });
         frontend.confirm(Confirmation::Recover)?;
-        let trust = self.new_keyring()?;
+        let trust = self.new_keyring(seeds)?;
         let events = operation.start_run(&self.lock.pins.cluster_id, clock)?;
         // Use the local node agent binary, because the installed ones may be too old to switch keyrings.
         let Self { context, mut lock, preview, identified, .. } = self;
@@ -190,12 +201,12 @@ impl<'a> Discovery<'a> {
     }
 
     /// Opens the keyring, creating it if it is missing. Components keep trusting the CAs of the lost keyring.
-    fn new_keyring(&self) -> Result<Arc<Trust>, Error> {
+    fn new_keyring(&self, seeds: Option<Seeds>) -> Result<Arc<Trust>, Error> {
         if self.trust.is_none() {
             let agreed: BTreeSet<Digest> = self.responses.accepted_cas(&self.lock.pins.cluster_id);
             let former = agreed.iter().filter_map(|known| self.identified.authorities.get(known).cloned());
             let file = self.context.keyring(&self.lock.pins.cluster_id)?;
-            file.create_replacement(former.collect(), unix_seconds(), &SystemRandom::new())?;
+            file.create_replacement(former.collect(), seeds, unix_seconds(), &SystemRandom::new())?;
         }
         self.context.trust(&self.lock.pins.cluster_id)
     }

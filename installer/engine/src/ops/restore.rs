@@ -106,6 +106,9 @@ pub async fn restore(
     context.refuse_fixed_settings(Some(&lock), &preview)?;
     preflight(&preview).await?;
     refuse_without_keyring(context, &preview.observed)?;
+    for (metadata, _) in &new {
+        refuse_unknown_encryption_key(context, &lock, metadata)?;
+    }
     // Confirm new restores here. If all are only resumed, `converge` asks for approval instead.
     let approved = !new.is_empty();
     if approved {
@@ -120,6 +123,20 @@ pub async fn restore(
         .update_lock(|lock| state_changes.into_iter().for_each(|change| lock.state.apply(change)))?;
     drop(preview);
     converge(&operation, Request { approved, ..Request::default() }).await
+}
+
+/// Fails if the backup's data was encrypted with keys that this cluster's keyring cannot derive.
+fn refuse_unknown_encryption_key(context: &Context, lock: &Lock, backup: &Backup) -> Result<(), Error> {
+    let Some(seed) = &backup.seed else { return Ok(()) };
+    if context.has_keyring()? && context.keyring(&lock.pins.cluster_id)?.open()?.seeds().contains(seed) {
+        return Ok(());
+    }
+    let Backup { name, cluster, .. } = backup;
+    let text = format!("cannot restore `{name}`: this keyring lacks the key that encrypts the secrets in it");
+    Err(Error::refused(text).hint(format!(
+        "restore it with the lock file and the latest `.castrum/keyring` of cluster {cluster}; this also re-creates \
+         lost masters"
+    )))
 }
 
 /// In `lock`, cancels the pending restores that are `abandoned` or that another backup in `found` replaces.

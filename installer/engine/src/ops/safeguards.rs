@@ -187,7 +187,7 @@ impl Preview {
     /// Refuses if all masters of a bootstrapped cluster are lost, because new masters would start with no
     /// data.
     pub(super) fn refuse_without_masters(&self, lock: Option<&Lock>) -> Result<(), Error> {
-        let bootstrapped = lock.is_some_and(|lock| !lock.state.bootstrap_nodes().is_empty());
+        let bootstrapped = lock.is_some() && self.desired.is_bootstrapped();
         let desired = self.desired.adjusted_to(&self.observed);
         if !bootstrapped || all_masters_lost(&desired, &self.observed) != Ok(true) {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Reads a provider's JSON Schema for a `settings` map, and turns violations into messages for the operator.
+//! Reads the JSON Schema of a provider's or a component's settings, and turns violations into messages for the operator.
 
 use castrum_config::document::{Code, Problem};
 use castrum_model::diagnostic::{closest, quote, sanitize_char};
@@ -14,7 +14,7 @@ pub(super) const ANY_ITEM: &str = "[]";
 /// Limits the traversal of a schema that refers to itself.
 const MAX_DEPTH: usize = 6;
 
-/// The schema of one value within a provider's schema.
+/// The schema of one value within a schema of settings.
 #[derive(Clone, Copy)]
 pub(super) struct Schema<'a> {
     root: &'a Value,
@@ -186,9 +186,10 @@ pub(super) fn show(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-/// Checks `settings` maps against one of a provider's schemas.
+/// Checks `settings` maps against a schema.
 pub(super) struct SchemaChecker<'a> {
-    provider: &'a str,
+    /// Who defines the settings, such as "provider `aws`".
+    owner: String,
     /// What the settings are called in messages, such as `group setting`.
     noun: &'static str,
     schema: Schema<'a>,
@@ -197,11 +198,10 @@ pub(super) struct SchemaChecker<'a> {
 
 impl<'a> SchemaChecker<'a> {
     /// Fails if `schema` is not a valid JSON Schema.
-    pub(super) fn new(provider: &'a str, noun: &'static str, schema: &'a Value) -> Result<Self, String> {
-        let validator = jsonschema::draft202012::new(schema).map_err(|error| {
-            format!("the {noun}s of provider `{provider}` have an invalid schema: {error}")
-        })?;
-        Ok(Self { provider, noun, schema: Schema::new(schema), validator })
+    pub(super) fn new(owner: String, noun: &'static str, schema: &'a Value) -> Result<Self, String> {
+        let validator = jsonschema::draft202012::new(schema)
+            .map_err(|error| format!("the {noun}s of {owner} have an invalid schema: {error}"))?;
+        Ok(Self { owner, noun, schema: Schema::new(schema), validator })
     }
 
     /// The violations of the schema, at most one for each value. Their keys start below the `settings` map.
@@ -228,7 +228,7 @@ impl<'a> SchemaChecker<'a> {
             }
             Kind::Required { property } => {
                 let keys = below(&show(property));
-                let message = format!("provider `{}` needs the {} {}", self.provider, self.noun, name(&keys));
+                let message = format!("{} needs the {} {}", self.owner, self.noun, name(&keys));
                 vec![Problem { code: Code::MissingKey, message, hint: self.documentation(&keys), keys }]
             }
             Kind::PropertyNames { error } => {
@@ -289,7 +289,7 @@ impl<'a> SchemaChecker<'a> {
         let intended =
             closest(key, known).and_then(|key| parent.child(key)).map_or(parent, |child| child.schema);
         let code = if intended.has_secret() { Code::BadSecret } else { Code::UnknownKey };
-        let message = format!("provider `{}` has no {} {}", self.provider, self.noun, name(&keys));
+        let message = format!("{} has no {} {}", self.owner, self.noun, name(&keys));
         Problem { keys, code, message, hint: Some(hint) }
     }
 
@@ -297,7 +297,7 @@ impl<'a> SchemaChecker<'a> {
         let schema = self.schema_at(&keys);
         let is_secret = schema.unwrap_or(self.schema).has_secret();
         let message = if keys.is_empty() {
-            format!("the {}s are not valid for provider `{}`", self.noun, self.provider)
+            format!("the {}s are not valid for {}", self.noun, self.owner)
         } else if is_secret {
             format!("the value of {} is not valid", name(&keys))
         } else {

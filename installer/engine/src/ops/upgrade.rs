@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use castrum_model::names::{ComponentName, NodeName, SiteName};
 use castrum_planner::change::update_replacement_marks;
-use castrum_planner::lock::{AppliedConfig, Lock, PinRollbackError, roll_back_pins};
+use castrum_planner::lock::{AppliedConfig, Lock, PinRollbackError, roll_back_pins, upgrade_pins};
 
 use super::apply::{ApplyResult, Request, converge};
 use super::context::{Context, lock_with_placeholders};
@@ -17,9 +17,10 @@ use super::error::{Error, ErrorClass};
 use super::frontend::{Activity, Frontend};
 use super::operation::Operation;
 use super::preview::{PlanReport, Preview, preview};
+use super::safeguards::refuse_forbidden;
 use crate::clock::SystemClock;
 use crate::events::Events;
-use crate::pin::{pin_newest_images, resolve_newest};
+use crate::pin::{changed_archives, pin_newest_images, resolve_newest};
 
 /// What an upgrade or a rollback changes.
 #[derive(Debug, Clone, Copy)]
@@ -107,6 +108,7 @@ pub async fn upgrade(
         frontend.note("Some nodes do not run them yet:\n");
         return converge(&operation, Request::default()).await.map(Some);
     }
+    refuse_forbidden_version(context, frontend, &lock, &next).await?;
     pin_artifacts(context, &mut next, &events).await?;
     converge(&operation, Request { next: Some(next), ..Request::default() }).await.map(Some)
 }
@@ -123,8 +125,19 @@ async fn pin_newest(
     match target {
         UpgradeTarget::Packages(names) => {
             let chosen = chosen(context, names)?;
+            let pinned = context.pinned_version(&lock.pins);
+            let newest = context.stack.newest_version(context.blueprint.stack.version.as_deref(), pinned);
+            if let Some(newest) = newest {
+                move_version(context, &mut next, newest, &chosen, "upgrade")?;
+            }
+            let sources = context.bundle_sources(&next.pins)?;
+            let mut resolved = changed_archives(&sources, &next.pins);
             if !is_simulated(context) {
-                resolve_newest(context.bundle_sources()?, &mut next.pins, &chosen, &cache()?, events).await?;
+                resolved.extend(resolve_newest(sources, &chosen, &cache()?, events).await?);
+            }
+            if !upgrade_pins(&mut next.pins, resolved).is_empty() {
+                let previous = pinned.filter(|_| pinned != context.pinned_version(&next.pins));
+                next.pins.previous_version = previous.map(str::to_owned);
             }
         }
         UpgradeTarget::Images => {
@@ -134,6 +147,43 @@ async fn pin_newest(
         }
     }
     Ok(next)
+}
+
+/// Pins `version` of the stack, unless the command `verb` is limited to `chosen` components. The components that
+/// the version selects can only move together.
+fn move_version(
+    context: &Context,
+    lock: &mut Lock,
+    version: &str,
+    chosen: &BTreeSet<ComponentName>,
+    verb: &str,
+) -> Result<(), Error> {
+    if chosen.is_empty() {
+        context.pin_stack(&mut lock.pins, version);
+    } else if let Some(name) = chosen.iter().find(|name| context.stack.is_versioned(name))
+        && context.stack_version(&lock.pins).ok() != Some(version)
+    {
+        let text = format!("`{name}` cannot move to version {version} without the stack's other components");
+        return Err(Error::usage(text).hint(format!("run `castrum {verb}` without naming components")));
+    }
+    Ok(())
+}
+
+/// Refuses a forbidden change of the stack's version before its packages are downloaded.
+async fn refuse_forbidden_version(
+    context: &Context,
+    frontend: &dyn Frontend,
+    lock: &Lock,
+    next: &Lock,
+) -> Result<(), Error> {
+    if context.stack.versions.is_empty()
+        || context.pinned_version(&lock.pins) == context.pinned_version(&next.pins)
+    {
+        return Ok(());
+    }
+    refuse_forbidden(
+        &preview(context, frontend, Some(next.clone())).await?.plan(context, Some(lock))?.changes,
+    )
 }
 
 /// The events of resolving and downloading. They precede the run, so they are not journaled.
@@ -158,12 +208,17 @@ pub async fn rollback(
     target: UpgradeTarget<'_>,
 ) -> Result<ApplyResult, Error> {
     let operation = Operation::begin(context, frontend, "rollback")?;
-    let mut next = context.existing_lock()?;
+    let lock = context.existing_lock()?;
+    let mut next = lock.clone();
     match target {
         UpgradeTarget::Packages(names) => {
             let chosen = chosen(context, names)?;
-            let sources =
-                context.bundle_sources()?.into_iter().map(|(name, spec)| (name, spec.digest())).collect();
+            if let Some(previous) = &lock.pins.previous_version {
+                move_version(context, &mut next, previous, &chosen, "rollback")?;
+                next.pins.previous_version.take_if(|_| chosen.is_empty());
+            }
+            let sources = context.bundle_sources(&next.pins)?;
+            let sources = sources.into_iter().map(|(name, spec)| (name, spec.digest())).collect();
             roll_back_pins(&mut next.pins, &chosen, &sources).map_err(|error| rollback_error(&error))?;
         }
         UpgradeTarget::Images => {
@@ -175,6 +230,7 @@ pub async fn rollback(
             replace_machines(context, frontend, &mut next, &sites).await?;
         }
     }
+    refuse_forbidden_version(context, frontend, &lock, &next).await?;
     pin_artifacts(context, &mut next, &fetch_events(frontend)).await?;
     converge(&operation, Request { next: Some(next), ..Request::default() }).await
 }
@@ -209,7 +265,7 @@ fn rollback_error(error: &PinRollbackError) -> Error {
             "name only components that the last upgrade changed, or name none to roll back all of them",
         ),
         PinRollbackError::SourceChanged { .. } => Error::from_error(ErrorClass::Refused, error).hint(
-            "also revert the stack in version control, or name only components whose source is unchanged",
+            "also revert the stack, `stack.version` and `stack.sources` in version control, or name only components whose source is unchanged",
         ),
     }
 }

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use castrum_config::blueprint::{Blueprint, Group, Site};
 use castrum_config::document::{Code, Problem};
 use castrum_config::overlaps::{address_conflict, overlaps};
+use castrum_config::scheduling::check_scheduling;
 use castrum_config::settings::{check_site, check_stack, locate};
 use castrum_config::stack::Stack;
 use castrum_model::names::{GroupName, SiteName};
@@ -20,7 +21,7 @@ use super::error::{Error, ErrorClass};
 use super::preview::Preview;
 use super::providers;
 use super::settings_schema::SchemaChecker;
-use super::site_networks;
+use super::{site_networks, stack_settings};
 
 const SSH_HOSTS_HINT: &str = "list the existing hosts: `machines: [{ address: 10.0.0.5 }]`";
 const NAMED_HOSTS_HINT: &str = "list the hosts by name: `machines: [{ name: rack1-u07, settings: { ... } }]`";
@@ -29,6 +30,8 @@ const NAMED_HOSTS_HINT: &str = "list the hosts by name: `machines: [{ name: rack
 /// Also returns the answers of the providers, by site.
 pub(super) fn check(blueprint: &Blueprint, stack: &Stack) -> (Vec<Problem>, BTreeMap<SiteName, Validation>) {
     let mut problems = check_stack(&blueprint.stack, stack);
+    problems.extend(stack_settings::check_schemas(&blueprint.stack, stack));
+    problems.extend(check_scheduling(blueprint, stack));
     let (mut default_pools, mut answers) = (BTreeMap::new(), BTreeMap::new());
     for (name, site) in &blueprint.sites {
         let answer = ask_provider(&site.provider, name, &request_for(blueprint, name, site));
@@ -128,12 +131,15 @@ fn check_settings(
         });
     }
     let none = no_settings();
-    let group_checker =
-        SchemaChecker::new(provider, "group setting", schemas.group.as_ref().unwrap_or(&none))?;
+    let group_checker = SchemaChecker::new(
+        format!("provider `{provider}`"),
+        "group setting",
+        schemas.group.as_ref().unwrap_or(&none),
+    )?;
     let host_checker = schemas
         .host
         .as_ref()
-        .map(|schema| SchemaChecker::new(provider, "host setting", schema))
+        .map(|schema| SchemaChecker::new(format!("provider `{provider}`"), "host setting", schema))
         .transpose()?;
     for (name, group) in groups_of(blueprint, name) {
         problems.extend(below(&["groups", name.as_str(), "settings"], group_checker.check(&group.settings)));
@@ -159,7 +165,8 @@ fn site_problems(
 ) -> Result<Vec<Problem>, String> {
     let none = no_settings();
     let schema = validation.schema.site.as_ref().unwrap_or(&none);
-    let mut problems = SchemaChecker::new(provider, "setting", schema)?.check(settings);
+    let mut problems =
+        SchemaChecker::new(format!("provider `{provider}`"), "setting", schema)?.check(settings);
     add_unreported(&mut problems, validation.problems.iter().cloned());
     add_unreported(&mut problems, check_site(settings));
     Ok(problems)
@@ -181,7 +188,7 @@ fn add_unreported(problems: &mut Vec<Problem>, more: impl IntoIterator<Item = Se
 }
 
 /// Prefixes the keys of `problems` with the path of their `settings` map.
-fn below(parent: &[&str], mut problems: Vec<Problem>) -> Vec<Problem> {
+pub(super) fn below(parent: &[&str], mut problems: Vec<Problem>) -> Vec<Problem> {
     for problem in &mut problems {
         problem.keys.splice(..0, parent.iter().map(|key| (*key).to_owned()));
     }

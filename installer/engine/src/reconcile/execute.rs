@@ -19,7 +19,7 @@ use castrum_planner::observed::{DecommissionStage, Observed};
 use castrum_planner::plan::{Action, EnsureStep, Step, StepId};
 use castrum_provider::{
     Change, Enrollment, EnsureRequest, EnsureResponse, Failure, FailureClass, NodeEndpoint, ObservedResource,
-    Publication, RemoveOutcome, UserData,
+    Progress, Publication, RemoveOutcome, UserData,
 };
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -98,7 +98,7 @@ impl Effect {
             Self::RotationAdvanced(keys) => format!("key rotation is now in stage `{}`", keys.stage.as_str()),
             Self::Decommissioned(_, DecommissionStage::Cordoned) => "cordoned".to_owned(),
             Self::Decommissioned(_, DecommissionStage::DrainTimedOut(remaining)) => {
-                format!("{remaining} tasks did not stop before the timeout")
+                format!("{remaining} workloads did not stop before the timeout")
             }
             Self::Decommissioned(_, DecommissionStage::Removed) => "drained and removed".to_owned(),
             Self::Published(publication) => format!("{} components", publication.manifest.components.len()),
@@ -134,7 +134,7 @@ pub type UserDataByNode = BTreeMap<NodeName, UserData>;
 
 /// The time limit of one step. Generous, because a provider may have to build an image.
 const STEP_DEADLINE: Duration = Duration::from_mins(30);
-/// The pause between decommission requests. The master also long-polls each request.
+/// The pause between decommission requests.
 const DECOMMISSION_POLL_MS: u64 = 1_000;
 /// The time limit of installing or erasing an inventory host. Zeroing a large hard disk takes hours, and the provider
 /// limits each boot stage itself.
@@ -203,7 +203,7 @@ pub(super) fn jobs<'e>(
                 let drain_timeout_ms = u64::from(desired.limits.drain_seconds) * 1000;
                 let deadline = STEP_DEADLINE + Duration::from_millis(drain_timeout_ms);
                 let work = decommission(engine, node, stage, replaced.is_some(), drain_timeout_ms);
-                with_deadline(deadline, work).boxed()
+                reported(engine, id.clone(), with_deadline(deadline, work)).boxed()
             }
             Action::Publish { manifest, content } => {
                 publications.push((id, Publication { manifest, content }));
@@ -383,6 +383,7 @@ async fn record(engine: &Engine, mut change: StateChange) -> Result<Effect, Fail
             }
             match &members.change {
                 Some(pending) => format!("requested on {}", pending.executor),
+                None if members.members.len() == 1 => "1 member".to_owned(),
                 None => format!("{} members", members.members.len()),
             }
         }
@@ -424,7 +425,8 @@ async fn cancel_decommission(engine: &Engine, node: NodeName) -> Result<Effect, 
 }
 
 /// Cordons, drains or force-removes `node` through a master. A cordon returns at once; the others repeat
-/// until no component lists the node as a member, `timeout_ms` has passed, or the run is cancelled.
+/// until no component lists the node as a member, `timeout_ms` has passed, or the run is cancelled. A drain
+/// that is still blocked at the timeout fails, because a forced removal would override the blocker.
 async fn decommission(
     engine: &Engine,
     node: NodeName,
@@ -443,13 +445,24 @@ async fn decommission(
         if step == DecommissionStep::Cordon {
             return Ok(Effect::Decommissioned(node, DecommissionStage::Cordoned));
         }
-        let now = engine.clock.now();
         if remaining.members == 0 {
             return Ok(Effect::Decommissioned(node, DecommissionStage::Removed));
-        } else if now.since(started_at) >= timeout_ms {
+        }
+        let now = engine.clock.now();
+        let timed_out = now.since(started_at) >= timeout_ms;
+        if let Some(blocker) = remaining.blocker.filter(|_| timeout_ms > 0) {
+            if timed_out {
+                let message = format!("{node} was not drained within {} s: {blocker}", timeout_ms / 1000);
+                let hint =
+                    "resolve that and run `castrum apply`, or set `timeouts.drain` to `0s` to override it";
+                return Err(Failure::new(FailureClass::Denied, message).with_hint(hint));
+            }
+            Progress::current().report(&blocker);
+        }
+        if timed_out {
             return Ok(Effect::Decommissioned(node, DecommissionStage::DrainTimedOut(remaining.workload)));
         } else if engine.cancel.is_set() {
-            let message = format!("interrupted with {} tasks still running", remaining.workload);
+            let message = format!("interrupted with {} workloads still running", remaining.workload);
             return Err(Failure::new(FailureClass::NotReady, message));
         }
         engine.sleep_until(now.plus(DECOMMISSION_POLL_MS)).await;

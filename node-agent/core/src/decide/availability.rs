@@ -1,27 +1,23 @@
 //! Cordon and drain: the node asks a master to set its availability in each component that runs workload.
 //!
 //! ```text
-//!         the manifest changes              a master has set it             no task is left
+//!         the manifest changes              a master has set it             no workload is left
 //! active ──────────────────────▶ requested ─────────────────────▶ cordoned, or draining ─────────────▶ drained
 //! ```
 //!
-//! The node repeats its request if the outcome of the last one is unknown, or if tasks still run after a
-//! drain was granted.
+//! The node repeats its request if the outcome of the last one is unknown. The answer to a drain request counts
+//! the remaining workloads, so the node also repeats that request until none is left.
 
 use castrum_model::availability::{Availability, AvailabilityStatus};
 use castrum_model::manifest::ComponentManifest;
-use castrum_model::names::Role;
 
 use super::Decider;
+use super::drain::registered;
 use crate::Action;
 
 impl Decider<'_> {
     pub(super) fn reconcile_availability(&mut self, desired: Availability) {
         let manifest = self.manifest;
-        // Skip masters: they run no workload, so there is nothing to cordon or drain.
-        if manifest.role == Role::Master {
-            return;
-        }
         let mut status = AvailabilityStatus { desired, reached: true, workload: None, note: None };
         for component in manifest.components.iter().filter(|component| component.availability.is_some()) {
             self.reconcile_component_availability(component, &mut status);
@@ -37,7 +33,7 @@ impl Decider<'_> {
         status: &mut AvailabilityStatus,
     ) {
         let (name, desired) = (&component.name, status.desired);
-        let Some(state) = self.facts.components.get(name).filter(|state| state.member) else {
+        let Some(state) = registered(self.facts, component) else {
             if !desired.is_active() {
                 (status.reached, status.note) =
                     (false, Some(format!("the node is not a member of {name} yet")));
@@ -50,10 +46,11 @@ impl Decider<'_> {
                 status.workload.into_iter().chain(state.workload).reduce(|total, count| total + count);
         }
         let is_confirmed = state.availability_request.confirms(desired);
-        // Also ask again if a drained node has tasks: an operator may have reactivated it outside Castrum.
-        if !is_confirmed || (drained && state.workload.is_some_and(|count| count > 0)) {
+        // A drained node counts again from time to time: an operator may have reactivated it outside Castrum.
+        if !is_confirmed || (drained && (state.workload != Some(0) || state.recount_workload)) {
             let action = Action::SetAvailability { component: name.clone(), desired };
-            status.note = status.note.take().or_else(|| self.error_of(&action));
+            let blocker = state.drain_blocker.clone().filter(|_| drained);
+            status.note = status.note.take().or_else(|| self.error_of(&action)).or(blocker);
             self.schedule(action);
         }
         status.reached &= is_confirmed && (!drained || state.workload == Some(0));

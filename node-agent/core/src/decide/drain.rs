@@ -1,8 +1,8 @@
-//! Drains a node before a change restarts a component that its tasks depend on, and reactivates the node once
+//! Drains a node before a change restarts a component that its workloads depend on, and reactivates the node once
 //! those components are healthy.
 //!
 //! ```text
-//!         the new files are ready             no task is left                        components are healthy
+//!         the new files are ready             no workload is left                    components are healthy
 //! active ─────────────────────────▶ draining ─────────────────▶ drained, restarting ────────────────────────▶ active
 //!    ▲                                 │ drain timeout                  │ unhealthy
 //!    └──────────── rollback ◀──────────┴────────────────────────────────┘
@@ -18,51 +18,64 @@ use castrum_model::status::Phase;
 
 use super::Decider;
 use super::reload::can_reload;
-use crate::facts::{NodeFacts, UnitState, is_release_of, units_digest};
+use crate::facts::{ComponentFacts, NodeFacts, UnitState, is_release_of, units_digest};
 
 impl Decider<'_> {
     /// The availability that the node should have now: the manifest's, or `Drained` from before a change
-    /// restarts a process that tasks need until those components are healthy again.
+    /// restarts a process that workloads need until those components are healthy again.
     pub(super) fn effective_availability(&self, prepared: bool) -> Availability {
         let desired = self.manifest.availability;
         if !drains_before_changes(self.manifest) || desired == Availability::Drained {
             return desired;
         }
         let is_drained = |component: &&ComponentManifest| {
-            let state = self.facts.components.get(&component.name);
-            state.is_some_and(|state| {
-                state.member && state.availability_request.confirms(Availability::Drained)
-            })
+            registered(self.facts, component)
+                .is_some_and(|state| state.availability_request.confirms(Availability::Drained))
         };
         let unhealthy = |component: &ComponentManifest| {
             self.decision.phase(&component.name).is_some_and(|phase| phase != Phase::Healthy)
         };
         let restarts = prepared && restarts_workload(self.manifest, self.facts, |_| true);
         let mut drained = with_workload(self.manifest).filter(is_drained);
-        let stays_drained = drained.any(|c| with_dependencies(self.manifest, c).any(unhealthy));
+        let stays_drained = drained.any(|component| {
+            let listed = component.availability.iter().flat_map(|scripts| &scripts.uncordon_after);
+            let listed = listed.filter_map(|name| self.manifest.component(name));
+            with_dependencies(self.manifest, component).chain(listed).any(unhealthy)
+        });
         if restarts || stays_drained { Availability::Drained } else { desired }
     }
 }
 
-/// Whether the baking change would restart a process that tasks need, and the node is not drained yet.
+/// Whether the baking change would restart a process that workloads need, and the node is not drained yet.
 pub fn awaits_drain(manifest: &Manifest, facts: &NodeFacts) -> bool {
     let is_drained = |component: &ComponentManifest| {
-        let state = facts.components.get(&component.name).filter(|state| state.member);
-        state.is_none_or(|state| {
+        registered(facts, component).is_none_or(|state| {
             state.availability_request.confirms(Availability::Drained) && state.workload == Some(0)
         })
     };
-    // After the release is activated, only components that read the node's credentials still wait, because a
-    // credentials change activates no release.
+    // After the release is activated, only components that read the node's own certificate still wait, because
+    // its change activates no release. A change of secret files does.
     let switched = facts.active.as_ref().is_some_and(|release| is_release_of(manifest, release))
         && facts.units_loaded.as_ref() == Some(&units_digest(manifest));
-    let waits = |component: &ComponentManifest| !switched || component.credentials.is_some();
+    let waits = |component: &ComponentManifest| {
+        !switched || (component.credentials.is_some() && component.secrets.is_none())
+    };
     drains_before_changes(manifest)
         && manifest.availability != Availability::Drained
         && restarts_workload(manifest, facts, waits)
         && !with_workload(manifest).all(is_drained)
 }
 
+/// The state of `component`, if it is installed and the node has joined it. Without `membership`, the component's
+/// process registers the node by itself.
+pub(super) fn registered<'a>(
+    facts: &'a NodeFacts,
+    component: &ComponentManifest,
+) -> Option<&'a ComponentFacts> {
+    facts.components.get(&component.name).filter(|state| state.member || component.membership.is_none())
+}
+
+/// Masters restart without a drain, because there may be no other node for their workloads.
 fn drains_before_changes(manifest: &Manifest) -> bool {
     manifest.role != Role::Master && manifest.bake.as_ref().is_some_and(|policy| policy.drain_timeout > 0)
 }
@@ -81,7 +94,7 @@ fn with_dependencies<'a>(
     manifest.components.iter().map(AsRef::as_ref).filter(move |c| names.contains(&c.name))
 }
 
-/// Whether the baking change still has to restart a running process that the node's tasks depend on. Only
+/// Whether the baking change still has to restart a running process that the node's workloads depend on. Only
 /// components that match `filter` are considered.
 fn restarts_workload(
     manifest: &Manifest,
@@ -98,11 +111,8 @@ fn restarts_workload(
                     && !can_reload(component, state)
             })
     };
-    let member = |component: &&ComponentManifest| {
-        facts.components.get(&component.name).is_some_and(|state| state.member)
-    };
     facts.baking
         && with_workload(manifest)
-            .filter(member)
+            .filter(|component| registered(facts, component).is_some())
             .any(|component| with_dependencies(manifest, component).any(restarts))
 }

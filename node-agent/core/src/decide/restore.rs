@@ -1,4 +1,5 @@
 //! Restores a component's data from a snapshot. The process is stopped first and started again afterwards.
+//! So are its dependents on the node, which may have cached the data that is replaced.
 //!
 //! ```text
 //! snapshot missing ──Fetch──▶ running ──Stop──▶ stopped ──Restore──▶ restored (saved in the node state) ──Start──▶ ...
@@ -31,7 +32,7 @@ impl Decider<'_> {
         Some(&restore.snapshot).filter(|snapshot| !self.facts.blobs.contains(&snapshot.digest))
     }
 
-    /// Schedules the next step of a restore: stop the component's process, or else restore its data.
+    /// Schedules the next step of a restore: stop the dependents, stop the component's process, or else restore its data.
     pub(super) fn restore(
         &mut self,
         component: &ComponentManifest,
@@ -45,6 +46,8 @@ impl Decider<'_> {
             (Phase::Waiting, "waits for its release to be activated before the restore".to_owned())
         } else if component.unit.is_none() {
             (Phase::Joining, self.restore_without_unit(component, action))
+        } else if self.stop_dependents(name) {
+            (Phase::Starting, "stopping dependent components".to_owned())
         } else {
             let note = match state.unit.state {
                 UnitState::Active | UnitState::Activating => self

@@ -87,10 +87,18 @@ impl<B: Backend> NodeMachine<B> {
             Action::Start { component, process } | Action::Restart { component, process } => {
                 let before = round.units.get(component).and_then(|unit| unit.invocation.clone());
                 let intent = StartIntent { process: process.clone(), before };
-                self.update_component(component, |state| state.intent = Some(intent))
+                self.update_component(component, |state| {
+                    (state.intent, state.needs_reload) = (Some(intent), false);
+                })
             }
-            Action::SetAvailability { component, .. } => self.update_component(component, |state| {
-                state.availability_request = AvailabilityRequest::Unconfirmed;
+            Action::WriteLiveConfig { component, .. } => {
+                self.update_component(component, |state| state.needs_reload = true)
+            }
+            Action::SetAvailability { component, desired } => self.update_component(component, |state| {
+                // Repeating a granted request cannot change the availability, whatever its outcome.
+                if state.availability_request != AvailabilityRequest::Granted(*desired) {
+                    state.availability_request = AvailabilityRequest::Unconfirmed;
+                }
             }),
             _ => Ok(()),
         }
@@ -103,6 +111,9 @@ impl<B: Backend> NodeMachine<B> {
             }
             Action::ReloadUnit { component, process } => {
                 self.update_component(component, |state| state.started = Some(process.clone()))
+            }
+            Action::ReloadLiveConfig { component, .. } => {
+                self.update_component(component, |state| state.needs_reload = false)
             }
             Action::Reload { units } => self.update(|state| state.units_loaded = Some(units.clone())),
             Action::Join { component } => self.record_join(component, None),

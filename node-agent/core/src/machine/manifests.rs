@@ -141,7 +141,18 @@ impl<B: Backend> NodeMachine<B> {
         self.update(|state| state.rolled_back = Some(rolled_back))?;
         self.bake = None;
         self.attempts.clear();
+        self.keep_newest_live_config();
         Ok(())
+    }
+
+    /// After a rollback, gives the last good manifest the live config of the accepted one. Live config describes the
+    /// cluster, such as its masters, and the cluster is not rolled back.
+    pub(super) fn keep_newest_live_config(&mut self) {
+        if self.state.rolled_back.is_some()
+            && let (Some(last_good), Some(accepted)) = (&mut self.last_good, &self.accepted)
+        {
+            *last_good = Arc::new((**last_good).clone().with_live_config_of(accepted));
+        }
     }
 
     fn verify(&self, envelope: &B::Envelope) -> Result<Arc<Manifest>, Rejection<B>> {

@@ -1,5 +1,6 @@
 //! Writes the result of a round into the node's status.
 
+use castrum_model::manifest::ComponentManifest;
 use castrum_model::names::{ComponentName, Digest, Timestamp};
 use castrum_model::preflight::PreflightReport;
 use castrum_model::status::{CheckResult, ComponentStatus, NodeStatus, UNIT_CHECK, Verdict};
@@ -10,7 +11,7 @@ use crate::facts::{UnitSnapshot, UnitState};
 
 impl<B: Backend> NodeMachine<B> {
     /// Returns a deadline while a restarted agent must keep the previous status. Otherwise healthy components would appear
-    /// unhealthy until their checks have run again. `pending` says whether a check or a task count has no result yet.
+    /// unhealthy until their checks have run again. `pending` says whether a check or a workload count has no result yet.
     pub fn warming_up(&mut self, round: &Round, pending: bool, now: Timestamp) -> Option<Timestamp> {
         let unknown =
             round.facts.components.values().any(|installed| installed.unit.state == UnitState::Unknown);
@@ -61,6 +62,7 @@ impl<B: Backend> NodeMachine<B> {
             || state.and_then(|state| state.applied.clone()).unwrap_or_else(|| Digest::of(b""));
         ComponentStatus {
             applied: component.map_or_else(last_applied, |component| component.digest.clone()),
+            live_config: component.and_then(ComponentManifest::live_config_digest),
             phase: progress.phase,
             since,
             note: progress.note.clone(),

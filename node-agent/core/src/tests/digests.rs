@@ -21,6 +21,7 @@ fn component() -> ComponentManifest {
         config: BTreeMap::from([("a.conf".to_owned(), "x = 1\n".to_owned())]),
         reload: std::collections::BTreeSet::new(),
         bootstrap_config: std::collections::BTreeMap::new(),
+        live_config: std::collections::BTreeMap::new(),
         unit: Some("[Service]\nExecStart=/bin/true\n".to_owned()),
         membership: None,
         outputs: BTreeMap::new(),
@@ -29,6 +30,8 @@ fn component() -> ComponentManifest {
         availability: None,
         credentials: None,
         digest: Digest::of(b""),
+        secrets: None,
+        sealed: None,
         digests: DigestCache::default(),
     }
 }

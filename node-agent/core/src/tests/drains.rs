@@ -1,13 +1,12 @@
 //! Tests of which restarts wait for the node to drain.
 
-use castrum_model::availability::{Availability, AvailabilityRequest};
+use castrum_model::availability::{Availability, AvailabilityRequest, AvailabilityScripts};
 use castrum_model::keys::Credentials;
 use castrum_model::manifest::BakePolicy;
-use serde_json::json;
 
 use super::*;
 
-/// A manifest with `engine`, which reads the node's credentials, and `pool`, whose tasks run in `engine`.
+/// A manifest with `engine`, which reads the node's credentials, and `pool`, whose workloads run in `engine`.
 fn agent(generation: u64, certificate: &str) -> Manifest {
     let keys = Credentials {
         certificate: Some(certificate.to_owned()),
@@ -20,21 +19,14 @@ fn agent(generation: u64, certificate: &str) -> Manifest {
     let keys = keys.with_digest();
     let engine =
         ComponentManifest { credentials: Some(keys.component_digest()), ..component("engine", 1, &[], 1) };
-    let call = json!({ "url": "http://localhost/" });
-    let availability = json!({
-        "members": { "call": call, "id": "/id", "version": "/version", "spec": "/spec" },
-        "set": { "call": call, "key": "work", "active": "on", "cordoned": "held", "drained": "off" },
-        "workload": call,
-        "leave": {
-            "alive": { "pointer": "/state", "equals": "ready" }, "tasks": call, "state": "/is", "ended": ["ended"],
-            "forget": call, "own": call, "ownId": "/id",
-        },
-    });
     let membership = membership(0);
     let pool = ComponentManifest {
         unit: None,
         membership: Some(membership),
-        availability: Some(serde_json::from_value(availability).expect("calls")),
+        availability: Some(AvailabilityScripts {
+            uncordon_after: [name("dns")].into(),
+            ..AvailabilityScripts::default()
+        }),
         ..component("pool", 2, &["engine"], 1)
     };
     let bake =
@@ -77,4 +69,18 @@ fn restart_for_new_credentials_waits_for_the_drain() {
     let mut facts = NodeFacts::default();
     let _ = converge(&before, &mut facts);
     assert_eq!(describe(&converge(&next, &mut facts))[..2], ["install-credentials", "restart engine"]);
+}
+
+#[test]
+fn drained_node_is_uncordoned_only_after_the_listed_components_are_healthy() {
+    let (mut manifest, mut facts) = (agent(1, "one"), NodeFacts::default());
+    manifest.components.push(Arc::new(component("dns", 3, &["pool"], 1)));
+    let _ = converge(&manifest, &mut facts);
+    let pool = facts.components.get_mut(&name("pool")).expect("installed");
+    (pool.availability_request, pool.workload) =
+        (AvailabilityRequest::Granted(Availability::Drained), Some(0));
+    let desired = |facts: &NodeFacts| decide(&manifest, facts, NOW).availability.map(|status| status.desired);
+    assert_eq!(desired(&facts), Some(Availability::Active));
+    facts.components.get_mut(&name("dns")).expect("installed").unit.state = UnitState::Failed;
+    assert_eq!(desired(&facts), Some(Availability::Drained));
 }

@@ -96,7 +96,7 @@ fn mark_healthy(machine: &mut Machine) {
 }
 
 fn timeout() -> RollbackReason {
-    RollbackReason::DrainTimeout { seconds: 1, tasks: None, note: None }
+    RollbackReason::DrainTimeout { seconds: 1, workloads: None, note: None }
 }
 
 /// Runs a round on a host on which all files are in place and the unit is `unit`.
@@ -112,7 +112,7 @@ fn round_with_checks(
     let manifest = Arc::clone(machine.manifest().unwrap());
     let mut files = NodeFacts::default();
     converge(&manifest, &mut files);
-    let observed = ComponentObservation { unit: unit.clone(), checks, workload: None };
+    let observed = ComponentObservation { unit: unit.clone(), checks, ..ComponentObservation::default() };
     let components = [(name("etcd"), observed)].into();
     machine.resolve_starts(|_| Some(unit.clone())).unwrap();
     let observation = Observation { manifest, files, components, reading_logs: false };
@@ -137,6 +137,26 @@ fn ready_to_start() -> (Machine, Round) {
 
 fn active() -> UnitSnapshot {
     UnitSnapshot { state: UnitState::Active, invocation: Some("a".to_owned()), ..UnitSnapshot::default() }
+}
+
+#[test]
+fn rollback_keeps_the_newest_live_config() {
+    let with_peers = |generation, version, peers: &str| {
+        versioned_with(generation, version, |manifest| {
+            Arc::make_mut(&mut manifest.components[0])
+                .live_config
+                .insert("peers".to_owned(), peers.to_owned());
+        })
+    };
+    let mut machine = new_machine();
+    machine.accept(with_peers(1, 1, "a"), NOW).unwrap();
+    mark_healthy(&mut machine);
+    machine.accept(with_peers(2, 2, "b"), NOW).unwrap();
+    machine.roll_back(timeout(), NOW).unwrap();
+    for machine in [&machine, &restarted(&machine)] {
+        assert_eq!(version(machine), "1");
+        assert_eq!(machine.manifest().unwrap().components[0].live_config["peers"], "b");
+    }
 }
 
 #[test]

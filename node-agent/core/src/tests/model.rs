@@ -52,6 +52,11 @@ pub fn apply(manifest: &Manifest, facts: &mut NodeFacts, action: &Action) {
                 state.checks.clear();
             }
         }
+        Action::WriteLiveConfig { component, .. } | Action::ReloadLiveConfig { component, .. } => {
+            if let Some(state) = facts.components.get_mut(component) {
+                state.needs_reload = matches!(action, Action::WriteLiveConfig { .. });
+            }
+        }
         Action::Stop { component } => {
             if let Some(state) = facts.components.get_mut(component) {
                 state.unit.state = UnitState::Inactive;
@@ -120,6 +125,7 @@ fn record_start(
     let state = facts.components.entry(component.clone()).or_default();
     state.unit.state = UnitState::Active;
     state.unit.restarts = 0;
+    state.needs_reload = false;
     state.unit.started_with = Some(process.clone());
     state.unit.restart_digest = restart_digest;
     state.checks.clear();

@@ -3,6 +3,7 @@
 //! ```text
 //! /opt/castrum/active ─▶ releases/7-0123456789ab/etcd/store  ─▶ store/etcd-0123456789ab
 //!                                               /config ─▶ config/etcd-0123456789ab/files
+//!                                               /secrets ─▶ config/etcd-0123456789ab/secrets
 //!                                               /unit   ─▶ config/etcd-0123456789ab/castrum-etcd.service
 //! /etc/systemd/system/castrum-etcd.service ─▶ /opt/castrum/active/etcd/unit
 //! ```
@@ -15,7 +16,9 @@ use castrum_model::manifest::{
     ACTIVE_DIR, BOOTSTRAP_CONFIG_DIR, ComponentManifest, DirectoryManifest, Manifest,
 };
 use castrum_model::names::ComponentName;
+use castrum_model::secrets::SECRETS_DIR;
 
+use super::ActionError;
 use crate::host::accounts::OwnerIds;
 use crate::host::files::{
     FileError, make_dir, parent, remove, rename_synced, safe_relative_path, set_mode, set_owner, swap_link,
@@ -27,7 +30,13 @@ use crate::paths::Paths;
 /// The subdirectory of a config tree that holds the config files. The unit file is next to it.
 const FILES: &str = "files";
 
-pub(crate) fn configure(paths: &Paths, component: &ComponentManifest, tree: &str) -> Result<(), FileError> {
+/// Creates a config tree atomically. `add_secrets` writes the secret files into the unfinished tree.
+pub(crate) fn configure(
+    paths: &Paths,
+    component: &ComponentManifest,
+    tree: &str,
+    add_secrets: impl FnOnce(&Path) -> Result<(), ActionError>,
+) -> Result<(), ActionError> {
     let target = paths.config().join(tree);
     let temporary = temporary_sibling(&target);
     remove(&temporary)?;
@@ -41,10 +50,11 @@ pub(crate) fn configure(paths: &Paths, component: &ComponentManifest, tree: &str
     if let Some(unit) = &component.unit {
         write_synced(&temporary.join(component.unit_name()), unit.as_bytes(), 0o644)?;
     }
+    add_secrets(&temporary)?;
     sync_dir(&files)?;
     sync_dir(&temporary)?;
     remove(&target)?;
-    rename_synced(&temporary, &target)
+    Ok(rename_synced(&temporary, &target)?)
 }
 
 /// Rewrites, before every start, the files that only a first start uses, such as the initial member list.
@@ -58,7 +68,7 @@ pub(crate) fn write_bootstrap_config(paths: &Paths, component: &ComponentManifes
 }
 
 /// Joins `path` to `dir`. Fails with `reason` if `path` is absolute or contains `..`.
-fn join_inside(dir: &Path, path: &str, reason: &str) -> Result<PathBuf, FileError> {
+pub(super) fn join_inside(dir: &Path, path: &str, reason: &str) -> Result<PathBuf, FileError> {
     let escapes = || FileError::context("write", Path::new(path))(std::io::Error::other(reason));
     Ok(dir.join(safe_relative_path(Path::new(path)).ok_or_else(escapes)?))
 }
@@ -99,6 +109,9 @@ fn create_release(target: &Path, manifest: &Manifest) -> Result<(), FileError> {
         if let Some(tree) = config_name(component) {
             let tree = up.join("config").join(tree);
             link("config", tree.join(FILES))?;
+            if component.secrets.is_some() {
+                link(SECRETS_DIR, tree.join(SECRETS_DIR))?;
+            }
             if component.unit.is_some() {
                 link("unit", tree.join(component.unit_name()))?;
             }

@@ -1,123 +1,184 @@
-//! On a master: cordons, drains or activates a node through the HTTP calls in a component's manifest.
+//! Runs a component's [`AvailabilityScripts`], which cordon, drain and remove nodes.
 
-use std::sync::Arc;
+use std::process::Stdio;
 use std::time::Duration;
 
-use bytes::Bytes;
-use castrum_model::availability::{Availability, AvailabilityCalls};
-use castrum_model::call::Call;
+use castrum_model::availability::{
+    Availability, AvailabilityScripts, DecommissionProgress, DecommissionStep, RemainingWorkloads,
+};
 use castrum_model::names::NodeName;
-use rustls::ClientConfig;
-use serde::de::DeserializeOwned;
-use serde_json::Value;
+use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::process::Command;
+use tokio::time::timeout;
 
-use super::call::{self, CallError};
+use super::script::{ScriptError, failure};
+use crate::sync::process_group;
 
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The size limit for a response, in bytes. It is large because a busy member lists many tasks.
-const MAX_RESPONSE_BYTES: usize = 16 << 20;
-/// The maximum attempts at an update that the component refuses, as it does after a concurrent change.
-const MAX_ATTEMPTS: u32 = 3;
+/// The timeout of one script. The timeouts of the requests that run scripts must be longer.
+const SCRIPT_TIMEOUT: Duration = Duration::from_secs(45);
+const MAX_BLOCKER_CHARS: usize = 300;
 
-/// Why reading, changing or removing a node's entries in a component's member list failed.
+/// Why a node's availability could not be changed.
 #[derive(Debug, thiserror::Error)]
 pub enum AvailabilityError {
     #[error(transparent)]
-    Call(#[from] CallError),
-    #[error("the member list does not match the stack's description: {0}")]
-    List(String),
-    #[error("there is no member `{0}`")]
-    NoMember(NodeName),
+    Script(#[from] ScriptError),
+    #[error("the script `availability.set` printed the unknown line `{0}`")]
+    UnknownLine(String),
+    #[error("the script `availability.set` did not print `workloads COUNT`")]
+    NoCount,
+    #[error("the node `{0}` is not registered")]
+    Absent(NodeName),
 }
 
-/// An entry in a component's member list.
-pub(super) struct Member {
-    pub(super) id: String,
-    version: String,
-    spec: Value,
-    pub(super) alive: bool,
+/// The output of the `set` script for a registered node.
+struct NodeReport {
+    remaining: RemainingWorkloads,
+    is_down: bool,
 }
 
-/// One node's entries in the member list of a component's cluster, such as a Swarm. There is normally one,
-/// but a replaced machine leaves its entry behind under the same name.
-pub(crate) struct NodeMembers<'a> {
-    pub(crate) tls: Option<&'a Arc<ClientConfig>>,
-    pub(crate) calls: &'a AvailabilityCalls,
-    pub(crate) node: &'a NodeName,
+/// Sets the availability of `node`. Returns the workloads that a drain still has to wait for.
+pub(crate) async fn set_availability(
+    scripts: &AvailabilityScripts,
+    node: &NodeName,
+    availability: Availability,
+) -> Result<RemainingWorkloads, AvailabilityError> {
+    let report = set(scripts, node, availability).await?;
+    report.map(|report| report.remaining).ok_or_else(|| AvailabilityError::Absent(node.clone()))
 }
 
-impl NodeMembers<'_> {
-    pub(crate) async fn set_availability(&self, availability: Availability) -> Result<(), AvailabilityError> {
-        for _ in 1..MAX_ATTEMPTS {
-            match self.set_once(availability).await {
-                Err(AvailabilityError::Call(CallError::Refused { .. })) => {}
-                result => return result,
-            }
-        }
-        self.set_once(availability).await
-    }
-
-    async fn set_once(&self, availability: Availability) -> Result<(), AvailabilityError> {
-        let members = self.list().await?;
-        if members.is_empty() {
-            return Err(AvailabilityError::NoMember(self.node.clone()));
-        }
-        let update = &self.calls.set;
-        let value = Value::from(update.value_for(availability));
-        for Member { id, version, mut spec, .. } in members {
-            let fields = spec
-                .as_object_mut()
-                .ok_or_else(|| AvailabilityError::List("a member's spec is not an object".to_owned()))?;
-            if fields.insert(update.key.clone(), value.clone()) != Some(value.clone()) {
-                let call = Call { body: Some(spec), ..update.call.clone() };
-                self.send(&call, &[("id", &id), ("version", &version)]).await?;
-            }
-        }
-        Ok(())
-    }
-
-    pub(super) async fn list(&self) -> Result<Vec<Member>, AvailabilityError> {
-        let (lookup, alive) = (&self.calls.members, &self.calls.leave.alive);
-        let list: Vec<Value> = self.query(&lookup.call, &[("node", self.node.as_str())]).await?;
-        let parse = |member: &Value| {
-            Ok(Member {
-                id: text(value_at(member, &lookup.id)?),
-                version: text(value_at(member, &lookup.version)?),
-                spec: value_at(member, &lookup.spec)?.clone(),
-                alive: member.pointer(&alive.pointer) == Some(&alive.equals),
-            })
+/// Performs one step of decommissioning `node`. A drain removes the node once it has no workloads, or is down.
+pub(crate) async fn decommission(
+    scripts: &AvailabilityScripts,
+    node: &NodeName,
+    step: DecommissionStep,
+) -> Result<DecommissionProgress, AvailabilityError> {
+    let availability = match step {
+        DecommissionStep::Cancel => Some(Availability::Active),
+        DecommissionStep::Cordon => Some(Availability::Cordoned),
+        DecommissionStep::Drain => Some(Availability::Drained),
+        DecommissionStep::Force => None,
+    };
+    if let Some(availability) = availability {
+        let Some(NodeReport { remaining, is_down }) = set(scripts, node, availability).await? else {
+            return Ok(DecommissionProgress::default());
         };
-        list.iter().map(parse).collect()
-    }
-
-    /// Like [`Self::send`], and parses the response as JSON.
-    pub(super) async fn query<T: DeserializeOwned>(
-        &self,
-        call: &Call,
-        placeholders: &[(&str, &str)],
-    ) -> Result<T, AvailabilityError> {
-        let body = self.send(call, placeholders).await?;
-        serde_json::from_slice(&body).map_err(|error| AvailabilityError::List(error.to_string()))
-    }
-
-    /// Makes a call with each `${name}` in its URL filled in, and returns the response body.
-    pub(super) async fn send(&self, call: &Call, placeholders: &[(&str, &str)]) -> Result<Bytes, CallError> {
-        let mut call = call.clone();
-        for (name, value) in placeholders {
-            call.target.url = call.target.url.replace(&format!("${{{name}}}"), value);
+        if step != DecommissionStep::Drain || (remaining.count > 0 && !is_down) {
+            return Ok(DecommissionProgress {
+                members: 1,
+                workload: remaining.count,
+                blocker: remaining.blocker,
+            });
         }
-        call::send(self.tls, &call, CALL_TIMEOUT, MAX_RESPONSE_BYTES, |message| message).await
     }
+    run_availability_script(&scripts.remove, &[node.as_str()]).await?;
+    Ok(DecommissionProgress::default())
 }
 
-pub(super) fn value_at<'a>(json: &'a Value, pointer: &str) -> Result<&'a Value, AvailabilityError> {
-    json.pointer(pointer).ok_or_else(|| AvailabilityError::List(format!("no value at `{pointer}`")))
+/// Runs the `set` script. Returns `None` if the node is not registered.
+async fn set(
+    scripts: &AvailabilityScripts,
+    node: &NodeName,
+    availability: Availability,
+) -> Result<Option<NodeReport>, AvailabilityError> {
+    let output = run_availability_script(&scripts.set, &[node.as_str(), availability.as_str()]).await?;
+    let (mut count, mut blocker, mut is_down) = (None, None, false);
+    for line in output.lines() {
+        match line.split_once(' ').unwrap_or((line, "")) {
+            ("absent", "") => return Ok(None),
+            ("down", "") => is_down = true,
+            ("workloads", number) => count = number.parse().ok(),
+            ("blocker", text) => blocker = Some(text.chars().take(MAX_BLOCKER_CHARS).collect()),
+            _ => return Err(AvailabilityError::UnknownLine(line.to_owned())),
+        }
+    }
+    if availability == Availability::Drained && count.is_none() {
+        return Err(AvailabilityError::NoCount);
+    }
+    Ok(Some(NodeReport { remaining: RemainingWorkloads { count: count.unwrap_or(0), blocker }, is_down }))
 }
 
-/// Returns a JSON string without its quotes, and any other value as JSON.
-pub(super) fn text(value: &Value) -> String {
-    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+/// Runs a script and returns its trimmed output. Dropping the future kills the script, so that an abandoned
+/// request cannot undo a later one.
+pub(crate) async fn run_availability_script(script: &str, args: &[&str]) -> Result<String, ScriptError> {
+    let mut command = Command::new("sh");
+    command.args(["-euc", script, "availability"]).args(args).process_group(0);
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let child = command.spawn().map_err(ScriptError::Run)?;
+    let mut group = KillOnDrop(process_group(&child));
+    let output = timeout(SCRIPT_TIMEOUT, child.wait_with_output()).await;
+    let output =
+        output.map_err(|_| ScriptError::TimedOut(SCRIPT_TIMEOUT.as_secs()))?.map_err(ScriptError::Run)?;
+    group.0.take();
+    if !output.status.success() {
+        return Err(failure(&output.stderr, output.status));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}
+
+/// Kills a process group when it is dropped.
+struct KillOnDrop(Option<Pid>);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        // An error only means that the processes have already exited.
+        let _: Option<rustix::io::Result<()>> = self.0.map(|group| kill_process_group(group, Signal::KILL));
+    }
 }
 
 #[cfg(test)]
-pub(super) mod tests;
+mod tests {
+    use super::*;
+
+    fn node() -> NodeName {
+        "agents-1".parse().expect("a name")
+    }
+
+    /// Performs `step` with a `set` script that prints `output`. Returns the progress and the scripts' calls.
+    async fn decommission_with(output: &str, step: DecommissionStep) -> (DecommissionProgress, String) {
+        let log = tempfile::NamedTempFile::new().expect("a file");
+        let path = log.path().display();
+        let scripts = AvailabilityScripts {
+            set: format!("echo set $1 $2 >>{path}; printf '{output}'"),
+            remove: format!("echo remove $1 >>{path}"),
+            ..AvailabilityScripts::default()
+        };
+        let progress = decommission(&scripts, &node(), step).await.expect("the scripts succeed");
+        (progress, std::fs::read_to_string(log.path()).expect("readable"))
+    }
+
+    #[tokio::test]
+    async fn node_is_removed_only_if_it_is_empty_down_or_forced() {
+        use DecommissionStep::{Cancel, Cordon, Drain, Force};
+        let removed = "set agents-1 drained\nremove agents-1\n";
+        for (step, output, members, calls) in [
+            (Cordon, "", 1, "set agents-1 cordoned\n"),
+            (Cancel, "", 1, "set agents-1 active\n"),
+            (Drain, "workloads 2", 1, "set agents-1 drained\n"),
+            (Drain, "absent", 0, "set agents-1 drained\n"),
+            (Drain, "workloads 0", 0, removed),
+            (Drain, "down\nworkloads 2", 0, removed),
+            (Force, "workloads 2", 0, "remove agents-1\n"),
+        ] {
+            let (progress, log) = decommission_with(output, step).await;
+            assert_eq!((progress.members, log.as_str()), (members, calls), "{step:?} {output}");
+        }
+        let (progress, _) = decommission_with("workloads 2\nblocker a budget", Drain).await;
+        assert_eq!((progress.workload, progress.blocker.as_deref()), (2, Some("a budget")));
+    }
+
+    #[tokio::test]
+    async fn drain_without_a_count_is_an_error() {
+        for (set, message) in [
+            ("true", "did not print"),
+            ("echo workloads many", "did not print"),
+            ("echo drained", "unknown line `drained`"),
+            ("echo absent", "`agents-1` is not registered"),
+            ("echo workloads 0; echo no route >&2; false", "no route"),
+        ] {
+            let scripts = AvailabilityScripts { set: set.to_owned(), ..AvailabilityScripts::default() };
+            let error = set_availability(&scripts, &node(), Availability::Drained).await.expect_err(set);
+            assert!(error.to_string().contains(message), "{error}");
+        }
+    }
+}

@@ -10,6 +10,7 @@ use castrum_model::manifest::Manifest;
 use castrum_model::names::ComponentName;
 
 use super::activation::{unit_link, unit_target};
+use super::live_config;
 use crate::host::accounts::{self, OwnerIds};
 use crate::host::files::{FileError, list_dir, parent, set_mode, sweep};
 use crate::identity::authorized_keys::access_keys;
@@ -32,7 +33,12 @@ pub fn probe(paths: &Paths, manifest: &Manifest) -> Result<NodeFacts, FileError>
     let active = fs::read_link(paths.active()).ok();
     let active = active.and_then(|target| file_name(&target));
     let components = manifest.components.iter().map(|c| &c.name);
+    let mut live_configs = BTreeMap::new();
+    for name in components.clone() {
+        live_configs.extend(live_config::digest(paths, name)?.map(|digest| (name.clone(), digest)));
+    }
     Ok(NodeFacts {
+        live_configs,
         stores: names(&paths.store())?,
         configs: names(&paths.config())?,
         releases: releases

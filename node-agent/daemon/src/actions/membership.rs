@@ -14,7 +14,7 @@ use rustls::ClientConfig;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use super::availability::{NodeMembers, text};
+use super::availability::run_availability_script;
 use super::call::{self, CallError, accepted};
 use crate::api::Context;
 use crate::checks::assertion::{confirm_false, evaluate};
@@ -77,10 +77,10 @@ pub(crate) async fn join(
     }
     wait_until_joined(tls, component).await?;
     // Remove entries of earlier machines with this node's name. For a master, the CLI does that.
-    if let Some(calls) = component.availability.as_ref().filter(|_| context.identity.role != Role::Master) {
-        let members = NodeMembers { tls: Some(&tls.components), calls, node: &context.identity.node };
+    let stale = component.availability.as_ref().and_then(|scripts| scripts.stale_members.as_ref());
+    if let Some(stale) = stale.filter(|_| context.identity.role != Role::Master) {
         let removal = async {
-            let id = members.own_id().await.map_err(|error| chain(&error))?;
+            let id = run_availability_script(&stale.identify, &[]).await.map_err(|error| chain(&error))?;
             context
                 .cluster
                 .request_stale_member_removal(&component.name, &id)
@@ -211,6 +211,11 @@ async fn send_call(tls: &Tls, call: &Call, outputs: &OutputValues) -> Result<(),
     let redact = |message| redact_outputs(message, outputs);
     call::send(Some(&tls.components), &call, CALL_TIMEOUT, MAX_RESPONSE_BYTES, redact).await?;
     Ok(())
+}
+
+/// Returns a JSON string without its quotes, and any other value as JSON.
+fn text(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
 fn redact_outputs(message: String, outputs: &OutputValues) -> String {

@@ -8,7 +8,7 @@ use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use castrum_model::manifest::{MemberOperation, RestoreManifest};
@@ -106,12 +106,16 @@ async fn run(
         return Ok(());
     }
     let stderr = fs::read(&path).map_err(|source| ScriptError::Lock(path.display().to_string(), source))?;
-    let stderr = String::from_utf8_lossy(&stderr);
+    Err(failure(&stderr, status))
+}
+
+pub(super) fn failure(stderr: &[u8], status: ExitStatus) -> ScriptError {
+    let stderr = String::from_utf8_lossy(stderr);
     // Report several lines, because the last one often only summarizes the error before it.
     let lines =
         stderr.trim().lines().rev().take(3).map(|line| line.chars().take(MAX_LINE_CHARS).collect::<String>());
     let stderr = lines.reduce(|later, earlier| format!("{earlier}; {later}"));
-    Err(ScriptError::Failed(format!("{} ({status})", stderr.as_deref().unwrap_or("no error output"))))
+    ScriptError::Failed(format!("{} ({status})", stderr.as_deref().unwrap_or("no error output")))
 }
 
 /// Opens, locks and truncates the file at `path`, waiting while another process holds the lock.

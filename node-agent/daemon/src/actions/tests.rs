@@ -30,6 +30,7 @@ fn component(name: &str, unit: bool) -> ComponentManifest {
         config: BTreeMap::from([("a/b.conf".to_owned(), name.to_owned())]),
         reload: std::collections::BTreeSet::new(),
         bootstrap_config: std::collections::BTreeMap::new(),
+        live_config: std::collections::BTreeMap::new(),
         unit: unit.then(|| "[Service]\n".to_owned()),
         membership: None,
         outputs: BTreeMap::new(),
@@ -38,6 +39,8 @@ fn component(name: &str, unit: bool) -> ComponentManifest {
         availability: None,
         credentials: None,
         digest: Digest::of(b""),
+        secrets: None,
+        sealed: None,
         digests: castrum_model::manifest::DigestCache::default(),
     }
 }
@@ -84,7 +87,7 @@ fn install(paths: &Paths, manifest: &Manifest) {
         let bin = paths.store().join(store_name(&component.name, blob)).join("bin");
         make_dir(&bin).unwrap();
         fs::write(bin.join("run"), "program").unwrap();
-        configure(paths, component, &config_name(component).unwrap()).unwrap();
+        configure(paths, component, &config_name(component).unwrap(), |_| Ok(())).unwrap();
         component.directories.iter().for_each(|directory| create_data_dir(paths, directory, me).unwrap());
     }
 }
@@ -192,7 +195,7 @@ fn config_path_outside_the_tree_is_rejected() {
     for bad in ["../../evil", "/evil"] {
         let mut component = component("etcd", true);
         component.config.insert(bad.into(), "x".into());
-        assert!(configure(&paths, &component, "etcd-1").is_err(), "{bad}");
+        assert!(configure(&paths, &component, "etcd-1", |_| Ok(())).is_err(), "{bad}");
     }
     assert!(!dir.path().join("opt/castrum/evil").exists() && !Path::new("/evil").exists());
     assert!(probe(&paths, &manifest(1, Vec::new())).unwrap().configs.is_empty());

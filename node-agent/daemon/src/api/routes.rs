@@ -208,10 +208,9 @@ async fn availability(
     Extension(caller): CallerExt,
     Path((component, node)): Path<(ComponentName, NodeName)>,
     body: Body,
-) -> Result<NoContent> {
+) -> Result<impl IntoResponse> {
     let desired = read_own_node_request(&ctx, &caller, &node, body).await?;
-    ctx.peers.set_availability(component, node, desired).await.map_err(ErrorResponse::unavailable)?;
-    Ok(NoContent)
+    ctx.peers.set_availability(component, node, desired).await.map(Json).map_err(ErrorResponse::unavailable)
 }
 
 /// Removes the caller's entries from a component's member list, except the one whose ID is in the body.
@@ -220,10 +219,9 @@ async fn remove_stale_members(
     Extension(caller): CallerExt,
     Path((component, node)): Path<(ComponentName, NodeName)>,
     body: Body,
-) -> Result<NoContent> {
+) -> Result<Json<()>> {
     let keep = read_own_node_request(&ctx, &caller, &node, body).await?;
-    ctx.peers.remove_stale_members(component, node, keep).await.map_err(ErrorResponse::unavailable)?;
-    Ok(NoContent)
+    ctx.peers.remove_stale_members(component, node, keep).await.map(Json).map_err(ErrorResponse::unavailable)
 }
 
 /// Reads the body of a request that only `node` itself may make, and only to a master.

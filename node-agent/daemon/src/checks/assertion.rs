@@ -21,6 +21,7 @@ use tokio::time::timeout;
 use crate::error::chain;
 use crate::host::net::parse_host;
 use crate::http::{HttpError, HttpRequestOptions, HttpResponse, request};
+use crate::identity::client_from_files;
 use crate::sync::process_group;
 
 const MAX_RESPONSE_BYTES: usize = 256 * 1024;
@@ -71,7 +72,7 @@ pub(crate) async fn confirm_false(
     let (verdict, observed) = if let Assertion::Http(http) = assertion {
         let response = send_request(tls, http, time_limit).await.map_err(|error| chain(&error))?;
         if response.status >= 500 {
-            return Err(format!("status {}", response.status));
+            return Err(describe_status(response.status, &response.body));
         }
         evaluate_response(http, &response)
     } else {
@@ -90,7 +91,10 @@ async fn send_request(
     let method = if http.body.is_some() { "POST" } else { "GET" };
     let options =
         HttpRequestOptions { method, body: http.body.as_ref(), timeout, max_bytes: MAX_RESPONSE_BYTES };
-    request(tls, &target, options).await
+    // Read the files for every request, because they are replaced when a certificate is renewed.
+    let own = http.tls.as_deref().map(client_from_files).transpose();
+    let own = own.map_err(|source| HttpError::TlsFiles { to: http.url.clone(), source: Box::new(source) })?;
+    request(own.as_ref().or(tls), &target, options).await
 }
 
 /// Whether the response names the queried node as the leader of the component's cluster.
@@ -112,7 +116,7 @@ fn evaluate_response(http: &HttpAssertion, response: &HttpResponse) -> (Verdict,
     let expected =
         http.status.map_or((200..300).contains(&response.status), |status| status == response.status);
     if !expected {
-        return (Verdict::Critical, format!("status {}", response.status));
+        return (Verdict::Critical, describe_status(response.status, &response.body));
     }
     let Some(pointer) = &http.pointer else { return (Verdict::Ok, format!("status {}", response.status)) };
     let Ok(body) = serde_json::from_slice::<Value>(&response.body) else {
@@ -125,6 +129,18 @@ fn evaluate_response(http: &HttpAssertion, response: &HttpResponse) -> (Verdict,
     match &http.each {
         Some(each) => evaluate_each(pointer, observed, each, http),
         None => evaluate_value(pointer, observed, http.equals.as_ref()),
+    }
+}
+
+/// Describes an unexpected status in one line, with the start of the body, which usually has the cause.
+fn describe_status(status: u16, body: &[u8]) -> String {
+    let start =
+        String::from_utf8_lossy(&body[..body.len().min(MAX_SUMMARY_CHARS)]).replace(char::is_control, " ");
+    let words: Vec<&str> = start.split_whitespace().collect();
+    if words.is_empty() {
+        format!("status {status}")
+    } else {
+        format!("status {status}: {}", words.join(" "))
     }
 }
 
@@ -150,12 +166,16 @@ fn evaluate_each(
 ) -> (Verdict, String) {
     let counts = |item: &Value| {
         http.having.as_ref().is_none_or(|having| item.pointer(having).is_some_and(|it| !it.is_null()))
+            && http.filter.as_ref().is_none_or(|filter| item.pointer(&filter.at) == Some(&filter.equals))
     };
     let all = observed.and_then(Value::as_array).into_iter().flatten();
     let items: Vec<_> = all.enumerate().filter(|(_, item)| counts(item)).collect();
     if items.is_empty() {
         let having = http.having.as_ref().map(|having| format!(" that has `{having}`")).unwrap_or_default();
-        return (Verdict::Critical, format!("`{pointer}` is not a list with an element{having}"));
+        let filter =
+            http.filter.as_ref().map(|filter| format!(" whose `{}` is {}", filter.at, filter.equals));
+        let filter = filter.unwrap_or_default();
+        return (Verdict::Critical, format!("`{pointer}` is not a list with an element{having}{filter}"));
     }
     let values = items.iter().map(|(at, item)| (format!("{pointer}/{at}{each}"), item.pointer(each)));
     let mut results =
@@ -300,6 +320,8 @@ mod tests {
             pointer: None,
             equals: None,
             each: None,
+            tls: None,
+            filter: None,
             having: None,
             absent: false,
             leads: None,
@@ -393,6 +415,60 @@ mod tests {
         assert_eq!(run(json!([{}, {"vote": {"up": false}}])).1, "`/1/vote/up` is false, expected true");
         assert_eq!(run(json!([{"vote": {}}, {"vote": {"up": true}}])).0, Verdict::Critical);
         assert_eq!(run(json!([{}])).0, Verdict::Critical, "no element matches `having`");
+    }
+
+    #[test]
+    fn where_option_checks_only_matching_elements() {
+        let assertion = json!({
+            "url": "", "pointer": "", "where": {"at": "/type", "equals": "Ready"}, "each": "/status", "equals": "True",
+        });
+        let assertion: HttpAssertion = serde_json::from_value(assertion).unwrap();
+        let run = |body: Value| {
+            evaluate_response(&assertion, &HttpResponse { status: 200, body: body.to_string().into() })
+        };
+        let pressure = json!({"type": "DiskPressure", "status": "False"});
+        assert_eq!(run(json!([pressure, {"type": "Ready", "status": "True"}])).0, Verdict::Ok);
+        assert_eq!(run(json!([pressure, {"type": "Ready", "status": "Unknown"}])).0, Verdict::Critical);
+        assert_eq!(run(json!([pressure])).1, "`` is not a list with an element whose `/type` is \"Ready\"");
+    }
+
+    #[tokio::test]
+    async fn unexpected_status_is_reported_with_the_start_of_the_body() {
+        let address = serve("HTTP/1.1 500 Error\r\ncontent-length: 15\r\n\r\netcd failed\nno\n").await;
+        let observed = verdict(Assertion::Http(http(format!("http://{address}/")))).await;
+        assert_eq!(observed, (Verdict::Critical, "status 500: etcd failed no".to_owned()));
+    }
+
+    #[tokio::test]
+    async fn tls_option_verifies_the_server_against_the_given_ca() {
+        let [server, other] =
+            [(); 2].map(|()| rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap());
+        let key = rustls_pki_types::PrivateKeyDer::Pkcs8(server.signing_key.serialize_der().into());
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let config =
+            rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+        let config =
+            config.unwrap().with_no_client_auth().with_single_cert(vec![server.cert.der().clone()], key);
+        let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config.unwrap()));
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("https://localhost:{}/", listener.local_addr().unwrap().port());
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let Ok(mut stream) = acceptor.accept(stream).await else { continue };
+                let _ = stream.read(&mut [0; 1024]).await;
+                let _ = stream.write_all(HEALTHY.as_bytes()).await;
+                let _ = stream.shutdown().await;
+            }
+        });
+        let dir = tempfile::tempdir().unwrap();
+        let ca = dir.path().join("ca.crt");
+        let assertion =
+            Assertion::Http(serde_json::from_value(json!({"url": url, "tls": {"ca": ca}})).unwrap());
+        assert_eq!(verdict(assertion.clone()).await.0, Verdict::Unknown, "the file is missing");
+        for (trusted, expected) in [(other, Verdict::Critical), (server, Verdict::Ok)] {
+            std::fs::write(&ca, trusted.cert.pem()).unwrap();
+            assert_eq!(verdict(assertion.clone()).await.0, expected);
+        }
     }
 
     #[test]

@@ -32,6 +32,8 @@ const PROPERTIES: &str = "org.freedesktop.DBus.Properties";
 
 /// How long to wait for a systemd job before reporting a timeout. The job itself keeps running.
 const JOB_TIMEOUT: Duration = Duration::from_secs(20);
+/// The same for a reload of live config, in which a task runs its whole script again.
+const LIVE_RELOAD_TIMEOUT: Duration = Duration::from_mins(2);
 const RECONNECT: Duration = Duration::from_millis(500);
 /// How long unit states stay valid without a connection. Units keep running while the bus restarts.
 const GRACE: Duration = Duration::from_secs(10);
@@ -56,8 +58,8 @@ pub enum SystemdError {
         /// How the unit's process ended.
         detail: String,
     },
-    #[error("the systemd job for `{unit}` did not finish within {} s", JOB_TIMEOUT.as_secs())]
-    TimedOut { unit: String },
+    #[error("the systemd job for `{unit}` did not finish within {} s", .after.as_secs())]
+    TimedOut { unit: String, after: Duration },
 }
 
 /// A handle to the service manager.
@@ -126,20 +128,24 @@ impl Systemd {
         let unit = unit_name(component);
         // Ignore the error: the call fails if there is nothing to reset, which is the usual case.
         let _: Result<(), _> = self.call("reset a unit", ROOT, MANAGER, "ResetFailedUnit", &(&unit,)).await;
-        self.job(component, "StartUnit").await
+        self.job(component, "StartUnit", JOB_TIMEOUT).await
     }
 
     pub async fn restart(&self, component: &ComponentName) -> Result<(), SystemdError> {
-        self.job(component, "RestartUnit").await
+        self.job(component, "RestartUnit", JOB_TIMEOUT).await
     }
 
     /// Reloads a running unit's config, like `systemctl reload`, and waits up to `JOB_TIMEOUT` for the job.
     pub async fn reload_unit(&self, component: &ComponentName) -> Result<(), SystemdError> {
-        self.job(component, "ReloadUnit").await
+        self.job(component, "ReloadUnit", JOB_TIMEOUT).await
+    }
+
+    pub async fn reload_live_config(&self, component: &ComponentName) -> Result<(), SystemdError> {
+        self.job(component, "ReloadUnit", LIVE_RELOAD_TIMEOUT).await
     }
 
     pub async fn stop(&self, component: &ComponentName) -> Result<(), SystemdError> {
-        self.job(component, "StopUnit").await
+        self.job(component, "StopUnit", JOB_TIMEOUT).await
     }
 
     /// Reloads all unit files, like `systemctl daemon-reload`.
@@ -147,14 +153,19 @@ impl Systemd {
         self.call("reload its unit files", ROOT, MANAGER, "Reload", &()).await
     }
 
-    async fn job(&self, component: &ComponentName, method: &'static str) -> Result<(), SystemdError> {
+    async fn job(
+        &self,
+        component: &ComponentName,
+        method: &'static str,
+        after: Duration,
+    ) -> Result<(), SystemdError> {
         let unit = unit_name(component);
         let job: OwnedObjectPath = self
             .call("start, restart, reload or stop a unit", ROOT, MANAGER, method, &(&unit, "replace"))
             .await?;
-        let ended = tokio::time::timeout(JOB_TIMEOUT, self.wait_for_job(job.as_str())).await;
+        let ended = tokio::time::timeout(after, self.wait_for_job(job.as_str())).await;
         self.refresh(component).await;
-        match ended.map_err(|_| SystemdError::TimedOut { unit: unit.clone() })??.as_str() {
+        match ended.map_err(|_| SystemdError::TimedOut { unit: unit.clone(), after })??.as_str() {
             "done" | "skipped" => Ok(()),
             result => {
                 let reloads = method == "ReloadUnit";

@@ -64,7 +64,8 @@ fn local_pair(identity: &Identity) -> Result<Zeroizing<Vec<u8>>, rcgen::Error> {
 ///
 /// A certificate chains to an anchor by issuer name and key, so only a server that loads this anchor accepts admin
 /// certificates. Deriving the anchor from the CA makes it follow key rotation. Verifiers do not check the signature of a
-/// trust anchor (RFC 5280, section 6.1), so a throwaway key signs it.
+/// trust anchor (RFC 5280, section 6.1), so a throwaway key signs it. It names itself as its issuer, because OpenSSL
+/// accepts only such a certificate as the end of a chain.
 fn admin_anchor(identity: &Identity) -> Result<String, IdentityError> {
     let ca = webpki::EndEntityCert::try_from(&identity.authorities[0]);
     let ca =
@@ -75,7 +76,7 @@ fn admin_anchor(identity: &Identity) -> Result<String, IdentityError> {
     params.distinguished_name.push(DnType::CommonName, admin_issuer(&identity.cluster));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-    let signer = Issuer::new(CertificateParams::default(), KeyPair::generate().map_err(IdentityError::Key)?);
+    let signer = Issuer::new(params.clone(), KeyPair::generate().map_err(IdentityError::Key)?);
     Ok(params.signed_by(&key, &signer).map_err(IdentityError::Key)?.pem())
 }
 

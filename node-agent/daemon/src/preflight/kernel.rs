@@ -1,4 +1,4 @@
-//! Detects kernel features: file systems, sysctls, and modules that are loaded, built in or loadable.
+//! Detects kernel features: file systems, cgroup controllers, sysctls, and modules that are loaded, built in or loadable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -33,6 +33,11 @@ impl Kernel<'_> {
                 Some(u64::from(registered || self.has(name)))
             }
             KernelRequirement::Module(name) => Some(u64::from(self.has(name))),
+            KernelRequirement::Cgroup(name) => {
+                // The file is missing if the machine uses cgroup v1.
+                let controllers = fs::read_to_string(self.paths.at("/sys/fs/cgroup/cgroup.controllers"));
+                Some(u64::from(controllers.unwrap_or_default().split_ascii_whitespace().any(|it| it == name)))
+            }
             KernelRequirement::Sysctl(name, _) => {
                 let path = self.paths.at(&format!("/proc/sys/{}", name.replace('.', "/")));
                 // Some sysctls have several values; only the first is compared.
@@ -61,6 +66,8 @@ impl Kernel<'_> {
 
     /// Whether the kernel's build configuration, if available, shows the feature as built in.
     fn is_configured(&self, name: &str) -> bool {
+        // The option has the module's name, with this exception (Linux, net/bridge/Makefile).
+        let name = if name == "br_netfilter" { "bridge_netfilter" } else { name };
         let option = format!("CONFIG_{}", name.to_ascii_uppercase());
         let built_in = |config: &str| {
             // The options of file systems have an `_FS` suffix.
@@ -95,7 +102,10 @@ mod tests {
         put(format!("/lib/modules/{release}/modules.dep"), "kernel/net/nf-nat.ko.xz: kernel/net/core.ko\n");
         put(format!("/boot/config-{release}"), "CONFIG_VXLAN=y\nCONFIG_IP_VS=m\nCONFIG_FUSE_FS=y\n");
         put("/proc/sys/fs/inotify/max_user_instances".into(), "128\n");
+        put("/sys/fs/cgroup/cgroup.controllers".into(), "cpuset memory\n");
         let requirements = [
+            ("cgroup:memory", Some(1)),
+            ("cgroup:cpu", Some(0)),
             ("filesystem:overlay", Some(1)),
             ("filesystem:ext4", Some(1)),
             ("filesystem:fuse", Some(1)),

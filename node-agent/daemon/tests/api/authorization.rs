@@ -107,7 +107,7 @@ async fn node_can_change_only_its_own_availability_through_a_master() {
     let node = world.client(&[node_dns(&"agents-7".parse().unwrap()), role_dns(Role::Agent)]);
     let put = |path: &'static str, body: &'static str| TestRequest { method: "PUT", path, body: body.into() };
     let own = "/v1/availability/pool/agents-7";
-    assert_eq!(send(&node, master.address, put(own, "\"drained\"")).await.0, 204);
+    assert_eq!(send(&node, master.address, put(own, "\"drained\"")).await.0, 200);
     for (path, body, status) in [
         ("/v1/availability/pool/agents-8", "\"drained\"", 403),
         ("/v1/availability/pool/masters-1", "\"drained\"", 403),
@@ -137,7 +137,7 @@ async fn removing_a_nodes_members_needs_the_cli_or_for_stale_entries_the_node_it
     let installer = world.installer();
     let (status, body) = send(&installer, master.address, put(leave, "\"drain\"")).await;
     assert_eq!((status, body.as_ref()), (200, br#"{"members":1,"workload":2}"#.as_slice()));
-    assert_eq!(send(&node, master.address, put(member, "\"new\"")).await.0, 204);
+    assert_eq!(send(&node, master.address, put(member, "\"new\"")).await.0, 200);
     for (client, path, body, status) in [
         (&node, leave, "\"drain\"", 403),
         (&installer, leave, "\"bogus\"", 400),

@@ -18,7 +18,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use castrum_agent::api::{self, Context, Limits, PeerFuture, PeerService};
 use castrum_agent::identity::{Identity, Tls};
-use castrum_model::availability::{Availability, DecommissionProgress, DecommissionStep};
+use castrum_model::availability::{Availability, DecommissionProgress, DecommissionStep, RemainingWorkloads};
 use castrum_model::boot::BootConfig;
 use castrum_model::manifest::{Blob, ComponentManifest, Manifest, Peer, RestoreManifest, SignedManifest};
 use castrum_model::names::{ClusterId, ComponentName, Digest, NodeName, Role, Timestamp};
@@ -455,6 +455,7 @@ fn empty_component() -> ComponentManifest {
         config: BTreeMap::new(),
         reload: std::collections::BTreeSet::new(),
         bootstrap_config: std::collections::BTreeMap::new(),
+        live_config: std::collections::BTreeMap::new(),
         unit: None,
         membership: None,
         outputs: BTreeMap::new(),
@@ -463,6 +464,8 @@ fn empty_component() -> ComponentManifest {
         availability: None,
         credentials: None,
         digest: Digest::of(b""),
+        secrets: None,
+        sealed: None,
         digests: castrum_model::manifest::DigestCache::default(),
     }
 }
@@ -504,13 +507,13 @@ impl PeerService for FakePeerService {
         component: ComponentName,
         node: NodeName,
         availability: Availability,
-    ) -> PeerFuture<'_, ()> {
+    ) -> PeerFuture<'_, RemainingWorkloads> {
         Box::pin(async move {
             if component.as_str() != "pool" {
                 return Err(format!("{component} is not installed on this node"));
             }
             self.set.lock().unwrap().push((node, availability));
-            Ok(())
+            Ok(RemainingWorkloads::default())
         })
     }
 
@@ -524,7 +527,7 @@ impl PeerService for FakePeerService {
     fn decommission(&self, node: NodeName, leave: DecommissionStep) -> PeerFuture<'_, DecommissionProgress> {
         Box::pin(async move {
             self.decommissioned.lock().unwrap().push((node, leave));
-            Ok(DecommissionProgress { members: 1, workload: 2 })
+            Ok(DecommissionProgress { members: 1, workload: 2, blocker: None })
         })
     }
 }

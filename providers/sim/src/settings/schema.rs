@@ -135,6 +135,7 @@ fn component(description: &str) -> Value {
             ("join", time("The time to join the component's cluster or to change its members.")),
             ("start", time("The time to start the component's unit.")),
             ("tasks", count("The number of the component's tasks on each node.")),
+            ("undrainableOn", nodes("Nodes on which a drain is blocked, so that no task ends.")),
             ("unrestorableOn", nodes("Nodes on which restoring the component's data fails.")),
         ],
     )

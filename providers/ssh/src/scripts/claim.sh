@@ -15,7 +15,8 @@ if [ ! -e "$owner" ]; then
     {
         echo "forward=$(cat /proc/sys/net/ipv4/ip_forward)"
         echo "links=$(ls /sys/class/net | tr '\n' ' ')"
-        echo "folders=$(ls -d /etc/docker /var/lib/docker /run/docker /run/containerd 2>/dev/null | tr '\n' ' ')"
+        echo "folders=$(ls -d /etc/docker /var/lib/docker /run/docker /run/containerd /var/lib/kubelet /var/lib/cni \
+            /etc/cni /opt/cni /var/log/pods /var/log/containers /var/log/kubernetes /run/netns/cni-* 2>/dev/null | tr '\n' ' ')"
         echo "mode=$(stat -c %a /var/lib/castrum 2>/dev/null || true)"
     } >"$draft"
     ln -T "$draft" /etc/castrum/before 2>/dev/null || true

@@ -55,12 +55,14 @@ new_links() {
         ! is_new links "$link" || echo "$link"
     done
 }
-tables() {
-    engine=/opt/castrum/active/docker/store
-    [ -x "$engine/usr/sbin/xtables-nft-multi" ] || return 0
-    LD_LIBRARY_PATH=$engine/usr/lib/x86_64-linux-gnu XTABLES_LIBDIR=$engine/usr/lib/x86_64-linux-gnu/xtables \
-        "$engine/usr/sbin/xtables-nft-multi" "$@"
+# bundled COMPONENT PROGRAM ARGUMENT...: runs a packet filter program from a component's bundle, if it is installed.
+bundled() {
+    store=/opt/castrum/active/$1/store program=/opt/castrum/active/$1/store/usr/sbin/$2
+    shift 2
+    [ -x "$program" ] || return 0
+    LD_LIBRARY_PATH=$store/usr/lib/x86_64-linux-gnu XTABLES_LIBDIR=$store/usr/lib/x86_64-linux-gnu/xtables "$program" "$@"
 }
+tables() { bundled docker xtables-nft-multi "$@"; }
 bridges='DOCKER|docker0|docker_gwbridge|br-[0-9a-f]{12}'
 # The rule that lets a container reach its own published port.
 hairpin='-s ([0-9./]+) -d \2 .*-j MASQUERADE'
@@ -86,9 +88,77 @@ if [ -e /opt/castrum/active/docker ] && ! other_engine_runs && new_links | grep 
     done
 fi
 other_engine_installed() { other_engine_runs || command -v dockerd >/dev/null || command -v containerd >/dev/null; }
+
+# Clean up after Kubernetes: the mounts, logs and network namespaces of pods, links, and packet filter rules.
+mounts_below() { awk -v prefix="$1/" 'index($2, prefix) == 1 {print $2}' /proc/self/mounts | sort -r; }
+# A volume may be a bind mount from the same file system, which `rm --one-file-system` would enter. So the release
+# stops before it deletes anything if a mount remains.
+unmount_below() {
+    # The kernel escapes a space in a path as `\040`. Private mounts keep an unmount from reaching the volume's source.
+    for command in 'mount --make-private' 'umount -l'; do
+        mounts_below "$1" | sed 's/\\/\\0/g' | while read -r mount; do
+            $command "$(printf %b "$mount")" 2>/dev/null
+        done
+    done
+    if [ -n "$(mounts_below "$1")" ]; then
+        echo "failed to unmount $(mounts_below "$1" | head -n 1); unmount it and try again" >&2
+        exit 1
+    fi
+}
+# Castrum's kubelet has stopped, so one that runs belongs to the host's owner.
+if [ -e /opt/castrum/active/kubelet ] && ! grep -qsx kubelet /proc/[0-9]*/comm; then
+    [ ! -d /run/systemd/system ] || systemctl stop kubepods.slice </dev/null 2>/dev/null
+    for directory in /var/lib/kubelet/pods /var/lib/kubelet/plugins /run/containerd/io.containerd.grpc.v1.cri \
+        /run/containerd/io.containerd.runtime.v2.task/k8s.io; do
+        unmount_below "$directory"
+    done
+    for directory in /var/lib/kubelet /var/log/pods /var/log/containers /var/log/kubernetes; do
+        if is_new folders "$directory"; then
+            unmount_below "$directory"
+            rm -rf --one-file-system "$directory"
+        fi
+    done
+    for link in cni0 vxlan0; do
+        if [ -e "/sys/class/net/$link" ] && is_new links "$link"; then ip link delete "$link" </dev/null; fi
+    done
+    # The address of the node's DNS server.
+    ip -o address show to 169.254.20.10 | while read -r _ link _ address _; do
+        ip address delete "$address" dev "$link"
+    done
+    chains=KUBE
+    # Podman and nerdctl use the same CNI plugins, and so the same names.
+    if ! command -v podman >/dev/null && ! command -v nerdctl >/dev/null; then
+        chains='KUBE|CNI'
+        for namespace in /run/netns/cni-*; do
+            if [ -e "$namespace" ] && is_new folders "$namespace"; then ip netns delete "${namespace##*/}"; fi
+        done
+        for directory in /etc/cni /opt/cni /var/lib/cni; do
+            ! is_new folders "$directory" || rm -rf --one-file-system "$directory"
+        done
+    fi
+    rm -rf /etc/cni/net.d/10-castrum.* /run/castrum-ipam /run/castrum-kubectl
+    for family in iptables ip6tables; do
+        # Keep the table headers, delete each jump to one of the chains from another chain, and flush and delete the chains.
+        bundled netfilter xtables-nft-multi "$family-save" </dev/null | awk -v ours="($chains)-" '
+            /^\*/ { print; deleted = "" }
+            $1 ~ "^:" ours { print $1, "- [0:0]"; deleted = deleted "-X " substr($1, 2) "\n" }
+            $1 == "-A" && $2 !~ "^" ours && $0 ~ " -[jg] " ours { sub(/^-A/, "-D"); print }
+            $1 == "COMMIT" { print deleted "COMMIT" }
+        ' | bundled netfilter xtables-nft-multi "$family-restore" --noflush
+    done
+    bundled netfilter nft list tables </dev/null | grep -E ' (castrum|kube-proxy)$' | sed 's/^/delete /' |
+        bundled netfilter nft -f -
+    if [ "$(before forward)" = 0 ] && ! other_engine_installed; then
+        echo 0 >/proc/sys/net/ipv4/ip_forward
+    fi
+fi
+
 if [ -e /opt/castrum/active/containerd ] && ! other_engine_installed; then
     for directory in /etc/docker /var/lib/docker /run/docker /run/containerd; do
-        ! is_new folders "$directory" || rm -rf --one-file-system "$directory"
+        if is_new folders "$directory"; then
+            unmount_below "$directory"
+            rm -rf --one-file-system "$directory"
+        fi
     done
 fi
 

@@ -347,7 +347,7 @@ async fn preflight_rejects_a_named_host_whose_address_is_in_a_container_range() 
     server.link_from_here();
     let blueprint = format!(
         "{{ apiVersion: castrum/v1, name: a, sites: {{ s: {{ provider: sim }} }}, groups: {{ m: {{ role: master }} }}, \
-         stack: {{ settings: {{ docker: {{ bridge: {}/24 }} }} }} }}",
+         stack: {{ name: swarm, settings: {{ docker: {{ bridge: {}/24 }} }} }} }}",
         server.address
     );
     let blueprint = check::check(&document::read("test", blueprint.as_bytes())).unwrap().blueprint;

@@ -10,7 +10,9 @@ groups:
     role: agent
     zones: [a, b, a]
     openPorts: [80/tcp, 80/udp, 80/tcp]
-    labels: { castrum-role: x, Tier: gold }
+    labels: { castrum-role: x, a/b/c: gold }
+    taints: ["a=b:Never", "a=b:NoSchedule", "a=c:NoSchedule", "castrum.internal/a:NoSchedule"]
+    schedulable: yes
     disks:
       - { size: 10GiB, mount: /data }
       - { size: 10GiB, mount: /data }

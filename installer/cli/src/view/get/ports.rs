@@ -26,11 +26,18 @@ use crate::view::ClusterView;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct ListeningPort<'a> {
     port: u16,
+    /// The last port of a range.
+    last: Option<u16>,
     protocol: Protocol,
     component: &'a str,
     purpose: &'a str,
     /// The zones that may reach the port, by the role of the listening node.
     zones: BTreeMap<Role, BTreeSet<&'static str>>,
+}
+
+/// A port as a number, or a range as a string such as `30000-32767`.
+fn numbers(first: u16, last: Option<u16>) -> Value {
+    last.map_or_else(|| first.into(), |last| format!("{first}-{last}").into())
 }
 
 fn zone(scope: PortScope, role: Role) -> &'static str {
@@ -58,6 +65,7 @@ fn served<'a>(cluster: &ClusterView<'a>) -> Vec<ListeningPort<'a>> {
     let mut all = vec![
         ListeningPort {
             port: 22,
+            last: None,
             protocol: Protocol::Tcp,
             component: "ssh",
             purpose: "the CLI and operator logins",
@@ -65,6 +73,7 @@ fn served<'a>(cluster: &ClusterView<'a>) -> Vec<ListeningPort<'a>> {
         },
         ListeningPort {
             port: AGENT_PORT,
+            last: None,
             protocol: Protocol::Tcp,
             component: "castrum-agent",
             purpose: "manifests, status and the artifact store, with mutual TLS",
@@ -76,6 +85,7 @@ fn served<'a>(cluster: &ClusterView<'a>) -> Vec<ListeningPort<'a>> {
             let zones = component.roles.iter().map(|role| (*role, BTreeSet::from([zone(port.from, *role)])));
             all.push(ListeningPort {
                 port: port.number,
+                last: port.last,
                 protocol: port.protocol,
                 component: name.as_str(),
                 purpose: &port.purpose,
@@ -94,7 +104,7 @@ pub(super) fn matrix(cluster: &ClusterView<'_>, filter: &Filter) -> Vec<Value> {
         served(cluster).into_iter().filter(|served| served.zones.keys().any(|role| roles.contains(role)));
     let items = shown.map(|served| {
         let mut item = json!({
-            "port": served.port,
+            "port": numbers(served.port, served.last),
             "protocol": served.protocol,
             "component": served.component,
             "purpose": served.purpose,
@@ -112,7 +122,7 @@ pub(super) fn firewall(cluster: &ClusterView<'_>, filter: &Filter) -> Vec<Value>
     let served = served(cluster);
     let mut items = Vec::new();
     for (group, (role, extra)) in groups(cluster, filter) {
-        let rule = |port: u16, protocol: Protocol, from: &str, component: &str, purpose: &str| {
+        let rule = |port: Value, protocol: Protocol, from: &str, component: &str, purpose: &str| {
             json!({
                 "group": group, "role": role, "port": port, "protocol": protocol,
                 "from": from, "component": component, "purpose": purpose,
@@ -120,7 +130,7 @@ pub(super) fn firewall(cluster: &ClusterView<'_>, filter: &Filter) -> Vec<Value>
         };
         for one in &served {
             for zone in one.zones.get(&role).into_iter().flatten().filter(|zone| **zone != "node") {
-                items.push(rule(one.port, one.protocol, zone, one.component, one.purpose));
+                items.push(rule(numbers(one.port, one.last), one.protocol, zone, one.component, one.purpose));
             }
         }
         for port in extra {
@@ -130,7 +140,7 @@ pub(super) fn firewall(cluster: &ClusterView<'_>, filter: &Filter) -> Vec<Value>
             let known = same_port.any(|one| one.zones.get(&role).is_some_and(is_external));
             if !known {
                 let purpose = "opened by the blueprint";
-                items.push(rule(port.number, port.protocol, "anywhere", "group", purpose));
+                items.push(rule(port.number.into(), port.protocol, "anywhere", "group", purpose));
             }
         }
     }

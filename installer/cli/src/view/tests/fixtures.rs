@@ -43,7 +43,7 @@ pub(super) fn component(name: &str) -> ComponentName {
 }
 
 pub(super) const STACK: &str = r#"
-apiVersion: castrum.stack/v1
+apiVersion: castrum.stack/v2
 name: small
 version: 1.2.3
 description: A stack for tests.
@@ -231,6 +231,7 @@ pub(super) fn healthy() -> ComponentStatus {
     };
     ComponentStatus {
         applied: Digest::of(b"applied"),
+        live_config: None,
         phase: Phase::Healthy,
         since: Timestamp(T + 30_000),
         note: None,

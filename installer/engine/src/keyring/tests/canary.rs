@@ -43,6 +43,10 @@ fn secrets_of(keyring: &Keyring) -> Vec<String> {
     let parts = [&ca[36..68], &signing[16..48], contents.join_key.bytes(), contents.ssh_seed.bytes()];
     let mut all: Vec<String> = parts.into_iter().flat_map(encodings).collect();
     all.extend(encodings(PASSPHRASE.as_bytes()));
+    let seeds = serde_json::json!(contents.seeds);
+    for seed in seeds["all"].as_array().expect("a list") {
+        all.extend(encodings(&STANDARD.decode(seed["secret"].as_str().expect("text")).expect("base64")));
+    }
     // The new keys of a rotation are secret too.
     if let Some(Rotation::Overlap { next, next_ssh, .. }) = &contents.rotation {
         all.extend(next_ssh.iter().flat_map(|seed| encodings(seed.bytes())));

@@ -73,7 +73,7 @@ fn passphrase(text: &str) -> Unlock {
 fn replacement_keyring_has_new_keys_and_records_old_cas() {
     let (lost, next) = (KeyringFixture::new().with_keyring(), KeyringFixture::new());
     let before = lost.file().open().expect("a keyring");
-    next.file().create_replacement(vec![before.ca_pem()], NOW, &rng()).expect("a keyring");
+    next.file().create_replacement(vec![before.ca_pem()], None, NOW, &rng()).expect("a keyring");
     let after = next.file().open().expect("a keyring");
     assert_eq!((after.cluster(), after.former_cas()), (before.cluster(), &[before.ca_pem()][..]));
     assert_ne!(after.ca_pem(), before.ca_pem());

@@ -7,6 +7,7 @@ mod file;
 mod host_keys;
 mod processes;
 mod rotation;
+mod secret_files;
 mod stock_age;
 
 use std::collections::BTreeSet;

@@ -1,9 +1,10 @@
 //! A node requests exactly the availability that its manifest names: single cases, and random sequences of requests and answers.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use castrum_model::availability::{Availability, AvailabilityRequest, AvailabilityStatus};
-use castrum_model::manifest::Manifest;
+use castrum_model::manifest::{ComponentManifest, Manifest};
 use castrum_model::names::{ComponentName, Role, Timestamp};
 use proptest::prelude::*;
 use serde_json::json;
@@ -21,20 +22,11 @@ fn pool() -> ComponentName {
 
 /// A manifest with the given availability and one component, `pool`, which has workload and no process.
 fn manifest(role: Role, desired: Availability) -> Manifest {
-    let call = json!({ "url": "http://localhost/" });
     let component = json!({
         "name": "pool", "wave": 1, "requires": [], "bundle": null, "account": null, "directories": [], "config": {},
         "unit": null, "outputs": {}, "checks": [], "digest": "0".repeat(64),
         "membership": { "member": { "exec": ["true"] }, "calls": [], "outputs_from": null },
-        "availability": {
-            "members": { "call": call, "id": "/id", "version": "/version", "spec": "/spec" },
-            "set": { "call": call, "key": "work", "active": "on", "cordoned": "held", "drained": "off" },
-            "workload": call,
-            "leave": {
-                "alive": { "pointer": "/state", "equals": "ready" }, "tasks": call, "state": "/is", "ended": ["ended"],
-                "forget": call, "own": call, "ownId": "/id",
-            },
-        },
+        "availability": { "set": "", "remove": "" },
     });
     let manifest = json!({
         "format_version": 1, "cluster": "0123456789ab", "cluster_name": "demo", "node": "agents-1", "role": role,
@@ -87,7 +79,7 @@ fn node_requests_its_desired_availability_until_it_is_reached() {
         (Cordoned, AvailabilityRequest::Unconfirmed, None, vec![Cordoned], status(Cordoned, false, None)),
         (Cordoned, AvailabilityRequest::Granted(Cordoned), Some(3), vec![], status(Cordoned, true, None)),
         (Drained, AvailabilityRequest::Granted(Cordoned), None, vec![Drained], status(Drained, false, None)),
-        (Drained, AvailabilityRequest::Granted(Drained), None, vec![], status(Drained, false, None)),
+        (Drained, AvailabilityRequest::Granted(Drained), None, vec![Drained], status(Drained, false, None)),
         (
             Drained,
             AvailabilityRequest::Granted(Drained),
@@ -110,15 +102,33 @@ fn node_requests_its_desired_availability_until_it_is_reached() {
 }
 
 #[test]
-fn masters_and_non_members_do_not_request_a_drain() {
-    assert_eq!(
-        requests_and_status(
-            Role::Master,
-            Availability::Drained,
-            member(AvailabilityRequest::NotRequested, None)
-        ),
-        (Vec::new(), None)
-    );
+fn master_requests_its_drain_and_reports_the_blocker() {
+    let blocker = Some("a budget blocks web".to_owned());
+    let granted = member(AvailabilityRequest::Granted(Availability::Drained), Some(1));
+    let state = ComponentFacts { drain_blocker: blocker.clone(), ..granted };
+    let (requests, reported) = requests_and_status(Role::Master, Availability::Drained, state);
+    assert_eq!((requests, reported.expect("it is draining").note), (vec![Availability::Drained], blocker));
+}
+
+#[test]
+fn drained_node_stays_drained_while_it_counts_again() {
+    let granted = member(AvailabilityRequest::Granted(Availability::Drained), Some(0));
+    let state = ComponentFacts { recount_workload: true, ..granted };
+    let (requests, reported) = requests_and_status(Role::Agent, Availability::Drained, state);
+    assert_eq!((requests, reported.expect("it is drained").reached), (vec![Availability::Drained], true));
+}
+
+#[test]
+fn component_without_membership_is_drained() {
+    let mut manifest = manifest(Role::Agent, Availability::Drained);
+    manifest.components[0] =
+        Arc::new(ComponentManifest { membership: None, ..(*manifest.components[0]).clone() });
+    let actions = decide(&manifest, &facts(&manifest, ComponentFacts::default()), NOW).actions;
+    assert_eq!(actions, [Action::SetAvailability { component: pool(), desired: Availability::Drained }]);
+}
+
+#[test]
+fn non_member_does_not_request_a_drain() {
     let (requests, reported) =
         requests_and_status(Role::Agent, Availability::Drained, ComponentFacts::default());
     let reported = reported.expect("it is not drained");
@@ -133,7 +143,7 @@ fn failed_drain_request_is_reported_and_retried_with_backoff() {
     let error = Some("no master answers".to_owned());
     facts.attempts.push(Attempt { action, count: 1, last: NOW, error: error.clone() });
     let decision = decide(&manifest, &facts, NOW);
-    assert_eq!((decision.actions.len(), decision.wake_at), (0, Some(NOW.plus(2_000))));
+    assert_eq!((decision.actions.len(), decision.wake_at), (0, Some(NOW.plus(1_000))));
     assert_eq!(decision.availability.expect("not drained").note, error);
 }
 

@@ -1,0 +1,39 @@
+//! Lists the files of the built-in stacks, so that `src/stacks.rs` can embed them.
+
+#![expect(
+    clippy::disallowed_methods,
+    clippy::disallowed_macros,
+    reason = "the library does no I/O, but its build script must"
+)]
+
+use std::error::Error;
+use std::path::{Path, PathBuf};
+use std::{env, fs};
+
+fn main() -> Result<(), Box<dyn Error>> {
+    println!("cargo::rerun-if-changed=../stacks");
+    let mut entries = Vec::new();
+    list_files(Path::new("../stacks"), "", &mut entries)?;
+    entries.sort();
+    let out = PathBuf::from(env::var("OUT_DIR")?).join("stack_files.rs");
+    Ok(fs::write(out, format!("&[\n{}]\n", entries.concat()))?)
+}
+
+/// Adds a `(path, content)` expression for each file below `dir`, except hidden files.
+fn list_files(dir: &Path, prefix: &str, entries: &mut Vec<String>) -> std::io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name.starts_with('.') {
+            continue;
+        }
+        let path = format!("{prefix}{name}");
+        if entry.file_type()?.is_dir() {
+            list_files(&entry.path(), &format!("{path}/"), entries)?;
+        } else {
+            let file = format!("concat!(env!(\"CARGO_MANIFEST_DIR\"), \"/../stacks/\", {path:?})");
+            entries.push(format!("({path:?}, include_str!({file})),\n"));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,89 @@
+//! The template variables. `docs/extending/writing-a-stack.md` describes them.
+
+use castrum_model::manifest::{ACTIVE_DIR, BOOTSTRAP_CONFIG_DIR, LIVE_CONFIG_DIR, PKI_DIR};
+use castrum_model::names::ComponentName;
+use castrum_model::resource::Disk;
+use castrum_model::secrets::SECRETS_DIR;
+use serde_json::{Map, Value, json};
+
+use super::{ClusterContext, NodeContext, PreparedComponent, RenderInputs};
+use crate::blueprint::StackConfig;
+use crate::stack::{Stack, Variables};
+
+/// The variables of the component `name` that depend on no node. `components` has only the entries in `read`,
+/// because Handlebars copies all variables for each partial.
+pub(super) fn constants(
+    name: &ComponentName,
+    read: &Variables,
+    stack: &Stack,
+    config: &StackConfig,
+    inputs: &RenderInputs,
+) -> Value {
+    let store = |name: &ComponentName| format!("{ACTIVE_DIR}/{name}/store");
+    let live_config = |name: &ComponentName| format!("{LIVE_CONFIG_DIR}/{name}");
+    let mut components = Map::new();
+    for (other, _) in stack.declared_components() {
+        if read.contains(&format!("components.{other}")) {
+            let variables = json!({
+                "enabled": stack.components.contains_key(other),
+                "settings": stack.settings(other.as_str(), config),
+                "store": store(other),
+                "liveConfig": live_config(other),
+            });
+            components.insert(other.to_string(), variables);
+        }
+    }
+    json!({
+        "cluster": { "id": inputs.cluster, "name": inputs.name },
+        "component": name,
+        "components": components,
+        "settings": stack.settings(name.as_str(), config),
+        "store": store(name),
+        "config": format!("{ACTIVE_DIR}/{name}/config"),
+        "bootstrapConfig": format!("{BOOTSTRAP_CONFIG_DIR}/{name}"),
+        "liveConfig": live_config(name),
+        "secrets": format!("{ACTIVE_DIR}/{name}/{SECRETS_DIR}"),
+        "pki": PKI_DIR,
+    })
+}
+
+/// All variables of the component `name` on `node`.
+pub(super) fn for_node(
+    name: &ComponentName,
+    prepared: &PreparedComponent,
+    node: &NodeContext<'_>,
+    cluster: &ClusterContext<'_>,
+) -> Value {
+    let mut variables = prepared.constants.clone();
+    variables["node"] = node.value();
+    if prepared.read.contains("masters") {
+        variables["masters"] = cluster.masters.as_slice().into();
+    }
+    if prepared.read.contains("members") || prepared.read.contains("existing") {
+        let (members, existing) = cluster.members(name, node);
+        variables["members"] = members.into_owned().into();
+        variables["existing"] = existing.into();
+    }
+    if prepared.needs_nodes {
+        variables["nodes"] = cluster.nodes().into();
+    }
+    variables
+}
+
+impl NodeContext<'_> {
+    pub(super) fn value(&self) -> Value {
+        let disk = |disk: &Disk| json!({ "mount": disk.mount, "sizeGiB": disk.size_gib });
+        json!({
+            "name": self.name,
+            "role": self.role,
+            "address": self.address,
+            "group": self.group,
+            "site": self.site,
+            "zone": self.zone.unwrap_or_default(),
+            "labels": self.labels,
+            "taints": self.taints,
+            "schedulable": self.schedulable,
+            "disks": self.disks.iter().map(disk).collect::<Value>(),
+        })
+    }
+}

@@ -1,0 +1,66 @@
+//! Checks the groups' `taints` and `schedulable` against the stack, which may not support them.
+
+use castrum_model::names::Role;
+
+use crate::blueprint::{Blueprint, Group};
+use crate::document::{Code, Problem};
+use crate::stack::Stack;
+
+/// An error for each field that the stack would ignore, and a warning if no node is schedulable.
+pub fn check_scheduling(blueprint: &Blueprint, stack: &Stack) -> Vec<Problem> {
+    let variables: Vec<_> = stack.components.values().map(|component| stack.variables(component)).collect();
+    let is_read = |field: &str| variables.iter().any(|read| read.contains_node_field(field));
+    let mut problems = Vec::new();
+    for (name, group) in &blueprint.groups {
+        let fields = [("taints", !group.taints.is_empty()), ("schedulable", group.schedulable.is_some())];
+        let ignored = fields.into_iter().filter(|(field, is_set)| *is_set && !is_read(field));
+        problems.extend(ignored.map(|(field, _)| Problem {
+            keys: ["groups", name.as_str(), field].map(str::to_owned).into(),
+            code: Code::Conflict,
+            message: format!(
+                "the stack `{}` does not support `{field}`: none of its templates reads it",
+                stack.name
+            ),
+            hint: Some(format!("remove `{field}`")),
+        }));
+    }
+    let populated = || blueprint.groups.values().filter(|group| group.count > 0);
+    // `check` already warns about a cluster that has only masters.
+    let has_agents = populated().any(|group| group.role != Role::Master);
+    if has_agents && is_read("schedulable") && !populated().any(Group::is_schedulable) {
+        problems.push(Problem {
+            keys: vec!["groups".to_owned()],
+            code: Code::Advice,
+            message: "no node is schedulable, so the cluster cannot run workloads".to_owned(),
+            hint: Some("add a group with `role: agent`, or set `schedulable: true` on a group".to_owned()),
+        });
+    }
+    problems
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn problems(stack: &str, agents: &str) -> Vec<(Code, String)> {
+        let text = format!(
+            "apiVersion: castrum/v1\nname: a\nsites: {{a: {{provider: sim}}}}\n\
+             groups: {{masters: {{role: master}}, agents: {{role: agent, {agents}}}}}\n"
+        );
+        let blueprint =
+            crate::check::check(&crate::document::read("a.yaml", text.as_bytes())).unwrap().blueprint;
+        let stack = Stack::read(&crate::stacks::files(stack).unwrap()).unwrap();
+        let problems = check_scheduling(&blueprint, &stack);
+        problems.into_iter().map(|problem| (problem.code, problem.keys.join("."))).collect()
+    }
+
+    #[test]
+    fn scheduling_fields_need_a_stack_that_reads_them() {
+        let both = "taints: [\"a:NoSchedule\"], schedulable: true";
+        assert_eq!(problems("kubernetes", both), []);
+        let errors =
+            ["taints", "schedulable"].map(|field| (Code::Conflict, format!("groups.agents.{field}")));
+        assert_eq!(problems("swarm", both), errors);
+        assert_eq!(problems("kubernetes", "schedulable: false"), [(Code::Advice, "groups".to_owned())]);
+    }
+}

@@ -1,0 +1,49 @@
+//! The scripts that implement CLI commands. Each is rendered for a master and runs there with `sh -eu` as root, in a
+//! temporary directory.
+
+use serde::{Deserialize, Serialize};
+
+/// The script templates with which a component implements CLI commands.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub struct CommandScripts {
+    /// For `castrum logs`: prints the newest `$LIMIT` collected log lines that match `$NODE`, `$COMPONENT`,
+    /// `$NAMESPACE`, `$POD`, `$SINCE` (Unix seconds) and `$GREP`, as `TIME NODE SOURCE MESSAGE`. An empty variable matches
+    /// every line. `TIME` is RFC 3339 in UTC, and is the same for a line on all masters.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub search_logs: Option<String>,
+    /// For `castrum image push`: stores the image archive on standard input as `$NAME:$TAG`, and prints the reference for
+    /// workloads. `$PUSHED` is the time of the push in Unix milliseconds, and is the same on all masters.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub push_image: Option<String>,
+}
+
+/// Identifies one of the command scripts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CommandKind {
+    SearchLogs,
+    PushImage,
+}
+
+impl CommandKind {
+    /// The key under `commands`.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::SearchLogs => "searchLogs",
+            Self::PushImage => "pushImage",
+        }
+    }
+}
+
+impl CommandScripts {
+    pub fn templates(&self) -> impl Iterator<Item = &String> {
+        self.search_logs.iter().chain(&self.push_image)
+    }
+
+    pub fn template(&self, kind: CommandKind) -> Option<&String> {
+        match kind {
+            CommandKind::SearchLogs => self.search_logs.as_ref(),
+            CommandKind::PushImage => self.push_image.as_ref(),
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! The certificate authorities and shared keys of a stack, and the credentials that its components get from them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use castrum_model::names::{ComponentName, Role};
+use castrum_model::secrets::{CertificateUsage, SecretType};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::{Component, Stack};
+use crate::blueprint::StackConfig;
+
+/// A certificate authority. Its key is derived from the keyring and the authority's name.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub struct Authority {
+    /// One sentence that says who gets certificates from the authority.
+    pub description: String,
+}
+
+/// A key that is the same on all nodes. It is derived from the keyring and the secret's name.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub struct SharedSecret {
+    /// The kind of key.
+    #[serde(rename = "type")]
+    pub kind: SecretType,
+    /// One sentence that says what the key protects.
+    pub description: String,
+}
+
+/// The files in a component's `{{secrets}}` directory. Only root and the component's account can read them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub struct ComponentCredentials {
+    /// The authorities to trust. `NAME-ca.crt` has the CA certificate, or two of them during a key rotation.
+    #[serde(default)]
+    pub trust: BTreeSet<String>,
+    /// The stack's secrets that the component reads.
+    #[serde(default)]
+    pub secrets: BTreeSet<String>,
+    /// The certificates, by name. Each is installed as `NAME.crt` and `NAME.key`, and as `NAME.pem` with both.
+    #[serde(default)]
+    pub certificates: BTreeMap<String, CertificateTemplate>,
+}
+
+/// A certificate that each node gets with a key of its own. It expires with the node's certificate.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub struct CertificateTemplate {
+    /// The authority that issues the certificate.
+    pub authority: String,
+    /// The subject's common name, as a template.
+    pub common_name: String,
+    /// The subject's organizations, as templates.
+    #[serde(default)]
+    pub organizations: Vec<String>,
+    /// What the certificate may be used for.
+    pub usages: BTreeSet<CertificateUsage>,
+    /// The IP addresses and DNS names. Each entry is a template, whose result is split at whitespace.
+    #[serde(default)]
+    pub names: Vec<String>,
+    /// The roles whose nodes get the certificate. If empty, all nodes that run the component do.
+    #[serde(default)]
+    pub roles: BTreeSet<Role>,
+}
+
+/// How `castrum kubeconfig` and `castrum kubectl` reach the stack's Kubernetes API.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub struct KubeconfigSpec {
+    /// The authority of the server's certificate and of user certificates.
+    pub authority: String,
+    /// The component that serves the API on masters.
+    pub component: ComponentName,
+    /// The component's port for the API.
+    pub port: u16,
+    /// A DNS name in the server's certificate. Clients verify this name instead of the address.
+    pub server_name: String,
+    /// The setting, as `COMPONENT.SETTING`, with a stable address of the API. An empty value is ignored.
+    #[serde(default)]
+    pub address_setting: Option<String>,
+    /// The setting, as `COMPONENT.SETTING`, that maps each user's name to an object with the user's `groups`.
+    pub users_setting: String,
+    /// The group of administrators.
+    pub admin_group: String,
+    /// The program that `castrum kubectl` runs.
+    pub kubectl: BundledProgram,
+}
+
+/// A program among a component's files.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub struct BundledProgram {
+    /// The component whose `source` has the program.
+    pub component: ComponentName,
+    /// The path of a regular file in the component's store directory.
+    pub path: String,
+}
+
+/// The longest name of an authority that fits in the 64 characters of a common name (RFC 5280, appendix A.1).
+const MAX_NAME_LENGTH: usize = 32;
+
+impl Stack {
+    /// Whether any component has credentials, which are derived from the keyring's seeds.
+    pub fn has_credentials(&self) -> bool {
+        self.components.values().any(|component| component.credentials.is_some())
+    }
+
+    /// Whether components may encrypt their data with a key from the keyring.
+    pub fn has_encryption_key(&self) -> bool {
+        self.secrets.values().any(|secret| secret.kind == SecretType::EncryptionKey)
+    }
+
+    /// The value of `COMPONENT.SETTING`: the blueprint's, or else the default. `None` if it is not declared.
+    pub fn setting_value(&self, config: &StackConfig, reference: &str) -> Option<Value> {
+        let (component, setting) = reference.split_once('.')?;
+        self.settings(component, config).remove(setting)
+    }
+
+    /// Checks `authorities`, `secrets`, `kubeconfig` and the `credentials` of all components.
+    pub(super) fn check_credentials(&self, findings: &mut Vec<String>) {
+        let names = self.authorities.keys().chain(self.secrets.keys());
+        findings.extend(names.filter_map(|name| Some(format!("stack.yaml: {}", name_error(name)?))));
+        for (name, component) in &self.components {
+            self.check_component_credentials(component, &mut |text| {
+                findings.push(format!("components.{name}: `credentials`: {text}"));
+            });
+        }
+        if let Some(spec) = &self.kubeconfig {
+            self.check_kubeconfig(spec, &mut |text| findings.push(format!("kubeconfig: {text}")));
+        }
+    }
+
+    fn check_component_credentials(&self, component: &Component, report: &mut impl FnMut(&str)) {
+        let Some(ComponentCredentials { trust, secrets, certificates }) = &component.credentials else {
+            return;
+        };
+        let issuers = certificates.values().map(|certificate| &certificate.authority);
+        for authority in trust.iter().chain(issuers).filter(|name| !self.authorities.contains_key(*name)) {
+            report(&format!("`{authority}` is not in the stack's `authorities`"));
+        }
+        for secret in secrets.iter().filter(|name| !self.secrets.contains_key(*name)) {
+            report(&format!("`{secret}` is not in the stack's `secrets`"));
+        }
+        for (name, certificate) in certificates {
+            if let Some(error) = name_error(name) {
+                report(&error);
+            }
+            if secrets.contains(name) || name.strip_suffix("-ca").is_some_and(|name| trust.contains(name)) {
+                report(&format!("certificate `{name}` would overwrite a file of `secrets` or `trust`"));
+            }
+            if certificate.usages.is_empty() {
+                report(&format!("certificate `{name}` has no `usages`"));
+            }
+            if certificate.usages.contains(&CertificateUsage::Server) && certificate.names.is_empty() {
+                report(&format!("certificate `{name}` is for a server, but has no `names`"));
+            }
+            if !certificate.roles.is_subset(&component.roles) {
+                report(&format!(
+                    "certificate `{name}`: `roles` contains a role that does not run the component"
+                ));
+            }
+        }
+    }
+
+    fn check_kubeconfig(&self, spec: &KubeconfigSpec, report: &mut impl FnMut(&str)) {
+        let KubeconfigSpec { authority, component, port, kubectl, .. } = spec;
+        if !self.authorities.contains_key(authority) {
+            report(&format!("`{authority}` is not in the stack's `authorities`"));
+        }
+        let serves = |server: &Component| {
+            server.roles.contains(&Role::Master) && server.ports.iter().any(|open| open.number == *port)
+        };
+        if !self.components.get(component).is_some_and(serves) {
+            report(&format!("`{component}` is not a component that listens on port {port} of masters"));
+        }
+        for reference in spec.address_setting.iter().chain([&spec.users_setting]) {
+            let setting = reference.split_once('.');
+            if setting.and_then(|(owner, name)| self.declared_component(owner)?.settings.get(name)).is_none()
+            {
+                report(&format!("`{reference}` does not name a setting as `COMPONENT.SETTING`"));
+            }
+        }
+        if self.components.get(&kubectl.component).is_none_or(|component| component.source.is_none()) {
+            report(&format!("`{}` is not a component with a `source`", kubectl.component));
+        }
+    }
+}
+
+/// Describes why `name` cannot be used in file names and certificate subjects.
+fn name_error(name: &str) -> Option<String> {
+    let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+    let is_valid = (1..=MAX_NAME_LENGTH).contains(&name.len()) && name.chars().all(is_plain);
+    (!is_valid).then(|| {
+        format!("the name `{name}` must have 1 to {MAX_NAME_LENGTH} lowercase letters, digits or hyphens")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::stack::{Stack, StackFiles};
+
+    fn findings(credentials: &str) -> Vec<String> {
+        let stack = format!(
+            "apiVersion: castrum.stack/v2\nname: a\nversion: 1.0.0\ndescription: A.\n\
+             authorities: {{api: {{description: A.}}}}\ncomponents:\n  web:\n    category: storage\n    \
+             description: A.\n    roles: [master]\n    unit: unit\n    credentials: {credentials}\n"
+        );
+        let files = StackFiles::from([("stack.yaml".to_owned(), stack), ("unit".to_owned(), String::new())]);
+        Stack::read(&files).err().map(|error| error.findings).unwrap_or_default()
+    }
+
+    #[test]
+    fn credentials_must_use_declared_authorities_and_distinct_plain_file_names() {
+        let certificate = |name: &str| {
+            format!(
+                "{{trust: [api], certificates: {{{name}: {{authority: api, commonName: a, usages: [client]}}}}}}"
+            )
+        };
+        assert_eq!(findings(&certificate("client")), Vec::<String>::new());
+        for (credentials, expected) in [
+            ("{trust: [etcd]}".to_owned(), "`etcd` is not in the stack's `authorities`"),
+            ("{secrets: [token]}".to_owned(), "`token` is not in the stack's `secrets`"),
+            (certificate("api-ca"), "would overwrite"),
+            (certificate("../client"), "lowercase letters"),
+        ] {
+            assert!(findings(&credentials).concat().contains(expected), "{credentials}");
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! Applies `upgradeAfter`: a component keeps its deployed bundle on all nodes until the components that it lists
+//! are upgraded on every master.
+//!
+//! No state is kept. The masters' manifests name the deployed bundle, which also keeps that bundle in their
+//! artifact stores for new nodes. A hold ends permanently once one of those manifests has the pinned bundle, so a
+//! later failure of a listed component downgrades nothing.
+
+use std::collections::BTreeMap;
+
+use castrum_model::manifest::{Blob, Manifest};
+use castrum_model::names::{ComponentName, NodeName, Role};
+
+use super::components::describe_generation;
+use super::schedule::{Schedule, ScheduleHold};
+use crate::cluster::nodes::{self, NodeState, NodeStates, NodeUpdate, NodeUpdates, ReachableNode};
+use crate::desired::Desired;
+use crate::draft::{Draft, Wait};
+use crate::plan::{NodeList, Subject, WaitReason};
+use crate::safety::progress::ProgressAnalysis;
+
+/// The components whose upgrade must wait in this round.
+pub(super) struct UpgradeOrder<'a> {
+    desired: &'a Desired,
+    holds: Vec<Hold<'a>>,
+}
+
+struct Hold<'a> {
+    component: &'a ComponentName,
+    deployed: &'a Blob,
+    waits_for: WaitReason,
+    /// The masters on which the listed component is not yet healthy with its new bundle.
+    behind: Vec<&'a NodeName>,
+}
+
+impl<'a> UpgradeOrder<'a> {
+    /// Returns `None`, and records a wait, if a component may have to be held but no master's manifest has been
+    /// read yet. Nothing may be published then.
+    pub(super) fn observe(draft: &mut Draft<'a>, node_states: &NodeStates<'a>) -> Option<Self> {
+        let (desired, masters) = (draft.desired, || nodes::masters(node_states));
+        let mut holds = Vec::new();
+        for component in desired.renderer.names() {
+            let mut listed = desired.renderer.upgrade_after(component);
+            let Some((after, behind)) = listed.find_map(|after| {
+                let behind = masters_behind(desired, node_states, after);
+                (!behind.is_empty()).then_some((after, behind))
+            }) else {
+                continue;
+            };
+            let waits_for = WaitReason::UpgradeOrder {
+                component: component.clone(),
+                after: after.clone(),
+                nodes: NodeList::new(behind.iter().copied()),
+            };
+            let bundles: Vec<&Blob> = masters()
+                .filter_map(|(_, state)| manifest(state)?.component(component)?.bundle.as_ref())
+                .collect();
+            if let Some(&deployed) = bundles.first() {
+                if desired.renderer.bundle(component).is_some_and(|pinned| !bundles.contains(&pinned)) {
+                    holds.push(Hold { component, deployed, waits_for, behind });
+                }
+            } else if let Some((node, _)) = masters().find(|(_, state)| {
+                manifest(state).is_none() && nodes::component_status(state.heartbeat, component).is_some()
+            }) {
+                let last_seen = format!("the manifest of {node} has not been read");
+                let since = draft.observed.taken_at;
+                draft.wait(Wait::new(Subject::Change { node: node.clone() }, waits_for, last_seen, since));
+                return None;
+            }
+        }
+        Some(Self { desired, holds })
+    }
+
+    pub(super) fn held_bundles(&self) -> BTreeMap<ComponentName, Blob> {
+        self.holds.iter().map(|hold| (hold.component.clone(), hold.deployed.clone())).collect()
+    }
+
+    /// Defers the other changes of agent nodes that run a held component, so that each is interrupted only once.
+    pub(super) fn hold_agents<'n>(
+        &self,
+        node_states: &NodeStates<'_>,
+        progress: &ProgressAnalysis<'_>,
+        updates: &NodeUpdates<'n>,
+        schedule: &mut Schedule<'n>,
+    ) {
+        for (&name, _) in updates.iter().filter(|(_, update)| update.is_due()) {
+            let role = node_states[name].node.role;
+            if let Some(hold) = self.hold_on(role).filter(|_| role != Role::Master) {
+                schedule
+                    .holds
+                    .insert(name, *ScheduleHold::new(hold.waits_for.clone(), hold.can_end(progress)));
+            }
+        }
+    }
+
+    /// Records the wait of a node that has no change left but the held one.
+    pub(super) fn await_upgrade(
+        &self,
+        draft: &mut Draft<'_>,
+        live: &ReachableNode<'_>,
+        progress: &ProgressAnalysis<'_>,
+        update: &NodeUpdate<'_>,
+    ) {
+        let is_idle = update.published && update.failed.is_none();
+        let Some(hold) = self.hold_on(live.node_state.node.role).filter(|_| is_idle) else { return };
+        let (subject, since) = (Subject::Change { node: live.name.clone() }, draft.observed.taken_at);
+        let wait = Wait::new(subject, hold.waits_for.clone(), describe_generation(live), since);
+        draft.wait_or_stall(wait, hold.can_end(progress));
+    }
+
+    fn hold_on(&self, role: Role) -> Option<&Hold<'a>> {
+        self.holds.iter().find(|hold| self.desired.renderer.roles(hold.component).contains(&role))
+    }
+}
+
+impl Hold<'_> {
+    fn can_end(&self, progress: &ProgressAnalysis<'_>) -> bool {
+        !self.behind.iter().any(|node| progress.is_stuck(node))
+    }
+}
+
+/// The masters that are not known to be healthy with the pinned bundle of `name`. Empty unless this rollout
+/// changes that bundle. A master that never had a manifest will start with the pinned bundle.
+fn masters_behind<'a>(
+    desired: &Desired,
+    node_states: &NodeStates<'a>,
+    name: &ComponentName,
+) -> Vec<&'a NodeName> {
+    let pinned = desired.renderer.bundle(name);
+    let mut applied = desired.state.applied_components().get(name).into_iter().flatten();
+    if applied.all(|config| config.bundle.as_ref() == pinned.map(|bundle| &bundle.digest)) {
+        return Vec::new();
+    }
+    let is_upgraded = |state: &NodeState<'_>| {
+        let published = manifest(state).and_then(|manifest| manifest.component(name));
+        let running = published.zip(nodes::component_status(state.heartbeat, name));
+        nodes::is_healthy(state, name)
+            && running.is_some_and(|(published, status)| {
+                published.bundle.as_ref() == pinned && status.applied == published.digest
+            })
+    };
+    let behind = nodes::masters(node_states).filter(|(_, state)| {
+        state.observed.is_some_and(|observed| observed.published.is_some()) && !is_upgraded(state)
+    });
+    behind.map(|(node, _)| node).collect()
+}
+
+fn manifest<'a>(master: &NodeState<'a>) -> Option<&'a Manifest> {
+    master.observed?.manifest.as_deref()
+}

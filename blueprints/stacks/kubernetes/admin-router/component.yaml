@@ -1,0 +1,27 @@
+category: networking
+description: Serves the APIs of Prometheus and Alertmanager to operators with an admin certificate.
+roles: [master]
+enabledBy: enabled
+source:
+  deb:
+    packages: [haproxy]
+    keep: [usr/sbin/haproxy, usr/lib/x86_64-linux-gnu]
+account: castrum-admin-router
+ports:
+  - {number: 8443, protocol: tcp, from: outside, purpose: "admin router, with mutual TLS"}
+requirements: {cpus: 0.05, memoryMiB: 16}
+settings:
+  enabled: {description: Whether masters run the admin router., type: boolean, default: true}
+credentials:
+  trust: [alerts]
+  certificates:
+    alerts: {authority: alerts, commonName: "castrum:admin-router", usages: [client]}
+config:
+  haproxy.cfg: admin-router/haproxy.cfg.hbs
+unit: admin-router/unit.service.hbs
+checks:
+  - name: answers
+    description: The router responds over mutual TLS.
+    every: 30
+    assert:
+      http: {url: "https://127.0.0.1:8443/health", pointer: /status, equals: ok}

@@ -1,0 +1,59 @@
+category: logging-and-metrics
+description: Sends alerts to the receivers. The masters form a cluster that sends each notification once.
+roles: [master]
+enabledBy: enabled
+source:
+  deb:
+    release: trixie
+    packages: [prometheus-alertmanager]
+    keep: [usr/bin/prometheus-alertmanager, usr/share/prometheus/alertmanager]
+account: castrum-alertmanager
+directories:
+  - {path: /var/lib/castrum/alertmanager, mode: "0700"}
+ports:
+  - {number: 9093, protocol: tcp, from: masters, purpose: alerts}
+  - {number: 9094, protocol: tcp, from: masters, purpose: Alertmanager peers}
+requirements: {cpus: 0.05, memoryMiB: 48}
+settings:
+  enabled: {description: Whether alerts are sent., type: boolean, default: true}
+  receivers:
+    description: Alertmanager's `receivers`. Settings are stored in the lock file, so give secrets in `*_file` fields.
+    default: [{name: default}]
+    schema:
+      type: array
+      minItems: 1
+      items:
+        type: object
+        required: [name]
+        properties:
+          name: {type: string}
+        patternProperties:
+          "_configs$": {type: array, items: {type: object}}
+        additionalProperties: false
+  route:
+    description: Alertmanager's `route`. Its `receiver` is the first of `receivers` by default.
+    default: {group_by: [alertname]}
+    schema:
+      type: object
+      properties:
+        receiver: {type: string}
+  extraArgs: {description: Additional flags., type: flags, default: {}}
+credentials:
+  trust: [alerts]
+  certificates:
+    peer: {authority: alerts, commonName: "castrum:alertmanager:{{node.name}}", usages: [client, server], names: ["{{node.address}}"]}
+config:
+  alertmanager.yaml: alertmanager/alertmanager.yaml.hbs
+  cluster.yaml: alertmanager/cluster.yaml.hbs
+  web.yaml: alertmanager/web.yaml.hbs
+liveConfig:
+  peers.env: alertmanager/peers.env.hbs
+unit: alertmanager/unit.service.hbs
+checks:
+  - name: ready
+    description: Alertmanager has accepted its configuration and responds over mutual TLS.
+    assert:
+      http:
+        url: "https://{{node.address}}:9093/alertmanager/-/ready"
+        tls: {ca: "{{secrets}}/alerts-ca.crt", certificate: "{{secrets}}/peer.crt", key: "{{secrets}}/peer.key"}
+        status: 200

@@ -1,0 +1,29 @@
+category: networking
+description: Resolves the names of Services for the node's pods, and forwards all other names.
+roles: [master, agent, public-agent]
+requires: [addons, api-proxy]
+source:
+  conda: {package: coredns, keep: [bin/coredns]}
+account: castrum-coredns
+ports:
+  - {number: 8181, protocol: tcp, from: node, purpose: CoreDNS health}
+requirements: {cpus: 0.05, memoryMiB: 48}
+settings:
+  upstreams:
+    description: The DNS servers for names outside the cluster. If the list is empty, the node's resolvers are used.
+    type: ipList
+    default: []
+  extraArgs: {description: Additional flags., type: flags, default: {}}
+credentials:
+  trust: [api]
+  certificates:
+    client: {authority: api, commonName: "castrum:coredns", usages: [client]}
+config:
+  Corefile: coredns/Corefile.hbs
+  kubeconfig: common/kubeconfig.hbs
+unit: coredns/unit.service.hbs
+checks:
+  - name: ready
+    description: CoreDNS has read all Services.
+    assert:
+      http: {url: "http://127.0.0.1:8181/ready"}

@@ -1,0 +1,23 @@
+category: networking
+description: Connects the ingress to the gateway of a healthy master.
+roles: [public-agent]
+enabledBy: ingress.enabled
+source:
+  deb:
+    packages: [haproxy]
+    keep: [usr/sbin/haproxy, usr/lib/x86_64-linux-gnu]
+account: castrum-ingress-proxy
+ports:
+  - {number: 6445, protocol: tcp, from: node, purpose: the ingress's view of the Kubernetes API}
+requirements: {memoryMiB: 16}
+credentials:
+  trust: [ingress]
+  certificates:
+    client: {authority: ingress, commonName: "castrum:ingress-proxy:{{node.name}}", usages: [client]}
+liveConfig:
+  haproxy.cfg: ingress-proxy/haproxy.cfg.hbs
+unit: ingress-proxy/unit.service.hbs
+checks:
+  - name: listens
+    description: The proxy accepts connections.
+    assert: {tcp: "127.0.0.1:6445"}

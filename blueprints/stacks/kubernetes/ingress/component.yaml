@@ -1,0 +1,35 @@
+category: networking
+description: Traefik, which serves Ingress objects on ports 80 and 443.
+roles: [public-agent]
+enabledBy: enabled
+requires: [ingress-gateway, ingress-proxy]
+source:
+  conda: {package: traefik, keep: [bin/traefik]}
+account: castrum-ingress
+ports:
+  - {number: 80, protocol: tcp, from: outside, purpose: public HTTP traffic}
+  - {number: 443, protocol: tcp, from: outside, purpose: public HTTPS traffic}
+  - {number: 6446, protocol: tcp, from: node, purpose: the health check of the ingress}
+requirements: {cpus: 0.1, memoryMiB: 128}
+settings:
+  enabled: {description: Whether public agents serve Ingress objects., type: boolean, default: true}
+  extraArgs: {description: Additional flags., type: flags, default: {}}
+# Traefik reads all Secrets that it may list, so it has no credential for the API. See `ingress-gateway`.
+credentials:
+  trust: [ingress]
+  certificates:
+    client: {authority: ingress, commonName: "castrum:ingress:{{node.name}}", usages: [client]}
+config:
+  kubeconfig: ingress/kubeconfig.hbs
+  routes.yaml: ingress/routes.yaml.hbs
+unit: ingress/unit.service.hbs
+checks:
+  - name: answers
+    description: Traefik responds on its public port.
+    assert:
+      http: {url: "http://{{node.address}}/.castrum/ingress"}
+  - name: routes
+    description: Traefik has loaded the Ingress objects from the API.
+    # The Ingress `ingress-probe` has no endpoints, so its status is 503. Without it, the status is 404.
+    assert:
+      http: {url: "http://127.0.0.1:6446/", status: 503}

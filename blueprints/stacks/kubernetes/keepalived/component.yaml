@@ -1,0 +1,37 @@
+category: cluster-management
+description: Keeps a virtual address on one master whose API server is ready.
+roles: [master]
+enabledBy: address
+requires: [kube-apiserver]
+source:
+  deb:
+    packages: [keepalived, openssl]
+    without: [iproute2]
+    keep: [usr/sbin/keepalived, usr/bin/openssl, usr/lib/x86_64-linux-gnu]
+requirements: {memoryMiB: 16}
+settings:
+  address:
+    description: An unused IPv4 address in the masters' subnet at which the API answers, or "" for none.
+    schema: {type: string, pattern: '^(((25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])\.){3}(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9]))?$'}
+    default: ""
+  routerId:
+    description: The VRRP router ID, which must be unique in the subnet.
+    type: integer
+    min: 1
+    max: 255
+    default: 51
+  extraArgs: {description: Additional flags., type: flags, default: {}}
+credentials:
+  trust: [api]
+config:
+  keepalived.conf: keepalived/keepalived.conf.hbs
+  interface.sh: keepalived/interface.sh.hbs
+  ready.sh: keepalived/ready.sh.hbs
+liveConfig:
+  node-addresses: keepalived/node-addresses.hbs
+  peers.conf: keepalived/peers.conf.hbs
+unit: keepalived/unit.service.hbs
+checks:
+  - name: address
+    description: An API server answers at the virtual address.
+    assert: {tcp: "{{settings.address}}:6443"}

@@ -1,0 +1,88 @@
+category: container-orchestration
+description: Registers the node and runs its pods.
+roles: [master, agent, public-agent]
+requires: [api-proxy, containerd, kube-apiserver, kubectl, system-image]
+upgradeAfter: [kube-apiserver]
+source:
+  conda: {package: kubernetes-node, keep: [bin/kubelet]}
+ports:
+  - {number: 10248, protocol: tcp, from: node, purpose: kubelet health}
+  - {number: 10250, protocol: tcp, from: cluster, purpose: "pod logs, commands and metrics"}
+requirements:
+  cpus: 0.1
+  memoryMiB: 128
+  conflicts:
+    - software: Kubernetes
+      signs: [{unit: kubelet.service}, {unit: k3s.service}, {unit: k3s-agent.service}]
+      hint: use another machine, or remove it from its cluster and uninstall that Kubernetes
+settings:
+  config:
+    description: Fields of the KubeletConfiguration, such as `maxPods`, that override the built-in ones.
+    schema:
+      type: object
+      # The kubelet ignores a misspelled field. These are the fields of `kubelet.config.k8s.io/v1beta1` in 1.34.
+      propertyNames:
+        enum: [
+          address, allowedUnsafeSysctls, authentication, authorization, cgroupDriver, cgroupRoot, cgroupsPerQOS, clusterDNS,
+          clusterDomain, configMapAndSecretChangeDetectionStrategy, containerLogMaxFiles, containerLogMaxSize,
+          containerLogMaxWorkers, containerLogMonitorInterval, containerRuntimeEndpoint, contentType, cpuCFSQuota,
+          cpuCFSQuotaPeriod, cpuManagerPolicy, cpuManagerPolicyOptions, cpuManagerReconcilePeriod, crashLoopBackOff,
+          enableContentionProfiling, enableControllerAttachDetach, enableDebugFlagsHandler, enableDebuggingHandlers,
+          enableProfilingHandler, enableServer, enableSystemLogHandler, enableSystemLogQuery, enforceNodeAllocatable,
+          eventBurst, eventRecordQPS, evictionHard, evictionMaxPodGracePeriod, evictionMinimumReclaim,
+          evictionPressureTransitionPeriod, evictionSoft, evictionSoftGracePeriod, failCgroupV1, failSwapOn, featureGates,
+          fileCheckFrequency, hairpinMode, healthzBindAddress, healthzPort, httpCheckFrequency, imageGCHighThresholdPercent,
+          imageGCLowThresholdPercent, imageMaximumGCAge, imageMinimumGCAge, imagePullCredentialsVerificationPolicy,
+          imageServiceEndpoint, iptablesDropBit, iptablesMasqueradeBit, kernelMemcgNotification, kubeAPIBurst, kubeAPIQPS,
+          kubeReserved, kubeReservedCgroup, kubeletCgroups, localStorageCapacityIsolation, logging, makeIPTablesUtilChains,
+          maxOpenFiles, maxParallelImagePulls, maxPods, memoryManagerPolicy, memorySwap, memoryThrottlingFactor,
+          mergeDefaultEvictionSettings, nodeLeaseDurationSeconds, nodeStatusMaxImages, nodeStatusReportFrequency,
+          nodeStatusUpdateFrequency, oomScoreAdj, podCIDR, podLogsDir, podPidsLimit, podsPerCore, port,
+          preloadedImagesVerificationAllowlist, protectKernelDefaults, providerID, qosReserved, readOnlyPort, registerNode,
+          registerWithTaints, registryBurst, registryPullQPS, reservedMemory, reservedSystemCPUs, resolvConf,
+          rotateCertificates, runOnce, runtimeRequestTimeout, seccompDefault, serializeImagePulls, serverTLSBootstrap,
+          showHiddenMetricsForVersion, shutdownGracePeriod, shutdownGracePeriodByPodPriority, shutdownGracePeriodCriticalPods,
+          singleProcessOOMKill, staticPodPath, staticPodURL, staticPodURLHeader, streamingConnectionIdleTimeout,
+          syncFrequency, systemCgroups, systemReserved, systemReservedCgroup, tlsCertFile, tlsCipherSuites, tlsMinVersion,
+          tlsPrivateKeyFile, topologyManagerPolicy, topologyManagerPolicyOptions, topologyManagerScope, tracing,
+          userNamespaces, volumePluginDir, volumeStatsAggPeriod
+          ]
+    default: {}
+  extraArgs: {description: Additional flags., type: flags, default: {}}
+credentials:
+  trust: [api]
+  certificates:
+    client: {authority: api, commonName: "system:node:{{node.name}}", organizations: ["system:nodes"], usages: [client]}
+    server: {authority: api, commonName: "{{node.name}}", usages: [server], names: ["{{node.address}}"]}
+    drain: {authority: api, commonName: "castrum:drain", usages: [client], roles: [master]}
+config:
+  kubeconfig: common/kubeconfig.hbs
+  kubelet.yaml: kubelet/kubelet.yaml.hbs
+  overrides.yaml: kubelet/overrides.yaml.hbs
+  prepare.sh: kubelet/prepare.sh.hbs
+liveConfig:
+  # Read only when the node registers. `node-metadata` applies later changes.
+  registration.env: kubelet/registration.env.hbs
+unit: kubelet/unit.service.hbs
+availability:
+  set: kubelet/set-availability.sh.hbs
+  remove: kubelet/remove-node.sh.hbs
+  uncordonAfter: [coredns, kube-proxy, pod-network]
+checks:
+  - name: healthy
+    description: The kubelet reports that it is healthy.
+    assert:
+      http: {url: "http://127.0.0.1:10248/healthz"}
+  - name: registered
+    description: The kubelet has registered with the API server.
+    every: 30
+    assert:
+      http:
+        url: "https://127.0.0.1:6444/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/{{node.name}}"
+        tls: {ca: "{{secrets}}/api-ca.crt", certificate: "{{secrets}}/client.crt", key: "{{secrets}}/client.key"}
+changes:
+  versions:
+    package: kubernetes-node
+    forward: minor
+    back: patch
+    reason: Kubernetes upgrades one minor version at a time, and does not support downgrades to an older one.

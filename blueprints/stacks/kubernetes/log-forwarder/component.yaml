@@ -1,0 +1,35 @@
+category: logging-and-metrics
+description: Sends the journal, the pod logs and the API audit log to every master.
+roles: [master, agent, public-agent]
+enabledBy: log-server.enabled
+source:
+  deb:
+    packages: [rsyslog, rsyslog-openssl]
+    keep: [usr/sbin/rsyslogd, usr/lib/x86_64-linux-gnu]
+account: castrum-log-forwarder
+directories:
+  - {path: /var/lib/castrum/log-forwarder, mode: "0700"}
+requirements: {cpus: 0.05, memoryMiB: 32, diskMiB: 192}
+settings:
+  bufferMiB:
+    description: The disk space on each node for the logs of one unreachable master. Beyond it, that master misses lines.
+    type: integer
+    min: 8
+    default: 64
+credentials:
+  trust: [logs]
+  certificates:
+    client: {authority: logs, commonName: "castrum:log-forwarder:{{node.name}}", usages: [client]}
+config:
+  rsyslog.conf: log-forwarder/rsyslog.conf.hbs
+  run.sh: log-forwarder/run.sh.hbs
+  check.sh: log-forwarder/check.sh.hbs
+liveConfig:
+  masters.conf: log-forwarder/masters.conf.hbs
+unit: log-forwarder/unit.service.hbs
+checks:
+  - name: connected
+    description: The forwarder was connected to a master within the last two minutes.
+    every: 30
+    assert:
+      exec: [sh, "{{config}}/check.sh"]

@@ -1,0 +1,16 @@
+category: networking
+description: The programs `iptables` and `nft`, for kube-proxy and the pod network.
+roles: [master, agent, public-agent]
+source:
+  deb:
+    packages: [iptables, nftables]
+    links:
+      usr/sbin/iptables: xtables-nft-multi
+      usr/sbin/ip6tables: xtables-nft-multi
+      usr/sbin/iptables-restore: xtables-nft-multi
+      usr/sbin/ip6tables-restore: xtables-nft-multi
+      usr/sbin/iptables-save: xtables-nft-multi
+      usr/sbin/ip6tables-save: xtables-nft-multi
+    keep: [usr/sbin/nft, usr/sbin/xtables-nft-multi, usr/lib/x86_64-linux-gnu]
+requirements:
+  kernel: ["module:nf_tables", "module:nf_nat"]

@@ -1,0 +1,49 @@
+category: iam-and-security
+description: Grants the blueprint's users and groups their roles.
+roles: [master]
+requires: [api-proxy, kube-apiserver, kubectl]
+settings:
+  users:
+    description: >-
+      The users by name, each with `groups` and `roles`. A role is a ClusterRole such as `view`, `edit` or `admin`, for one
+      `namespace` or for the whole cluster.
+    schema:
+      type: object
+      propertyNames: &name {type: string, pattern: "^[A-Za-z0-9][A-Za-z0-9@._:+-]*$", not: {pattern: "^(system|castrum):"},
+        description: "A name of letters, digits and `@._:+-` that does not begin with `system:` or `castrum:`."}
+      additionalProperties:
+        type: object
+        additionalProperties: false
+        properties:
+          groups: {type: array, items: *name}
+          roles: &roles
+            type: array
+            items:
+              type: object
+              additionalProperties: false
+              required: [role]
+              properties:
+                role: {type: string, pattern: "^[A-Za-z0-9][A-Za-z0-9._:-]*$", description: The name of a ClusterRole.}
+                namespace:
+                  type: string
+                  pattern: "^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$"
+                  description: The namespace in which the role applies, in lowercase letters, digits and `-`. By default, all.
+    default: {}
+  groups:
+    description: The groups by name, each with `roles`.
+    schema:
+      type: object
+      propertyNames: *name
+      additionalProperties:
+        type: object
+        additionalProperties: false
+        properties: {roles: *roles}
+    default: {}
+credentials:
+  trust: [api]
+  certificates:
+    client: {authority: api, commonName: "castrum:rbac", organizations: ["system:masters"], usages: [client]}
+config:
+  kubeconfig: common/kubeconfig.hbs
+  objects.yaml: rbac/objects.yaml.hbs
+task: common/apply.sh.hbs

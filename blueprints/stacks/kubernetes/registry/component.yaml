@@ -1,0 +1,45 @@
+category: package-management
+description: Serves the images of `castrum image push` to the nodes. Each master keeps its own copy.
+roles: [master]
+enabledBy: enabled
+requires: [api-proxy, crane]
+source:
+  deb:
+    release: trixie
+    packages: [docker-registry]
+    keep: [usr/bin/docker-registry]
+account: castrum-registry
+directories:
+  - {path: /var/lib/castrum/registry, mode: "0700"}
+ports:
+  - {number: 5000, protocol: tcp, from: cluster, purpose: image pulls}
+requirements: {cpus: 0.05, memoryMiB: 48, diskMiB: 512}
+settings:
+  enabled: {description: Whether masters run a registry., type: boolean, default: true}
+credentials:
+  trust: [registry]
+  certificates:
+    peer: {authority: registry, commonName: "castrum:registry:{{node.name}}", usages: [client, server], names: ["{{node.address}}"]}
+config:
+  registry.yaml: registry/registry.yaml.hbs
+  store.sh: registry/store.sh.hbs
+  sync.sh: registry/sync.sh.hbs
+liveConfig:
+  peers: registry/peers.hbs
+unit: registry/unit.service.hbs
+commands:
+  pushImage: registry/push.sh.hbs
+checks:
+  - name: api
+    description: The registry responds over mutual TLS.
+    every: 30
+    assert:
+      http:
+        url: "https://{{node.address}}:5000/v2/"
+        tls: {ca: "{{secrets}}/registry-ca.crt", certificate: "{{secrets}}/peer.crt", key: "{{secrets}}/peer.key"}
+        status: 200
+  - name: synced
+    description: The registry has copied the images of the other reachable masters.
+    upgradeGate: true
+    assert:
+      exec: [test, -e, /run/castrum-registry/synced]

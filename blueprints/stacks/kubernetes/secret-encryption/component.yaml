@@ -1,0 +1,12 @@
+category: iam-and-security
+description: Encrypts all Secrets with the new key after a key rotation.
+roles: [master]
+requires: [addons, kube-apiserver]
+credentials:
+  trust: [api]
+  secrets: [encryption]
+  certificates:
+    client: {authority: api, commonName: "castrum:secret-encryption", usages: [client]}
+config:
+  kubeconfig: common/kubeconfig.hbs
+task: secret-encryption/rewrite.sh.hbs

@@ -1,0 +1,96 @@
+# The default stack. Each directory with a `component.yaml` is a component; `common` holds the shared partials.
+# Packages are only extracted. No package script runs on a node, and no image is pulled from a registry.
+apiVersion: castrum.stack/v2
+name: kubernetes
+version: 1.34.3
+description: Kubernetes with etcd, containerd, a pod network, ingress, storage, a registry, logs, metrics and alerts.
+
+# Bundles bring every library except glibc. The other packages here are programs and data that any Linux host has.
+provided:
+  - adduser
+  - base-files
+  - base-passwd
+  - ca-certificates
+  - dash
+  - debconf
+  - init-system-helpers
+  - libc6
+  - lsb-base
+  - media-types
+  - netbase
+  - passwd
+  - perl
+  - perl-base
+  - procps
+  - sysvinit-utils
+  - tar
+  - tzdata
+
+# Conda packages for linux-64. The checksums are those of the channel's index.
+packages:
+  coredns:
+    file: coredns-1.8.4-ha8f183a_0.tar.bz2
+    sha256: c08a38880c25d4e5ac2be81f308530d3be55a25b7ee6cbeea67552a449273c7e
+  crane:
+    file: crane-0.21.6-hfc2019e_0.conda
+    sha256: 9ea6c7b64f5599813539a0c28f8a1359efe8fc05ac32fdc30793e0d5927d6ae9
+  traefik:
+    file: traefik-3.7.1-h1266ff2_0.conda
+    sha256: 3b807f754028a8c3df7e3f3abc88c441b33dc6d85601ec14faaca91b106a448a
+
+# The releases that a blueprint's `stack.version` can select. `version` above is the default.
+versions:
+  1.34.3:
+    kubernetes-client:
+      file: kubernetes-client-1.34.3-h6950dcc_0.conda
+      sha256: 1d64241b9bc5bd6513094543b98e19ce80918b9df392cee6e001aebaafadcc8e
+    kubernetes-node:
+      file: kubernetes-node-1.34.3-h6950dcc_0.conda
+      sha256: d1f62e267993e810823d9feecd9937b0295115d285a703e345630a9df4131c16
+    kubernetes-server:
+      file: kubernetes-server-1.34.3-h6950dcc_0.conda
+      sha256: 631a0431adb3dde7c9599b4dc0f8b8b2c53d2c7bb3b1dc558f66adef0024c907
+  1.33.4:
+    kubernetes-client:
+      file: kubernetes-client-1.33.4-hc050d84_0.conda
+      sha256: 70e226ee1a834aa3d9d7010cdeebc5f51f52b0c370fb34e62a8ff1c8b4af32a1
+    kubernetes-node:
+      file: kubernetes-node-1.33.4-hc050d84_0.conda
+      sha256: 9b18045f00f969cfd1691a7744bdd536e531c80b01178b73fadfc3fc181cb8aa
+    kubernetes-server:
+      file: kubernetes-server-1.33.4-hc050d84_0.conda
+      sha256: a961963d4f91b4763933e3ca79fe67572a9a3a3826b1dfea4e159d0aca2f4cb9
+  1.32.3:
+    kubernetes-client:
+      file: kubernetes-client-1.32.3-h6d84b8b_0.conda
+      sha256: 387729132844fb0c71fce73adeb1502a05d52b1ec94299d3794b7d842e96cc0c
+    kubernetes-node:
+      file: kubernetes-node-1.32.3-h6d84b8b_0.conda
+      sha256: 063ee1d817ee574d52bc037651c96b7dcb7c832fc228fb705bc52a88fec86786
+    kubernetes-server:
+      file: kubernetes-server-1.32.3-h6d84b8b_0.conda
+      sha256: 2eef4c59ad4505b7b42c3e5aff72bb62fffa1d1c58f8ed8c90a339ff5f58cf6d
+
+authorities:
+  api: {description: "The Kubernetes API, its clients and the kubelets."}
+  etcd: {description: "etcd and its clients, which can read all Secrets."}
+  ingress: {description: "The ingress and its gateway to the API."}
+  front-proxy: {description: "The API server, when it forwards a request to an aggregated API."}
+  logs: {description: "The log servers and the nodes that send logs to them."}
+  metrics: {description: "The node exporters and Prometheus."}
+  alerts: {description: "The Alertmanagers and their clients, which can silence alerts."}
+  registry: {description: "The image registries and the nodes that pull from them."}
+
+secrets:
+  service-account: {type: signingKey, description: Signs service account tokens.}
+  encryption: {type: encryptionKey, description: Encrypts Secrets in etcd.}
+
+kubeconfig:
+  authority: api
+  component: kube-apiserver
+  port: 6443
+  serverName: kubernetes
+  addressSetting: keepalived.address
+  usersSetting: rbac.users
+  adminGroup: "castrum:admins"
+  kubectl: {component: kubectl, path: bin/kubectl}

@@ -1,0 +1,81 @@
+//! `castrum kubeconfig` and `kubectl`.
+
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::os::fd::AsRawFd as _;
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::Command;
+
+use castrum_engine::ops::{self, Context, Error, ErrorClass, Kubeconfig, KubeconfigOptions};
+use rustix::fs::{MemfdFlags, memfd_create};
+use serde_json::json;
+
+use crate::args::{self, Format, Global};
+use crate::exit;
+use crate::output::{note, print, print_json};
+use crate::view::document;
+use crate::view::style::shell_word;
+
+/// The lifetime of the certificate for one run of kubectl, in seconds.
+const KUBECTL_TTL: u32 = 3600;
+
+pub async fn kubeconfig(args: &args::Kubeconfig, global: &Global) -> Result<u8, Error> {
+    let context = Context::load(&args.blueprint.file)?;
+    let (user, server) = (args.user.as_deref(), args.server.as_deref());
+    let options = KubeconfigOptions { user, ttl: args.ttl, server, reuse_server: false };
+    let issued = ops::issue_kubeconfig(&context, options).await?;
+    if let Some(error) = &issued.unreachable {
+        note(&format!("warning: {error}\nhint: {}\n", error.hints.join("; ")));
+    }
+    if args.is_to_stdout() {
+        print(&issued.text);
+        return Ok(exit::SUCCESS);
+    }
+    let path = ops::save_kubeconfig(&context, &issued, user, args.out.as_deref())?.display().to_string();
+    if global.output == Format::Table {
+        let Kubeconfig { user, expires, server, .. } = &issued;
+        note(&format!("wrote a kubeconfig for {user} at {server}; it expires at {expires}\n"));
+        print(&format!("export KUBECONFIG={}\n", shell_word(&path)));
+    } else {
+        let mut fields = json!(issued);
+        fields["path"] = path.into();
+        print_json(&document("kubeconfig", fields), global.output);
+    }
+    Ok(exit::SUCCESS)
+}
+
+/// Replaces this process with kubectl, which thereby gets the terminal and the signals, and sets the exit code.
+pub fn kubectl(args: &args::Kubectl) -> Result<u8, Error> {
+    let context = Context::load(&args.blueprint.file)?;
+    let program = ops::kubectl_program(&context)?;
+    let options = KubeconfigOptions {
+        user: None,
+        ttl: KUBECTL_TTL,
+        server: args.server.as_deref(),
+        reuse_server: true,
+    };
+    let runtime = ops::runtime_for_provider(None)?;
+    let issued = runtime.block_on(ops::issue_kubeconfig(&context, options));
+    runtime.shutdown_background();
+    let issued = issued?;
+    if let Some(error) = issued.unreachable {
+        return Err(error);
+    }
+    exec_kubectl(&program, args, &issued.text).map_err(|error| {
+        Error::new(ErrorClass::Other, format!("cannot run `{}`: {error}", program.display()))
+    })
+}
+
+/// Returns only on failure. The kubeconfig is an anonymous file in memory, so it is gone when kubectl ends.
+fn exec_kubectl(program: &Path, args: &args::Kubectl, kubeconfig: &str) -> io::Result<u8> {
+    let mut file = File::from(memfd_create("kubeconfig", MemfdFlags::empty())?);
+    file.write_all(kubeconfig.as_bytes())?;
+    let mut command = Command::new(program);
+    command.args(&args.arguments).env("KUBECONFIG", format!("/proc/self/fd/{}", file.as_raw_fd()));
+    // kubectl's plugins and editors have no use for the keyring's passphrase.
+    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("CASTRUM_")) {
+        command.env_remove(name);
+    }
+    Err(command.exec())
+}

@@ -1,0 +1,168 @@
+//! The certificate authorities that a stack declares. They are derived from a seed on demand and never stored.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use castrum_model::secrets::{CertificateRequest, CertificateUsage};
+use p256::ecdsa::signature::Signer as _;
+use p256::ecdsa::{Signature, SigningKey};
+use p256::pkcs8::der::asn1::{Any, BitString, ObjectIdentifier};
+use p256::pkcs8::der::{self, Decode as _, Encode as _, Tag};
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyUsagePurpose,
+    PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType, SerialNumber, SignatureAlgorithm,
+};
+use ring::rand::SecureRandom;
+
+use super::certificate::{
+    BACKDATED, CA_LIFETIME, dns, generate_p256, leaf_params, p256, pem, set_validity_and_serial,
+};
+use super::seeds::Seed;
+use super::{ClientIdentity, IssueError, IssuedCertificate, Keyring};
+
+/// `id-at-organizationName` (RFC 5280, appendix A.1).
+const ORGANIZATION: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.10");
+/// The position of `subject` in a version 3 `TBSCertificate` (RFC 5280, section 4.1).
+const SUBJECT_INDEX: usize = 5;
+
+/// One generation of a stack's CA.
+pub(super) struct Authority {
+    params: CertificateParams,
+    key: DeterministicKey,
+    /// When the CA certificate expires, in Unix seconds.
+    not_after: u64,
+}
+
+impl Authority {
+    pub(super) fn derive(seed: &Seed, name: &str) -> Self {
+        let mut params = CertificateParams::default();
+        // Each generation has its own subject, because some verifiers try only the first CA with a matching one.
+        params
+            .distinguished_name
+            .push(DnType::CommonName, format!("castrum {name} CA {}", seed.id().short()));
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        params.serial_number = Some(SerialNumber::from(1));
+        let (epoch, not_after) = (rcgen::date_time_ymd(1970, 1, 1), seed.created + CA_LIFETIME);
+        params.not_before = epoch + Duration::from_secs(seed.created.saturating_sub(BACKDATED));
+        params.not_after = epoch + Duration::from_secs(not_after);
+        Self { params, key: DeterministicKey::new(seed.derive_key(&format!("authority {name}"))), not_after }
+    }
+
+    /// The CA certificate in PEM. It has the same bytes each time.
+    fn certificate(&self) -> Result<String, IssueError> {
+        Ok(pem("CERTIFICATE", self.params.self_signed(&self.key).map_err(IssueError::Authority)?.der()))
+    }
+
+    /// Issues a certificate with a new key. It expires at `not_after` (Unix seconds), or with the CA if sooner.
+    pub(super) fn issue(
+        &self,
+        request: &CertificateRequest,
+        now: u64,
+        not_after: u64,
+        rng: &dyn SecureRandom,
+    ) -> Result<ClientIdentity, IssueError> {
+        if now >= self.not_after {
+            return Err(IssueError::AuthorityExpired(self.not_after));
+        }
+        let mut params = leaf_params(&request.common_name);
+        let name = |name: &String| name.parse().map(SanType::IpAddress).or_else(|_| dns(name));
+        params.subject_alt_names = request.names.iter().map(name).collect::<Result<_, _>>()?;
+        let usages = request.usages.iter().map(|usage| match usage {
+            CertificateUsage::Client => ExtendedKeyUsagePurpose::ClientAuth,
+            CertificateUsage::Server => ExtendedKeyUsagePurpose::ServerAuth,
+        });
+        params.extended_key_usages = usages.collect();
+        let not_after = not_after.min(self.not_after);
+        let serial = set_validity_and_serial(&mut params, now, not_after, rng)?;
+        let key = generate_p256(rng)?;
+        let pair = p256(&key).map_err(IssueError::Sign)?;
+        let signed = params.signed_by(&*pair, &Issuer::from_params(&self.params, &self.key));
+        let mut der = signed.map_err(IssueError::Sign)?.der().to_vec();
+        if !request.organizations.is_empty() {
+            let extended = self.add_organizations(&der, &request.organizations);
+            der = extended.map_err(|error| IssueError::Encode(error.into()))?;
+        }
+        let certificate = IssuedCertificate { pem: pem("CERTIFICATE", &der), der, serial, not_after };
+        Ok(ClientIdentity { certificate, key })
+    }
+
+    /// Prepends `organizations` to a certificate's subject and signs it again. `rcgen` keeps only one value for each
+    /// attribute, but a user can be in several groups.
+    fn add_organizations(
+        &self,
+        certificate: &[u8],
+        organizations: &BTreeSet<String>,
+    ) -> der::Result<Vec<u8>> {
+        let mut parts = Vec::<Any>::from_der(certificate)?;
+        let mut fields: Vec<Any> = parts[0].decode_as()?;
+        let mut subject = Vec::new();
+        for name in organizations {
+            let attribute =
+                vec![Any::encode_from(&ORGANIZATION)?, Any::new(Tag::Utf8String, name.as_bytes())?];
+            subject.push(Any::new(Tag::Set, attribute.to_der()?)?);
+        }
+        subject.extend(fields[SUBJECT_INDEX].decode_as::<Vec<Any>>()?);
+        fields[SUBJECT_INDEX] = Any::encode_from(&subject)?;
+        parts[0] = Any::encode_from(&fields)?;
+        parts[2] = Any::encode_from(&BitString::from_bytes(&self.key.signature(&fields.to_der()?))?)?;
+        parts.to_der()
+    }
+}
+
+impl Keyring {
+    /// The certificates of the trusted generations of the stack's CA `authority`, in PEM. The active one is first.
+    pub fn trust_bundle(&self, authority: &str) -> Result<String, IssueError> {
+        self.seeds().trusted().map(|seed| Authority::derive(seed, authority).certificate()).collect()
+    }
+
+    /// Issues a certificate from one of the stack's CAs. It expires `ttl` seconds after `now`.
+    pub fn issue_user(
+        &self,
+        request: &CertificateRequest,
+        ttl: u32,
+        now: u64,
+        rng: &dyn SecureRandom,
+    ) -> Result<ClientIdentity, IssueError> {
+        Authority::derive(self.seeds().active(), &request.authority).issue(
+            request,
+            now,
+            now + u64::from(ttl),
+            rng,
+        )
+    }
+}
+
+/// A P-256 key whose signatures depend only on the message (RFC 6979). Those of `ring` are random.
+struct DeterministicKey {
+    key: SigningKey,
+    /// The public key as an uncompressed SEC1 point.
+    public: Vec<u8>,
+}
+
+impl DeterministicKey {
+    fn new(key: SigningKey) -> Self {
+        Self { public: key.verifying_key().to_sec1_point(false).as_bytes().to_vec(), key }
+    }
+
+    fn signature(&self, message: &[u8]) -> Vec<u8> {
+        let signature: Signature = self.key.sign(message);
+        signature.to_der().as_bytes().to_vec()
+    }
+}
+
+impl PublicKeyData for DeterministicKey {
+    fn der_bytes(&self) -> &[u8] {
+        &self.public
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        &PKCS_ECDSA_P256_SHA256
+    }
+}
+
+impl rcgen::SigningKey for DeterministicKey {
+    fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
+        Ok(self.signature(message))
+    }
+}

@@ -1,0 +1,119 @@
+//! The seeds from which the stack's CAs and shared secrets are derived, with HKDF-SHA256 (RFC 5869).
+//!
+//! Each key rotation adds a seed, and none is ever removed, because data may still be encrypted with its keys.
+//!
+//! ```text
+//! add ──▶ trusted ──activate_newest──▶ active ──the next rotation──▶ trusted ──retire_older──▶ retired
+//! ```
+
+use castrum_model::names::Digest;
+use p256::ecdsa::SigningKey;
+use ring::hkdf::{HKDF_SHA256, Salt};
+use ring::rand::SecureRandom;
+use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
+
+use super::IssueError;
+use super::secret::Secret;
+
+/// All seeds that the cluster has had, oldest first.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Seeds {
+    all: Vec<Seed>,
+    /// The index of the seed whose keys sign and encrypt.
+    active: usize,
+    /// The number of leading seeds whose CAs and signing keys are no longer trusted.
+    retired: usize,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Seed {
+    secret: Secret,
+    /// When the seed was generated, in Unix seconds.
+    pub(super) created: u64,
+}
+
+impl Seeds {
+    pub(super) fn generate(now: u64, rng: &dyn SecureRandom) -> Result<Self, IssueError> {
+        let mut seeds = Self { all: Vec::new(), active: 0, retired: 0 };
+        seeds.add(now, rng)?;
+        Ok(seeds)
+    }
+
+    /// Parses a master's copy of the seeds. `None` if it is not valid.
+    pub fn parse(json: &str) -> Option<Self> {
+        let seeds: Self = serde_json::from_str(json).ok()?;
+        (seeds.retired <= seeds.active && seeds.active < seeds.all.len()).then_some(seeds)
+    }
+
+    /// The copy from the latest rotation stage. That stage began only after every node had reached the one before.
+    pub fn most_recent(copies: Vec<Self>) -> Option<Self> {
+        copies.into_iter().max_by_key(|seeds| (seeds.all.len(), seeds.active, seeds.retired))
+    }
+
+    pub(super) fn add(&mut self, now: u64, rng: &dyn SecureRandom) -> Result<(), IssueError> {
+        self.all.push(Seed { secret: Secret::random(rng)?, created: now });
+        Ok(())
+    }
+
+    pub(super) fn activate_newest(&mut self) {
+        self.active = self.all.len() - 1;
+    }
+
+    pub(super) fn retire_older(&mut self) {
+        self.retired = self.active;
+    }
+
+    pub(super) fn active(&self) -> &Seed {
+        &self.all[self.active]
+    }
+
+    /// The seeds that are not retired: the active one, then the others from newest to oldest.
+    pub(super) fn trusted(&self) -> impl Iterator<Item = &Seed> {
+        self.active_first(self.retired)
+    }
+
+    /// Like [`Self::trusted`], followed by the retired seeds.
+    pub(super) fn all(&self) -> impl Iterator<Item = &Seed> {
+        self.active_first(0)
+    }
+
+    fn active_first(&self, oldest: usize) -> impl Iterator<Item = &Seed> {
+        let others = (oldest..self.all.len()).rev().filter(|index| *index != self.active);
+        std::iter::once(self.active).chain(others).map(|index| &self.all[index])
+    }
+
+    /// A public identifier of the active seed.
+    pub fn active_id(&self) -> Digest {
+        self.active().id()
+    }
+
+    pub fn contains(&self, id: &Digest) -> bool {
+        self.all.iter().any(|seed| seed.id() == *id)
+    }
+}
+
+impl Seed {
+    pub(super) fn id(&self) -> Digest {
+        Digest::from_bytes(*self.derive("id"))
+    }
+
+    /// Derives the 32 bytes for `label`. Changing a label replaces that key in every existing cluster.
+    pub(super) fn derive(&self, label: &str) -> Zeroizing<[u8; 32]> {
+        let mut bytes = Zeroizing::new([0; 32]);
+        let key = Salt::new(HKDF_SHA256, b"castrum seed v1").extract(self.secret.bytes());
+        key.expand(&[label.as_bytes()], HKDF_SHA256)
+            .and_then(|output| output.fill(&mut *bytes))
+            .expect("32 bytes are one block of HKDF-SHA256");
+        bytes
+    }
+
+    /// Derives a P-256 key by rejection sampling: one in 2^32 candidates is not a valid scalar.
+    pub(super) fn derive_key(&self, label: &str) -> SigningKey {
+        (0..=u8::MAX)
+            .find_map(|attempt| SigningKey::from_slice(&*self.derive(&format!("{label} {attempt}"))).ok())
+            .expect("one of 256 candidates is a valid scalar")
+    }
+}

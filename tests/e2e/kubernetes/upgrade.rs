@@ -1,0 +1,228 @@
+//! A cluster grows to three masters, is upgraded and has a master replaced, while clients keep using it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc;
+use std::thread::{scope, sleep};
+use std::time::Duration;
+
+use castrum_tests::print_uncaptured;
+use serde_json::json;
+
+use super::http::{admin_certificate, curl};
+use super::{Step, apply, await_ready_nodes, printed, run_steps, second_apply_changes_nothing, workloads};
+use crate::world::TestCluster;
+
+const GROUPS: &[(&str, &str, u32)] =
+    &[("masters", "master", 1), ("agents", "agent", 2), ("public", "public-agent", 1)];
+const MASTERS: [&str; 3] = ["masters-1", "masters-2", "masters-3"];
+/// The number of nodes with three masters.
+const NODES: usize = 6;
+/// The cluster starts with the oldest version, because only that one can skip a minor version.
+const OLDEST: &str = "1.32.3";
+const PREVIOUS: &str = "1.33.4";
+const NEWEST: &str = "1.34.3";
+/// Exit code of a command that a safety check refused.
+const REFUSED: i32 = 24;
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+const STEPS: &[Step] = &[
+    ("apply", apply),
+    ("deploy StatefulSet", workloads::deploy_store),
+    ("write to volume", workloads::write_to_volume),
+    ("skipped minor version", |world| assert_version_is_refused(world, NEWEST)),
+    ("upgrade with one master", |world| upgrade(world, PREVIOUS, world.nodes().len())),
+    ("downgrade", |world| assert_version_is_refused(world, OLDEST)),
+    ("three masters", grow_to_three_masters_with_a_virtual_address),
+    ("deploy app", workloads::deploy_app),
+    ("disruption budget", |world| workloads::add_disruption_budget(world, 1)),
+    ("Ingress", workloads::await_ingress),
+    ("upgrade under load", upgrade_follows_the_version_skew_policy),
+    ("replace a master under load", replace_the_master_with_the_virtual_address),
+    ("volume", workloads::assert_volume_has_data),
+    ("second apply", second_apply_changes_nothing),
+    ("destroy", TestCluster::destroy_ok),
+];
+
+#[test]
+fn service_stays_available_during_an_upgrade_and_a_master_replacement() {
+    let world = TestCluster::kubernetes("upgrade", GROUPS);
+    world.set("stack.version", json!(OLDEST));
+    run_steps("upgrade", &world, STEPS);
+}
+
+fn assert_version_is_refused(world: &TestCluster, version: &str) {
+    let read = |file: &str| fs::read_to_string(world.dir().join(file)).expect("the file is readable");
+    let (blueprint, lock, units) = (read("cluster.yaml"), read("castrum.lock"), world.units());
+    world.set("stack.version", json!(version));
+    let ran = world.apply();
+    assert!(ran.code == REFUSED && printed(&ran, "one minor version at a time"), "{}", ran.tail());
+    assert_eq!(read("castrum.lock"), lock, "the refused version changed the lock file");
+    assert_eq!(world.units(), units, "the refused version restarted something");
+    fs::write(world.blueprint(), blueprint).expect("the file is written");
+}
+
+fn upgrade(world: &TestCluster, version: &str, nodes: usize) {
+    world.set("stack.version", json!(version));
+    apply(world);
+    let versions = ["get", "nodes", "--output=jsonpath={.items[*].status.nodeInfo.kubeletVersion}"];
+    world.await_kubectl(&versions, |printed| printed.matches(version).count() == nodes);
+    await_ready_nodes(world, nodes);
+}
+
+/// An address at the end of the nodes' /24, which the provider does not reach with so few machines.
+fn virtual_address(world: &TestCluster) -> Ipv4Addr {
+    let IpAddr::V4(node) = world.address("public-1") else { panic!("`local` nodes have IPv4 addresses") };
+    Ipv4Addr::from_bits((node.to_bits() & !0xff) + 250)
+}
+
+fn grow_to_three_masters_with_a_virtual_address(world: &TestCluster) {
+    let address = virtual_address(world);
+    world.set("groups.masters.count", json!(3));
+    world.set("stack.settings.keepalived.address", json!(address));
+    apply(world);
+    await_ready_nodes(world, NODES);
+    let written = world.run_ok(&["kubeconfig", "--out", "stable.yaml"]);
+    assert!(printed(&written, &format!("https://{address}:6443")), "{}", written.tail());
+    world.kubectl(&["--kubeconfig=stable.yaml", "get", "nodes"]);
+}
+
+fn upgrade_follows_the_version_skew_policy(world: &TestCluster) {
+    let (cluster, mut known) = (world.id(), BTreeMap::new());
+    let mut samples = BTreeSet::new();
+    let sample = || {
+        // Versions only rise, so reading the API servers last cannot report a skew that never existed.
+        let clients = ["kubelet", "kube-proxy", "kube-controller", "kube-scheduler"];
+        let newest_client = running_minor_versions(cluster.as_str(), &clients, &mut known).pop_last();
+        let oldest_server =
+            running_minor_versions(cluster.as_str(), &["kube-apiserver"], &mut known).pop_first();
+        samples.extend(newest_client.zip(oldest_server));
+    };
+    under_load(world, "upgrade", || {
+        repeat_during(Duration::from_millis(500), sample, || upgrade(world, NEWEST, NODES));
+    });
+    assert!(samples.iter().all(|(client, server)| client <= server), "(client, API server): {samples:?}");
+    assert!(samples.contains(&(33, 33)) && samples.contains(&(34, 34)), "{samples:?}");
+}
+
+fn replace_the_master_with_the_virtual_address(world: &TestCluster) {
+    let address = format!(" {}/32 ", virtual_address(world));
+    let has_address = |master: &&str| world.exec(master, "ip -oneline address").contains(&address);
+    let holders: Vec<_> = MASTERS.into_iter().filter(has_address).collect();
+    let [master] = holders[..] else { panic!("exactly one master should have the address: {holders:?}") };
+    world.exec(master, "touch /root/old-machine");
+    under_load(world, "replace", || {
+        world.run_ok(&["node", "replace", master, "--yes"]);
+    });
+    world.exec(master, "test ! -e /root/old-machine");
+    await_ready_nodes(world, NODES);
+}
+
+/// Runs `operation` while a client calls the app ten times a second, and a writer creates `ConfigMap` objects.
+fn under_load(world: &TestCluster, name: &str, operation: impl FnOnce()) {
+    let ingress = SocketAddr::new(world.address("public-1"), 80);
+    let url = format!("https://{}:6443/api/v1/namespaces/default/configmaps", virtual_address(world));
+    let certificate = admin_certificate(world);
+    let (mut writes, mut acknowledged) = (0, Vec::new());
+    let write = || {
+        writes += 1;
+        let object = format!("{name}-{writes}");
+        let body = json!({ "metadata": { "name": object } }).to_string();
+        let args = ["--insecure", "--connect-timeout", "2", "--cert", certificate, "--json", &body, &url];
+        if curl(world, &args).is_success() {
+            acknowledged.push(format!("configmap/{object}"));
+        }
+    };
+    let (sender, results) = mpsc::channel();
+    // Each call has its own thread, so that an outage does not lower the rate.
+    let call = move || {
+        let sender = sender.clone();
+        std::thread::spawn(move || sender.send(call_app(ingress)));
+    };
+    repeat_during(Duration::from_millis(100), call, || {
+        repeat_during(Duration::from_millis(500), write, operation);
+    });
+
+    let results: Vec<_> = results.iter().collect();
+    let failures: Vec<_> = results.iter().filter_map(|result| result.as_ref().err()).collect();
+    let stored = world.kubectl(&["get", "configmaps", "--output=name"]);
+    let stored: BTreeSet<_> = stored.lines().collect();
+    let lost: Vec<_> = acknowledged.iter().filter(|object| !stored.contains(object.as_str())).collect();
+    print_uncaptured(format!(
+        "{name}: {} of {} calls failed; {} of {writes} writes were acknowledged, and {} of those were lost",
+        failures.len(),
+        results.len(),
+        acknowledged.len(),
+        lost.len()
+    ));
+    assert!(failures.len() * 1000 <= results.len(), "more than 0.1 % of the calls failed: {failures:#?}");
+    assert!(lost.is_empty(), "acknowledged writes were lost: {lost:?}");
+    assert!(acknowledged.len() * 2 > writes, "the API was mostly unavailable at the virtual address");
+}
+
+/// Repeats `task` in another thread, with a pause in between, until `operation` returns or panics.
+fn repeat_during(pause: Duration, mut task: impl FnMut() + Send, operation: impl FnOnce()) {
+    let done = AtomicBool::new(false);
+    scope(|threads| {
+        threads.spawn(|| {
+            while !done.load(Ordering::Relaxed) {
+                task();
+                sleep(pause);
+            }
+        });
+        let result = catch_unwind(AssertUnwindSafe(operation));
+        done.store(true, Ordering::Relaxed);
+        if let Err(panic) = result {
+            resume_unwind(panic);
+        }
+    });
+}
+
+fn call_app(ingress: SocketAddr) -> Result<(), String> {
+    let exchange = || -> std::io::Result<String> {
+        let mut stream = TcpStream::connect_timeout(&ingress, CALL_TIMEOUT)?;
+        stream.set_read_timeout(Some(CALL_TIMEOUT))?;
+        stream.write_all(b"GET / HTTP/1.1\r\nHost: hello.test\r\nConnection: close\r\n\r\n")?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response)?;
+        Ok(response)
+    };
+    let response = exchange().map_err(|error| error.to_string())?;
+    if response.contains("hello from hello-") { Ok(()) } else { Err(response) }
+}
+
+/// The minor versions of the cluster's running processes with these names, which Linux cuts to 15 characters.
+/// `known` caches the version of each executable by its path and size.
+fn running_minor_versions(
+    cluster: &str,
+    names: &[&str],
+    known: &mut BTreeMap<(PathBuf, u64), u32>,
+) -> BTreeSet<u32> {
+    let mut version = |process: &Path| {
+        let read = |file: &str| fs::read_to_string(process.join(file)).ok();
+        if !names.contains(&read("comm")?.trim()) || !read("cgroup")?.contains(cluster) {
+            return None;
+        }
+        let program = process.join("exe");
+        let key = (fs::read_link(&program).ok()?, fs::metadata(&program).ok()?.len());
+        if let Some(minor) = known.get(&key) {
+            return Some(*minor);
+        }
+        // It prints `Kubernetes v1.MINOR.PATCH`.
+        let output = Command::new(program).arg("--version").output().ok()?;
+        let minor = String::from_utf8_lossy(&output.stdout).split('.').nth(1)?.parse().ok()?;
+        known.insert(key, minor);
+        Some(minor)
+    };
+    fs::read_dir("/proc")
+        .expect("the process list")
+        .flatten()
+        .filter_map(|entry| version(&entry.path()))
+        .collect()
+}

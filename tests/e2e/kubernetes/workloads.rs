@@ -1,0 +1,123 @@
+//! The workloads that the tests deploy, and checks that they work.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
+
+use super::http::curl;
+use crate::world::{SETTLE_TIMEOUT, TestCluster, poll_until};
+
+pub const SYSTEM_IMAGE: &str = "castrum.internal/system:1";
+/// The Secret that `store` uses, and its value.
+pub const SECRET: &str = "store-password";
+pub const SECRET_VALUE: &str = "correct-horse-battery";
+const APP: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../blueprints/examples/apps/hello.yaml");
+
+/// A Job whose only container, `main`, runs a shell script once.
+pub fn job(name: &str, image: &str, script: &str) -> Value {
+    let container = json!({ "name": "main", "image": image, "command": ["/bin/sh", "-ec", script] });
+    json!({
+        "apiVersion": "batch/v1",
+        "kind": "Job",
+        "metadata": { "name": name },
+        "spec": {
+            "backoffLimit": 0,
+            "template": { "spec": { "restartPolicy": "Never", "containers": [container] } },
+        },
+    })
+}
+
+/// Runs a Job, which must complete, and returns its log.
+#[track_caller]
+pub fn run_job(world: &TestCluster, job: &Value) -> String {
+    world.apply_object(job);
+    let name = format!("job/{}", job["metadata"]["name"].as_str().expect("a name"));
+    let conditions = world
+        .await_kubectl(&["get", &name, "--output=jsonpath={.status.conditions[*].type}"], |types| {
+            types.contains("Complete") || types.contains("Failed")
+        });
+    let log = world.kubectl(&["logs", &name]);
+    assert!(conditions.contains("Complete"), "{name} failed\n{log}");
+    log
+}
+
+/// Deploys the example app: the Deployment, Service and Ingress `hello`.
+pub fn deploy_app(world: &TestCluster) {
+    world.kubectl(&["apply", "--filename", APP]);
+}
+
+/// Adds the disruption budget `hello-budget` to the app.
+pub fn add_disruption_budget(world: &TestCluster, min_available: u32) {
+    let min_available = format!("--min-available={min_available}");
+    world.kubectl(&["create", "poddisruptionbudget", "hello-budget", "--selector=app=hello", &min_available]);
+    world.await_field("poddisruptionbudget/hello-budget", "{.status.currentHealthy}", "2");
+}
+
+/// Runs a new Job with this name, which resolves the app's Service and requests it.
+#[track_caller]
+pub fn assert_service_answers(world: &TestCluster, name: &str) {
+    let script = "until busybox timeout 10 busybox wget -qO- http://hello; do busybox sleep 1; done";
+    let log = run_job(world, &job(name, SYSTEM_IMAGE, script));
+    assert!(log.contains("hello from hello-"), "{log}");
+}
+
+/// Waits until both replicas of the app have answered through the public agent.
+pub fn await_ingress(world: &TestCluster) {
+    let (url, mut replicas) = (format!("http://{}/", world.address("public-1")), BTreeSet::new());
+    poll_until(SETTLE_TIMEOUT, "both replicas to answer through the ingress", || {
+        let body = curl(world, &[&url]).into_result()?;
+        assert!(body.starts_with("hello from hello-"), "{body}");
+        replicas.insert(body);
+        if replicas.len() == 2 { Ok(()) } else { Err(format!("only {replicas:?}")) }
+    });
+}
+
+/// Deploys the `StatefulSet` named `store`, whose pod has a volume of the default class and uses `SECRET`.
+pub fn deploy_store(world: &TestCluster) {
+    world.kubectl(&["create", "secret", "generic", SECRET, &format!("--from-literal=value={SECRET_VALUE}")]);
+    // The image's default command only waits.
+    let container = json!({
+        "name": "main",
+        "image": SYSTEM_IMAGE,
+        "envFrom": [{ "secretRef": { "name": SECRET } }],
+        "volumeMounts": [{ "name": "data", "mountPath": "/data" }],
+    });
+    let claim =
+        json!({ "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": "1Mi" } } });
+    world.apply_object(&json!({
+        "apiVersion": "apps/v1",
+        "kind": "StatefulSet",
+        "metadata": { "name": "store" },
+        "spec": {
+            "serviceName": "store",
+            "selector": { "matchLabels": { "app": "store" } },
+            "template": { "metadata": { "labels": { "app": "store" } }, "spec": { "containers": [container] } },
+            "volumeClaimTemplates": [{ "metadata": { "name": "data" }, "spec": claim }],
+        },
+    }));
+}
+
+pub fn write_to_volume(world: &TestCluster) {
+    world.await_kubectl(&["exec", "store-0", "--", "/bin/sh", "-c", "echo kept >/data/file"], |_| true);
+}
+
+/// Waits for the pod of `store`, and asserts that it finds the file of `write_to_volume`.
+pub fn assert_volume_has_data(world: &TestCluster) {
+    let read = ["exec", "store-0", "--", "/bin/sh", "-c", "busybox cat /data/file 2>&1 || true"];
+    assert_eq!(world.await_kubectl(&read, |_| true), "kept\n");
+}
+
+/// Asserts that the API server can decrypt `SECRET`. Returns the name of the key that encrypts it in etcd.
+pub fn assert_secret_is_encrypted(world: &TestCluster) -> String {
+    let template = "--output=go-template={{.data.value | base64decode}}";
+    assert_eq!(world.kubectl(&["get", "secret", SECRET, template]), SECRET_VALUE);
+    let read = format!(
+        "cd /opt/castrum/active/etcd && store/usr/bin/etcdctl --endpoints https://127.0.0.1:2379 \
+         --cacert secrets/etcd-ca.crt --cert secrets/member.crt --key secrets/member.key \
+         get --print-value-only /registry/secrets/default/{SECRET}"
+    );
+    let stored = world.exec("masters-1", &read);
+    assert!(stored.starts_with("k8s:enc:") && !stored.contains(SECRET_VALUE), "{stored}");
+    // The format is `k8s:enc:PROVIDER:v1:KEY:CIPHERTEXT`.
+    stored.split(':').nth(4).expect("a key name").to_owned()
+}

@@ -1,0 +1,85 @@
+//! Creates Kubernetes clusters, and runs kubectl on them.
+
+use std::fs;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::{RunOutput, TestCluster, poll_until, project};
+
+/// Timeout for a command that may change every node, one after another.
+const COMMAND_TIMEOUT: Duration = Duration::from_mins(40);
+/// Timeout for the cluster to act on an API object.
+pub const SETTLE_TIMEOUT: Duration = Duration::from_mins(8);
+
+impl TestCluster {
+    /// Creates a project directory for the default stack. The blueprint is JSON, so that `set` can edit it.
+    pub fn kubernetes(name: &str, groups: &[(&str, &str, u32)]) -> Self {
+        let mut blueprint = json!({
+            "apiVersion": "castrum/v1",
+            "name": format!("e2e-{name}"),
+            "sites": { "here": { "provider": "local" } },
+            "rollout": { "minReady": "3s" },
+            "timeouts": { "boot": "10m", "ready": "8m", "heartbeat": "2m" },
+        });
+        for (group, role, count) in groups {
+            blueprint["groups"][group] = json!({ "role": role, "count": count });
+        }
+        // The absolute path of a stack directory, so that an edit of the stack needs no new build.
+        if let Ok(stack) = std::env::var("CASTRUM_TEST_STACK") {
+            blueprint["stack"]["name"] = json!(stack);
+        }
+        let (dir, slot) = project(name);
+        Self::with(dir, slot, groups, &format!("{blueprint:#}"))
+    }
+
+    /// Sets a field of a JSON blueprint, such as `groups.agents.count`.
+    pub fn set(&self, path: &str, value: Value) {
+        let text = fs::read_to_string(self.blueprint()).expect("a blueprint");
+        let mut blueprint: Value = serde_json::from_str(&text).expect("the blueprint is JSON");
+        *path.split('.').fold(&mut blueprint, |parent, key| &mut parent[key]) = value;
+        fs::write(self.blueprint(), format!("{blueprint:#}")).expect("the file is written");
+    }
+
+    /// Runs `castrum`, which must succeed.
+    #[track_caller]
+    pub fn run_ok(&self, args: &[&str]) -> RunOutput {
+        let ran = self.start(args).wait(COMMAND_TIMEOUT);
+        assert_eq!(ran.code, 0, "`castrum {}` failed\n{}", args.join(" "), ran.tail());
+        ran
+    }
+
+    /// Runs kubectl as an administrator. Returns its standard output, or the end of its output if it fails.
+    pub fn try_kubectl(&self, args: &[&str]) -> Result<String, String> {
+        let ran = self.start(&[&["kubectl", "--"], args].concat()).wait(COMMAND_TIMEOUT);
+        if ran.code == 0 { Ok(ran.stdout) } else { Err(ran.tail()) }
+    }
+
+    /// Runs kubectl, which must succeed, and returns its standard output.
+    #[track_caller]
+    pub fn kubectl(&self, args: &[&str]) -> String {
+        self.run_ok(&[&["kubectl", "--"], args].concat()).stdout
+    }
+
+    /// Repeats a kubectl command until it succeeds with an output that satisfies `accept`. Returns that output.
+    #[track_caller]
+    pub fn await_kubectl(&self, args: &[&str], accept: impl Fn(&str) -> bool) -> String {
+        poll_until(SETTLE_TIMEOUT, &format!("the expected output of `kubectl {}`", args.join(" ")), || {
+            self.try_kubectl(args).and_then(|output| if accept(&output) { Ok(output) } else { Err(output) })
+        })
+    }
+
+    /// Waits until a `jsonpath` template, such as `{.status.phase}`, prints `expected` for `object`.
+    #[track_caller]
+    pub fn await_field(&self, object: &str, template: &str, expected: &str) {
+        let output = format!("--output=jsonpath={template}");
+        self.await_kubectl(&["get", object, &output], |printed| printed == expected);
+    }
+
+    /// Creates or updates an API object.
+    #[track_caller]
+    pub fn apply_object(&self, object: &Value) {
+        fs::write(self.dir().join("object.json"), object.to_string()).expect("the file is written");
+        self.kubectl(&["apply", "--validate=false", "--filename=object.json"]);
+    }
+}
