@@ -8,7 +8,7 @@ DIST := $(TARGET)/dist
 # It would replace the wrapper that links the agent statically (.cargo/config.toml).
 unexport RUSTC_WRAPPER
 # `make demo DEMO=blueprints/examples/swarm.yaml` runs Docker Swarm instead of Kubernetes.
-DEMO ?= blueprints/examples/local.yaml
+DEMO ?= blueprints/examples/demo.yaml
 VM_PROVIDERS := castrum-provider-libvirt castrum-provider-metal
 export CASTRUM_BMC_VENV := $(abspath $(TARGET)/bmc-venv)
 OIDC_VERSION := 8.8.1
@@ -22,10 +22,10 @@ EMULATED := $(filter-out openstack,$(CLOUDS))
 PROVIDERS ?= local libvirt metal $(EMULATED)
 
 .PHONY: demo demo-libvirt demo-metal clean-demo clean-demo-libvirt clean-demo-metal \
-	build build-quick build-quick-vm agent imager bench bench-clouds setup setup-test setup-oidc setup-vm format deny lint list-providers \
-	test test-providers test-openstack test-clouds-boot test-e2e test-kubernetes test-vm test-soak test-all \
+	build build-quick build-quick-vm agent imager bench bench-clouds setup setup-test setup-oidc setup-browser setup-vm format deny lint list-providers \
+	test test-providers test-openstack test-clouds-boot test-e2e test-kubernetes test-software test-catalog test-vm test-soak test-all \
 	test-unit test-sim test-smoke test-provider-local test-provider-libvirt test-provider-metal test-aws-faults \
-	test-scenarios test-scenarios-kubernetes test-scenarios-vm test-soak-sim test-soak-mutants test-soak-aws test-soak-clouds test-azurite \
+	test-scenarios test-scenarios-kubernetes test-scenarios-software test-scenarios-catalog test-scenarios-vm test-soak-sim test-soak-mutants test-soak-aws test-soak-clouds test-azurite \
 	$(foreach step,build lint test-unit test-provider test-boot,$(CLOUDS:%=$(step)-%))
 # Compiling the AWS SDK takes 8 GiB, and tests on real nodes need all CPUs.
 .NOTPARALLEL:
@@ -34,9 +34,11 @@ PROVIDERS ?= local libvirt metal $(EMULATED)
 
 demo: setup build-quick
 	$(DIST)/castrum apply $(DEMO) --yes
-	tests/workload.sh $(DIST)/castrum $(DEMO)
+	@tests/workload.sh $(DIST)/castrum $(DEMO)
+	@tests/dashboard.sh start $(DIST)/castrum $(DEMO)
 
 clean-demo:
+	@tests/dashboard.sh stop $(DIST)/castrum $(DEMO)
 	$(DIST)/castrum destroy $(DEMO) --yes
 
 # Each has its own testbed of virtual machines. They are emulated, unless you add KVM=1.
@@ -110,6 +112,12 @@ test-e2e:
 test-kubernetes:
 	$(SUITE) setup-test setup-oidc lint agent test-scenarios-kubernetes
 
+test-software:
+	$(SUITE) setup-test setup-browser lint test-scenarios-software
+
+test-catalog:
+	$(SUITE) setup-test lint test-scenarios-catalog
+
 test-vm:
 	$(SUITE) setup-test setup-vm lint agent imager test-scenarios-vm
 
@@ -117,7 +125,7 @@ test-soak:
 	$(SUITE) setup-test lint $(EMULATED:%=lint-%) test-soak-sim test-soak-mutants test-soak-aws test-soak-clouds test-azurite
 
 test-all:
-	$(SUITE) test test-providers test-openstack test-clouds-boot test-e2e test-kubernetes test-vm test-soak
+	$(SUITE) test test-providers test-openstack test-clouds-boot test-e2e test-kubernetes test-software test-catalog test-vm test-soak
 
 list-providers:
 	@echo $(PROVIDERS)
@@ -131,6 +139,9 @@ setup-test:
 setup-oidc:
 	@test -e $(CASTRUM_OIDC_PREFIX)/package-lock.json || \
 		npm install --prefix $(CASTRUM_OIDC_PREFIX) --ignore-scripts --no-audit --no-fund --silent oidc-provider@$(OIDC_VERSION)
+
+setup-browser:
+	@tests/packages.sh browser
 
 setup-vm:
 	@tests/packages.sh build demo vm
@@ -199,12 +210,20 @@ test-aws-faults: lint lint-aws
 # With the release agent, whose size and memory use these tests check. ONLY=backup:: selects tests by name.
 test-scenarios: lint agent
 	install -D -t $(TESTED)/release $(TESTED)/castrum $(DIST)/castrum-agent
-	CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- --skip kubernetes:: $(ONLY)
+	CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- --skip kubernetes:: --skip software:: $(ONLY)
 
 # One cluster at a time, because each needs all CPUs. ONLY=upgrade selects a test by name.
 test-scenarios-kubernetes: lint agent
 	install -D -t $(TESTED)/release $(TESTED)/castrum $(DIST)/castrum-agent
 	CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- --test-threads 1 --skip $(SMOKE) kubernetes::$(ONLY)
+
+# ONLY=bundle selects a test by name.
+test-scenarios-software: lint
+	$(CARGO_TEST) --test e2e -- --test-threads 1 --skip software::catalog:: software::$(ONLY)
+
+# CASTRUM_PACKAGES=gitea,nats selects packages.
+test-scenarios-catalog: lint
+	$(CARGO_TEST) --test e2e -- software::catalog::
 
 # Emulated machines need the optimized agent and imager, and all CPUs. ONLY=mixed selects a test by name.
 test-scenarios-vm: lint agent imager

@@ -27,6 +27,10 @@ for node in json.load(sys.stdin)["items"]:
     print(node.get(sys.argv[1]) or "")' "$2"
 }
 
+if [[ $blueprint -ef $here/../blueprints/examples/demo.yaml ]]; then
+    source "$here/workload/demo.sh"
+    exit
+fi
 components=$("$castrum" get waves -f "$blueprint" -o json </dev/null)
 case $components in
 *'"kubelet"'*) source "$here/workload/kubernetes.sh" ;;

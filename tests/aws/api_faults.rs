@@ -34,7 +34,7 @@ async fn fault_free_account(cluster: Cluster) -> String {
 /// Creates and destroys a cluster while the scenario's faults are active.
 async fn run_scenario(scenario: FaultScenario) {
     let FaultScenario { name: scenario, faults, limits, stale, mut cluster } = scenario;
-    let expected_account = fault_free_account(cluster.clone()).await;
+    let expected_account = Box::pin(fault_free_account(cluster.clone())).await;
     let emulator = Emulator::start();
     let before = emulator.account().await;
     let site = cluster.blueprint.sites.values_mut().next().unwrap();

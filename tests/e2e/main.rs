@@ -30,6 +30,7 @@ mod releases;
 mod roles;
 mod rollback;
 mod secret_leaks;
+mod software;
 mod team;
 mod trust;
 mod unauthorized_node;

@@ -216,6 +216,7 @@ fn backup(cluster: &ClusterId, version: &str) -> Backup {
         cluster: cluster.clone(),
         cluster_name: "demo".parse().expect("a valid name"),
         component: store(),
+        chart: None,
         version: version.to_owned(),
         node: "masters-1".parse().expect("a valid name"),
         members: Vec::new(),

@@ -50,6 +50,9 @@ impl Cluster {
             settings: BTreeMap::new(),
         };
         let blueprint = Blueprint {
+            software: BTreeMap::new(),
+            repositories: BTreeMap::new(),
+            bundle: castrum_config::software::BundleConfig::default(),
             name,
             sites: BTreeMap::from([(site(), sim)]),
             groups: BTreeMap::new(),

@@ -1,4 +1,4 @@
-//! Measures the creation of a Kubernetes cluster on `local` nodes. Needs root.
+//! Measures the creation of a Kubernetes cluster on `local` nodes, and the cost of its software. Needs root.
 
 use std::error::Error;
 use std::fs;
@@ -6,6 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
+use castrum_artifacts::Cache;
+use castrum_engine::software::chart::Chart;
+use castrum_engine::software::helm;
 use castrum_planner::lock::Lock;
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
@@ -20,6 +23,10 @@ groups:
 stack: { name: kubernetes }
 ";
 const NODES: usize = 3;
+const APP_VALUES: &str =
+    "{image: 'castrum.internal/system:1', port: 8080, command: [busybox, httpd, -f, -p, '8080']}";
+const REPEATS: usize = 5;
+const RELEASES: usize = 20;
 /// The unit of the times in `/proc/PID/stat` on x86-64 (`USER_HZ`, see `man 7 time`).
 const TICKS_PER_SECOND: f64 = 100.0;
 
@@ -34,24 +41,83 @@ pub struct CreationCost {
     pub total_cpu: f64,
 }
 
-/// Creates and destroys one master and two agents twice. The first cluster only fills the caches.
-pub fn creation_cost(castrum: &Path) -> Outcome<CreationCost> {
-    create_and_destroy(castrum)?;
-    create_and_destroy(castrum)
+/// Wall times in seconds. Each is the median of [`REPEATS`] runs.
+#[derive(Debug, Clone, Copy)]
+pub struct SoftwareCost {
+    /// `plan` without changes, with no release and with [`RELEASES`].
+    pub empty_plan: f64,
+    pub full_plan: f64,
+    /// The installation of one app, by `castrum apply` and by `helm install --wait`.
+    pub apply: f64,
+    pub helm: f64,
 }
 
-fn create_and_destroy(castrum: &Path) -> Outcome<CreationCost> {
+/// Creates and destroys one master and two agents twice. The first cluster only fills the caches.
+pub fn creation_cost(castrum: &Path) -> Outcome<CreationCost> {
+    with_cluster(castrum, |_| Ok(()))?;
+    Ok(with_cluster(castrum, |_| Ok(()))?.0)
+}
+
+/// Creates a cluster, measures the software layer on it, and destroys it.
+pub fn software_cost(castrum: &Path) -> Outcome<SoftwareCost> {
+    Ok(with_cluster(castrum, |dir| measure_software(castrum, dir))?.1)
+}
+
+fn with_cluster<T>(castrum: &Path, measure: impl FnOnce(&Path) -> Outcome<T>) -> Outcome<(CreationCost, T)> {
     let dir = tempfile::tempdir()?;
     fs::write(dir.path().join("cluster.yaml"), BLUEPRINT)?;
-    let cost = create(castrum, dir.path());
-    let destroyed = run(castrum, dir.path(), "destroy");
-    cost.and_then(|cost| destroyed.map(|()| cost))
+    let result = create(castrum, dir.path()).and_then(|cost| Ok((cost, measure(dir.path())?)));
+    let destroyed = run(castrum, dir.path(), &["destroy", "--yes"]);
+    result.and_then(|result| destroyed.map(|_| result))
+}
+
+fn measure_software(castrum: &Path, dir: &Path) -> Outcome<SoftwareCost> {
+    let declare = |count: usize| {
+        let entries = (0..count)
+            .map(|number| format!("  app-{number}: {{chart: castrum/app, values: {APP_VALUES}}}\n"));
+        fs::write(
+            dir.join("cluster.yaml"),
+            format!("{BLUEPRINT}software:\n{}", entries.collect::<Vec<_>>().concat()),
+        )
+    };
+    let plan = || {
+        (0..REPEATS)
+            .map(|_| run(castrum, dir, &["plan", "--detailed-exitcode"]))
+            .collect::<Outcome<_>>()
+            .map(median)
+    };
+    let empty_plan = plan()?;
+
+    let cache = Cache::open(Cache::default_root())?;
+    let program = tokio::runtime::Runtime::new()?.block_on(helm::program(&cache, None))?;
+    let chart = helm::StagedChart::new(&Chart::built_in("app").ok_or("the catalog has no `app`")?)?;
+    fs::write(dir.join("values.yaml"), APP_VALUES)?;
+    run(castrum, dir, &["kubeconfig", "--out", "kubeconfig"])?;
+    let (mut apply, mut plain) = (Vec::new(), Vec::new());
+    for count in 1..=REPEATS {
+        declare(count)?;
+        apply.push(run(castrum, dir, &["apply", "--yes"])?);
+        let (name, chart) = (format!("plain-{count}"), chart.path().display().to_string());
+        plain.push(run(
+            &program,
+            dir,
+            &["install", &name, &chart, "--wait", "--values=values.yaml", "--kubeconfig=kubeconfig"],
+        )?);
+    }
+    declare(RELEASES)?;
+    run(castrum, dir, &["apply", "--yes"])?;
+    Ok(SoftwareCost { empty_plan, full_plan: plan()?, apply: median(apply), helm: median(plain) })
+}
+
+fn median(mut times: Vec<f64>) -> f64 {
+    times.sort_by(f64::total_cmp);
+    times[times.len() / 2]
 }
 
 fn create(castrum: &Path, dir: &Path) -> Outcome<CreationCost> {
-    let (started, before) = (Instant::now(), children_cpu()?);
-    run(castrum, dir, "apply")?;
-    let (elapsed, cli) = (started.elapsed().as_secs_f64(), children_cpu()? - before);
+    let before = children_cpu()?;
+    let elapsed = run(castrum, dir, &["apply", "--yes"])?;
+    let cli = children_cpu()? - before;
 
     let lock = Lock::from_text(&fs::read_to_string(dir.join("castrum.lock"))?)?;
     let cluster = cgroup_root()?.join("castrum").join(lock.pins.cluster_id.as_str());
@@ -63,14 +129,15 @@ fn create(castrum: &Path, dir: &Path) -> Outcome<CreationCost> {
     Ok(CreationCost { elapsed, castrum_cpu: cli + agents, total_cpu: cli + cgroup_cpu(&cluster)? })
 }
 
-fn run(castrum: &Path, dir: &Path, subcommand: &str) -> Outcome<()> {
-    let mut command = Command::new(castrum);
-    command.args([subcommand, "--yes"]).arg(dir.join("cluster.yaml"));
-    let output = command.env("XDG_CONFIG_HOME", dir.join("config")).stdin(Stdio::null()).output()?;
+/// Runs a program in `dir`, and returns its wall time in seconds.
+fn run(program: &Path, dir: &Path, args: &[&str]) -> Outcome<f64> {
+    let (started, mut command) = (Instant::now(), Command::new(std::path::absolute(program)?));
+    command.args(args).current_dir(dir).env("XDG_CONFIG_HOME", dir.join("config"));
+    let output = command.stdin(Stdio::null()).output()?;
     if !output.status.success() {
-        return Err(format!("`{subcommand}` failed:\n{}", String::from_utf8_lossy(&output.stderr)).into());
+        return Err(format!("`{}` failed:\n{}", args[0], String::from_utf8_lossy(&output.stderr)).into());
     }
-    Ok(())
+    Ok(started.elapsed().as_secs_f64())
 }
 
 /// The CPU time of the children that this process has waited for: `cutime` and `cstime` in `man 5 proc`.

@@ -5,4 +5,4 @@ mod cluster;
 mod emulator;
 
 pub use cluster::{ClusterSnapshot, MotoCluster, environment, provider, settings, write_wrapper};
-pub use emulator::{ApiCall, Emulator, PausedCall};
+pub use emulator::{ApiCall, Emulator, PausedCall, python};

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_model::names::{ClusterName, Digest, GroupName, Role, SiteName};
+use castrum_model::names::{ClusterName, Digest, GroupName, ReleaseName, Role, SiteName};
 use castrum_model::network::Port;
 use castrum_model::preflight::PreflightCategory;
 use castrum_model::resource::{Disk, ExistingMachine, ImageSource, ListedHost, Size};
@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::settings::CommonSettings;
+use crate::software::{BundleConfig, Release};
 
 /// One cluster, as its blueprint declares it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -23,6 +24,13 @@ pub struct Blueprint {
     /// The groups of nodes; at least one has the role `master`.
     pub groups: BTreeMap<GroupName, Group>,
     pub stack: StackConfig,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub software: BTreeMap<ReleaseName, Release>,
+    /// The URL or directory of each chart repository, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub repositories: BTreeMap<String, String>,
+    #[serde(default)]
+    pub bundle: BundleConfig,
     /// Custom health checks, by name, in addition to the stack's checks.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub checks: BTreeMap<String, CustomCheck>,

@@ -5,6 +5,7 @@
 
 mod groups;
 mod machines;
+mod software;
 mod unsupported;
 
 use std::collections::BTreeMap;
@@ -16,6 +17,7 @@ use crate::blueprint::{Blueprint, ObjectStoreKind, Site};
 use crate::document::path::{Step, show, steps};
 use crate::document::raw::{FieldValue, RawBlueprint, RawGroup, RawSite};
 use crate::document::{Code, DiagnosticCollector, Document, Findings, SpanDiagnostic};
+use crate::software::BundleConfig;
 use crate::stack::custom_check_name;
 
 const MAX_NODES: u64 = 100_000;
@@ -49,6 +51,7 @@ pub fn check(document: &Document) -> Result<ValidatedBlueprint, Findings> {
         validator.access();
         validator.unsupported_access();
         validator.state();
+        validator.software();
         for site in &raw.sites {
             validator.image(site);
             validator.unsupported_bastion(site);
@@ -316,11 +319,21 @@ impl<'a> Validator<'a> {
         let groups =
             raw.groups.iter().map(|group| Some((group.name.parse().ok()?, self.build_group(group)?)));
         let checks = raw.checks.iter().map(|(name, check)| Some((name.clone(), check.clone()?)));
+        let releases = raw
+            .software
+            .iter()
+            .map(|(name, release)| Some((name.parse().ok()?, software::build_release(release)?)));
         Some(Blueprint {
             name: raw.name.as_ref()?.parse().ok()?,
             sites: sites.collect::<Option<_>>()?,
             groups: groups.collect::<Option<_>>()?,
             stack: raw.stack.clone(),
+            software: releases.collect::<Option<_>>()?,
+            repositories: raw.repositories.clone(),
+            bundle: BundleConfig {
+                images: raw.bundle_images.iter().cloned().collect(),
+                signers: raw.bundle_signers.clone(),
+            },
             checks: checks.collect::<Option<_>>()?,
             preflight: raw.preflight.clone(),
             limits: raw.limits,

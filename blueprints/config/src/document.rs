@@ -14,6 +14,7 @@ pub(crate) mod raw;
 mod scalar;
 pub mod scale;
 pub mod schema;
+pub mod software;
 mod source;
 mod tree;
 mod types;
@@ -25,7 +26,7 @@ pub use fields::API_VERSION;
 pub use finding::{Code, Finding, Findings};
 pub(crate) use finding::{DiagnosticCollector, SpanDiagnostic};
 pub(crate) use formats::is_download_url;
-pub use formats::seconds;
+pub use formats::{parse_chart, seconds};
 
 use castrum_model::diagnostic::is_unprintable;
 use path::{Step, show};

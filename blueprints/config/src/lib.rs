@@ -9,6 +9,7 @@ pub mod overlaps;
 pub mod render;
 pub mod scheduling;
 pub mod settings;
+pub mod software;
 pub mod stack;
 pub mod stacks;
 pub mod user_data;

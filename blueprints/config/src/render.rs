@@ -25,6 +25,7 @@ use castrum_model::membership::{MemberLists, MemberOrigin};
 use castrum_model::names::{ClusterId, ClusterName, ComponentName, Digest, NodeName, Role};
 use castrum_model::network::Protocol;
 use castrum_model::resource::Disk;
+use castrum_model::secrets::ProvidedSecret;
 use handlebars::{Context, Handlebars, RenderErrorReason};
 use serde_json::{Value, json};
 
@@ -134,6 +135,8 @@ pub struct RenderInputs {
     pub name: ClusterName,
     /// One entry for every component of the stack.
     pub components: BTreeMap<ComponentName, ComponentInputs>,
+    /// The fingerprint of each of the user's secrets, by reference.
+    pub secrets: BTreeMap<String, Digest>,
 }
 
 /// The values from the lock file that rendering needs for one component.
@@ -163,6 +166,7 @@ struct PreparedComponent {
     file: String,
     /// The template variables that depend on no node.
     constants: Value,
+    provided_secrets: BTreeMap<String, ProvidedSecret>,
     read: Variables,
     is_per_node: bool,
     needs_nodes: bool,
@@ -184,7 +188,14 @@ impl Renderer {
         }
         let components = stack.components.iter().map(|(name, component)| {
             let read = stack.variables(component);
+            let settings = stack.settings(name.as_str(), &blueprint.stack);
+            let references =
+                component.credentials.iter().flat_map(|credentials| credentials.secret_references(&settings));
+            let provided_secrets = references.map(|(name, reference)| {
+                (name, ProvidedSecret { fingerprint: inputs.secrets.get(&reference).cloned(), reference })
+            });
             let mut prepared = PreparedComponent {
+                provided_secrets: provided_secrets.collect(),
                 component: component.clone(),
                 inputs: inputs.components[name].clone(),
                 wave: stack.waves[name],
@@ -390,7 +401,8 @@ impl Session<'_> {
         node: &NodeContext<'_>,
         membership_role: MembershipRole,
     ) -> Result<Rendered, RenderError> {
-        let PreparedComponent { component, inputs, wave, .. } = &self.renderer.components[name];
+        let PreparedComponent { component, inputs, wave, provided_secrets, .. } =
+            &self.renderer.components[name];
         let expander = self.renderer.expander(name, node, self.cluster);
         let is_on_node = |required: &&ComponentName| self.renderer.roles(required).contains(&node.role);
         Ok(Rendered::new(ComponentManifest {
@@ -415,7 +427,7 @@ impl Session<'_> {
                 .map(|paths| expander.availability(paths))
                 .transpose()?,
             credentials: None,
-            secrets: expander.secret_files(component, &self.renderer.secrets, node.role)?,
+            secrets: expander.secret_files(component, &self.renderer.secrets, provided_secrets, node.role)?,
             sealed: None,
             digest: Digest::of(b""),
             digests: DigestCache::default(),
@@ -634,6 +646,7 @@ mod tests {
         let stack = Stack::read(files).expect("a valid stack").without_disabled(&blueprint.stack);
         let unpinned = ComponentInputs { epoch: 0, bundle: None, retired_bundles: BTreeSet::new() };
         let inputs = RenderInputs {
+            secrets: BTreeMap::new(),
             cluster: ClusterId::from_bytes([1; 6]),
             name: blueprint.name.clone(),
             components: stack.components.keys().map(|name| (name.clone(), unpinned.clone())).collect(),

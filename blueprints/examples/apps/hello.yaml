@@ -1,4 +1,4 @@
-# The app of `make demo`: two web servers behind an Ingress. Deploy it with `castrum kubectl -- apply -f FILE`.
+# An example app: two web servers behind an Ingress. Deploy it with `castrum kubectl -- apply -f FILE`.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -108,6 +108,11 @@ macro_rules! name {
 }
 
 name!(
+    /// The name of an entry in the blueprint's `software`.
+    ReleaseName,
+    "release name"
+);
+name!(
     /// The name of a cluster, as its blueprint gives it.
     ClusterName, "cluster name"
 );

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::names::{ClusterId, ComponentName, NodeName};
+use crate::names::{ClusterId, ComponentName, Digest, NodeName};
 
 /// The directory of a config tree, and the link in a release, that holds the component's secret files.
 pub const SECRETS_DIR: &str = "secrets";
@@ -23,6 +23,19 @@ pub struct SecretFiles {
     pub secrets: BTreeMap<String, SecretType>,
     /// The certificates, by file name without the extension.
     pub certificates: BTreeMap<String, CertificateRequest>,
+    /// The user's own secrets, by file name without the extension `.secret`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub provided: BTreeMap<String, ProvidedSecret>,
+}
+
+/// A secret that the CLI reads from its own environment or files when it signs the manifest.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ProvidedSecret {
+    /// `env:NAME` or `file:PATH`.
+    pub reference: String,
+    /// Changes with the secret's value, so that a new value is rolled out.
+    pub fingerprint: Option<Digest>,
 }
 
 /// The kind of a key that several nodes share.

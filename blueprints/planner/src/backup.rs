@@ -32,10 +32,14 @@ pub struct Backup {
     pub name: String,
     pub cluster: ClusterId,
     pub cluster_name: ClusterName,
+    /// The component, or the release if `chart` is set.
     pub component: ComponentName,
-    /// The pinned version of the package that determines the data format, such as `etcd-server`.
+    /// The name of the release's chart. `None` for the backup of a component.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub chart: Option<String>,
+    /// The pinned version of the package that determines the data format, such as `etcd-server`, or a release's data format.
     pub version: String,
-    /// The master that took the snapshot.
+    /// The node that took the snapshot.
     pub node: NodeName,
     /// The masters that were members of the component at the time.
     pub members: Vec<NodeName>,
@@ -158,15 +162,15 @@ pub fn running_version(
     if pins.previous_components.iter().filter(installs_engine).all(is_upgraded) { pinned } else { former }
 }
 
-/// The backups of `cluster` to delete so that only the newest `keep` of each component remain.
+/// The backups of `cluster` to delete so that only the newest `keep` of each component and release remain.
 pub fn surplus<'a>(
     backups: impl IntoIterator<Item = &'a Backup>,
     cluster: &ClusterId,
     keep: usize,
 ) -> Vec<&'a Backup> {
-    let mut by_component: BTreeMap<&ComponentName, Vec<&Backup>> = BTreeMap::new();
+    let mut by_component: BTreeMap<_, Vec<&Backup>> = BTreeMap::new();
     for backup in backups.into_iter().filter(|backup| backup.cluster == *cluster) {
-        by_component.entry(&backup.component).or_default().push(backup);
+        by_component.entry((&backup.component, &backup.chart)).or_default().push(backup);
     }
     let mut surplus = Vec::new();
     for mut all in by_component.into_values() {
@@ -251,6 +255,7 @@ mod tests {
             cluster: "0123456789ab".parse().expect("an id"),
             cluster_name: "demo".parse().expect("a name"),
             component: component.parse().expect("a name"),
+            chart: None,
             version: "3.4.23-4".to_owned(),
             node: "masters-1".parse().expect("a name"),
             members: Vec::new(),
@@ -272,6 +277,7 @@ mod tests {
         all.push(backup("d", "other", 1));
         let others = Backup { cluster: "ba9876543210".parse().expect("an id"), ..backup("e", "etcd", 0) };
         all.push(others);
+        all.push(Backup { chart: Some("etcd".to_owned()), ..backup("release", "etcd", 4) });
         let cluster = all[0].cluster.clone();
         let names = |keep| surplus(&all, &cluster, keep).iter().map(|b| b.name.clone()).collect::<Vec<_>>();
         assert_eq!(names(2), ["a"]);

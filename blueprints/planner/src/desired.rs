@@ -384,6 +384,7 @@ pub fn renderer(blueprint: &Blueprint, stack: &Stack, lock: &Lock) -> Result<Ren
         cluster: lock.pins.cluster_id.clone(),
         name: lock.pins.cluster_name.clone(),
         components: components.collect(),
+        secrets: lock.pins.secrets.clone(),
     };
     Renderer::new(blueprint, stack, &inputs)
 }

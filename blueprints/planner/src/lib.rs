@@ -28,3 +28,4 @@ pub mod requirements;
 mod restore;
 mod rollout;
 pub mod safety;
+pub mod software;

@@ -9,6 +9,7 @@ mod hosts;
 mod lifecycle;
 mod pins;
 mod sites;
+mod software;
 mod state;
 mod upgrade;
 
@@ -26,6 +27,7 @@ pub(crate) use hosts::{highest_ordinal, node_ordinals, site_machines};
 pub use lifecycle::NodeLifecycle;
 pub use pins::{LockedComponent, LockedImage, LockedStack, Pins};
 pub use sites::LockedSite;
+pub use software::{LockedChart, LockedContainerImage, SoftwarePins};
 pub use state::{ClusterState, PendingRestore, StateChange};
 pub use upgrade::{PinRollbackError, roll_back_pins, upgrade_pins};
 

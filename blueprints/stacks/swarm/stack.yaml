@@ -307,6 +307,8 @@ components:
       snapshot: swarm/snapshot.sh.hbs
       verify: swarm/verify.sh.hbs
       restore: swarm/restore.sh.hbs
+    commands:
+      compose: swarm/compose.sh.hbs
     outputs:
       address:
         call: {socket: /run/docker.sock, url: "http://docker/info"}

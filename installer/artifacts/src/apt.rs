@@ -6,15 +6,16 @@
 
 use std::env;
 use std::ffi::OsString;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 
+use serde::Serialize;
 use tokio::process::Command;
 
 use super::{ArtifactError, Cache, Result};
 
 /// Runs apt commands with extra configuration options.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Serialize)]
 pub struct Apt {
     options: Vec<String>,
 }
@@ -54,6 +55,22 @@ impl Apt {
     pub(crate) async fn update(&self, cache: &Cache) -> Result<()> {
         let args = ["-qq", "-o", "APT::Update::Error-Mode=any", "update"];
         self.run(cache, "apt-get", &args, None).await.map(drop)
+    }
+
+    /// Returns the paths that the configuration `items` name. An item ends in `/f` for a file or `/d` for a directory.
+    pub(crate) async fn paths<const N: usize>(
+        &self,
+        cache: &Cache,
+        items: [&str; N],
+    ) -> Result<[PathBuf; N]> {
+        let names: [String; N] = std::array::from_fn(|index| format!("PATH{index}"));
+        let pairs = names.iter().zip(items).flat_map(|(name, item)| [name.as_str(), item]);
+        let args: Vec<&str> = std::iter::once("shell").chain(pairs).collect();
+        let output = self.run(cache, "apt-config", &args, None).await?;
+        Ok(names.map(|name| {
+            let line = output.lines().find_map(|line| line.strip_prefix(&name)?.strip_prefix("='"));
+            line.and_then(|line| line.strip_suffix('\'')).map(PathBuf::from).unwrap_or_default()
+        }))
     }
 
     /// Runs an apt tool such as `apt-config`, in `dir` if given, and returns its stdout.

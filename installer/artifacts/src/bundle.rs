@@ -90,6 +90,8 @@ fn cache_key(spec: &ArtifactSpec, packages: &[LockedPackage]) -> Digest {
         source: &'a ResolvedSource,
         image: Option<&'a OciImage>,
         self_contained: bool,
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        is_layer: bool,
         packages: Vec<&'a Digest>,
     }
     let inputs = BundleInputs {
@@ -99,6 +101,7 @@ fn cache_key(spec: &ArtifactSpec, packages: &[LockedPackage]) -> Digest {
         source: &spec.source,
         image: spec.image.as_ref(),
         self_contained: spec.self_contained,
+        is_layer: spec.is_layer,
         packages: packages.iter().map(|package| &package.sha256).collect(),
     };
     Digest::of_json(&inputs)
@@ -145,6 +148,9 @@ impl BundleJob {
                 single_file_tree(&file.path, &file.target, mode, content.as_bytes(), spool)?
             }
         };
+        if self.spec.is_layer {
+            return Ok(tree);
+        }
         tree.check_glibc_version()?;
         if self.spec.image.is_some() {
             tree.check_libraries(&[])?;
@@ -154,10 +160,14 @@ impl BundleJob {
         Ok(tree)
     }
 
+    fn new_tree(&self, filter: Filter, spool: File) -> Tree {
+        if self.spec.is_layer { Tree::for_layer(filter, spool) } else { Tree::new(filter, spool) }
+    }
+
     fn build_archive_tree(&self, archive: &Archive, spool: File) -> Result<Tree> {
         let name = fetch::file_name(&archive.url);
         let keep: Vec<String> = archive.files.keys().chain(&archive.keep).cloned().collect();
-        let mut tree = Tree::new(Filter { keep: keep.clone(), drop: Vec::new() }, spool);
+        let mut tree = self.new_tree(Filter { keep: keep.clone(), drop: Vec::new() }, spool);
         unpack::add_archive(&mut tree, name, &self.cached_path(name, &archive.sha256)?, archive)?;
         tree.check_parents_are_dirs()?;
         // An upstream build may need none of the libraries that a Debian build needs.
@@ -175,7 +185,7 @@ impl BundleJob {
 
     fn build_package_tree(&self, deb: &DebSource, spool: File) -> Result<Tree> {
         let drop = DOCUMENTATION.into_iter().map(str::to_owned).chain(deb.drop.iter().cloned()).collect();
-        let mut tree = Tree::new(Filter { keep: deb.keep.iter().cloned().collect(), drop }, spool);
+        let mut tree = self.new_tree(Filter { keep: deb.keep.iter().cloned().collect(), drop }, spool);
         let total = self.packages.iter().map(|package| package.size).sum();
         let mut done = 0;
         for package in &self.packages {

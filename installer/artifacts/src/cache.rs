@@ -3,20 +3,23 @@
 //! ```text
 //! blobs/<sha256>      complete, verified packages, archives and bundles
 //! recipes/<sha256>    digest and size of the bundle built from the inputs with this digest
-//! programs/<sha256>/  programs extracted from the bundle with this digest, to run on this machine
+//! results/<sha256>    as JSON, a result that is slow to compute from the inputs with this digest
+//! programs/<sha256>/  programs extracted from the blob with this digest, to run on this machine
 //! staging/<random>/   work in progress, locked by its process; the next run removes it if unlocked
 //! apt/                apt's scratch files: an empty dpkg status file and the binary cache
 //! ```
 
 use std::env;
 use std::fs::{self, File};
-use std::io::{self, BufReader, Write};
+use std::io::{self, BufReader, Read, Write};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use castrum_model::manifest::Blob;
 use castrum_model::names::Digest;
 use ring::digest::{Context, SHA256};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tempfile::{NamedTempFile, TempDir, TempPath};
 
 use super::{ArtifactError, Result, atomic};
@@ -31,7 +34,7 @@ impl Cache {
     /// Opens or creates the cache in `root`, and removes staging directories left by killed runs.
     pub fn open(root: impl Into<PathBuf>) -> Result<Self> {
         let cache = Self { root: root.into() };
-        for dir in ["blobs", "recipes", "staging", "apt"] {
+        for dir in ["blobs", "recipes", "results", "staging", "apt"] {
             create_dir(&cache.root.join(dir))?;
         }
         cache.remove_stale_staging().map_err(ArtifactError::file("clean up", cache.root.join("staging")))?;
@@ -72,13 +75,23 @@ impl Cache {
         Ok(Blob { digest, size })
     }
 
+    /// Copies the rest of `source` into the cache.
+    pub fn import(&self, source: &mut impl Read) -> Result<Blob> {
+        let staging = self.staging()?;
+        let mut staged = staging.file()?;
+        let mut writer = HashingWriter::new(&mut staged);
+        let copied = io::copy(&mut BufReader::with_capacity(1 << 18, source), &mut writer);
+        copied.map_err(ArtifactError::file("copy a file to", &self.root))?;
+        let (digest, size) = writer.finish();
+        self.store(staged, digest, size)
+    }
+
     /// Returns the path of an executable copy of the regular file `path` in a bundle, extracting it on first use.
     pub fn program(&self, bundle: &Digest, path: &str) -> Result<PathBuf> {
-        let target = self.root.join("programs").join(bundle.as_str()).join(path);
+        let target = self.program_path(bundle, path);
         if target.is_file() {
             return Ok(target);
         }
-        create_dir(atomic::directory_of(&target))?;
         let (source, staging) = (self.blob_path(bundle), self.staging()?);
         let mut staged = staging.file()?;
         let extract = || {
@@ -87,14 +100,17 @@ impl Cache {
                 let mut entry = entry?;
                 if entry.header().entry_type().is_file() && entry.path()? == Path::new(path) {
                     io::copy(&mut entry, &mut staged)?;
-                    staged.as_file().set_permissions(fs::Permissions::from_mode(0o755))?;
-                    return atomic::persist(staged, &target);
+                    return persist_program(staged, &target);
                 }
             }
             Err(io::Error::other(format!("the bundle has no regular file `{path}`")))
         };
         extract().map_err(ArtifactError::file("extract a program from", &source))?;
         Ok(target)
+    }
+
+    pub(crate) fn program_path(&self, blob: &Digest, path: &str) -> PathBuf {
+        self.root.join("programs").join(blob.as_str()).join(path)
     }
 
     /// Returns apt's scratch directory. Its `status` file is empty, so apt considers no package installed.
@@ -157,10 +173,23 @@ impl Cache {
     }
 
     pub(crate) fn record_bundle(&self, cache_key: &Digest, blob: &Blob) -> Result<()> {
-        let path = self.root.join("recipes").join(cache_key.as_str());
+        self.write_record("recipes", cache_key, &format!("{} {}", blob.digest, blob.size))
+    }
+
+    /// Returns the result recorded under `cache_key`; `None` if there is none or it cannot be read.
+    pub(crate) fn cached_result<T: DeserializeOwned>(&self, cache_key: &Digest) -> Option<T> {
+        serde_json::from_slice(&fs::read(self.root.join("results").join(cache_key.as_str())).ok()?).ok()
+    }
+
+    pub(crate) fn record_result(&self, cache_key: &Digest, result: &impl Serialize) -> Result<()> {
+        self.write_record("results", cache_key, &serde_json::json!(result).to_string())
+    }
+
+    fn write_record(&self, dir: &str, cache_key: &Digest, line: &str) -> Result<()> {
+        let path = self.root.join(dir).join(cache_key.as_str());
         let staging = self.staging()?;
         let mut file = staging.file()?;
-        let written = writeln!(file, "{} {}", blob.digest, blob.size);
+        let written = writeln!(file, "{line}");
         written.and_then(|()| atomic::persist(file, &path)).map_err(ArtifactError::file("write", &path))
     }
 
@@ -200,6 +229,13 @@ impl Staging {
     }
 }
 
+/// Makes a staged file executable, and moves it to `target`.
+pub(crate) fn persist_program(staged: NamedTempFile, target: &Path) -> io::Result<()> {
+    staged.as_file().set_permissions(fs::Permissions::from_mode(0o755))?;
+    fs::create_dir_all(atomic::directory_of(target))?;
+    atomic::persist(staged, target)
+}
+
 fn create_dir(path: &Path) -> Result<()> {
     fs::create_dir_all(path).map_err(ArtifactError::file("create", path))
 }
@@ -212,7 +248,7 @@ pub(crate) fn lock_dir(dir: &Path) -> io::Result<File> {
 }
 
 /// Reads `file` from its current position and returns the sha256 and the number of bytes read.
-pub fn digest_of(file: &mut File) -> io::Result<(Digest, u64)> {
+pub fn digest_of(file: &mut impl Read) -> io::Result<(Digest, u64)> {
     let mut hasher = HashingWriter::new(io::sink());
     io::copy(&mut BufReader::with_capacity(1 << 18, file), &mut hasher)?;
     Ok(hasher.finish())

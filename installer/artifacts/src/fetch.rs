@@ -109,7 +109,12 @@ async fn fetch_packages(
     Ok(())
 }
 
-async fn fetch_archive(apt: &Apt, cache: &Cache, archive: Archive, listener: Listener<'_>) -> Result<()> {
+pub(crate) async fn fetch_archive(
+    apt: &Apt,
+    cache: &Cache,
+    archive: Archive,
+    listener: Listener<'_>,
+) -> Result<()> {
     let staging = cache.staging()?;
     let to = staging.path().join("archive");
     let name = file_name(&archive.url);

@@ -13,6 +13,8 @@
 //!
 //! Nodes never run a package manager. A bundle contains only files and no maintainer scripts, so the stack
 //! declares the setup that those scripts would do.
+//!
+//! Each [`Layer`] of a package's [`ContainerImage`] is a bundle too.
 
 mod apt;
 pub mod atomic;
@@ -21,10 +23,12 @@ mod cache;
 mod elf;
 mod error;
 mod fetch;
+mod layer;
 mod oci;
 mod pack;
 mod packages;
 mod paths;
+mod program;
 mod release;
 mod resolve;
 mod spec;
@@ -39,6 +43,9 @@ pub use bundle::{bundle, bundle_all};
 pub use cache::{Cache, digest_of};
 pub use error::ArtifactError;
 pub use fetch::fetch;
+pub use layer::{CondaLayer, Layer};
+pub use oci::{ContainerImage, ImageArchive};
+pub use program::conda_program;
 pub use release::ListFreshness;
 pub use resolve::resolve;
 pub use spec::{Archive, ArtifactSpec, ResolvedSource, artifact_specs};

@@ -55,7 +55,8 @@ impl Apt {
             ("Dir::State::lists", at("lists/")),
             ("Dir::Cache::pkgcache", at("pkgcache.bin")),
             ("Dir::Cache::srcpkgcache", at("srcpkgcache.bin")),
-            ("APT::Default-Release", release.to_owned()),
+            // The plain name would rank the release above its own security updates (Debian 11 release notes, 5.1.3).
+            ("APT::Default-Release", format!("/^{release}(|-security|-updates)$/")),
             // Apt's sandbox user may not be allowed to read Castrum's cache.
             ("APT::Sandbox::User", "root".to_owned()),
         ]
@@ -84,20 +85,15 @@ impl Apt {
     }
 
     async fn source_files(&self, cache: &Cache) -> Result<Vec<PathBuf>> {
-        let args = ["shell", "LIST", "Dir::Etc::sourcelist/f", "PARTS", "Dir::Etc::sourceparts/d"];
-        let output = self.run(cache, "apt-config", &args, None).await?;
-        let value = |name: &str| {
-            let line = output.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix("='"));
-            line.and_then(|line| line.strip_suffix('\'')).map(PathBuf::from)
-        };
+        let [list, parts] = self.paths(cache, ["Dir::Etc::sourcelist/f", "Dir::Etc::sourceparts/d"]).await?;
         let is_source_file =
             |path: &PathBuf| path.extension().is_some_and(|kind| kind == "list" || kind == "sources");
-        let parts = value("PARTS").and_then(|dir| dir.read_dir().ok());
+        let parts = parts.read_dir();
         let parts =
             parts.into_iter().flatten().filter_map(|entry| Some(entry.ok()?.path())).filter(is_source_file);
         let mut files: Vec<PathBuf> = parts.collect();
         files.sort();
-        Ok(value("LIST").into_iter().chain(files).collect())
+        Ok(std::iter::once(list).chain(files).collect())
     }
 }
 

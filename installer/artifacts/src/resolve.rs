@@ -1,8 +1,11 @@
 //! Resolves a stack's package names to exact versions, normally with two apt invocations for the whole stack.
 
 use std::collections::BTreeMap;
+use std::env;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
 
-use castrum_model::names::ComponentName;
+use castrum_model::names::{ComponentName, Digest};
 use castrum_model::package::LockedPackage;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 
@@ -12,6 +15,20 @@ use super::{Apt, ArtifactError, ArtifactSpec, Cache, ListFreshness, ResolvedSour
 /// Maximum number of concurrent apt solver runs. Each is CPU-bound, and more bring no gain.
 const SOLVERS: usize = 2;
 
+/// Part of the cache key. Increment it whenever the same inputs start to resolve to different packages.
+const FORMAT: u32 = 1;
+
+/// The configuration items that name the files from which apt selects packages (apt.conf(5), "Directories").
+const APT_INPUTS: [&str; 7] = [
+    "Dir::Etc::main/f",
+    "Dir::Etc::parts/d",
+    "Dir::Etc::preferences/f",
+    "Dir::Etc::preferencesparts/d",
+    "Dir::Etc::sourcelist/f",
+    "Dir::Etc::sourceparts/d",
+    "Dir::State::lists/d",
+];
+
 /// The packages that apt selected, by name.
 type Solution = BTreeMap<String, SelectedPackage>;
 
@@ -19,7 +36,8 @@ type Solution = BTreeMap<String, SelectedPackage>;
 /// as one package if it has a version.
 ///
 /// All packages of a Debian release are solved together, so all components get the same versions. If
-/// components conflict, each one is solved separately.
+/// components conflict, each one is solved separately. Solving takes seconds, so the result is cached until apt's
+/// package lists or configuration change.
 pub async fn resolve(
     apt: &Apt,
     cache: &Cache,
@@ -32,10 +50,28 @@ pub async fn resolve(
             releases.entry(part.release.clone()).or_default().insert(component.clone(), part);
         }
     }
+    if !specs.values().any(ArtifactSpec::is_deb) {
+        return resolve_parts(apt, cache, specs).await;
+    }
+    let mut inputs = Vec::from(apt.paths(cache, APT_INPUTS).await?);
+    inputs.extend(env::var_os("APT_CONFIG").map(PathBuf::from));
+    for release in releases.keys().flatten() {
+        inputs.push(cache.release_dir(release)?.join("lists"));
+    }
+    if lists == ListFreshness::Cached
+        && let Some(pinned) = cache.cached_result(&cache_key(apt, specs, &inputs))
+    {
+        return Ok(pinned);
+    }
+    let mut solvers = Vec::new();
+    for (release, parts) in releases {
+        solvers.push((apt.for_release(cache, release.as_deref(), lists).await?, parts));
+    }
+    // `for_release` may have downloaded package lists.
+    let key = cache_key(apt, specs, &inputs);
     let mut pinned: BTreeMap<ComponentName, BTreeMap<String, LockedPackage>> = BTreeMap::new();
     // The nodes' Debian release (`None`) sorts first, so its version wins if both supply a package.
-    for (release, parts) in releases {
-        let apt = apt.for_release(cache, release.as_deref(), lists).await?;
+    for (apt, parts) in solvers {
         for (component, packages) in resolve_parts(&apt, cache, &parts).await? {
             let by_name = pinned.entry(component).or_default();
             for package in packages {
@@ -43,7 +79,24 @@ pub async fn resolve(
             }
         }
     }
-    Ok(pinned.into_iter().map(|(component, by_name)| (component, by_name.into_values().collect())).collect())
+    let pinned = pinned.into_iter().map(|(component, by_name)| (component, by_name.into_values().collect()));
+    let pinned: BTreeMap<_, Vec<_>> = pinned.collect();
+    cache.record_result(&key, &pinned)?;
+    Ok(pinned)
+}
+
+/// The digest of the specs, apt's options, and the state of the files `inputs` and of the files directly in them.
+fn cache_key(apt: &Apt, specs: &BTreeMap<ComponentName, ArtifactSpec>, inputs: &[PathBuf]) -> Digest {
+    let children = inputs.iter().filter_map(|path| path.read_dir().ok()).flatten().flatten();
+    let state = |path: PathBuf| {
+        let file = path.metadata().ok().filter(std::fs::Metadata::is_file)?;
+        // Apt copies a list's modification time from the server, so only the change time shows every update.
+        Some((path.display().to_string(), (file.ino(), file.len(), file.ctime(), file.ctime_nsec())))
+    };
+    let files = inputs.iter().cloned().chain(children.map(|entry| entry.path()));
+    let files: BTreeMap<_, _> = files.filter_map(state).collect();
+    let specs: Vec<_> = specs.iter().map(|(name, spec)| (name, spec.digest(), &spec.release)).collect();
+    Digest::of_json(&("resolve", FORMAT, apt, specs, files))
 }
 
 async fn resolve_parts(

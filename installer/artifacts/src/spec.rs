@@ -29,6 +29,8 @@ pub struct ArtifactSpec {
     pub self_contained: bool,
     /// The container image to pack the files into.
     pub image: Option<OciImage>,
+    /// Whether the bundle is a layer of a container image, which brings its own C library and may have other layers.
+    pub is_layer: bool,
     /// The Debian release to take packages from; `None` means the nodes' release. Changing it does not
     /// invalidate existing pins.
     pub release: Option<String>,
@@ -56,6 +58,9 @@ pub struct Archive {
     pub keep: BTreeSet<String>,
     /// Paths to move, from the path in the bundle to the path in the archive.
     pub files: BTreeMap<String, String>,
+    /// The directory of the bundle that receives the archive's root.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub into: Option<String>,
     /// Symlinks to create, from path to target.
     pub links: BTreeMap<String, String>,
 }
@@ -64,13 +69,20 @@ impl Archive {
     /// All files of the archive at `url`.
     pub fn new(url: String, sha256: Digest) -> Self {
         let (keep, files, links) = Default::default();
-        Self { url, sha256, package: None, strip: 0, keep, files, links }
+        Self { url, sha256, package: None, strip: 0, keep, files, into: None, links }
     }
 }
 
 impl ArtifactSpec {
     pub fn new(source: ResolvedSource) -> Self {
-        Self { source, provided: BTreeSet::new(), self_contained: false, image: None, release: None }
+        Self {
+            source,
+            provided: BTreeSet::new(),
+            self_contained: false,
+            image: None,
+            is_layer: false,
+            release: None,
+        }
     }
 
     /// The digest of the inputs that select the files. If the lock file has another, the pins are resolved again.
@@ -141,7 +153,10 @@ pub fn artifact_specs(
             release = choice.release_of(name.as_str(), deb.release.as_deref()).map(str::to_owned);
         }
         let image = component.image.clone();
-        specs.insert(name.clone(), ArtifactSpec { source, provided, self_contained, image, release });
+        specs.insert(
+            name.clone(),
+            ArtifactSpec { source, provided, self_contained, image, is_layer: false, release },
+        );
     }
     Ok(specs)
 }
@@ -151,12 +166,17 @@ fn conda_archive(stack: &Stack, choice: &StackConfig, version: &str, conda: &Con
     let missing = || ArtifactError::NoCondaPackage { name: name.clone(), version: version.to_owned() };
     let pinned = stack.conda_package(version, name).ok_or_else(missing)?;
     let package = Some((name.clone(), pinned.version(name).ok_or_else(missing)?.to_owned()));
+    let url = conda_url(choice.channel.as_deref(), Subdir::Linux64, &pinned.file)?;
+    Ok(Archive { package, keep: conda.keep.clone(), ..Archive::new(url, pinned.sha256.clone()) })
+}
+
+/// The URL of a package's `file` in `channel`, which is a name or a URL.
+pub(crate) fn conda_url(channel: Option<&str>, subdir: Subdir, file: &str) -> Result<String> {
     // The root directory is only used for relative paths, which a blueprint cannot contain.
     let config = ChannelConfig::default_with_root_dir("/".into());
-    let channel = Channel::from_str(choice.channel.as_deref().unwrap_or(DEFAULT_CHANNEL), &config);
-    let directory = channel.map_err(|_| ArtifactError::InvalidChannel)?.platform_url(Subdir::Linux64);
-    let url = format!("{directory}{}", pinned.file);
-    Ok(Archive { package, keep: conda.keep.clone(), ..Archive::new(url, pinned.sha256.clone()) })
+    let channel = Channel::from_str(channel.unwrap_or(DEFAULT_CHANNEL), &config);
+    let directory = channel.map_err(|_| ArtifactError::InvalidChannel)?.platform_url(subdir);
+    Ok(format!("{directory}{file}"))
 }
 
 /// The blueprint's archive, reduced to the paths that the component's own source would provide.
@@ -172,5 +192,5 @@ fn override_archive(name: &ComponentName, component: &Component, archive: &Sourc
         None => Default::default(),
     };
     let package = version.map(|version| (component.main_package(name).to_owned(), version));
-    Archive { url, sha256, package, strip, keep, files, links }
+    Archive { url, sha256, package, strip, keep, files, into: None, links }
 }

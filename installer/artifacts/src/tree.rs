@@ -64,6 +64,7 @@ pub(crate) enum EntryError {
 /// The merged files of several packages.
 pub(crate) struct Tree {
     filter: Filter,
+    is_layer: bool,
     packages: Vec<String>,
     /// The entry at each path, with the index in `packages` of the package that added it.
     nodes: BTreeMap<String, (Node, usize)>,
@@ -79,7 +80,13 @@ impl Tree {
     pub(crate) fn new(filter: Filter, spool: File) -> Self {
         let spool = Spool { file: spool, end: 0, next: 0, buffer: vec![0; 1 << 18] };
         let (nodes, current, parents) = Default::default();
-        Self { filter, packages: Vec::new(), nodes, current, parents, spool }
+        Self { filter, is_layer: false, packages: Vec::new(), nodes, current, parents, spool }
+    }
+
+    /// The tree of an image layer. Its symlinks may point into other layers. Setuid and setgid bits are cleared instead
+    /// of rejected, because common dependencies have them.
+    pub(crate) fn for_layer(filter: Filter, spool: File) -> Self {
+        Self { is_layer: true, ..Self::new(filter, spool) }
     }
 
     /// Starts a new package. Entries added from now on are attributed to `package`.
@@ -122,15 +129,18 @@ impl Tree {
         self.insert(path, Node::Link { destination })
     }
 
-    fn insert(&mut self, path: String, node: Node) -> Result<(), EntryError> {
+    fn insert(&mut self, path: String, mut node: Node) -> Result<(), EntryError> {
         self.parents.insert(paths::parent(&path).to_owned());
         if !self.filter.includes(&path) {
             return Ok(());
         }
-        if let Node::File { mode, .. } = node
-            && mode & SETUID_OR_SETGID != 0
+        if let Node::File { mode, .. } = &mut node
+            && *mode & SETUID_OR_SETGID != 0
         {
-            return Err(EntryError::Rule("has a setuid or setgid bit"));
+            if !self.is_layer {
+                return Err(EntryError::Rule("has a setuid or setgid bit"));
+            }
+            *mode &= !SETUID_OR_SETGID;
         }
         let origin = self.packages.len().saturating_sub(1);
         let Some((existing, first)) = self.nodes.get(&path) else {
@@ -202,6 +212,7 @@ impl Tree {
     pub(crate) fn add_declared_link(&mut self, path: &str, target: &str) -> Result<(), &'static str> {
         let path = paths::normalize_entry_path(path.as_bytes(), 0)?.ok_or("is the bundle root")?;
         let destination = paths::destination(&path, target)?;
+        let path = if self.is_layer { paths::merged_usr(&path) } else { path };
         if self.nodes.contains_key(&path) {
             return Err("conflicts with a path from a package");
         }
@@ -209,13 +220,15 @@ impl Tree {
             return Err("has a parent that is not a directory");
         }
         self.nodes.insert(path, (Node::Link { destination: destination.clone() }, 0));
-        if self.exists(&destination) { Ok(()) } else { Err("has no target in the bundle") }
+        if self.is_layer || self.exists(&destination) { Ok(()) } else { Err("has no target in the bundle") }
     }
 
     /// Returns the entries to write in path order, without dangling symlinks and with all required parent
     /// directories.
     pub(crate) fn finish(mut self) -> (BTreeMap<String, Node>, Spool) {
-        self.remove_dangling_links();
+        if !self.is_layer {
+            self.remove_dangling_links();
+        }
         let Self { nodes, parents, spool, .. } = self;
         let (dirs, mut entries): (BTreeMap<_, _>, BTreeMap<_, _>) =
             nodes.into_iter().map(|(path, (node, _))| (path, node)).partition(|(_, node)| is_dir(node));

@@ -20,7 +20,7 @@ use super::{Archive, ArtifactError, Result, paths};
 enum PathMapping<'a> {
     /// Paths are relative to the root of a Debian system.
     Debian,
-    /// The archive's `strip` and `files` apply.
+    /// The archive's `strip`, `files` and `into` apply.
     Archive(&'a Archive),
 }
 
@@ -237,7 +237,11 @@ impl PathMapping<'_> {
                     let rest = path.strip_prefix(from.as_str())?;
                     (rest.is_empty() || rest.starts_with('/')).then(|| format!("{to}{rest}"))
                 });
-                moved.unwrap_or_else(|| path.to_owned())
+                let path = moved.unwrap_or_else(|| path.to_owned());
+                match &archive.into {
+                    Some(directory) => format!("{directory}/{path}"),
+                    None => path,
+                }
             }
         }
     }

@@ -1,11 +1,13 @@
 //! Command-line arguments. The doc comments are the `--help` texts and the source of the CLI reference.
 
 mod backup;
+mod bundle;
 mod conflicts;
 mod keys;
 mod kubernetes;
 mod logs;
 mod machine;
+mod package;
 
 use std::path::PathBuf;
 
@@ -15,6 +17,7 @@ use clap_complete::Shell;
 use crate::view::graph::GraphFormat;
 
 pub use backup::{Backup, BackupCommand, BackupCreate, BackupVerify, Restore};
+pub use bundle::{Bundle, BundleCreate};
 pub use conflicts::reject_ignored;
 pub use keys::{AdminCert, Keys, KeysCommand};
 pub use kubernetes::{Kubeconfig, Kubectl};
@@ -22,6 +25,7 @@ pub use logs::Logs;
 pub use machine::{
     BootDevice, Console, Image, ImageBuild, ImagePush, ImageTarget, Power, PowerStart, PowerStop,
 };
+pub use package::{EditOptions, Package, PackageInstall};
 
 /// Provision and operate a cluster on any infrastructure from one blueprint file.
 #[derive(Debug, Parser)]
@@ -100,13 +104,16 @@ pub enum Command {
     Upgrade(Upgrade),
     /// Change the node count of groups, in both the blueprint and the cluster
     Scale(Scale),
+    /// Search, describe, install, uninstall and list charts and their releases
+    #[command(subcommand)]
+    Package(Package),
     /// Roll back to the packages that were pinned before the last upgrade
     Rollback(Rollback),
     /// Regain access to the cluster and create a new keyring after `.castrum/` was lost
     Recover(Recover),
-    /// Back up the quorum stores (such as etcd), or list and verify backups
+    /// Back up etcd and the data of releases, or list and verify backups
     Backup(Backup),
-    /// Replace the data in the quorum stores (such as etcd) with backups
+    /// Replace the data of etcd or of releases with backups
     Restore(Restore),
     /// List the cluster's keys, rotate them, or re-encrypt the keyring
     Keys(Keys),
@@ -118,6 +125,8 @@ pub enum Command {
     Kubectl(Kubectl),
     /// Show the status of the cluster
     Status(Status),
+    /// Serve a read-only dashboard on this machine, and print its link
+    Ui(Ui),
     /// Check that machines meet the stack's requirements
     Preflight(Preflight),
     /// Wait until the cluster meets a condition
@@ -138,6 +147,9 @@ pub enum Command {
     /// Build a node image for machines to boot, or push a container image to the cluster
     #[command(subcommand)]
     Image(Image),
+    /// Create or inspect a signed bundle for installing without network access
+    #[command(subcommand)]
+    Bundle(Bundle),
     /// List providers, or run the conformance checks against one
     #[command(subcommand)]
     Provider(Provider),
@@ -152,6 +164,16 @@ pub enum Command {
         /// Shell to generate the script for
         shell: Shell,
     },
+}
+
+/// Arguments of `castrum ui`.
+#[derive(Debug, Args)]
+pub struct Ui {
+    #[command(flatten)]
+    pub blueprint: BlueprintOption,
+    /// Port to listen on at 127.0.0.1; by default, a free one
+    #[arg(long)]
+    pub port: Option<u16>,
 }
 
 /// Arguments of `castrum init`.
@@ -209,6 +231,12 @@ pub struct Plan {
     /// Retry changes that nodes rolled back
     #[arg(long)]
     pub retry: bool,
+    /// Delete the volumes of the releases that are no longer in the blueprint, and their data.
+    #[arg(long)]
+    pub delete_volumes: bool,
+    /// Take all versions and files from this offline bundle
+    #[arg(long, value_name = "FILE", conflicts_with = "out")]
+    pub bundle: Option<PathBuf>,
 }
 
 /// Arguments of `castrum apply`.
@@ -223,6 +251,12 @@ pub struct Apply {
     /// Retry changes that nodes rolled back
     #[arg(long)]
     pub retry: bool,
+    /// Delete the volumes of the releases that are no longer in the blueprint, and their data.
+    #[arg(long)]
+    pub delete_volumes: bool,
+    /// Take all versions and files from this offline bundle, and download nothing
+    #[arg(long, value_name = "FILE")]
+    pub bundle: Option<PathBuf>,
 }
 
 /// Arguments of `castrum upgrade`.

@@ -7,6 +7,7 @@ mod interrupt;
 mod output;
 mod preferences;
 mod terminal;
+mod ui;
 pub mod view;
 
 use std::io;

@@ -1,11 +1,32 @@
 //! The `castrum` executable, which provisions and operates a cluster from a blueprint.
 
+use std::io::{self, Write as _};
 use std::process::ExitCode;
+
+use castrum_engine::software::post_render;
 
 fn main() -> ExitCode {
     // The `local` provider re-executes this binary to start a node. Such a process never gets past this call.
     if let Some(code) = castrum_provider_local::maybe_run_node_init() {
         return code;
     }
+    if std::env::args_os().skip(1).eq([post_render::COMMAND]) {
+        return filter_for_helm();
+    }
     castrum::main()
+}
+
+fn filter_for_helm() -> ExitCode {
+    let filter = || {
+        io::stdout().write_all(
+            post_render::keep_data(&io::read_to_string(io::stdin())?).map_err(io::Error::other)?.as_bytes(),
+        )
+    };
+    filter().map_or_else(
+        |error| {
+            let _ = writeln!(io::stderr(), "{error}");
+            ExitCode::FAILURE
+        },
+        |()| ExitCode::SUCCESS,
+    )
 }

@@ -20,7 +20,7 @@ use crate::view::plan::plan_text;
 use crate::view::progress::HumanScreen;
 use crate::view::provider::checked_line;
 use crate::view::recover::{findings_json, findings_text};
-use crate::view::restore::restore_text;
+use crate::view::restore::{release_restore_text, restore_text};
 use crate::view::style;
 
 /// The user's terminal, with the flags of the current command.
@@ -53,6 +53,10 @@ impl<'a> Terminal<'a> {
     /// Unless `--yes` was given, asks `question` and fails if the user does not type `yes`.
     fn prompt_yes(&self, question: &str) -> Result<(), Error> {
         self.prompt_for(&format!("{question} Type `yes` to continue: "), "yes")
+    }
+
+    fn prompt_for_name(&self, cluster: &str) -> Result<(), Error> {
+        self.prompt_for(&format!("Type the name of the cluster, `{cluster}`, to continue: "), cluster)
     }
 
     /// Unless `--yes` was given, prompts once. Fails if the answer is not `expected` or stdin is no terminal.
@@ -133,12 +137,15 @@ impl Frontend for Terminal<'_> {
             Confirmation::Recover => {
                 self.prompt_yes("Create a new keyring and install its keys on these nodes?")
             }
-            Confirmation::Restore { .. } if self.yes => Ok(()),
+            Confirmation::Restore { .. } | Confirmation::RestoreReleases { .. } if self.yes => Ok(()),
             Confirmation::Restore { cluster, preview, changes } => {
                 note(&restore_text(preview, opts.now));
                 note(&accompanying_changes_text(changes, &opts));
-                let prompt = format!("Type the name of the cluster, `{cluster}`, to continue: ");
-                self.prompt_for(&prompt, cluster.as_str())
+                self.prompt_for_name(cluster.as_str())
+            }
+            Confirmation::RestoreReleases { cluster, backups } => {
+                note(&release_restore_text(backups, opts.now));
+                self.prompt_for_name(cluster.as_str())
             }
             Confirmation::CheckProvider(name) => self.prompt_for(
                 &format!(

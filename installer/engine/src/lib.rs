@@ -11,5 +11,6 @@ pub mod ops;
 pub mod pin;
 pub mod reconcile;
 mod script;
+pub mod software;
 pub mod state;
 pub mod text;

@@ -60,7 +60,7 @@ pub async fn resolve_newest(
 ) -> Result<BTreeMap<ComponentName, LockedComponent>, PinError> {
     sources.retain(|name, spec| spec.is_deb() && (chosen.is_empty() || chosen.contains(name)));
     let (id, reason) = (StepId::CheckPackages, StepReason::PackagedComponents { count: sources.len() });
-    resolve_step(id, reason, sources, ListFreshness::Fresh, cache, events).await
+    Ok(resolve_step(id, reason, sources, ListFreshness::Fresh, cache, events).await?)
 }
 
 /// New pins for the archives that have a version and differ from `pins`. Needs no download. Only an archive from
@@ -82,14 +82,14 @@ pub fn changed_archives(
 }
 
 /// Resolves the packages of `sources`, and reports that work as the step `id`.
-async fn resolve_step(
+pub(crate) async fn resolve_step(
     id: StepId,
     reason: StepReason,
     sources: BTreeMap<ComponentName, ArtifactSpec>,
     freshness: ListFreshness,
     cache: &Cache,
     events: &Events,
-) -> Result<BTreeMap<ComponentName, LockedComponent>, PinError> {
+) -> Result<BTreeMap<ComponentName, LockedComponent>, ArtifactError> {
     events.emit(EventKind::StepStarted { id: id.clone(), reason });
     let mut resolved = resolve(&Apt::default(), cache, &sources, freshness).await?;
     let count: usize = resolved.values().map(Vec::len).sum();
@@ -179,27 +179,9 @@ async fn bundle_missing(
     if missing.is_empty() {
         return Ok(());
     }
-    // `pin` has resolved every source, so each component has an entry in `pins`.
-    let packages_of = |specs: &BTreeMap<ComponentName, ArtifactSpec>| {
-        specs.keys().map(|name| (name.clone(), pins.components[name].packages.clone())).collect()
-    };
     let (id, reason) = (StepId::BuildBundles, StepReason::MissingBundles { count: missing.len() });
     events.emit(EventKind::StepStarted { id: id.clone(), reason });
-    let listener = |progress: Progress| {
-        let label = format!("{:?} {}", progress.stage, progress.artifact).to_lowercase();
-        let id = StepId::Transfer { label };
-        events.emit(EventKind::StepProgress { id, done: progress.done, total: progress.total });
-    };
-    let mut by_release: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
-    for (name, spec) in &missing {
-        let release = pins.components[name].release.as_deref().filter(|_| spec.is_deb());
-        by_release.entry(release).or_default().insert(name.clone(), spec.clone());
-    }
-    for (release, specs) in by_release {
-        let apt = Apt::default().for_release(cache, release, ListFreshness::Cached).await?;
-        fetch(&apt, cache, &specs, &packages_of(&specs), &listener).await?;
-    }
-    let bundles = bundle_all(cache, &missing, &packages_of(&missing), &listener).await?;
+    let bundles = build_bundles(&missing, &pins.components, cache, events).await?;
     let bytes: u64 = bundles.values().map(|bundle| bundle.size).sum();
     events.emit(EventKind::StepDone { id, outcome: format!("{} MiB", bytes >> 20) });
     for (component, bundle) in bundles {
@@ -208,12 +190,44 @@ async fn bundle_missing(
             let (built, pinned) = (bundle.digest, pinned.digest.clone());
             return Err(PinError::BundleMismatch { component, built, pinned });
         }
-        locked.bundle = Some(bundle);
-        for package in &mut locked.packages {
-            package.size = cache.blob(&package.sha256).map_or(package.size, |blob| blob.size);
-        }
+        pin_bundle(locked, bundle, cache);
     }
     Ok(())
+}
+
+/// Downloads the packages that `locked` pins for each of `specs`, and builds their bundles. Reports the progress.
+pub(crate) async fn build_bundles(
+    specs: &BTreeMap<ComponentName, ArtifactSpec>,
+    locked: &BTreeMap<ComponentName, LockedComponent>,
+    cache: &Cache,
+    events: &Events,
+) -> Result<BTreeMap<ComponentName, Blob>, ArtifactError> {
+    let packages_of = |specs: &BTreeMap<ComponentName, ArtifactSpec>| {
+        specs.keys().map(|name| (name.clone(), locked[name].packages.clone())).collect()
+    };
+    let listener = |progress: Progress| {
+        let label = format!("{:?} {}", progress.stage, progress.artifact).to_lowercase();
+        let id = StepId::Transfer { label };
+        events.emit(EventKind::StepProgress { id, done: progress.done, total: progress.total });
+    };
+    let mut by_release: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
+    for (name, spec) in specs {
+        let release = locked[name].release.as_deref().filter(|_| spec.is_deb());
+        by_release.entry(release).or_default().insert(name.clone(), spec.clone());
+    }
+    for (release, specs) in by_release {
+        let apt = Apt::default().for_release(cache, release, ListFreshness::Cached).await?;
+        fetch(&apt, cache, &specs, &packages_of(&specs), &listener).await?;
+    }
+    bundle_all(cache, specs, &packages_of(specs), &listener).await
+}
+
+/// Pins a bundle, and the sizes of its packages, some of which are only known after the download.
+pub(crate) fn pin_bundle(locked: &mut LockedComponent, bundle: Blob, cache: &Cache) {
+    locked.bundle = Some(bundle);
+    for package in &mut locked.packages {
+        package.size = cache.blob(&package.sha256).map_or(package.size, |blob| blob.size);
+    }
 }
 
 /// The path in `CASTRUM_AGENT`, or else `castrum-agent` next to this executable.

@@ -169,7 +169,11 @@ impl ImageCache {
     }
 
     /// Returns the directory of the entry `name`. If the entry does not exist, `fill` creates its contents.
-    fn entry(&self, name: &str, fill: impl FnOnce(&Path) -> Result<(), Failure>) -> Result<PathBuf, Failure> {
+    pub(crate) fn entry(
+        &self,
+        name: &str,
+        fill: impl FnOnce(&Path) -> Result<(), Failure>,
+    ) -> Result<PathBuf, Failure> {
         let complete = self.dir.join(name);
         if complete.is_dir() {
             return Ok(complete);

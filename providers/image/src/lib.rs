@@ -6,6 +6,7 @@
 //! Every function blocks, some for minutes. Call them from a blocking thread.
 
 mod apt;
+mod archive;
 mod build;
 mod cache;
 mod disk;

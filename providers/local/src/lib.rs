@@ -84,16 +84,18 @@ pub struct LocalOptions {
 }
 
 impl LocalOptions {
-    fn images(&self) -> ImageCache {
+    /// The cache that holds the nodes' root file system.
+    pub fn images(&self) -> ImageCache {
         ImageCache::new(self.image_cache.clone())
     }
 }
 
 impl Default for LocalOptions {
     fn default() -> Self {
+        let named = std::env::var_os("CASTRUM_IMAGE_CACHE").and_then(|dir| std::path::absolute(dir).ok());
         Self {
             state_root: "/var/lib/castrum/local".into(),
-            image_cache: "/var/cache/castrum/images".into(),
+            image_cache: named.unwrap_or_else(|| "/var/cache/castrum/images".into()),
             launcher: "/proc/self/exe".into(),
             addresses: BTreeMap::new(),
         }

@@ -1,8 +1,6 @@
 //! The cluster's private network: one bridge on the host, whose name and labels derive from the cluster and
 //! the resource.
 
-use std::path::Path;
-
 use castrum_model::names::{ClusterId, Digest, ResourceKind, ResourcePath};
 use castrum_model::network::overlap;
 use castrum_provider::{Change, EnsureRequest, NetworkSpec, RemoveOutcome};
@@ -158,7 +156,5 @@ fn configure_bridge(store: &Store, path: &ResourcePath, range: Ipv4Net, exists: 
     let address = cidr::bridge_address(range);
     commands.push(format!("address replace {address}/{} dev {bridge}", range.prefix_len()));
     commands.push(format!("link set dev {bridge} up"));
-    ip::batch(&commands)?;
-    debug_assert!(Path::new("/sys/class/net").join(&bridge).exists(), "the bridge is in our own namespace");
-    Ok(())
+    ip::batch(&commands)
 }

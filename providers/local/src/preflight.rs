@@ -4,6 +4,8 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use castrum_image::{Recipe, Target};
+use castrum_model::os::RELEASE;
 use castrum_provider::Failure;
 
 use crate::error::{self, Result};
@@ -18,14 +20,11 @@ const INOTIFY_FILE: &str = "/proc/sys/fs/inotify/max_user_instances";
 const FREE_GIB: u64 = 3;
 
 /// Required executables, each with its Debian package.
-const PROGRAMS: [(&str, &str); 6] = [
-    ("apt-get", "apt"),
-    ("dpkg-query", "dpkg"),
-    ("ip", "iproute2"),
-    ("mmdebstrap", "mmdebstrap"),
-    ("setpriv", "util-linux"),
-    ("unshare", "util-linux"),
-];
+const PROGRAMS: [(&str, &str); 3] =
+    [("ip", "iproute2"), ("setpriv", "util-linux"), ("unshare", "util-linux")];
+/// The executables that are required only to build the node image.
+const BUILD_PROGRAMS: [(&str, &str); 3] =
+    [("apt-get", "apt"), ("dpkg-query", "dpkg"), ("mmdebstrap", "mmdebstrap")];
 
 /// Namespaces that every node has of its own.
 const NAMESPACES: [&str; 6] = ["cgroup", "ipc", "mnt", "net", "pid", "uts"];
@@ -38,8 +37,11 @@ pub(crate) fn check(options: &LocalOptions) -> Vec<Failure> {
         let message = "provider `local` needs root to create namespaces, bridges and mounts";
         return vec![error::unsuitable_host(message, "run the same command with `sudo`")];
     }
+    let recipe = Recipe::new(RELEASE, Target::Container);
+    let has_image = recipe.is_ok_and(|recipe| options.images().locate(&recipe.digest()).exists());
+    let programs = PROGRAMS.iter().chain(BUILD_PROGRAMS.iter().filter(|_| !has_image));
     let mut found: Vec<Failure> =
-        PROGRAMS.iter().filter_map(|(name, package)| check_program(name, package)).collect();
+        programs.filter_map(|(name, package)| check_program(name, package)).collect();
     found.extend(NAMESPACES.iter().filter_map(|kind| check_namespace(kind)));
     let checks = [
         cgroup::mount_point().map(|_| ()),

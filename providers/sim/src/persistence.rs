@@ -50,6 +50,7 @@ struct SavedWorld {
 #[derive(Debug)]
 pub(crate) struct WorldFile {
     path: PathBuf,
+    is_read_only: bool,
     saved_at: Option<Instant>,
     save_duration: Duration,
 }
@@ -59,8 +60,8 @@ pub(crate) struct WorldFile {
 const SAVE_PAUSE_FACTOR: u32 = 20;
 
 impl WorldFile {
-    pub(crate) fn new(path: PathBuf) -> Self {
-        Self { path, saved_at: None, save_duration: Duration::ZERO }
+    pub(crate) fn new(path: PathBuf, is_read_only: bool) -> Self {
+        Self { path, is_read_only, saved_at: None, save_duration: Duration::ZERO }
     }
 
     /// Loads the file into `state`. Returns whether the file exists.
@@ -94,7 +95,9 @@ impl WorldFile {
 
     /// Saves the world, unless [`SAVE_PAUSE_FACTOR`] forbids it and `force` is unset. Errors are only logged.
     pub(crate) fn save(&mut self, state: &WorldState, force: bool) {
-        if !force && self.saved_at.is_some_and(|at| at.elapsed() < self.save_duration * SAVE_PAUSE_FACTOR) {
+        let is_too_soon =
+            self.saved_at.is_some_and(|at| at.elapsed() < self.save_duration * SAVE_PAUSE_FACTOR);
+        if self.is_read_only || (is_too_soon && !force) {
             return;
         }
         let start = Instant::now();

@@ -27,6 +27,7 @@ pub struct World {
     pub(crate) changed: Notify,
     /// Whether the world was loaded from a file and [`Self::warm_up`] has not run yet.
     needs_warm_up: AtomicBool,
+    is_read_only: bool,
 }
 
 /// How many milliseconds a loaded world runs before the first observation, so that every check has a result.
@@ -35,19 +36,31 @@ const WARM_UP_MS: u64 = 60_000;
 impl World {
     /// A world in which nothing exists yet.
     pub fn new(cluster: ClusterId) -> Arc<Self> {
-        Self::from_state(WorldState::new(cluster))
+        Self::from_state(WorldState::new(cluster), false)
     }
 
-    fn from_state(state: WorldState) -> Arc<Self> {
+    /// A world that loads its file but never saves it, so that it cannot undo the work of another process.
+    pub fn read_only(cluster: ClusterId) -> Arc<Self> {
+        Self::from_state(WorldState::new(cluster), true)
+    }
+
+    fn from_state(state: WorldState, is_read_only: bool) -> Arc<Self> {
         let clock = SimClock::default();
         clock.resume_from(state.time);
         let (file, needs_warm_up) = (Mutex::new(None), AtomicBool::new(false));
-        Arc::new(Self { state: Mutex::new(state), file, clock, changed: Notify::new(), needs_warm_up })
+        Arc::new(Self {
+            state: Mutex::new(state),
+            file,
+            clock,
+            changed: Notify::new(),
+            needs_warm_up,
+            is_read_only,
+        })
     }
 
     /// Clones the world, including operations in progress. The copy has no connected CLI run and no file.
     pub fn copy(&self) -> Arc<Self> {
-        Self::from_state(WorldState { attached: 0, ..self.with_state(|state| state.clone()) })
+        Self::from_state(WorldState { attached: 0, ..self.with_state(|state| state.clone()) }, false)
     }
 
     /// Saves the world to `path` from now on, and first loads it if the file exists.
@@ -56,7 +69,7 @@ impl World {
         if let Some(file) = &*file {
             return file.check_same_path(&path);
         }
-        let (opened, mut state) = (WorldFile::new(path), self.lock());
+        let (opened, mut state) = (WorldFile::new(path, self.is_read_only), self.lock());
         if opened.load(&mut state)? {
             self.clock.resume_from(state.time);
             self.needs_warm_up.store(true, Ordering::Relaxed);

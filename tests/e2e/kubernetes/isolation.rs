@@ -38,7 +38,7 @@ pub fn only_health_and_ingress_answer_without_credentials(world: &TestCluster) {
         for port in ports {
             let mut curl = Command::new("curl");
             curl.args("--silent --insecure --noproxy * --max-time 20 --output /dev/null".split(' '));
-            curl.args(["--parallel", "--parallel-immediate", "--parallel-max", "4"]);
+            curl.args(["--parallel", "--parallel-immediate", "--parallel-max", "14"]);
             curl.args(["--write-out", "%{http_code} %{url_effective}\n"]);
             curl.arg(format!("{{http,https}}://{address}:{port}{{{PATHS}}}"));
             let child = curl.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("curl starts");

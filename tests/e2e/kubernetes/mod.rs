@@ -2,7 +2,7 @@
 //!
 //! `make test` runs `smoke`, and `make test-kubernetes` runs the others.
 
-mod http;
+pub(crate) mod http;
 mod isolation;
 mod operations;
 mod single;
@@ -18,15 +18,15 @@ use castrum_tests::print_uncaptured;
 use crate::world::{RunOutput, SETTLE_TIMEOUT, TestCluster, poll_until};
 
 /// A named part of a test. Each step starts from the cluster that the previous one left.
-type Step = (&'static str, fn(&TestCluster));
+pub(crate) type Step = (&'static str, fn(&TestCluster));
 
 /// Runs the steps in order and prints their durations. After a failure, prints the state of the cluster.
-fn run_steps(test: &str, world: &TestCluster, steps: &[Step]) {
+pub(crate) fn run_steps(test: &str, world: &TestCluster, steps: &[Step]) {
     for (name, step) in steps {
         let started = Instant::now();
         let result = catch_unwind(AssertUnwindSafe(|| step(world)));
         let outcome = if result.is_ok() { "took" } else { "FAILED after" };
-        print_uncaptured(format!("kubernetes::{test}: {name} {outcome} {:.0?}", started.elapsed()));
+        print_uncaptured(format!("{test}: {name} {outcome} {:.0?}", started.elapsed()));
         if let Err(panic) = result {
             for kinds in ["nodes,pods,persistentvolumes,endpointslices", "events"] {
                 let args = ["get", kinds, "--all-namespaces", "--output=wide", "--request-timeout=20s"];
@@ -57,7 +57,7 @@ fn await_ready_nodes(world: &TestCluster, count: usize) {
 }
 
 /// Whether a command printed `text`, perhaps wrapped over several lines.
-fn printed(ran: &RunOutput, text: &str) -> bool {
+pub(crate) fn printed(ran: &RunOutput, text: &str) -> bool {
     [&ran.stdout, &ran.stderr]
         .iter()
         .any(|output| output.split_whitespace().collect::<Vec<_>>().join(" ").contains(text))

@@ -133,10 +133,19 @@ fn alert_reaches_a_webhook(world: &TestCluster) {
     let url = format!("http://{}/", listener.local_addr().expect("an address"));
     let rules = json!([{ "name": "test", "rules": [{ "alert": "AlwaysFiring", "expr": "vector(1)" }] }]);
     world.set("stack.settings.prometheus.rules", rules);
-    let receivers = json!([{ "name": "test", "webhook_configs": [{ "url": url }] }]);
+    std::fs::write(world.dir().join("webhook-url"), "http://127.0.0.1:1/").expect("the file is written");
+    let url_file = "/opt/castrum/active/alertmanager/secrets/webhook.secret";
+    let receivers = json!([{ "name": "test", "webhook_configs": [{ "url_file": url_file }] }]);
     let route = json!({ "group_by": ["alertname"], "group_wait": "1s" });
     world.set("stack.settings.alertmanager", json!({ "receivers": receivers, "route": route }));
+    world.set("stack.settings.alertmanager.secrets.webhook", json!("file:webhook-url"));
     apply(world);
+    // Only the secret's value changes.
+    std::fs::write(world.dir().join("webhook-url"), &url).expect("the file is written");
+    apply(world);
+    assert!(
+        !std::fs::read_to_string(world.dir().join("castrum.lock")).expect("the lock file").contains(&url)
+    );
     poll_until(SETTLE_TIMEOUT, "the alert to reach the webhook", || {
         let (mut stream, _) = listener.accept().map_err(|error| error.to_string())?;
         stream.set_read_timeout(Some(Duration::from_secs(2))).expect("a timeout");

@@ -32,6 +32,7 @@ const STEPS: &[Step] = &[
     ("anonymous access", isolation::only_health_and_ingress_answer_without_credentials),
     ("metrics", all_prometheus_targets_are_up),
     ("logs", |world| await_log_line(world, &["--namespace", "default", "--pod", "pushed"], PUSHED_LINE)),
+    ("software", app_serves_rows_that_jobs_wrote),
     ("blocked drain", drain_names_the_blocking_budget),
     ("destroy", TestCluster::destroy_ok),
 ];
@@ -44,7 +45,40 @@ fn every_platform_category_works() {
     let alice = json!({ "groups": ["dev"], "roles": [{ "role": "edit", "namespace": "shop" }] });
     world.set("stack.settings.rbac.users.alice", alice);
     world.set("stack.settings.rbac.groups.dev.roles", json!([{ "role": "view", "namespace": "default" }]));
+    world.set("software", software());
     run_steps("smoke", &world, STEPS);
+}
+
+/// A database, a one-off job and a scheduled job that write to it, and an app that reads from it.
+fn software() -> Value {
+    let client = |chart: &str, needs: &str, mut values: Value| {
+        values["image"] = json!("registry.castrum.internal/castrum/postgresql:17");
+        values["envFromSecrets"] = json!(["db"]);
+        json!({ "chart": chart, "needs": [needs], "values": values })
+    };
+    let psql = |sql: &str| json!(["psql", "--command", sql]);
+    let migrate = json!({ "command": psql("CREATE TABLE runs AS SELECT 'once' AS job") });
+    let tick = json!({ "command": psql("INSERT INTO runs VALUES ('scheduled')"), "schedule": "* * * * *" });
+    let page = "#!/bin/sh\nprintf 'Content-Type: text/plain\\r\\n\\r\\n'\npsql -Atc 'TABLE runs'\n";
+    let shop = json!({
+        "command": ["sh", "-c", "trap exit TERM; httpd -f -p 8080 -h /www & wait"],
+        "files": { "/www/cgi-bin/index.cgi": page },
+        "host": "shop.test",
+    });
+    json!({
+        "db": { "chart": "castrum/postgresql" },
+        "migrate": client("castrum/job", "db", migrate),
+        "tick": client("castrum/job", "migrate", tick),
+        "shop": client("castrum/app", "db", shop),
+    })
+}
+
+fn app_serves_rows_that_jobs_wrote(world: &TestCluster) {
+    let url = format!("http://{}/", world.address("public-1"));
+    poll_until(SETTLE_TIMEOUT, "the app to show the rows of both jobs", || {
+        let body = curl(world, &["--header", "Host: shop.test", &url]).into_result()?;
+        if body.starts_with("once\nscheduled\n") { Ok(()) } else { Err(body) }
+    });
 }
 
 fn apply_warns_if_limits_are_not_enforced(world: &TestCluster) {

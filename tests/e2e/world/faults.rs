@@ -14,7 +14,7 @@ const TIMEOUT: Duration = Duration::from_mins(2);
 /// Defines the shell function `tables`, which runs Docker's bundled iptables. All test rules are in the chain
 /// `CUT`.
 const TABLES: &str = "
-store=/opt/castrum/active/docker/store/usr
+store=$(ls -d /opt/castrum/active/docker/store/usr /opt/castrum/active/netfilter/store/usr 2>/dev/null || true)
 export LD_LIBRARY_PATH=$store/lib/x86_64-linux-gnu XTABLES_LIBDIR=$store/lib/x86_64-linux-gnu/xtables
 tables() { $store/sbin/xtables-nft-multi iptables -w \"$@\"; }
 ";

@@ -2,7 +2,7 @@
 //!
 //! Each case runs in its own process so that peak memory is measured separately. Goals are printed next to
 //! the measurements. With `--check`, a missed goal gives exit code 1. Other arguments select
-//! entries of `BENCHMARKS`; `imaging` and `kubernetes` need root. `clouds CLOUD..` counts the API calls of these
+//! entries of `BENCHMARKS`; `imaging`, `kubernetes` and `software` need root. `clouds CLOUD..` counts the API calls of these
 //! providers instead.
 
 use std::collections::BTreeMap;
@@ -38,6 +38,7 @@ const BENCHMARKS: &[Benchmark] = &[
     ("footprint", report_footprint),
     ("imaging", report_imaging),
     ("kubernetes", report_kubernetes),
+    ("software", report_software),
 ];
 
 fn main() -> Result<(), Error> {
@@ -125,6 +126,15 @@ fn report_kubernetes(table: &mut Table) -> Result<(), Error> {
     table.print_row("Kubernetes on 3 local nodes, apply to healthy", cost.elapsed, "s", 90.0);
     let label = format!("  Castrum's share: {:.1} / {:.1} CPU-s", cost.castrum_cpu, cost.total_cpu);
     table.print_row(&label, 100.0 * cost.castrum_cpu / cost.total_cpu, "%", 15.0);
+    Ok(())
+}
+
+fn report_software(table: &mut Table) -> Result<(), Error> {
+    let cost = local_cluster::software_cost(&footprint::binary_path("castrum"))?;
+    let label = format!("plan with 20 releases, over {:.2} s with none", cost.empty_plan);
+    table.print_row(&label, cost.full_plan - cost.empty_plan, "s", 1.0);
+    let label = format!("install an app: {:.1} s / {:.1} s with plain Helm", cost.apply, cost.helm);
+    table.print_row(&label, cost.apply / cost.helm, "x", 1.2);
     Ok(())
 }
 

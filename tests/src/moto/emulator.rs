@@ -72,7 +72,7 @@ pub(super) fn target() -> PathBuf {
 }
 
 /// The Python interpreter of the emulator's virtual environment, which is installed on first use.
-fn python() -> PathBuf {
+pub fn python() -> PathBuf {
     let output = Command::new(scripts_dir().join("../venv.sh"))
         .args([target().join("moto-venv"), scripts_dir().join("requirements.txt")])
         .output()

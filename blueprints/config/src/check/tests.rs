@@ -33,6 +33,7 @@ fn examples_are_valid() {
     for example in examples {
         assert_eq!(valid_blueprint(example).1.list, []);
     }
+    assert_eq!(valid_blueprint(include_str!("../../../examples/demo.yaml")).0.software.len(), 2);
     let (local, _) = valid_blueprint(include_str!("../../../examples/local.yaml"));
     assert_eq!(local.name.as_str(), "demo");
     let counts: Vec<(&str, u32)> =

@@ -87,6 +87,29 @@ pub(crate) static BLUEPRINT: Record = Record {
             example: "{ name: swarm }",
         },
         Field {
+            key: "repositories",
+            shape: Shape::map("NAME", StringFormat::Name, &Shape::Text(StringFormat::Repository)),
+            presence: Presence::Default("{}"),
+            description: "Chart repositories, by name: the URL of a Helm repository, an `oci://` path in a registry, or a \
+                 directory of charts. The name `castrum` is reserved for the built-in catalog.",
+            example: "{ acme: \"https://charts.example.org\" }",
+        },
+        Field {
+            key: "software",
+            shape: Shape::map("NAME", StringFormat::Name, &Shape::Record(&RELEASE)),
+            presence: Presence::Default("{}"),
+            description: "The releases to install once the platform is healthy, by name. Each has exactly one of \
+                 `chart`, `manifests` and `compose`. Removing an entry uninstalls the release and keeps its volumes.",
+            example: "{ db: { chart: castrum/postgresql } }",
+        },
+        Field {
+            key: "bundle",
+            shape: Shape::Record(&BUNDLE),
+            presence: Presence::Optional("every field has its default"),
+            description: "The contents and the signers of bundles for offline installs.",
+            example: "{ images: [\"example.org/worker:1.4\"] }",
+        },
+        Field {
             key: "checks",
             shape: Shape::map("NAME", StringFormat::Name, &Shape::Record(&CHECK)),
             presence: Presence::Default("{}"),
@@ -523,6 +546,101 @@ static SOURCE: Record = Record {
             description: "Files or directories to move, from the path that the stack expects to the path in the \
                  archive after `strip`.",
             example: "{ usr/bin/etcd: etcd }",
+        },
+    ],
+};
+
+static RELEASE: Record = Record {
+    title: "a release",
+    fields: &[
+        Field {
+            key: "chart",
+            shape: Shape::Text(StringFormat::Chart),
+            presence: Presence::Optional("`manifests` or `compose` is required"),
+            description: "A Helm chart: a package of the built-in catalog, a chart in one of the `repositories` or in an \
+                 OCI registry, or a local directory or archive. It needs a Kubernetes stack.",
+            example: "castrum/postgresql",
+        },
+        Field {
+            key: "manifests",
+            shape: Shape::Text(StringFormat::LocalPath),
+            presence: Presence::Optional("`chart` or `compose` is required"),
+            description: "A directory of Kubernetes manifests, which are installed as they are.",
+            example: "./manifests",
+        },
+        Field {
+            key: "compose",
+            shape: Shape::Text(StringFormat::LocalPath),
+            presence: Presence::Optional("`chart` or `manifests` is required"),
+            description: "A Compose file. It needs the `swarm` stack.",
+            example: "./compose.yaml",
+        },
+        Field {
+            key: "version",
+            shape: Shape::Text(StringFormat::Constraint),
+            presence: Presence::Optional("any version"),
+            description: "The version of the chart, or a range of versions. The lock file pins the newest match until \
+                 `castrum upgrade`. Only with `chart`.",
+            example: "1.x",
+        },
+        Field {
+            key: "namespace",
+            shape: Shape::Text(StringFormat::Namespace),
+            presence: Presence::Default("default"),
+            description: "The Kubernetes namespace of the release. Not with `compose`.",
+            example: "shop",
+        },
+        Field {
+            key: "needs",
+            shape: Shape::List(&Shape::Text(StringFormat::Name)),
+            presence: Presence::Default("[]"),
+            description: "The releases that must be ready before this one is installed or upgraded.",
+            example: "[db]",
+        },
+        Field {
+            key: "timeout",
+            shape: Shape::Text(StringFormat::Duration),
+            presence: Presence::Default("5m"),
+            description: "How long the release may take to become ready before it is rolled back.",
+            example: "10m",
+        },
+        Field {
+            key: "values",
+            shape: Shape::map("KEY", StringFormat::ValueKey, &Shape::Free),
+            presence: Presence::Default("{}"),
+            description: "Values that override the chart's defaults; `castrum package describe` lists them. Only with \
+                 `chart`.",
+            example: "{ storage: 2Gi }",
+        },
+        Field {
+            key: "secrets",
+            shape: Shape::map("PATH", StringFormat::ValuePath, &Shape::Text(StringFormat::Secret)),
+            presence: Presence::Default("{}"),
+            description: "Secret values, by their dotted path in the chart's values, or with `compose` by variable name. \
+                 Each is read from an environment variable (`env:NAME`) or a file (`file:PATH`), or is a password \
+                 from the keyring (`generated:NAME`). Not with `manifests`.",
+            example: "{ auth.password: \"env:SHOP_PASSWORD\" }",
+        },
+    ],
+};
+
+static BUNDLE: Record = Record {
+    title: "the `bundle` section",
+    fields: &[
+        Field {
+            key: "images",
+            shape: Shape::List(&Shape::Text(StringFormat::Image)),
+            presence: Presence::Default("[]"),
+            description: "Container images to include besides those in the rendered manifests, such as the images that \
+                 an operator starts.",
+            example: "[\"example.org/worker:1.4\"]",
+        },
+        Field {
+            key: "signers",
+            shape: Shape::List(&Shape::Text(StringFormat::PublicKey)),
+            presence: Presence::Default("[]"),
+            description: "The OpenSSH public keys whose signature `apply --bundle` accepts.",
+            example: "[ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIHBlOzfp2k9DkdtYB0UiZs6rGjJ4tCZs1Tt5FCBqeXfz me@here]",
         },
     ],
 };

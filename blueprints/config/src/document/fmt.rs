@@ -9,6 +9,7 @@ mod emit;
 use super::finding::{Code, Findings, SpanDiagnostic};
 use super::source::Span;
 use super::{Document, read};
+pub(super) use emit::quoted;
 
 /// Returns the blueprint in canonical layout. The input must be valid YAML, but its fields may be invalid.
 pub fn format(document: &Document) -> Result<String, Findings> {

@@ -8,6 +8,7 @@ use castrum_model::names::{LABEL_PATTERN, LABEL_RULE, is_label};
 use castrum_model::network::{Port, Protocol, parse_cidr, reserved};
 
 use crate::blueprint::ObjectStoreKind;
+use crate::software::{ChartRef, SecretSource};
 
 /// The format of a string value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,6 +55,24 @@ pub(crate) enum StringFormat {
     /// `MAJOR.MINOR` or `MAJOR.MINOR.PATCH`.
     Version,
     Sha256,
+    /// See [`ChartRef`].
+    Chart,
+    /// The URL or the directory of a chart repository.
+    Repository,
+    /// The path of a file or directory, relative to the blueprint.
+    LocalPath,
+    /// A constraint on a chart's version. The engine checks its syntax.
+    Constraint,
+    /// A Kubernetes namespace.
+    Namespace,
+    /// A top-level key of a chart's values.
+    ValueKey,
+    /// Keys of a chart's values, joined with dots.
+    ValuePath,
+    /// See [`SecretSource`]. An invalid value may be the secret itself.
+    Secret,
+    /// The reference of a container image.
+    Image,
 }
 
 /// How a format appears in messages and in the JSON Schema.
@@ -202,6 +221,49 @@ impl StringFormat {
                 "^[0-9a-f]{64}$",
                 "write the 64 lower-case hex digits that `sha256sum` prints",
             ),
+            Self::Chart => (
+                "a chart",
+                "^([a-z][a-z0-9-]*/[A-Za-z0-9._-]+|oci://[!->A-~]+|\\.{0,2}/[^\\u0000-\\u001f\\u007f]*)$",
+                "write `castrum/NAME`, `REPOSITORY/NAME`, `oci://HOST/PATH` without a tag, or a path that begins with `./`, `../` or `/`",
+            ),
+            Self::Repository => (
+                "a chart repository",
+                "^((https?|oci)://[!->A-~]+|\\.{0,2}/[^\\u0000-\\u001f\\u007f]*)$",
+                "write an `https://`, `http://` or `oci://` URL, or the path of a directory that begins with `./`, `../` or `/`",
+            ),
+            Self::LocalPath => (
+                "a path",
+                "^[^\\u0000-\\u001f\\u007f]{1,1024}$",
+                "write an absolute path, or one that is relative to the blueprint's directory",
+            ),
+            Self::Constraint => (
+                "a version constraint",
+                "^[^\\u0000-\\u001f\\u007f]{1,200}$",
+                "write a version such as `1.2.3`, or a range such as `1.x` or `\">=1.2, <2\"`",
+            ),
+            Self::Namespace => (
+                "a namespace",
+                "^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$",
+                "use 1 to 63 of a-z, 0-9 and `-`, neither beginning nor ending with `-`",
+            ),
+            Self::ValueKey => {
+                ("a key", "^[^\\u0000-\\u001f\\u007f]{1,200}$", "use a key from the chart's values")
+            }
+            Self::ValuePath => (
+                "the path of a value",
+                "^[A-Za-z0-9_-]+(\\.[A-Za-z0-9_-]+){0,15}$",
+                "join keys of letters, digits, `_` and `-` with dots, as in `auth.password`",
+            ),
+            Self::Secret => (
+                "a secret reference",
+                "^(env:[A-Za-z_][A-Za-z0-9_]*|file:[^\\u0000-\\u001f\\u007f]{1,1024}|generated:[A-Za-z0-9._-]{1,200})$",
+                "write `env:NAME`, `file:PATH` or `generated:NAME`, never the secret itself",
+            ),
+            Self::Image => (
+                "a container image",
+                "^[A-Za-z0-9]([A-Za-z0-9._:/@-]{0,510}[A-Za-z0-9_])?$",
+                "write the reference that a pod uses, such as `example.org/team/shop:1.4`",
+            ),
         };
         FormatSpec { title, pattern, rule }
     }
@@ -223,7 +285,7 @@ impl StringFormat {
                 let rest = |c: char| first(c) || c.is_ascii_digit() || c == '-';
                 text.len() <= 32 && text.starts_with(first) && text.chars().all(rest)
             }
-            Self::File => printable(text) && (1..=1024).contains(&text.chars().count()),
+            Self::File | Self::LocalPath => printable(text) && (1..=1024).contains(&text.chars().count()),
             Self::Directory => text.strip_prefix('/').is_some_and(is_safe_relative_path),
             Self::Script | Self::ArchivePath => is_safe_relative_path(text),
             Self::Download => is_download_url(text),
@@ -232,7 +294,9 @@ impl StringFormat {
                 let is_number = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
                 matches!(text.split('.').count(), 2 | 3) && text.split('.').all(is_number)
             }
-            Self::Sentence => printable(text) && (1..=200).contains(&text.chars().count()),
+            Self::Sentence | Self::Constraint | Self::ValueKey => {
+                printable(text) && (1..=200).contains(&text.chars().count())
+            }
             Self::PublicKey => public_key(text),
             Self::Address => text.parse::<IpAddr>().is_ok(),
             Self::Range => {
@@ -249,8 +313,57 @@ impl StringFormat {
                 !rest.is_empty() && rest.bytes().all(|b| b.is_ascii_graphic() && b != b'@')
             }),
             Self::Sha256 => text.len() == 64 && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f')),
+            Self::Chart => parse_chart(text).is_some(),
+            Self::Repository => {
+                let rest = after_http_scheme(text).or_else(|| text.strip_prefix("oci://"));
+                rest.is_some_and(is_anonymous_location) || is_explicit_path(text)
+            }
+            Self::Namespace => {
+                let edge = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
+                matches_charset(text, 63, edge, |b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
+            }
+            Self::ValuePath => {
+                text.split('.').count() <= 16
+                    && text.split('.').all(|key| matches_charset(key, 200, dotted, dotted))
+            }
+            Self::Secret => parse_secret(text).is_some(),
+            Self::Image => matches_charset(text, 512, alphanumeric, |b| dotted(b) || b":/@".contains(&b)),
         }
     }
+}
+
+/// Parses the `chart` of a release.
+pub fn parse_chart(text: &str) -> Option<ChartRef> {
+    let is_name = |name: &str| matches_charset(name, 250, alphanumeric, dotted);
+    if is_explicit_path(text) {
+        return Some(ChartRef::Path(text.to_owned()));
+    }
+    if let Some(rest) = text.strip_prefix("oci://") {
+        let (registry, name) = rest.rsplit_once('/')?;
+        return (is_anonymous_location(registry) && is_name(name)).then(|| ChartRef::Oci(text.to_owned()));
+    }
+    let (repository, name) = text.split_once('/')?;
+    (is_label(repository) && is_name(name))
+        .then(|| ChartRef::Repository { repository: repository.to_owned(), name: name.to_owned() })
+}
+
+fn is_explicit_path(text: &str) -> bool {
+    ["./", "../", "/"].iter().any(|start| text.starts_with(start)) && printable(text)
+}
+
+pub(crate) fn parse_secret(text: &str) -> Option<SecretSource> {
+    match text.split_once(':')? {
+        ("env", name) if is_variable_name(name) => Some(SecretSource::Env(name.to_owned())),
+        ("file", path) if StringFormat::LocalPath.accepts(path) => Some(SecretSource::File(path.to_owned())),
+        ("generated", name) if matches_charset(name, 200, dotted, dotted) => {
+            Some(SecretSource::Generated(name.to_owned()))
+        }
+        _ => None,
+    }
+}
+
+pub(crate) fn is_variable_name(text: &str) -> bool {
+    text.starts_with(|c: char| !c.is_ascii_digit()) && text.bytes().all(|b| alphanumeric(b) || b == b'_')
 }
 
 /// The syntax is that of <https://kubernetes.io/docs/concepts/overview/working-with-objects/labels/>.
@@ -288,11 +401,14 @@ fn after_http_scheme(text: &str) -> Option<&str> {
     text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"))
 }
 
-/// Whether `text` is an HTTP or file URL without a user or a query, either of which may hold credentials.
+/// Whether `text` is an HTTP or file URL without credentials.
 pub(crate) fn is_download_url(text: &str) -> bool {
-    let is_allowed = |b: u8| b.is_ascii_graphic() && !matches!(b, b'@' | b'?');
-    let rest = after_http_scheme(text).or_else(|| text.strip_prefix("file:///"));
-    rest.is_some_and(|rest| !rest.is_empty() && rest.bytes().all(is_allowed))
+    after_http_scheme(text).or_else(|| text.strip_prefix("file:///")).is_some_and(is_anonymous_location)
+}
+
+/// Whether the part of a URL after its scheme has neither a user nor a query, either of which may hold credentials.
+fn is_anonymous_location(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|b| b.is_ascii_graphic() && !matches!(b, b'@' | b'?'))
 }
 
 fn endpoint(text: &str) -> bool {

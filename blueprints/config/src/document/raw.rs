@@ -10,16 +10,17 @@ use castrum_model::network::Port;
 use castrum_model::preflight::PreflightCategory;
 use castrum_model::resource::{Disk, ExistingMachine, ImageSource, InventoryHost, ListedHost, Size};
 use castrum_model::settings::Settings;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use super::fields::BLUEPRINT;
-use super::formats::{gibibytes, mebibytes, parse_state_url, port, seconds};
+use super::formats::{gibibytes, mebibytes, parse_chart, parse_secret, parse_state_url, port, seconds};
 use super::scalar::ScalarValue;
 use super::tree::{Kind, Node};
 use super::types::{Presence, Record, Shape};
 use crate::blueprint::{
     Access, CustomCheck, Limits, PreflightConfig, SourceOverride, StackConfig, StateBackendConfig,
 };
+use crate::software::{ReleaseSource, SecretSource};
 
 /// A blueprint as written.
 #[derive(Debug, Clone)]
@@ -28,6 +29,10 @@ pub(crate) struct RawBlueprint {
     pub(crate) sites: Vec<RawSite>,
     pub(crate) groups: Vec<RawGroup>,
     pub(crate) stack: StackConfig,
+    pub(crate) repositories: BTreeMap<String, String>,
+    pub(crate) software: BTreeMap<String, RawRelease>,
+    pub(crate) bundle_images: Vec<String>,
+    pub(crate) bundle_signers: Vec<String>,
     pub(crate) checks: Vec<(String, Option<CustomCheck>)>,
     pub(crate) preflight: PreflightConfig,
     pub(crate) limits: Limits,
@@ -63,6 +68,19 @@ pub(crate) struct RawGroup {
     pub(crate) settings: Settings,
     /// An entry is `Absent` if it has neither an `address` nor a `name`.
     pub(crate) machines: FieldValue<Vec<FieldValue<ListedHost>>>,
+}
+
+/// An entry of `software` as written.
+#[derive(Debug, Clone)]
+pub(crate) struct RawRelease {
+    pub(crate) is_map: bool,
+    pub(crate) source: Option<ReleaseSource>,
+    pub(crate) version: Option<String>,
+    pub(crate) namespace: Option<String>,
+    pub(crate) needs: Vec<String>,
+    pub(crate) timeout_seconds: Option<u32>,
+    pub(crate) values: Map<String, Value>,
+    pub(crate) secrets: BTreeMap<String, SecretSource>,
 }
 
 /// An optional field that may also be invalid.
@@ -187,6 +205,14 @@ pub(crate) fn read(root: Option<&Node>) -> RawBlueprint {
             releases: stack.map("componentReleases", |release| release.text().map(str::to_owned)),
             settings: stack.map("settings", |component| Some(read_map(component, value))),
         },
+        repositories: view.map("repositories", |url| url.text().map(str::to_owned)),
+        software: view
+            .named("software")
+            .into_iter()
+            .map(|(name, release)| (name, read_release(release)))
+            .collect(),
+        bundle_images: view.record("bundle").texts("images"),
+        bundle_signers: view.record("bundle").texts("signers"),
         checks: view.named("checks").into_iter().map(|(name, check)| (name, read_check(check))).collect(),
         preflight: PreflightConfig { ignored: ignored.collect() },
         limits: read_limits(view.record("rollout"), view.record("timeouts")),
@@ -208,6 +234,21 @@ fn read_source(source: View<'_>) -> Option<SourceOverride> {
         strip: source.number("strip")?,
         files: source.map("files", |path| path.text().map(str::to_owned)),
     })
+}
+
+fn read_release(release: View<'_>) -> RawRelease {
+    let chart = release.read("chart", parse_chart).map(ReleaseSource::Chart);
+    let manifests = release.owned("manifests").map(ReleaseSource::Manifests);
+    RawRelease {
+        is_map: release.node.is_some_and(|node| matches!(node.kind, Kind::Map(..))),
+        source: chart.or(manifests).or(release.owned("compose").map(ReleaseSource::Compose)),
+        version: release.owned("version"),
+        namespace: release.owned("namespace"),
+        needs: release.texts("needs"),
+        timeout_seconds: release.read("timeout", seconds),
+        values: release.map("values", value).into_iter().collect(),
+        secrets: release.map("secrets", |source| parse_secret(source.text()?)),
+    }
 }
 
 fn read_check(check: View<'_>) -> Option<CustomCheck> {

@@ -66,10 +66,14 @@ impl Source {
         self.text.get(start..offset).map_or(0, |before| before.chars().count())
     }
 
+    /// The offset of a line (from 1), or the end of the text if it has fewer lines.
+    pub(crate) fn line_start(&self, line: usize) -> usize {
+        self.line_starts.get(line - 1).copied().unwrap_or(self.text.len())
+    }
+
     /// The text of a line (from 1), without its break.
     pub(crate) fn line_text(&self, line: usize) -> &str {
-        let start = self.line_starts.get(line - 1).copied().unwrap_or(self.text.len());
-        let end = self.line_starts.get(line).copied().unwrap_or(self.text.len());
+        let (start, end) = (self.line_start(line), self.line_start(line + 1));
         self.text.get(start..end).unwrap_or("").trim_end_matches(['\n', '\r'])
     }
 

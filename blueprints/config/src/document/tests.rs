@@ -189,6 +189,7 @@ groups:
   old: { role: agent, site: rack, machines: [{ address: h }] }
   bare: { role: agent, site: there, machines: [{ name: u1 }] }
 stack: { sources: { etcd: { url: \"file:///a.tar\", sha256: cccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccc } } }
+software: { db: { chart: castrum/postgresql }, extra: { manifests: ./k8s }, old: { compose: ./old.yaml } }
 checks: { c: { description: It passes., run: c.sh } }
 state: { url: \"s3://b/p\" }
 ";
@@ -244,6 +245,18 @@ state: { url: \"s3://b/p\" }
         ("stack.release", "sources:", "release: trixie, sources:"),
         ("stack.componentReleases", "sources:", "componentReleases: { etcd: trixie }, sources:"),
         ("stack.settings", "sources:", "settings: { etcd: { a: 1 } }, sources:"),
+        ("repositories", "groups:", "repositories: { acme: ./charts }\ngroups:"),
+        ("software.NAME.chart", "postgresql", "valkey"),
+        ("software.NAME.manifests", "./k8s", "./other"),
+        ("software.NAME.compose", "./old.yaml", "./other.yaml"),
+        ("software.NAME.version", "postgresql", "postgresql, version: 1.x"),
+        ("software.NAME.namespace", "postgresql", "postgresql, namespace: shop"),
+        ("software.NAME.needs", "postgresql", "postgresql, needs: [extra]"),
+        ("software.NAME.timeout", "postgresql", "postgresql, timeout: 1m"),
+        ("software.NAME.values", "postgresql", "postgresql, values: { a: null }"),
+        ("software.NAME.secrets", "postgresql", "postgresql, secrets: { a.b: \"env:A\" }"),
+        ("bundle.images", "groups:", "bundle: { images: [a] }\ngroups:"),
+        ("bundle.signers", "groups:", "bundle: { signers: [ssh-rsa AAAA] }\ngroups:"),
         ("checks.NAME.description", "It passes.", "It works."),
         ("checks.NAME.run", "c.sh", "d.sh"),
         ("checks.NAME.roles", "c.sh", "c.sh, roles: [agent]"),
@@ -291,6 +304,14 @@ fn url_with_credentials_is_refused_without_being_shown() {
             "{findings}"
         );
     }
+}
+
+#[test]
+fn secret_in_place_of_a_reference_is_refused_without_being_shown() {
+    let text = include_str!("../../tests/it/invalid/software.yaml");
+    let findings = check(&read("test", text.as_bytes())).map(drop).expect_err("secrets").render();
+    assert!(findings.contains("must be a secret reference") && !findings.contains("hunter2"), "{findings}");
+    assert!(findings.contains("`egg` needs `hen` needs `egg`"), "{findings}");
 }
 
 #[test]

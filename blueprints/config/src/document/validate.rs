@@ -58,6 +58,12 @@ impl<'a> Walker<'a> {
             (Shape::Map(map), Kind::Map(..)) => self.map(node, map, at),
             (Shape::List(item), Kind::List(..)) => self.list(node, item),
             (Shape::Free, _) => self.free(node, at),
+            (Shape::Text(StringFormat::Secret), _) => self.secret(node, at),
+            (Shape::Map(Map { value: Shape::Text(StringFormat::Secret), .. }), _) => self.report(|path| {
+                let message = format!("{path} must be a map of keys and values");
+                SpanDiagnostic::new(Code::BadSecret, at, message)
+                    .hint("write `{ auth.password: \"env:NAME\" }`")
+            }),
             (Shape::Text(format), Kind::Scalar(text, _)) => self.text(node, *format, text, at),
             (Shape::Integer(min, max), Kind::Scalar(text, _)) => self.integer(node, *min, *max, text, at),
             (Shape::Choice(choices), Kind::Scalar(text, _)) => self.choice(node, choices, text, at),
@@ -90,6 +96,18 @@ impl<'a> Walker<'a> {
         });
     }
 
+    /// Never shows an invalid reference, because it may be the secret itself.
+    fn secret(&mut self, node: &Node, at: Span) {
+        if node.text().is_some_and(|text| StringFormat::Secret.accepts(text)) {
+            return;
+        }
+        let spec = StringFormat::Secret.spec();
+        let hint = if node.entries().is_empty() { spec.rule } else { StringFormat::ValuePath.spec().rule };
+        self.report(|path| {
+            SpanDiagnostic::new(Code::BadSecret, at, format!("{path} must be {}", spec.title)).hint(hint)
+        });
+    }
+
     fn text(&mut self, node: &Node, format: StringFormat, text: &str, at: Span) {
         let resolved = node.scalar_value();
         if resolved == Some(ScalarValue::Null) {
@@ -99,11 +117,19 @@ impl<'a> Walker<'a> {
         if is_text && format.accepts(text) {
             return;
         }
-        if matches!(format, StringFormat::Download | StringFormat::Channel) && text.contains(['@', '?']) {
+        let login_hint = match format {
+            StringFormat::Download | StringFormat::Channel => {
+                Some("put the login for the server into apt's `auth.conf`; see `man apt_auth.conf`")
+            }
+            StringFormat::Chart | StringFormat::Repository if !text.contains("@sha256:") => {
+                Some("keep private charts in an OCI registry, and log in with `helm registry login`")
+            }
+            _ => None,
+        };
+        if let Some(hint) = login_hint.filter(|_| text.contains(['@', '?'])) {
             return self.report(|path| {
                 let message = format!("{path} must not contain credentials or a query");
-                SpanDiagnostic::new(Code::BadSecret, at, message)
-                    .hint("put the login for the server into apt's `auth.conf`; see `man apt_auth.conf`")
+                SpanDiagnostic::new(Code::BadSecret, at, message).hint(hint)
             });
         }
         let code = match format {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use castrum_model::names::Role;
-use castrum_model::secrets::{CertificateRequest, SecretFiles};
+use castrum_model::secrets::{CertificateRequest, ProvidedSecret, SecretFiles};
 
 use super::{RenderError, TemplateExpander};
 use crate::stack::{CertificateTemplate, Component, SharedSecret};
@@ -14,6 +14,7 @@ impl TemplateExpander<'_> {
         &self,
         component: &Component,
         declared: &BTreeMap<String, SharedSecret>,
+        provided: &BTreeMap<String, ProvidedSecret>,
         role: Role,
     ) -> Result<Option<SecretFiles>, RenderError> {
         let Some(credentials) = &component.credentials else { return Ok(None) };
@@ -24,7 +25,12 @@ impl TemplateExpander<'_> {
             }
         }
         let secrets = credentials.secrets.iter().map(|name| (name.clone(), declared[name].kind)).collect();
-        Ok(Some(SecretFiles { trust: credentials.trust.clone(), secrets, certificates }))
+        Ok(Some(SecretFiles {
+            trust: credentials.trust.clone(),
+            secrets,
+            certificates,
+            provided: provided.clone(),
+        }))
     }
 
     fn certificate(

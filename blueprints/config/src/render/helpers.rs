@@ -1,4 +1,4 @@
-//! The template helpers `json`, `quote`, `cidrhost` and `flags`.
+//! The template helpers `json`, `quote`, `cidrhost`, `flags`, `replace` and `contains`.
 
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
@@ -15,6 +15,8 @@ pub(super) fn register(templates: &mut Handlebars<'_>) {
         ("quote", TextHelper { function: quote, usage: "one string, number or boolean" }),
         ("cidrhost", TextHelper { function: cidrhost, usage: "an IPv4 range and a host number within it" }),
         ("flags", TextHelper { function: flags, usage: "one map of scalars or lists of scalars" }),
+        ("replace", TextHelper { function: replace, usage: "three strings" }),
+        ("contains", TextHelper { function: contains, usage: "a list and a value" }),
     ];
     for (name, helper) in helpers {
         templates.register_helper(name, Box::new(helper));
@@ -83,6 +85,17 @@ fn flags(arguments: &[&Value]) -> Option<String> {
     Some(line)
 }
 
+fn replace(arguments: &[&Value]) -> Option<String> {
+    let [text, from, to] = arguments else { return None };
+    Some(text.as_str()?.replace(from.as_str()?, to.as_str()?))
+}
+
+/// Handlebars treats the empty string as false.
+fn contains(arguments: &[&Value]) -> Option<String> {
+    let [Value::Array(items), value] = arguments else { return None };
+    Some(if items.contains(value) { "true" } else { "" }.to_owned())
+}
+
 fn scalar(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
@@ -135,6 +148,8 @@ mod tests {
             ("{{flags value}}", json!({ "a": [1, true], "b": "5%$x" }), Some(" --a=1 --a=true --b=5%%$$x")),
             ("{{flags value}}", json!({ "a": "\"b\"\nUser=root" }), Some(r#" "--a=\"b\"\x0aUser=root""#)),
             ("{{flags value}}", json!({ "a": {} }), None),
+            (r#"{{replace value ":" "_"}}"#, json!("a:5000"), Some("a_5000")),
+            ("{{#if (contains value 1)}}a{{/if}}{{#if (contains value 2)}}b{{/if}}", json!([2]), Some("b")),
         ];
         for (template, value, expected) in cases {
             assert_eq!(render(template, &value).as_deref(), expected, "{template} with {value}");

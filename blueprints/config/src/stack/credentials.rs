@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{ComponentName, Role};
 use castrum_model::secrets::{CertificateUsage, SecretType};
+use castrum_model::settings::Settings;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -42,6 +43,21 @@ pub struct ComponentCredentials {
     /// The certificates, by name. Each is installed as `NAME.crt` and `NAME.key`, and as `NAME.pem` with both.
     #[serde(default)]
     pub certificates: BTreeMap<String, CertificateTemplate>,
+    /// The component's setting that maps names to the user's secrets, written as `env:NAME` or `file:PATH`. Each is
+    /// installed as `NAME.secret`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from_setting: Option<String>,
+}
+
+impl ComponentCredentials {
+    /// The references in the setting `from_setting`, by name.
+    pub fn secret_references(&self, settings: &Settings) -> BTreeMap<String, String> {
+        let map = self.from_setting.as_ref().and_then(|name| settings.get(name)?.as_object());
+        map.into_iter()
+            .flatten()
+            .filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned())))
+            .collect()
+    }
 }
 
 /// A certificate that each node gets with a key of its own. It expires with the node's certificate.
@@ -133,9 +149,14 @@ impl Stack {
     }
 
     fn check_component_credentials(&self, component: &Component, report: &mut impl FnMut(&str)) {
-        let Some(ComponentCredentials { trust, secrets, certificates }) = &component.credentials else {
+        let Some(ComponentCredentials { trust, secrets, certificates, from_setting }) =
+            &component.credentials
+        else {
             return;
         };
+        if let Some(name) = from_setting.as_ref().filter(|name| !component.settings.contains_key(*name)) {
+            report(&format!("`{name}` is not one of the component's `settings`"));
+        }
         let issuers = certificates.values().map(|certificate| &certificate.authority);
         for authority in trust.iter().chain(issuers).filter(|name| !self.authorities.contains_key(*name)) {
             report(&format!("`{authority}` is not in the stack's `authorities`"));

@@ -137,7 +137,7 @@ fn describe_changes(after: &Platform) -> Vec<String> {
 #[test]
 fn each_change_has_a_class_and_a_reason() {
     let swarm = Platform::swarm;
-    let cases = [
+    let cases = vec![
         ("no change", swarm()),
         ("a setting that a process reads", swarm().set("etcd", "quotaBytes", 4_294_967_296_u64)),
         ("an irreversible setting that a unit uses", swarm().set("prometheus", "retention", "1d")),

@@ -7,7 +7,7 @@ use castrum_model::names::{ClusterId, ClusterName, ComponentName, Digest, SiteNa
 use castrum_model::package::LockedPackage;
 use serde::{Deserialize, Serialize};
 
-use super::LockedSite;
+use super::{LockedSite, SoftwarePins};
 
 /// The identity of a cluster, and the versions that it is built from.
 ///
@@ -41,6 +41,14 @@ pub struct Pins {
     /// The stack's version before the last upgrade, if that upgrade changed it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous_version: Option<String>,
+    /// A keyed fingerprint of each secret that the blueprint gives to a component, by reference.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub secrets: BTreeMap<String, Digest>,
+    #[serde(default, skip_serializing_if = "SoftwarePins::is_empty")]
+    pub software: SoftwarePins,
+    /// The charts and images that the last upgrade changed, as they were before it.
+    #[serde(default, skip_serializing_if = "SoftwarePins::is_empty")]
+    pub previous_software: SoftwarePins,
 }
 
 impl Pins {
@@ -56,6 +64,9 @@ impl Pins {
             components: BTreeMap::new(),
             previous_components: BTreeMap::new(),
             previous_version: None,
+            secrets: BTreeMap::new(),
+            software: SoftwarePins::default(),
+            previous_software: SoftwarePins::default(),
         }
     }
 

@@ -216,6 +216,12 @@ pub enum StepReason {
     PackagedComponents { count: usize },
     UnpinnedComponents { count: usize },
     MissingBundles { count: usize },
+
+    // Software.
+    ImageLayers { count: usize },
+    UncachedImage,
+    ImageNotInRegistry,
+    Chart { name: String, version: String },
 }
 
 impl StepReason {
@@ -307,6 +313,10 @@ impl StepReason {
             Self::PackagedComponents { count } => &format!("{count} components have packages"),
             Self::UnpinnedComponents { count } => &format!("{count} components are not pinned"),
             Self::MissingBundles { count } => &format!("{count} bundles are not in the local cache"),
+            Self::ImageLayers { count } => &format!("{count} layers"),
+            Self::UncachedImage => "it is not in the local cache",
+            Self::ImageNotInRegistry => "a registry does not have it",
+            Self::Chart { name, version } => &format!("{name} {version}"),
         };
         text.to_owned()
     }

@@ -4,8 +4,10 @@ use std::fmt;
 
 use castrum_model::availability::DecommissionStep;
 use castrum_model::keys::RotationStage;
-use castrum_model::names::{ComponentName, NodeName, ResourcePath, SiteName};
+use castrum_model::names::{ComponentName, NodeName, ReleaseName, ResourcePath, SiteName};
 use serde::{Deserialize, Serialize};
+
+use crate::software::ReleaseAction;
 
 /// Identifies a step. The same step has the same id in every round.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -31,6 +33,12 @@ pub enum StepId {
     ResolvePackages,
     BuildBundles,
     Transfer { label: String },
+
+    // The software layer.
+    ResolveImages,
+    BuildImage { name: String },
+    PushImage { name: String },
+    Release { name: ReleaseName, action: ReleaseAction },
 }
 
 impl StepId {
@@ -85,6 +93,10 @@ impl StepId {
             Self::ResolvePackages => "resolve packages".to_owned(),
             Self::BuildBundles => "fetch and bundle components".to_owned(),
             Self::Transfer { label } => label.clone(),
+            Self::ResolveImages => "resolve the packages of images".to_owned(),
+            Self::BuildImage { name } => format!("build image {name}"),
+            Self::PushImage { name } => format!("push image {name}"),
+            Self::Release { name, action } => format!("{} {name}", action.as_str()),
         }
     }
 }

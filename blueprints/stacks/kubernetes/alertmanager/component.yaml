@@ -17,7 +17,7 @@ requirements: {cpus: 0.05, memoryMiB: 48}
 settings:
   enabled: {description: Whether alerts are sent., type: boolean, default: true}
   receivers:
-    description: Alertmanager's `receivers`. Settings are stored in the lock file, so give secrets in `*_file` fields.
+    description: Alertmanager's `receivers`. Settings are stored in the lock file, so use `secrets` and the `*_file` fields for passwords.
     default: [{name: default}]
     schema:
       type: array
@@ -37,9 +37,19 @@ settings:
       type: object
       properties:
         receiver: {type: string}
+  secrets:
+    description: >-
+      Secrets for the receivers, by name, each as `env:NAME` or `file:PATH`. A receiver reads one from
+      `/opt/castrum/active/alertmanager/secrets/NAME.secret`.
+    default: {}
+    schema:
+      type: object
+      propertyNames: {pattern: "^[a-z0-9][a-z0-9-]*$"}
+      additionalProperties: {type: string, pattern: "^(env|file):.+$", writeOnly: true, description: "`env:NAME` or `file:PATH`."}
   extraArgs: {description: Additional flags., type: flags, default: {}}
 credentials:
   trust: [alerts]
+  fromSetting: secrets
   certificates:
     peer: {authority: alerts, commonName: "castrum:alertmanager:{{node.name}}", usages: [client, server], names: ["{{node.address}}"]}
 config:

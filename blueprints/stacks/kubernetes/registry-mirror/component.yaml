@@ -17,6 +17,16 @@ settings:
         minItems: 1
         uniqueItems: true
         items: {type: string, pattern: "^https?://[A-Za-z0-9._:/-]+$", description: "A URL that begins with `https://` or `http://`."}
+  bundledRegistries:
+    description: The registry hosts, such as `docker.io`, whose images `apply --bundle` copies to the masters. Nodes try the masters first.
+    default: []
+    schema:
+      type: array
+      uniqueItems: true
+      items:
+        type: string
+        pattern: "^[a-z0-9][a-z0-9.-]*(:[0-9]+)?$"
+        not: {const: registry.castrum.internal}
 credentials:
   trust: [registry]
   certificates:

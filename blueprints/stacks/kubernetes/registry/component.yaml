@@ -29,6 +29,7 @@ liveConfig:
 unit: registry/unit.service.hbs
 commands:
   pushImage: registry/push.sh.hbs
+  missingImages: registry/missing.sh.hbs
 checks:
   - name: api
     description: The registry responds over mutual TLS.

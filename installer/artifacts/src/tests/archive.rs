@@ -132,6 +132,32 @@ async fn resolved_packages_are_downloaded_into_the_cache_only_once() {
 }
 
 #[tokio::test]
+async fn layer_has_all_dependencies_except_those_that_it_excludes() {
+    let archive = Archive::new(&[SMALL.as_slice(), &[("shell", "1", "Essential: yes\n")]].concat());
+    for (without, count) in [(vec![], 4), (vec!["deeper"], 3), (vec!["base"], 2)] {
+        let layer = serde_json::json!({ "deb": { "packages": ["app"], "without": without } });
+        assert_eq!(archive.resolve(&images::layer_spec(layer)).await.unwrap().len(), count, "{without:?}");
+    }
+}
+
+#[tokio::test]
+async fn resolution_is_cached_until_the_package_lists_change() {
+    let (archive, spec) = (Archive::new(&SMALL), deb_spec(&["deeper"], &[]));
+    let root = archive.fixture.dir.path();
+    let packages = archive.resolve(&spec).await.unwrap();
+    // The solver would create its binary cache again.
+    let binary_cache = root.join("cache/apt/pkgcache.bin");
+    fs::remove_file(&binary_cache).unwrap();
+    assert_eq!(archive.resolve(&spec).await.unwrap(), packages);
+    assert!(!binary_cache.exists());
+
+    let list = root.join("archive/Packages");
+    fs::write(&list, fs::read_to_string(&list).unwrap().replace("Version: 1\n", "Version: 10\n")).unwrap();
+    archive.update();
+    assert_eq!(describe(&archive.resolve(&spec).await.unwrap()), ["deeper 10 all"]);
+}
+
+#[tokio::test]
 async fn components_with_conflicting_packages_are_resolved_separately() {
     let archive = Archive::new(&[
         ("light", "1", "Conflicts: full\nDepends: shared\n"),

@@ -4,6 +4,7 @@
 mod archive;
 mod bundles;
 mod hostile;
+mod images;
 mod killed;
 mod real;
 mod releases;
@@ -165,6 +166,16 @@ fn listing(path: &Path) -> Vec<String> {
         });
     }
     lines
+}
+
+fn files_of(tar: impl std::io::Read) -> BTreeMap<String, Vec<u8>> {
+    let mut files = BTreeMap::new();
+    for entry in tar::Archive::new(tar).entries().unwrap() {
+        let mut entry = entry.unwrap();
+        let path = entry.path().unwrap().display().to_string();
+        entry.read_to_end(files.entry(path).or_default()).unwrap();
+    }
+    files
 }
 
 fn component(name: &str) -> ComponentName {

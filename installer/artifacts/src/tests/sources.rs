@@ -94,16 +94,6 @@ fn blueprint_release_overrides_the_release_of_the_stack() {
     assert_eq!(release(Some("bookworm")), None);
 }
 
-fn files_of(tar: impl std::io::Read) -> BTreeMap<String, Vec<u8>> {
-    let mut files = BTreeMap::new();
-    for entry in tar::Archive::new(tar).entries().unwrap() {
-        let mut entry = entry.unwrap();
-        let path = entry.path().unwrap().display().to_string();
-        entry.read_to_end(files.entry(path).or_default()).unwrap();
-    }
-    files
-}
-
 #[tokio::test]
 async fn image_is_an_oci_archive_of_the_source_files() {
     let fixture = TestCache::new();

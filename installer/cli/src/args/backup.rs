@@ -25,7 +25,7 @@ pub struct BackupCreate {
     /// Directory to store the backup in (default: next to the cluster state)
     #[arg(long, value_name = "DIR")]
     pub to: Option<PathBuf>,
-    /// After a successful backup, keep only the newest N backups of each component
+    /// After a successful backup, keep only the newest N backups of each component and release
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub keep: Option<u32>,
     /// Skip the test restore that verifies the backup
@@ -55,7 +55,7 @@ pub struct BackupList {
 /// Arguments of `castrum backup verify`.
 #[derive(Debug, Args)]
 pub struct BackupVerify {
-    /// Backups to verify (default: the newest of each component)
+    /// Backups to verify (default: the newest of each component and release)
     pub names: Vec<String>,
     #[command(flatten)]
     pub blueprint: BlueprintOption,
@@ -67,7 +67,7 @@ pub struct BackupVerify {
 /// Arguments of `castrum restore`.
 #[derive(Debug, Args)]
 pub struct Restore {
-    /// Names or file paths of the backups, one per component
+    /// Names or file paths of the backups, one per component or release
     #[arg(required = true, value_name = "BACKUP")]
     pub backups: Vec<PathBuf>,
     #[command(flatten)]

@@ -7,7 +7,7 @@ use castrum_engine::state::is_stream;
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 
-use super::{Cli, Command, Format, Node, Plan, Timeline};
+use super::{Bundle, BundleCreate, Cli, Command, Format, Node, Plan, Timeline};
 
 /// Fails if the command would ignore one of its arguments. Values from environment variables and the preferences
 /// file are exempt, because they apply to all commands.
@@ -33,7 +33,9 @@ pub fn reject_ignored(cli: &Cli, matches: &ArgMatches) -> Result<(), Error> {
         Command::Explain(args) if args.path.as_deref() == Some("wait") && args.provider.is_some() => {
             reject("`castrum explain wait` does not describe a provider", "remove `--provider`")
         }
-        Command::Plan(Plan { out: Some(path), .. }) | Command::Timeline(Timeline { svg: Some(path), .. })
+        Command::Plan(Plan { out: Some(path), .. })
+        | Command::Timeline(Timeline { svg: Some(path), .. })
+        | Command::Bundle(Bundle::Create(BundleCreate { out: path, .. }))
             if is_stream(path) =>
         {
             reject(&format!("`{}` is not a regular file", path.display()), "give the path of a file to write")

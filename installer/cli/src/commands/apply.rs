@@ -1,7 +1,7 @@
 //! Commands that preview or change the whole cluster: `plan`, `apply`, `scale`, `upgrade`, `rollback` and `destroy`.
 
 use castrum_engine::ops::{
-    self, ApplyOptions, ApplyResult, Context, Error, Resize, SavedPlan, UpgradeTarget,
+    self, ApplyOptions, ApplyResult, BlueprintEdit, Context, Error, SavedPlan, UpgradeTarget,
 };
 use serde_json::json;
 
@@ -14,12 +14,19 @@ use crate::view::approval::blocked_removals_text;
 use crate::view::changes::{Changes, upgrade_json, upgrade_text};
 use crate::view::plan::{plan_json, plan_text};
 use crate::view::run_summary::{RunSummary, destroyed_text, finish_text};
+use crate::view::software::failures_text;
 use crate::view::style::json_line;
 use crate::view::{ClusterView, document};
 
 pub async fn plan(args: &args::Plan, global: &Global) -> Result<u8, Error> {
     let context = load(&args.blueprint.file)?;
-    let plan = ops::plan(&context, &Terminal::new(global), args.retry).await?;
+    let options = ApplyOptions {
+        retry: args.retry,
+        delete_volumes: args.delete_volumes,
+        bundle: args.bundle.clone(),
+        saved: None,
+    };
+    let plan = ops::plan(&context, &Terminal::new(global), &options).await?;
     let changes = Changes::of(&plan);
     let opts = opts(global, plan.now);
     match global.output {
@@ -41,17 +48,23 @@ pub fn apply(args: &args::Apply, global: &Global) -> Result<u8, Error> {
     let blueprint = saved.as_ref().map_or(&args.file, |saved| &saved.blueprint).clone();
     block_on(&blueprint, async {
         let context = load(&blueprint)?;
-        let options = ApplyOptions { retry: args.retry, saved };
+        let options = ApplyOptions {
+            retry: args.retry,
+            saved,
+            delete_volumes: args.delete_volumes,
+            bundle: args.bundle.clone(),
+        };
         let result = ops::apply(&context, &Terminal::approving(global, args.yes), options).await?;
         Ok(summarize(&context, &result, global))
     })
 }
 
 pub async fn scale(args: &args::Scale, global: &Global) -> Result<u8, Error> {
-    let resize = Resize::new(&Context::load(&args.blueprint.file)?, &args.groups.iter().cloned().collect())?;
-    note(&resize.context.warnings);
-    let result = ops::scale(&resize, &Terminal::approving(global, args.yes)).await?;
-    Ok(summarize(&resize.context, &result, global))
+    let edit =
+        BlueprintEdit::scale(&Context::load(&args.blueprint.file)?, &args.groups.iter().cloned().collect())?;
+    note(&edit.context.warnings);
+    let result = edit.apply(&Terminal::approving(global, args.yes), "scale", ApplyOptions::default()).await?;
+    Ok(summarize(&edit.context, &result, global))
 }
 
 pub async fn upgrade(args: &args::Upgrade, global: &Global) -> Result<u8, Error> {
@@ -102,13 +115,15 @@ pub async fn destroy(args: &args::Destroy, global: &Global) -> Result<u8, Error>
 
 /// Returns the run's exit code. With table output, first prints the run's summary on standard error.
 pub fn summarize(context: &Context, result: &ApplyResult, global: &Global) -> u8 {
-    let ApplyResult { run, desired, lock, events } = result;
+    let ApplyResult { run, software, desired, lock, events } = result;
     if global.output == Format::Table {
         let (observed, plan) = (&run.outcome.observed, &run.outcome.plan);
         let cluster = ClusterView { desired, observed, plan, lock, stack: &context.stack };
         let blueprint = context.project.blueprint_path().display().to_string();
-        let finish = RunSummary { cluster, events, blueprint: &blueprint, code: run.code() };
+        let finish = RunSummary { cluster, software, events, blueprint: &blueprint, code: run.code() };
         note(&finish_text(&finish, &note_opts(global, run.ended_at)));
+    } else {
+        note(&failures_text(&software.failures, &note_opts(global, run.ended_at)));
     }
     run.code()
 }

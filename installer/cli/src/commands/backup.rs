@@ -1,7 +1,9 @@
 //! `castrum backup` and `restore`.
 
 use castrum_engine::clock::SystemClock;
-use castrum_engine::ops::{self, BackupList, BackupOptions, Context, Error, ErrorClass, RestoreOptions};
+use castrum_engine::ops::{
+    self, BackupList, BackupOptions, Context, Error, ErrorClass, RestoreOptions, Restored,
+};
 use castrum_provider::Clock as _;
 
 use super::apply::summarize;
@@ -62,6 +64,10 @@ pub async fn restore(args: &args::Restore, global: &Global) -> Result<u8, Error>
     let context = load(&args.blueprint.file)?;
     let (backups, from) = (args.backups.clone(), args.from.clone());
     let options = RestoreOptions { backups, from, from_cluster: args.from_cluster.clone() };
-    let result = Box::pin(ops::restore(&context, &Terminal::approving(global, args.yes), &options)).await?;
-    Ok(summarize(&context, &result, global))
+    match Box::pin(ops::restore(&context, &Terminal::approving(global, args.yes), &options)).await? {
+        Restored::Components(result) => return Ok(summarize(&context, &result, global)),
+        Restored::Releases(_) if global.output == Format::Table => {}
+        Restored::Releases(restored) => show(&restored, global),
+    }
+    Ok(exit::SUCCESS)
 }

@@ -22,6 +22,7 @@ use crate::view::explain_wait::{WaitQuery, is_about, waits_json, waits_text};
 use crate::view::get::{Filter, ListKind, get_json, get_text};
 use crate::view::graph::{GraphFormat, graph_text};
 use crate::view::preflight::{Preflight, preflight_json, preflight_text};
+use crate::view::software::releases_section;
 use crate::view::status::{node_json, node_text, status_json, status_text};
 
 pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
@@ -29,8 +30,20 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
     let inspection = inspect_existing(&context, global).await?;
     let (cluster, now) = (view(&context, &inspection), inspection.preview.clock.now());
     match (&args.node, global.output) {
-        (None, Format::Table) => print(&status_text(&cluster, &opts(global, now))),
-        (None, format) => print_json(&status_json(&cluster, now), format),
+        (None, format) => {
+            let releases = ops::list_releases(&context).await.unwrap_or_else(|error| {
+                note(&format!("warning: failed to read the releases: {}\n", clean(&error.message)));
+                Vec::new()
+            });
+            if format == Format::Table {
+                let opts = opts(global, now);
+                print(&(status_text(&cluster, &opts) + &releases_section(&releases, &opts)));
+            } else {
+                let mut document = status_json(&cluster, now);
+                document["software"] = json!(releases);
+                print_json(&document, format);
+            }
+        }
         (Some(name), format) => {
             let node: NodeName = parse(name)?;
             let unknown = || undeclared("node", node.as_str());

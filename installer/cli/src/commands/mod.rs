@@ -2,6 +2,7 @@
 
 mod apply;
 mod backup;
+mod bundle;
 mod explain;
 mod fmt;
 mod image;
@@ -13,6 +14,7 @@ mod kubernetes;
 mod logs;
 mod machine;
 mod node;
+mod package;
 mod provider;
 mod repair;
 mod validate;
@@ -23,7 +25,7 @@ use std::str::FromStr;
 use castrum_engine::ops::{self, Context, Error, ErrorClass};
 use tokio::runtime::Runtime;
 
-use crate::args::{Cli, Command, Image, Provider};
+use crate::args::{Bundle, Cli, Command, Image, Provider};
 use crate::exit;
 use crate::output::{note, print};
 
@@ -49,6 +51,7 @@ pub fn run(cli: &Cli) -> Result<u8, Error> {
         Command::Plan(args) => block_on(&args.blueprint.file, apply::plan(args, global)),
         Command::Apply(args) => apply::apply(args, global),
         Command::Scale(args) => block_on(&args.blueprint.file, apply::scale(args, global)),
+        Command::Package(command) => package::run(command, global),
         Command::Upgrade(args) => block_on(&args.blueprint.file, apply::upgrade(args, global)),
         Command::Rollback(args) => block_on(&args.blueprint.file, apply::rollback(args, global)),
         Command::Destroy(args) => block_on(&args.blueprint.file, apply::destroy(args, global)),
@@ -62,6 +65,7 @@ pub fn run(cli: &Cli) -> Result<u8, Error> {
         Command::Kubeconfig(args) => block_on(&args.blueprint.file, kubernetes::kubeconfig(args, global)),
         Command::Kubectl(args) => kubernetes::kubectl(args),
         Command::Status(args) => block_on(&args.blueprint.file, inspect::status(args, global)),
+        Command::Ui(args) => crate::ui::serve(args, global),
         Command::Get(args) => block_on(&args.blueprint.file, inspect::get(args, global)),
         Command::Preflight(args) => block_on(&args.blueprint.file, inspect::preflight(args, global)),
         Command::WaitFor(args) => block_on(&args.blueprint.file, inspect::wait_for(args, global)),
@@ -70,6 +74,8 @@ pub fn run(cli: &Cli) -> Result<u8, Error> {
         Command::Node(args) => block_on(args.file(), node::run(args, global)),
         Command::Image(Image::Build(args)) => image::build(args, global),
         Command::Image(Image::Push(args)) => block_on(&args.blueprint.file, image::push(args, global)),
+        Command::Bundle(Bundle::Create(args)) => block_on(&args.blueprint.file, bundle::create(args, global)),
+        Command::Bundle(Bundle::Inspect { bundle }) => bundle::inspect(bundle, global),
         Command::Provider(Provider::List) => run_on(ops::runtime_for_provider(None)?, provider::list(global)),
         Command::Provider(Provider::Check(args)) => {
             run_on(ops::runtime_for_provider(Some(&args.name))?, provider::check(args, global))

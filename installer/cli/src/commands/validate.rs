@@ -1,8 +1,10 @@
 //! `castrum validate`: reports all errors and warnings in a blueprint.
 
+use std::path::Path;
+
 use castrum_config::blueprint::Blueprint;
 use castrum_config::document::Findings;
-use castrum_engine::ops::{Context, Error, ErrorClass};
+use castrum_engine::ops::{self, Context, Error, ErrorClass};
 use castrum_model::diagnostic::Severity;
 use castrum_model::names::Role;
 
@@ -12,7 +14,7 @@ use crate::output::{note, print_json};
 use crate::view::style::counted;
 
 pub fn run(args: &args::Blueprint, global: &Global) -> Result<u8, Error> {
-    let report = match Context::validate(&args.file) {
+    let report = match validated(&args.file) {
         Ok(context) => ValidationReport { blueprint: Some(context.blueprint), findings: context.findings },
         Err(Error { findings: Some(findings), .. }) => {
             ValidationReport { blueprint: None, findings: *findings }
@@ -24,6 +26,12 @@ pub fn run(args: &args::Blueprint, global: &Global) -> Result<u8, Error> {
         format => print_json(&report.findings.to_json(), format),
     }
     Ok(if report.blueprint.is_some() { exit::SUCCESS } else { ErrorClass::InvalidBlueprint.code() })
+}
+
+fn validated(file: &Path) -> Result<Context, Error> {
+    let mut context = Context::validate(file)?;
+    ops::runtime_for_provider(None)?.block_on(context.validate_remote_charts())?;
+    Ok(context)
 }
 
 /// The result of validating a blueprint.
@@ -59,7 +67,6 @@ fn node_summary(blueprint: &Blueprint) -> String {
 #[cfg(test)]
 pub(super) mod tests {
     use std::fs::File;
-    use std::path::Path;
 
     use castrum_config::document::BYTES_LIMIT;
     use castrum_engine::state::read_blueprint;

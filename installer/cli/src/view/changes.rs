@@ -7,6 +7,7 @@ use castrum_engine::text::{change_class, clean, difference_sentence, violation_s
 use castrum_model::names::NodeName;
 use castrum_planner::change::{Change, Difference, MachineChange};
 use castrum_planner::safety::{DisruptionReport, Violation};
+use castrum_planner::software::SoftwarePlan;
 use serde_json::{Value, json};
 
 use super::names::ranges;
@@ -22,16 +23,23 @@ pub struct Changes<'a> {
     pub components: &'a [Change],
     pub machines: &'a [MachineChange],
     pub disruption: &'a DisruptionReport,
+    pub software: &'a SoftwarePlan,
 }
 
 impl<'a> Changes<'a> {
     pub fn of(plan: &'a PlanReport) -> Self {
-        Self { components: &plan.changes, machines: &plan.machines, disruption: &plan.disruption }
+        Self {
+            components: &plan.changes,
+            machines: &plan.machines,
+            disruption: &plan.disruption,
+            software: &plan.software,
+        }
     }
 
     pub(crate) fn write(self, text: &mut Text) {
         change_lines(text, self.components, self.machines);
         disruption_lines(text, self.disruption);
+        super::software::plan_lines(text, self.software);
     }
 
     /// Adds the changes and the disruption report to the JSON object `fields`.
@@ -39,6 +47,7 @@ impl<'a> Changes<'a> {
         fields["changes"] = json!(self.components);
         fields["machines"] = json!(self.machines);
         fields["disruption"] = disruption_json(self.disruption);
+        fields["software"] = json!(self.software);
         fields
     }
 }
@@ -96,7 +105,10 @@ pub fn upgrade_text(pin_changes: &PinChanges, changes: Changes<'_>, opts: &Opts)
     }
     let mut text = Text::new(opts);
     text.heading("Available upgrades");
-    for (component, packages) in &pin_changes.packages {
+    let components = pin_changes.packages.iter().map(|(name, packages)| (name.to_string(), packages));
+    for (component, packages) in
+        components.chain(pin_changes.software.iter().map(|(name, packages)| (clean(name), packages)))
+    {
         for (package, (from, to)) in packages {
             let version = |version: &Option<String>| version.as_deref().map_or("none".to_owned(), clean);
             let line = format!("  {component}: {} {} -> {}", clean(package), version(from), version(to));
@@ -121,10 +133,16 @@ pub fn upgrade_json(pin_changes: &PinChanges, changes: Changes<'_>) -> Value {
             json!({ "component": component, "package": package, "from": from, "to": to })
         })
     });
+    let software = pin_changes.software.iter().flat_map(|(name, packages)| {
+        packages.iter().map(
+            move |(package, (from, to))| json!({ "name": name, "package": package, "from": from, "to": to }),
+        )
+    });
     let images =
         pin_changes.images.iter().map(|(site, (from, to))| json!({ "site": site, "from": from, "to": to }));
     let fields = json!({
         "packages": packages.collect::<Vec<_>>(),
+        "software_packages": software.collect::<Vec<_>>(),
         "images": images.collect::<Vec<_>>(),
         "replaced": pin_changes.replaced,
     });

@@ -60,7 +60,8 @@ pub fn event_line(event: &Event, started: Timestamp, opts: &Opts) -> Option<Stri
     Some(format!("{}{}", paint(opts.color, Tone::Dim, time), paint(opts.color, tone, rest)))
 }
 
-fn sentence(kind: &EventKind, at: Timestamp) -> Option<(Tone, String)> {
+/// Describes an event that happened at `at`. Returns `None` for events that text output omits.
+pub(crate) fn sentence(kind: &EventKind, at: Timestamp) -> Option<(Tone, String)> {
     let (tone, text) = match kind {
         EventKind::StepProgress { .. } | EventKind::StepActivity { is_update: true, .. } => return None,
         EventKind::StepActivity { id, message, .. } => (Tone::Dim, format!("{id}: {message}")),

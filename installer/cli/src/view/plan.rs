@@ -49,7 +49,15 @@ pub fn plan_text(forecast: &Forecast, changes: Changes<'_>, observed: &Observed,
         }
     }
     text.separate();
-    text.wrapped(0, &tracker.totals.summary(forecast));
+    let software = super::software::plan_summary(changes.software);
+    let is_converged = forecast.progress == Progress::Converged
+        && forecast.rounds.iter().all(|round| round.steps.is_empty());
+    if !is_converged || changes.software.is_empty() {
+        text.wrapped(0, &tracker.totals.summary(forecast));
+    }
+    if let Some(summary) = software {
+        text.wrapped(0, &format!("Software: {summary}."));
+    }
     text.out
 }
 

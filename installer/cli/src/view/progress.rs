@@ -18,11 +18,20 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use super::Opts;
 use super::events::event_line;
-use super::style::{fit, json_line, paint};
+use super::style::{Tone, fit, json_line, paint};
 use state::State;
 
 /// Above this node count, finished steps and nodes or components that come up get no line of their own.
 const VERBOSE_NODE_LIMIT: usize = 60;
+
+/// The status lines that a wide terminal shows after the `events` of a run.
+pub(crate) fn status_lines(events: &[Event]) -> Vec<(Tone, String)> {
+    let mut state = State::new(0);
+    for event in events {
+        state.record(event);
+    }
+    state.status_lines(usize::MAX)
+}
 
 /// Options of a [`HumanScreen`].
 pub struct ScreenOpts {

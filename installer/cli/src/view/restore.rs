@@ -29,6 +29,18 @@ pub fn restore_text(view: &RestorePreview<'_>, now: Timestamp) -> String {
     view.backups.iter().map(describe).collect::<String>() + &lost_masters_text(view) + &removals_text(view)
 }
 
+/// Describes which data the restore of releases replaces.
+pub fn release_restore_text(backups: &[Backup], now: Timestamp) -> String {
+    let describe = |Backup { name, component: release, taken_at, .. }: &Backup| {
+        let (at, age) = (utc(*taken_at), duration(now.since(*taken_at)));
+        format!("`{}` rolls the data of the release `{release}` back by {age}, to {at}.", clean(name))
+    };
+    let lines = backups.iter().map(describe).collect::<Vec<_>>().join("\n");
+    format!(
+        "{lines}\n  lost:    data written since then; no copy is kept\n  keeps:   etcd and all other releases\n\n"
+    )
+}
+
 fn rebootstrap_impact(component: &ComponentName) -> String {
     format!(
         "  lost:    all changes made in {component} since then, and all its node labels\n  stops:   all \
@@ -91,6 +103,7 @@ mod tests {
             cluster: "0123456789ab".parse().unwrap(),
             cluster_name: "demo".parse().unwrap(),
             component: component.parse().unwrap(),
+            chart: None,
             version: "1".to_owned(),
             node: "masters-1".parse().unwrap(),
             members: Vec::new(),

@@ -21,6 +21,7 @@ use super::{ClusterView, Opts};
 pub struct RunSummary<'a> {
     /// The last observed state of the cluster.
     pub cluster: ClusterView<'a>,
+    pub software: &'a castrum_engine::ops::SoftwareOutcome,
     pub events: &'a [Event],
     /// The blueprint path as the user typed it.
     pub blueprint: &'a str,
@@ -50,6 +51,7 @@ pub fn finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
         text.line("");
         text.out.push_str(&critical_lines(&timeline, opts));
     }
+    text.out.push_str(&super::software::releases_section(&finish.software.releases, opts));
     endpoint_section(&mut text, cluster);
     warning_section(&mut text, cluster, &all);
     let hint = |failure: &PlanFailure| {
@@ -61,6 +63,7 @@ pub fn finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
     wait_section(&mut text, "Still waiting", &waiting, MAX_SHOWN);
     log_sections(&mut text, cluster, &cluster.plan.blocked);
     failed_boot_sections(&mut text, finish.events, MAX_BOOTS_SHOWN);
+    text.out.push_str(&super::software::failures_text(&finish.software.failures, opts));
     text.heading("Next steps");
     let next = next_commands(finish, &all);
     let longest = next.iter().map(|(command, _)| command.len()).max().unwrap_or(0);
@@ -68,6 +71,15 @@ pub fn finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
         text.line(&format!("  {command:<longest$}  {purpose}"));
     }
     verdict(&mut text, cluster, finish.code);
+    for release in finish.software.releases.iter().filter(|_| finish.code == 0) {
+        if release.observed.as_ref().is_some_and(|found| !found.is_healthy()) {
+            let line = format!(
+                "But the unchanged release `{}` is not ready; see its pods and `castrum logs`.",
+                clean(&release.name)
+            );
+            text.styled(Tone::Warn, 2, &line);
+        }
+    }
     text.out
 }
 
@@ -221,6 +233,7 @@ fn exit_meaning(code: u8) -> &'static str {
         22 => "the platform did not come up",
         23 => "a health check did not pass",
         24 => "refused by a safety check",
+        25 => "the platform is healthy, but some software has failed",
         30 => "running, but some work has failed or is unconfirmed",
         40 => "timed out",
         64 => "the command line is not valid",

@@ -13,7 +13,8 @@ use unicode_width::UnicodeWidthStr as _;
 use super::Opts;
 
 /// The style of a piece of text. The text must also be clear without colour.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
 pub(crate) enum Tone {
     Plain,
     Good,

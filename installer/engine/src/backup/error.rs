@@ -19,6 +19,8 @@ pub enum BackupError {
     Node { node: NodeName, failure: Box<Failure> },
     #[error(transparent)]
     Script(#[from] ScriptError),
+    #[error("the {hook} hook of `{release}` failed: {reason}")]
+    Hook { release: String, hook: &'static str, reason: String },
     /// The node's output is malformed or does not match the snapshot header.
     #[error("received invalid backup data from {node}: {reason}")]
     InvalidOutput { node: NodeName, reason: String },
@@ -79,6 +81,10 @@ impl BackupError {
             }
             Self::Node { failure, .. } => return failure.hint.clone(),
             Self::Script(error) => &format!("{}; no partial backup was saved", error.hint()?),
+            Self::Hook { hook: "restore", .. } => {
+                "the release's data may be incomplete; remove the cause, and restore again"
+            }
+            Self::Hook { .. } => "check the release with `castrum status`, and try again",
             Self::InvalidOutput { .. } => "try again; no partial backup was saved",
             Self::Mismatch { .. } => {
                 "create a new backup or use an older one; this one would not restore the original data"

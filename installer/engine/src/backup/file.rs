@@ -69,6 +69,11 @@ impl<R: Read> BackupReader<R> {
         Ok(Self { metadata, path: path.to_owned(), snapshot })
     }
 
+    /// Expects `metadata` instead of the header's, for a file that was begun before its content was known.
+    pub(super) fn with_metadata(self, metadata: &Backup) -> Self {
+        Self { metadata: metadata.clone(), ..self }
+    }
+
     /// Passes the snapshot to `sink` chunk by chunk, then checks its size and digest against the metadata.
     pub(super) fn read_all(mut self, mut sink: impl FnMut(&[u8])) -> Result<Backup, BackupError> {
         let (mut buffer, mut checksum) = (Zeroizing::new(vec![0; 64 * 1024]), Checksum::new());
@@ -146,17 +151,17 @@ impl Checksum {
         self.hash.update(bytes);
     }
 
+    pub(super) fn finish(self) -> (u64, Digest) {
+        let mut digest = [0; 32];
+        digest.copy_from_slice(self.hash.finish().as_ref());
+        (self.size, Digest::from_bytes(digest))
+    }
+
     /// Compares the stream's size and SHA-256 with the metadata. The error describes the difference.
     pub(super) fn compare(self, metadata: &Backup) -> Result<(), String> {
         if self.size != metadata.size {
             return Err(format!("got {} bytes, expected {}", self.size, metadata.size));
         }
-        let mut digest = [0; 32];
-        digest.copy_from_slice(self.hash.finish().as_ref());
-        if Digest::from_bytes(digest) == metadata.sha256 {
-            Ok(())
-        } else {
-            Err("the SHA-256 digest differs".to_owned())
-        }
+        if self.finish().1 == metadata.sha256 { Ok(()) } else { Err("the SHA-256 digest differs".to_owned()) }
     }
 }

@@ -9,6 +9,7 @@
 
 mod error;
 mod file;
+mod release;
 mod script;
 mod snapshots;
 mod store;
@@ -29,6 +30,7 @@ use castrum_planner::observed::Observed;
 pub use error::BackupError;
 use file::{BackupReader, Checksum};
 pub use file::{BackupWriter, authenticate};
+pub(crate) use release::ReleaseHooks;
 use script::SnapshotHeader;
 pub use snapshots::Snapshots;
 pub use store::{BackupEntry, BackupStore};
@@ -70,6 +72,7 @@ impl BackupContext<'_> {
             cluster: self.desired.cluster.clone(),
             cluster_name: self.desired.name.clone(),
             component: component.clone(),
+            chart: None,
             version: running_version(&self.desired, &self.observed, &self.lock.pins, component, master.node),
             node: master.node.clone(),
             members: masters(&self.desired).cloned().collect(),
@@ -165,7 +168,7 @@ impl BackupContext<'_> {
 }
 
 /// Returns a backup name such as `etcd-20261126T233012Z`.
-fn backup_name(component: &ComponentName, at: Timestamp) -> String {
+pub(crate) fn backup_name(component: &ComponentName, at: Timestamp) -> String {
     let millis = i64::try_from(at.0).unwrap_or(i64::MAX);
     let at = jiff::Timestamp::from_millisecond(millis).unwrap_or_default();
     format!("{component}-{}", at.strftime("%Y%m%dT%H%M%SZ"))

@@ -22,6 +22,7 @@ pub(crate) fn sample_metadata(name: &str, bytes: &[u8]) -> Backup {
         cluster: "0123456789ab".parse().expect("an id"),
         cluster_name: "demo".parse().expect("a name"),
         component: "etcd".parse().expect("a name"),
+        chart: None,
         version: "3".to_owned(),
         node: "masters-1".parse().expect("a name"),
         members: Vec::new(),

@@ -13,6 +13,8 @@ use crate::state::StateError;
 pub enum IssueError {
     #[error("failed to generate random bytes")]
     Random,
+    #[error("{0}")]
+    ProvidedSecret(String),
     #[error("the signing key in the keyring is not an Ed25519 key")]
     SigningKey,
     #[error("the CA in the keyring is not usable")]

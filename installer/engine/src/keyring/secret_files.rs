@@ -1,6 +1,7 @@
 //! Creates the secret files of a manifest's components, and encrypts them for the manifest's node.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 
 use base64::Engine as _;
@@ -8,6 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use castrum_model::manifest::Manifest;
 use castrum_model::names::Role;
 use castrum_model::secrets::{SECRETS_DIR, SEEDS_FILE, Sealed, SecretFiles, SecretType};
+use castrum_provider::SecretRef;
 use hpke::aead::ChaCha20Poly1305;
 use hpke::kdf::HkdfSha256;
 use hpke::kem::DhP256HkdfSha256;
@@ -28,6 +30,8 @@ type Files = BTreeMap<String, Zeroizing<String>>;
 /// Adds secret files to manifests. It derives each CA once, however many manifests use it.
 pub(super) struct Sealer<'a> {
     keyring: &'a Keyring,
+    /// The directory at which the relative paths of the user's secrets start.
+    base_dir: &'a Path,
     now: u64,
     rng: &'a dyn SecureRandom,
     authorities: BTreeMap<String, Authority>,
@@ -35,8 +39,8 @@ pub(super) struct Sealer<'a> {
 }
 
 impl<'a> Sealer<'a> {
-    pub(super) fn new(keyring: &'a Keyring, now: u64, rng: &'a dyn SecureRandom) -> Self {
-        Self { keyring, now, rng, authorities: BTreeMap::new(), trust_bundles: BTreeMap::new() }
+    pub(super) fn new(keyring: &'a Keyring, base_dir: &'a Path, now: u64, rng: &'a dyn SecureRandom) -> Self {
+        Self { keyring, base_dir, now, rng, authorities: BTreeMap::new(), trust_bundles: BTreeMap::new() }
     }
 
     /// Returns `manifest` with newly issued files in `sealed`, for each component that has `secrets`.
@@ -103,6 +107,14 @@ impl<'a> Sealer<'a> {
                     );
                 }
             }
+        }
+        for (name, provided) in &wanted.provided {
+            let source = SecretRef::try_from(provided.reference.clone())
+                .map_err(|error| IssueError::ProvidedSecret(error.to_string()))?;
+            let secret = source
+                .resolve(self.base_dir)
+                .map_err(|failure| IssueError::ProvidedSecret(failure.message))?;
+            add(format!("{name}.secret"), secret.expose().to_owned());
         }
         if role == Role::Master {
             files.insert(SEEDS_FILE.to_owned(), serde_json::to_string(seeds).map_err(encode_error)?.into());

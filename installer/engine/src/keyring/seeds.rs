@@ -85,6 +85,11 @@ impl Seeds {
         std::iter::once(self.active).chain(others).map(|index| &self.all[index])
     }
 
+    /// The generated password `name`: 128 bits in hexadecimal. It comes from the first seed, so no rotation changes it.
+    pub fn password(&self, name: &str) -> String {
+        Digest::from_bytes(*self.all[0].derive(&format!("password {name}"))).as_str()[..32].to_owned()
+    }
+
     /// A public identifier of the active seed.
     pub fn active_id(&self) -> Digest {
         self.active().id()

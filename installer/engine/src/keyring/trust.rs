@@ -43,13 +43,27 @@ pub struct Trust {
     keys: RwLock<Arc<PublicKeys>>,
     tls: OnceLock<ClientTls>,
     authorized_keys: Vec<String>,
+    base_dir: std::path::PathBuf,
 }
 
 impl Trust {
     /// Opens the keyring. New nodes accept SSH logins with `authorized_keys` in addition to Castrum's key.
     pub fn open(file: KeyringFile, authorized_keys: Vec<String>) -> Result<Self, KeyringError> {
         let keys = RwLock::new(Arc::new(file.open()?.keys()?));
-        Ok(Self { file, rng: SystemRandom::new(), keys, tls: OnceLock::new(), authorized_keys })
+        Ok(Self {
+            file,
+            rng: SystemRandom::new(),
+            keys,
+            tls: OnceLock::new(),
+            authorized_keys,
+            base_dir: ".".into(),
+        })
+    }
+
+    /// Sets the directory at which the relative paths of the user's secrets start.
+    #[must_use]
+    pub fn with_base_dir(self, base_dir: &std::path::Path) -> Self {
+        Self { base_dir: base_dir.to_owned(), ..self }
     }
 
     /// Reads and decrypts the current keyring.
@@ -207,7 +221,7 @@ impl Trust {
     /// Adds the secret files of each manifest's components, encrypted for its node, and signs the manifest.
     pub fn sign(&self, publications: &[Publication]) -> Result<Vec<SignedManifest>, KeyringError> {
         let keyring = self.file.open()?;
-        let mut sealer = Sealer::new(&keyring, unix_seconds(), &self.rng);
+        let mut sealer = Sealer::new(&keyring, &self.base_dir, unix_seconds(), &self.rng);
         let sign = |publication: &Publication| {
             let manifest = sealer.seal(&publication.manifest)?;
             let text = serde_json::to_string(&manifest).unwrap_or_default();

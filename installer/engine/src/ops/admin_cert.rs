@@ -6,6 +6,7 @@ use std::path::Path;
 use castrum_model::trust::node_dns;
 use castrum_planner::lock::Lock;
 use castrum_planner::observed::Observed;
+use castrum_provider::NodeEndpoint;
 use ring::rand::SystemRandom;
 use serde::Serialize;
 
@@ -91,8 +92,11 @@ pub(super) fn expiry(certificate: &IssuedCertificate) -> Result<jiff::Timestamp,
     jiff::Timestamp::from_second(certificate.not_after.cast_signed()).with_class(ErrorClass::Other)
 }
 
-/// The routers of all masters that have an address. Empty if the stack has no router, or it is disabled.
-async fn routers(context: &Context, lock: &Lock) -> Result<Vec<Router>, Error> {
+/// Each master that has an address, with the port of its router. Empty if the stack has no router, or it is disabled.
+pub(super) async fn router_endpoints(
+    context: &Context,
+    lock: &Lock,
+) -> Result<Vec<(NodeEndpoint, u16)>, Error> {
     let component = context.stack.components.iter().find(|(name, _)| ROUTER_NAMES.contains(&name.as_str()));
     let Some(port) = component.and_then(|(_, router)| router.ports.first()).map(|port| port.number) else {
         return Ok(Vec::new());
@@ -100,7 +104,11 @@ async fn routers(context: &Context, lock: &Lock) -> Result<Vec<Router>, Error> {
     let (sites, desired) = context.resolve(Some(lock.clone())).await?;
     let observed = Observed { resources: sites.observe().await.resources, ..Observed::default() };
     let masters = desired.masters().filter_map(|(name, node)| reach(name, node, &desired, &observed));
-    let routers = masters.map(|master| {
+    Ok(masters.map(|master| (master, port)).collect())
+}
+
+async fn routers(context: &Context, lock: &Lock) -> Result<Vec<Router>, Error> {
+    let routers = router_endpoints(context, lock).await?.into_iter().map(|(master, port)| {
         if master.address == master.peer.address {
             let url = format!("https://{}", SocketAddr::new(master.address, port));
             return Router { url, resolve: None };

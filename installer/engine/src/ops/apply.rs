@@ -1,17 +1,21 @@
 //! `plan` and `apply`, and the sequence that every change to a cluster shares: preview, safety checks, approval, backup, pinning
 //! and the reconcile loop.
 
+use std::path::PathBuf;
+
 use castrum_planner::change::{
     Change, DeployedVersions, begin_decommissions, begin_rollout, forget_deleted_nodes, to_back_up,
 };
 use castrum_planner::desired::Desired;
 use castrum_planner::event::Event;
-use castrum_planner::lock::{Lock, StateChange, machine_configs};
+use castrum_planner::lock::{Lock, SoftwarePins, StateChange, machine_configs};
 use castrum_planner::plan::Progress;
 use ring::rand::SystemRandom;
 
 use super::backup::back_up_all;
+use super::blueprint_edit::BlueprintEdit;
 use super::boot::report_failed_boots;
+use super::bundle::OfflineBundle;
 use super::context::{Context, lock_with_placeholders};
 use super::environment::{is_simulated, lock_with_local_agent, pin_artifacts, run_fleet};
 use super::error::{Error, ErrorClass};
@@ -25,6 +29,8 @@ use super::safeguards::{
 };
 use super::saved_plan::{SavedPlan, plan_digest};
 use super::site_preflight::{NewImages, is_cloud, preflight};
+use super::software::{Software, SoftwareOutcome};
+use super::stack_secrets::pin_secrets;
 use crate::backup::BackupStore;
 use crate::fleet::ManifestSyncScope;
 use crate::keyring::trust::unix_seconds;
@@ -39,22 +45,35 @@ pub struct ApplyOptions {
     pub retry: bool,
     /// The saved plan to apply. The operation fails if the current plan differs from it.
     pub saved: Option<SavedPlan>,
+    /// Delete the volumes of the releases that are uninstalled.
+    pub delete_volumes: bool,
+    /// The offline bundle to take all pins and files from.
+    pub bundle: Option<PathBuf>,
 }
 
 /// The result of applying a blueprint.
 pub struct ApplyResult {
     pub run: RunResult,
+    pub software: SoftwareOutcome,
     pub desired: Desired,
     /// The lock file after the run.
     pub lock: Lock,
     pub events: Vec<Event>,
 }
 
-/// Computes what [`apply`] would do; `retry` is as in [`ApplyOptions`]. An unsafe plan is returned too, so that it can be shown:
+/// Computes what [`apply`] would do. An unsafe plan is returned too, so that it can be shown:
 /// see [`PlanReport::check`].
-pub async fn plan(context: &Context, frontend: &dyn Frontend, retry: bool) -> Result<PlanReport, Error> {
-    let lock = lock_with_local_agent(context)?;
-    let preview = checked_preview(context, frontend, lock.as_ref(), retry).await?;
+pub async fn plan(
+    context: &Context,
+    frontend: &dyn Frontend,
+    options: &ApplyOptions,
+) -> Result<PlanReport, Error> {
+    let lock = match &options.bundle {
+        Some(path) => Some(OfflineBundle::load(context, path).await?.next_lock(context, frontend)?),
+        None => lock_with_local_agent(context)?,
+    };
+    let software = Software::load(context, software_pins(lock.as_ref())).await?;
+    let preview = checked_preview(context, frontend, lock.as_ref(), options.retry).await?;
     warn_without_keyring(context, frontend, &preview.observed)?;
     let plan = preview.plan(context, lock.as_ref())?;
     frontend.note(&context.release_mismatch_notes(lock.as_ref()));
@@ -65,7 +84,12 @@ pub async fn plan(context: &Context, frontend: &dyn Frontend, retry: bool) -> Re
             ));
         }
     }
-    Ok(PlanReport { preflight: preview.cloud_preflight().await, ..plan })
+    let software = software.plan(context, frontend, &preview, options.delete_volumes).await?;
+    Ok(PlanReport { software, preflight: preview.cloud_preflight().await, ..plan })
+}
+
+fn software_pins(lock: Option<&Lock>) -> SoftwarePins {
+    lock.map(|lock| lock.pins.software.clone()).unwrap_or_default()
 }
 
 /// Makes the cluster match its blueprint.
@@ -75,7 +99,14 @@ pub async fn apply(
     options: ApplyOptions,
 ) -> Result<ApplyResult, Error> {
     let operation = Operation::begin(context, frontend, "apply")?;
-    converge(&operation, Request { options, ..Request::default() }).await
+    let (mut bundle, mut next) = (None, None);
+    if let Some(path) = &options.bundle {
+        let loaded = OfflineBundle::load(context, path).await?;
+        loaded.import_node_image(context)?;
+        next = Some(loaded.next_lock(context, frontend)?);
+        bundle = Some(loaded);
+    }
+    converge(&operation, Request { options, next, bundle: bundle.as_ref(), ..Request::default() }).await
 }
 
 /// The options of [`converge`]. The default is a plain `apply`.
@@ -83,18 +114,15 @@ pub async fn apply(
 pub(super) struct Request<'a> {
     /// Whether the user has already approved the operation, so that the plan needs no confirmation.
     pub(super) approved: bool,
+    /// Whether to leave the releases and their pins alone, as a repair of the platform must.
+    pub(super) skip_software: bool,
     pub(super) options: ApplyOptions,
     /// A changed lock file, which is written only after approval.
     pub(super) next: Option<Lock>,
     /// A change to the blueprint file, which is written only after approval.
-    pub(super) edit: Option<Edit<'a>>,
-}
-
-/// A change to the blueprint file.
-pub(super) struct Edit<'a> {
-    /// The content that the change is based on. If the file differs by then, the operation fails.
-    pub(super) from: &'a [u8],
-    pub(super) to: &'a str,
+    pub(super) edit: Option<&'a BlueprintEdit>,
+    /// The offline bundle whose pins are in `next`.
+    pub(super) bundle: Option<&'a OfflineBundle>,
 }
 
 /// Observes the cluster. Refuses site renames, range overlaps, changed fixed settings and invalid masters.
@@ -107,7 +135,11 @@ async fn checked_preview(
     if let Some(lock) = lock {
         context.stack_version(&lock.pins)?;
     }
-    let mut preview = preview(context, frontend, lock.cloned()).await?;
+    let mut current = lock.cloned();
+    if let Some(current) = &mut current {
+        pin_secrets(context, &mut current.pins)?;
+    }
+    let mut preview = preview(context, frontend, current).await?;
     if retry {
         preview.desired = preview.desired.with_retries(&preview.observed);
     }
@@ -120,15 +152,26 @@ async fn checked_preview(
 
 /// Plans, checks the plan, asks for approval, and reconciles until the cluster matches the blueprint.
 pub(super) async fn converge(operation: &Operation<'_>, request: Request<'_>) -> Result<ApplyResult, Error> {
+    // The future takes about 16 KiB, which the future of every caller would otherwise contain.
+    Box::pin(plan_and_reconcile(operation, request)).await
+}
+
+async fn plan_and_reconcile(operation: &Operation<'_>, request: Request<'_>) -> Result<ApplyResult, Error> {
     let (context, frontend) = (operation.context, operation.frontend);
-    let Request { approved, options, next, edit } = request;
+    let Request { approved, skip_software, options, next, edit, bundle } = request;
     let retry = options.retry || options.saved.as_ref().is_some_and(|saved| saved.retry);
+    let delete_volumes = options.saved.as_ref().map_or(options.delete_volumes, |saved| saved.delete_volumes);
     let blueprint = context.project.blueprint_path();
     let lock = if next.is_some() { next.clone() } else { lock_with_local_agent(context)? };
+    let mut software =
+        if skip_software { None } else { Some(Software::load(context, software_pins(lock.as_ref())).await?) };
     let preview = checked_preview(context, frontend, lock.as_ref(), retry).await?;
     preview.refuse_without_masters(lock.as_ref())?;
-    let plan = preview.plan(context, lock.as_ref())?;
-    let current_digest = || plan_digest(&context.project, &plan.forecast).ok();
+    let mut plan = preview.plan(context, lock.as_ref())?;
+    if let Some(software) = &software {
+        plan.software = software.plan(context, frontend, &preview, delete_volumes).await?;
+    }
+    let current_digest = || plan_digest(&context.project, &plan).ok();
     if options.saved.is_some_and(|saved| current_digest() != Some(saved.digest)) {
         let text = "the saved plan is stale: the blueprint, the lock file or the cluster has changed";
         return Err(Error::new(ErrorClass::Stale, text)
@@ -139,8 +182,10 @@ pub(super) async fn converge(operation: &Operation<'_>, request: Request<'_>) ->
     let images = preflight(&preview).await?;
     refuse_without_keyring(context, &preview.observed)?;
     // Also ask for approval if the forecast ends in a wait, because unlisted steps may follow it.
-    let may_change =
-        plan.has_steps() || plan.forecast.progress == Progress::Pending || !plan.blocked_removals.is_empty();
+    let may_change = plan.has_steps()
+        || plan.forecast.progress == Progress::Pending
+        || !plan.blocked_removals.is_empty()
+        || !plan.software.is_empty();
     if may_change {
         frontend.report(Report::Plan { plan: &plan, for_approval: !approved });
     }
@@ -152,23 +197,48 @@ pub(super) async fn converge(operation: &Operation<'_>, request: Request<'_>) ->
         frontend.confirm(Confirmation::Apply)?;
     }
     if let Some(edit) = edit {
-        if read_blueprint(blueprint)? != edit.from {
+        if read_blueprint(blueprint)? != edit.before.as_bytes() {
             let text = "the blueprint was modified while this command was running; nothing was changed";
             return Err(Error::new(ErrorClass::Stale, text).hint("run the same command again"));
         }
-        write_blueprint(blueprint, edit.to)?;
+        write_blueprint(blueprint, &edit.after)?;
     }
     let next = back_up_before(context, frontend, next, &plan.changes, &plan.deployed_versions).await?;
-    let (engine, desired, lock) = start(operation, preview, &plan.deployed_versions, next, images).await?;
+    let (engine, desired, lock) =
+        start(operation, preview, &plan.deployed_versions, next, images, software.as_mut(), bundle.is_some())
+            .await?;
     let outcome = operation.run(&engine, engine.converge(desired.clone())).await??;
     record_outcome(context, &desired, &engine.sites, &outcome)?;
     operation.run(&engine, report_failed_boots(&engine, &desired, &outcome)).await?;
-    let failure = classify(&outcome, &desired);
+    let mut failure = classify(&outcome, &desired);
+    let mut installed = SoftwareOutcome::default();
+    if let Some(software) = software.filter(|_| matches!(failure, None | Some(ErrorClass::Partial))) {
+        let install = async {
+            if let Some(bundle) = bundle
+                && let Err(error) = bundle.push_images(context, frontend, &engine.events).await
+            {
+                return SoftwareOutcome { failures: vec![error], ..SoftwareOutcome::default() };
+            }
+            software.apply(operation, &engine, &plan.software).await
+        };
+        installed = operation.run(&engine, Box::pin(install)).await?;
+        if engine.cancel.is_set() && !plan.software.is_empty() {
+            failure = Some(ErrorClass::Interrupted);
+        } else if !installed.failures.is_empty() {
+            failure.get_or_insert(ErrorClass::Software);
+        }
+    }
     let run = RunResult::finish(&engine, outcome, failure);
     let (events, _) = read_journal(&context.project.journal_path()).unwrap_or_default();
     // The run may have changed the lock file.
     let lock = context.lock().ok().flatten().unwrap_or(lock);
-    Ok(ApplyResult { run, desired, lock, events: runs(events).pop().unwrap_or_default() })
+    Ok(ApplyResult {
+        run,
+        software: installed,
+        desired,
+        lock,
+        events: runs(events).pop().unwrap_or_default(),
+    })
 }
 
 /// Starts the run: creates the keyring if it is missing, pins what is unpinned, and builds the engine.
@@ -178,6 +248,8 @@ async fn start(
     deployed: &DeployedVersions,
     next: Option<Lock>,
     images: NewImages,
+    software: Option<&mut Software>,
+    has_bundle: bool,
 ) -> Result<(Engine, Desired, Lock), Error> {
     let context = operation.context;
     let (project, removals) = (&context.project, preview.removals());
@@ -187,11 +259,19 @@ async fn start(
     lock.pins.pin_sites(&context.blueprint, &preview.observed);
     project.write_lock(&lock)?;
     context.keyring(&lock.pins.cluster_id)?.open_or_create(unix_seconds(), &SystemRandom::new())?;
+    pin_secrets(context, &mut lock.pins)?;
     let trust = context.trust(&lock.pins.cluster_id)?;
     let events = operation.start_run(&lock.pins.cluster_id, &preview.clock)?;
     lock.pins.images.extend(images);
     pin_images(&preview.sites, &mut lock.pins).await?;
-    pin_artifacts(context, &mut lock, &events).await?;
+    // A bundle has pinned everything, including its own node agent.
+    if !has_bundle {
+        pin_artifacts(context, &mut lock, &events).await?;
+    }
+    if let Some(software) = software {
+        software.pin_images(context, &events).await?;
+        software.record(context, &mut lock.pins);
+    }
     let configs = context.component_configs(&lock);
     // Check the changes again, because the versions of newly pinned packages were unknown in the preview.
     let changes = context.changes(Some(&lock), &configs, deployed);

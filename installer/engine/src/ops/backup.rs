@@ -1,4 +1,4 @@
-//! Takes, lists and verifies backups of the cluster's replicated stores, such as etcd.
+//! Takes, lists and verifies backups of the cluster's replicated stores, such as etcd, and of its releases.
 
 use std::path::Path;
 
@@ -12,6 +12,7 @@ use super::error::Error;
 use super::frontend::Frontend;
 use super::operation::Operation;
 use super::preview::{Preview, preview};
+use super::software_backup::{back_up_releases, verify_release};
 use crate::backup::{BackupContext, BackupEntry, BackupStore};
 use crate::clock::SystemClock;
 
@@ -19,9 +20,9 @@ use crate::clock::SystemClock;
 pub struct BackupOptions<'a> {
     /// The directory to write to. `None` stores the backups with the project's state.
     pub directory: Option<&'a Path>,
-    /// How many backups of each component to keep. `None` keeps all.
+    /// How many backups of each component and release to keep. `None` keeps all.
     pub keep: Option<u32>,
-    /// Test each backup by restoring it into a scratch directory on a master.
+    /// Test each backup by restoring it beside the live data.
     pub verify: bool,
 }
 
@@ -32,13 +33,13 @@ pub struct BackupList {
 }
 
 impl BackupList {
-    fn new(store: &BackupStore, backups: Vec<Backup>) -> Self {
+    pub(super) fn new(store: &BackupStore, backups: Vec<Backup>) -> Self {
         let listed = |backup: Backup| BackupEntry { name: backup.name.clone(), metadata: Ok(backup) };
         Self { store: store.name(), backups: backups.into_iter().map(listed).collect() }
     }
 }
 
-/// Backs up every component that supports it, then prunes to `options.keep` backups each. Cancel-safe.
+/// Backs up every component and release that supports it, then prunes to `options.keep` backups each. Cancel-safe.
 pub async fn take_backups(
     context: &Context,
     frontend: &dyn Frontend,
@@ -47,7 +48,24 @@ pub async fn take_backups(
     let lock = require_data(context)?;
     let _operation = Operation::begin(context, frontend, "backup")?;
     let store = BackupStore::for_project(&context.project, options.directory);
-    let created = back_up_all(context, frontend, lock, &store, options.verify).await?;
+    let mut created = back_up_all(context, frontend, lock, &store, options.verify).await?;
+    let mut failures = Vec::new();
+    for result in back_up_releases(context, frontend, &store, options.verify)
+        .await
+        .unwrap_or_else(|error| vec![Err(error)])
+    {
+        match result {
+            Ok(backup) => created.push(backup),
+            Err(error) => failures.push(error),
+        }
+    }
+    if let Some(first) = failures.first() {
+        let saved = created.iter().map(|backup| backup.name.as_str()).collect::<Vec<_>>().join(", ");
+        let error =
+            Error::other(format!("failed to back up some releases; only these backups were saved: {saved}"));
+        let causes = failures.iter().map(|failure| failure.lines().join(": ")).collect();
+        return Err(Error { causes, ..error.with_hints(first.hints.clone()) });
+    }
     if let Some(keep) = options.keep {
         // Reread the lock file, which names the backups that a pending restore still needs.
         remove_surplus(frontend, &context.existing_lock()?, &store, keep)?;
@@ -61,7 +79,7 @@ pub fn list_backups(context: &Context, directory: Option<&Path>) -> Result<Backu
     Ok(BackupList { backups: store.list()?, store: store.name() })
 }
 
-/// Test-restores the named backups (default: each component's newest) on a master, until one fails.
+/// Test-restores the named backups (default: the newest of each component and declared release), until one fails.
 pub async fn verify_backups(
     context: &Context,
     frontend: &dyn Frontend,
@@ -70,28 +88,41 @@ pub async fn verify_backups(
 ) -> Result<BackupList, Error> {
     let lock = require_data(context)?;
     let store = BackupStore::for_project(&context.project, directory);
-    let names = if names.is_empty() { newest(&lock, &store)? } else { names.to_vec() };
+    let names = if names.is_empty() {
+        newest(context, &lock, &store)?.into_iter().map(|backup| backup.name).collect()
+    } else {
+        names.to_vec()
+    };
+    if names.is_empty() {
+        let text = format!("there is no backup of this cluster in `{}`", store.name());
+        return Err(Error::other(text).hint("create one with `castrum backup`"));
+    }
     let cluster = backup_context(context, frontend, lock, &store).await?;
     let mut verified = Vec::new();
     for name in names {
-        verified.push(cluster.verify(&name).await?);
+        let backup = store.metadata(&name)?;
+        if backup.chart.is_some() {
+            verify_release(context, frontend, &store, &backup).await?;
+        } else {
+            cluster.verify(&name).await?;
+        }
+        verified.push(backup);
     }
     Ok(BackupList::new(&store, verified))
 }
 
-/// The name of this cluster's newest readable backup of each component. Fails if there is none at all.
-fn newest(lock: &Lock, store: &BackupStore) -> Result<Vec<String>, Error> {
+/// This cluster's newest readable backup of each component, and of each release that the blueprint declares.
+pub(super) fn newest(context: &Context, lock: &Lock, store: &BackupStore) -> Result<Vec<Backup>, Error> {
     let (all, cluster) = (readable_backups(store)?, &lock.pins.cluster_id);
     let older = surplus(&all, cluster, 1);
-    let newest = all
+    let is_declared = |backup: &Backup| {
+        backup.chart.is_none() || context.blueprint.software.contains_key(backup.component.as_str())
+    };
+    Ok(all
         .iter()
-        .filter(|backup| backup.cluster == *cluster && older.iter().all(|old| old.name != backup.name));
-    let newest: Vec<String> = newest.map(|backup| backup.name.clone()).collect();
-    if newest.is_empty() {
-        let text = format!("there is no backup of this cluster in `{}`", store.name());
-        return Err(Error::other(text).hint("create one with `castrum backup`"));
-    }
-    Ok(newest)
+        .filter(|backup| backup.cluster == *cluster && is_declared(backup) && !older.contains(backup))
+        .cloned()
+        .collect())
 }
 
 /// Removes all but the newest `keep` backups of each component, except those that a pending restore needs.

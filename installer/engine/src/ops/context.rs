@@ -22,12 +22,13 @@ use castrum_planner::lock::{
 use super::error::{Error, ErrorClass, WithClass as _};
 use super::files::read_blueprint;
 use super::site_networks::complete_node_ranges;
-use super::validation;
+use super::{software_validation, validation};
 use crate::fleet::Bastions;
 use crate::keyring::trust::Trust;
 use crate::keyring::{KeyringFile, Unlock, storage_of};
 use crate::pin::PinError;
 use crate::reconcile::Sites;
+use crate::software::sources::Charts;
 use crate::state::{Project, is_stream};
 
 /// A validated blueprint with its stack and project.
@@ -39,12 +40,15 @@ pub struct Context {
     /// The stack's files and the scripts of the blueprint's custom checks.
     files: StackFiles,
     pub stack: Stack,
+    /// The charts of the releases, except those that must be downloaded.
+    pub(super) charts: Charts,
     /// The blueprint's warnings, rendered as text.
     pub warnings: String,
     /// Every warning, including those about sites whose provider could not validate their settings.
     pub findings: Findings,
     document: Document,
     pub(super) bastions: OnceLock<Bastions>,
+    pub(super) is_observer: bool,
 }
 
 impl Context {
@@ -97,7 +101,7 @@ impl Context {
         let project = Project::for_blueprint(if is_stream(path) { Path::new("-") } else { path });
         let document = read(&path.display().to_string(), bytes);
         let checked = check::check(&document).map_err(Error::invalid)?;
-        let (mut blueprint, warnings) = (checked.blueprint, checked.warnings.render());
+        let mut blueprint = checked.blueprint;
         let base_dir = std::path::absolute(project.dir().join(".")).with_class(ErrorClass::Other)?;
         resolve_image_paths(&mut blueprint, &base_dir);
         let mut files = stack_files(&document, &blueprint, &project)?;
@@ -105,7 +109,11 @@ impl Context {
         let stack = stack.and_then(|stack| stack.with_checks(&blueprint.checks));
         let stack = stack.with_class(ErrorClass::InvalidBlueprint)?;
         files.append(&mut custom_check_scripts(&document, &blueprint, project.dir())?);
-        let (problems, answers) = validation::check(&blueprint, &stack);
+        let (mut problems, answers) = validation::check(&blueprint, &stack);
+        let mut software_problems = Vec::new();
+        let charts = software_validation::check(&blueprint, &stack, &base_dir, &mut software_problems);
+        let warnings = checked.warnings.render() + &document.findings_with(&software_problems).render();
+        problems.extend(software_problems);
         complete_node_ranges(&mut blueprint, &answers);
         let mut findings = document.findings_with(&problems);
         findings.list.extend(checked.warnings.list);
@@ -120,15 +128,23 @@ impl Context {
             base_dir,
             files,
             stack,
+            charts,
             warnings,
             findings,
             document,
             bastions: OnceLock::new(),
+            is_observer: false,
         };
         // Parse every template now, so that a syntax error is found before anything is created.
         let lock = lock_with_placeholders(&context, None);
         renderer(&context.blueprint, &context.stack, &lock).with_class(ErrorClass::InvalidBlueprint)?;
         Ok(context)
+    }
+
+    /// For observing a cluster while another command may be changing it: simulated sites do not save their state.
+    #[must_use]
+    pub fn observer(self) -> Self {
+        Self { is_observer: true, ..self }
     }
 
     /// The lock file; `None` if nothing was ever applied.
@@ -226,11 +242,17 @@ impl Context {
 
     /// Opens the keyring, which must exist.
     pub(super) fn trust(&self, cluster: &ClusterId) -> Result<Arc<Trust>, Error> {
-        Ok(Arc::new(Trust::open(self.keyring(cluster)?, self.blueprint.access.authorized_keys.clone())?))
+        let trust = Trust::open(self.keyring(cluster)?, self.blueprint.access.authorized_keys.clone())?;
+        Ok(Arc::new(trust.with_base_dir(&self.base_dir)))
     }
 
     pub(super) fn has_keyring(&self) -> Result<bool, Error> {
         Ok(storage_of(&self.project)?.exists()?)
+    }
+
+    /// Adds a problem with `Code::Advice` to `findings`.
+    pub(super) fn warn(&mut self, problem: Problem) {
+        self.findings.list.extend(self.document.findings_with(&[problem]).list);
     }
 
     /// Builds an invalid-blueprint error that shows the source position of each problem.

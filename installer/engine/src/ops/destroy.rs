@@ -30,6 +30,13 @@ pub async fn destroy(context: &Context, frontend: &dyn Frontend) -> Result<Optio
             frontend.note(&format!("warning: removing `{path}` {}\n", clean(&warning)));
         }
     }
+    let releases: Vec<_> = lock.pins.software.charts.keys().map(ToString::to_string).collect();
+    if !releases.is_empty() && !inventory.resources.is_empty() {
+        frontend.note(&format!(
+            "warning: these releases and their volumes are deleted with the machines: {}\n",
+            releases.join(", ")
+        ));
+    }
     frontend.confirm(Confirmation::Destroy(&context.blueprint.name))?;
     let events = operation.start_run(&lock.pins.cluster_id, &clock)?;
     let sites = sites.removing_only(&inventory.resources.into_keys().collect());

@@ -6,6 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use castrum_artifacts::Cache;
+use castrum_config::blueprint::Blueprint;
+use castrum_config::check::check;
+use castrum_config::document::read;
 use castrum_planner::lock::{Lock, upgrade_pins};
 use castrum_provider::{Clock, Fleet};
 use tokio::runtime::{Builder, Runtime};
@@ -20,16 +23,28 @@ use crate::fleet::{FleetOptions, ManifestSyncScope, RealFleet};
 use crate::keyring::trust::Trust;
 use crate::pin::{changed_archives, local_agent, pin};
 use crate::reconcile::{Noop, Sites};
+use crate::state::{is_stream, read_blueprint};
 
 /// Whether any site uses the `sim` provider. Simulated nodes hold no data and accept no SSH logins.
 pub(super) fn is_simulated(context: &Context) -> bool {
-    context.blueprint.sites.values().any(|site| site.provider == SIM)
+    has_simulated_site(&context.blueprint)
+}
+
+fn has_simulated_site(blueprint: &Blueprint) -> bool {
+    blueprint.sites.values().any(|site| site.provider == SIM)
 }
 
 /// Builds the Tokio runtime for the blueprint at `path`. It uses virtual time if a site is simulated.
 pub fn runtime_for_blueprint(path: &Path) -> Result<Runtime, Error> {
-    // Ignore a load error here, because the operation reports it later.
-    runtime(Context::load(path).is_ok_and(|context| is_simulated(&context)))
+    // Ignore errors here, because the operation reports them later.
+    let bytes = if is_stream(path) { None } else { read_blueprint(path).ok() };
+    let checked = bytes.and_then(|bytes| check(&read("", &bytes)).ok());
+    runtime(checked.is_some_and(|checked| has_simulated_site(&checked.blueprint)))
+}
+
+/// Like [`runtime_for_blueprint`], for a blueprint that is already loaded.
+pub fn runtime_for_context(context: &Context) -> Result<Runtime, Error> {
+    runtime(is_simulated(context))
 }
 
 /// Builds the Tokio runtime for an operation without a blueprint. The `sim` provider gets virtual time.

@@ -35,6 +35,8 @@ pub enum ErrorClass {
     Health = 23,
     /// A safety check refused the operation.
     Refused = 24,
+    /// The platform is healthy, but a release could not be installed, upgraded or removed.
+    Software = 25,
     /// Some steps failed but most masters are healthy, or a destroy, recover, cordon or drain is incomplete.
     Partial = 30,
     /// A timeout expired.
@@ -69,15 +71,15 @@ impl Error {
         Self { class, message: message.into(), causes: Vec::new(), hints: Vec::new(), findings: None }
     }
 
-    pub(super) fn other(message: impl Into<String>) -> Self {
+    pub(crate) fn other(message: impl Into<String>) -> Self {
         Self::new(ErrorClass::Other, message)
     }
 
-    pub(super) fn refused(message: impl Into<String>) -> Self {
+    pub(crate) fn refused(message: impl Into<String>) -> Self {
         Self::new(ErrorClass::Refused, message)
     }
 
-    pub(super) fn usage(message: impl Into<String>) -> Self {
+    pub(crate) fn usage(message: impl Into<String>) -> Self {
         Self::new(ErrorClass::Usage, message)
     }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use castrum_model::names::{ClusterName, NodeName, ResourcePath, Timestamp};
+use castrum_planner::backup::Backup;
 use castrum_planner::change::Change;
 use castrum_planner::lock::Lock;
 use castrum_planner::observed::Observed;
@@ -97,6 +98,11 @@ pub enum Confirmation<'a> {
         preview: &'a RestorePreview<'a>,
         /// Pending changes that are applied together with the restore.
         changes: &'a [Change],
+    },
+    /// Replace the data of running releases with backups.
+    RestoreReleases {
+        cluster: &'a ClusterName,
+        backups: &'a [Backup],
     },
     /// Run the conformance suite, which creates and deletes machines, against the named provider.
     CheckProvider(&'a str),

@@ -67,7 +67,7 @@ pub async fn rotate_keys(context: &Context, frontend: &dyn Frontend) -> Result<A
         changes: &plan.changes,
     })?;
     trust.begin_rotation()?;
-    converge(&operation, Request { approved: true, ..Request::default() }).await
+    converge(&operation, Request { approved: true, skip_software: true, ..Request::default() }).await
 }
 
 /// Encrypts the keyring and future backups with a new passphrase or key file. No node is contacted.

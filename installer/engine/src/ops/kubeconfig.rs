@@ -56,6 +56,11 @@ pub struct Kubeconfig {
     pub server: String,
     #[serde(skip)]
     pub text: Zeroizing<String>,
+    /// The CA certificates, and the user's certificate followed by its key, in PEM.
+    #[serde(skip)]
+    pub(crate) ca: String,
+    #[serde(skip)]
+    pub(crate) identity: Zeroizing<String>,
     /// Why `server` cannot be used from this machine at the moment, if that is known.
     #[serde(skip)]
     pub unreachable: Option<Error>,
@@ -88,6 +93,8 @@ pub async fn issue_kubeconfig(
     let issued = keyring.issue_user(&request, options.ttl, unix_seconds(), &SystemRandom::new());
     let issued = issued.with_class(ErrorClass::Other)?;
     let cluster = &lock.pins.cluster_name;
+    let ca = keyring.trust_bundle(&spec.authority).with_class(ErrorClass::Other)?;
+    let identity = Zeroizing::new(format!("{}{}", issued.certificate.pem, issued.private_key_pem().as_str()));
     // The values are JSON strings, which are valid YAML whatever they contain.
     let text = Zeroizing::new(format!(
         "{header}
@@ -114,11 +121,20 @@ users:
         cluster = json!(cluster),
         server = json!(server),
         server_name = json!(spec.server_name),
-        ca = STANDARD.encode(keyring.trust_bundle(&spec.authority).with_class(ErrorClass::Other)?),
+        ca = STANDARD.encode(&ca),
         certificate = STANDARD.encode(&issued.certificate.pem),
         key = Zeroizing::new(STANDARD.encode(issued.private_key_pem().as_bytes())).as_str(),
     ));
-    Ok(Kubeconfig { user, groups, expires: expiry(&issued.certificate)?, server, text, unreachable })
+    Ok(Kubeconfig {
+        user,
+        groups,
+        expires: expiry(&issued.certificate)?,
+        server,
+        text,
+        ca,
+        identity,
+        unreachable,
+    })
 }
 
 /// Saves a kubeconfig at `out`, or else in `.castrum/`, and returns the absolute path. Outside `.castrum/`, it replaces

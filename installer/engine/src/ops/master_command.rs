@@ -1,4 +1,4 @@
-//! Runs one of the stack's `commands` on all masters.
+//! Runs one of the stack's `commands` on the masters.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::path::Path;
 use castrum_config::stack::CommandKind;
 use castrum_model::names::{ComponentName, NodeName};
 use castrum_planner::backup::with_contexts;
-use castrum_transport::Stdin;
+use castrum_transport::{Session, Stdin};
 use futures_util::future::join_all;
 
 use super::context::Context;
@@ -25,21 +25,65 @@ pub(super) async fn run_on_masters(
     variables: &[(&str, &str)],
     input: Option<&Path>,
 ) -> Result<BTreeMap<NodeName, String>, Error> {
-    let component = implementing_component(context, kind)?;
-    let access = &NodeAccess::observe(context).await?;
-    let runs = access.desired.masters().map(|(node, _)| async move {
-        let run = async {
-            let runner = ScriptRunner { session: access.session(node).await?, node, component };
-            let script = with_contexts(&access.desired, &access.observed, node, |own, cluster| {
-                access.desired.renderer.command_script(component, kind, own, cluster)
-            });
-            let script = script.expect("a connected master has an address").with_class(ErrorClass::Other)?;
-            Ok::<_, Error>(runner.run(kind.as_str(), &script, variables, open(input).await?).await?)
-        };
-        (node, run.await)
-    });
+    Masters::connect(context, frontend, kind).await?.run(kind, |_| true, variables, || open(input)).await
+}
+
+/// One SSH session to each reachable master, for any number of commands.
+pub(super) struct Masters<'a> {
+    context: &'a Context,
+    frontend: &'a dyn Frontend,
+    access: NodeAccess<'a>,
+    sessions: BTreeMap<NodeName, Session>,
+}
+
+impl<'a> Masters<'a> {
+    /// Warns about unreachable masters. Fails if none is reachable, or if the stack does not offer the command `needed`.
+    pub(super) async fn connect(
+        context: &'a Context,
+        frontend: &'a dyn Frontend,
+        needed: CommandKind,
+    ) -> Result<Self, Error> {
+        implementing_component(context, needed)?;
+        let access = NodeAccess::observe(context).await?;
+        let attempts = access.desired.masters().map(async |(node, _)| (node, access.session(node).await));
+        let sessions = successes(frontend, join_all(attempts).await)?;
+        Ok(Self { context, frontend, access, sessions })
+    }
+
+    /// Like [`run_on_masters`], for the masters that `is_chosen` selects. Each gets its own standard input from `input`.
+    pub(super) async fn run(
+        &self,
+        kind: CommandKind,
+        is_chosen: impl Fn(&NodeName) -> bool,
+        variables: &[(&str, &str)],
+        input: impl Fn() -> Result<Stdin, Error>,
+    ) -> Result<BTreeMap<NodeName, String>, Error> {
+        let component = implementing_component(self.context, kind)?;
+        let (NodeAccess { desired, observed, .. }, input) = (&self.access, &input);
+        let chosen = self.sessions.iter().filter(|(node, _)| is_chosen(node));
+        let runs = chosen.map(|(node, session)| async move {
+            let run = async {
+                let runner = ScriptRunner { session: session.clone(), node, component };
+                let script = with_contexts(desired, observed, node, |own, cluster| {
+                    desired.renderer.command_script(component, kind, own, cluster)
+                });
+                let script =
+                    script.expect("a connected master has an address").with_class(ErrorClass::Other)?;
+                Ok::<_, Error>(runner.run(kind.as_str(), &script, variables, input()?).await?)
+            };
+            (node, run.await)
+        });
+        successes(self.frontend, join_all(runs).await)
+    }
+}
+
+/// Returns the successful results, and warns about the others. Fails if all are errors.
+fn successes<T>(
+    frontend: &dyn Frontend,
+    results: Vec<(&NodeName, Result<T, Error>)>,
+) -> Result<BTreeMap<NodeName, T>, Error> {
     let (mut outputs, mut failures) = (BTreeMap::new(), Vec::new());
-    for (node, result) in join_all(runs).await {
+    for (node, result) in results {
         match result {
             Ok(output) => {
                 outputs.insert(node.clone(), output);
@@ -54,7 +98,7 @@ pub(super) async fn run_on_masters(
     fatal.map_or(Ok(outputs), |(_, error)| Err(error))
 }
 
-fn implementing_component(context: &Context, kind: CommandKind) -> Result<&ComponentName, Error> {
+pub(super) fn implementing_component(context: &Context, kind: CommandKind) -> Result<&ComponentName, Error> {
     let mut all = context.stack.declared_components();
     match all.find(|(_, component)| component.commands.template(kind).is_some()) {
         Some((name, _)) if context.stack.components.contains_key(name) => Ok(name),
@@ -67,9 +111,10 @@ fn implementing_component(context: &Context, kind: CommandKind) -> Result<&Compo
     }
 }
 
-async fn open(input: Option<&Path>) -> Result<Stdin, Error> {
+/// The file `input`, or nothing, as standard input.
+pub(super) fn open(input: Option<&Path>) -> Result<Stdin, Error> {
     let Some(path) = input else { return Ok(().into()) };
-    let file = tokio::fs::File::open(path).await;
+    let file = std::fs::File::open(path).map(tokio::fs::File::from_std);
     let failed = |error| Error::other(format!("failed to open `{}`: {error}", path.display()));
     file.map(Stdin::reader).map_err(failed)
 }

@@ -99,6 +99,12 @@ impl<'a> NodeAccess<'a> {
         Ok(Self { context, lock, desired, observed })
     }
 
+    /// A session to the first master that accepts one.
+    pub(super) async fn master_session(&self) -> Result<Session, Error> {
+        let sessions = self.desired.masters().map(|(name, _)| Box::pin(self.session(name)));
+        Ok(futures_util::future::select_ok(sessions).await?.0)
+    }
+
     pub(super) async fn session(&self, name: &NodeName) -> Result<Session, Error> {
         let Self { context, lock, desired, observed } = self;
         let declared =

@@ -12,6 +12,7 @@ use castrum_planner::lock::{AppliedConfig, Lock, machine_configs};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Action, Forecast, Progress};
 use castrum_planner::safety::{DisruptionReport, check_disruption};
+use castrum_planner::software::SoftwarePlan;
 use castrum_provider::Clock;
 
 use super::bastions::warn_about_bastions;
@@ -19,7 +20,7 @@ use super::context::{Context, lock_with_placeholders};
 use super::environment::{clock, observer_fleet};
 use super::error::{Error, ErrorClass, WithClass as _};
 use super::frontend::{Activity, Frontend};
-use super::safeguards::{refuse_forbidden, refuse_violations};
+use super::safeguards::{refuse_conflicts, refuse_forbidden, refuse_violations};
 use super::site_preflight::{SiteFailure, refuse_failures};
 use crate::fleet::Bastions;
 use crate::keyring::trust::Trust;
@@ -115,6 +116,7 @@ impl Preview {
             changes: Vec::new(),
             machines: Vec::new(),
             disruption: DisruptionReport::default(),
+            software: SoftwarePlan::default(),
             blocked_removals: BTreeSet::new(),
             preflight: Vec::new(),
             observed: self.observed.clone(),
@@ -152,6 +154,8 @@ pub struct PlanReport {
     /// Changes to machines since they were created.
     pub machines: Vec<MachineChange>,
     pub disruption: DisruptionReport,
+    /// The changes to releases, which follow the steps of `forecast`.
+    pub software: SoftwarePlan,
     /// Resources whose deletion has to wait, so `forecast` does not list it. The run deletes them if the wait ends.
     pub blocked_removals: BTreeSet<ResourcePath>,
     /// The reasons why a cloud cannot create the new machines.
@@ -169,13 +173,17 @@ impl PlanReport {
     /// Whether the cluster differs from the blueprint, including differences that no step can fix.
     pub fn has_differences(&self) -> bool {
         let has_failures = self.forecast.rounds.iter().any(|round| !round.failures.is_empty());
-        self.has_steps() || has_failures || self.forecast.progress == Progress::Pending
+        self.has_steps()
+            || has_failures
+            || !self.software.is_empty()
+            || self.forecast.progress == Progress::Pending
     }
 
     /// Fails if the plan contains a forbidden change or an avoidable disruption, or if a cloud cannot create its machines.
     pub fn check(&self) -> Result<(), Error> {
         refuse_forbidden(&self.changes)?;
         refuse_violations(&self.disruption)?;
+        refuse_conflicts(&self.software)?;
         refuse_failures(&self.preflight)
     }
 }

@@ -177,6 +177,9 @@ impl<'a> Discovery<'a> {
         let Preview { desired, observed, clock, .. } = &self.preview;
         let plan = self.preview.report(forecast_recover(desired, observed, to_readmit, clock.now()));
         frontend.report(Report::Plan { plan: &plan, for_approval: true });
+        if seeds.is_none() && self.trust.is_none() && !self.context.blueprint.software.is_empty() {
+            frontend.note("warning: the masters of this stack keep no copy of the keyring's seeds, so every `generated:` password changes\n");
+        }
         frontend.confirm(Confirmation::Recover)?;
         let trust = self.new_keyring(seeds)?;
         let events = operation.start_run(&self.lock.pins.cluster_id, clock)?;

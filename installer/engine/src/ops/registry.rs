@@ -1,15 +1,22 @@
-//! Pushes a container image to the registries on the masters.
+//! Pushes container images to the registries on the masters.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use castrum_config::stack::CommandKind;
-use castrum_model::names::NodeName;
+use castrum_model::names::{Digest, NodeName};
+use castrum_planner::event::EventKind;
+use castrum_planner::lock::LockedContainerImage;
+use castrum_planner::plan::{StepId, StepReason};
 use serde::Serialize;
 
 use super::context::Context;
+use super::environment::cache;
 use super::error::Error;
 use super::frontend::Frontend;
-use super::master_command::run_on_masters;
+use super::master_command::{Masters, open};
+use crate::events::Events;
+use crate::software::images;
 use crate::text::clean;
 
 /// The OCI distribution specification allows 128 characters. The rest is left for the stack's own bookkeeping.
@@ -21,6 +28,26 @@ pub struct PushedImage {
     pub reference: String,
     /// The masters that stored the image.
     pub masters: Vec<NodeName>,
+}
+
+/// A file with an OCI archive. It may be temporary, and is kept until it is dropped.
+pub(super) type ArchiveFile = Box<dyn AsRef<Path>>;
+
+/// An image that the cluster's registry must have.
+pub(super) struct RegistryImage {
+    /// The repository, without the registry's host name.
+    pub(super) name: String,
+    pub(super) tag: String,
+    /// The digest of the image's manifest.
+    pub(super) digest: Digest,
+    /// Called only if a master lacks the image.
+    pub(super) archive: Box<dyn Fn() -> Result<ArchiveFile, Error>>,
+}
+
+impl RegistryImage {
+    fn reference(&self) -> String {
+        format!("{}:{}@sha256:{}", self.name, self.tag, self.digest)
+    }
 }
 
 /// Streams `archive` to every reachable master, as the image `NAME[:TAG]`.
@@ -38,10 +65,73 @@ pub async fn push_image(
         return Err(Error::usage(format!("`{}` is not a regular file", archive.display()))
             .hint("create an archive with `docker save --output FILE IMAGE`"));
     }
+    let masters = Masters::connect(context, frontend, CommandKind::PushImage).await?;
+    push(&masters, |_| true, name, tag, archive).await
+}
+
+/// Pushes the built images of packages to the masters that lack them.
+pub(super) async fn push_package_images(
+    context: &Context,
+    frontend: &dyn Frontend,
+    pins: &BTreeMap<String, LockedContainerImage>,
+    events: &Events,
+) -> Result<(), Error> {
+    let built = pins.iter().filter_map(|(image, pin)| {
+        let repository = images::repository_and_tag(image);
+        let (name, tag) = split_image(&repository)?;
+        let (digest, image, pin) = (pin.digest.clone()?, image.clone(), pin.clone());
+        let archive = move || Ok(Box::new(images::archive(&image, &pin, &cache()?)?) as ArchiveFile);
+        Some(RegistryImage { name: name.to_owned(), tag: tag.to_owned(), digest, archive: Box::new(archive) })
+    });
+    push_missing(context, frontend, &built.collect::<Vec<_>>(), events).await
+}
+
+/// Asks each reachable master once which of `images` it lacks, and pushes those.
+pub(super) async fn push_missing(
+    context: &Context,
+    frontend: &dyn Frontend,
+    images: &[RegistryImage],
+    events: &Events,
+) -> Result<(), Error> {
+    if images.is_empty() {
+        return Ok(());
+    }
+    let masters = Masters::connect(context, frontend, CommandKind::MissingImages).await?;
+    let list: String = images.iter().map(|image| image.reference() + "\n").collect();
+    let missing = masters.run(CommandKind::MissingImages, |_| true, &[], || Ok(list.as_str().into())).await?;
+    for image in images {
+        let reference = image.reference();
+        let lacks_image = |node: &NodeName| {
+            missing.get(node).is_some_and(|list| list.lines().any(|line| line == reference))
+        };
+        if !missing.keys().any(lacks_image) {
+            continue;
+        }
+        let id = StepId::PushImage { name: format!("{}:{}", image.name, image.tag) };
+        events.emit(EventKind::StepStarted { id: id.clone(), reason: StepReason::ImageNotInRegistry });
+        let archive = (image.archive)()?;
+        let pushed = push(&masters, lacks_image, &image.name, &image.tag, (*archive).as_ref()).await?;
+        if !pushed.reference.trim_end().ends_with(&reference) {
+            return Err(Error::other(format!("the registry stored `{reference}` as `{}`", pushed.reference))
+                .hint("check that the stack's `pushImage` command stores the manifest unchanged"));
+        }
+        let names: Vec<_> = pushed.masters.iter().map(NodeName::as_str).collect();
+        events.emit(EventKind::StepDone { id, outcome: format!("stored on {}", names.join(", ")) });
+    }
+    Ok(())
+}
+
+/// `is_chosen` must select at least one of the masters.
+async fn push(
+    masters: &Masters<'_>,
+    is_chosen: impl Fn(&NodeName) -> bool,
+    name: &str,
+    tag: &str,
+    archive: &Path,
+) -> Result<PushedImage, Error> {
     let pushed = jiff::Timestamp::now().as_millisecond().to_string();
     let variables = [("NAME", name), ("TAG", tag), ("PUSHED", pushed.as_str())];
-    let outputs =
-        run_on_masters(context, frontend, CommandKind::PushImage, &variables, Some(archive)).await?;
+    let outputs = masters.run(CommandKind::PushImage, is_chosen, &variables, || open(Some(archive))).await?;
     let reference = outputs.values().next().expect("at least one master succeeded");
     if outputs.values().any(|other| other != reference) {
         return Err(Error::other("the masters computed different digests for the image")
@@ -51,7 +141,7 @@ pub async fn push_image(
 }
 
 /// Splits `NAME[:TAG]`. Returns `None` if a part has characters that the OCI distribution specification forbids.
-fn split_image(image: &str) -> Option<(&str, &str)> {
+pub(crate) fn split_image(image: &str) -> Option<(&str, &str)> {
     let (name, tag) = image.split_once(':').unwrap_or((image, "latest"));
     let is_word = |text: &str| {
         text.starts_with(|c: char| c.is_ascii_alphanumeric())

@@ -1,4 +1,4 @@
-//! Replaces the data of replicated stores, such as etcd, with backups.
+//! Replaces the data of replicated stores, such as etcd, with backups. `software_backup` restores releases.
 //!
 //! ```text
 //! verify the files ──▶ safety checks ──▶ approval ──▶ copy to the backup store ──▶ record in the lock file ──▶ apply
@@ -18,7 +18,7 @@ use castrum_planner::backup::{
 use castrum_planner::lock::{Lock, PendingRestore, StateChange};
 
 use super::apply::{ApplyResult, Request, converge};
-use super::backup::require_data;
+use super::backup::{BackupList, newest, require_data};
 use super::context::Context;
 use super::error::{Error, ErrorClass, WithClass as _};
 use super::frontend::{Confirmation, Frontend};
@@ -26,13 +26,14 @@ use super::operation::Operation;
 use super::preview::{Preview, preview_with, removed_paths};
 use super::safeguards::{refuse_forbidden, refuse_violations, refuse_without_keyring};
 use super::site_preflight::preflight;
+use super::software_backup::restore_releases;
 use crate::backup::{BackupError, BackupStore, authenticate};
 use crate::reconcile::Engine;
 use crate::state::random_bytes;
 use crate::text::utc;
 
 pub struct RestoreOptions {
-    /// The names or file paths of the backups, at most one per component.
+    /// The names or file paths of the backups, at most one per component or release.
     pub backups: Vec<PathBuf>,
     /// The directory in which names are looked up. `None` uses the backups stored with the project's state.
     pub from: Option<PathBuf>,
@@ -53,28 +54,68 @@ pub struct RestorePreview<'a> {
     pub removed: BTreeSet<String>,
 }
 
+/// The result of [`restore`].
+pub enum Restored {
+    /// The run that restored components.
+    Components(Box<ApplyResult>),
+    /// The backups that were restored into running releases.
+    Releases(BackupList),
+}
+
 /// Restores backups, or continues a restore that has begun.
 pub async fn restore(
     context: &Context,
     frontend: &dyn Frontend,
     options: &RestoreOptions,
-) -> Result<ApplyResult, Error> {
+) -> Result<Restored, Error> {
     require_data(context)?;
     let operation = Operation::begin(context, frontend, "restore")?;
+    let from = options.from_cluster.as_deref().map(str::parse::<ClusterId>).transpose();
+    let from = from
+        .with_class(ErrorClass::Usage)
+        .map_err(|error| error.hint("`castrum backup list -o json` shows the cluster IDs"))?;
+    let store = BackupStore::for_project(&context.project, options.from.as_deref());
+    let (releases, components): (Vec<_>, Vec<_>) =
+        find_all(options, context)?.into_iter().partition(|(backup, _)| backup.chart.is_some());
+    if components.is_empty() {
+        let restored = restore_releases(&operation, releases, from.as_ref()).await?;
+        return Ok(Restored::Releases(BackupList::new(&store, restored)));
+    }
+    if let Some((Backup { name, .. }, _)) = releases.first() {
+        return Err(Error::usage(format!(
+            "`{name}` is the backup of a release, and cannot be restored together with a component"
+        ))
+        .hint("restore the components first, and then the releases with a second `castrum restore`"));
+    }
+    let result = Box::pin(restore_components(&operation, components, from.as_ref())).await?;
+    let backups = newest(context, &result.lock, &store).unwrap_or_default();
+    let names: Vec<_> =
+        backups.iter().filter(|backup| backup.chart.is_some()).map(|backup| backup.name.as_str()).collect();
+    if !names.is_empty() {
+        let from = options.from.as_ref().map_or_else(String::new, |dir| format!(" --from {}", dir.display()));
+        frontend.note(&format!(
+            "note: the data of releases was not changed; if it is lost too, run `castrum restore {}{from}`\n",
+            names.join(" ")
+        ));
+    }
+    Ok(Restored::Components(Box::new(result)))
+}
+
+async fn restore_components(
+    operation: &Operation<'_>,
+    found: Vec<LocatedBackup>,
+    from: Option<&ClusterId>,
+) -> Result<ApplyResult, Error> {
+    let (context, frontend) = (operation.context, operation.frontend);
     let pinned = context.existing_lock()?;
-    let found = find_all(options, context)?;
     // Observe with retries, because a master whose machine is not observed now is permanently removed from the
     // membership.
     let mut preview = preview_with(context, frontend, Some(pinned.clone()), Engine::observe_for_run).await?;
     let mut lock = pinned.clone();
     let abandoned = abandoned_restores(&preview.desired, &preview.observed);
     end_superseded_restores(frontend, &mut lock, &found, &abandoned);
-    let from = options.from_cluster.as_deref().map(str::parse::<ClusterId>).transpose();
-    let from = from
-        .with_class(ErrorClass::Usage)
-        .map_err(|error| error.hint("`castrum backup list -o json` shows the cluster IDs"))?;
     for (metadata, _) in &found {
-        check_restorable(metadata, &preview.desired, &lock.pins, from.as_ref())?;
+        check_restorable(metadata, &preview.desired, &lock.pins, from)?;
     }
     let (in_progress, new): (Vec<_>, Vec<_>) =
         found.into_iter().partition(|(metadata, _)| lock.state.restores().contains_key(&metadata.component));
@@ -122,7 +163,7 @@ pub async fn restore(
         .project
         .update_lock(|lock| state_changes.into_iter().for_each(|change| lock.state.apply(change)))?;
     drop(preview);
-    converge(&operation, Request { approved, ..Request::default() }).await
+    converge(operation, Request { approved, skip_software: true, ..Request::default() }).await
 }
 
 /// Fails if the backup's data was encrypted with keys that this cluster's keyring cannot derive.
@@ -178,9 +219,11 @@ fn find_all(options: &RestoreOptions, context: &Context) -> Result<Vec<LocatedBa
     for backup in &options.backups {
         let (metadata, file) = find(backup, options, context)?;
         let Backup { name, component, .. } = &metadata;
-        if let Some((other, _)) = found.iter().find(|(other, _)| other.component == *component) {
+        if let Some((other, _)) = found.iter().find(|(other, _)| {
+            other.component == *component && other.chart.is_some() == metadata.chart.is_some()
+        }) {
             let text = format!("`{}` and `{name}` are both backups of {component}", other.name);
-            return Err(Error::usage(text).hint("pass at most one backup per component"));
+            return Err(Error::usage(text).hint("pass at most one backup per component or release"));
         }
         found.push((metadata, file));
     }

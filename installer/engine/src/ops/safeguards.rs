@@ -314,6 +314,13 @@ fn without_keyring(context: &Context, observed: &Observed) -> Result<Option<(Str
     Ok(Some((text, format!("restore the keyring, or create a new one with `castrum recover {blueprint}`"))))
 }
 
+/// Refuses releases that belong to another owner or would move to another namespace.
+pub(super) fn refuse_conflicts(plan: &castrum_planner::software::SoftwarePlan) -> Result<(), Error> {
+    plan.conflicts
+        .first()
+        .map_or(Ok(()), |conflict| Err(Error::refused(conflict.to_string()).hint(conflict.hint())))
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;

@@ -5,7 +5,6 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use castrum_model::names::Digest;
-use castrum_planner::plan::Forecast;
 use serde::{Deserialize, Serialize};
 
 use super::context::Context;
@@ -28,6 +27,8 @@ pub struct SavedPlan {
     /// Whether the plan retries changes that nodes have rolled back.
     #[serde(default)]
     pub(super) retry: bool,
+    #[serde(default)]
+    pub(super) delete_volumes: bool,
 }
 
 impl SavedPlan {
@@ -39,8 +40,9 @@ impl SavedPlan {
             format_version: 1,
             kind: KIND.to_owned(),
             blueprint: std::path::absolute(blueprint).unwrap_or_else(|_| blueprint.to_owned()),
-            digest: plan_digest(&context.project, &plan.forecast)?,
+            digest: plan_digest(&context.project, plan)?,
             retry,
+            delete_volumes: plan.software.delete_volumes,
         };
         let text = serde_json::to_vec_pretty(&saved).with_class(ErrorClass::Other)?;
         write_file(path, &text, 0o600)
@@ -62,12 +64,12 @@ impl SavedPlan {
 }
 
 /// The digest of blueprint, lock file and steps.
-pub(super) fn plan_digest(project: &Project, forecast: &Forecast) -> Result<Digest, Error> {
+pub(super) fn plan_digest(project: &Project, plan: &PlanReport) -> Result<Digest, Error> {
     let blueprint = read_blueprint(project.blueprint_path())?;
     let lock = project.read_lock()?;
-    let rounds = forecast.rounds.iter();
+    let rounds = plan.forecast.rounds.iter();
     let steps: Vec<Vec<_>> =
         rounds.map(|round| round.steps.iter().map(|step| &step.action).collect()).collect();
-    let all = serde_json::to_vec(&(blueprint, lock, steps)).with_class(ErrorClass::Other)?;
+    let all = serde_json::to_vec(&(blueprint, lock, steps, &plan.software)).with_class(ErrorClass::Other)?;
     Ok(Digest::of(&all))
 }

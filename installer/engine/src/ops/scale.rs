@@ -2,54 +2,35 @@
 
 use std::collections::BTreeMap;
 
-use castrum_config::document::read;
 use castrum_config::document::scale::{ScaleError, scaled};
 use castrum_model::membership::{MemberChange, MemberList};
 use castrum_model::names::{NodeName, Role};
 use castrum_planner::change::matches_desired_spec;
 use castrum_planner::lock::{Lock, NodeLifecycle, StateChange, declared_nodes};
 
-use super::apply::{ApplyResult, Edit, Request, converge};
+use super::apply::{ApplyResult, Request, converge};
+use super::blueprint_edit::BlueprintEdit;
 use super::context::Context;
 use super::error::{Error, ErrorClass};
-use super::files::read_blueprint;
 use super::frontend::Frontend;
 use super::operation::Operation;
 use super::preview::{Preview, preview};
 
-/// The blueprint of a [`scale`] operation before and after its edit.
-pub struct Resize {
-    /// The edited blueprint, which is not written yet.
-    pub context: Context,
-    before: Vec<u8>,
-    after: String,
-}
-
-impl Resize {
+impl BlueprintEdit {
     /// Sets the node count of groups in a copy of the blueprint, and validates the result.
-    pub fn new(context: &Context, counts: &BTreeMap<String, u32>) -> Result<Self, Error> {
-        let path = context.project.blueprint_path();
-        let before = read_blueprint(path)?;
-        let document = read(&path.display().to_string(), &before);
-        let after = scaled(&document, counts).map_err(|error| {
-            let hint = match &error {
-                ScaleError::NoGroup { hint, .. } => hint.clone(),
-                ScaleError::Listed { .. } => {
-                    Some("add or remove entries under `machines` in the blueprint".to_owned())
-                }
-            };
-            Error::from_error(ErrorClass::Usage, &error).with_hints(hint)
-        })?;
-        Ok(Self { context: Context::from_bytes(path, after.as_bytes())?, before, after })
+    pub fn scale(context: &Context, counts: &BTreeMap<String, u32>) -> Result<Self, Error> {
+        Self::new(context, |document| {
+            scaled(document, counts).map_err(|error| {
+                let hint = match &error {
+                    ScaleError::NoGroup { hint, .. } => hint.clone(),
+                    ScaleError::Listed { .. } => {
+                        Some("add or remove entries under `machines` in the blueprint".to_owned())
+                    }
+                };
+                Error::from_error(ErrorClass::Usage, &error).with_hints(hint)
+            })
+        })
     }
-}
-
-/// Applies a resized blueprint. The blueprint file is written once the user has approved the plan.
-pub async fn scale(resize: &Resize, frontend: &dyn Frontend) -> Result<ApplyResult, Error> {
-    let Resize { context, before, after } = resize;
-    let operation = Operation::begin(context, frontend, "scale")?;
-    let edit = (after.as_bytes() != before.as_slice()).then_some(Edit { from: before, to: after });
-    converge(&operation, Request { edit, ..Request::default() }).await
 }
 
 /// Marks a node for replacement and applies the whole blueprint, which drains it and re-creates its machine.

@@ -1,16 +1,19 @@
-//! Reads the JSON Schema of a provider's or a component's settings, and turns violations into messages for the operator.
+//! Reads the JSON Schema of a provider's or a component's settings or of a chart's values, and turns violations into messages for the operator.
 
 use castrum_config::document::{Code, Problem};
 use castrum_model::diagnostic::{closest, quote, sanitize_char};
-use castrum_model::settings::{Settings, suggestion};
+use castrum_model::settings::suggestion;
 use jsonschema::ValidationError;
 use jsonschema::error::ValidationErrorKind as Kind;
+use serde::Serialize;
 use serde_json::Value;
 
 /// The key that stands for any key of a map.
 pub(super) const ANY_KEY: &str = "NAME";
 /// The key that stands for any item of a list.
 pub(super) const ANY_ITEM: &str = "[]";
+/// Stands for a string that is not known yet, such as a secret. Only its type is checked.
+pub(super) const UNKNOWN_STRING: &str = "(known after apply)";
 /// Limits the traversal of a schema that refers to itself.
 const MAX_DEPTH: usize = 6;
 
@@ -204,8 +207,24 @@ impl<'a> SchemaChecker<'a> {
         Ok(Self { owner, noun, schema: Schema::new(schema), validator })
     }
 
+    /// Checks the values of the chart `name`, in the draft that its schema names. `None` if the schema does not compile.
+    pub(super) fn for_chart(name: &str, schema: &'a Value) -> Option<Self> {
+        let mut compiled = schema.clone();
+        // Many charts name the unversioned meta-schema, which stands for the newest draft.
+        if schema["$schema"].as_str().is_some_and(|url| url.contains("json-schema.org/schema")) {
+            compiled.as_object_mut()?.remove("$schema");
+        }
+        let validator = jsonschema::validator_for(&compiled).ok()?;
+        Some(Self {
+            owner: format!("chart {}", quote(name)),
+            noun: "value",
+            schema: Schema::new(schema),
+            validator,
+        })
+    }
+
     /// The violations of the schema, at most one for each value. Their keys start below the `settings` map.
-    pub(super) fn check(&self, settings: &Settings) -> Vec<Problem> {
+    pub(super) fn check(&self, settings: &impl Serialize) -> Vec<Problem> {
         let settings = serde_json::json!(settings);
         let errors = self.validator.iter_errors(&settings);
         let mut problems: Vec<Problem> = errors.flat_map(|error| self.describe(&error, &settings)).collect();
@@ -226,6 +245,15 @@ impl<'a> SchemaChecker<'a> {
             Kind::FalseSchema if error.schema_path().as_str().ends_with("/additionalProperties") => {
                 value.as_object().into_iter().flatten().map(|(key, _)| self.unknown(below(key))).collect()
             }
+            Kind::Type { .. } | Kind::FalseSchema if *value == UNKNOWN_STRING => {
+                let message = format!(
+                    "{} cannot be a secret, because {} accepts no string there",
+                    name(&keys),
+                    self.owner
+                );
+                vec![Problem { code: Code::WrongType, message, hint: self.documentation(&keys), keys }]
+            }
+            _ if *value == UNKNOWN_STRING => Vec::new(),
             Kind::Required { property } => {
                 let keys = below(&show(property));
                 let message = format!("{} needs the {} {}", self.owner, self.noun, name(&keys));

@@ -24,7 +24,7 @@ impl Context {
     /// and is never skipped.
     pub(super) async fn sites(&self, lock: &Lock) -> Result<Sites, Error> {
         self.refuse_unrecorded_site(lock)?;
-        let world = World::new(lock.pins.cluster_id.clone());
+        let world = self.world(lock);
         let mut sites = Sites::default();
         for (name, site) in &self.blueprint.sites {
             // Refuse external providers in a simulation, because another process cannot follow virtual time.
@@ -102,6 +102,11 @@ impl Context {
         Ok(providers::open(&site.provider, hello, hosts, bastion, world).await?.provider)
     }
 
+    fn world(&self, lock: &Lock) -> Arc<World> {
+        let cluster = lock.pins.cluster_id.clone();
+        if self.is_observer { World::read_only(cluster) } else { World::new(cluster) }
+    }
+
     /// Converts an error from opening a site's provider. An unknown provider is reported at its position in
     /// the blueprint.
     fn open_error(&self, site: &SiteName, error: OpenError) -> Error {
@@ -134,7 +139,7 @@ impl Context {
         if may_have_resources(name, Arc::clone(provider)).await {
             return Ok(());
         }
-        let world = World::new(lock.pins.cluster_id.clone());
+        let world = self.world(lock);
         let former = self.open(name, &as_declared(pinned), lock, &world).await;
         let former = former.map_err(|error| error.into_error(&format!("site `{name}`: ")))?;
         if !may_have_resources(name, former).await {

@@ -36,12 +36,30 @@ pub(super) fn check_schemas(config: &StackConfig, stack: &Stack) -> Vec<Problem>
     problems
 }
 
-/// Explains `stack.settings.COMPONENT.SETTING` from the first built-in stack that has this setting.
+/// Explains `stack.settings.COMPONENT[.SETTING]` from the first built-in stack that has it.
 pub fn explain_stack_setting(path: &str) -> Option<Explanation> {
-    let (component, name) = path.strip_prefix("stack.settings.")?.split_once('.')?;
-    let setting = stacks::NAMES.into_iter().find_map(|stack| {
-        Stack::read(&stacks::files(stack)?).ok()?.components.remove(component)?.settings.remove(name)
-    })?;
+    let rest = path.strip_prefix("stack.settings.")?;
+    let (component, name) = rest.split_once('.').unwrap_or((rest, ""));
+    let mut candidates = stacks::NAMES
+        .into_iter()
+        .filter_map(|stack| Stack::read(&stacks::files(stack)?).ok()?.components.remove(component));
+    if name.is_empty() {
+        let found = candidates.next()?;
+        let settings = found
+            .settings
+            .into_iter()
+            .map(|(name, setting)| (format!("{component}.{name}"), setting))
+            .collect();
+        let (path, kind) = (path.to_owned(), "map".to_owned());
+        return Some(Explanation {
+            path,
+            kind,
+            description: found.description,
+            settings,
+            ..Explanation::default()
+        });
+    }
+    let setting = candidates.find_map(|mut found| found.settings.remove(name))?;
     let schema = setting.schema.as_ref().map(Schema::new);
     Some(Explanation {
         path: path.to_owned(),

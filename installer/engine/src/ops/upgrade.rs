@@ -6,9 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use castrum_model::names::{ComponentName, NodeName, SiteName};
+use castrum_model::names::{ComponentName, NodeName, ReleaseName, SiteName};
 use castrum_planner::change::update_replacement_marks;
-use castrum_planner::lock::{AppliedConfig, Lock, PinRollbackError, roll_back_pins, upgrade_pins};
+use castrum_planner::lock::{
+    AppliedConfig, Lock, LockedChart, LockedComponent, PinRollbackError, SoftwarePins, roll_back_pins,
+    upgrade_pins,
+};
+use castrum_planner::software::SoftwarePlan;
 
 use super::apply::{ApplyResult, Request, converge};
 use super::context::{Context, lock_with_placeholders};
@@ -18,6 +22,8 @@ use super::frontend::{Activity, Frontend};
 use super::operation::Operation;
 use super::preview::{PlanReport, Preview, preview};
 use super::safeguards::refuse_forbidden;
+use super::software::Software;
+use super::software::upgrade::{roll_back_software, upgrade_software};
 use crate::clock::SystemClock;
 use crate::events::Events;
 use crate::pin::{changed_archives, pin_newest_images, resolve_newest};
@@ -25,7 +31,7 @@ use crate::pin::{changed_archives, pin_newest_images, resolve_newest};
 /// What an upgrade or a rollback changes.
 #[derive(Debug, Clone, Copy)]
 pub enum UpgradeTarget<'a> {
-    /// The packages of these components, or of all if the list is empty.
+    /// The packages of these components and releases, or of all if the list is empty.
     Packages(&'a [String]),
     /// The machine images. Machines that were created from another image are replaced.
     Images,
@@ -37,6 +43,8 @@ pub struct PinChanges {
     /// The old and new version of each package, by component. An added package has no old version, and a
     /// removed package has no new version.
     pub packages: BTreeMap<ComponentName, BTreeMap<String, Versions>>,
+    /// The same for the software layer, by release (for its chart) or by image.
+    pub software: BTreeMap<String, BTreeMap<String, Versions>>,
     /// The old and new image, by site.
     pub images: BTreeMap<SiteName, (String, String)>,
     /// The nodes whose machines are replaced to use the new images.
@@ -48,31 +56,60 @@ type Versions = (Option<String>, Option<String>);
 
 impl PinChanges {
     fn between(before: &Lock, after: &Lock) -> Self {
-        let versions = |lock: &Lock, name: &ComponentName| -> BTreeMap<String, String> {
-            let packages = lock.pins.components.get(name).into_iter().flat_map(|locked| &locked.packages);
-            packages.map(|package| (package.name.clone(), package.version.clone())).collect()
+        let components = |lock: &Lock| {
+            lock.pins
+                .components
+                .iter()
+                .map(|(name, locked)| (name.clone(), package_versions([locked])))
+                .collect()
         };
-        let packages = after.pins.components.keys().filter_map(|component| {
-            let (old, new) = (versions(before, component), versions(after, component));
-            let names: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
-            let differing = names.into_iter().filter(|name| old.get(*name) != new.get(*name));
-            let changed: BTreeMap<_, _> = differing
-                .map(|name| (name.clone(), (old.get(name).cloned(), new.get(name).cloned())))
-                .collect();
-            (!changed.is_empty()).then(|| (component.clone(), changed))
-        });
+        let software = |lock: &Lock| {
+            let SoftwarePins { charts, images } = &lock.pins.software;
+            let version = |chart: &LockedChart| format!("{} ({})", chart.version, chart.sha256.short());
+            let charts = charts
+                .iter()
+                .map(|(name, chart)| (name.to_string(), [(chart.source.clone(), version(chart))].into()));
+            charts
+                .chain(images.iter().map(|(name, image)| (name.clone(), package_versions(&image.layers))))
+                .collect()
+        };
+        let (packages, software) =
+            (changed(&components(before), components(after)), changed(&software(before), software(after)));
         let images = after.pins.images.iter().filter_map(|(site, image)| {
             let known = before.pins.images.get(site).filter(|known| known.id != image.id)?;
             Some((site.clone(), (known.id.clone(), image.id.clone())))
         });
         let replaced = after.state.replaced_nodes().into_iter();
         let replaced = replaced.filter(|node| !before.state.is_replaced(node)).cloned().collect();
-        Self { packages: packages.collect(), images: images.collect(), replaced }
+        Self { packages, software, images: images.collect(), replaced }
     }
 
     pub fn is_empty(&self) -> bool {
-        self.packages.is_empty() && self.images.is_empty()
+        self.packages.is_empty() && self.software.is_empty() && self.images.is_empty()
     }
+}
+
+/// Versions by package name.
+type PackageVersions = BTreeMap<String, String>;
+
+fn package_versions<'a>(locked: impl IntoIterator<Item = &'a LockedComponent>) -> PackageVersions {
+    let packages = locked.into_iter().flat_map(|locked| &locked.packages);
+    packages.map(|package| (package.name.clone(), package.version.clone())).collect()
+}
+
+/// The packages whose version differs, for each key of `after`.
+fn changed<K: Ord>(
+    before: &BTreeMap<K, PackageVersions>,
+    after: BTreeMap<K, PackageVersions>,
+) -> BTreeMap<K, BTreeMap<String, Versions>> {
+    let differences = after.into_iter().filter_map(|(key, new)| {
+        let old = before.get(&key).cloned().unwrap_or_default();
+        let differing = old.keys().chain(new.keys()).filter(|name| old.get(*name) != new.get(*name));
+        let changed: BTreeMap<_, _> =
+            differing.map(|name| (name.clone(), (old.get(name).cloned(), new.get(name).cloned()))).collect();
+        (!changed.is_empty()).then_some((key, changed))
+    });
+    differences.collect()
 }
 
 /// Computes what [`upgrade`] would do. Fetches package lists but no packages, and changes nothing.
@@ -84,8 +121,9 @@ pub async fn check_upgrade(
     let lock = context.existing_lock()?;
     let next = pin_newest(context, frontend, &lock, target, &fetch_events(frontend)).await?;
     let pins = PinChanges::between(&lock, &next);
+    let software = plan_software(context, frontend, &next).await?;
     let preview = preview(context, frontend, Some(next)).await?;
-    let mut plan = preview.plan(context, Some(&lock))?;
+    let mut plan = PlanReport { software, ..preview.plan(context, Some(&lock))? };
     plan.changes.retain(|change| pins.packages.contains_key(&change.component));
     plan.machines.clear();
     Ok((pins, plan))
@@ -102,15 +140,28 @@ pub async fn upgrade(
     let mut next = pin_newest(context, frontend, &lock, target, &events).await?;
     if PinChanges::between(&lock, &next).is_empty() && next.pins.sites == lock.pins.sites {
         frontend.note("The pinned versions are already the newest.\n");
-        if is_fully_rolled_out(context, &lock) {
+        if is_fully_rolled_out(context, &lock) && plan_software(context, frontend, &lock).await?.is_empty() {
             return Ok(None);
         }
-        frontend.note("Some nodes do not run them yet:\n");
+        frontend.note("Some nodes or releases do not run them yet:\n");
         return converge(&operation, Request::default()).await.map(Some);
     }
     refuse_forbidden_version(context, frontend, &lock, &next).await?;
     pin_artifacts(context, &mut next, &events).await?;
     converge(&operation, Request { next: Some(next), ..Request::default() }).await.map(Some)
+}
+
+/// The changes to releases that applying `lock` would make.
+async fn plan_software(
+    context: &Context,
+    frontend: &dyn Frontend,
+    lock: &Lock,
+) -> Result<SoftwarePlan, Error> {
+    if context.blueprint.software.is_empty() {
+        return Ok(SoftwarePlan::default());
+    }
+    let software = Software::load(context, lock.pins.software.clone()).await?;
+    software.plan(context, frontend, &preview(context, frontend, Some(lock.clone())).await?, false).await
 }
 
 /// Returns a copy of `lock` that pins the newest versions of `target`.
@@ -124,20 +175,19 @@ async fn pin_newest(
     let mut next = lock.clone();
     match target {
         UpgradeTarget::Packages(names) => {
-            let chosen = chosen(context, names)?;
-            let pinned = context.pinned_version(&lock.pins);
-            let newest = context.stack.newest_version(context.blueprint.stack.version.as_deref(), pinned);
-            if let Some(newest) = newest {
-                move_version(context, &mut next, newest, &chosen, "upgrade")?;
+            let (chosen, releases) = chosen(context, names)?;
+            if names.is_empty() || !releases.is_empty() {
+                upgrade_software(context, &mut next.pins, &releases, events).await?;
             }
-            let sources = context.bundle_sources(&next.pins)?;
-            let mut resolved = changed_archives(&sources, &next.pins);
-            if !is_simulated(context) {
-                resolved.extend(resolve_newest(sources, &chosen, &cache()?, events).await?);
+            if names.is_empty() || !chosen.is_empty() {
+                pin_newest_components(context, lock, &mut next, &chosen, events).await?;
             }
-            if !upgrade_pins(&mut next.pins, resolved).is_empty() {
-                let previous = pinned.filter(|_| pinned != context.pinned_version(&next.pins));
-                next.pins.previous_version = previous.map(str::to_owned);
+            // A rollback undoes only the last upgrade, whichever layer that changed.
+            let changes = PinChanges::between(lock, &next);
+            if changes.software.is_empty() && !changes.packages.is_empty() {
+                next.pins.previous_software = SoftwarePins::default();
+            } else if changes.packages.is_empty() && !changes.software.is_empty() {
+                (next.pins.previous_components, next.pins.previous_version) = Default::default();
             }
         }
         UpgradeTarget::Images => {
@@ -147,6 +197,30 @@ async fn pin_newest(
         }
     }
     Ok(next)
+}
+
+async fn pin_newest_components(
+    context: &Context,
+    lock: &Lock,
+    next: &mut Lock,
+    chosen: &BTreeSet<ComponentName>,
+    events: &Events,
+) -> Result<(), Error> {
+    let pinned = context.pinned_version(&lock.pins);
+    let newest = context.stack.newest_version(context.blueprint.stack.version.as_deref(), pinned);
+    if let Some(newest) = newest {
+        move_version(context, next, newest, chosen, "upgrade")?;
+    }
+    let sources = context.bundle_sources(&next.pins)?;
+    let mut resolved = changed_archives(&sources, &next.pins);
+    if !is_simulated(context) {
+        resolved.extend(resolve_newest(sources, chosen, &cache()?, events).await?);
+    }
+    if !upgrade_pins(&mut next.pins, resolved).is_empty() {
+        let previous = pinned.filter(|_| pinned != context.pinned_version(&next.pins));
+        next.pins.previous_version = previous.map(str::to_owned);
+    }
+    Ok(())
 }
 
 /// Pins `version` of the stack, unless the command `verb` is limited to `chosen` components. The components that
@@ -187,7 +261,7 @@ async fn refuse_forbidden_version(
 }
 
 /// The events of resolving and downloading. They precede the run, so they are not journaled.
-fn fetch_events(frontend: &dyn Frontend) -> Events {
+pub(super) fn fetch_events(frontend: &dyn Frontend) -> Events {
     Events::new("fetch", Arc::new(SystemClock), frontend.listener(Activity::Fetch).into_iter().collect())
 }
 
@@ -212,7 +286,15 @@ pub async fn rollback(
     let mut next = lock.clone();
     match target {
         UpgradeTarget::Packages(names) => {
-            let chosen = chosen(context, names)?;
+            let (chosen, releases) = chosen(context, names)?;
+            let has_software = (names.is_empty() || !releases.is_empty())
+                && roll_back_software(context, &mut next.pins, &releases).await?;
+            if chosen.is_empty()
+                && has_software
+                && (!names.is_empty() || lock.pins.previous_components.is_empty())
+            {
+                return converge(&operation, Request { next: Some(next), ..Request::default() }).await;
+            }
             if let Some(previous) = &lock.pins.previous_version {
                 move_version(context, &mut next, previous, &chosen, "rollback")?;
                 next.pins.previous_version.take_if(|_| chosen.is_empty());
@@ -270,15 +352,27 @@ fn rollback_error(error: &PinRollbackError) -> Error {
     }
 }
 
-/// Parses component names, and fails on unknown ones. Callers treat an empty set as all components.
-fn chosen(context: &Context, named: &[String]) -> Result<BTreeSet<ComponentName>, Error> {
-    let known = |name: &String| {
-        let found = context.stack.components.keys().find(|component| component.as_str() == name);
-        found.cloned().ok_or_else(|| {
-            let all: Vec<&str> = context.stack.components.keys().map(ComponentName::as_str).collect();
-            Error::usage(format!("the stack has no component `{name}`"))
-                .hint(format!("its components are {}", all.join(", ")))
-        })
-    };
-    named.iter().map(known).collect()
+/// Splits names into those of components and of releases, and fails on unknown ones.
+fn chosen(
+    context: &Context,
+    names: &[String],
+) -> Result<(BTreeSet<ComponentName>, BTreeSet<ReleaseName>), Error> {
+    let (components, releases) = (&context.stack.components, &context.blueprint.software);
+    let mut chosen = (BTreeSet::new(), BTreeSet::new());
+    for name in names {
+        let (component, release) =
+            (components.get_key_value(name.as_str()), releases.get_key_value(name.as_str()));
+        if component.is_none() && release.is_none() {
+            let all: Vec<&str> = components
+                .keys()
+                .map(ComponentName::as_str)
+                .chain(releases.keys().map(ReleaseName::as_str))
+                .collect();
+            return Err(Error::usage(format!("the cluster has no component or release `{name}`"))
+                .hint(format!("valid names are {}", all.join(", "))));
+        }
+        chosen.0.extend(component.map(|(name, _)| name.clone()));
+        chosen.1.extend(release.map(|(name, _)| name.clone()));
+    }
+    Ok(chosen)
 }

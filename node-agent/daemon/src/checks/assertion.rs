@@ -132,8 +132,10 @@ fn evaluate_response(http: &HttpAssertion, response: &HttpResponse) -> (Verdict,
     }
 }
 
-/// Describes an unexpected status in one line, with the start of the body, which usually has the cause.
+/// Describes an unexpected status in one line, with the `message` of a JSON body, or else the start of the body.
 fn describe_status(status: u16, body: &[u8]) -> String {
+    let json: Value = serde_json::from_slice(body).unwrap_or_default();
+    let body = json["message"].as_str().map_or(body, str::as_bytes);
     let start =
         String::from_utf8_lossy(&body[..body.len().min(MAX_SUMMARY_CHARS)]).replace(char::is_control, " ");
     let words: Vec<&str> = start.split_whitespace().collect();

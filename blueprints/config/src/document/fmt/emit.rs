@@ -311,7 +311,7 @@ fn block_scalar(text: &str, indent: usize) -> Option<String> {
 }
 
 /// Formats `text` as a double-quoted YAML scalar on one line.
-fn quoted(text: &str) -> String {
+pub(in crate::document) fn quoted(text: &str) -> String {
     let mut out = String::from("\"");
     for c in text.chars() {
         match c {

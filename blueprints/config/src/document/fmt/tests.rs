@@ -80,6 +80,20 @@ fn formatting_an_untidy_blueprint_keeps_its_comments() {
 }
 
 #[test]
+fn values_of_a_release_keep_their_order_and_spelling() {
+    let values = "    values:
+      version: \"1.10\"
+      chart: null
+      needs: [0x10, 'no', { secrets: ~, compose: 1.50 }]
+      script: |
+        # not a comment
+          indented
+";
+    let untidy = format!("software:\n  a:\n{values}    chart: a/b\n");
+    assert_eq!(formatted(&untidy), format!("software:\n  a:\n    chart: a/b\n{values}"));
+}
+
+#[test]
 fn invalid_yaml_is_not_formatted() {
     for text in ["", "a: [", "a: *b\n", "a: 1\na: 2\n", "a: 1\n---\nb: 2\n", "a: \u{0}\n"] {
         assert!(format(&read("test.yaml", text.as_bytes())).is_err(), "{text:?}");

@@ -118,15 +118,27 @@ impl State {
         self.steps.remove(id);
         self.transfers.remove(id);
         self.activities.remove(id);
+        // The downloads of these steps have no events of their own for their end.
+        if matches!(id, StepId::BuildBundles | StepId::BuildImage { .. }) {
+            self.transfers.retain(|id, _| !matches!(id, StepId::Transfer { .. }));
+        }
         if let StepId::Ensure { path } = id {
             self.machines.extend(path.node());
         }
     }
 
     fn progress(&mut self, id: &StepId, done: u64, total: u64, at: Timestamp) {
+        // A download is not a step, so no other event ends it.
+        if done == total && !self.steps.contains_key(id) {
+            self.transfers.remove(id);
+            return;
+        }
         let began = self.steps.get(id).map_or(at, |(began, _)| *began);
         let transfer = self.transfers.entry(id.clone()).or_insert(Transfer { began, done: 0, total });
         (transfer.done, transfer.total) = (done.min(total), total);
+        if matches!(id, StepId::Transfer { .. }) && total > 0 && done >= total {
+            self.transfers.remove(id);
+        }
     }
 
     fn phase(&mut self, node: &NodeName, component: &ComponentName, phase: Phase) {

@@ -23,7 +23,12 @@ use crate::view::changes::Changes;
 use crate::view::{ClusterView, Opts};
 
 pub(super) fn no_changes() -> Changes<'static> {
-    Changes { components: &[], machines: &[], disruption: Box::leak(Box::default()) }
+    Changes {
+        components: &[],
+        machines: &[],
+        disruption: Box::leak(Box::default()),
+        software: Box::leak(Box::default()),
+    }
 }
 
 /// The base time of the fixtures: 2026-01-02 03:04:05 UTC.

@@ -185,12 +185,23 @@ fn apply_summary_shows_failures_and_next_commands() {
         area: FailureArea::Platform,
     });
     let events = apply_events();
-    let finish =
-        RunSummary { cluster: case.cluster(), events: &events, blueprint: "my clusters/demo.yaml", code: 30 };
+    let finish = RunSummary {
+        software: Box::leak(Box::default()),
+        cluster: case.cluster(),
+        events: &events,
+        blueprint: "my clusters/demo.yaml",
+        code: 30,
+    };
     assert_snapshot!(finish_text(&finish, &opts(110)));
     case = blank(GROUPS);
     make_healthy(&mut case);
-    let finish = RunSummary { cluster: case.cluster(), events: &[], blueprint: "cluster.yaml", code: 0 };
+    let finish = RunSummary {
+        software: Box::leak(Box::default()),
+        cluster: case.cluster(),
+        events: &[],
+        blueprint: "cluster.yaml",
+        code: 0,
+    };
     assert_snapshot!("successful_apply_summary", finish_text(&finish, &opts(110)));
 }
 
@@ -229,8 +240,16 @@ fn views_render_an_empty_cluster() {
         text += &get_text(subject, &cluster, &Filter::default(), &opts(100));
         assert!(get_json(subject, &cluster, &Filter::default(), NOW)["items"].is_array());
     }
-    text +=
-        &finish_text(&RunSummary { cluster, events: &[], blueprint: "cluster.yaml", code: 0 }, &opts(100));
+    text += &finish_text(
+        &RunSummary {
+            software: Box::leak(Box::default()),
+            cluster,
+            events: &[],
+            blueprint: "cluster.yaml",
+            code: 0,
+        },
+        &opts(100),
+    );
     text += &graph_text(&case.desired, &case.stack, GraphFormat::Dot);
     assert!(graph_text(&case.desired, &case.stack, GraphFormat::Svg).ends_with("</svg>\n"));
     assert!(!WaitCondition::Healthy.evaluate(&case.desired, &case.observed, NOW).met);

@@ -42,7 +42,13 @@ fn assert_sanitized(view: &str, text: &str) {
 fn texts(case: &Case) -> Vec<(String, String)> {
     let (cluster, opts) = (case.cluster(), opts(90));
     let forecast = Forecast { rounds: vec![case.plan.clone()], progress: Progress::Partial };
-    let finish = RunSummary { cluster, events: &events(), blueprint: EVIL, code: 30 };
+    let finish = RunSummary {
+        software: Box::leak(Box::default()),
+        cluster,
+        events: &events(),
+        blueprint: EVIL,
+        code: 30,
+    };
     let mut texts = vec![
         ("plan".to_owned(), plan_text(&forecast, no_changes(), &case.observed, &opts)),
         ("destroyed".to_owned(), destroyed_text(&case.plan, &case.desired.name, 30, &opts)),

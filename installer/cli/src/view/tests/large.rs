@@ -115,7 +115,13 @@ fn status_of_ten_thousand_nodes_fits_in_few_lines() {
     let each =
         waits_text(&case.cluster(), WaitQuery { about: None, blueprint: "c.yaml", run: true }, &opts(100));
     assert!(each.lines().count() < 250 && each.contains("more waits; `castrum explain wait NODE`"), "{each}");
-    let finish = RunSummary { cluster: case.cluster(), events: &[], blueprint: "cluster.yaml", code: 30 };
+    let finish = RunSummary {
+        software: Box::leak(Box::default()),
+        cluster: case.cluster(),
+        events: &[],
+        blueprint: "cluster.yaml",
+        code: 30,
+    };
     let end = finish_text(&finish, &opts(120));
     assert!(end.lines().count() < 90, "{end}");
     status_json(&case.cluster(), NOW);

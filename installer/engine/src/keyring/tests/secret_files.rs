@@ -26,8 +26,9 @@ fn files(keyring: &Keyring, role: Role) -> Files {
         ]
         .into(),
         certificates: [("client".to_owned(), client)].into(),
+        ..SecretFiles::default()
     };
-    Sealer::new(keyring, NOW, &rng()).files(&wanted, role, NOW + DAY).expect("files")
+    Sealer::new(keyring, ".".as_ref(), NOW, &rng()).files(&wanted, role, NOW + DAY).expect("files")
 }
 
 fn client_certificate(files: &Files) -> CertificateDer<'static> {

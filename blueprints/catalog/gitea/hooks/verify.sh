@@ -1,0 +1,3 @@
+copy=$(mktemp -d /data/scratch.XXXXXX)
+trap 'rm -rf "$copy"' EXIT
+sh /config/unpack.sh "$copy"

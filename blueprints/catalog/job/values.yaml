@@ -1,0 +1,5 @@
+retries: 2
+user: 10001
+readOnlyRoot: true
+resources:
+  requests: {cpu: 20m, memory: 32Mi}

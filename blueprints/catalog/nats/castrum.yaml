@@ -1,0 +1,7 @@
+category: message-queue
+secrets: [password]
+images:
+  - name: "nats:2"
+    value: image
+    layers:
+      - deb: {release: trixie, packages: [nats-server], without: [adduser]}

@@ -1,0 +1,1 @@
+exec pg_dump --format=custom app

@@ -1,0 +1,7 @@
+category: artifact-repository
+secrets: [password]
+images:
+  - name: "registry:2"
+    value: image
+    layers:
+      - deb: {release: trixie, packages: [docker-registry], without: [adduser]}

@@ -1,0 +1,10 @@
+category: log-aggregator
+images:
+  - name: "rsyslog:8"
+    value: image
+    layers:
+      - deb:
+          release: trixie
+          packages: [busybox-static, rsyslog]
+          drop: [usr/lib/x86_64-linux-gnu/gconv]
+          links: {usr/bin/sh: busybox}

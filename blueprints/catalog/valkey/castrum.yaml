@@ -1,0 +1,11 @@
+category: database
+secrets: [password]
+images:
+  - name: "valkey:8"
+    value: image
+    layers:
+      - deb:
+          release: trixie
+          packages: [valkey-server, busybox-static]
+          without: [adduser]
+          links: {usr/bin/sh: busybox}

@@ -1,0 +1,11 @@
+category: monitoring
+secrets: [password]
+images:
+  - name: "victoria-metrics:1.112"
+    value: image
+    layers:
+      - deb:
+          release: trixie
+          packages: [victoria-metrics]
+          without: [adduser, init-system-helpers]
+          drop: [usr/bin/vm*, usr/lib/*/gconv]

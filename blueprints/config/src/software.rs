@@ -1,0 +1,87 @@
+//! The blueprint's `software` and `bundle` sections.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use castrum_model::names::ReleaseName;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+/// The name of the repository that holds the built-in catalog.
+pub const CATALOG: &str = "castrum";
+
+/// One entry of `software`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Release {
+    pub source: ReleaseSource,
+    /// A constraint on the chart's version, such as `1.2.3`, `1.x` or `>=1.2, <2`. `None` accepts any.
+    pub version: Option<String>,
+    pub namespace: String,
+    pub values: Map<String, Value>,
+    /// Secret values, by their dotted path in the chart's values.
+    pub secrets: BTreeMap<String, SecretSource>,
+    /// The releases that must be ready first.
+    pub needs: BTreeSet<ReleaseName>,
+    /// How long the release may take to become ready.
+    pub timeout_seconds: u32,
+}
+
+/// What a release installs. Paths are relative to the blueprint's directory.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum ReleaseSource {
+    Chart(ChartRef),
+    /// A directory of Kubernetes manifests.
+    Manifests(String),
+    /// A Compose file.
+    Compose(String),
+}
+
+/// Where a Helm chart is.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum ChartRef {
+    /// `REPOSITORY/NAME`, in the catalog or in one of the blueprint's `repositories`.
+    Repository { repository: String, name: String },
+    /// `oci://HOST/PATH`.
+    Oci(String),
+    /// A chart directory or archive. The path begins with `.` or `/`.
+    Path(String),
+}
+
+/// Where a secret value comes from.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SecretSource {
+    /// `env:NAME`.
+    Env(String),
+    /// `file:PATH`.
+    File(String),
+    /// `generated:NAME`: a password from the keyring, which is the same wherever the name is used. The secrets that a
+    /// package declares have the name `RELEASE.PATH`.
+    Generated(String),
+}
+
+/// The blueprint's `bundle` section, for offline installs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BundleConfig {
+    /// Container images to include besides those in the rendered manifests.
+    pub images: BTreeSet<String>,
+    /// The OpenSSH public keys whose signature `apply --bundle` accepts.
+    pub signers: Vec<String>,
+}
+
+impl fmt::Display for ChartRef {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Repository { repository, name } => write!(f, "{repository}/{name}"),
+            Self::Oci(text) | Self::Path(text) => f.write_str(text),
+        }
+    }
+}
+
+impl fmt::Display for ReleaseSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Chart(chart) => chart.fmt(f),
+            Self::Manifests(path) | Self::Compose(path) => f.write_str(path),
+        }
+    }
+}

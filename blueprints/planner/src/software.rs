@@ -1,0 +1,398 @@
+//! Plans the software layer: compares the blueprint's releases with those in the cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use castrum_model::names::{Digest, ReleaseName, Timestamp};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+/// The digest of each scalar and list in a release's values, by dotted path. The values may be secret.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ValueDigests(BTreeMap<String, Digest>);
+
+impl ValueDigests {
+    /// Leaves out nulls and empty maps, which Helm does not always store.
+    pub fn of(values: &Map<String, Value>) -> Self {
+        let mut digests = Self::default();
+        digests.add("", values);
+        digests
+    }
+
+    fn add(&mut self, prefix: &str, values: &Map<String, Value>) {
+        for (key, value) in values {
+            match value {
+                Value::Null => {}
+                Value::Object(inner) => self.add(&format!("{prefix}{key}."), inner),
+                _ => drop(self.0.insert(format!("{prefix}{key}"), Digest::of_json(&with_floats(value)))),
+            }
+        }
+    }
+
+    fn changed_paths(&self, other: &Self) -> BTreeSet<String> {
+        let paths = self.0.keys().chain(other.0.keys());
+        paths.filter(|path| self.0.get(*path) != other.0.get(*path)).cloned().collect()
+    }
+}
+
+/// Helm reads every number as a float, so `1.0` comes back as `1`.
+fn with_floats(value: &Value) -> Value {
+    match value {
+        Value::Number(number) => number.as_f64().into(),
+        Value::Array(items) => items.iter().map(with_floats).collect(),
+        Value::Object(map) => map.iter().map(|(key, value)| (key.clone(), with_floats(value))).collect(),
+        _ => value.clone(),
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DesiredRelease {
+    pub namespace: String,
+    /// The name and the version of the chart.
+    pub chart: String,
+    pub version: String,
+    /// The digest of the chart and of the values in the blueprint.
+    pub digest: Digest,
+    /// All values, including secrets and image references.
+    pub values: ValueDigests,
+    pub needs: BTreeSet<ReleaseName>,
+    /// The format of the stored data, if the package can back that data up.
+    pub data_format: Option<String>,
+}
+
+/// The latest revision of a release in the cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct ObservedRelease {
+    pub name: String,
+    pub namespace: String,
+    pub chart: String,
+    pub version: String,
+    pub revision: u32,
+    pub status: ReleaseStatus,
+    /// [`DesiredRelease::digest`], shortened. `None` if Castrum did not install the release.
+    #[serde(skip)]
+    pub digest: Option<String>,
+    #[serde(skip)]
+    pub values: ValueDigests,
+    pub data_format: Option<String>,
+    pub installed_at: Option<Timestamp>,
+    pub workloads: Vec<Workload>,
+    /// The objects that belong to the release but do not exist, as `KIND/NAME`.
+    pub missing: Vec<String>,
+    pub volumes: Vec<Volume>,
+    /// The URLs of the release's Ingress rules. The host is `*` if a rule has none.
+    pub urls: Vec<String>,
+}
+
+impl ObservedRelease {
+    pub fn is_healthy(&self) -> bool {
+        self.status == ReleaseStatus::Deployed
+            && self.missing.is_empty()
+            && self.workloads.iter().all(Workload::is_ready)
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ReleaseStatus {
+    #[default]
+    Deployed,
+    Failed,
+    /// An operation is in progress, or was killed.
+    Pending,
+}
+
+/// An object that runs containers, such as a Deployment, a Job or a Swarm service.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct Workload {
+    pub kind: String,
+    pub name: String,
+    /// The replicas that are ready and up to date, or the completions of a job.
+    pub ready: u64,
+    pub desired: u64,
+    /// The cron expression of a scheduled job.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<String>,
+    /// When a job last succeeded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_success: Option<Timestamp>,
+}
+
+impl Workload {
+    pub fn is_ready(&self) -> bool {
+        self.ready >= self.desired
+    }
+}
+
+/// A volume that outlives its release, such as a `PersistentVolumeClaim`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct Volume {
+    pub namespace: String,
+    pub name: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ReleaseAction {
+    Install,
+    Upgrade,
+    /// Deploys an unchanged release again, because objects are missing or its last operation did not succeed.
+    Repair,
+    Uninstall,
+}
+
+impl ReleaseAction {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Install => "install",
+            Self::Upgrade => "upgrade",
+            Self::Repair => "repair",
+            Self::Uninstall => "uninstall",
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct ReleaseChange {
+    pub name: ReleaseName,
+    pub action: ReleaseAction,
+    pub namespace: String,
+    pub chart: String,
+    /// The version in the cluster, and the version after the change.
+    pub from: Option<String>,
+    pub to: Option<String>,
+    /// [`DesiredRelease::digest`], so that a saved plan becomes stale when a local chart changes.
+    pub digest: Option<Digest>,
+    /// The status of the release in the cluster.
+    pub status: Option<ReleaseStatus>,
+    /// The paths of the values that change.
+    pub values: BTreeSet<String>,
+    /// The objects that are created again.
+    pub missing: Vec<String>,
+    pub needs: BTreeSet<ReleaseName>,
+    /// Whether the data format changes, so that a verified backup comes first.
+    pub backup: bool,
+    /// The volumes of an uninstalled release.
+    pub volumes: Vec<Volume>,
+}
+
+/// A release that cannot be deployed safely.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, thiserror::Error)]
+#[serde(tag = "kind", rename_all = "kebab-case")]
+pub enum ReleaseConflict {
+    #[error("the release `{name}` exists in the namespace `{namespace}`, but Castrum did not install it")]
+    Foreign { name: ReleaseName, namespace: String },
+    #[error(
+        "the release `{name}` cannot move from the namespace `{from}` to `{to}`, because its volumes would stay behind"
+    )]
+    Moved { name: ReleaseName, from: String, to: String },
+}
+
+impl ReleaseConflict {
+    pub fn hint(&self) -> &'static str {
+        match self {
+            Self::Foreign { .. } => {
+                "give the entry another name, or remove the release with `helm uninstall`"
+            }
+            Self::Moved { .. } => "restore `namespace`, or declare the release under a new name",
+        }
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct SoftwarePlan {
+    /// Uninstalls first, newest release first. Every other change follows the changes that it needs.
+    pub changes: Vec<ReleaseChange>,
+    pub conflicts: Vec<ReleaseConflict>,
+    /// Whether the volumes of uninstalled releases are deleted.
+    pub delete_volumes: bool,
+    /// Why the cluster's releases are unknown. `changes` is then empty.
+    pub unobserved: Option<String>,
+}
+
+impl SoftwarePlan {
+    pub fn is_empty(&self) -> bool {
+        self.changes.is_empty() && self.conflicts.is_empty() && self.unobserved.is_none()
+    }
+}
+
+/// The `needs` of `desired` must not form a cycle.
+pub fn plan_software(
+    desired: &BTreeMap<ReleaseName, DesiredRelease>,
+    observed: &[ObservedRelease],
+) -> SoftwarePlan {
+    let mut plan = SoftwarePlan::default();
+    let mut owned: Vec<&ObservedRelease> =
+        observed.iter().filter(|release| release.digest.is_some()).collect();
+    // A release was installed after those that it needs.
+    owned.sort_by_key(|release| std::cmp::Reverse(release.installed_at));
+    let undeclared = owned.iter().filter(|release| !desired.contains_key(release.name.as_str()));
+    plan.changes.extend(undeclared.filter_map(|release| uninstall(release)));
+
+    let mut ordered: Vec<_> =
+        desired.iter().map(|(name, release)| (name, release, all_needs(name, desired))).collect();
+    ordered.sort_by_key(|(_, _, needs)| needs.len());
+    for (name, release, needs) in ordered {
+        let namespace = &release.namespace;
+        let same_name = observed.iter().filter(|other| other.name == name.as_str());
+        let current = same_name.clone().find(|other| other.namespace == *namespace);
+        let elsewhere = same_name.clone().find(|other| other.digest.is_some());
+        match (current, elsewhere) {
+            (Some(ObservedRelease { digest: None, .. }), _) => {
+                plan.conflicts
+                    .push(ReleaseConflict::Foreign { name: name.clone(), namespace: namespace.clone() });
+            }
+            (None, Some(other)) => {
+                let (from, to) = (other.namespace.clone(), namespace.clone());
+                plan.conflicts.push(ReleaseConflict::Moved { name: name.clone(), from, to });
+            }
+            _ => plan.changes.extend(deploy(name, release, needs, current)),
+        }
+    }
+    plan
+}
+
+/// The releases that `name` needs, directly or through others.
+fn all_needs(name: &ReleaseName, desired: &BTreeMap<ReleaseName, DesiredRelease>) -> BTreeSet<ReleaseName> {
+    let (mut found, mut queue) = (BTreeSet::new(), vec![name]);
+    while let Some(next) = queue.pop() {
+        let needs = desired.get(next).into_iter().flat_map(|release| &release.needs);
+        queue.extend(needs.filter(|needed| found.insert((*needed).clone())));
+    }
+    found
+}
+
+fn deploy(
+    name: &ReleaseName,
+    desired: &DesiredRelease,
+    needs: BTreeSet<ReleaseName>,
+    current: Option<&ObservedRelease>,
+) -> Option<ReleaseChange> {
+    let mut change = ReleaseChange {
+        name: name.clone(),
+        action: ReleaseAction::Install,
+        namespace: desired.namespace.clone(),
+        chart: desired.chart.clone(),
+        from: current.map(|current| current.version.clone()),
+        to: Some(desired.version.clone()),
+        digest: Some(desired.digest.clone()),
+        status: current.map(|current| current.status),
+        values: BTreeSet::new(),
+        missing: Vec::new(),
+        needs,
+        backup: false,
+        volumes: Vec::new(),
+    };
+    let Some(current) = current else { return Some(change) };
+    change.values = desired.values.changed_paths(&current.values);
+    change.missing.clone_from(&current.missing);
+    change.backup = current.data_format.is_some() && current.data_format != desired.data_format;
+    change.action = if current.digest.as_deref() != Some(desired.digest.short()) || !change.values.is_empty()
+    {
+        ReleaseAction::Upgrade
+    } else if current.status != ReleaseStatus::Deployed || !current.missing.is_empty() {
+        ReleaseAction::Repair
+    } else {
+        return None;
+    };
+    Some(change)
+}
+
+fn uninstall(release: &ObservedRelease) -> Option<ReleaseChange> {
+    Some(ReleaseChange {
+        name: release.name.parse().ok()?,
+        action: ReleaseAction::Uninstall,
+        namespace: release.namespace.clone(),
+        chart: release.chart.clone(),
+        from: Some(release.version.clone()),
+        to: None,
+        digest: None,
+        status: Some(release.status),
+        values: BTreeSet::new(),
+        missing: Vec::new(),
+        needs: BTreeSet::new(),
+        backup: false,
+        volumes: release.volumes.clone(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn digests(values: &Value) -> ValueDigests {
+        ValueDigests::of(values.as_object().unwrap())
+    }
+
+    fn desired(name: &str, needs: &[&str]) -> (ReleaseName, DesiredRelease) {
+        let release = DesiredRelease {
+            namespace: "default".into(),
+            chart: "app".into(),
+            version: "1.0.0".into(),
+            digest: Digest::of(b"app"),
+            values: digests(&json!({ "ratio": 1.0, "env": { "A": "a" }, "unset": null })),
+            needs: needs.iter().map(|name| name.parse().unwrap()).collect(),
+            data_format: Some("17".into()),
+        };
+        (name.parse().unwrap(), release)
+    }
+
+    fn observed(name: &str) -> ObservedRelease {
+        ObservedRelease {
+            name: name.into(),
+            namespace: "default".into(),
+            digest: Some(Digest::of(b"app").short().into()),
+            values: digests(&json!({ "ratio": 1, "env": { "A": "a" } })),
+            data_format: Some("17".into()),
+            ..ObservedRelease::default()
+        }
+    }
+
+    fn steps(plan: &SoftwarePlan) -> Vec<String> {
+        plan.changes.iter().map(|change| format!("{} {}", change.action.as_str(), change.name)).collect()
+    }
+
+    #[test]
+    fn uninstalls_come_first_and_needs_are_followed_through_unchanged_releases() {
+        let declared = [desired("app", &["cache"]), desired("cache", &["db"]), desired("db", &[])].into();
+        let old = |name, at| ObservedRelease { installed_at: Some(Timestamp(at)), ..observed(name) };
+        let plan = plan_software(&declared, &[observed("cache"), old("first", 1), old("second", 2)]);
+        assert_eq!(steps(&plan), ["uninstall second", "uninstall first", "install db", "install app"]);
+        assert!(plan.changes[3].needs.contains("db"));
+    }
+
+    #[test]
+    fn each_difference_selects_its_action() {
+        let plan = |current| plan_software(&[desired("db", &[])].into(), &[current]);
+        assert!(plan(observed("db")).is_empty());
+        let missing = ObservedRelease { missing: vec!["Service/db".into()], ..observed("db") };
+        assert_eq!(steps(&plan(missing)), ["repair db"]);
+        assert_eq!(
+            steps(&plan(ObservedRelease { status: ReleaseStatus::Pending, ..observed("db") })),
+            ["repair db"]
+        );
+
+        let values = digests(&json!({ "ratio": 1, "env": { "A": "b", "B": "b" } }));
+        let upgrade = &plan(ObservedRelease { values, ..observed("db") }).changes[0];
+        assert_eq!((upgrade.action, upgrade.backup), (ReleaseAction::Upgrade, false));
+        assert_eq!(Vec::from_iter(&upgrade.values), ["env.A", "env.B"]);
+
+        let older =
+            ObservedRelease { digest: Some("0".into()), data_format: Some("15".into()), ..observed("db") };
+        assert!(plan(older).changes[0].backup);
+    }
+
+    #[test]
+    fn releases_of_other_owners_are_neither_changed_nor_removed() {
+        let foreign = |name| ObservedRelease { digest: None, ..observed(name) };
+        let moved = ObservedRelease { namespace: "old".into(), ..observed("app") };
+        let declared = [desired("app", &[]), desired("db", &[])].into();
+        let plan = plan_software(&declared, &[foreign("db"), foreign("other"), moved]);
+        assert!(plan.changes.is_empty());
+        assert!(matches!(
+            plan.conflicts[..],
+            [ReleaseConflict::Moved { .. }, ReleaseConflict::Foreign { .. }]
+        ));
+    }
+}

@@ -1,0 +1,53 @@
+//! Programs from conda packages, to run on this machine.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use castrum_config::stack::CondaPackage;
+use rattler_conda_types::Subdir;
+use tokio::sync::Mutex;
+
+use super::cache::persist_program;
+use super::fetch::{fetch_archive, file_name};
+use super::spec::conda_url;
+use super::tree::{Filter, Node, Tree};
+use super::{Apt, Archive, ArtifactError, Cache, Result, unpack};
+
+/// Makes concurrent callers share one download.
+static FIRST_USE: Mutex<()> = Mutex::const_new(());
+
+/// Returns the path of an executable copy of the regular file `path` in `package`. On first use, extracts the file, and
+/// downloads the package from the conda `channel` unless it is cached.
+pub async fn conda_program(
+    cache: &Cache,
+    channel: Option<&str>,
+    package: &CondaPackage,
+    path: &str,
+) -> Result<PathBuf> {
+    let _first_use = FIRST_USE.lock().await;
+    let target = cache.program_path(&package.sha256, path);
+    if target.is_file() {
+        return Ok(target);
+    }
+    let archive = Archive::new(conda_url(channel, Subdir::Linux64, &package.file)?, package.sha256.clone());
+    if cache.blob(&archive.sha256).is_none() {
+        fetch_archive(&Apt::default(), cache, archive.clone(), &|_| ()).await?;
+    }
+    let (cache, path) = (cache.clone(), path.to_owned());
+    let task = tokio::task::spawn_blocking(move || extract(&cache, &archive, path, &target).map(|()| target));
+    task.await.map_err(|_| ArtifactError::Cancelled { artifact: package.file.clone() })?
+}
+
+fn extract(cache: &Cache, archive: &Archive, path: String, target: &Path) -> Result<()> {
+    let (name, staging) = (file_name(&archive.url), cache.staging()?);
+    let spool = tempfile::tempfile_in(staging.path()).map_err(|source| ArtifactError::Spool { source })?;
+    let mut tree = Tree::new(Filter { keep: vec![path.clone()], drop: Vec::new() }, spool);
+    unpack::add_archive(&mut tree, name, &cache.blob_path(&archive.sha256), archive)?;
+    let (nodes, spool) = tree.finish();
+    let Some(Node::File { content, .. }) = nodes.get(&path) else {
+        return Err(ArtifactError::MissingPath { archive: name.to_owned(), path });
+    };
+    let mut staged = staging.file()?;
+    let copied = io::copy(&mut spool.reader(*content), &mut staged);
+    copied.and_then(|_| persist_program(staged, target)).map_err(ArtifactError::file("write", target))
+}

@@ -1,0 +1,34 @@
+//! `castrum bundle create` and `castrum bundle inspect`.
+
+use std::path::Path;
+
+use castrum_engine::ops::{self, BundleInfo, Error};
+use serde_json::json;
+
+use super::load;
+use crate::args::{BundleCreate, Format, Global};
+use crate::exit;
+use crate::output::{note, opts, print, print_json};
+use crate::terminal::Terminal;
+use crate::view::bundle::bundle_text;
+use crate::view::document;
+
+pub async fn create(args: &BundleCreate, global: &Global) -> Result<u8, Error> {
+    let context = load(&args.blueprint.file)?;
+    show(&ops::create_bundle(&context, &Terminal::new(global), &args.key, &args.out).await?, global);
+    note(&format!("wrote `{0}`; install from it with `castrum apply --bundle {0}`\n", args.out.display()));
+    Ok(exit::SUCCESS)
+}
+
+pub fn inspect(bundle: &Path, global: &Global) -> Result<u8, Error> {
+    show(&ops::inspect_bundle(bundle)?, global);
+    note("the bundle is intact; `apply` accepts it if the blueprint's `bundle.signers` lists its signer\n");
+    Ok(exit::SUCCESS)
+}
+
+fn show(bundle: &BundleInfo, global: &Global) {
+    match global.output {
+        Format::Table => print(&bundle_text(bundle, &opts(global, castrum_provider::now()))),
+        format => print_json(&document("bundle", json!(bundle)), format),
+    }
+}

@@ -1,0 +1,115 @@
+//! `castrum package`.
+
+use std::path::Path;
+
+use castrum_engine::clock::SystemClock;
+use castrum_engine::ops::{self, ApplyOptions, BlueprintEdit, Context, Error, NewRelease};
+use castrum_provider::Clock as _;
+use serde_json::{Value, json};
+
+use super::apply::summarize;
+use super::{block_on, load, run_on};
+use crate::args::{EditOptions, Format, Global, Package, PackageInstall};
+use crate::exit;
+use crate::output::{note, note_opts, opts, print, print_json};
+use crate::terminal::Terminal;
+use crate::view::changes::Changes;
+use crate::view::package::{details_json, details_text, edit_text, packages_table};
+use crate::view::plan::{plan_json, plan_text};
+use crate::view::software::releases_table;
+use crate::view::{Opts, document};
+
+pub fn run(command: &Package, global: &Global) -> Result<u8, Error> {
+    match command {
+        // These two ignore simulated sites, whose virtual time would make downloads time out.
+        Package::Search { term, blueprint } => run_on(ops::runtime_for_provider(None)?, async {
+            let (context, term) = (optional_context(&blueprint.file)?, term.as_deref().unwrap_or_default());
+            let packages = ops::search_packages(context.as_ref(), &Terminal::new(global), term).await?;
+            Ok(show(global, &document("packages", json!({ "items": packages })), |opts| {
+                packages_table(&packages, opts)
+            }))
+        }),
+        Package::Describe { chart, version, blueprint } => run_on(ops::runtime_for_provider(None)?, async {
+            let context = optional_context(&blueprint.file)?;
+            let details = ops::describe_package(context.as_ref(), chart, version.as_deref()).await?;
+            Ok(show(global, &details_json(&details), |opts| details_text(&details, opts)))
+        }),
+        Package::Install(args) => block_on(&args.edit.blueprint.file, install(args, global)),
+        Package::Uninstall { name, delete_volumes, edit: args } => block_on(&args.blueprint.file, async {
+            let edit = BlueprintEdit::uninstall(&Context::load(&args.blueprint.file)?, name)?;
+            let options = ApplyOptions { delete_volumes: *delete_volumes, ..ApplyOptions::default() };
+            apply_edit(&edit, "package uninstall", options, args, global).await
+        }),
+        Package::List { blueprint } => block_on(&blueprint.file, async {
+            let releases = ops::list_releases(&load(&blueprint.file)?).await?;
+            Ok(show(global, &document("releases", json!({ "items": releases })), |opts| {
+                releases_table(&releases, opts)
+            }))
+        }),
+        Package::Password { name, blueprint } => block_on(&blueprint.file, async {
+            let password = ops::release_password(&Context::load(&blueprint.file)?, name).await?;
+            Ok(show(global, &document("password", json!({ "name": name, "password": password })), |_| {
+                format!("{password}\n")
+            }))
+        }),
+    }
+}
+
+/// Loads the blueprint, unless it is the default one and does not exist.
+fn optional_context(file: &Path) -> Result<Option<Context>, Error> {
+    (file != Path::new("cluster.yaml") || file.exists()).then(|| Context::load(file)).transpose()
+}
+
+fn show(global: &Global, json: &Value, text: impl FnOnce(&Opts) -> String) -> u8 {
+    match global.output {
+        Format::Table => print(&text(&opts(global, SystemClock.now()))),
+        format => print_json(json, format),
+    }
+    exit::SUCCESS
+}
+
+async fn install(args: &PackageInstall, global: &Global) -> Result<u8, Error> {
+    let release = NewRelease {
+        chart: &args.chart,
+        name: args.name.as_deref(),
+        version: args.version.as_deref(),
+        namespace: args.namespace.as_deref(),
+        needs: &args.needs,
+        values_file: args.values.as_deref(),
+        values: &args.set,
+        secrets: &args.secrets,
+    };
+    let (name, entry) = release.entry()?;
+    let edit = BlueprintEdit::install(&Context::load(&args.edit.blueprint.file)?, &name, &entry)?;
+    apply_edit(&edit, "package install", ApplyOptions::default(), &args.edit, global).await
+}
+
+async fn apply_edit(
+    edit: &BlueprintEdit,
+    verb: &'static str,
+    options: ApplyOptions,
+    args: &EditOptions,
+    global: &Global,
+) -> Result<u8, Error> {
+    note(&edit.context.warnings);
+    let (terminal, diff, file) = (Terminal::approving(global, args.yes), edit.diff(), &args.blueprint.file);
+    if !args.dry_run {
+        note(&edit_text(file, &diff, &note_opts(global, SystemClock.now())));
+        let result = edit.apply(&terminal, verb, options).await?;
+        return Ok(summarize(&edit.context, &result, global));
+    }
+    let plan = ops::plan(&edit.context, &terminal, &options).await?;
+    let (changes, opts) = (Changes::of(&plan), opts(global, plan.now));
+    match global.output {
+        Format::Table => print(
+            &(edit_text(file, &diff, &opts) + &plan_text(&plan.forecast, changes, &plan.observed, &opts)),
+        ),
+        format => {
+            let mut json = plan_json(&plan.forecast, changes, &plan.observed);
+            json["blueprint_diff"] = diff.lines().collect();
+            print_json(&json, format);
+        }
+    }
+    plan.check()?;
+    Ok(exit::SUCCESS)
+}

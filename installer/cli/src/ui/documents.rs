@@ -1,0 +1,130 @@
+//! Extends the JSON views of the CLI with what only the dashboard shows.
+
+use castrum_config::stack::Stack;
+use castrum_engine::ops::{self, Context, Error, ErrorClass, Frontend, Inspection, ReleaseInfo};
+use castrum_engine::state::runs;
+use castrum_model::names::{NodeName, Timestamp};
+use castrum_planner::desired::Desired;
+use castrum_planner::event::{Event, EventKind};
+use castrum_planner::lock::Lock;
+use castrum_planner::observed::Observed;
+use castrum_planner::plan::Plan;
+use serde_json::{Value, json};
+
+use crate::view::ClusterView;
+use crate::view::events::sentence;
+use crate::view::progress::status_lines;
+use crate::view::software::release_status;
+use crate::view::status::{node_json, status_json};
+use crate::view::timeline::{timeline, timeline_json};
+
+/// How much of the journal a page shows. Lanes on the critical path are always shown.
+const MAX_RUNS: usize = 30;
+const MAX_EVENTS: usize = 300;
+const MAX_LANES: usize = 25;
+
+/// One observation of the cluster, without connections to it.
+pub struct Snapshot {
+    desired: Desired,
+    observed: Observed,
+    plan: Plan,
+    lock: Lock,
+    stack: Stack,
+    now: Timestamp,
+    is_running: bool,
+}
+
+impl Snapshot {
+    pub async fn take(context: &Context, frontend: &dyn Frontend) -> Result<Self, Error> {
+        let Inspection { preview, plan, lock, is_running } =
+            ops::inspect(context, frontend, context.lock()?).await?;
+        ops::warn_without_keyring(context, frontend, &preview.observed)?;
+        let (stack, now) = (context.stack.clone(), preview.clock.now());
+        Ok(Self { desired: preview.desired, observed: preview.observed, plan, lock, stack, now, is_running })
+    }
+
+    fn view(&self) -> ClusterView<'_> {
+        let Self { desired, observed, plan, lock, stack, .. } = self;
+        ClusterView { desired, observed, plan, lock, stack }
+    }
+
+    pub fn status(&self) -> Value {
+        let components = self.stack.components.iter().map(|(name, component)| {
+            (name.as_str(), json!({ "description": component.description, "requires": component.requires, "roles": component.roles }))
+        });
+        let mut status = status_json(&self.view(), self.now);
+        status["running"] = self.is_running.into();
+        status["stack"] = json!({
+            "name": self.stack.name,
+            "version": self.lock.pins.stack.as_ref().map(|stack| &stack.version),
+            "components": components.collect::<Value>(),
+        });
+        status
+    }
+
+    pub fn node(&self, name: &NodeName) -> Option<Value> {
+        node_json(&self.view(), name, self.now)
+    }
+}
+
+pub fn releases(releases: &[ReleaseInfo]) -> Value {
+    let with_status = |release: &ReleaseInfo| {
+        let (tone, status) = release_status(release);
+        json!({ "name": release.name, "source": release.source, "observed": release.observed, "status": status, "tone": tone })
+    };
+    releases.iter().map(with_status).collect()
+}
+
+/// The recent runs, and the details of one: `id`, or else the last one that is running or had steps.
+pub fn run(context: &Context, frontend: &dyn Frontend, id: Option<&str>) -> Result<Value, Error> {
+    let runs = runs(ops::read_events(&context.project, frontend)?);
+    let is_running = |run: &[Event]| context.project.is_run_in_progress(run);
+    let has_steps =
+        |run: &[Event]| run.iter().any(|event| matches!(event.kind, EventKind::StepStarted { .. }));
+    let shown = match id {
+        Some(id) => {
+            let unknown = || Error::new(ErrorClass::Usage, format!("the journal has no run `{id}`"));
+            Some(runs.iter().find(|run| run[0].run == id).ok_or_else(unknown)?)
+        }
+        None => runs.iter().rfind(|run| has_steps(run) || is_running(run)).or(runs.last()),
+    };
+    Ok(json!({
+        "runs": runs.iter().rev().take(MAX_RUNS).map(|run| run_summary(run, is_running(run))).collect::<Value>(),
+        "shown": shown.and_then(|run| run_details(run, is_running(run), &context.stack)),
+    }))
+}
+
+fn run_summary(run: &[Event], is_running: bool) -> Value {
+    let (first, last) = (&run[0], &run[run.len() - 1]);
+    let mut summary = json!({
+        "run": first.run, "command": "run", "started": first.at, "total_ms": last.at.since(first.at), "code": null, "running": is_running,
+    });
+    for event in run {
+        match &event.kind {
+            EventKind::RunStarted { command, .. } => summary["command"] = json!(command),
+            EventKind::RunFinished { code, .. } => summary["code"] = json!(code),
+            _ => {}
+        }
+    }
+    summary
+}
+
+fn run_details(run: &[Event], is_running: bool, stack: &Stack) -> Option<Value> {
+    let mut details = timeline_json(&timeline(run, Some(stack))?);
+    let Value::Array(lanes) = details["lanes"].take() else { return None };
+    let critical = details["critical"].as_array()?;
+    let is_critical = |lane: &Value| critical.iter().any(|link| link["node"] == lane["node"]);
+    let total = lanes.len();
+    let lanes = lanes.into_iter().enumerate().filter(|(index, lane)| *index < MAX_LANES || is_critical(lane));
+    let lanes: Vec<Value> = lanes.map(|(_, lane)| lane).collect();
+    let events = run.iter().enumerate().rev().filter_map(|(index, event)| {
+        let (tone, text) = sentence(&event.kind, event.at)?;
+        Some(json!({ "index": index, "at_ms": event.at.since(run[0].at), "tone": tone, "text": text }))
+    });
+    details["omitted_lanes"] = (total - lanes.len()).into();
+    details["lanes"] = lanes.into();
+    details["events"] = events.take(MAX_EVENTS).collect();
+    details["running"] = is_running.into();
+    details["progress"] = json!(if is_running { status_lines(run) } else { Vec::new() });
+    Some(details)
+}

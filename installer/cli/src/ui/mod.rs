@@ -1,0 +1,54 @@
+//! `castrum ui`: a read-only dashboard, served on the loopback interface.
+//!
+//! ```text
+//! browser ──▶ api ─┬─▶ feeds (repeated, shared by all pages) ─┬─▶ worker ──▶ ops ──▶ documents
+//!                  └─▶ single requests (logs, catalog) ───────┘
+//! ```
+//!
+//! The pages in `assets/` are plain JavaScript modules, without a build step.
+
+mod access;
+mod api;
+mod assets;
+mod catalog;
+mod documents;
+mod feeds;
+mod worker;
+
+use std::io;
+use std::net::Ipv4Addr;
+
+use castrum_engine::ops::{Context, Error, ErrorClass};
+use serde_json::json;
+use tokio::net::TcpListener;
+
+use crate::args::{self, Format, Global};
+use crate::exit;
+use crate::output::{note, print, print_json};
+use crate::view::document;
+use access::Access;
+use worker::Worker;
+
+/// Serves the dashboard until a signal ends the process.
+pub fn serve(args: &args::Ui, global: &Global) -> Result<u8, Error> {
+    note(&Context::load(&args.blueprint.file)?.warnings);
+    let failed = |error: io::Error| Error::from_error(ErrorClass::Other, &error);
+    worker::server_runtime().map_err(failed)?.block_on(async {
+        let port = args.port.unwrap_or(0);
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(|error| {
+            Error::new(ErrorClass::Other, format!("cannot listen on port {port}: {error}"))
+                .hint("choose another `--port`, or leave it out to get a free one")
+        })?;
+        let (access, token) = Access::new()?;
+        // Browsers send no fragment in requests or in `Referer`.
+        let url = format!("http://{}/#token={token}", listener.local_addr().map_err(failed)?);
+        if global.output == Format::Table {
+            print(&format!("{url}\n"));
+            note("Open this link in a browser. It works once; restart `castrum ui` for a new one. Press Ctrl-C to stop.\n");
+        } else {
+            print_json(&document("ui", json!({ "url": url })), global.output);
+        }
+        axum::serve(listener, api::router(access, Worker::new(&args.blueprint.file))).await.map_err(failed)?;
+        Ok(exit::SUCCESS)
+    })
+}

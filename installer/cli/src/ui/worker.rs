@@ -1,0 +1,118 @@
+//! Runs operations for the HTTP server.
+//!
+//! Each one gets a thread and a runtime of its own: its future may not be `Send`, a simulated cluster needs virtual
+//! time, and ending the runtime closes its connections to the cluster.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use castrum_engine::cancel::Cancel;
+use castrum_engine::events::Listener;
+use castrum_engine::ops::{self, Activity, Confirmation, Context, Error, ErrorClass, Frontend, Report};
+use castrum_model::names::ResourcePath;
+use serde_json::{Value, json};
+use tokio::runtime::{Builder, Runtime};
+
+/// The most operations that run at once: one for each feed, and a few single requests.
+const MAX_OPERATIONS: usize = 10;
+/// As much as the main thread has, on which the other commands run.
+const STACK_BYTES: usize = 8 << 20;
+
+pub fn server_runtime() -> io::Result<Runtime> {
+    Builder::new_current_thread()
+        .max_blocking_threads(MAX_OPERATIONS)
+        .thread_stack_size(STACK_BYTES)
+        .enable_all()
+        .build()
+}
+
+#[derive(Clone)]
+pub struct Worker {
+    pub blueprint: Arc<Path>,
+}
+
+impl Worker {
+    pub fn new(blueprint: &Path) -> Self {
+        Self { blueprint: blueprint.into() }
+    }
+
+    /// Loads the current blueprint and runs `operation`. Returns an [`outcome`] with the operation's `notes`.
+    pub async fn run<F>(&self, operation: F) -> Value
+    where
+        F: AsyncFnOnce(&Context, &Viewer) -> Result<Value, Error> + Send + 'static,
+    {
+        self.run_on(ops::runtime_for_context, operation).await
+    }
+
+    /// Like [`Self::run`], for downloads, which would time out at once in the virtual time of a simulated cluster.
+    pub async fn run_in_real_time<F>(&self, operation: F) -> Value
+    where
+        F: AsyncFnOnce(&Context, &Viewer) -> Result<Value, Error> + Send + 'static,
+    {
+        self.run_on(|_| ops::runtime_for_provider(None), operation).await
+    }
+
+    async fn run_on<F>(&self, runtime: fn(&Context) -> Result<Runtime, Error>, operation: F) -> Value
+    where
+        F: AsyncFnOnce(&Context, &Viewer) -> Result<Value, Error> + Send + 'static,
+    {
+        let blueprint = Arc::clone(&self.blueprint);
+        let thread = tokio::task::spawn_blocking(move || {
+            let viewer = Viewer::default();
+            let mut outcome = outcome(Context::load(&blueprint).map(Context::observer).and_then(|context| {
+                let runtime = runtime(&context)?;
+                let result = runtime.block_on(operation(&context, &viewer));
+                runtime.shutdown_background();
+                result
+            }));
+            outcome["notes"] = viewer.notes.into_inner().unwrap_or_else(PoisonError::into_inner).into();
+            outcome
+        });
+        thread.await.unwrap_or_else(|panic| outcome(Err(Error::from_error(ErrorClass::Other, &panic))))
+    }
+}
+
+/// An object with either `data` or `error`.
+pub fn outcome(result: Result<Value, Error>) -> Value {
+    match result {
+        Ok(data) => Value::from_iter([("data", data)]),
+        Err(error) => json!({ "error": error_json(&error) }),
+    }
+}
+
+pub fn error_json(error: &Error) -> Value {
+    let findings = error.findings.as_ref().map(|findings| findings.render());
+    json!({ "message": error.message, "causes": error.causes, "hints": error.hints, "findings": findings })
+}
+
+/// A frontend that collects notes and approves nothing.
+#[derive(Default)]
+pub struct Viewer {
+    notes: Mutex<Vec<String>>,
+}
+
+impl Frontend for Viewer {
+    fn note(&self, text: &str) {
+        self.notes.lock().unwrap_or_else(PoisonError::into_inner).extend(text.lines().map(str::to_owned));
+    }
+
+    fn report(&self, _: Report<'_>) {}
+
+    fn confirm(&self, _: Confirmation<'_>) -> Result<(), Error> {
+        Err(Error::new(ErrorClass::Refused, "the dashboard does not change the cluster"))
+    }
+
+    fn accept_host_keys(&self, _: &BTreeMap<ResourcePath, String>) -> Result<bool, Error> {
+        Ok(false)
+    }
+
+    fn listener(&self, _: Activity<'_>) -> Option<Box<dyn Listener>> {
+        None
+    }
+
+    fn cancellation(&self) -> Cancel {
+        Cancel::new().1
+    }
+}

@@ -1,0 +1,145 @@
+//! The software layer: planned changes to releases, their state, and their failures.
+
+use castrum_engine::ops::{Error, ReleaseInfo};
+use castrum_engine::text::clean;
+use castrum_planner::software::{ObservedRelease, ReleaseAction, ReleaseChange, ReleaseStatus, SoftwarePlan};
+
+use super::Opts;
+use super::style::{Text, Tone, comma_list, counted};
+use super::table::{Table, cell, toned};
+
+pub(crate) fn plan_lines(text: &mut Text, plan: &SoftwarePlan) {
+    if plan.is_empty() {
+        return;
+    }
+    text.heading("Software");
+    for change in &plan.changes {
+        change_lines(text, change, plan.delete_volumes);
+    }
+    for conflict in &plan.conflicts {
+        text.styled(Tone::Bad, 4, &format!("  ! {conflict}"));
+    }
+    if let Some(reason) = &plan.unobserved {
+        let line = format!(
+            "  ? the releases are unknown, and are planned once the platform is healthy: {}",
+            clean(reason)
+        );
+        text.styled(Tone::Bad, 4, &line);
+    }
+}
+
+fn change_lines(text: &mut Text, change: &ReleaseChange, delete_volumes: bool) {
+    let (sign, tone) = match change.action {
+        ReleaseAction::Install => ('+', Tone::Good),
+        ReleaseAction::Upgrade | ReleaseAction::Repair => ('~', Tone::Warn),
+        ReleaseAction::Uninstall => ('-', Tone::Bad),
+    };
+    let mut versions: Vec<&str> = change.from.iter().chain(&change.to).map(String::as_str).collect();
+    versions.dedup();
+    let chart = clean(format!("{} {}", change.chart, versions.join(" -> ")).trim_end());
+    text.styled(tone, 4, &format!("  {sign} {} {} ({chart})", change.action.as_str(), change.name));
+    let status = match change.status.filter(|_| change.action != ReleaseAction::Uninstall) {
+        Some(ReleaseStatus::Failed) => "failed",
+        Some(ReleaseStatus::Pending) => "did not finish",
+        _ => "",
+    };
+    let volumes = if delete_volumes {
+        "DELETES the volumes"
+    } else {
+        "keeps the volumes (`--delete-volumes` deletes them)"
+    };
+    for (label, detail) in [
+        ("after", comma_list(&change.needs)),
+        ("changed values", comma_list(&change.values)),
+        ("missing objects", comma_list(&change.missing)),
+        ("last operation", status.to_owned()),
+        (
+            "first",
+            if change.backup { "a verified backup, because the data format changes" } else { "" }.to_owned(),
+        ),
+        (volumes, comma_list(change.volumes.iter().map(|volume| &volume.name))),
+    ] {
+        if !detail.is_empty() {
+            text.wrapped(8, &format!("      {label}: {}", clean(&detail)));
+        }
+    }
+}
+
+/// Such as `2 releases to install, 1 to upgrade`. `None` if no release changes.
+pub(crate) fn plan_summary(plan: &SoftwarePlan) -> Option<String> {
+    let mut parts: Vec<String> = Vec::new();
+    for action in
+        [ReleaseAction::Install, ReleaseAction::Upgrade, ReleaseAction::Repair, ReleaseAction::Uninstall]
+    {
+        let count = plan.changes.iter().filter(|change| change.action == action).count();
+        if count > 0 {
+            let count = if parts.is_empty() { counted(count, "release") } else { count.to_string() };
+            parts.push(format!("{count} to {}", action.as_str()));
+        }
+    }
+    (!parts.is_empty()).then(|| parts.join(", "))
+}
+
+/// The section `Software`, or nothing without releases.
+pub fn releases_section(releases: &[ReleaseInfo], opts: &Opts) -> String {
+    let mut text = Text::new(opts);
+    if !releases.is_empty() {
+        text.out.push('\n');
+        text.styled(Tone::Bold, 0, "Software");
+        text.out.push_str(&releases_table(releases, opts));
+    }
+    text.out
+}
+
+pub fn releases_table(releases: &[ReleaseInfo], opts: &Opts) -> String {
+    let mut table = Table::new(&["RELEASE", "SOURCE", "VERSION", "NAMESPACE", "STATUS", "READY", "URL"])
+        .optional_columns(&["URL"]);
+    for release in releases {
+        let (tone, status) = release_status(release);
+        let found = release.observed.clone().unwrap_or_default();
+        let (ready, desired) = found
+            .workloads
+            .iter()
+            .fold((0, 0), |sum, workload| (sum.0 + workload.ready, sum.1 + workload.desired));
+        table.row([
+            cell(&release.name),
+            cell(release.source.as_deref().unwrap_or("(not in the blueprint)")),
+            cell(&found.version),
+            cell(&found.namespace),
+            toned(tone, status),
+            cell(if desired == 0 { String::new() } else { format!("{ready}/{desired}") }),
+            cell(found.urls.join(" ")),
+        ]);
+    }
+    table.render_or("The blueprint declares no software.", opts)
+}
+
+pub(crate) fn release_status(release: &ReleaseInfo) -> (Tone, String) {
+    match &release.observed {
+        None => (Tone::Warn, "not installed".to_owned()),
+        Some(found) if found.is_healthy() => (Tone::Good, "healthy".to_owned()),
+        Some(ObservedRelease { status: ReleaseStatus::Failed, .. }) => (Tone::Bad, "failed".to_owned()),
+        Some(ObservedRelease { status: ReleaseStatus::Pending, .. }) => (Tone::Warn, "pending".to_owned()),
+        Some(found) if found.missing.is_empty() => (Tone::Bad, "not ready".to_owned()),
+        Some(found) => (Tone::Bad, format!("{} missing", counted(found.missing.len(), "object"))),
+    }
+}
+
+/// Each failure with its events, log lines and hints. Empty without failures.
+pub fn failures_text(failures: &[Error], opts: &Opts) -> String {
+    let mut text = Text::new(opts);
+    if !failures.is_empty() {
+        text.out.push('\n');
+        text.styled(Tone::Bold, 0, "Software failures");
+    }
+    for failure in failures {
+        text.styled(Tone::Bad, 4, &format!("  ! {}", clean(&failure.message)));
+        for cause in &failure.causes {
+            text.line(&format!("      {}", clean(cause)));
+        }
+        for hint in &failure.hints {
+            text.wrapped(8, &format!("      hint: {}", clean(hint)));
+        }
+    }
+    text.out
+}

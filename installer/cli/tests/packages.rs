@@ -1,0 +1,228 @@
+//! Tests `castrum package` and the validation of `software` with the real binary on simulated nodes.
+
+mod program;
+
+use std::fs;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpListener;
+
+use program::castrum;
+use serde_json::{Value, json};
+
+const SMALL: &str = "\
+apiVersion: castrum/v1
+name: small  # mine
+sites: { here: { provider: sim } }
+groups:
+  masters: { role: master, schedulable: true }
+
+# For slow machines.
+timeouts: { boot: 10m }
+";
+
+struct TestDir(tempfile::TempDir);
+
+impl TestDir {
+    fn new(blueprint: &str) -> Self {
+        let dir = Self(tempfile::tempdir().expect("a directory"));
+        dir.write("cluster.yaml", blueprint);
+        dir
+    }
+
+    fn write(&self, path: &str, text: &str) {
+        let path = self.0.path().join(path);
+        fs::create_dir_all(path.parent().expect("a parent")).expect("a directory");
+        fs::write(path, text).expect("written");
+    }
+
+    fn blueprint(&self) -> String {
+        fs::read_to_string(self.0.path().join("cluster.yaml")).expect("a blueprint")
+    }
+
+    /// Returns standard output and standard error.
+    fn run(&self, command: &str, expected_code: i32) -> (String, String) {
+        let ran = castrum(self.0.path(), &command.split(' ').collect::<Vec<_>>());
+        let errors = String::from_utf8_lossy(&ran.stderr).into_owned();
+        assert_eq!(ran.status.code(), Some(expected_code), "{command}: {errors}");
+        (String::from_utf8_lossy(&ran.stdout).into_owned(), errors)
+    }
+
+    fn json(&self, command: &str, expected_code: i32) -> Value {
+        serde_json::from_str(&self.run(&format!("{command} -o json"), expected_code).0).expect("JSON")
+    }
+}
+
+fn assert_contains(text: &str, parts: &[&str]) {
+    for part in parts {
+        assert!(text.contains(part), "no `{part}` in:\n{text}");
+    }
+}
+
+#[test]
+fn install_and_uninstall_edit_the_blueprint_and_keep_its_comments() {
+    let dir = TestDir::new(SMALL);
+    let install = "package install postgresql --name db --set storage=2Gi";
+    assert_contains(&dir.run(&format!("{install} --dry-run"), 0).0, &["+    chart: castrum/postgresql"]);
+    for (command, code, expected) in [
+        (install, 64, "pass `--yes`"),
+        ("package install postgresql --set storag=2Gi -y", 10, "did you mean `storage`?"),
+        ("package install postgresql --set password=hunter2 -y", 64, "--secret password=env:NAME"),
+        ("package install app --set image=a --set secrets.KEY=hunter2 -y", 64, "is a secret"),
+        ("package install postgresql --secret password=hunter2 -y", 10, "must be a secret reference"),
+        ("package uninstall db -y", 64, "has no release `db`"),
+    ] {
+        let errors = dir.run(command, code).1;
+        assert!(errors.contains(expected) && !errors.contains("hunter2"), "{command}: {errors}");
+        assert_eq!(dir.blueprint(), SMALL, "{command}");
+    }
+
+    dir.run(&format!("{install} -y"), 0);
+    dir.write("values.yaml", "image: shop:1\nreplicas: 2\n");
+    dir.run("package install app --needs db --values values.yaml --set replicas=3 --secret secrets.KEY=generated:key -y", 0);
+    let software = "
+software:
+  db:
+    chart: castrum/postgresql
+    values: { storage: 2Gi }
+  app:
+    chart: castrum/app
+    needs: [db]
+    values: { image: \"shop:1\", replicas: 3 }
+    secrets: { secrets.KEY: \"generated:key\" }
+
+# For";
+    assert_eq!(dir.blueprint(), SMALL.replace("\n# For", software));
+    assert_contains(&dir.run("package list", 0).0, &["castrum/app", "castrum/postgresql"]);
+    assert_contains(&dir.run(&format!("{install} -y"), 64).1, &["already has a release `db`"]);
+
+    let password = dir.run("package password db.password", 0).0;
+    assert_eq!(password.trim_end().len(), 32);
+    assert_ne!(dir.run("package password key", 0).0, password);
+    assert_contains(&dir.run("package password db", 64).1, &["`db.password`, `key`"]);
+
+    assert_contains(&dir.run("package uninstall db -y", 24).1, &["`app` needs it"]);
+    dir.run("package uninstall app -y", 0);
+    assert_eq!(dir.run("package password db.password", 0).0, password);
+    dir.run("package uninstall db --delete-volumes -y", 0);
+    assert_eq!(dir.blueprint(), SMALL);
+}
+
+#[test]
+fn validate_reports_each_problem_of_a_release_at_its_line() {
+    let cases = [
+        (
+            "{ chart: castrum/postgresql, values: { majorVersion: 9 } }",
+            "values.majorVersion",
+            "use one of `15`, `17`",
+        ),
+        ("{ chart: castrum/postgresql, version: 17.x }", "version", "not of the application"),
+        ("{ chart: castrum/postgresql, version: latest }", "version", "write a version"),
+        (
+            "{ chart: castrum/postgresql, secrets: { pasword: \"env:A\" } }",
+            "secrets.pasword",
+            "did you mean `password`?",
+        ),
+        (
+            "{ chart: castrum/postgresql, secrets: { majorVersion: \"env:A\" } }",
+            "secrets.majorVersion",
+            "The major version",
+        ),
+        (
+            "{ chart: castrum/postgresql, secrets: { storage: \"generated:r0.pasword\" } }",
+            "secrets.storage",
+            "`r0.password`",
+        ),
+        ("{ chart: castrum/app }", "values.image", "The container image"),
+        ("{ chart: castrum/app, values: { image: a, host: a.example.org } }", "values.host", "public-agent"),
+        ("{ chart: castrum/nothing }", "chart", "postgresql"),
+        ("{ chart: ./hookless }", "chart", "add the file"),
+        ("{ chart: ./old, values: { pair: [1] } }", "values.pair[0]", "string"),
+        ("{ manifests: ./nowhere }", "manifests", "relative path"),
+        ("{ compose: ./compose.yaml }", "compose", "use `chart` or `manifests`"),
+    ];
+    let releases: Vec<String> =
+        cases.iter().enumerate().map(|(index, case)| format!("  r{index}: {}", case.0)).collect();
+    let dir = TestDir::new(&format!("{SMALL}software:\n{}\n", releases.join("\n")));
+    dir.write("hookless/Chart.yaml", "{name: hookless, version: 1.0.0}");
+    dir.write("hookless/castrum.yaml", "backup: {container: a, take: a, verify: a, restore: a}");
+    dir.write("old/Chart.yaml", "{name: old, version: 1.0.0}");
+    // A list in `items` is only valid before draft 2020-12.
+    let schema = json!({ "$schema": "http://json-schema.org/draft-07/schema#", "properties": { "pair": { "items": [{ "type": "string" }] } } });
+    dir.write("old/values.schema.json", &schema.to_string());
+
+    let report = dir.json("validate", 10);
+    let first_line = SMALL.lines().count() + 2;
+    for (index, (_, path, hint)) in cases.iter().enumerate() {
+        let findings = report["findings"].as_array().expect("a list").iter();
+        let found: Vec<_> = findings.filter(|finding| finding["line"] == first_line + index).collect();
+        let [finding] = found.as_slice() else { panic!("r{index}: {found:?}") };
+        assert_eq!(finding["path"], format!("software.r{index}.{path}"));
+        assert_contains(finding["hint"].as_str().expect("a hint"), &[hint]);
+    }
+}
+
+#[test]
+fn package_with_images_needs_the_registry() {
+    let without_registry = format!("{SMALL}stack: {{ settings: {{ registry: {{ enabled: false }} }} }}\n");
+    let dir = TestDir::new(&without_registry);
+    assert_contains(&dir.run("package install postgresql --dry-run", 10).1, &["`stack.settings.registry`"]);
+    dir.run("package install postgresql --set image=example.org/postgres --dry-run", 0);
+}
+
+#[test]
+fn validate_only_warns_if_a_chart_cannot_be_downloaded() {
+    let remote =
+        "stack: { channel: \"file:///nowhere\" }\nsoftware: { a: { chart: \"oci://127.0.0.1:1/a\" } }\n";
+    let dir = TestDir::new(&format!("{SMALL}{remote}"));
+    assert_contains(&dir.run("validate", 0).1, &["the releases of remote charts were not validated"]);
+}
+
+#[test]
+fn catalog_is_searched_and_described_without_a_blueprint() {
+    let dir = TestDir(tempfile::tempdir().expect("a directory"));
+    let found = dir.run("package search DataBase", 0).0;
+    assert!(found.contains("castrum/postgresql") && !found.contains("castrum/job"), "{found}");
+    let described = dir.run("package describe postgresql", 0).0;
+    assert_contains(
+        &described,
+        &["postgresql:17", "RELEASE.password", "majorVersion: 15 | 17, default 17", "The size of the volume"],
+    );
+    assert_eq!(dir.json("package describe castrum/postgresql", 0)["managed"], json!(["image", "password"]));
+    assert_contains(&dir.run("package describe acme/shop", 64).1, &["no repository `acme`"]);
+    dir.run("package search -f missing.yaml", 10);
+}
+
+#[test]
+fn search_covers_the_repositories_of_the_blueprint() {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = listener.local_addr().expect("an address");
+    let server = std::thread::spawn(move || {
+        let (mut stream, _) = listener.accept().expect("a client");
+        let request: Vec<String> = BufReader::new(&stream)
+            .lines()
+            .map_while(Result::ok)
+            .take_while(|line| !line.is_empty())
+            .collect();
+        let index = "entries: {shop: [{version: 1.0.0}, {version: 1.2.0}], other: [{version: 1.0.0}]}";
+        write!(stream, "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{index}", index.len())
+            .expect("a response");
+        request
+    });
+    let repositories = format!(
+        "repositories: {{ web: \"http://{address}/stable/\", mine: ./charts, hub: \"oci://example.org/a\" }}\n"
+    );
+    let dir = TestDir::new(&format!("{SMALL}{repositories}"));
+    dir.write("charts/till/Chart.yaml", "{name: till, version: 0.1.0, description: For the shop}");
+
+    let (found, warnings) = dir.run("package search shop -o json", 0);
+    let found: Value = serde_json::from_str(&found).expect("JSON");
+    let found: Vec<Value> = found["items"]
+        .as_array()
+        .expect("a list")
+        .iter()
+        .map(|item| json!([item["chart"], item["version"]]))
+        .collect();
+    assert_eq!(found, [json!(["mine/till", "0.1.0"]), json!(["web/shop", "1.2.0"])]);
+    assert_contains(&warnings, &["`hub` was not searched"]);
+    assert_eq!(server.join().expect("a request")[0], "GET /stable/index.yaml HTTP/1.1");
+}

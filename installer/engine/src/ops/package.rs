@@ -1,0 +1,197 @@
+//! `castrum package`: finds and describes charts, and adds or removes their releases in the blueprint.
+
+mod describe;
+mod search;
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use castrum_config::document::software::{with_release, without_release};
+use castrum_config::document::{parse_chart, read};
+use castrum_config::software::{CATALOG, ChartRef};
+use castrum_model::diagnostic::{did_you_mean, quote};
+use castrum_model::names::ReleaseName;
+use serde_json::{Map, Value, json};
+
+use super::blueprint_edit::BlueprintEdit;
+use super::context::Context;
+use super::error::{Error, ErrorClass};
+use super::settings_schema::Schema;
+use super::software::{Software, generated_password};
+use super::software_validation::generated_names;
+use crate::software::chart::{Chart, parse_document, set_value, value_at};
+pub use describe::{PackageDetails, PackageValue, describe_package};
+pub use search::{PackageInfo, search_packages};
+
+/// The arguments of `castrum package install`.
+#[derive(Debug, Clone, Copy)]
+pub struct NewRelease<'a> {
+    pub chart: &'a str,
+    /// `None` names the release after its chart.
+    pub name: Option<&'a str>,
+    pub version: Option<&'a str>,
+    pub namespace: Option<&'a str>,
+    pub needs: &'a [String],
+    pub values_file: Option<&'a Path>,
+    /// `PATH=VALUE` pairs, which override the file.
+    pub values: &'a [String],
+    /// `PATH=REFERENCE` pairs.
+    pub secrets: &'a [String],
+}
+
+impl NewRelease<'_> {
+    /// Returns the release's name and its entry for `software`.
+    pub fn entry(&self) -> Result<(String, Value), Error> {
+        let chart = chart_ref(self.chart)?.to_string();
+        let chart_name =
+            chart.trim_end_matches('/').rsplit('/').next().unwrap_or_default().trim_end_matches(".tgz");
+        let mut values = self.values_file.map(read_values).transpose()?.unwrap_or_default();
+        for pair in self.values {
+            let (path, value) = split_pair(pair, "--set", "PATH=VALUE")?;
+            set_value(&mut values, path, parse_value(value));
+        }
+        let mut secrets = Map::new();
+        for pair in self.secrets {
+            let (path, reference) = split_pair(pair, "--secret", "PATH=REFERENCE")?;
+            secrets.insert(path.to_owned(), reference.into());
+        }
+        let fields = [
+            ("chart", Some(json!(chart))),
+            ("version", self.version.map(Value::from)),
+            ("namespace", self.namespace.map(Value::from)),
+            ("needs", (!self.needs.is_empty()).then(|| json!(self.needs))),
+            ("values", (!values.is_empty()).then(|| values.into())),
+            ("secrets", (!secrets.is_empty()).then(|| secrets.into())),
+        ];
+        let entry = fields.into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
+        Ok((self.name.unwrap_or(chart_name).to_owned(), entry))
+    }
+}
+
+/// Parses a chart as the blueprint does. A name without a repository is a package of the catalog.
+fn chart_ref(text: &str) -> Result<ChartRef, Error> {
+    parse_chart(text).or_else(|| parse_chart(&format!("{CATALOG}/{text}"))).ok_or_else(|| {
+        Error::usage(format!("{} is not a chart", quote(text)))
+            .hint("write `NAME`, `REPOSITORY/NAME`, `oci://HOST/PATH` without a tag, or a path that begins with `./`")
+    })
+}
+
+fn read_values(path: &Path) -> Result<Map<String, Value>, Error> {
+    let text = std::fs::read_to_string(path).map_err(|error| error.to_string());
+    let values: Option<_> = text
+        .and_then(|text| parse_document(&text))
+        .map_err(|cause| Error::usage(format!("cannot read the values in `{}`: {cause}", path.display())))?;
+    Ok(values.unwrap_or_default())
+}
+
+/// The error does not show `pair`, because it may be a secret.
+fn split_pair<'a>(pair: &'a str, flag: &str, form: &str) -> Result<(&'a str, &'a str), Error> {
+    let is_path = |path: &str| !path.contains('[') && path.split('.').all(|key| !key.is_empty());
+    pair.split_once('=').filter(|(path, _)| is_path(path)).ok_or_else(|| {
+        Error::usage(format!("`{flag}` expects `{form}`"))
+            .hint("a path is keys that are joined with dots, without list indexes")
+    })
+}
+
+/// Reads numbers, booleans, `null`, quoted text, `[lists]` and `{maps}` as YAML, and anything else as it is.
+fn parse_value(text: &str) -> Value {
+    let is_yaml = text.starts_with(['"', '\'', '[', '{'])
+        || !(text.is_empty() || text.contains([' ', '#', '&', '|', '>']));
+    let parsed = read("", format!("value: {text}").as_bytes()).data().filter(|_| is_yaml);
+    parsed.map_or_else(|| text.into(), |mut parsed| parsed["value"].take())
+}
+
+impl BlueprintEdit {
+    /// Adds the release `name` to a copy of the blueprint, and validates the result. Remote charts are not downloaded.
+    pub fn install(context: &Context, name: &str, entry: &Value) -> Result<Self, Error> {
+        let name: ReleaseName = name.parse().map_err(|error| {
+            Error::from_error(ErrorClass::Usage, &error).hint("choose a name with `--name`")
+        })?;
+        if context.blueprint.software.contains_key(&name) {
+            return Err(Error::usage(format!("the blueprint already has a release `{name}`"))
+                .hint("choose another name with `--name`, or edit the entry and run `castrum apply`"));
+        }
+        let edit = Self::new(context, |document| {
+            with_release(document, name.as_str(), entry).ok_or_else(unsupported_layout)
+        })?;
+        if let Some(chart) = edit.context.charts.get(&name) {
+            refuse_plain_secrets(chart, &edit.context.blueprint.software[&name].values)?;
+        }
+        Ok(edit)
+    }
+
+    /// Removes the release `name` from a copy of the blueprint. Fails if another release needs it.
+    pub fn uninstall(context: &Context, name: &str) -> Result<Self, Error> {
+        let software = &context.blueprint.software;
+        if !software.contains_key(name) {
+            let hint = did_you_mean(name, software.keys().map(ReleaseName::as_str));
+            return Err(Error::usage(format!("the blueprint has no release {}", quote(name)))
+                .hint(hint.as_deref().unwrap_or("`castrum package list` shows the releases")));
+        }
+        if let Some((dependent, _)) = software.iter().find(|(_, release)| release.needs.contains(name)) {
+            return Err(Error::refused(format!("cannot uninstall `{name}`, because `{dependent}` needs it"))
+                .hint(format!("uninstall `{dependent}` first, or remove `{name}` from its `needs`")));
+        }
+        Self::new(context, |document| without_release(document, name).ok_or_else(unsupported_layout))
+    }
+}
+
+/// Fails if `values` sets a secret of the package, or a value that its schema marks as `writeOnly`.
+fn refuse_plain_secrets(chart: &Chart, values: &Map<String, Value>) -> Result<(), Error> {
+    let schema = chart.schema()?.unwrap_or_default();
+    let fields = Schema::new(&schema).descendants().into_iter();
+    let write_only = fields
+        .filter(|field| field.schema.get("writeOnly") == Some(&Value::Bool(true)))
+        .map(|field| field.key);
+    for path in write_only.chain(chart.package.secrets.iter().cloned()) {
+        let example = match value_at(values, &path) {
+            None => continue,
+            Some(Value::Object(_)) => format!("{path}.KEY"),
+            Some(_) => path.clone(),
+        };
+        return Err(Error::usage(format!(
+            "the value `{path}` is a secret, and would be stored in the blueprint"
+        ))
+        .hint(format!("pass a reference instead, such as `--secret {example}=env:NAME`")));
+    }
+    Ok(())
+}
+
+fn unsupported_layout() -> Error {
+    Error::other("cannot edit `software` without changing the rest of the blueprint")
+        .hint("run `castrum fmt` and try again, or edit the file and run `castrum apply`")
+}
+
+/// Returns the password that `generated:NAME` stands for. Fails unless one of the blueprint's releases uses it.
+pub async fn release_password(context: &Context, name: &str) -> Result<String, Error> {
+    let charts = Software::load(context, context.existing_lock()?.pins.software).await?.charts;
+    let used = charts
+        .iter()
+        .flat_map(|(release, chart)| generated_names(release, &context.blueprint.software[release], chart));
+    let used: BTreeSet<String> = used.collect();
+    if !used.contains(name) {
+        let names: Vec<String> = used.iter().map(|name| quote(name)).collect();
+        return Err(Error::usage(format!("no release uses a generated password {}", quote(name)))
+            .with_hints(
+                (!names.is_empty()).then(|| format!("the generated passwords are {}", names.join(", "))),
+            ));
+    }
+    generated_password(context, name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn set_value_is_yaml_unless_that_would_lose_text() {
+        for (text, value) in
+            [("3", json!(3)), ("'1.10'", json!("1.10")), ("[a, 1]", json!(["a", 1])), ("null", json!(null))]
+        {
+            assert_eq!(parse_value(text), value);
+        }
+        for text in ["", "shop:1.4", "0 3 * * *", "*/5", "a #b", "#fff", "a: b", "[open", "|"] {
+            assert_eq!(parse_value(text), text);
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! Describes a chart: its values, and what Castrum adds to it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use castrum_config::software::{CATALOG, ChartRef, ReleaseSource};
+use castrum_model::diagnostic::quote;
+use serde::Serialize;
+use serde_json::{Map, Value};
+
+use super::{PackageInfo, chart_ref};
+use crate::ops::context::Context;
+use crate::ops::environment::cache;
+use crate::ops::error::Error;
+use crate::ops::explain::nested_fields;
+use crate::ops::settings_schema::{Schema, join};
+use crate::software::chart::{Chart, value_at};
+use crate::software::helm;
+use crate::software::sources::{Location, satisfies};
+
+#[derive(Debug, Clone, Serialize)]
+pub struct PackageDetails {
+    pub info: PackageInfo,
+    /// The chart's `values.schema.json`.
+    pub schema: Option<Value>,
+    /// The chart's `values.yaml`.
+    pub defaults: Map<String, Value>,
+    /// The paths of the values that Castrum sets unless the blueprint does: image references and `secrets`.
+    pub managed: Vec<String>,
+    /// The names of the images that Castrum builds.
+    pub images: BTreeSet<String>,
+    /// The paths of the values that get a generated password.
+    pub secrets: BTreeSet<String>,
+    /// Whether `castrum backup` covers the chart's releases.
+    pub backup: bool,
+}
+
+/// One value of a chart.
+#[derive(Debug, Clone, Default)]
+pub struct PackageValue {
+    /// The type, or nothing if the schema does not cover the value.
+    pub kind: String,
+    pub required: bool,
+    pub description: String,
+    pub default: Option<Value>,
+}
+
+impl PackageDetails {
+    /// The values that have a schema or a default, by their dotted path.
+    pub fn values(&self) -> BTreeMap<String, PackageValue> {
+        let mut values = BTreeMap::new();
+        collect_defaults("", &self.defaults, &mut values);
+        for field in self.schema.iter().flat_map(|schema| nested_fields(Schema::new(schema))) {
+            // The default of a map is listed with its keys.
+            let default = value_at(&self.defaults, &field.path)
+                .filter(|value| value.as_object().is_none_or(Map::is_empty));
+            let value = PackageValue {
+                kind: field.kind,
+                required: field.required,
+                description: field.description,
+                default: default.cloned(),
+            };
+            values.insert(field.path, value);
+        }
+        values
+    }
+}
+
+fn collect_defaults(
+    prefix: &str,
+    defaults: &Map<String, Value>,
+    values: &mut BTreeMap<String, PackageValue>,
+) {
+    for (key, value) in defaults {
+        match value {
+            Value::Object(inner) if !inner.is_empty() => collect_defaults(&join(prefix, key), inner, values),
+            _ => drop(values.insert(
+                join(prefix, key),
+                PackageValue { default: Some(value.clone()), ..PackageValue::default() },
+            )),
+        }
+    }
+}
+
+/// Describes the newest version of `chart` that satisfies `version`. Downloads a remote chart.
+pub async fn describe_package(
+    context: Option<&Context>,
+    chart: &str,
+    version: Option<&str>,
+) -> Result<PackageDetails, Error> {
+    let reference = chart_ref(chart)?;
+    let chart = load(context, &reference, version).await?;
+    let package = &chart.package;
+    let managed: BTreeSet<&String> =
+        package.images.iter().map(|recipe| &recipe.value).chain(&package.secrets).collect();
+    Ok(PackageDetails {
+        info: PackageInfo::of(reference.to_string(), &chart),
+        schema: chart.schema()?,
+        defaults: chart.with_defaults(&Map::new())?,
+        managed: managed.into_iter().cloned().collect(),
+        images: package.images.iter().map(|recipe| recipe.name.clone()).collect(),
+        secrets: package.secrets.clone(),
+        backup: package.backup.is_some(),
+    })
+}
+
+async fn load(
+    context: Option<&Context>,
+    reference: &ChartRef,
+    version: Option<&str>,
+) -> Result<Chart, Error> {
+    let none = BTreeMap::new();
+    let repositories = context.map_or(&none, |context| &context.blueprint.repositories);
+    if let ChartRef::Repository { repository, .. } = reference
+        && repository != CATALOG
+        && !repositories.contains_key(repository)
+    {
+        return Err(Error::usage(format!("there is no repository `{repository}`")).hint(
+            "add it under `repositories` in the blueprint, or begin the path of a local chart with `./`",
+        ));
+    }
+    let base_dir = context.map_or(Path::new("."), |context| context.base_dir.as_path());
+    let location =
+        Location::in_repositories(&ReleaseSource::Chart(reference.clone()), repositories, base_dir);
+    if let Location::Remote { url, name } = &location {
+        let (cache, channel) =
+            (cache()?, context.and_then(|context| context.blueprint.stack.channel.as_deref()));
+        return Chart::read(&cache.blob_path(&helm::pull(&cache, channel, url, name, version).await?));
+    }
+    let chart = location.read()?.expect("the chart is local");
+    if !satisfies(&chart.metadata.version, version) {
+        let text = format!("the only version of `{reference}` is {}", quote(&chart.metadata.version));
+        return Err(Error::usage(text).hint("omit `--version`"));
+    }
+    Ok(chart)
+}

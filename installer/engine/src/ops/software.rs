@@ -1,0 +1,266 @@
+//! Plans and applies the blueprint's `software`. Releases change after the platform has converged, in the same run.
+
+mod connect;
+mod run;
+pub(super) mod upgrade;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use castrum_config::software::{Release, SecretSource};
+use castrum_model::names::{Digest, ReleaseName};
+use castrum_planner::lock::{Lock, Pins, SoftwarePins};
+use castrum_planner::software::{DesiredRelease, ObservedRelease, SoftwarePlan, ValueDigests, plan_software};
+use castrum_provider::SecretRef;
+use futures_util::future::try_join_all;
+use serde_json::{Map, Value};
+
+use super::context::Context;
+use super::environment::{cache, is_simulated};
+use super::error::{Error, ErrorClass};
+use super::frontend::Frontend;
+use super::preview::Preview;
+use super::software_validation;
+use crate::events::Events;
+use crate::keyring::Keyring;
+use crate::software::Deployment;
+use crate::software::chart::{Chart, set_value, value_at};
+use crate::software::images::{self, ImageRecipe};
+use crate::software::sources::{self, Charts, Location};
+pub(super) use connect::{installer, kubernetes};
+pub use run::SoftwareOutcome;
+
+/// The charts of a blueprint's releases, with their pins.
+pub(super) struct Software {
+    pub(super) charts: Charts,
+    pub(super) pins: SoftwarePins,
+}
+
+impl Software {
+    /// Downloads the charts that are not cached, and validates the releases' values against them. Writes no lock file.
+    pub(super) async fn load(context: &Context, mut pins: SoftwarePins) -> Result<Self, Error> {
+        let mut charts = Charts::new();
+        if !context.blueprint.software.is_empty() {
+            let (cache, channel) = (&cache()?, context.blueprint.stack.channel.as_deref());
+            let resolved = context.blueprint.software.iter().map(async |(name, release)| {
+                let location = Location::of(&release.source, &context.blueprint, &context.base_dir);
+                let (local, pinned) = (context.charts.get(name), pins.charts.get(name));
+                Ok::<_, Error>((
+                    name,
+                    sources::resolve(release, &location, local, pinned, cache, channel).await?,
+                ))
+            });
+            for (name, (chart, pin)) in try_join_all(resolved).await? {
+                charts.insert(name.clone(), chart);
+                pins.charts.insert(name.clone(), pin);
+            }
+        }
+        let remote = charts.iter().filter(|(name, _)| !context.charts.contains_key(*name));
+        let problems: Vec<_> = remote
+            .flat_map(|(name, chart)| {
+                software_validation::check_values(name, &context.blueprint.software[name], chart)
+            })
+            .collect();
+        if problems.is_empty() { Ok(Self { charts, pins }) } else { Err(context.invalid(&problems)) }
+    }
+
+    /// Builds and pins the images that are missing. A simulation builds none.
+    pub(super) async fn pin_images(&mut self, context: &Context, events: &Events) -> Result<(), Error> {
+        if is_simulated(context) {
+            return Ok(());
+        }
+        let (recipes, channel) =
+            (self.recipes_of_chosen(context, &BTreeSet::new())?, context.blueprint.stack.channel.as_deref());
+        images::pin(&recipes, &mut self.pins.images, &cache()?, channel, events).await
+    }
+
+    /// Writes the pins to `pins`. A rollback can no longer return a release to an older chart if the blueprint has moved on.
+    pub(super) fn record(&self, context: &Context, pins: &mut Pins) {
+        let before = std::mem::replace(&mut pins.software, self.pins.clone());
+        pins.previous_software.charts.retain(|name, _| {
+            context.blueprint.software.contains_key(name)
+                && before.charts.get(name) == self.pins.charts.get(name)
+        });
+    }
+
+    /// Reads the secrets, and completes the values. Without a keyring, generated passwords are placeholders, and so
+    /// are the references of images that are not built yet.
+    pub(super) fn deployments(
+        &self,
+        context: &Context,
+        keyring: Option<&Keyring>,
+    ) -> Result<BTreeMap<ReleaseName, Deployment>, Error> {
+        let deployment = |(name, chart): (&ReleaseName, &Arc<Chart>)| {
+            let release = context.blueprint.software[name].clone();
+            let (mut values, mut secrets) = (release.values.clone(), Vec::new());
+            for (path, source) in secret_sources(name, &release, chart) {
+                let secret = read_secret(context, keyring, &source).map_err(|error| Error {
+                    message: format!("`software.{name}`: {}", error.message),
+                    ..error
+                })?;
+                set_value(&mut values, &path, secret.as_str().into());
+                secrets.push(secret);
+            }
+            for recipe in recipes_of(&release, chart)? {
+                let reference = recipe.reference(&self.pins.images).unwrap_or_else(|| PLACEHOLDER.to_owned());
+                set_value(&mut values, &recipe.value, reference.into());
+            }
+            let desired = DesiredRelease {
+                namespace: release.namespace.clone(),
+                chart: chart.metadata.name.clone(),
+                version: chart.metadata.version.clone(),
+                digest: Digest::of_json(&(&self.pins.charts[name].sha256, &release.values)),
+                values: ValueDigests::of(&values),
+                needs: release.needs.clone(),
+                data_format: data_format(chart, &release.values)?,
+            };
+            Ok((name.clone(), Deployment { release, chart: Arc::clone(chart), desired, values, secrets }))
+        };
+        self.charts.iter().map(deployment).collect()
+    }
+
+    /// Compares the releases with those in the cluster of `preview`.
+    pub(super) async fn plan(
+        &self,
+        context: &Context,
+        frontend: &dyn Frontend,
+        preview: &Preview,
+        delete_volumes: bool,
+    ) -> Result<SoftwarePlan, Error> {
+        if self.pins.charts.is_empty() {
+            return Ok(SoftwarePlan::default());
+        }
+        if is_simulated(context) {
+            frontend
+                .note("note: `software` is validated but not installed, because the cluster is simulated\n");
+            return Ok(SoftwarePlan::default());
+        }
+        let has_machines = !preview.observed.resources.is_empty() || !preview.observed.unobserved.is_empty();
+        let lock = context.lock()?.filter(|_| has_machines);
+        let keyring = match &lock {
+            Some(lock) if context.has_keyring()? => Some(context.keyring(&lock.pins.cluster_id)?.open()?),
+            _ => None,
+        };
+        let deployments = self.deployments(context, keyring.as_ref())?;
+        let observed = if lock.is_some() { observe(context).await } else { Ok(Vec::new()) };
+        let plan = match observed {
+            Ok(observed) => SoftwarePlan { delete_volumes, ..plan_deployments(&deployments, &observed) },
+            Err(error) => {
+                SoftwarePlan { unobserved: Some(error.lines().join(": ")), ..SoftwarePlan::default() }
+            }
+        };
+        let has_volumes = plan.changes.iter().any(|change| !change.volumes.is_empty());
+        if delete_volumes && has_volumes && context.stack.kubeconfig.is_none() {
+            return Err(Error::refused("`--delete-volumes` does not support Swarm, where each node has its own volumes")
+                .hint("repeat the command without that option, then run `docker volume rm` on the nodes that ran the tasks"));
+        }
+        Ok(plan)
+    }
+}
+
+/// Stands for a value that is only known once the cluster's keyring or an image exists.
+const PLACEHOLDER: &str = "known-after-apply";
+
+/// A release of the blueprint, or one that Castrum installed earlier.
+#[derive(Debug, Clone, serde::Serialize)]
+pub struct ReleaseInfo {
+    pub name: String,
+    /// The chart or file as the blueprint names it; `None` if the blueprint no longer declares the release.
+    pub source: Option<String>,
+    /// `None` if the release is not installed.
+    pub observed: Option<ObservedRelease>,
+}
+
+/// Lists the releases with their state in the cluster. Reads no chart and no secret.
+pub async fn list_releases(context: &Context) -> Result<Vec<ReleaseInfo>, Error> {
+    let is_installed = !is_simulated(context) && context.lock()?.is_some_and(|lock| has_software(&lock));
+    Ok(release_infos(context, if is_installed { observe(context).await? } else { Vec::new() }))
+}
+
+/// Returns the password that the source `generated:NAME` stands for.
+pub(super) fn generated_password(context: &Context, name: &str) -> Result<String, Error> {
+    Ok(context.keyring(&context.existing_lock()?.pins.cluster_id)?.open()?.seeds().password(name))
+}
+
+fn has_software(lock: &Lock) -> bool {
+    !lock.pins.software.charts.is_empty() && !lock.state.applied_components().is_empty()
+}
+
+async fn observe(context: &Context) -> Result<Vec<ObservedRelease>, Error> {
+    installer(context).await?.observe().await
+}
+
+fn release_infos(context: &Context, observed: Vec<ObservedRelease>) -> Vec<ReleaseInfo> {
+    let mut all = BTreeMap::new();
+    for (name, release) in &context.blueprint.software {
+        all.insert(
+            name.to_string(),
+            ReleaseInfo { name: name.to_string(), source: Some(release.source.to_string()), observed: None },
+        );
+    }
+    for release in observed.into_iter().filter(|release| release.digest.is_some()) {
+        let name = release.name.clone();
+        all.entry(name.clone()).or_insert(ReleaseInfo { name, source: None, observed: None }).observed =
+            Some(release);
+    }
+    all.into_values().collect()
+}
+
+fn plan_deployments(
+    deployments: &BTreeMap<ReleaseName, Deployment>,
+    observed: &[ObservedRelease],
+) -> SoftwarePlan {
+    let desired = deployments.iter().map(|(name, deployment)| (name.clone(), deployment.desired.clone()));
+    plan_software(&desired.collect(), observed)
+}
+
+/// The recipes that apply to a release's values, except those for which the blueprint names its own image.
+pub(super) fn recipes_of<'a>(release: &Release, chart: &'a Chart) -> Result<Vec<&'a ImageRecipe>, Error> {
+    let mut recipes: Vec<_> = chart
+        .package
+        .images
+        .iter()
+        .filter(|recipe| value_at(&release.values, &recipe.value).is_none())
+        .collect();
+    if recipes.iter().any(|recipe| !recipe.when.is_empty()) {
+        let values = chart.with_defaults(&release.values)?;
+        recipes.retain(|recipe| {
+            recipe.when.iter().all(|(path, wanted)| value_at(&values, path) == Some(wanted))
+        });
+    }
+    Ok(recipes)
+}
+
+/// The blueprint's secrets, and a generated one for each secret of the package that the blueprint does not set.
+pub(super) fn secret_sources(
+    name: &ReleaseName,
+    release: &Release,
+    chart: &Chart,
+) -> BTreeMap<String, SecretSource> {
+    let unset = chart.package.secrets.iter().filter(|path| value_at(&release.values, path).is_none());
+    let generated = unset.map(|path| (path.clone(), SecretSource::Generated(format!("{name}.{path}"))));
+    generated.chain(release.secrets.clone()).collect()
+}
+
+fn read_secret(context: &Context, keyring: Option<&Keyring>, source: &SecretSource) -> Result<String, Error> {
+    let reference = match source {
+        SecretSource::Generated(name) => {
+            return Ok(
+                keyring.map_or_else(|| PLACEHOLDER.to_owned(), |keyring| keyring.seeds().password(name))
+            );
+        }
+        SecretSource::Env(name) => SecretRef::Env(name.clone()),
+        SecretSource::File(path) => SecretRef::File(path.into()),
+    };
+    let secret = reference
+        .resolve(&context.base_dir)
+        .map_err(|failure| Error { class: ErrorClass::Preflight, ..failure.into() })?;
+    Ok(secret.expose().to_owned())
+}
+
+fn data_format(chart: &Chart, values: &Map<String, Value>) -> Result<Option<String>, Error> {
+    let Some(hooks) = &chart.package.backup else { return Ok(None) };
+    let Some(path) = &hooks.format_value else { return Ok(Some(chart.metadata.app_version.clone())) };
+    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    Ok(value_at(&chart.with_defaults(values)?, path).map(text))
+}

@@ -1,0 +1,75 @@
+//! Connects to the engine that runs the cluster's software.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use castrum_transport::Session;
+use tokio::io::copy_bidirectional;
+use tokio::net::{TcpListener, lookup_host};
+use tokio::sync::OnceCell;
+use tokio::task::JoinSet;
+
+use crate::ops::context::Context;
+use crate::ops::environment::cache;
+use crate::ops::error::{Error, ErrorClass, WithClass as _};
+use crate::ops::kubeconfig::{KubeconfigOptions, issue_kubeconfig};
+use crate::ops::node::NodeAccess;
+use crate::software::kubernetes::Kubernetes;
+use crate::software::kubernetes::api::Api;
+use crate::software::{Installer, helm};
+
+/// The lifetime of the administrator's certificate in seconds. It exists only in memory.
+const CERTIFICATE_TTL: u32 = 6 * 3600;
+const TUNNEL_TIMEOUT: Duration = Duration::from_secs(15);
+
+pub(in crate::ops) async fn installer(context: &Context) -> Result<Box<dyn Installer>, Error> {
+    if context.stack.kubeconfig.is_some() {
+        Ok(Box::new(kubernetes(context).await?))
+    } else {
+        crate::ops::compose::installer(context).await
+    }
+}
+
+/// Connects to the Kubernetes API directly, or else through SSH to a master, as for masters behind a bastion.
+pub(in crate::ops) async fn kubernetes(context: &Context) -> Result<Kubernetes, Error> {
+    let options = KubeconfigOptions { user: None, ttl: CERTIFICATE_TTL, server: None, reuse_server: true };
+    let mut issued = issue_kubeconfig(context, options).await?;
+    let spec = context.stack.kubeconfig.as_ref().expect("a kubeconfig was issued");
+    let mut tunnel = JoinSet::new();
+    if issued.unreachable.is_some() {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.with_class(ErrorClass::Other)?;
+        let server = format!("https://{}", listener.local_addr().with_class(ErrorClass::Other)?);
+        tunnel.spawn(forward(
+            listener,
+            NodeAccess::observe(context).await?.master_session().await?,
+            spec.port,
+        ));
+        issued = issue_kubeconfig(context, KubeconfigOptions { server: Some(&server), ..options }).await?;
+    }
+    let host = issued.server.trim_start_matches("https://");
+    let address: Option<SocketAddr> = lookup_host(host).await.ok().and_then(|mut found| found.next());
+    let address = address.ok_or_else(|| {
+        Error::new(ErrorClass::Platform, format!("cannot resolve the API's address {host}"))
+    })?;
+    Ok(Kubernetes {
+        api: Api::new(&issued, &spec.server_name, address)?,
+        kubeconfig: helm::inheritable_file(issued.text.as_bytes()).map_err(helm::cannot_run)?,
+        _tunnel: tunnel,
+        cache: cache()?,
+        channel: context.blueprint.stack.channel.clone(),
+        helm: OnceCell::new(),
+    })
+}
+
+/// Forwards every connection of `listener` to `port` on the other end of `session`.
+async fn forward(listener: TcpListener, session: Session, port: u16) {
+    let mut connections = JoinSet::new();
+    while let Ok((mut local, _)) = listener.accept().await {
+        let session = session.clone();
+        connections.spawn(async move {
+            if let Ok(mut remote) = session.tunnel("127.0.0.1", port, TUNNEL_TIMEOUT).await {
+                let _ = copy_bidirectional(&mut local, &mut remote).await;
+            }
+        });
+    }
+}

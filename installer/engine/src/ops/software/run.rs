@@ -1,0 +1,232 @@
+//! Executes the software plan. A release starts as soon as those that it needs are ready.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::time::Duration;
+
+use castrum_model::names::ReleaseName;
+use castrum_planner::event::EventKind;
+use castrum_planner::plan::{StepId, StepReason};
+use castrum_planner::software::{ReleaseAction, ReleaseChange, SoftwarePlan};
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use rustix::io::{FdFlags, fcntl_setfd};
+
+use super::{ReleaseInfo, Software, installer, plan_deployments, release_infos};
+use crate::ops::context::Context;
+use crate::ops::environment::is_simulated;
+use crate::ops::error::{Error, ErrorClass};
+use crate::ops::files::cannot_write;
+use crate::ops::operation::Operation;
+use crate::ops::safeguards::refuse_conflicts;
+use crate::ops::{registry, software_backup};
+use crate::reconcile::Engine;
+use crate::software::{Deployment, Installer};
+use crate::text::clean;
+
+/// The most releases that change at once. Each Helm process takes about 100 MiB.
+const MAX_PARALLEL: usize = 8;
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Shorter secrets are not searched for in errors, because they would match ordinary text.
+const MIN_REDACTED_BYTES: usize = 4;
+
+/// The result of a run for the software layer.
+#[derive(Debug, Default)]
+pub struct SoftwareOutcome {
+    /// The releases after the run.
+    pub releases: Vec<ReleaseInfo>,
+    pub failures: Vec<Error>,
+}
+
+impl Software {
+    /// Plans again with the final pins and secrets, and executes that plan. It uninstalls a release or changes a data
+    /// format only if `approved` lists that.
+    pub(in crate::ops) async fn apply(
+        &self,
+        operation: &Operation<'_>,
+        engine: &Engine,
+        approved: &SoftwarePlan,
+    ) -> SoftwareOutcome {
+        if self.pins.charts.is_empty() || is_simulated(operation.context) {
+            return SoftwareOutcome::default();
+        }
+        let outcome = self.try_apply(operation, engine, approved).await;
+        outcome.unwrap_or_else(|error| SoftwareOutcome { releases: Vec::new(), failures: vec![error] })
+    }
+
+    async fn try_apply(
+        &self,
+        operation: &Operation<'_>,
+        engine: &Engine,
+        approved: &SoftwarePlan,
+    ) -> Result<SoftwareOutcome, Error> {
+        let context = operation.context;
+        let _helm_lock = lock_for_helm(context, engine).await?;
+        let keyring = context.keyring(&context.existing_lock()?.pins.cluster_id)?.open()?;
+        let deployments = self.deployments(context, Some(&keyring))?;
+        let installer = installer(context).await?;
+        let mut observed = installer.observe().await?;
+        let mut plan = plan_deployments(&deployments, &observed);
+        refuse_conflicts(&plan)?;
+        let is_unapproved = |change: &mut ReleaseChange| {
+            let is_same = |known: &ReleaseChange| {
+                (&known.name, &known.volumes, known.backup) == (&change.name, &change.volumes, change.backup)
+            };
+            (change.action == ReleaseAction::Uninstall || change.backup)
+                && !approved.changes.iter().any(is_same)
+        };
+        let skipped = plan.changes.extract_if(.., is_unapproved).map(|change| {
+            let text = format!(
+                "did not {} `{}`, because the approved plan did not list that",
+                change.action.as_str(),
+                change.name
+            );
+            Error::new(ErrorClass::Software, text).hint("run `castrum apply` again to review it")
+        });
+        let mut failures: Vec<Error> = skipped.collect();
+        registry::push_package_images(context, operation.frontend, &self.pins.images, &engine.events).await?;
+
+        let run = Run {
+            operation,
+            engine,
+            installer: installer.as_ref(),
+            deployments: &deployments,
+            delete_volumes: approved.delete_volumes,
+        };
+        failures.extend(run.execute(&plan.changes).await);
+        if !plan.changes.is_empty() {
+            observed = installer.observe().await?;
+        }
+        let releases = release_infos(context, observed);
+        let mut lock = context.existing_lock()?;
+        if lock
+            .pins
+            .software
+            .charts
+            .extract_if(.., |name, _| releases.iter().all(|release| release.name != name.as_str()))
+            .count()
+            > 0
+        {
+            context.project.write_lock(&lock)?;
+        }
+        Ok(SoftwareOutcome { releases, failures })
+    }
+}
+
+/// Takes a file lock that Helm processes inherit. After Castrum was killed, this waits until they have finished, so a
+/// release that is still pending has no live process.
+async fn lock_for_helm(context: &Context, engine: &Engine) -> Result<File, Error> {
+    let path = context.project.work_dir().join("helm.lock");
+    let file = File::create(&path).map_err(|error| cannot_write(&path, &error))?;
+    fcntl_setfd(&file, FdFlags::empty()).map_err(|error| cannot_write(&path, &error.into()))?;
+    if file.try_lock().is_err() {
+        engine.events.emit(EventKind::Notice {
+            text: "waiting for Helm to finish the work of an interrupted run".to_owned(),
+        });
+        while file.try_lock().is_err() {
+            if engine.cancel.is_set() {
+                return Err(Error::new(ErrorClass::Interrupted, "interrupted"));
+            }
+            tokio::time::sleep(LOCK_POLL_INTERVAL).await;
+        }
+    }
+    Ok(file)
+}
+
+struct Run<'a> {
+    operation: &'a Operation<'a>,
+    engine: &'a Engine,
+    installer: &'a dyn Installer,
+    deployments: &'a BTreeMap<ReleaseName, Deployment>,
+    delete_volumes: bool,
+}
+
+impl Run<'_> {
+    async fn execute(&self, changes: &[ReleaseChange]) -> Vec<Error> {
+        let (uninstalls, mut waiting): (Vec<_>, Vec<_>) =
+            changes.iter().partition(|change| change.action == ReleaseAction::Uninstall);
+        let mut failures = Vec::new();
+        for change in uninstalls.into_iter().filter(|_| !self.engine.cancel.is_set()) {
+            failures.extend(self.step(change).await.err());
+        }
+        let mut unfinished: BTreeSet<&ReleaseName> = waiting.iter().map(|change| &change.name).collect();
+        let mut running = FuturesUnordered::new();
+        loop {
+            let free = if self.engine.cancel.is_set() { 0 } else { MAX_PARALLEL - running.len() };
+            let due =
+                waiting.extract_if(.., |change| change.needs.iter().all(|name| !unfinished.contains(name)));
+            running.extend(due.take(free).map(|change| async move { (change, self.step(change).await) }));
+            match running.next().await {
+                Some((change, Ok(()))) => drop(unfinished.remove(&change.name)),
+                Some((_, Err(error))) => failures.push(error),
+                None => break,
+            }
+        }
+        for change in waiting.into_iter().filter(|_| !self.engine.cancel.is_set()) {
+            let needed =
+                change.needs.iter().filter(|name| unfinished.contains(name)).map(|name| format!("`{name}`"));
+            let text = format!(
+                "skipped `{}`, because it needs {}",
+                change.name,
+                needed.collect::<Vec<_>>().join(" and ")
+            );
+            failures.push(Error::new(ErrorClass::Software, text));
+        }
+        failures
+    }
+
+    async fn step(&self, change: &ReleaseChange) -> Result<(), Error> {
+        let (events, id) =
+            (&self.engine.events, StepId::Release { name: change.name.clone(), action: change.action });
+        let version = change.to.as_ref().or(change.from.as_ref()).cloned().unwrap_or_default();
+        events.emit(EventKind::StepStarted {
+            id: id.clone(),
+            reason: StepReason::Chart { name: change.chart.clone(), version },
+        });
+        let report =
+            |message| events.emit(EventKind::StepActivity { id: id.clone(), message, is_update: false });
+        let result = async {
+            let Some(deployment) = self.deployments.get(&change.name) else {
+                return self.installer.uninstall(change, self.delete_volumes).await.map(|()| "removed");
+            };
+            if change.backup {
+                report("taking a backup, because the data format changes".to_owned());
+                software_backup::back_up_before_upgrade(self.operation, &change.name, deployment).await?;
+            }
+            self.installer.deploy(change, deployment, &report).await.map(|()| "ready")
+        };
+        let outcome = result.await.map_err(|error| self.redact(error)).inspect_err(|error| {
+            let (message, hint) = (error.message.clone(), error.hints.first().cloned());
+            events.emit(EventKind::StepFailed {
+                id: id.clone(),
+                message,
+                hint,
+                retry_at: None,
+                not_ready: false,
+            });
+        })?;
+        events.emit(EventKind::StepDone { id: id.clone(), outcome: outcome.to_owned() });
+        Ok(())
+    }
+
+    /// Removes the secrets of all releases from an error, because Helm and a container's log may print them.
+    fn redact(&self, mut error: Error) -> Error {
+        let secrets = self
+            .deployments
+            .values()
+            .flat_map(|deployment| &deployment.secrets)
+            .flat_map(|secret| secret.lines());
+        let mut secrets: Vec<String> = secrets
+            .map(|secret| clean(secret.trim()))
+            .filter(|secret| secret.len() >= MIN_REDACTED_BYTES)
+            .collect();
+        // A secret may contain a shorter one.
+        secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
+        for secret in &secrets {
+            for line in error.causes.iter_mut().chain([&mut error.message]) {
+                *line = line.replace(secret, "(secret)");
+            }
+        }
+        error
+    }
+}

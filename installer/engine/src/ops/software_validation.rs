@@ -1,0 +1,282 @@
+//! Validates the blueprint's releases against the stack and against their charts.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use castrum_config::blueprint::Blueprint;
+use castrum_config::document::{Code, Problem};
+use castrum_config::software::{Release, ReleaseSource, SecretSource};
+use castrum_config::stack::{CommandKind, Component, Stack};
+use castrum_model::diagnostic::{did_you_mean, quote};
+use castrum_model::names::{ReleaseName, Role};
+use serde_json::{Map, Value};
+
+use super::context::Context;
+use super::error::{Error, ErrorClass};
+use super::settings_schema::{SchemaChecker, UNKNOWN_STRING};
+use super::software::{Software, recipes_of, secret_sources};
+use super::validation::below;
+use crate::software::chart::{Chart, set_value, value_at};
+use crate::software::sources::{Charts, Location, is_constraint, satisfies};
+use crate::text::clean;
+
+/// Checks everything that needs no download, and returns the local charts. Releases of one chart share it.
+pub(super) fn check(
+    blueprint: &Blueprint,
+    stack: &Stack,
+    base_dir: &Path,
+    problems: &mut Vec<Problem>,
+) -> Charts {
+    let mut by_location: BTreeMap<Location, Vec<(&ReleaseName, &Release)>> = BTreeMap::new();
+    for (name, release) in &blueprint.software {
+        match check_stack(name, release, stack).or_else(|| check_constraint(name, release)) {
+            Some(problem) => problems.push(problem),
+            None => by_location
+                .entry(Location::of(&release.source, blueprint, base_dir))
+                .or_default()
+                .push((name, release)),
+        }
+    }
+    let mut charts = Charts::new();
+    for (location, releases) in by_location {
+        let chart = match location.read() {
+            Ok(Some(chart)) => Arc::new(chart),
+            Ok(None) => continue,
+            Err(error) => {
+                problems
+                    .extend(releases.iter().map(|(name, release)| unusable_source(name, release, &error)));
+                continue;
+            }
+        };
+        problems.extend(check_chart(&chart, &releases));
+        for (name, release) in releases {
+            problems.extend(check_version(name, release, &chart));
+            problems.extend(check_registry(name, release, &chart, stack));
+            if matches!(location, Location::Catalog(_)) {
+                problems.extend(check_host(name, release, blueprint));
+            }
+            charts.insert(name.clone(), Arc::clone(&chart));
+        }
+    }
+    problems.extend(check_shared_passwords(blueprint, &charts));
+    charts
+}
+
+/// Checks a release against its chart, and its values against the chart's `values.schema.json`.
+pub(super) fn check_values(name: &ReleaseName, release: &Release, chart: &Chart) -> Vec<Problem> {
+    check_chart(chart, &[(name, release)])
+}
+
+impl Context {
+    /// Downloads the remote charts at their pinned versions, and validates the releases against them. If a download
+    /// fails, only adds a warning to `findings`.
+    pub async fn validate_remote_charts(&mut self) -> Result<(), Error> {
+        if self.charts.len() == self.blueprint.software.len() {
+            return Ok(());
+        }
+        let pins = self.lock()?.map(|lock| lock.pins.software).unwrap_or_default();
+        match Software::load(self, pins).await {
+            Err(error) if error.class == ErrorClass::Other => {
+                let message = format!(
+                    "the releases of remote charts were not validated: {}",
+                    clean(&error.lines().join(": "))
+                );
+                let hint = error.hints.first().cloned();
+                self.warn(Problem { keys: vec!["software".to_owned()], code: Code::Advice, message, hint });
+                Ok(())
+            }
+            result => result.map(drop),
+        }
+    }
+}
+
+/// A problem with the field `keys` of the release `name`.
+fn problem(name: &ReleaseName, keys: &[&str], code: Code, message: String, hint: &str) -> Problem {
+    let keys = ["software", name.as_str()].iter().chain(keys).map(|key| (*key).to_owned()).collect();
+    Problem { keys, code, message, hint: Some(hint.to_owned()) }
+}
+
+fn source_key(release: &Release) -> &'static str {
+    match release.source {
+        ReleaseSource::Chart(_) => "chart",
+        ReleaseSource::Manifests(_) => "manifests",
+        ReleaseSource::Compose(_) => "compose",
+    }
+}
+
+fn unusable_source(name: &ReleaseName, release: &Release, error: &Error) -> Problem {
+    let hint = error
+        .hints
+        .first()
+        .map_or("check the files; a relative path starts at the blueprint's directory", String::as_str);
+    problem(name, &[source_key(release)], Code::BadValue, clean(&error.lines().join(": ")), hint)
+}
+
+fn check_stack(name: &ReleaseName, release: &Release, stack: &Stack) -> Option<Problem> {
+    let hint = match (matches!(release.source, ReleaseSource::Compose(_)), stack.kubeconfig.is_some()) {
+        (true, true) => "on Kubernetes, use `chart` or `manifests`",
+        (false, false) => "use `compose`, or the stack `kubernetes`",
+        _ => return None,
+    };
+    let key = source_key(release);
+    Some(problem(
+        name,
+        &[key],
+        Code::Conflict,
+        format!("the stack `{}` does not support `{key}`", stack.name),
+        hint,
+    ))
+}
+
+fn check_constraint(name: &ReleaseName, release: &Release) -> Option<Problem> {
+    let constraint = release.version.as_deref().filter(|constraint| !is_constraint(constraint))?;
+    let message = format!("{} is not a version constraint", quote(constraint));
+    let hint = "write a version such as `1.2.3`, or a range such as `1.x`, `>=1.2, <2` or `1.x || 2.x`";
+    Some(problem(name, &["version"], Code::BadValue, message, hint))
+}
+
+fn check_version(name: &ReleaseName, release: &Release, chart: &Chart) -> Option<Problem> {
+    let version = &chart.metadata.version;
+    let constraint = release.version.as_deref().filter(|constraint| !satisfies(version, Some(constraint)))?;
+    let message =
+        format!("the chart's version is {}, which does not satisfy {}", quote(version), quote(constraint));
+    let hint = "change or remove `version`; it selects the version of the chart, not of the application";
+    Some(problem(name, &["version"], Code::Conflict, message, hint))
+}
+
+/// Checks that the cluster has a registry for the images that Castrum builds for the release.
+fn check_registry(name: &ReleaseName, release: &Release, chart: &Chart, stack: &Stack) -> Option<Problem> {
+    let is_registry = |component: &Component| component.commands.template(CommandKind::PushImage).is_some();
+    if stack.components.values().any(is_registry) {
+        return None;
+    }
+    let value = &recipes_of(release, chart).ok()?.into_iter().next()?.value;
+    let advice = match stack.disabled.iter().find(|(_, component)| is_registry(component)) {
+        Some((registry, _)) => format!("enable it under `stack.settings.{registry}`"),
+        None => "use a stack that has a registry".to_owned(),
+    };
+    let message = format!("the images of `{}` need the cluster's registry", release.source);
+    Some(problem(
+        name,
+        &["chart"],
+        Code::Conflict,
+        message,
+        &format!("{advice}, or set the value `{value}` to your own image"),
+    ))
+}
+
+fn check_host(name: &ReleaseName, release: &Release, blueprint: &Blueprint) -> Option<Problem> {
+    let host = release.values.get("host")?.as_str().filter(|host| !host.is_empty())?;
+    if blueprint.groups.values().any(|group| group.role == Role::PublicAgent && group.count > 0) {
+        return None;
+    }
+    let message = format!("{} is not reachable, because the cluster has no public agent", quote(host));
+    Some(problem(name, &["values", "host"], Code::Advice, message, "add a group with `role: public-agent`"))
+}
+
+/// Finds references such as `generated:db.password` that the release `db` does not use itself. Such a reference would
+/// silently yield another password.
+fn check_shared_passwords(blueprint: &Blueprint, charts: &Charts) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for (name, release) in &blueprint.software {
+        for (path, source) in &release.secrets {
+            let SecretSource::Generated(password) = source else { continue };
+            let owner = password.split_once('.').and_then(|(owner, _)| charts.get_key_value(owner));
+            let Some((owner, chart)) = owner else { continue };
+            let used: Vec<String> = generated_names(owner, &blueprint.software[owner], chart).collect();
+            if !used.contains(password) {
+                let hint = did_you_mean(password, used.iter().map(String::as_str)).unwrap_or_else(|| {
+                    format!(
+                        "use the same reference as `{owner}`, or a name that does not begin with `{owner}.`"
+                    )
+                });
+                let message =
+                    format!("the release `{owner}` does not use the generated password `{password}`");
+                problems.push(problem(name, &["secrets", path], Code::UnknownReference, message, &hint));
+            }
+        }
+    }
+    problems
+}
+
+/// The names of the generated passwords that a release uses.
+pub(super) fn generated_names(
+    name: &ReleaseName,
+    release: &Release,
+    chart: &Chart,
+) -> impl Iterator<Item = String> + use<> {
+    let sources = secret_sources(name, release, chart).into_values();
+    sources.filter_map(|source| if let SecretSource::Generated(name) = source { Some(name) } else { None })
+}
+
+/// Checks the chart's own files, and the values of all its `releases` with one compiled schema.
+fn check_chart(chart: &Chart, releases: &[(&ReleaseName, &Release)]) -> Vec<Problem> {
+    let schema = check_hooks(chart).and_then(|()| chart.schema());
+    let schema = match schema {
+        Ok(Some(schema)) => schema,
+        Ok(None) => return Vec::new(),
+        Err(error) => {
+            return releases.iter().map(|(name, release)| unusable_source(name, release, &error)).collect();
+        }
+    };
+    // A schema that does not compile here, such as one with a remote `$ref`, is left to Helm.
+    let Some(checker) = SchemaChecker::for_chart(&chart.metadata.name, &schema) else { return Vec::new() };
+    let mut problems = Vec::new();
+    for (name, release) in releases {
+        match effective_values(name, release, chart) {
+            Ok(values) => problems.extend(schema_problems(name, release, chart, checker.check(&values))),
+            Err(error) => problems.push(unusable_source(name, release, &error)),
+        }
+    }
+    problems
+}
+
+fn check_hooks(chart: &Chart) -> Result<(), Error> {
+    let mut paths =
+        chart.package.backup.iter().flat_map(|hooks| [&hooks.take, &hooks.verify, &hooks.restore]);
+    paths.find(|path| !chart.files.contains_key(*path)).map_or(Ok(()), |path| {
+        let text = format!("the chart `{}` lacks its backup hook `{path}`", chart.metadata.name);
+        Err(Error::other(text).hint("add the file, or correct `backup` in the chart's `castrum.yaml`"))
+    })
+}
+
+/// The values that Helm validates, with placeholders for secrets and image references.
+fn effective_values(
+    name: &ReleaseName,
+    release: &Release,
+    chart: &Chart,
+) -> Result<Map<String, Value>, Error> {
+    let mut values = chart.with_defaults(&release.values)?;
+    // All recipes count, so that a value that selects none of them is the only error.
+    let images = chart.package.images.iter().map(|recipe| recipe.value.clone());
+    let images = images.filter(|path| value_at(&release.values, path).is_none());
+    for path in images.chain(secret_sources(name, release, chart).into_keys()) {
+        set_value(&mut values, &path, UNKNOWN_STRING.into());
+    }
+    Ok(values)
+}
+
+/// Moves the violations of the schema to their place in the blueprint: under `secrets` or under `values`.
+fn schema_problems(
+    name: &ReleaseName,
+    release: &Release,
+    chart: &Chart,
+    mut problems: Vec<Problem>,
+) -> Vec<Problem> {
+    // Helm adds the defaults of subcharts before it validates.
+    if chart.files.keys().any(|path| path.starts_with("charts/")) {
+        problems.retain(|problem| problem.code != Code::MissingKey);
+    }
+    for problem in &mut problems {
+        let path = problem.keys.join(".");
+        let is_below = |secret: &&String| **secret == path || secret.starts_with(&format!("{path}."));
+        let secret =
+            release.secrets.keys().find(is_below).filter(|_| value_at(&release.values, &path).is_none());
+        match secret {
+            Some(secret) => problem.keys = vec!["secrets".to_owned(), secret.clone()],
+            None => problem.keys.insert(0, "values".to_owned()),
+        }
+    }
+    below(&["software", name.as_str()], problems)
+}

@@ -1,0 +1,319 @@
+//! Resolves, builds and pins the container images that packages declare in `castrum.yaml`.
+
+use std::collections::BTreeMap;
+
+use castrum_artifacts::{ArtifactError, Cache, ContainerImage, ImageArchive, Layer, ListFreshness};
+use castrum_model::names::{ComponentName, Digest};
+use castrum_planner::event::EventKind;
+use castrum_planner::lock::{LockedComponent, LockedContainerImage};
+use castrum_planner::plan::{StepId, StepReason};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer};
+use serde_json::Value;
+
+use crate::events::Events;
+use crate::ops::{Error, ErrorClass, split_image};
+use crate::pin::{build_bundles, pin_bundle, resolve_step};
+
+/// The name under which nodes reach the cluster's registry.
+const REGISTRY: &str = "registry.castrum.internal";
+
+/// Pins by the `name` of their recipe.
+type ImagePins = BTreeMap<String, LockedContainerImage>;
+
+/// Describes how to build one image of a package.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ImageRecipe {
+    /// `NAME:TAG`. Recipes with the same name must have the same layers.
+    #[serde(deserialize_with = "checked_name")]
+    pub name: String,
+    /// The dotted path of the value that receives the image's reference.
+    pub value: String,
+    /// The recipe applies only if the release has these values, by dotted path.
+    #[serde(default)]
+    pub when: BTreeMap<String, Value>,
+    /// Lowest first.
+    #[serde(deserialize_with = "checked_layers")]
+    pub layers: Vec<Layer>,
+}
+
+impl ImageRecipe {
+    /// The reference for workloads, with its digest. `None` unless an image of this very recipe is pinned and built.
+    pub fn reference(&self, pins: &ImagePins) -> Option<String> {
+        let digest = self.current_pin(pins)?.digest.as_ref()?;
+        Some(format!("{REGISTRY}/{}@sha256:{digest}", repository_and_tag(&self.name)))
+    }
+
+    fn digest(&self) -> Digest {
+        Digest::of_json(&self.layers)
+    }
+
+    fn current_pin<'a>(&self, pins: &'a ImagePins) -> Option<&'a LockedContainerImage> {
+        pins.get(&self.name)
+            .filter(|pin| pin.recipe == self.digest() && pin.layers.len() == self.layers.len())
+    }
+}
+
+fn checked_name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    let name = String::deserialize(deserializer)?;
+    if name.contains(':') && split_image(&repository_and_tag(&name)).is_some() {
+        return Ok(name);
+    }
+    Err(D::Error::custom(format!("the image name `{}` is not a lowercase `NAME:TAG`", name.escape_debug())))
+}
+
+fn checked_layers<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Layer>, D::Error> {
+    let layers = Vec::<Layer>::deserialize(deserializer)?;
+    if layers.is_empty() {
+        return Err(D::Error::custom("an image needs at least one layer"));
+    }
+    layers.iter().try_for_each(Layer::check).map_err(D::Error::custom)?;
+    Ok(layers)
+}
+
+/// `REPOSITORY:TAG` in the cluster's registry for the recipe `name`.
+pub(crate) fn repository_and_tag(name: &str) -> String {
+    format!("castrum/{name}")
+}
+
+/// Pins the new and changed recipes, removes the pins without a recipe, and builds the images that are not cached.
+/// Fails if a rebuilt image differs from its pin. Needs neither apt nor the network if all layers are pinned and cached.
+pub async fn pin(
+    recipes: &[ImageRecipe],
+    pins: &mut ImagePins,
+    cache: &Cache,
+    channel: Option<&str>,
+    events: &Events,
+) -> Result<(), Error> {
+    let recipes = distinct(recipes)?;
+    pins.retain(|name, _| recipes.iter().any(|recipe| recipe.name == *name));
+    let new: Vec<_> = recipes.iter().copied().filter(|recipe| recipe.current_pin(pins).is_none()).collect();
+    pins.extend(resolve(&new, ListFreshness::Cached, cache, channel, events).await?);
+    for recipe in recipes {
+        let pin = pins.get_mut(&recipe.name).expect("every recipe is resolved");
+        build(recipe, pin, cache, channel, events).await?;
+    }
+    Ok(())
+}
+
+/// Resolves `recipes` against fresh package lists, and replaces the pins whose packages changed with unbuilt ones.
+/// Downloads no packages.
+pub async fn resolve_newest(
+    recipes: &[ImageRecipe],
+    pins: &mut ImagePins,
+    cache: &Cache,
+    channel: Option<&str>,
+    events: &Events,
+) -> Result<(), Error> {
+    let inputs = |pin: &LockedContainerImage| {
+        let packages = pin.layers.iter().flat_map(|layer| &layer.packages);
+        (pin.recipe.clone(), packages.map(|package| package.sha256.clone()).collect::<Vec<_>>())
+    };
+    for (name, newest) in resolve(&distinct(recipes)?, ListFreshness::Fresh, cache, channel, events).await? {
+        if pins.get(&name).is_none_or(|pin| inputs(pin) != inputs(&newest)) {
+            pins.insert(name, newest);
+        }
+    }
+    Ok(())
+}
+
+/// Writes the OCI archive of the image `name`, which [`pin`] has built.
+pub(crate) fn archive(name: &str, pin: &LockedContainerImage, cache: &Cache) -> Result<ImageArchive, Error> {
+    let reference = format!("{REGISTRY}/{}", repository_and_tag(name));
+    let archive = assemble(&pin.layers, cache).and_then(|image| image.archive(cache, &reference));
+    archive.map_err(|error| failure(format!("failed to pack the image `{name}`"), &error))
+}
+
+/// One recipe for each name.
+fn distinct(recipes: &[ImageRecipe]) -> Result<Vec<&ImageRecipe>, Error> {
+    let mut by_name = BTreeMap::new();
+    for recipe in recipes {
+        if by_name.insert(&recipe.name, recipe).is_some_and(|other| other.layers != recipe.layers) {
+            return Err(Error::other(format!(
+                "two packages declare the image `{}` with different layers",
+                recipe.name
+            ))
+            .hint("rename one of the images in its `castrum.yaml`, or use the same version of both charts"));
+        }
+    }
+    Ok(by_name.into_values().collect())
+}
+
+/// Resolves the layers of all `recipes` together, and returns unbuilt pins.
+async fn resolve(
+    recipes: &[&ImageRecipe],
+    freshness: ListFreshness,
+    cache: &Cache,
+    channel: Option<&str>,
+    events: &Events,
+) -> Result<ImagePins, Error> {
+    if recipes.is_empty() {
+        return Ok(ImagePins::new());
+    }
+    let failed = |error| {
+        let names: Vec<_> = recipes.iter().map(|recipe| format!("`{}`", recipe.name)).collect();
+        failure(format!("failed to resolve the packages of the images {}", names.join(", ")), &error)
+    };
+    let key = |layer: &Layer| layer_name(&Digest::of_json(layer).as_str()[..32]);
+    let layers = recipes.iter().flat_map(|recipe| &recipe.layers);
+    let specs = layers.map(|layer| layer.spec(channel).map(|spec| (key(layer), spec)));
+    let specs: BTreeMap<_, _> = specs.collect::<Result<_, _>>().map_err(failed)?;
+    let reason = StepReason::ImageLayers { count: specs.len() };
+    let resolved =
+        resolve_step(StepId::ResolveImages, reason, specs, freshness, cache, events).await.map_err(failed)?;
+    let pins = recipes.iter().map(|recipe| {
+        let layers = recipe.layers.iter().map(|layer| resolved[&key(layer)].clone()).collect();
+        (recipe.name.clone(), LockedContainerImage { recipe: recipe.digest(), layers, digest: None })
+    });
+    Ok(pins.collect())
+}
+
+/// Builds the layers that are not cached, and pins or verifies the image's digest.
+async fn build(
+    recipe: &ImageRecipe,
+    pin: &mut LockedContainerImage,
+    cache: &Cache,
+    channel: Option<&str>,
+    events: &Events,
+) -> Result<(), Error> {
+    let (name, mut layers) = (&recipe.name, pin.layers.clone());
+    let failed = |error| failure(format!("failed to build the image `{name}`"), &error);
+    if !layers.iter().all(|layer| is_cached(layer, cache)) {
+        let id = StepId::BuildImage { name: name.clone() };
+        events.emit(EventKind::StepStarted { id: id.clone(), reason: StepReason::UncachedImage });
+        build_layers(recipe, &mut layers, cache, channel, events).await.map_err(failed)?;
+        let bytes: u64 = layers.iter().flat_map(|layer| &layer.bundle).map(|bundle| bundle.size).sum();
+        events.emit(EventKind::StepDone { id, outcome: format!("{} MiB", bytes >> 20) });
+    }
+    // The first use of a layer decompresses and hashes it.
+    let cache = cache.clone();
+    let task =
+        tokio::task::spawn_blocking(move || assemble(&layers, &cache).map(|image| (image.digest(), layers)));
+    let cancelled = |_| ArtifactError::Cancelled { artifact: name.clone() };
+    let (built, layers) = task.await.map_err(cancelled).and_then(|assembled| assembled).map_err(failed)?;
+    if let Some(pinned) = pin.digest.as_ref().filter(|pinned| **pinned != built) {
+        let message = format!("the image `{name}` has the digest {built}, but the lock file pins {pinned}");
+        return Err(Error::new(ErrorClass::Preflight, message).hint(format!(
+            "the pinned image was built by another version of Castrum; to rebuild it, remove `{name}` from the lock file"
+        )));
+    }
+    (pin.layers, pin.digest) = (layers, Some(built));
+    Ok(())
+}
+
+async fn build_layers(
+    recipe: &ImageRecipe,
+    layers: &mut [LockedComponent],
+    cache: &Cache,
+    channel: Option<&str>,
+    events: &Events,
+) -> Result<(), ArtifactError> {
+    let name_at = |index: usize| layer_name(&(index + 1).to_string());
+    let (mut specs, mut locked) = (BTreeMap::new(), BTreeMap::new());
+    for (index, layer) in layers.iter().enumerate().filter(|(_, layer)| !is_cached(layer, cache)) {
+        specs.insert(name_at(index), recipe.layers[index].spec(channel)?);
+        locked.insert(name_at(index), layer.clone());
+    }
+    let mut bundles = build_bundles(&specs, &locked, cache, events).await?;
+    for (index, layer) in layers.iter_mut().enumerate() {
+        if let Some(bundle) = bundles.remove(&name_at(index)) {
+            pin_bundle(layer, bundle, cache);
+        }
+    }
+    Ok(())
+}
+
+fn is_cached(layer: &LockedComponent, cache: &Cache) -> bool {
+    layer.bundle.as_ref().is_some_and(|bundle| cache.blob(&bundle.digest).is_some())
+}
+
+/// Layers are resolved and built as if they were components.
+fn layer_name(id: &str) -> ComponentName {
+    format!("layer-{id}").parse().expect("at most 32 hexadecimal digits make a valid name")
+}
+
+fn assemble(layers: &[LockedComponent], cache: &Cache) -> Result<ContainerImage, ArtifactError> {
+    let bundles: Vec<_> = layers.iter().filter_map(|layer| layer.bundle.clone()).collect();
+    let packages: Vec<_> = layers.iter().flat_map(|layer| layer.packages.clone()).collect();
+    ContainerImage::from_layers(cache, &bundles, &packages)
+}
+
+fn failure(message: String, cause: &ArtifactError) -> Error {
+    let mut error = Error::from_error(ErrorClass::Preflight, cause).with_hints(cause.hint());
+    error.causes.insert(0, std::mem::replace(&mut error.message, message));
+    error
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::clock::SystemClock;
+    use crate::software::chart::parse_document;
+
+    fn recipe(name: &str, layer: &str) -> Result<ImageRecipe, String> {
+        parse_document(&format!("{{name: \"{name}\", value: image, layers: [{layer}]}}"))
+    }
+
+    #[test]
+    fn recipes_with_unsafe_fields_are_rejected() {
+        let conda = |fields: &str| format!("{{conda: {{sha256: {}, {fields}}}}}", "a".repeat(64));
+        recipe("team/app:1", "{deb: {release: trixie, packages: [libstdc++6, \"a=1:2~b\"]}}").unwrap();
+        for (name, layer, expected) in [
+            ("app", "{deb: {packages: [a]}}", "`NAME:TAG`"),
+            ("../app:1", "{deb: {packages: [a]}}", "`NAME:TAG`"),
+            ("app:1", "", "at least one layer"),
+            ("app:1", "{deb: {packages: [./a.deb]}}", "`./a.deb` is not"),
+            ("app:1", "{deb: {packages: [a], release: ../a}}", "`release` must be"),
+            ("app:1", "{deb: {packages: [a], native: [a]}}", "`native` and `also`"),
+            ("app:1", &conda("file: ../a-1-0.conda"), "`file` must be"),
+            ("app:1", &conda("file: a-1-0.conda, into: ../a"), "`into` must be"),
+        ] {
+            let error = recipe(name, layer).unwrap_err();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+
+    #[tokio::test]
+    async fn pinned_image_needs_only_its_layers_and_must_keep_its_digest() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut tar, mut header) = (tar::Builder::new(Vec::new()), tar::Header::new_gnu());
+        header.set_mode(0o755);
+        header.set_size(1);
+        tar.append_data(&mut header, "bin/app", b"x".as_slice()).unwrap();
+        let (package, channel_dir) = (tar.into_inner().unwrap(), dir.path().join("channel"));
+        fs::create_dir_all(channel_dir.join("noarch")).unwrap();
+        fs::write(channel_dir.join("noarch/app-1-0.tar.bz2"), &package).unwrap();
+        let (sha256, channel) = (Digest::of(&package), format!("file://{}", channel_dir.display()));
+        let app = |into: &str| {
+            let fields = format!("subdir: noarch, file: app-1-0.tar.bz2, sha256: \"{sha256}\", into: {into}");
+            recipe("app:1", &format!("{{conda: {{{fields}}}}}")).unwrap()
+        };
+        let events = Events::new("test", Arc::new(SystemClock), Vec::new());
+        let [online, offline] = ["online", "offline"].map(|name| Cache::open(dir.path().join(name)).unwrap());
+
+        let mut pins = ImagePins::new();
+        pin(&[app("opt"), app("opt")], &mut pins, &online, Some(&channel), &events).await.unwrap();
+        let reference = app("opt").reference(&pins).unwrap();
+        assert!(reference.starts_with("registry.castrum.internal/castrum/app:1@sha256:"), "{reference}");
+        assert_eq!(app("usr").reference(&pins), None);
+
+        fs::remove_dir_all(channel_dir).unwrap();
+        let (built, layer) = (pins.clone(), pins["app:1"].layers[0].bundle.clone().unwrap());
+        offline.import_file(&online.blob_path(&layer.digest)).unwrap();
+        resolve_newest(&[app("opt")], &mut pins, &offline, Some(&channel), &events).await.unwrap();
+        pin(&[app("opt")], &mut pins, &offline, Some(&channel), &events).await.unwrap();
+        assert_eq!(pins, built);
+
+        let error = pin(&[app("opt"), app("usr")], &mut pins, &online, None, &events).await.unwrap_err();
+        assert!(error.message.contains("different layers"), "{error}");
+        pins.get_mut("app:1").unwrap().digest = Some(Digest::of(b"other"));
+        let error = pin(&[app("opt")], &mut pins, &online, None, &events).await.unwrap_err();
+        assert!(error.message.contains("but the lock file pins"), "{error}");
+        pin(&[], &mut pins, &online, None, &events).await.unwrap();
+        assert!(pins.is_empty());
+    }
+}

@@ -1,0 +1,76 @@
+//! `castrum/postgresql`: durability, backup and restore, and a major upgrade.
+
+use serde_json::{Value, json};
+
+use super::{backups, fail_to_install, install, kill_pod, secret_value, shell};
+use crate::kubernetes::printed;
+use crate::world::{SETTLE_TIMEOUT, TestCluster, poll_until};
+
+const NOTES: &str = "SELECT string_agg(text, ' ' ORDER BY id) FROM notes";
+
+pub(super) fn postgresql(world: &TestCluster) {
+    install(world, entries(&json!({ "majorVersion": 15 })));
+    query(world, "CREATE TABLE notes (id serial, text text); INSERT INTO notes (text) VALUES ('first')");
+    assert_eq!(query(world, "SELECT rolsuper FROM pg_roles WHERE rolname = current_user"), "f");
+    assert_eq!(
+        query(world, "SELECT (timestamptz '2026-01-01 12:00Z' AT TIME ZONE 'Europe/Berlin')::time"),
+        "13:00:00"
+    );
+    kill_pod(world, "db-0");
+    assert_eq!(query(world, NOTES), "first");
+
+    world.run_ok(&["backup"]);
+    let [backup] = backups(world, "db").try_into().expect("one backup");
+    assert_eq!(backup["content"], json!({ "tables": 1, "rows": 1 }));
+    query(world, "DROP TABLE notes");
+    world.run_ok(&["restore", backup["name"].as_str().expect("a name"), "--yes"]);
+    assert_eq!(query(world, NOTES), "first");
+
+    failed_upgrade_is_rolled_back(world);
+    query(world, "INSERT INTO notes (text) VALUES ('second')");
+
+    let old_url = secret_value(world, "db", "DATABASE_URL");
+    let password = "a new: p@ss/word";
+    install(world, entries(&json!({ "password": password })));
+    assert!(query(world, "SHOW server_version").starts_with("17."));
+    assert_eq!(query(world, NOTES), "first second");
+    let is_automatic = |backup: &Value| {
+        backup["version"] == "15" && backup["verified"] == true && backup["content"]["rows"] == 2
+    };
+    assert!(backups(world, "db").iter().any(is_automatic), "{:#?}", backups(world, "db"));
+    let refusal = psql(world, &old_url, NOTES).expect_err("the old password is refused");
+    assert!(refusal.contains("password authentication failed"), "{refusal}");
+
+    let ran = fail_to_install(world, entries(&json!({ "majorVersion": 15, "password": password })));
+    assert!(printed(&ran, "PostgreSQL 17 cannot be downgraded"), "{}", ran.tail());
+    assert_eq!(query(world, NOTES), "first second");
+}
+
+fn failed_upgrade_is_rolled_back(world: &TestCluster) {
+    // PostgreSQL 17 removed this parameter.
+    let mut failing = entries(&json!({ "parameters": { "old_snapshot_threshold": 60 } }));
+    failing["db"]["timeout"] = json!("1m");
+    let ran = fail_to_install(world, failing);
+    assert!(
+        printed(&ran, "unrecognized configuration parameter") && printed(&ran, "rolled back"),
+        "{}",
+        ran.tail()
+    );
+    assert!(query(world, "SHOW server_version").starts_with("15."));
+}
+
+fn entries(values: &Value) -> Value {
+    json!({ "db": { "chart": "castrum/postgresql", "values": values } })
+}
+
+/// Runs SQL as an app would, once the Service reaches the server.
+fn query(world: &TestCluster, sql: &str) -> String {
+    let url = secret_value(world, "db", "DATABASE_URL");
+    poll_until(SETTLE_TIMEOUT, "the Service to answer", || shell(world, "db-0", "pg_isready --host=db"));
+    psql(world, &url, sql).expect("the command succeeds")
+}
+
+fn psql(world: &TestCluster, url: &str, sql: &str) -> Result<String, String> {
+    let args = ["exec", "db-0", "--", "psql", url, "--no-align", "--tuples-only", "--command", sql];
+    world.try_kubectl(&args).map(|output| output.trim().to_owned())
+}

@@ -1,0 +1,18 @@
+//! Tests the software layer on `local` nodes. `make test-catalog` runs `catalog`, and `make test-software` the others.
+
+mod bundle;
+mod catalog;
+mod compose;
+mod releases;
+mod ui;
+
+use serde_json::Value;
+
+use crate::kubernetes::{Step, printed, run_steps};
+use crate::world::TestCluster;
+
+/// Makes `entries` the blueprint's whole `software` section, and applies it.
+fn install(world: &TestCluster, entries: Value) {
+    world.set("software", entries);
+    world.run_ok(&["apply", "--yes", "--delete-volumes"]);
+}

@@ -1,0 +1,247 @@
+//! The life cycle of releases: repositories, pins, drift, failures, killed runs and volumes.
+
+use std::fs;
+use std::net::TcpListener;
+use std::process::{Command, Stdio};
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+
+use super::{Step, install, printed, run_steps};
+use crate::world::{
+    APPLY_TIMEOUT, Partition, RunOutput, RunningProcess, SETTLE_TIMEOUT, TestCluster, ok_if, poll_until,
+};
+
+const IMAGE: &str = "castrum.internal/system:1";
+const TOKEN: &str = "token-that-must-stay-secret";
+
+const STEPS: &[Step] = &[
+    ("manifests and drift", deleted_object_is_planned_and_repaired),
+    ("repository, upgrade and rollback", chart_stays_pinned_until_upgrade),
+    ("failed upgrade", failed_release_is_explained_and_rolled_back),
+    ("killed install", killed_install_is_completed),
+    ("volumes", volumes_are_deleted_only_on_request),
+    ("tunnel", releases_are_installed_through_ssh),
+    ("destroy", TestCluster::destroy_ok),
+];
+
+#[test]
+fn releases_follow_the_blueprint() {
+    let world = TestCluster::kubernetes("releases", &[("masters", "master", 1)]);
+    world.set("groups.masters.schedulable", json!(true));
+    run_steps("releases", &world, STEPS);
+}
+
+fn write(world: &TestCluster, path: &str, text: &str) {
+    let path = world.dir().join(path);
+    fs::create_dir_all(path.parent().expect("a directory")).expect("the directory is created");
+    fs::write(path, text).expect("the file is written");
+}
+
+fn run(world: &TestCluster, args: &[&str]) -> RunOutput {
+    world.start(args).wait(APPLY_TIMEOUT)
+}
+
+/// The planned changes, as `ACTION NAME`.
+fn planned(world: &TestCluster) -> Vec<String> {
+    let plan: Value = serde_json::from_str(&world.run_ok(&["plan", "-o", "json"]).stdout).expect("JSON");
+    assert_eq!(plan["software"]["unobserved"], Value::Null);
+    let text = |value: &Value| value.as_str().expect("a string").to_owned();
+    let changes = plan["software"]["changes"].as_array().expect("a list");
+    changes.iter().map(|change| format!("{} {}", text(&change["action"]), text(&change["name"]))).collect()
+}
+
+/// An entry for an app that runs `script`, and then a web server.
+fn app(script: &str) -> Value {
+    let command = format!("{script}; trap exit TERM; busybox httpd -f -p 8080 -h / & wait");
+    json!({ "chart": "castrum/app", "values": { "image": IMAGE, "port": 8080, "command": ["sh", "-c", command] } })
+}
+
+fn crd(plural: &str, properties: &Value) -> String {
+    let spec = json!({ "type": "object", "properties": properties });
+    let schema = json!({ "openAPIV3Schema": { "type": "object", "properties": { "spec": spec } } });
+    let definition = json!({
+        "apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition",
+        "metadata": { "name": format!("{plural}s.example.org") },
+        "spec": {
+            "group": "example.org",
+            "scope": "Namespaced",
+            "names": { "kind": plural.to_uppercase(), "plural": format!("{plural}s") },
+            "versions": [{ "name": "v1", "served": true, "storage": true, "schema": schema }],
+        },
+    });
+    format!("# A definition.\n{definition}\n")
+}
+
+fn deleted_object_is_planned_and_repaired(world: &TestCluster) {
+    let objects = "---\napiVersion: example.org/v1\nkind: GADGET\nmetadata: {name: one}\n---\n\
+                   apiVersion: v1\nkind: ConfigMap\nmetadata: {name: plain}\ndata: {text: '{{ not a template }}'}\n";
+    write(world, "extra/all.yaml", &(crd("gadget", &json!({})) + objects));
+    install(world, json!({ "extra": { "manifests": "./extra", "namespace": "extra" } }));
+    assert_eq!(planned(world), Vec::<String>::new());
+    world.kubectl(&["delete", "--namespace=extra", "configmap/plain", "gadget/one"]);
+    assert!(printed(&world.run_ok(&["plan"]), "missing objects: ConfigMap/plain, GADGET/one"));
+    world.apply_ok();
+    let text =
+        world.kubectl(&["get", "--namespace=extra", "configmap/plain", "--output=jsonpath={.data.text}"]);
+    assert_eq!(text, "{{ not a template }}");
+}
+
+/// Adds a version of the chart `widget` to the repository. Its CRD knows only the field `field`, which its object sets.
+fn publish(world: &TestCluster, versions: &[&str], field: &str) {
+    let version = versions.last().expect("a version");
+    write(world, "widget/Chart.yaml", &format!("{{apiVersion: v2, name: widget, version: {version}}}"));
+    write(world, "widget/values.schema.json", r#"{"properties": {"size": {"type": "integer"}}}"#);
+    write(
+        world,
+        "widget/crds/widget.yaml",
+        &crd("widget", &json!({ "old": { "type": "string" }, field: { "type": "string" } })),
+    );
+    let object = format!(
+        "apiVersion: example.org/v1\nkind: WIDGET\nmetadata: {{name: w}}\nspec: {{{field}: '{version}'}}\n"
+    );
+    write(world, "widget/templates/widget.yaml", &object);
+    let entries = versions.iter().map(|version| {
+        json!({ "apiVersion": "v2", "name": "widget", "version": version, "urls": [format!("widget-{version}.tgz")] })
+    });
+    let index = json!({ "apiVersion": "v1", "entries": { "widget": entries.collect::<Vec<_>>() } });
+    write(world, "repository/index.yaml", &index.to_string());
+    let archive = format!("repository/widget-{version}.tgz");
+    assert!(
+        Command::new("tar")
+            .args(["-czf", &archive, "widget"])
+            .current_dir(world.dir())
+            .status()
+            .expect("tar")
+            .success()
+    );
+}
+
+fn chart_stays_pinned_until_upgrade(world: &TestCluster) {
+    publish(world, &["1.0.0"], "old");
+    let address =
+        TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a free port");
+    let mut server = Command::new("python3");
+    server.args([
+        "-m",
+        "http.server",
+        "--bind=127.0.0.1",
+        "--directory=repository",
+        &address.port().to_string(),
+    ]);
+    server.current_dir(world.dir()).stdin(Stdio::null());
+    let _server = RunningProcess::start(server, world.dir());
+    poll_until(SETTLE_TIMEOUT, "the repository", || ok_if(std::net::TcpStream::connect(address).is_ok()));
+    world.set("repositories.acme", json!(format!("http://{address}")));
+
+    world.set("software", json!({ "widget": { "chart": "acme/widget", "values": { "size": "big" } } }));
+    let invalid = run(world, &["validate"]);
+    assert!(
+        invalid.code == 10 && printed(&invalid, "size") && printed(&invalid, "cluster.yaml:"),
+        "{}",
+        invalid.tail()
+    );
+
+    let spec = || world.kubectl(&["get", "widget/w", "--output=jsonpath={.spec}"]);
+    install(world, json!({ "widget": { "chart": "acme/widget", "version": "1.x" } }));
+    publish(world, &["1.0.0", "1.1.0"], "new");
+    assert_eq!(planned(world), Vec::<String>::new(), "a new version was planned without an upgrade");
+    assert!(printed(&world.run_ok(&["upgrade", "widget", "--check"]), "1.1.0"));
+    world.run_ok(&["upgrade", "widget", "--yes"]);
+    assert_eq!(spec(), r#"{"new":"1.1.0"}"#, "the CRD was not upgraded");
+    world.run_ok(&["rollback", "--yes"]);
+    assert_eq!(spec(), r#"{"old":"1.0.0"}"#);
+}
+
+fn failed_release_is_explained_and_rolled_back(world: &TestCluster) {
+    write(world, "token", TOKEN);
+    let with_token = |mut entry: Value| {
+        entry["secrets"] = json!({ "secrets.TOKEN": "file:token" });
+        entry
+    };
+    install(world, json!({ "shop": with_token(app("true")) }));
+    let mut broken = with_token(app("echo cannot log in with $TOKEN; exit 1"));
+    broken["timeout"] = json!("20s");
+    let mut dependent = app("true");
+    dependent["needs"] = json!(["shop"]);
+    world.set(
+        "software",
+        json!({ "shop": broken, "new": broken, "dependent": dependent, "independent": app("true") }),
+    );
+    let ran = world.apply();
+    assert_eq!(ran.code, 25, "{}", ran.tail());
+    for text in [
+        "failed to upgrade `shop`; it was rolled back to revision 1",
+        "failed to install `new`; it was uninstalled again",
+        "Started",
+        "cannot log in with (secret)",
+        "skipped `dependent`, because it needs `shop`",
+    ] {
+        assert!(printed(&ran, text), "`{text}` is missing\n{}", ran.tail());
+    }
+    assert!(!printed(&ran, TOKEN));
+    assert_eq!(planned(world), ["install new", "upgrade shop", "install dependent"]);
+
+    world.set("software", json!({ "shop": with_token(app("true")), "independent": app("true") }));
+    assert_eq!(planned(world), Vec::<String>::new());
+    write(world, "token", "another token");
+    assert!(printed(&world.run_ok(&["plan"]), "changed values: secrets.TOKEN"));
+}
+
+fn killed_install_is_completed(world: &TestCluster) {
+    let status = |name: &str| {
+        let selector = format!("--selector=owner=helm,name={name}");
+        world.kubectl(&["get", "secrets", &selector, "--output=jsonpath={.items[*].metadata.labels.status}"])
+    };
+    for (name, kill_helm) in [("survives", false), ("dies", true)] {
+        world.set("software", json!({ name: app("busybox sleep 8") }));
+        let apply = world.start(&["apply", "--yes"]);
+        poll_until(SETTLE_TIMEOUT, "the install to begin", || ok_if(status(name) == "pending-install"));
+        apply.kill();
+        if kill_helm {
+            kill_process(helm_process(world, name), Signal::KILL).expect("Helm is killed");
+            assert_eq!(planned(world), ["repair dies"]);
+            world.apply_ok();
+        }
+        poll_until(SETTLE_TIMEOUT, "the release to be deployed", || {
+            ok_if(status(name).ends_with("deployed"))
+        });
+        assert_eq!(planned(world), Vec::<String>::new());
+    }
+}
+
+/// The Helm process that installs the release `name` for this cluster.
+fn helm_process(world: &TestCluster, name: &str) -> Pid {
+    let mut processes = fs::read_dir("/proc").expect("/proc").flatten().map(|entry| entry.path());
+    let found = processes.find(|path| {
+        fs::read_link(path.join("cwd")).is_ok_and(|dir| dir == world.dir())
+            && fs::read_to_string(path.join("cmdline"))
+                .is_ok_and(|line| line.contains(&format!("\0upgrade\0{name}\0")))
+    });
+    found.and_then(|path| Pid::from_raw(path.file_name()?.to_str()?.parse().ok()?)).expect("Helm is running")
+}
+
+fn volumes_are_deleted_only_on_request(world: &TestCluster) {
+    let mut entry = app("echo start >>/data/starts");
+    entry["values"]["volume"] = json!({ "mountPath": "/data", "size": "1Gi" });
+    install(world, json!({ "store": entry }));
+    world.set("software", json!({}));
+    assert!(printed(&world.apply_ok(), "keeps the volumes"));
+    install(world, json!({ "store": entry }));
+    assert_eq!(
+        world.kubectl(&["exec", "deployment/store", "--", "busybox", "cat", "/data/starts"]).lines().count(),
+        2
+    );
+    install(world, json!({}));
+    world.await_kubectl(&["get", "persistentvolumeclaims", "--output=name"], str::is_empty);
+}
+
+/// Closes the API's port to this machine, as a firewall in front of private masters would.
+fn releases_are_installed_through_ssh(world: &TestCluster) {
+    world.partition("masters-1", Partition::Port(6443));
+    assert!(world.try_kubectl(&["get", "nodes"]).is_err());
+    install(world, json!({ "tunneled": app("true") }));
+    world.heal_partitions();
+    world.kubectl(&["get", "deployment/tunneled"]);
+}

@@ -1,0 +1,20 @@
+# shellcheck shell=bash
+# Sourced by workload.sh for the blueprint demo.yaml, whose `apply` has installed the app and its database.
+url=http://$(nodes public-agent address | sed -n 1p)/
+
+counts_visits() {
+    seen=$(curl --noproxy '*' --silent --show-error --max-time 10 "$url" 2>&1) || true
+    [[ $seen =~ visit\ ([0-9]+) ]] && visit=${BASH_REMATCH[1]}
+}
+await 240 "the app to answer at $url" counts_visits
+
+sql="SELECT count(*) FROM visits WHERE id = $visit"
+stored=$("$castrum" kubectl -f "$blueprint" -- exec db-0 -- psql --tuples-only --no-align --command "$sql" </dev/null)
+[[ $stored == 1 ]] || fail "the app answered with visit $visit, but the database does not have it"
+
+cat <<END
+
+app        $url
+answers    $seen (stored in PostgreSQL)
+try        $castrum kubectl -f $blueprint -- get pods --output wide
+END
