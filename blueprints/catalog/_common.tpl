@@ -103,8 +103,6 @@ spec:
       {{- if ne . "*" }}
       host: {{ . | quote }}
       {{- end }}
-{{- else -}}
-{{- if .Values.tlsSecret }}{{ fail "`tlsSecret` has no effect without `host`: set `host`, or remove `tlsSecret`" }}{{ end }}
 {{- end }}
 {{- end }}
 

@@ -322,7 +322,7 @@ fn assert_service_restored(world: &TestCluster) {
     assert_eq!(tasks_on_masters.trim(), "", "a task was briefly scheduled on a master");
 }
 
-/// Restores etcd on every master. Only etcd may restart.
+/// Restores etcd on every master. Only etcd and the admin router, which requires it, may restart.
 fn assert_etcd_restore(world: &TestCluster, name: &str) {
     put(world, "cohort", "first");
     let before = world.units();
@@ -339,7 +339,8 @@ fn assert_etcd_restore(world: &TestCluster, name: &str) {
     assert_etcd_matches_backup(world);
     for (unit, start) in &world.units() {
         let same = before.get(unit) == Some(start);
-        assert_eq!(same, unit.1 != "castrum-etcd.service", "{unit:?}");
+        let restarts = ["castrum-etcd.service", "castrum-router.service"].contains(&unit.1.as_str());
+        assert_eq!(same, !restarts, "{unit:?}");
     }
     put(world, "cohort", "second");
     assert_eq!(get(world, "masters-3", "cohort"), "second", "etcd should accept writes");

@@ -8,7 +8,7 @@ use castrum_model::names::{NodeName, Role};
 use castrum_model::resource::{ExistingMachine, ListedHost};
 use castrum_model::status::Phase;
 use castrum_planner::forecast::forecast;
-use castrum_planner::lock::{Lock, declared_nodes};
+use castrum_planner::lock::{Lock, StateChange, declared_nodes};
 use castrum_planner::membership::masters_to_pin;
 use castrum_planner::observed::{DecommissionStage, FailedAttempt, Observed};
 use castrum_planner::plan::{Condition, FailureArea, Progress, StepId};
@@ -58,6 +58,27 @@ fn leaving_nodes_are_all_cordoned_then_drained_then_deleted() {
         steps(&fixture)
     };
     assert_eq!(both, ["drain agents-2", "drain agents-3"]);
+}
+
+#[test]
+fn removing_or_replacing_a_node_with_workloads_warns_about_their_data() {
+    let mut fixture = PlanFixture::converged(&small(3));
+    let bootstrap_nodes = fixture.desired.state.bootstrap_nodes().clone();
+    let mut cluster = small(2);
+    cluster.stack.components.get_mut("runtime").expect("a component").workload_data =
+        Some("volumes".to_owned());
+    fixture.desired = cluster.desired().with_bootstrap_nodes(&bootstrap_nodes);
+    for node in ["agents-1", "edges-1"] {
+        fixture.desired.apply(StateChange::MarkForReplacement { node: name(node), requested: true });
+    }
+    let preview = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("manifests render");
+    let steps = preview.rounds.iter().flat_map(|round| &round.steps);
+    let removals = steps.filter(|step| matches!(step.id, StepId::Remove { .. }));
+    let warnings: BTreeMap<_, _> =
+        removals.map(|step| (step.action.node(), step.warning.as_deref())).collect();
+    let expected =
+        [("agents-1", Some("loses volumes")), ("agents-3", Some("loses volumes")), ("edges-1", None)];
+    assert_eq!(warnings, BTreeMap::from(expected.map(|(node, warning)| (Some(name(node)), warning))));
 }
 
 #[test]

@@ -1,1 +1,2 @@
 category: app
+immutable: [volume.size, volume.storageClass]

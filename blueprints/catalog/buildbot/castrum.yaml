@@ -1,5 +1,6 @@
 category: continuous-integration
 secrets: [password, webhookPassword, workerPassword]
+immutable: [storage, storageClass]
 images:
   - name: "buildbot:4.2"
     value: image

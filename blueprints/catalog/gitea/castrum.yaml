@@ -1,5 +1,6 @@
 category: source-control
 secrets: [password]
+immutable: [storage, storageClass]
 images:
   - name: "gitea:1.25"
     value: image

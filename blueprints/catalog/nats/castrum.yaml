@@ -1,5 +1,6 @@
 category: message-queue
 secrets: [password]
+immutable: [storage, storageClass]
 images:
   - name: "nats:2"
     value: image

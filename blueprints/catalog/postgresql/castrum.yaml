@@ -1,5 +1,6 @@
 category: database
 secrets: [password]
+immutable: [storage, storageClass]
 backup: {container: postgresql, take: hooks/take.sh, verify: hooks/verify.sh, restore: hooks/restore.sh, formatValue: majorVersion}
 images:
   - name: "postgresql:17"

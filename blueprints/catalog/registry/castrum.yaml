@@ -1,5 +1,6 @@
 category: artifact-repository
 secrets: [password]
+immutable: [storage, storageClass]
 images:
   - name: "registry:2"
     value: image

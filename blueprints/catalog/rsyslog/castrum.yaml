@@ -1,4 +1,5 @@
 category: log-aggregator
+immutable: [storage, storageClass]
 images:
   - name: "rsyslog:8"
     value: image

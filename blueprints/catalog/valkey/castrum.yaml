@@ -1,5 +1,6 @@
 category: database
 secrets: [password]
+immutable: [storage, storageClass]
 images:
   - name: "valkey:8"
     value: image

@@ -1,5 +1,6 @@
 category: monitoring
 secrets: [password]
+immutable: [storage, storageClass]
 images:
   - name: "victoria-metrics:1.112"
     value: image

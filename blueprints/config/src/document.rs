@@ -55,7 +55,7 @@ pub struct Document {
 pub struct Problem {
     /// The key path of the value. If the document lacks the value, the closest enclosing position is shown.
     pub keys: Vec<String>,
-    /// The kind of problem. `Code::Advice` is a warning, and all other codes are errors.
+    /// The kind of problem. [`Code::is_warning`] gives its severity.
     pub code: Code,
     pub message: String,
     pub hint: Option<String>,

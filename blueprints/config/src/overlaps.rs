@@ -1,16 +1,17 @@
-//! Finds overlaps between container ranges and node addresses.
+//! Finds overlaps between container ranges, virtual addresses and node addresses.
 //!
 //! A node routes each container range to a local bridge, so it cannot reach another node whose address is in one.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use castrum_model::names::SiteName;
 use castrum_model::network::{ContainerRange, Ipv4Net, overlap, parse_cidr};
+use castrum_model::resource::ListedHost;
 
 use crate::blueprint::Blueprint;
 use crate::document::{Code, Problem};
-use crate::stack::Stack;
+use crate::stack::{Component, SettingType, Stack};
 
 fn conflict(keys: Vec<String>, message: String, hint: String) -> Problem {
     Problem { keys, code: Code::Conflict, message, hint: Some(hint) }
@@ -49,7 +50,48 @@ pub fn overlaps(
         }
     }
     problems.extend(listed_machines(blueprint, &ranges));
+    problems.extend(virtual_addresses(blueprint, stack, &ranges));
     problems
+}
+
+/// Checks the settings of the type `virtualIp`. Malformed values are skipped.
+fn virtual_addresses(blueprint: &Blueprint, stack: &Stack, ranges: &[ContainerRange]) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for (name, component) in &stack.components {
+        let values = stack.settings(name.as_str(), &blueprint.stack).into_iter();
+        let is_virtual = |key: &str| component.settings[key].kind == Some(SettingType::VirtualIp);
+        problems.extend(values.filter(|(key, _)| is_virtual(key)).filter_map(|(key, value)| {
+            let address = value.as_str()?.parse().ok()?;
+            let cause = why_unusable(address, component, blueprint, ranges)?;
+            let keys = ["stack", "settings", name.as_str(), &key].map(str::to_owned);
+            let hint = format!("choose an unused address in the subnet of the nodes that run `{name}`");
+            Some(conflict(keys.into(), format!("the virtual address {address} {cause}"), hint))
+        }));
+    }
+    problems
+}
+
+/// The reason why the nodes of `component` cannot share `address`, if the blueprint reveals one.
+fn why_unusable(
+    address: Ipv4Addr,
+    component: &Component,
+    blueprint: &Blueprint,
+    ranges: &[ContainerRange],
+) -> Option<String> {
+    let ip = IpAddr::V4(address);
+    for (name, group) in blueprint.groups.iter().filter(|(_, group)| group.count > 0) {
+        let site = blueprint.sites.get(&group.site).filter(|_| component.roles.contains(&group.role));
+        if let Some(cidr) = site.and_then(|site| site.common_settings().cidr)
+            && (address <= cidr.network() || address >= cidr.broadcast())
+        {
+            return Some(format!("is not a host address in the range {cidr} of site `{}`", group.site));
+        }
+        let mut hosts = group.machines.iter().filter_map(ListedHost::ssh);
+        if hosts.any(|host| host.private_address == Some(ip) || host.address.parse() == Ok(ip)) {
+            return Some(format!("belongs to a host of the group `{name}`"));
+        }
+    }
+    ranges.iter().find(|range| range.contains(ip)).map(|range| format!("is in {range}"))
 }
 
 fn listed_machines(blueprint: &Blueprint, ranges: &[ContainerRange]) -> Vec<Problem> {

@@ -151,6 +151,10 @@ pub struct Component {
     /// Data directories, which are created before the first start and survive upgrades.
     #[serde(default)]
     pub directories: Vec<DataDirectory>,
+    /// The data that workloads store on a node through this component, as a noun phrase such as `the data in local
+    /// volumes`. The plan shows it as a warning when it removes or replaces an agent or another schedulable node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub workload_data: Option<String>,
     /// The ports that it listens on.
     #[serde(default)]
     pub ports: Vec<ServicePort>,

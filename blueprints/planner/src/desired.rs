@@ -3,6 +3,7 @@
 
 mod infrastructure;
 mod masters;
+mod workload_data;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,6 +31,7 @@ use crate::observed::Observed;
 use crate::requirements::for_role;
 pub(crate) use infrastructure::image_name;
 use infrastructure::{AGENT, Infrastructure};
+pub use workload_data::WorkloadData;
 
 /// The desired state of the cluster.
 #[derive(Debug, Clone)]
@@ -52,6 +54,8 @@ pub struct Desired {
     pub undeclared_hosts: BTreeMap<ResourcePath, ListedHost>,
     /// The destructive side effects of creating or removing each machine, as its provider reports them.
     pub warnings: Arc<BTreeMap<ResourcePath, MachineWarnings>>,
+    /// The data that workloads lose when a machine is removed.
+    pub workload_data: Arc<WorkloadData>,
     pub agent: Blob,
     pub limits: Limits,
     /// SSH public keys that may log in to the machines that Castrum created.
@@ -318,6 +322,7 @@ pub fn resolve(
         only: None,
         undeclared_hosts: undeclared.collect(),
         warnings: Arc::new(machine_warnings(capabilities)),
+        workload_data: Arc::new(WorkloadData::new(blueprint, stack)),
         agent,
         limits: blueprint.limits,
         authorized_keys: blueprint.access.authorized_keys.clone(),

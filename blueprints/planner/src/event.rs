@@ -72,6 +72,9 @@ pub enum EventKind {
         #[serde(serialize_with = "with_text")]
         id: StepId,
         message: String,
+        /// Details of the failure, such as a release's pod events and log lines, with secrets removed.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        causes: Vec<String>,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         hint: Option<String>,
         /// When the step is retried, or `None` if it is not.
@@ -105,6 +108,7 @@ pub enum EventKind {
     Notice { text: String },
     /// The operator interrupted the run, so no new step starts.
     Interrupted,
-    /// The run has ended with the exit code `code`. Always the last event of a run.
+    /// The run has ended with the exit code `code`. Always the last event of a run. `progress` and `failures` cover
+    /// the platform and the software, and `progress` is `None` if the run was interrupted.
     RunFinished { progress: Option<Progress>, failures: Vec<PlanFailure>, code: u8 },
 }

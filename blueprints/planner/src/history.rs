@@ -35,7 +35,7 @@ pub struct WaitTracker {
 }
 
 impl WaitTracker {
-    /// Resumes the waits of the journal's last run, unless that run converged.
+    /// Resumes the waits of the journal's last run, unless that run converged or reached the software.
     pub fn from_journal(events: &[Event]) -> Self {
         let last =
             events.iter().rev().take_while(|event| !matches!(event.kind, EventKind::RunStarted { .. }));
@@ -43,7 +43,9 @@ impl WaitTracker {
             EventKind::Waiting { blocked } => {
                 Some(Self { since: blocked.iter().map(|wait| (key(wait), wait.since)).collect() })
             }
-            EventKind::RunFinished { progress: Some(Progress::Converged), .. } => Some(Self::default()),
+            // Releases change only after the platform's waits have ended.
+            EventKind::RunFinished { progress: Some(Progress::Converged), .. }
+            | EventKind::StepStarted { id: StepId::Release { .. }, .. } => Some(Self::default()),
             _ => None,
         });
         recovered.unwrap_or_default()
@@ -89,6 +91,7 @@ mod tests {
                 EventKind::StepFailed {
                     id: step(id),
                     message,
+                    causes: Vec::new(),
                     hint,
                     retry_at: Some(Timestamp(at + 5)),
                     not_ready: false,

@@ -56,7 +56,7 @@ impl Planner {
     }
 }
 
-/// The provider's warning for a step that creates or removes a machine, or resumes its unfinished creation.
+/// The warning for a step that creates or removes a machine, or resumes its unfinished creation.
 fn warning(step: &Step, desired: &Desired, observed: &Observed) -> Option<String> {
     match &step.action {
         Action::Ensure(EnsureStep { path, .. }) => {
@@ -64,7 +64,11 @@ fn warning(step: &Step, desired: &Desired, observed: &Observed) -> Option<String
             let creates = !is_ready && step.reason != StepReason::PoweredOff;
             desired.warnings.get(path).filter(|_| creates)?.create.clone()
         }
-        Action::Remove { path } => desired.warnings.get(path)?.remove.clone(),
+        Action::Remove { path } => {
+            let provider = desired.warnings.get(path).and_then(|warnings| warnings.remove.clone());
+            let all: Vec<String> = provider.into_iter().chain(desired.data_loss(path)).collect();
+            (!all.is_empty()).then(|| all.join("; "))
+        }
         _ => None,
     }
 }

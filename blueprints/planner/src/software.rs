@@ -6,6 +6,8 @@ use castrum_model::names::{Digest, ReleaseName, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use crate::backup::is_newer;
+
 /// The digest of each scalar and list in a release's values, by dotted path. The values may be secret.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ValueDigests(BTreeMap<String, Digest>);
@@ -26,6 +28,17 @@ impl ValueDigests {
                 _ => drop(self.0.insert(format!("{prefix}{key}"), Digest::of_json(&with_floats(value)))),
             }
         }
+    }
+
+    fn with_defaults(&self, defaults: &Self) -> Self {
+        Self(defaults.0.clone().into_iter().chain(self.0.clone()).collect())
+    }
+
+    /// The digests of the value at `path`, or of all values in the map at `path`.
+    fn at(&self, path: &str) -> Vec<(&String, &Digest)> {
+        let is_inside =
+            |key: &str| key.strip_prefix(path).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'));
+        self.0.iter().filter(|(key, _)| is_inside(key)).collect()
     }
 
     fn changed_paths(&self, other: &Self) -> BTreeSet<String> {
@@ -54,6 +67,10 @@ pub struct DesiredRelease {
     pub digest: Digest,
     /// All values, including secrets and image references.
     pub values: ValueDigests,
+    /// The chart's default values.
+    pub defaults: ValueDigests,
+    /// The paths of the values that cannot change after the installation.
+    pub immutable: BTreeSet<String>,
     pub needs: BTreeSet<ReleaseName>,
     /// The format of the stored data, if the package can back that data up.
     pub data_format: Option<String>,
@@ -73,6 +90,9 @@ pub struct ObservedRelease {
     pub digest: Option<String>,
     #[serde(skip)]
     pub values: ValueDigests,
+    /// The default values of the installed chart.
+    #[serde(skip)]
+    pub defaults: ValueDigests,
     pub data_format: Option<String>,
     pub installed_at: Option<Timestamp>,
     pub workloads: Vec<Workload>,
@@ -185,6 +205,10 @@ pub enum ReleaseConflict {
         "the release `{name}` cannot move from the namespace `{from}` to `{to}`, because its volumes would stay behind"
     )]
     Moved { name: ReleaseName, from: String, to: String },
+    #[error("the value `{path}` of the release `{name}` cannot change after the installation")]
+    Immutable { name: ReleaseName, path: String },
+    #[error("the release `{name}` cannot be downgraded from the data format {from} to {to}")]
+    Downgrade { name: ReleaseName, from: String, to: String },
 }
 
 impl ReleaseConflict {
@@ -194,6 +218,12 @@ impl ReleaseConflict {
                 "give the entry another name, or remove the release with `helm uninstall`"
             }
             Self::Moved { .. } => "restore `namespace`, or declare the release under a new name",
+            Self::Immutable { .. } => {
+                "set the previous value, which `helm get values --all` shows, or copy the data to a release with a new name"
+            }
+            Self::Downgrade { .. } => {
+                "set the previous version, or install the older version as a release with a new name"
+            }
         }
     }
 }
@@ -245,10 +275,41 @@ pub fn plan_software(
                 let (from, to) = (other.namespace.clone(), namespace.clone());
                 plan.conflicts.push(ReleaseConflict::Moved { name: name.clone(), from, to });
             }
-            _ => plan.changes.extend(deploy(name, release, needs, current)),
+            _ => match current.and_then(|current| unsupported_change(name, release, current)) {
+                Some(conflict) => plan.conflicts.push(conflict),
+                None => plan.changes.extend(deploy(name, release, needs, current)),
+            },
         }
     }
     plan
+}
+
+/// Finds a downgrade of the data format, or a change of an immutable value.
+fn unsupported_change(
+    name: &ReleaseName,
+    desired: &DesiredRelease,
+    current: &ObservedRelease,
+) -> Option<ReleaseConflict> {
+    if current.chart != desired.chart {
+        return None;
+    }
+    let formats = current.data_format.clone().zip(desired.data_format.clone());
+    if let Some((from, to)) = formats.filter(|(from, to)| is_newer(from, to)) {
+        return Some(ReleaseConflict::Downgrade { name: name.clone(), from, to });
+    }
+    // The values of a failed revision may never have taken effect, and the operator must be able to correct them.
+    if current.status != ReleaseStatus::Deployed {
+        return None;
+    }
+    let old = current.values.with_defaults(&current.defaults);
+    let new = desired.values.with_defaults(&desired.defaults);
+    let path = desired.immutable.iter().find(|path| {
+        // An optional map, such as a volume, can be added or removed as a whole.
+        let is_added_or_removed =
+            path.rsplit_once('.').is_some_and(|(map, _)| old.at(map).is_empty() || new.at(map).is_empty());
+        !is_added_or_removed && old.at(path) != new.at(path)
+    })?;
+    Some(ReleaseConflict::Immutable { name: name.clone(), path: path.clone() })
 }
 
 /// The releases that `name` needs, directly or through others.
@@ -332,6 +393,8 @@ mod tests {
             version: "1.0.0".into(),
             digest: Digest::of(b"app"),
             values: digests(&json!({ "ratio": 1.0, "env": { "A": "a" }, "unset": null })),
+            defaults: digests(&json!({ "storage": "5Gi" })),
+            immutable: ["storage".into(), "volume.size".into()].into(),
             needs: needs.iter().map(|name| name.parse().unwrap()).collect(),
             data_format: Some("17".into()),
         };
@@ -342,6 +405,8 @@ mod tests {
         ObservedRelease {
             name: name.into(),
             namespace: "default".into(),
+            chart: "app".into(),
+            defaults: digests(&json!({ "storage": "5Gi" })),
             digest: Some(Digest::of(b"app").short().into()),
             values: digests(&json!({ "ratio": 1, "env": { "A": "a" } })),
             data_format: Some("17".into()),
@@ -381,6 +446,38 @@ mod tests {
         let older =
             ObservedRelease { digest: Some("0".into()), data_format: Some("15".into()), ..observed("db") };
         assert!(plan(older).changes[0].backup);
+    }
+
+    #[test]
+    fn immutable_values_are_compared_with_their_defaults() {
+        let is_refused = |old: Value, new: Value, status| {
+            let (name, release) = desired("db", &[]);
+            let declared = [(name, DesiredRelease { values: digests(&new), ..release })].into();
+            let plan = plan_software(
+                &declared,
+                &[ObservedRelease { values: digests(&old), status, ..observed("db") }],
+            );
+            matches!(plan.conflicts[..], [ReleaseConflict::Immutable { .. }])
+        };
+        let (storage, volume) =
+            (|size| json!({ "storage": size }), |size| json!({ "volume": { "size": size } }));
+        assert!(is_refused(json!({}), storage("6Gi"), ReleaseStatus::Deployed));
+        assert!(is_refused(volume("1Gi"), volume("2Gi"), ReleaseStatus::Deployed));
+        assert!(!is_refused(json!({}), storage("5Gi"), ReleaseStatus::Deployed));
+        assert!(!is_refused(storage("5Gi"), json!({}), ReleaseStatus::Deployed));
+        assert!(!is_refused(json!({}), volume("1Gi"), ReleaseStatus::Deployed));
+        assert!(!is_refused(storage("6Gi"), json!({}), ReleaseStatus::Failed));
+    }
+
+    #[test]
+    fn data_format_cannot_be_downgraded() {
+        let newer = ObservedRelease { data_format: Some("18".into()), ..observed("db") };
+        let plan = plan_software(&[desired("db", &[])].into(), &[newer]);
+        assert!(plan.changes.is_empty());
+        assert_eq!(
+            plan.conflicts[0].to_string(),
+            "the release `db` cannot be downgraded from the data format 18 to 17"
+        );
     }
 
     #[test]

@@ -30,6 +30,11 @@ const DOCUMENTATION: [&str; 4] = ["usr/share/doc", "usr/share/man", "usr/share/l
 /// The directory of shared libraries in Debian packages, below `/` or `/usr`.
 const LIBRARY_DIR: &str = "lib/x86_64-linux-gnu";
 
+/// The bundle that an earlier call of [`bundle`] built from the same inputs, if the cache still has it.
+pub fn cached_bundle(cache: &Cache, spec: &ArtifactSpec, packages: &[LockedPackage]) -> Option<Blob> {
+    cache.cached_bundle(&cache_key(spec, packages))
+}
+
 /// Packs a component's already fetched files into a cached blob, unless one exists for the same inputs.
 pub async fn bundle(
     cache: &Cache,

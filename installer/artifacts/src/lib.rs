@@ -39,7 +39,7 @@ mod unpack;
 mod tests;
 
 pub use apt::Apt;
-pub use bundle::{bundle, bundle_all};
+pub use bundle::{bundle, bundle_all, cached_bundle};
 pub use cache::{Cache, digest_of};
 pub use error::ArtifactError;
 pub use fetch::fetch;

@@ -19,11 +19,16 @@ pub fn fail(error: &Error, global: &Global) -> u8 {
     // Print no error for an interruption, because the signal handler has already printed a message.
     if error.class != ErrorClass::Interrupted {
         note(&error_text(error));
-        if global.output == Format::Json {
-            note(&style::json_line(&error_json(error)));
-        }
     }
+    note_json(error, error.class.code(), global);
     error.class.code()
+}
+
+/// With JSON output, prints `error` as one line on standard error. `code` is the command's exit code.
+pub fn note_json(error: &Error, code: u8, global: &Global) {
+    if global.output == Format::Json && error.class != ErrorClass::Interrupted {
+        note(&style::json_line(&error_json(error, code)));
+    }
 }
 
 /// Returns the final exit code. Output that could not be written is a failure, unless its reader closed the pipe.
@@ -45,8 +50,8 @@ fn error_text(error: &Error) -> String {
     error.findings.as_ref().map(|findings| findings.render()).unwrap_or_default() + &lines.concat()
 }
 
-fn error_json(error: &Error) -> Value {
-    let mut json = json!({ "format_version": 1, "error": error.lines(), "hints": error.hints, "code": error.class.code() });
+fn error_json(error: &Error, code: u8) -> Value {
+    let mut json = json!({ "format_version": 1, "error": error.lines(), "hints": error.hints, "code": code });
     if let Some(findings) = &error.findings {
         json["findings"] = findings.to_json()["findings"].take();
     }

@@ -100,11 +100,32 @@ software:
     assert_ne!(dir.run("package password key", 0).0, password);
     assert_contains(&dir.run("package password db", 64).1, &["`db.password`, `key`"]);
 
+    let errors = dir.run("package uninstall db2 --delete-volumes -y", 64).1;
+    assert!(errors.contains("to delete the volumes") && !errors.contains("`db`"), "{errors}");
+    let typed = "package install app --name typed --set image=a --set env.V=1.10 --set replicas=+2 --dry-run";
+    assert_contains(&dir.run(typed, 0).0, &["V: \"1.10\"", "replicas: 2"]);
+
     assert_contains(&dir.run("package uninstall db -y", 24).1, &["`app` needs it"]);
     dir.run("package uninstall app -y", 0);
     assert_eq!(dir.run("package password db.password", 0).0, password);
     dir.run("package uninstall db --delete-volumes -y", 0);
     assert_eq!(dir.blueprint(), SMALL);
+}
+
+#[test]
+fn key_rotation_leaves_pending_software_changes_to_apply() {
+    let dir = TestDir::new(SMALL);
+    dir.run("apply -y", 0);
+    dir.write("cluster.yaml", &format!("{SMALL}software: {{ db: {{ chart: castrum/postgresql }} }}\n"));
+    let is_pinned = || {
+        fs::read_to_string(dir.0.path().join("castrum.lock"))
+            .expect("a lock file")
+            .contains("castrum/postgresql")
+    };
+    dir.run("keys rotate --yes", 0);
+    assert!(!is_pinned());
+    dir.run("apply -y", 0);
+    assert!(is_pinned());
 }
 
 #[test]
@@ -134,6 +155,28 @@ fn validate_reports_each_problem_of_a_release_at_its_line() {
         ),
         ("{ chart: castrum/app }", "values.image", "The container image"),
         ("{ chart: castrum/app, values: { image: a, host: a.example.org } }", "values.host", "public-agent"),
+        (
+            "{ chart: castrum/app, values: { image: a, replicas: 2, volume: { mountPath: /a, size: 1Gi } } }",
+            "values.replicas",
+            "set `replicas` to 1",
+        ),
+        (
+            "{ chart: castrum/app, values: { image: a, port: 0, healthCheck: /a } }",
+            "values.healthCheck",
+            "set `port`",
+        ),
+        ("{ chart: castrum/gitea, values: { tlsSecret: a } }", "values.tlsSecret", "set `host`"),
+        ("{ chart: castrum/job, values: { image: a, timeZone: UTC } }", "values.timeZone", "set `schedule`"),
+        (
+            "{ chart: castrum/job, values: { image: a, schedule: \"61 25 * * *\" } }",
+            "values.schedule",
+            "0-59",
+        ),
+        (
+            "{ chart: castrum/job, namespace: other, values: { image: a, envFromSecrets: [r0] } }",
+            "values.envFromSecrets[0]",
+            "the same `namespace`",
+        ),
         ("{ chart: castrum/nothing }", "chart", "postgresql"),
         ("{ chart: ./hookless }", "chart", "add the file"),
         ("{ chart: ./old, values: { pair: [1] } }", "values.pair[0]", "string"),
@@ -159,6 +202,25 @@ fn validate_reports_each_problem_of_a_release_at_its_line() {
         assert_eq!(finding["path"], format!("software.r{index}.{path}"));
         assert_contains(finding["hint"].as_str().expect("a hint"), &[hint]);
     }
+}
+
+#[test]
+fn validate_warns_about_plaintext_secrets_without_showing_them() {
+    let software = "software:
+  db: { chart: castrum/postgresql, values: { password: hunter2 } }
+  web: { chart: castrum/app, values: { image: a, host: a.test, secrets: { KEY: hunter2 } } }
+";
+    let (stdout, stderr) = TestDir::new(&format!("{SMALL}{software}")).run("validate", 0);
+    let output = stdout + &stderr;
+    assert_contains(&output, &["the secret `password` is stored", "the secret `secrets.KEY` is stored"]);
+    assert!(!output.contains("hunter2"), "{output}");
+}
+
+#[test]
+fn releases_cannot_share_a_host() {
+    let app = "{ chart: castrum/app, values: { image: a, host: a.test } }";
+    let dir = TestDir::new(&format!("{SMALL}software:\n  one: {app}\n  two: {app}\n"));
+    assert_contains(&dir.run("validate", 10).1, &["the release `one` already uses the host `a.test`"]);
 }
 
 #[test]

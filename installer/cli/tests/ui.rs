@@ -54,9 +54,9 @@ impl Dashboard {
     fn start() -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         fs::write(dir.path().join("cluster.yaml"), BLUEPRINT).expect("written");
-        let mut command = Command::new(env!("CARGO_BIN_EXE_castrum"));
-        command.args(["ui", "-o", "json"]).current_dir(dir.path()).env_clear().env("HOME", dir.path());
-        let mut server = command.stdout(Stdio::piped()).spawn().expect("castrum starts");
+        let mut command = command_in(dir.path(), env!("CARGO_BIN_EXE_castrum"));
+        let mut server =
+            command.args(["ui", "-o", "json"]).stdout(Stdio::piped()).spawn().expect("castrum starts");
         let stdout = server.stdout.take().expect("a pipe");
         let printed = serde_json::Deserializer::from_reader(stdout).into_iter::<Value>().next();
         let printed = printed.expect("a document").expect("JSON");
@@ -111,6 +111,17 @@ impl Drop for Dashboard {
         let _ = self.server.kill();
         let _ = self.server.wait();
     }
+}
+
+/// A command with `dir` as its working and home directory, and no other environment variables.
+fn command_in(dir: &Path, program: &str) -> Command {
+    let mut command = Command::new(program);
+    command.current_dir(dir).env_clear().env("HOME", dir);
+    command
+}
+
+fn shop_form(values: &Value) -> Value {
+    json!({ "chart": "castrum/app", "name": "shop", "values": values })
 }
 
 #[track_caller]
@@ -191,7 +202,7 @@ fn endpoints_show_the_cluster_and_change_nothing() {
     assert_contains(&dashboard.get("packages")["data"], "castrum/postgresql");
     assert_eq!(dashboard.get("package?chart=castrum/app")["data"]["schema"]["required"], json!(["image"]));
 
-    let form = json!({ "chart": "castrum/app", "name": "shop", "values": { "image": "shop:1", "env": { "A": "it's 1" } } });
+    let form = shop_form(&json!({ "image": "shop:1", "env": { "A": "it's 1" } }));
     let preview = dashboard.preview(&form).json();
     assert_contains(&preview["data"]["diff"], "castrum/app");
     assert!(project() == before, "a request changed the project");
@@ -199,9 +210,8 @@ fn endpoints_show_the_cluster_and_change_nothing() {
     // The command must make the change that the preview showed.
     let command = preview["data"]["command"].as_str().expect("a command");
     let script = format!("castrum() {{ \"$0\" \"$@\" --dry-run; }}; {command}");
-    let mut shell = Command::new("sh");
-    shell.args(["-c", &script, env!("CARGO_BIN_EXE_castrum")]).current_dir(dashboard.dir.path());
-    let ran = shell.env_clear().env("HOME", dashboard.dir.path()).output().expect("sh starts");
+    let mut shell = command_in(dashboard.dir.path(), "sh");
+    let ran = shell.args(["-c", &script, env!("CARGO_BIN_EXE_castrum")]).output().expect("sh starts");
     for line in preview["data"]["diff"].as_str().expect("a diff").lines().filter(|line| line.starts_with('+'))
     {
         assert!(String::from_utf8_lossy(&ran.stdout).contains(line), "`{line}` is missing: {ran:?}");
@@ -211,7 +221,7 @@ fn endpoints_show_the_cluster_and_change_nothing() {
 #[test]
 fn form_reports_wrong_values_and_reads_no_local_data() {
     let dashboard = Dashboard::signed_in();
-    let form = json!({ "chart": "castrum/app", "name": "shop", "values": { "image": "shop:1", "replicas": "many" } });
+    let form = shop_form(&json!({ "image": "shop:1", "replicas": "many" }));
     assert_contains(&dashboard.preview(&form).json()["error"]["findings"], "replicas");
     for chart in ["./.castrum", "/etc", "oci://registry.example/chart"] {
         assert_contains(&dashboard.get(&format!("package?chart={chart}"))["error"], "is not in the catalog");

@@ -53,6 +53,25 @@ fn assert_rejected(blueprint: &str, line: usize, part: &str) {
 const SECOND_HOST: &str = ", machines: [{ address: two }]";
 
 #[test]
+fn unusable_virtual_address_is_rejected() {
+    let with_address = |site: &str, agents: &str, address: &str| {
+        blueprint(site, agents, &format!("keepalived: {{ address: {address} }}"))
+            .replace("swarm", "kubernetes")
+    };
+    let local = "local, settings: { cidr: 10.1.0.0/24 }";
+    for (site, agents, address, part) in [
+        (local, "", "banana", "`banana` is not a valid value for `address`"),
+        (local, "", "10.2.0.250", "not a host address in the range 10.1.0.0/24"),
+        (local, "", "10.1.0.255", "not a host address in the range 10.1.0.0/24"),
+        ("ssh", ", machines: [{ address: 10.1.0.7 }]", "10.1.0.7", "a host of the group `agents`"),
+        ("ssh", SECOND_HOST, "100.96.0.7", "100.96.0.0/11"),
+    ] {
+        assert_rejected(&with_address(site, agents, address), 7, part);
+    }
+    assert_exit(&castrum(project(&with_address(local, "", "10.1.0.250")).path(), &["validate"]), 0, &[]);
+}
+
+#[test]
 fn invalid_site_settings_are_rejected() {
     assert_rejected(
         &blueprint("ssh, settings: { bastion: jump }", SECOND_HOST, ""),

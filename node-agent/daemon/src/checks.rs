@@ -93,10 +93,11 @@ impl CheckRunner {
         self.receiver.recv().await.expect("the runner holds a sender")
     }
 
-    /// Records a check result, unless the task that produced it has since been stopped or replaced.
-    pub fn record(&mut self, CheckReport { key, task_id, result }: CheckReport) {
+    /// Records a check result, unless the task that produced it has since been stopped or replaced. Returns
+    /// whether the verdict or the leadership changed.
+    pub fn record(&mut self, CheckReport { key, task_id, result }: CheckReport) -> bool {
         let Some(running) = self.running.get_mut(&key).filter(|running| running.task_id == task_id) else {
-            return;
+            return false;
         };
         let AssertionResult { verdict, summary: output, is_leader } = result;
         let now = wall_clock();
@@ -108,7 +109,9 @@ impl CheckRunner {
                 .record(format!("{component}/{check}"), Change { at: now, verdict, output: output.clone() });
         }
         let since = unchanged.map_or(now, |previous| previous.since);
+        let changed = unchanged.is_none_or(|previous| previous.is_leader != is_leader);
         running.result = Some(CheckResult { verdict, since, at: now, output, is_leader });
+        changed
     }
 
     /// The latest results of `checks`, omitting any from an older definition or from other `invocations`.
@@ -263,7 +266,9 @@ mod tests {
         checks.sync(scheduled(&path, "one"));
         assert!(checks.is_pending());
         let found = checks.next_report().await;
-        checks.record(found);
+        assert!(checks.record(found));
+        let repeated = checks.next_report().await;
+        assert!(!checks.record(repeated));
         assert!(!checks.is_pending());
         let first = checks.results(&etcd)["file"].clone();
         let fresh = |check: &Check, invocation: &str| {

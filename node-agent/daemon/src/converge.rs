@@ -51,6 +51,11 @@ const COLLECT_EVERY_MS: u64 = 3_600_000;
 /// to restore from it.
 const SNAPSHOT_GRACE: Duration = Duration::from_secs(15);
 
+/// How long the next round waits for further events, so that one round handles a burst of them.
+const EVENT_DELAY: Duration = Duration::from_millis(10);
+/// The same wait after a check that only repeated its verdict.
+const REPEATED_RESULT_DELAY: Duration = Duration::from_secs(1);
+
 /// How often a drained node checks that it still has no workloads.
 const RECOUNT_EVERY: Duration = Duration::from_mins(1);
 
@@ -132,8 +137,12 @@ impl Converger {
     ) {
         let mut stop = std::pin::pin!(stop);
         let systemd = self.executor.systemd.clone();
+        let mut wake = Instant::now();
         loop {
-            let wake = instant(self.round());
+            if wake <= Instant::now() {
+                wake = instant(self.round());
+            }
+            let mut delay = EVENT_DELAY;
             tokio::select! {
                 () = &mut stop => return,
                 Ok(()) = manifests.changed() => {
@@ -149,7 +158,11 @@ impl Converger {
                         return;
                     }
                 }
-                report = self.checks.next_report() => self.checks.record(report),
+                report = self.checks.next_report() => {
+                    if !self.checks.record(report) {
+                        delay = REPEATED_RESULT_DELAY;
+                    }
+                }
                 Some(read) = self.journal_reads.join_next() => {
                     if let Ok((component, log)) = read {
                         self.machine.set_log(&component, log);
@@ -157,9 +170,7 @@ impl Converger {
                 }
                 () = tokio::time::sleep_until(wake.into()) => {}
             }
-            while let Ok(finished) = self.finished.try_recv() {
-                self.finish(finished);
-            }
+            wake = wake.min(Instant::now() + delay);
             if self.credentials_changed {
                 info!("restarting to use new credentials");
                 return;

@@ -119,8 +119,9 @@ fn dns_response(query: &[u8]) -> Vec<u8> {
 fn bad_flag_rolls_back(world: &TestCluster) {
     world.set("stack.settings.kube-apiserver.extraArgs", json!({ "no-such-flag": true }));
     let ran = world.apply();
-    let is_explained =
-        printed(&ran, "rolled back the change of kube-apiserver") && printed(&ran, "no-such-flag");
+    // The rollback also covers the previous step's change if that is still in its bake time.
+    let texts = ["rolled back the change of", "kube-apiserver: kube-apiserver", "no-such-flag"];
+    let is_explained = texts.iter().all(|text| printed(&ran, text));
     assert!(ran.code == HEALTH && is_explained, "{}", ran.tail());
     await_ready_nodes(world, world.nodes().len());
     world.set("stack.settings.kube-apiserver.extraArgs", json!({}));

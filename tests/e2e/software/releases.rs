@@ -21,6 +21,7 @@ const STEPS: &[Step] = &[
     ("failed upgrade", failed_release_is_explained_and_rolled_back),
     ("killed install", killed_install_is_completed),
     ("volumes", volumes_are_deleted_only_on_request),
+    ("unused claim", unused_claim_is_explained_and_installs_once_mounted),
     ("tunnel", releases_are_installed_through_ssh),
     ("destroy", TestCluster::destroy_ok),
 ];
@@ -176,6 +177,7 @@ fn failed_release_is_explained_and_rolled_back(world: &TestCluster) {
         "failed to install `new`; it was uninstalled again",
         "Started",
         "cannot log in with (secret)",
+        "`timeout`",
         "skipped `dependent`, because it needs `shop`",
     ] {
         assert!(printed(&ran, text), "`{text}` is missing\n{}", ran.tail());
@@ -235,6 +237,22 @@ fn volumes_are_deleted_only_on_request(world: &TestCluster) {
     );
     install(world, json!({}));
     world.await_kubectl(&["get", "persistentvolumeclaims", "--output=name"], str::is_empty);
+}
+
+fn unused_claim_is_explained_and_installs_once_mounted(world: &TestCluster) {
+    let mut running = app("true");
+    running["values"]["volume"] = json!({ "mountPath": "/data", "size": "1Gi" });
+    let mut stopped = running.clone();
+    stopped["values"]["replicas"] = json!(0);
+    stopped["timeout"] = json!("20s");
+    let invalid = json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": "Not_Valid" } });
+    write(world, "invalid/all.yaml", &invalid.to_string());
+    world.set("software", json!({ "idle": stopped, "invalid": { "manifests": "./invalid" } }));
+    let ran = world.apply();
+    assert!(ran.code == 25 && printed(&ran, "no pod mounts `idle`"), "{}", ran.tail());
+    assert!(printed(&ran, "failed to install `invalid`") && !printed(&ran, "`timeout`"), "{}", ran.tail());
+    install(world, json!({ "idle": running }));
+    install(world, json!({ "idle": stopped }));
 }
 
 /// Closes the API's port to this machine, as a firewall in front of private masters would.

@@ -1,7 +1,4 @@
 {{- $replicas := int .Values.replicas }}
-{{- if and .Values.volume (gt $replicas 1) }}
-{{- fail "only one pod can use `volume`: set `replicas` to 1, or keep the data in a database" }}
-{{- end }}
 apiVersion: apps/v1
 kind: Deployment
 {{ include "castrum.metadata" . }}

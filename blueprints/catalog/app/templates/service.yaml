@@ -3,9 +3,5 @@
     {{- if ne . 80 }}
     - {name: http-default, port: 80, targetPort: http}
     {{- end }}
-{{- else }}
-{{- range list "host" "healthCheck" "metrics" }}
-{{- if get $.Values . }}{{ fail (printf "`%s` needs a port: set `port`, or remove `%s`" . .) }}{{ end }}
-{{- end }}
 {{- end }}
 {{ include "castrum.ingress" . }}

@@ -20,9 +20,6 @@ spec:
       labels: {{- include "castrum.labels" . | nindent 8 }}
     spec: {{- $spec | nindent 6 }}
 {{- else }}
-{{- range list "timeZone" "concurrency" }}
-{{- if get $.Values . }}{{ fail (printf "`%s` has no effect without `schedule`: set `schedule`, or remove `%s`" . .) }}{{ end }}
-{{- end }}
 kind: Job
 metadata:
   # A Job is immutable. A changed spec, secret or file gives a new name, and so a new run.

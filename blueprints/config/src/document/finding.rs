@@ -39,10 +39,19 @@ pub enum Code {
     Reserved,
     /// A master count other than 1, 3, 5 or 7.
     Quorum,
-    /// A valid but inadvisable configuration. This is the only code that is a warning rather than an error.
+    /// A valid but inadvisable configuration. This is a warning.
     Advice,
+    /// A secret that is written into the blueprint. This is a warning, and no diagnostic shows the line of the value.
+    PlaintextSecret,
     /// A layout that `fmt` cannot reformat safely.
     Layout,
+}
+
+impl Code {
+    /// Whether the blueprint stays usable. All other codes are errors.
+    pub fn is_warning(self) -> bool {
+        matches!(self, Self::Advice | Self::PlaintextSecret)
+    }
 }
 
 /// An error or warning at a position in a blueprint.
@@ -87,9 +96,12 @@ impl Findings {
         self.list.iter().any(|finding| finding.severity == Severity::Error)
     }
 
-    /// Removes the source text from every diagnostic on a line that has a `Code::BadSecret`.
+    /// Removes the source text from every diagnostic on a line that may contain a secret.
     pub fn hide_secrets(&mut self) {
-        let secrets = self.list.iter().filter(|finding| finding.code == Code::BadSecret);
+        let secrets = self
+            .list
+            .iter()
+            .filter(|finding| matches!(finding.code, Code::BadSecret | Code::PlaintextSecret));
         let lines: Vec<usize> = secrets.map(|finding| finding.line).collect();
         for finding in self.list.iter_mut().filter(|finding| lines.contains(&finding.line)) {
             (finding.source, finding.caret, finding.width) = (HIDDEN_LINE.to_owned(), 0, 1);
@@ -208,19 +220,19 @@ impl DiagnosticCollector {
             self.list.pop();
         }
         let SpanDiagnostic { code, path, span, message, hint } = diagnostic();
-        let severity = if code == Code::Advice { Severity::Warning } else { Severity::Error };
+        let severity = if code.is_warning() { Severity::Warning } else { Severity::Error };
         let Excerpt { line, column, text: source, caret, width } = source.excerpt(span);
         self.list.push(Finding { severity, code, path, line, column, source, caret, width, message, hint });
     }
 
-    /// Like [`Self::add`], for a diagnostic that is a warning if `code` is `Code::Advice`.
+    /// Like [`Self::add`], for a diagnostic that may be a warning.
     pub(crate) fn add_with_code(
         &mut self,
         source: &Source,
         code: Code,
         diagnostic: impl FnOnce() -> SpanDiagnostic,
     ) {
-        if code == Code::Advice && self.is_full() {
+        if code.is_warning() && self.is_full() {
             self.omitted += 1;
         } else {
             self.add(source, diagnostic);

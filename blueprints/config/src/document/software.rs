@@ -108,7 +108,13 @@ fn insert_lines(text: &mut String, at: usize, lines: &str) {
 fn insert_in_flow(text: &mut String, map: &Node, key: &str, value: &Value) {
     let (at, separator) =
         map.entries().last().map_or((map.span.start + 1, ""), |last| (last.value.span.end, ", "));
-    text.insert_str(at, &format!("{separator}{}: {}", scalar(key), flow(value)));
+    // A blueprint that is written as JSON must remain JSON for the other tools that read it.
+    let (key, value) = if serde_json::from_str::<Value>(text).is_ok() {
+        (json!(key).to_string(), value.to_string())
+    } else {
+        (scalar(key), flow(value))
+    };
+    text.insert_str(at, &format!("{separator}{key}: {value}"));
 }
 
 /// The lines of a release in the layout of `castrum fmt`, with its name at the column `indent`.
@@ -175,7 +181,8 @@ mod tests {
         }
         for (before, after) in [
             ("software: {}  # none", "software:  # none\n  db:\n    chart: a/b\n"),
-            ("{\"name\": \"a\"}", "{\"name\": \"a\", software: { db: { chart: a/b } }}"),
+            ("{name: a}", "{name: a, software: { db: { chart: a/b } }}"),
+            ("{software: {}}", "{software: {db: { chart: a/b }}}"),
         ] {
             assert_eq!(add(before, &json!({ "chart": "a/b" })), after);
         }
@@ -193,5 +200,19 @@ mod tests {
         let values = json!({ "1": ["1.10", 1.5, "true", true, "", null], "a: b": { "#": "x\n\u{202e}\"y\"\n" }, "e": {} });
         let text = add("name: a\n", &json!({ "values": values, "chart": "a/b" }));
         assert_eq!(read("a.yaml", text.as_bytes()).data().expect("YAML")["software"]["db"]["values"], values);
+    }
+
+    #[test]
+    fn json_blueprint_remains_json() {
+        let parse = |text: &str| serde_json::from_str::<Value>(text).expect("JSON");
+        let release = json!({ "chart": "a/b", "needs": ["web"] });
+        for mut data in
+            [json!({ "name": "a" }), json!({ "software": {} }), json!({ "software": { "web": {} } })]
+        {
+            let text = add(&format!("{data:#}\n"), &release);
+            data["software"]["db"] = release.clone();
+            assert_eq!(parse(&text), data);
+            assert_eq!(parse(&remove(&text, "db"))["software"].get("db"), None);
+        }
     }
 }

@@ -1,8 +1,9 @@
 //! Settings that a stack declares and a blueprint may override.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 
+use castrum_model::network::reserved;
 use castrum_model::settings::{SettingProblem, check_prefix, check_range};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -52,6 +53,9 @@ pub enum SettingType {
     HostCidr,
     /// A list of IPv4 or IPv6 addresses of other hosts: no loopback, unspecified or multicast address.
     IpList,
+    /// An IPv4 address that moves between the component's nodes, or `""` for none. It must be in the `cidr` of their
+    /// sites, and must belong to neither a listed host nor a container range.
+    VirtualIp,
     /// `true` or `false`.
     Boolean,
     /// Command-line flags for the `flags` helper: a map from a name without dashes in front to a scalar, or to a list
@@ -130,6 +134,13 @@ impl Setting {
                     "a list of IP addresses such as `[192.0.2.53]`, without loopback, unspecified or multicast addresses",
                 )
             }
+            SettingType::VirtualIp => {
+                let is_usable = |ip: Ipv4Addr| reserved(ip.into()).is_none();
+                require(
+                    value.as_str().is_some_and(|text| text.is_empty() || text.parse().is_ok_and(is_usable)),
+                    "an unused IPv4 address of the nodes' subnet, without a prefix length, such as `192.168.1.250`",
+                )
+            }
             SettingType::Cidr | SettingType::HostCidr => {
                 check_range(name, value, kind == SettingType::HostCidr)
                     .or_else(|| check_prefix(name, value, 1..=self.max_prefix.unwrap_or(30)))
@@ -204,6 +215,11 @@ mod tests {
                 "type: ipList",
                 json!([[], ["192.0.2.1", "2001:db8::1"]]),
                 json!(["192.0.2.1", ["dns"], [1], ["127.0.0.1"], ["0.0.0.0"]]),
+            ),
+            (
+                "type: virtualIp",
+                json!(["", "192.168.1.250"]),
+                json!(["api", "192.168.1.250/24", "127.0.0.1", "224.0.0.18", "fd00::1", 1]),
             ),
             ("type: boolean", json!([true, false]), json!(["true", 1])),
             (

@@ -19,6 +19,15 @@ pub struct SoftwarePins {
 }
 
 impl SoftwarePins {
+    /// Replaces all pins with `next`, and returns the former ones that changed or were removed.
+    #[must_use]
+    pub fn replace(&mut self, next: Self) -> Self {
+        let mut former = std::mem::replace(self, next);
+        former.charts.retain(|name, chart| self.charts.get(name) != Some(chart));
+        former.images.retain(|name, image| self.images.get(name) != Some(image));
+        former
+    }
+
     pub fn is_empty(&self) -> bool {
         self.charts.is_empty() && self.images.is_empty()
     }

@@ -41,6 +41,8 @@ pub enum FailureArea {
     Health,
     /// Installing and starting components.
     Platform,
+    /// Installing, upgrading and uninstalling releases.
+    Software,
 }
 
 /// Why a node or a resource has failed or is skipped.
@@ -153,6 +155,10 @@ pub enum FailureReason {
     LostKeyringCertificates,
     #[error("{node} is not healthy after the change: {last_seen}")]
     UnhealthyAfterRecovery { node: NodeName, last_seen: String },
+
+    // Software.
+    #[error("{message}")]
+    Software { message: String, causes: Vec<String> },
 }
 
 fn and_more(count: usize) -> String {

@@ -22,7 +22,7 @@ pub struct Step {
     pub id: StepId,
     pub action: Action,
     pub reason: StepReason,
-    /// A destructive side effect that the provider announced, such as `overwrites the data on the root disk`.
+    /// A destructive side effect that the provider or the stack declares, such as `overwrites the data on the root disk`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
 }

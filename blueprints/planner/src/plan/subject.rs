@@ -126,6 +126,7 @@ pub enum Subject {
     Members { component: ComponentName },
     Restore { component: ComponentName },
     Certificates,
+    Software,
 }
 
 impl Subject {
@@ -143,7 +144,11 @@ impl Subject {
             | Self::Replacement { node }
             | Self::Workload { node }
             | Self::Keys { node } => Some(node.clone()),
-            Self::Site { .. } | Self::Members { .. } | Self::Restore { .. } | Self::Certificates => None,
+            Self::Site { .. }
+            | Self::Members { .. }
+            | Self::Restore { .. }
+            | Self::Certificates
+            | Self::Software => None,
         }
     }
 
@@ -183,6 +188,7 @@ impl Subject {
             Self::Members { component } => format!("members of {component}"),
             Self::Restore { component } => format!("restore of {component}"),
             Self::Certificates => "certificates".to_owned(),
+            Self::Software => "software".to_owned(),
         }
     }
 }

@@ -12,7 +12,7 @@ requirements: {memoryMiB: 16}
 settings:
   address:
     description: An unused IPv4 address in the masters' subnet at which the API answers, or "" for none.
-    schema: {type: string, pattern: '^(((25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])\.){3}(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9]))?$'}
+    type: virtualIp
     default: ""
   routerId:
     description: The VRRP router ID, which must be unique in the subnet.

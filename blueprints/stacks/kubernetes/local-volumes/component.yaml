@@ -3,6 +3,7 @@ description: Offers directories on the node's disks as PersistentVolumes of the 
 roles: [master, agent, public-agent]
 enabledBy: enabled
 requires: [addons, api-proxy, kubectl]
+workloadData: the data in local PersistentVolumes
 requirements: {memoryMiB: 48}
 settings:
   enabled: {description: Whether schedulable nodes offer local volumes., type: boolean, default: true}

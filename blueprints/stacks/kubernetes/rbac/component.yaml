@@ -22,8 +22,17 @@ settings:
               type: object
               additionalProperties: false
               required: [role]
+              # Kubernetes accepts a binding to a missing role, so a misspelled name would silently grant nothing.
+              if: {required: [custom], properties: {custom: {const: true}}}
+              else: {properties: {role: {enum: [view, edit, admin, cluster-admin]}}}
               properties:
-                role: {type: string, pattern: "^[A-Za-z0-9][A-Za-z0-9._:-]*$", description: The name of a ClusterRole.}
+                role:
+                  type: string
+                  pattern: "^[A-Za-z0-9][A-Za-z0-9._:-]*$"
+                  description: "One of `view`, `edit`, `admin` and `cluster-admin`. For any other ClusterRole, add `custom: true`."
+                custom:
+                  type: boolean
+                  description: Allows any ClusterRole as `role`. It may be created later, and grants nothing until then.
                 namespace:
                   type: string
                   pattern: "^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$"

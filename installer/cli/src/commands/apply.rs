@@ -13,7 +13,7 @@ use crate::terminal::Terminal;
 use crate::view::approval::blocked_removals_text;
 use crate::view::changes::{Changes, upgrade_json, upgrade_text};
 use crate::view::plan::{plan_json, plan_text};
-use crate::view::run_summary::{RunSummary, destroyed_text, finish_text};
+use crate::view::run_summary::{RunSummary, destroyed_text, finish_text, software_finish_text};
 use crate::view::software::failures_text;
 use crate::view::style::json_line;
 use crate::view::{ClusterView, document};
@@ -115,15 +115,20 @@ pub async fn destroy(args: &args::Destroy, global: &Global) -> Result<u8, Error>
 
 /// Returns the run's exit code. With table output, first prints the run's summary on standard error.
 pub fn summarize(context: &Context, result: &ApplyResult, global: &Global) -> u8 {
-    let ApplyResult { run, software, desired, lock, events } = result;
+    let ApplyResult { run, software, observed_at, is_software_only, desired, lock, events } = result;
+    let opts = note_opts(global, *observed_at);
     if global.output == Format::Table {
         let (observed, plan) = (&run.outcome.observed, &run.outcome.plan);
         let cluster = ClusterView { desired, observed, plan, lock, stack: &context.stack };
         let blueprint = context.project.blueprint_path().display().to_string();
         let finish = RunSummary { cluster, software, events, blueprint: &blueprint, code: run.code() };
-        note(&finish_text(&finish, &note_opts(global, run.ended_at)));
+        let render = if *is_software_only { software_finish_text } else { finish_text };
+        note(&render(&finish, &opts));
     } else {
-        note(&failures_text(&software.failures, &note_opts(global, run.ended_at)));
+        note(&failures_text(&software.failures, &opts));
+        for failure in &software.failures {
+            exit::note_json(failure, run.code(), global);
+        }
     }
     run.code()
 }

@@ -11,9 +11,10 @@ use super::load;
 use crate::args::{self, Format, Global};
 use crate::exit;
 use crate::interrupt::interruptible;
-use crate::output::{note, opts, print, print_json};
+use crate::output::{note, opts, print, print_json, print_lines};
 use crate::terminal::Terminal;
 use crate::view::backup::{backups_json, backups_text};
+use crate::view::style::json_line;
 
 pub async fn backup(args: &args::Backup, global: &Global) -> Result<u8, Error> {
     match &args.command {
@@ -67,7 +68,10 @@ pub async fn restore(args: &args::Restore, global: &Global) -> Result<u8, Error>
     match Box::pin(ops::restore(&context, &Terminal::approving(global, args.yes), &options)).await? {
         Restored::Components(result) => return Ok(summarize(&context, &result, global)),
         Restored::Releases(_) if global.output == Format::Table => {}
-        Restored::Releases(restored) => show(&restored, global),
+        // Print a single line, because the restore of a component prints one event per line.
+        Restored::Releases(restored) => {
+            print_lines(&json_line(&backups_json(&restored.backups, &restored.store)), global.output);
+        }
     }
     Ok(exit::SUCCESS)
 }

@@ -22,7 +22,7 @@ use crate::view::explain_wait::{WaitQuery, is_about, waits_json, waits_text};
 use crate::view::get::{Filter, ListKind, get_json, get_text};
 use crate::view::graph::{GraphFormat, graph_text};
 use crate::view::preflight::{Preflight, preflight_json, preflight_text};
-use crate::view::software::releases_section;
+use crate::view::software::is_healthy;
 use crate::view::status::{node_json, node_text, status_json, status_text};
 
 pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
@@ -31,16 +31,16 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
     let (cluster, now) = (view(&context, &inspection), inspection.preview.clock.now());
     match (&args.node, global.output) {
         (None, format) => {
-            let releases = ops::list_releases(&context).await.unwrap_or_else(|error| {
+            let releases = ops::list_releases(&context).await.inspect_err(|error| {
                 note(&format!("warning: failed to read the releases: {}\n", clean(&error.message)));
-                Vec::new()
             });
+            let releases = releases.as_deref().ok();
             if format == Format::Table {
-                let opts = opts(global, now);
-                print(&(status_text(&cluster, &opts) + &releases_section(&releases, &opts)));
+                print(&status_text(&cluster, releases, &opts(global, now)));
             } else {
                 let mut document = status_json(&cluster, now);
-                document["software"] = json!(releases);
+                document["software"] = json!(releases.unwrap_or_default());
+                document["software_healthy"] = json!(releases.map(|all| all.iter().all(is_healthy)));
                 print_json(&document, format);
             }
         }

@@ -11,7 +11,7 @@ use crate::args::{self, Format, Global};
 use crate::exit;
 use crate::output::{self, note, opts, print, print_json, print_lines};
 use crate::terminal::Terminal;
-use crate::view::events::{EventFilter, event_line, events_ndjson, events_text};
+use crate::view::events::{EventFilter, events_ndjson, events_text, journal_entry};
 use crate::view::timeline::{timeline, timeline_json, timeline_svg, timeline_text};
 
 pub async fn events(args: &args::Events, global: &Global) -> Result<u8, Error> {
@@ -39,7 +39,7 @@ pub async fn events(args: &args::Events, global: &Global) -> Result<u8, Error> {
         match global.output {
             Format::Table => {
                 let shown = new_events.iter().filter(|event| filter.matches(event));
-                for line in shown.filter_map(|event| event_line(event, started, &opts(global, event.at))) {
+                for line in shown.filter_map(|event| journal_entry(event, started, &opts(global, event.at))) {
                     print(&format!("{line}\n"));
                 }
             }

@@ -79,8 +79,9 @@ async fn install(args: &PackageInstall, global: &Global) -> Result<u8, Error> {
         values: &args.set,
         secrets: &args.secrets,
     };
-    let (name, entry) = release.entry()?;
-    let edit = BlueprintEdit::install(&Context::load(&args.edit.blueprint.file)?, &name, &entry)?;
+    let context = Context::load(&args.edit.blueprint.file)?;
+    let (name, entry) = release.entry(&context)?;
+    let edit = BlueprintEdit::install(&context, &name, &entry)?;
     apply_edit(&edit, "package install", ApplyOptions::default(), &args.edit, global).await
 }
 

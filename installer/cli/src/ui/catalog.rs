@@ -5,7 +5,9 @@ use std::path::Path;
 
 use axum::Json;
 use axum::extract::{Query, State};
-use castrum_engine::ops::{self, ApplyOptions, BlueprintEdit, Context, Error, ErrorClass, Frontend};
+use castrum_engine::ops::{
+    self, ApplyOptions, BlueprintEdit, Context, Error, ErrorClass, Frontend, NewRelease,
+};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -59,7 +61,8 @@ pub async fn preview(State(worker): State<Worker>, Json(form): Json<Form>) -> Js
         return Json(listed);
     }
     let preview = worker.run(async move |context, viewer| {
-        let edit = BlueprintEdit::install(context, &form.name, &form.entry())?;
+        let (name, entry) = form.entry(context)?;
+        let edit = BlueprintEdit::install(context, &name, &entry)?;
         let plan = ops::plan(&edit.context, viewer, &ApplyOptions::default()).await?;
         let opts = Opts { width: 0, color: false, now: plan.now };
         Ok(json!({
@@ -81,25 +84,29 @@ async fn require_listed(context: &Context, frontend: &dyn Frontend, chart: &str)
 }
 
 impl Form {
-    fn entry(&self) -> Value {
-        let mut entry = json!({ "chart": self.chart });
-        if let Some(namespace) = &self.namespace {
-            entry["namespace"] = json!(namespace);
-        }
-        if !self.needs.is_empty() {
-            entry["needs"] = json!(self.needs);
-        }
-        if !self.values.is_empty() {
-            entry["values"] = json!(self.values);
-        }
-        entry
+    /// The name and the entry that [`Self::command`] adds to the blueprint.
+    fn entry(&self, context: &Context) -> Result<(String, Value), Error> {
+        let release = NewRelease {
+            chart: &self.chart,
+            name: Some(&self.name),
+            namespace: self.namespace.as_deref(),
+            needs: &self.needs,
+            values: &self.assignments(),
+            ..NewRelease::default()
+        };
+        release.entry(context)
+    }
+
+    /// The values as arguments of `--set`.
+    fn assignments(&self) -> Vec<String> {
+        self.values.iter().map(|(key, value)| format!("{key}={value}")).collect()
     }
 
     fn command(&self, blueprint: &Path) -> String {
         let mut options = vec![("--file", blueprint.display().to_string()), ("--name", self.name.clone())];
         options.extend(self.namespace.iter().map(|namespace| ("--namespace", namespace.clone())));
         options.extend(self.needs.iter().map(|release| ("--needs", release.clone())));
-        options.extend(self.values.iter().map(|(key, value)| ("--set", format!("{key}={value}"))));
+        options.extend(self.assignments().into_iter().map(|pair| ("--set", pair)));
         let options = options.iter().map(|(option, value)| format!("{option} {}", shell_word(value)));
         let start = format!("castrum package install {}", shell_word(&self.chart));
         std::iter::once(start).chain(options).collect::<Vec<_>>().join(" \\\n  ")

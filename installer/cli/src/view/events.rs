@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use castrum_engine::text::{clean, utc};
 use castrum_model::names::{NodeName, Timestamp};
 use castrum_planner::event::{Event, EventKind};
-use castrum_planner::plan::Progress;
+use castrum_planner::plan::{FailureReason, Progress};
 
 use super::Opts;
 use super::blocked::group_waits;
@@ -58,6 +58,24 @@ pub fn event_line(event: &Event, started: Timestamp, opts: &Opts) -> Option<Stri
     let line = wrap(&format!("{elapsed:>8}  {sentence}"), opts.width, 12);
     let (time, rest) = line.split_at(line.len().min(8.max(elapsed.len())));
     Some(format!("{}{}", paint(opts.color, Tone::Dim, time), paint(opts.color, tone, rest)))
+}
+
+/// Like [`event_line`], followed by the causes of a failure. A live run prints the causes in its summary instead.
+pub fn journal_entry(event: &Event, started: Timestamp, opts: &Opts) -> Option<String> {
+    let mut lines = vec![event_line(event, started, opts)?];
+    let indented = |text: &String| format!("{:12}{}", "", clean(text));
+    match &event.kind {
+        EventKind::StepFailed { causes, .. } => lines.extend(causes.iter().map(indented)),
+        // Some software failures, such as a skipped release, have no step.
+        EventKind::RunFinished { failures, .. } => {
+            lines.extend(failures.iter().filter_map(|failure| match &failure.reason {
+                FailureReason::Software { message, .. } => Some(indented(message)),
+                _ => None,
+            }));
+        }
+        _ => {}
+    }
+    Some(lines.join("\n"))
 }
 
 /// Describes an event that happened at `at`. Returns `None` for events that text output omits.
@@ -142,7 +160,7 @@ pub fn events_text(events: &[Event], filter: &EventFilter, opts: &Opts) -> Strin
     let mut run: Option<&str> = None;
     for event in events.iter().filter(|event| filter.matches(event)) {
         let started = starts.get(event.run.as_str()).copied().unwrap_or(event.at);
-        let Some(line) = event_line(event, started, opts) else { continue };
+        let Some(line) = journal_entry(event, started, opts) else { continue };
         if run != Some(&event.run) {
             text.heading(&format!("Run {} at {}", clean(&event.run), utc(started)));
             run = Some(&event.run);

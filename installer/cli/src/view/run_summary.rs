@@ -70,7 +70,35 @@ pub fn finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
     for (command, purpose) in next {
         text.line(&format!("  {command:<longest$}  {purpose}"));
     }
-    verdict(&mut text, cluster, finish.code);
+    verdict(&mut text, finish);
+    text.out
+}
+
+/// Renders the summary of an `apply` that had no platform step. Omits the platform if all nodes are healthy.
+pub fn software_finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
+    let all = nodes(&finish.cluster, opts.now);
+    if !all.iter().all(NodeSummary::is_healthy) {
+        return finish_text(finish, opts);
+    }
+    let mut text = Text::new(opts);
+    text.out.push_str(&super::software::releases_section(&finish.software.releases, opts));
+    warning_section(&mut text, &finish.cluster, &all);
+    text.out.push_str(&super::software::failures_text(&finish.software.failures, opts));
+    verdict(&mut text, finish);
+    if finish.code != 0 {
+        let command = format!("castrum apply{}", argument(finish.blueprint));
+        text.line(&format!("Run `{command}` to resume; completed steps are not repeated."));
+    }
+    text.out
+}
+
+fn verdict(text: &mut Text, finish: &RunSummary<'_>) {
+    let (desired, code) = (finish.cluster.desired, finish.code);
+    let tone = if code == 0 { Tone::Good } else { Tone::Bad };
+    let ended = format!("Cluster {} ({}): {}.", desired.name, desired.cluster, exit_meaning(code));
+    let ended = if code == 0 { ended } else { format!("{ended} Exit code {code}.") };
+    text.line("");
+    text.styled(tone, 2, &ended);
     for release in finish.software.releases.iter().filter(|_| finish.code == 0) {
         if release.observed.as_ref().is_some_and(|found| !found.is_healthy()) {
             let line = format!(
@@ -80,16 +108,6 @@ pub fn finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
             text.styled(Tone::Warn, 2, &line);
         }
     }
-    text.out
-}
-
-fn verdict(text: &mut Text, cluster: &ClusterView<'_>, code: u8) {
-    let tone = if code == 0 { Tone::Good } else { Tone::Bad };
-    let ended =
-        format!("Cluster {} ({}): {}.", cluster.desired.name, cluster.desired.cluster, exit_meaning(code));
-    let ended = if code == 0 { ended } else { format!("{ended} Exit code {code}.") };
-    text.line("");
-    text.styled(tone, 2, &ended);
 }
 
 /// Lists the healthy nodes that were rolled back because another node of their rollout batch failed.
@@ -151,7 +169,7 @@ fn hint(failure: &PlanFailure, blueprint: Option<&str>) -> String {
             "the node keeps its previous agent; put a working `castrum-agent` next to `castrum`, then apply again"
                 .to_owned()
         }
-        FailureArea::Platform => {
+        FailureArea::Platform | FailureArea::Software => {
             let component = failure.subject.component().map_or(String::new(), |name| format!(" {name}"));
             format!("read `castrum node logs {node}{component}{option}`; then apply again")
         }

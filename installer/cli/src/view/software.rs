@@ -108,10 +108,16 @@ pub fn releases_table(releases: &[ReleaseInfo], opts: &Opts) -> String {
             cell(&found.namespace),
             toned(tone, status),
             cell(if desired == 0 { String::new() } else { format!("{ready}/{desired}") }),
-            cell(found.urls.join(" ")),
+            // An Ingress rule without a host name answers on the address of every public agent.
+            cell(found.urls.join(" ").replace("://*/", "://<public-agent>/")),
         ]);
     }
     table.render_or("The blueprint declares no software.", opts)
+}
+
+/// Whether the release is installed and healthy.
+pub fn is_healthy(release: &ReleaseInfo) -> bool {
+    release.observed.as_ref().is_some_and(ObservedRelease::is_healthy)
 }
 
 pub(crate) fn release_status(release: &ReleaseInfo) -> (Tone, String) {

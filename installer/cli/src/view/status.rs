@@ -4,6 +4,7 @@ mod node;
 
 use std::fmt::Write as _;
 
+use castrum_engine::ops::ReleaseInfo;
 use castrum_model::names::{ComponentName, Timestamp};
 use castrum_model::status::CertificateUse;
 use castrum_model::trust::{Expiry, Validity};
@@ -16,6 +17,7 @@ use super::health::{AgentReachability, ComponentCounts, NodeSummary, nodes, vers
 use super::logs::{log_sections, logs};
 use super::names::ranges;
 use super::preflight::{warning_section, warnings_json};
+use super::software::{is_healthy, releases_section};
 use super::style::{Text, Tone, age, counted, duration, paint};
 use super::table::{Cell, Table, cell, toned};
 use super::{ClusterView, Opts, document};
@@ -29,10 +31,11 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// The maximum number of wait groups and failures shown.
 const MAX_SHOWN: usize = 12;
 
-pub fn status_text(cluster: &ClusterView<'_>, opts: &Opts) -> String {
+/// `releases` is `None` if they could not be read.
+pub fn status_text(cluster: &ClusterView<'_>, releases: Option<&[ReleaseInfo]>, opts: &Opts) -> String {
     let all = nodes(cluster, opts.now);
     let mut text = Text::new(opts);
-    text.line(&headline(cluster, &all, opts));
+    text.line(&headline(cluster, &all, releases, opts));
     text.heading("Nodes");
     text.out.push_str(&nodes_table(&all, opts));
     text.heading("Components");
@@ -51,19 +54,37 @@ pub fn status_text(cluster: &ClusterView<'_>, opts: &Opts) -> String {
     failure_section(&mut text, &cluster.plan.failures, MAX_SHOWN, |_| None);
     wait_section(&mut text, "Waiting", &cluster.plan.blocked, MAX_SHOWN);
     log_sections(&mut text, cluster, &cluster.plan.blocked);
-    text.out
+    text.out + &releases_section(releases.unwrap_or_default(), opts)
 }
 
-fn headline(cluster: &ClusterView<'_>, all: &[NodeSummary<'_>], opts: &Opts) -> String {
+fn headline(
+    cluster: &ClusterView<'_>,
+    all: &[NodeSummary<'_>],
+    releases: Option<&[ReleaseInfo]>,
+    opts: &Opts,
+) -> String {
+    let known = releases.unwrap_or_default();
+    let healthy_releases = known.iter().filter(|release| is_healthy(release)).count();
     let healthy = all.iter().filter(|node| node.is_healthy()).count();
     let is_absent = cluster.observed.resources.is_empty() && cluster.observed.unobserved.is_empty();
     let (tone, progress) = match cluster.plan.progress() {
+        Progress::Converged if releases.is_none() => (Tone::Warn, "the state of the software is unknown"),
+        Progress::Converged if healthy_releases < known.len() => {
+            (Tone::Bad, "some software is missing or unhealthy")
+        }
+        Progress::Converged if known.iter().any(|release| release.source.is_none()) => {
+            (Tone::Warn, "software changes pending")
+        }
         Progress::Converged => (Tone::Good, "up to date"),
         Progress::Partial => (Tone::Bad, "partially applied, with failures"),
         Progress::Pending if is_absent => (Tone::Warn, "destroyed or not created yet"),
         Progress::Pending => (Tone::Warn, "changes pending"),
     };
     let nodes = format!("{healthy} of {} healthy", counted(all.len(), "node"));
+    let software = match known.len() {
+        0 => String::new(),
+        count => format!("; {healthy_releases} of {} healthy", counted(count, "release")),
+    };
     let observed_ago =
         age(cluster.observed.taken_at, opts.now).map_or(String::new(), |age| format!("; observed {age} ago"));
     let steps = match cluster.plan.steps.len() {
@@ -72,7 +93,7 @@ fn headline(cluster: &ClusterView<'_>, all: &[NodeSummary<'_>], opts: &Opts) -> 
     };
     let progress = paint(opts.color, tone, progress);
     let (name, id) = (&cluster.desired.name, &cluster.desired.cluster);
-    format!("Cluster {name} ({id}): {progress}; {nodes}{steps}{observed_ago}")
+    format!("Cluster {name} ({id}): {progress}; {nodes}{software}{steps}{observed_ago}")
 }
 
 pub(super) fn nodes_table(all: &[NodeSummary<'_>], opts: &Opts) -> String {

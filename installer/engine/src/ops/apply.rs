@@ -3,6 +3,7 @@
 
 use std::path::PathBuf;
 
+use castrum_model::names::Timestamp;
 use castrum_planner::change::{
     Change, DeployedVersions, begin_decommissions, begin_rollout, forget_deleted_nodes, to_back_up,
 };
@@ -55,6 +56,10 @@ pub struct ApplyOptions {
 pub struct ApplyResult {
     pub run: RunResult,
     pub software: SoftwareOutcome,
+    /// When the run stopped observing the nodes, which is before the software steps.
+    pub observed_at: Timestamp,
+    /// Whether the cluster has software, and its platform needed no step.
+    pub is_software_only: bool,
     pub desired: Desired,
     /// The lock file after the run.
     pub lock: Lock,
@@ -210,7 +215,9 @@ async fn plan_and_reconcile(operation: &Operation<'_>, request: Request<'_>) -> 
     let outcome = operation.run(&engine, engine.converge(desired.clone())).await??;
     record_outcome(context, &desired, &engine.sites, &outcome)?;
     operation.run(&engine, report_failed_boots(&engine, &desired, &outcome)).await?;
-    let mut failure = classify(&outcome, &desired);
+    let (mut failure, observed_at) = (classify(&outcome, &desired), engine.clock.now());
+    let is_platform_unchanged =
+        failure.is_none() && !plan.has_steps() && plan.forecast.progress == Progress::Converged;
     let mut installed = SoftwareOutcome::default();
     if let Some(software) = software.filter(|_| matches!(failure, None | Some(ErrorClass::Partial))) {
         let install = async {
@@ -228,12 +235,15 @@ async fn plan_and_reconcile(operation: &Operation<'_>, request: Request<'_>) -> 
             failure.get_or_insert(ErrorClass::Software);
         }
     }
-    let run = RunResult::finish(&engine, outcome, failure);
+    let run = RunResult::finish_with_software(&engine, outcome, failure, &installed.failures);
     let (events, _) = read_journal(&context.project.journal_path()).unwrap_or_default();
     // The run may have changed the lock file.
     let lock = context.lock().ok().flatten().unwrap_or(lock);
     Ok(ApplyResult {
         run,
+        observed_at,
+        is_software_only: is_platform_unchanged
+            && !(plan.software.is_empty() && installed.releases.is_empty()),
         software: installed,
         desired,
         lock,

@@ -253,11 +253,10 @@ fn select_pins(context: &Context, index: &mut BundleIndex) -> Result<(), Error> 
 /// releases and images whose version changed.
 fn merge_pins(pins: &mut Pins, index: &BundleIndex) -> Vec<String> {
     let upgraded = upgrade_pins(pins, index.components.clone());
-    let mut replaced = pins.software.clone();
-    pins.software.charts.extend(index.software.charts.clone());
-    pins.software.images.extend(index.software.images.clone());
-    replaced.charts.retain(|name, chart| pins.software.charts[name] != *chart);
-    replaced.images.retain(|name, image| pins.software.images[name] != *image);
+    let mut merged = pins.software.clone();
+    merged.charts.extend(index.software.charts.clone());
+    merged.images.extend(index.software.images.clone());
+    let replaced = pins.software.replace(merged);
     let components = upgraded.iter().map(ToString::to_string);
     let changed: Vec<_> = components
         .chain(replaced.charts.keys().map(ToString::to_string))

@@ -306,22 +306,26 @@ impl Installer for Swarm {
             StackInput::new(&change.name, &deployment.chart, &deployment.values, &id, &self.salt)
                 .map_err(|error| Error { message: format!("{failed}: {}", error.message), ..error })?;
         let previous = self.stack(name).await?.record;
+        let (started, timeout) =
+            (Instant::now(), Duration::from_secs(deployment.release.timeout_seconds.into()));
         let roll_out = async {
             self.run("deploy", name, "", archive.into()).await?;
-            self.wait(name, Some(&id), Duration::from_secs(deployment.release.timeout_seconds.into()), report)
-                .await
+            self.wait(name, Some(&id), timeout, report).await
         };
         if let Err(error) = roll_out.await {
+            let or_wait = if started.elapsed() >= timeout {
+                format!(", or raise `software.{name}.timeout`,")
+            } else {
+                String::new()
+            };
             let mut causes: Vec<String> = error.lines().into_iter().map(str::to_owned).collect();
             report("rolling back".to_owned());
             let outcome = self.roll_back(name, &id, previous.as_ref()).await.unwrap_or_else(|error| {
                 causes.extend(error.lines().iter().map(|line| format!("rollback: {line}")));
                 "could not be rolled back".to_owned()
             });
-            let hint = format!(
-                "correct `{}`, or raise `software.{name}.timeout`, and run `castrum apply` again",
-                deployment.release.source
-            );
+            let hint =
+                format!("correct `{}`{or_wait} and run `castrum apply` again", deployment.release.source);
             return Err(Error {
                 causes,
                 ..Error::new(ErrorClass::Software, format!("{failed}; it {outcome}")).hint(hint)

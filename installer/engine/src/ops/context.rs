@@ -119,7 +119,7 @@ impl Context {
         findings.list.extend(checked.warnings.list);
         findings.hide_secrets();
         findings.list.sort_by_key(|finding| (finding.line, finding.column));
-        if problems.iter().any(|problem| problem.code != Code::Advice) {
+        if problems.iter().any(|problem| !problem.code.is_warning()) {
             return Err(Error::invalid(findings));
         }
         let context = Self {
@@ -250,7 +250,7 @@ impl Context {
         Ok(storage_of(&self.project)?.exists()?)
     }
 
-    /// Adds a problem with `Code::Advice` to `findings`.
+    /// Adds a warning to `findings`.
     pub(super) fn warn(&mut self, problem: Problem) {
         self.findings.list.extend(self.document.findings_with(&[problem]).list);
     }

@@ -7,7 +7,7 @@ use castrum_model::names::{ClusterId, Role, Timestamp};
 use castrum_model::status::Phase;
 use castrum_planner::desired::Desired;
 use castrum_planner::event::EventKind;
-use castrum_planner::plan::{FailureArea, Progress};
+use castrum_planner::plan::{FailureArea, FailureReason, PlanFailure, Progress, Subject};
 use castrum_provider::{Clock, Fleet};
 
 use super::context::Context;
@@ -47,10 +47,37 @@ impl RunResult {
 
     /// Emits the last event of a run and returns its result.
     pub(super) fn finish(engine: &Engine, outcome: Outcome, failure: Option<ErrorClass>) -> Self {
+        Self::finish_with_software(engine, outcome, failure, &[])
+    }
+
+    /// Like [`Self::finish`], for a run whose software layer ended with `errors`.
+    pub(super) fn finish_with_software(
+        engine: &Engine,
+        outcome: Outcome,
+        failure: Option<ErrorClass>,
+        errors: &[Error],
+    ) -> Self {
         let result = Self { outcome, failure, ended_at: engine.clock.now() };
-        let (progress, failures) = (result.outcome.progress, result.outcome.plan.failures.clone());
-        engine.events.emit(EventKind::RunFinished { progress, failures, code: result.code() });
+        engine.events.emit(result.last_event(errors));
         result
+    }
+
+    fn last_event(&self, software_errors: &[Error]) -> EventKind {
+        // The outcome describes only the platform.
+        let progress = match self.failure {
+            Some(ErrorClass::Interrupted) => None,
+            Some(ErrorClass::Software) => Some(Progress::Partial),
+            _ => self.outcome.progress,
+        };
+        let software = software_errors.iter().filter(|error| error.class != ErrorClass::Interrupted);
+        let software = software.map(|error| PlanFailure {
+            subject: Subject::Software,
+            reason: FailureReason::Software { message: error.message.clone(), causes: error.causes.clone() },
+            since: self.ended_at,
+            area: FailureArea::Software,
+        });
+        let failures = self.outcome.plan.failures.iter().cloned().chain(software).collect();
+        EventKind::RunFinished { progress, failures, code: self.code() }
     }
 }
 
@@ -178,6 +205,7 @@ pub(super) fn classify(outcome: &Outcome, desired: &Desired) -> Option<ErrorClas
             Some(FailureArea::Preflight) => ErrorClass::Preflight,
             Some(FailureArea::Infrastructure) => ErrorClass::Infrastructure,
             Some(FailureArea::Boot) => ErrorClass::Boot,
+            Some(FailureArea::Software) => ErrorClass::Software,
             Some(FailureArea::Health | FailureArea::Platform) | None => ErrorClass::Platform,
         },
     })
@@ -193,4 +221,30 @@ fn is_usable(outcome: &Outcome, desired: &Desired) -> bool {
         })
     };
     desired.masters().filter(|(name, _)| healthy(*name)).count() > desired.masters().count() / 2
+}
+
+#[cfg(test)]
+mod tests {
+    use castrum_planner::observed::Observed;
+    use castrum_planner::plan::Plan;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn last_event_reports_failed_or_interrupted_software_on_a_converged_platform() {
+        let last_event = |class| {
+            let (plan, observed) = (Plan::default(), Observed::default());
+            let outcome = Outcome { progress: Some(Progress::Converged), plan, observed };
+            let error = Error { causes: vec!["no such image".to_owned()], ..Error::new(class, "failed") };
+            json!(RunResult { outcome, failure: Some(class), ended_at: Timestamp(1) }.last_event(&[error]))
+        };
+        let failed = last_event(ErrorClass::Software);
+        assert_eq!(failed["progress"], "partial");
+        assert_eq!(failed["failures"][0]["reason"]["causes"], json!(["no such image"]));
+        assert_eq!(
+            last_event(ErrorClass::Interrupted),
+            json!({ "event": "run-finished", "progress": null, "failures": [], "code": 130 })
+        );
+    }
 }

@@ -9,7 +9,7 @@ use std::path::Path;
 use castrum_config::document::software::{with_release, without_release};
 use castrum_config::document::{parse_chart, read};
 use castrum_config::software::{CATALOG, ChartRef};
-use castrum_model::diagnostic::{did_you_mean, quote};
+use castrum_model::diagnostic::quote;
 use castrum_model::names::ReleaseName;
 use serde_json::{Map, Value, json};
 
@@ -24,7 +24,7 @@ pub use describe::{PackageDetails, PackageValue, describe_package};
 pub use search::{PackageInfo, search_packages};
 
 /// The arguments of `castrum package install`.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub struct NewRelease<'a> {
     pub chart: &'a str,
     /// `None` names the release after its chart.
@@ -41,14 +41,20 @@ pub struct NewRelease<'a> {
 
 impl NewRelease<'_> {
     /// Returns the release's name and its entry for `software`.
-    pub fn entry(&self) -> Result<(String, Value), Error> {
-        let chart = chart_ref(self.chart)?.to_string();
+    pub fn entry(&self, context: &Context) -> Result<(String, Value), Error> {
+        let reference = chart_ref(self.chart)?;
+        // Validation reports a chart that cannot be read. A remote chart is not downloaded yet.
+        let local = describe::locate(Some(context), &reference).and_then(|location| location.read());
+        let schema = local.ok().flatten().and_then(|chart| chart.schema().ok()?).unwrap_or_default();
+        let chart = reference.to_string();
         let chart_name =
             chart.trim_end_matches('/').rsplit('/').next().unwrap_or_default().trim_end_matches(".tgz");
         let mut values = self.values_file.map(read_values).transpose()?.unwrap_or_default();
         for pair in self.values {
             let (path, value) = split_pair(pair, "--set", "PATH=VALUE")?;
-            set_value(&mut values, path, parse_value(value));
+            let field =
+                path.split('.').try_fold(Schema::new(&schema), |map, key| Some(map.child(key)?.schema));
+            set_value(&mut values, path, parse_value(value, field.and_then(Schema::accepts_string)));
         }
         let mut secrets = Map::new();
         for pair in self.secrets {
@@ -94,11 +100,21 @@ fn split_pair<'a>(pair: &'a str, flag: &str, form: &str) -> Result<(&'a str, &'a
 }
 
 /// Reads numbers, booleans, `null`, quoted text, `[lists]` and `{maps}` as YAML, and anything else as it is.
-fn parse_value(text: &str) -> Value {
+///
+/// A scalar whose spelling would change, such as `1.10` or `True`, stays text if the schema accepts a string. Without a
+/// schema, only a number does, because a template treats the text `False` as true.
+fn parse_value(text: &str, accepts_string: Option<bool>) -> Value {
     let is_yaml = text.starts_with(['"', '\'', '[', '{'])
         || !(text.is_empty() || text.contains([' ', '#', '&', '|', '>']));
     let parsed = read("", format!("value: {text}").as_bytes()).data().filter(|_| is_yaml);
-    parsed.map_or_else(|| text.into(), |mut parsed| parsed["value"].take())
+    let Some(value) = parsed.map(|mut parsed| parsed["value"].take()) else { return text.into() };
+    let spelling = match &value {
+        // Helm reads every number as a 64-bit float, so `1.0` becomes `1`.
+        Value::Number(number) => number.as_f64().unwrap_or_default().to_string(),
+        Value::Bool(_) | Value::Null => value.to_string(),
+        _ => return value,
+    };
+    if spelling != text && accepts_string.unwrap_or(value.is_number()) { text.into() } else { value }
 }
 
 impl BlueprintEdit {
@@ -124,9 +140,15 @@ impl BlueprintEdit {
     pub fn uninstall(context: &Context, name: &str) -> Result<Self, Error> {
         let software = &context.blueprint.software;
         if !software.contains_key(name) {
-            let hint = did_you_mean(name, software.keys().map(ReleaseName::as_str));
+            // A similar name is never suggested, because the user would repeat a destructive command with it.
+            let volumes = if context.stack.kubeconfig.is_some() {
+                "find them with `kubectl get pvc --all-namespaces`, and run `kubectl delete pvc --namespace NAMESPACE NAME`"
+            } else {
+                "run `docker volume rm` on the nodes that ran its tasks"
+            };
             return Err(Error::usage(format!("the blueprint has no release {}", quote(name)))
-                .hint(hint.as_deref().unwrap_or("`castrum package list` shows the releases")));
+                .hint("`castrum package list` shows the releases")
+                .hint(format!("to delete the volumes that an uninstalled release kept, {volumes}")));
         }
         if let Some((dependent, _)) = software.iter().find(|(_, release)| release.needs.contains(name)) {
             return Err(Error::refused(format!("cannot uninstall `{name}`, because `{dependent}` needs it"))
@@ -188,10 +210,21 @@ mod tests {
         for (text, value) in
             [("3", json!(3)), ("'1.10'", json!("1.10")), ("[a, 1]", json!(["a", 1])), ("null", json!(null))]
         {
-            assert_eq!(parse_value(text), value);
+            assert_eq!(parse_value(text, None), value);
         }
         for text in ["", "shop:1.4", "0 3 * * *", "*/5", "a #b", "#fff", "a: b", "[open", "|"] {
-            assert_eq!(parse_value(text), text);
+            assert_eq!(parse_value(text, None), text);
         }
+    }
+
+    #[test]
+    fn set_value_keeps_its_spelling_unless_the_schema_accepts_no_string() {
+        for text in ["1.10", "1.0", "007", "1e3", "0x1F", "+1", "9007199254740993"] {
+            assert_eq!(parse_value(text, None), text);
+        }
+        assert_eq!(parse_value("0.50", Some(false)), json!(0.5));
+        assert_eq!(parse_value("0.5", Some(true)), json!(0.5));
+        assert_eq!(parse_value("null", Some(true)), json!(null));
+        assert_eq!(parse_value("True", Some(true)), "True");
     }
 }

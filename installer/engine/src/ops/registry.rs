@@ -62,7 +62,12 @@ pub async fn push_image(
             .hint("use a lowercase name without a registry, and an optional tag, such as `team/shop:1.4`")
     })?;
     if !archive.is_file() {
-        return Err(Error::usage(format!("`{}` is not a regular file", archive.display()))
+        let problem = match archive.try_exists() {
+            Ok(true) => "is not a regular file".to_owned(),
+            Ok(false) => "does not exist".to_owned(),
+            Err(error) => format!("cannot be read: {error}"),
+        };
+        return Err(Error::usage(format!("`{}` {problem}", archive.display()))
             .hint("create an archive with `docker save --output FILE IMAGE`"));
     }
     let masters = Masters::connect(context, frontend, CommandKind::PushImage).await?;

@@ -314,7 +314,7 @@ fn without_keyring(context: &Context, observed: &Observed) -> Result<Option<(Str
     Ok(Some((text, format!("restore the keyring, or create a new one with `castrum recover {blueprint}`"))))
 }
 
-/// Refuses releases that belong to another owner or would move to another namespace.
+/// Refuses a plan with a release that cannot be deployed safely.
 pub(super) fn refuse_conflicts(plan: &castrum_planner::software::SoftwarePlan) -> Result<(), Error> {
     plan.conflicts
         .first()

@@ -125,6 +125,12 @@ impl<'a> Schema<'a> {
         is_secret(self) || self.descendants().iter().any(|child| is_secret(child.schema))
     }
 
+    /// Whether a string is among the value's types. `None` if the schema names no type.
+    pub(super) fn accepts_string(self) -> Option<bool> {
+        let types = self.forms().flat_map(|form| form.list("type").iter().chain(form.get("type")));
+        types.map(|name| name == "string").max()
+    }
+
     /// The type of the value, in the words of the blueprint reference.
     pub(super) fn kind(self) -> String {
         let mut kinds = Vec::new();
@@ -237,6 +243,14 @@ impl<'a> SchemaChecker<'a> {
         let keys: Vec<String> = error.instance_path().iter().map(|step| step.to_string()).collect();
         let below = |key: &str| [keys.as_slice(), &[key.to_owned()]].concat();
         let value = settings.pointer(error.instance_path().as_str()).unwrap_or(&Value::Null);
+        if let Some(text) = self.rule_message(error).filter(|_| *value != UNKNOWN_STRING) {
+            let (message, hint) = text
+                .split_once(": ")
+                .map_or((text.as_str(), None), |(message, hint)| (message, Some(hint.to_owned())));
+            let is_secret = self.schema_at(&keys).is_some_and(Schema::has_secret);
+            let code = if is_secret { Code::BadSecret } else { Code::Conflict };
+            return vec![Problem { keys, code, message: message.to_owned(), hint }];
+        }
         match error.kind() {
             Kind::AdditionalProperties { unexpected } | Kind::UnevaluatedProperties { unexpected } => {
                 unexpected.iter().map(|key| self.unknown(below(key))).collect()
@@ -284,6 +298,13 @@ impl<'a> SchemaChecker<'a> {
             }
             _ => vec![self.malformed(keys, value, error)],
         }
+    }
+
+    /// The `errorMessage` of the entry in the top-level `allOf` that `error` violates.
+    fn rule_message(&self, error: &ValidationError<'_>) -> Option<String> {
+        let (index, _) = error.schema_path().as_str().strip_prefix("/allOf/")?.split_once('/')?;
+        let rule = self.schema.list("allOf").get(index.parse::<usize>().ok()?)?;
+        Some(rule["errorMessage"].as_str()?.chars().map(sanitize_char).collect())
     }
 
     fn schema_at(&self, keys: &[String]) -> Option<Schema<'a>> {

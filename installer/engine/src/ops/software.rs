@@ -10,7 +10,9 @@ use std::sync::Arc;
 use castrum_config::software::{Release, SecretSource};
 use castrum_model::names::{Digest, ReleaseName};
 use castrum_planner::lock::{Lock, Pins, SoftwarePins};
-use castrum_planner::software::{DesiredRelease, ObservedRelease, SoftwarePlan, ValueDigests, plan_software};
+use castrum_planner::software::{
+    DesiredRelease, ObservedRelease, ReleaseAction, ReleaseChange, SoftwarePlan, ValueDigests, plan_software,
+};
 use castrum_provider::SecretRef;
 use futures_util::future::try_join_all;
 use serde_json::{Map, Value};
@@ -25,7 +27,7 @@ use crate::events::Events;
 use crate::keyring::Keyring;
 use crate::software::Deployment;
 use crate::software::chart::{Chart, set_value, value_at};
-use crate::software::images::{self, ImageRecipe};
+use crate::software::images::{ImageBuilder, ImageRecipe};
 use crate::software::sources::{self, Charts, Location};
 pub(super) use connect::{installer, kubernetes};
 pub use run::SoftwareOutcome;
@@ -71,7 +73,7 @@ impl Software {
         }
         let (recipes, channel) =
             (self.recipes_of_chosen(context, &BTreeSet::new())?, context.blueprint.stack.channel.as_deref());
-        images::pin(&recipes, &mut self.pins.images, &cache()?, channel, events).await
+        ImageBuilder { cache: &cache()?, channel, events }.pin(&recipes, &mut self.pins.images).await
     }
 
     /// Writes the pins to `pins`. A rollback can no longer return a release to an older chart if the blueprint has moved on.
@@ -105,18 +107,24 @@ impl Software {
                 let reference = recipe.reference(&self.pins.images).unwrap_or_else(|| PLACEHOLDER.to_owned());
                 set_value(&mut values, &recipe.value, reference.into());
             }
+            let is_known =
+                |path: &&String| value_at(&values, path).and_then(Value::as_str) != Some(PLACEHOLDER);
             let desired = DesiredRelease {
                 namespace: release.namespace.clone(),
                 chart: chart.metadata.name.clone(),
                 version: chart.metadata.version.clone(),
                 digest: Digest::of_json(&(&self.pins.charts[name].sha256, &release.values)),
                 values: ValueDigests::of(&values),
+                defaults: ValueDigests::of(&chart.with_defaults(&Map::new())?),
+                immutable: chart.package.immutable.iter().filter(is_known).cloned().collect(),
                 needs: release.needs.clone(),
                 data_format: data_format(chart, &release.values)?,
             };
             Ok((name.clone(), Deployment { release, chart: Arc::clone(chart), desired, values, secrets }))
         };
-        self.charts.iter().map(deployment).collect()
+        let mut deployments = self.charts.iter().map(deployment).collect::<Result<_, Error>>()?;
+        add_secrets_digests(&mut deployments);
+        Ok(deployments)
     }
 
     /// Compares the releases with those in the cluster of `preview`.
@@ -156,6 +164,45 @@ impl Software {
         }
         Ok(plan)
     }
+}
+
+/// Gives each `castrum/app` a variable with a digest of the secrets of the releases in its `envFromSecrets`, so that a new
+/// password rolls its pods. Only releases in `needs` count, because another one could update its Secret after the restart.
+fn add_secrets_digests(deployments: &mut BTreeMap<ReleaseName, Deployment>) {
+    let digests: BTreeMap<_, _> =
+        deployments.iter().map(|(name, source)| (name.clone(), Digest::of_json(&source.secrets))).collect();
+    for app in deployments.values_mut().filter(|app| app.release.source.to_string() == "castrum/app") {
+        let names = app.release.values.get("envFromSecrets").and_then(Value::as_array).into_iter().flatten();
+        let needed = names.filter_map(Value::as_str).filter(|name| app.release.needs.contains(*name));
+        let sources: Vec<_> = needed.filter_map(|name| digests.get(name)).collect();
+        if !sources.is_empty() {
+            set_value(
+                &mut app.values,
+                "env.CASTRUM_SECRETS_DIGEST",
+                Digest::of_json(&sources).short().into(),
+            );
+            app.desired.values = ValueDigests::of(&app.values);
+        }
+    }
+}
+
+/// Removes the uninstalls and data format changes that `approved` does not list, and returns an error for each.
+fn skip_unapproved(plan: &mut SoftwarePlan, approved: &SoftwarePlan) -> Vec<Error> {
+    let is_unapproved = |change: &mut ReleaseChange| {
+        let is_same = |known: &ReleaseChange| {
+            (&known.name, &known.volumes, known.backup) == (&change.name, &change.volumes, change.backup)
+        };
+        (change.action == ReleaseAction::Uninstall || change.backup) && !approved.changes.iter().any(is_same)
+    };
+    let skipped = plan.changes.extract_if(.., is_unapproved).map(|change| {
+        let text = format!(
+            "did not {} `{}`, because the approved plan did not list that",
+            change.action.as_str(),
+            change.name
+        );
+        Error::new(ErrorClass::Software, text).hint("run `castrum apply` again to review it")
+    });
+    skipped.collect()
 }
 
 /// Stands for a value that is only known once the cluster's keyring or an image exists.
@@ -263,4 +310,55 @@ fn data_format(chart: &Chart, values: &Map<String, Value>) -> Result<Option<Stri
     let Some(path) = &hooks.format_value else { return Ok(Some(chart.metadata.app_version.clone())) };
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     Ok(value_at(&chart.with_defaults(values)?, path).map(text))
+}
+
+#[cfg(test)]
+mod tests {
+    use castrum_planner::lock::LockedChart;
+
+    use super::*;
+
+    #[test]
+    fn uninstall_that_was_not_approved_is_skipped_and_reported() {
+        let uninstall = |names: &[&str]| {
+            let installed = |name: &&str| ObservedRelease {
+                name: (*name).to_owned(),
+                digest: Some("0".to_owned()),
+                ..ObservedRelease::default()
+            };
+            plan_software(&BTreeMap::new(), &names.iter().map(installed).collect::<Vec<_>>())
+        };
+        let (mut plan, approved) = (uninstall(&["cache", "db"]), uninstall(&["cache"]));
+        let errors: Vec<_> =
+            skip_unapproved(&mut plan, &approved).into_iter().map(|error| error.message).collect();
+        assert_eq!(errors, ["did not uninstall `db`, because the approved plan did not list that"]);
+        assert_eq!(plan, approved);
+    }
+
+    #[test]
+    fn new_password_changes_the_apps_that_need_and_read_its_secret() {
+        let blueprint = r#"
+apiVersion: castrum/v1
+name: small
+sites: { here: { provider: sim } }
+groups: { masters: { role: master, schedulable: true } }
+software:
+  db: { chart: castrum/postgresql, secrets: { password: "file:password" } }
+  reader: { chart: castrum/app, needs: [db], values: { image: a, envFromSecrets: [db] } }
+  other: { chart: castrum/app, needs: [db], values: { image: a } }
+  migration: { chart: castrum/job, needs: [db], values: { image: a, envFromSecrets: [db] } }
+"#;
+        let dir = tempfile::tempdir().unwrap();
+        let [before, after] = ["first-password", "second-password"].map(|password| {
+            std::fs::write(dir.path().join("password"), password).unwrap();
+            let context =
+                Context::from_bytes(&dir.path().join("cluster.yaml"), blueprint.as_bytes()).unwrap();
+            let pin = LockedChart { source: String::new(), version: String::new(), sha256: Digest::of(b"") };
+            let charts = context.charts.keys().map(|name| (name.clone(), pin.clone())).collect();
+            let pins = SoftwarePins { charts, ..SoftwarePins::default() };
+            Software { charts: context.charts.clone(), pins }.deployments(&context, None).unwrap()
+        });
+        let changed = before.keys().filter(|name| before[*name].desired != after[*name].desired);
+        assert_eq!(changed.map(ReleaseName::as_str).collect::<Vec<_>>(), ["db", "reader"]);
+    }
 }

@@ -14,7 +14,7 @@ use serde_json::{Map, Value};
 
 use super::context::Context;
 use super::error::{Error, ErrorClass};
-use super::settings_schema::{SchemaChecker, UNKNOWN_STRING};
+use super::settings_schema::{Schema, SchemaChecker, UNKNOWN_STRING};
 use super::software::{Software, recipes_of, secret_sources};
 use super::validation::below;
 use crate::software::chart::{Chart, set_value, value_at};
@@ -38,7 +38,7 @@ pub(super) fn check(
                 .push((name, release)),
         }
     }
-    let mut charts = Charts::new();
+    let (mut charts, mut catalog) = (Charts::new(), BTreeMap::new());
     for (location, releases) in by_location {
         let chart = match location.read() {
             Ok(Some(chart)) => Arc::new(chart),
@@ -53,12 +53,16 @@ pub(super) fn check(
         for (name, release) in releases {
             problems.extend(check_version(name, release, &chart));
             problems.extend(check_registry(name, release, &chart, stack));
+            problems.extend(plaintext_secrets(name, release, &chart));
             if matches!(location, Location::Catalog(_)) {
+                catalog.insert(name, release);
                 problems.extend(check_host(name, release, blueprint));
             }
             charts.insert(name.clone(), Arc::clone(&chart));
         }
     }
+    problems.extend(check_duplicate_hosts(&catalog));
+    problems.extend(check_secret_namespaces(&catalog));
     problems.extend(check_shared_passwords(blueprint, &charts));
     charts
 }
@@ -86,7 +90,17 @@ impl Context {
                 self.warn(Problem { keys: vec!["software".to_owned()], code: Code::Advice, message, hint });
                 Ok(())
             }
-            result => result.map(drop),
+            Err(error) => Err(error),
+            Ok(software) => {
+                for (name, chart) in &software.charts {
+                    if !self.charts.contains_key(name) {
+                        for warning in plaintext_secrets(name, &self.blueprint.software[name], chart) {
+                            self.warn(warning);
+                        }
+                    }
+                }
+                Ok(())
+            }
         }
     }
 }
@@ -173,6 +187,70 @@ fn check_host(name: &ReleaseName, release: &Release, blueprint: &Blueprint) -> O
     }
     let message = format!("{} is not reachable, because the cluster has no public agent", quote(host));
     Some(problem(name, &["values", "host"], Code::Advice, message, "add a group with `role: public-agent`"))
+}
+
+/// Finds catalog releases with the same `host`. Each of them routes the path `/`, so only one would get requests.
+fn check_duplicate_hosts(catalog: &BTreeMap<&ReleaseName, &Release>) -> Vec<Problem> {
+    let (mut owners, mut problems) = (BTreeMap::new(), Vec::new());
+    for (name, release) in catalog {
+        let host = release.values.get("host").and_then(Value::as_str);
+        let Some(host) = host.filter(|host| !host.is_empty()) else { continue };
+        let owner = *owners.entry(host).or_insert(name);
+        if owner != name {
+            let message = format!("the release `{owner}` already uses the host {}", quote(host));
+            let hint = "give each release its own `host`";
+            problems.push(problem(name, &["values", "host"], Code::DuplicateValue, message, hint));
+        }
+    }
+    problems
+}
+
+/// Finds entries of `envFromSecrets` that name a catalog release in another namespace.
+fn check_secret_namespaces(catalog: &BTreeMap<&ReleaseName, &Release>) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for (name, release) in catalog {
+        let secrets = release.values.get("envFromSecrets").and_then(Value::as_array).into_iter().flatten();
+        for (index, secret) in secrets.enumerate() {
+            let owner = catalog.iter().find(|(owner, _)| secret.as_str() == Some(owner.as_str()));
+            if let Some((owner, other)) = owner.filter(|(_, other)| other.namespace != release.namespace) {
+                let message = format!(
+                    "the Secret `{owner}` is in the namespace `{}`, but `{name}` can only read Secrets in `{}`",
+                    other.namespace, release.namespace
+                );
+                let hint = "give both releases the same `namespace`, or pass the password under `secrets`";
+                let keys = ["values", "envFromSecrets", &index.to_string()];
+                problems.push(problem(name, &keys, Code::Conflict, message, hint));
+            }
+        }
+    }
+    problems
+}
+
+/// Warns about each value that is a secret of the package, or that the chart's schema marks as `writeOnly`.
+fn plaintext_secrets(name: &ReleaseName, release: &Release, chart: &Chart) -> Vec<Problem> {
+    // `check_chart` reports a schema that cannot be read.
+    let root = chart.schema().ok().flatten().unwrap_or_default();
+    let values = Value::Object(release.values.clone());
+    let mut queue = vec![(vec!["values"], &values, Some(Schema::new(&root)), false)];
+    let mut problems = Vec::new();
+    while let Some((keys, value, schema, is_in_secret)) = queue.pop() {
+        let path = keys[1..].join(".");
+        let is_secret = is_in_secret
+            || chart.package.secrets.contains(&path)
+            || schema.is_some_and(|schema| schema.get("writeOnly") == Some(&Value::Bool(true)));
+        if let Value::Object(map) = value {
+            queue.extend(map.iter().map(|(key, value)| {
+                let schema = schema.and_then(|schema| schema.child(key)).map(|child| child.schema);
+                ([keys.as_slice(), &[key.as_str()]].concat(), value, schema, is_secret)
+            }));
+        } else if is_secret && !value.is_null() && value.as_str() != Some("") {
+            let message = format!("the secret {} is stored in the blueprint as plain text", quote(&path));
+            let reference = quote(&format!("{path}: \"env:NAME\""));
+            let hint = format!("remove it from `values`, and add {reference} to the release's `secrets`");
+            problems.push(problem(name, &keys, Code::PlaintextSecret, message, &hint));
+        }
+    }
+    problems
 }
 
 /// Finds references such as `generated:db.password` that the release `db` does not use itself. Such a reference would

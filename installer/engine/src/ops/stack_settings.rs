@@ -89,6 +89,19 @@ mod tests {
     }
 
     #[test]
+    fn unknown_rbac_role_is_rejected_unless_it_is_marked_as_custom() {
+        let stack = Stack::read(&stacks::files("kubernetes").unwrap()).unwrap();
+        let roles = json!([{ "role": "view" }, { "role": "veiw" }, { "role": "deployer", "custom": true }]);
+        let rbac = Settings::from([("users".to_owned(), json!({ "alice": { "roles": roles } }))]);
+        let config = StackConfig { settings: [("rbac".to_owned(), rbac)].into(), ..StackConfig::default() };
+        let problems = check_schemas(&config, &stack);
+        let [problem] = problems.as_slice() else { panic!("{problems:?}") };
+        assert_eq!(problem.message, "`veiw` is not a valid value for `users.alice.roles.role`");
+        let hint = problem.hint.as_ref().unwrap();
+        assert!(hint.contains("`view`") && hint.contains("`custom: true`"), "{hint}");
+    }
+
+    #[test]
     fn schema_violation_is_reported_at_its_value_with_a_hint() {
         let mut files = stacks::files("swarm").unwrap();
         let component = "{category: storage, description: A., roles: [master], task: etcd/etcd.env.hbs, settings: {users: \

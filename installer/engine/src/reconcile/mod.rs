@@ -459,7 +459,8 @@ impl<'e> Run<'e> {
             FailedAttempt { message: message.clone(), call: operation, retry_at },
             now,
         );
-        self.engine.events.emit(EventKind::StepFailed { id, message, hint, retry_at, not_ready });
+        let causes = Vec::new();
+        self.engine.events.emit(EventKind::StepFailed { id, message, causes, hint, retry_at, not_ready });
     }
 }
 

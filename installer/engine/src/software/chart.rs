@@ -49,6 +49,8 @@ pub struct Package {
     pub images: Vec<ImageRecipe>,
     /// The paths of the values that get a generated password, unless the blueprint sets them.
     pub secrets: BTreeSet<String>,
+    /// The paths of the values that cannot change after the installation.
+    pub immutable: BTreeSet<String>,
     pub backup: Option<BackupHooks>,
 }
 
@@ -310,7 +312,8 @@ mod tests {
                 chart.package.category.is_some() && chart.files.contains_key("values.schema.json"),
                 "{name}"
             );
-            chart.with_defaults(&Map::new()).unwrap();
+            let has_storage = chart.with_defaults(&Map::new()).unwrap().contains_key("storage");
+            assert_eq!(chart.package.immutable.contains("storage"), has_storage, "{name}");
         }
     }
 

@@ -171,10 +171,12 @@ pub async fn run(mut command: Command, input: &[u8]) -> Result<String, Error> {
         return Ok(output);
     }
     let output = output.find("Error: ").map_or(output.as_str(), |at| &output[at + "Error: ".len()..]);
-    let lines =
+    let mut lines =
         output.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with("Use --debug"));
+    // Helm reports a timeout in the last line, after one line for each unready object.
+    let last = lines.next_back();
     Err(Error {
-        causes: lines.take(MAX_ERROR_LINES).map(clean).collect(),
+        causes: lines.take(MAX_ERROR_LINES - 1).chain(last).map(clean).collect(),
         ..Error::other(format!("Helm failed ({status})"))
     })
 }

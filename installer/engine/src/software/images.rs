@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use castrum_artifacts::{ArtifactError, Cache, ContainerImage, ImageArchive, Layer, ListFreshness};
+use castrum_artifacts::{
+    ArtifactError, Cache, ContainerImage, ImageArchive, Layer, ListFreshness, cached_bundle,
+};
 use castrum_model::names::{ComponentName, Digest};
 use castrum_planner::event::EventKind;
 use castrum_planner::lock::{LockedComponent, LockedContainerImage};
@@ -77,48 +79,134 @@ pub(crate) fn repository_and_tag(name: &str) -> String {
     format!("castrum/{name}")
 }
 
-/// Pins the new and changed recipes, removes the pins without a recipe, and builds the images that are not cached.
-/// Fails if a rebuilt image differs from its pin. Needs neither apt nor the network if all layers are pinned and cached.
-pub async fn pin(
-    recipes: &[ImageRecipe],
-    pins: &mut ImagePins,
-    cache: &Cache,
-    channel: Option<&str>,
-    events: &Events,
-) -> Result<(), Error> {
-    let recipes = distinct(recipes)?;
-    pins.retain(|name, _| recipes.iter().any(|recipe| recipe.name == *name));
-    let new: Vec<_> = recipes.iter().copied().filter(|recipe| recipe.current_pin(pins).is_none()).collect();
-    pins.extend(resolve(&new, ListFreshness::Cached, cache, channel, events).await?);
-    for recipe in recipes {
-        let pin = pins.get_mut(&recipe.name).expect("every recipe is resolved");
-        build(recipe, pin, cache, channel, events).await?;
-    }
-    Ok(())
+/// Resolves and builds images in the local cache.
+pub struct ImageBuilder<'a> {
+    pub cache: &'a Cache,
+    /// The conda channel, if it is not the default one.
+    pub channel: Option<&'a str>,
+    pub events: &'a Events,
 }
 
-/// Resolves `recipes` against fresh package lists, and replaces the pins whose packages changed with unbuilt ones.
-/// Downloads no packages.
-pub async fn resolve_newest(
-    recipes: &[ImageRecipe],
-    pins: &mut ImagePins,
-    cache: &Cache,
-    channel: Option<&str>,
-    events: &Events,
-) -> Result<(), Error> {
-    let inputs = |pin: &LockedContainerImage| {
-        let packages = pin.layers.iter().flat_map(|layer| &layer.packages);
-        (pin.recipe.clone(), packages.map(|package| package.sha256.clone()).collect::<Vec<_>>())
-    };
-    for (name, newest) in resolve(&distinct(recipes)?, ListFreshness::Fresh, cache, channel, events).await? {
-        if pins.get(&name).is_none_or(|pin| inputs(pin) != inputs(&newest)) {
-            pins.insert(name, newest);
+impl ImageBuilder<'_> {
+    /// Pins the new and changed recipes, removes the pins without a recipe, and builds the images that are not cached.
+    /// Fails if a rebuilt image differs from its pin. Needs neither apt nor the network if all layers are pinned and cached.
+    pub async fn pin(&self, recipes: &[ImageRecipe], pins: &mut ImagePins) -> Result<(), Error> {
+        let recipes = distinct(recipes)?;
+        pins.retain(|name, _| recipes.iter().any(|recipe| recipe.name == *name));
+        let new: Vec<_> =
+            recipes.iter().copied().filter(|recipe| recipe.current_pin(pins).is_none()).collect();
+        pins.extend(self.resolve(&new, ListFreshness::Cached).await?);
+        for recipe in recipes {
+            let pin = pins.get_mut(&recipe.name).expect("every recipe is resolved");
+            self.build(recipe, pin).await?;
         }
+        Ok(())
     }
-    Ok(())
+
+    /// Resolves `recipes` against fresh package lists, and replaces the pins whose packages changed with unbuilt ones.
+    /// Downloads no packages.
+    pub async fn resolve_newest(&self, recipes: &[ImageRecipe], pins: &mut ImagePins) -> Result<(), Error> {
+        let inputs = |pin: &LockedContainerImage| {
+            let packages = pin.layers.iter().flat_map(|layer| &layer.packages);
+            (pin.recipe.clone(), packages.map(|package| package.sha256.clone()).collect::<Vec<_>>())
+        };
+        for (name, newest) in self.resolve(&distinct(recipes)?, ListFreshness::Fresh).await? {
+            if pins.get(&name).is_none_or(|pin| inputs(pin) != inputs(&newest)) {
+                pins.insert(name, newest);
+            }
+        }
+        Ok(())
+    }
+
+    /// Resolves the layers of all `recipes` together, and returns unbuilt pins.
+    async fn resolve(&self, recipes: &[&ImageRecipe], freshness: ListFreshness) -> Result<ImagePins, Error> {
+        let Self { cache, channel, events } = *self;
+        if recipes.is_empty() {
+            return Ok(ImagePins::new());
+        }
+        let failed = |error| {
+            let names: Vec<_> = recipes.iter().map(|recipe| format!("`{}`", recipe.name)).collect();
+            failure(format!("failed to resolve the packages of the images {}", names.join(", ")), &error)
+        };
+        let key = |layer: &Layer| layer_name(&Digest::of_json(layer).as_str()[..32]);
+        let layers = recipes.iter().flat_map(|recipe| &recipe.layers);
+        let specs = layers.map(|layer| layer.spec(channel).map(|spec| (key(layer), spec)));
+        let specs: BTreeMap<_, _> = specs.collect::<Result<_, _>>().map_err(failed)?;
+        let reason = StepReason::ImageLayers { count: specs.len() };
+        let resolved = resolve_step(StepId::ResolveImages, reason, specs, freshness, cache, events)
+            .await
+            .map_err(failed)?;
+        let pins = recipes.iter().map(|recipe| {
+            let layers = recipe.layers.iter().map(|layer| resolved[&key(layer)].clone()).collect();
+            (recipe.name.clone(), LockedContainerImage { recipe: recipe.digest(), layers, digest: None })
+        });
+        Ok(pins.collect())
+    }
+
+    /// Builds the layers that are not cached, and pins or verifies the image's digest.
+    async fn build(&self, recipe: &ImageRecipe, pin: &mut LockedContainerImage) -> Result<(), Error> {
+        let Self { cache, channel, events } = *self;
+        let (name, mut layers) = (&recipe.name, pin.layers.clone());
+        let failed = |error| failure(format!("failed to build the image `{name}`"), &error);
+        // A new pin names no bundles yet, but the cache may have them from another cluster.
+        for (layer, declared) in
+            layers.iter_mut().zip(&recipe.layers).filter(|(layer, _)| layer.bundle.is_none())
+        {
+            if let Some(bundle) =
+                cached_bundle(cache, &declared.spec(channel).map_err(failed)?, &layer.packages)
+            {
+                pin_bundle(layer, bundle, cache);
+            }
+        }
+        if !layers.iter().all(|layer| is_cached(layer, cache)) {
+            let id = StepId::BuildImage { name: name.clone() };
+            events.emit(EventKind::StepStarted { id: id.clone(), reason: StepReason::UncachedImage });
+            self.build_layers(recipe, &mut layers).await.map_err(failed)?;
+            let bytes: u64 = layers.iter().flat_map(|layer| &layer.bundle).map(|bundle| bundle.size).sum();
+            events.emit(EventKind::StepDone { id, outcome: format!("{} MiB", bytes >> 20) });
+        }
+        // The first use of a layer decompresses and hashes it.
+        let cache = cache.clone();
+        let task = tokio::task::spawn_blocking(move || {
+            assemble(&layers, &cache).map(|image| (image.digest(), layers))
+        });
+        let cancelled = |_| ArtifactError::Cancelled { artifact: name.clone() };
+        let (built, layers) =
+            task.await.map_err(cancelled).and_then(|assembled| assembled).map_err(failed)?;
+        if let Some(pinned) = pin.digest.as_ref().filter(|pinned| **pinned != built) {
+            let message =
+                format!("the image `{name}` has the digest {built}, but the lock file pins {pinned}");
+            return Err(Error::new(ErrorClass::Preflight, message).hint(format!(
+                "the pinned image was built by another version of Castrum; to rebuild it, remove `{name}` from the lock file"
+            )));
+        }
+        (pin.layers, pin.digest) = (layers, Some(built));
+        Ok(())
+    }
+
+    async fn build_layers(
+        &self,
+        recipe: &ImageRecipe,
+        layers: &mut [LockedComponent],
+    ) -> Result<(), ArtifactError> {
+        let Self { cache, channel, events } = *self;
+        let name_at = |index: usize| layer_name(&(index + 1).to_string());
+        let (mut specs, mut locked) = (BTreeMap::new(), BTreeMap::new());
+        for (index, layer) in layers.iter().enumerate().filter(|(_, layer)| !is_cached(layer, cache)) {
+            specs.insert(name_at(index), recipe.layers[index].spec(channel)?);
+            locked.insert(name_at(index), layer.clone());
+        }
+        let mut bundles = build_bundles(&specs, &locked, cache, events).await?;
+        for (index, layer) in layers.iter_mut().enumerate() {
+            if let Some(bundle) = bundles.remove(&name_at(index)) {
+                pin_bundle(layer, bundle, cache);
+            }
+        }
+        Ok(())
+    }
 }
 
-/// Writes the OCI archive of the image `name`, which [`pin`] has built.
+/// Writes the OCI archive of the image `name`, which [`ImageBuilder::pin`] has built.
 pub(crate) fn archive(name: &str, pin: &LockedContainerImage, cache: &Cache) -> Result<ImageArchive, Error> {
     let reference = format!("{REGISTRY}/{}", repository_and_tag(name));
     let archive = assemble(&pin.layers, cache).and_then(|image| image.archive(cache, &reference));
@@ -138,90 +226,6 @@ fn distinct(recipes: &[ImageRecipe]) -> Result<Vec<&ImageRecipe>, Error> {
         }
     }
     Ok(by_name.into_values().collect())
-}
-
-/// Resolves the layers of all `recipes` together, and returns unbuilt pins.
-async fn resolve(
-    recipes: &[&ImageRecipe],
-    freshness: ListFreshness,
-    cache: &Cache,
-    channel: Option<&str>,
-    events: &Events,
-) -> Result<ImagePins, Error> {
-    if recipes.is_empty() {
-        return Ok(ImagePins::new());
-    }
-    let failed = |error| {
-        let names: Vec<_> = recipes.iter().map(|recipe| format!("`{}`", recipe.name)).collect();
-        failure(format!("failed to resolve the packages of the images {}", names.join(", ")), &error)
-    };
-    let key = |layer: &Layer| layer_name(&Digest::of_json(layer).as_str()[..32]);
-    let layers = recipes.iter().flat_map(|recipe| &recipe.layers);
-    let specs = layers.map(|layer| layer.spec(channel).map(|spec| (key(layer), spec)));
-    let specs: BTreeMap<_, _> = specs.collect::<Result<_, _>>().map_err(failed)?;
-    let reason = StepReason::ImageLayers { count: specs.len() };
-    let resolved =
-        resolve_step(StepId::ResolveImages, reason, specs, freshness, cache, events).await.map_err(failed)?;
-    let pins = recipes.iter().map(|recipe| {
-        let layers = recipe.layers.iter().map(|layer| resolved[&key(layer)].clone()).collect();
-        (recipe.name.clone(), LockedContainerImage { recipe: recipe.digest(), layers, digest: None })
-    });
-    Ok(pins.collect())
-}
-
-/// Builds the layers that are not cached, and pins or verifies the image's digest.
-async fn build(
-    recipe: &ImageRecipe,
-    pin: &mut LockedContainerImage,
-    cache: &Cache,
-    channel: Option<&str>,
-    events: &Events,
-) -> Result<(), Error> {
-    let (name, mut layers) = (&recipe.name, pin.layers.clone());
-    let failed = |error| failure(format!("failed to build the image `{name}`"), &error);
-    if !layers.iter().all(|layer| is_cached(layer, cache)) {
-        let id = StepId::BuildImage { name: name.clone() };
-        events.emit(EventKind::StepStarted { id: id.clone(), reason: StepReason::UncachedImage });
-        build_layers(recipe, &mut layers, cache, channel, events).await.map_err(failed)?;
-        let bytes: u64 = layers.iter().flat_map(|layer| &layer.bundle).map(|bundle| bundle.size).sum();
-        events.emit(EventKind::StepDone { id, outcome: format!("{} MiB", bytes >> 20) });
-    }
-    // The first use of a layer decompresses and hashes it.
-    let cache = cache.clone();
-    let task =
-        tokio::task::spawn_blocking(move || assemble(&layers, &cache).map(|image| (image.digest(), layers)));
-    let cancelled = |_| ArtifactError::Cancelled { artifact: name.clone() };
-    let (built, layers) = task.await.map_err(cancelled).and_then(|assembled| assembled).map_err(failed)?;
-    if let Some(pinned) = pin.digest.as_ref().filter(|pinned| **pinned != built) {
-        let message = format!("the image `{name}` has the digest {built}, but the lock file pins {pinned}");
-        return Err(Error::new(ErrorClass::Preflight, message).hint(format!(
-            "the pinned image was built by another version of Castrum; to rebuild it, remove `{name}` from the lock file"
-        )));
-    }
-    (pin.layers, pin.digest) = (layers, Some(built));
-    Ok(())
-}
-
-async fn build_layers(
-    recipe: &ImageRecipe,
-    layers: &mut [LockedComponent],
-    cache: &Cache,
-    channel: Option<&str>,
-    events: &Events,
-) -> Result<(), ArtifactError> {
-    let name_at = |index: usize| layer_name(&(index + 1).to_string());
-    let (mut specs, mut locked) = (BTreeMap::new(), BTreeMap::new());
-    for (index, layer) in layers.iter().enumerate().filter(|(_, layer)| !is_cached(layer, cache)) {
-        specs.insert(name_at(index), recipe.layers[index].spec(channel)?);
-        locked.insert(name_at(index), layer.clone());
-    }
-    let mut bundles = build_bundles(&specs, &locked, cache, events).await?;
-    for (index, layer) in layers.iter_mut().enumerate() {
-        if let Some(bundle) = bundles.remove(&name_at(index)) {
-            pin_bundle(layer, bundle, cache);
-        }
-    }
-    Ok(())
 }
 
 fn is_cached(layer: &LockedComponent, cache: &Cache) -> bool {
@@ -250,9 +254,20 @@ mod tests {
     use std::fs;
     use std::sync::Arc;
 
+    use castrum_planner::event::Event;
+
     use super::*;
     use crate::clock::SystemClock;
+    use crate::events::Listener;
     use crate::software::chart::parse_document;
+
+    struct ForbidBuilds;
+
+    impl Listener for ForbidBuilds {
+        fn on_event(&mut self, event: &Event) {
+            assert!(!matches!(event.kind, EventKind::StepStarted { id: StepId::BuildImage { .. }, .. }));
+        }
+    }
 
     fn recipe(name: &str, layer: &str) -> Result<ImageRecipe, String> {
         parse_document(&format!("{{name: \"{name}\", value: image, layers: [{layer}]}}"))
@@ -293,27 +308,34 @@ mod tests {
             recipe("app:1", &format!("{{conda: {{{fields}}}}}")).unwrap()
         };
         let events = Events::new("test", Arc::new(SystemClock), Vec::new());
-        let [online, offline] = ["online", "offline"].map(|name| Cache::open(dir.path().join(name)).unwrap());
+        let caches = ["online", "offline"].map(|name| Cache::open(dir.path().join(name)).unwrap());
+        let [online, offline] =
+            caches.each_ref().map(|cache| ImageBuilder { cache, channel: Some(&channel), events: &events });
 
         let mut pins = ImagePins::new();
-        pin(&[app("opt"), app("opt")], &mut pins, &online, Some(&channel), &events).await.unwrap();
+        online.pin(&[app("opt"), app("opt")], &mut pins).await.unwrap();
         let reference = app("opt").reference(&pins).unwrap();
         assert!(reference.starts_with("registry.castrum.internal/castrum/app:1@sha256:"), "{reference}");
         assert_eq!(app("usr").reference(&pins), None);
 
         fs::remove_dir_all(channel_dir).unwrap();
         let (built, layer) = (pins.clone(), pins["app:1"].layers[0].bundle.clone().unwrap());
-        offline.import_file(&online.blob_path(&layer.digest)).unwrap();
-        resolve_newest(&[app("opt")], &mut pins, &offline, Some(&channel), &events).await.unwrap();
-        pin(&[app("opt")], &mut pins, &offline, Some(&channel), &events).await.unwrap();
+        offline.cache.import_file(&online.cache.blob_path(&layer.digest)).unwrap();
+        offline.resolve_newest(&[app("opt")], &mut pins).await.unwrap();
+        offline.pin(&[app("opt")], &mut pins).await.unwrap();
         assert_eq!(pins, built);
 
-        let error = pin(&[app("opt"), app("usr")], &mut pins, &online, None, &events).await.unwrap_err();
+        let events = &Events::new("test", Arc::new(SystemClock), vec![Box::new(ForbidBuilds)]);
+        let mut other_cluster = ImagePins::new();
+        ImageBuilder { events, ..online }.pin(&[app("opt")], &mut other_cluster).await.unwrap();
+        assert_eq!(other_cluster, built);
+
+        let error = online.pin(&[app("opt"), app("usr")], &mut pins).await.unwrap_err();
         assert!(error.message.contains("different layers"), "{error}");
         pins.get_mut("app:1").unwrap().digest = Some(Digest::of(b"other"));
-        let error = pin(&[app("opt")], &mut pins, &online, None, &events).await.unwrap_err();
+        let error = online.pin(&[app("opt")], &mut pins).await.unwrap_err();
         assert!(error.message.contains("but the lock file pins"), "{error}");
-        pin(&[], &mut pins, &online, None, &events).await.unwrap();
+        online.pin(&[], &mut pins).await.unwrap();
         assert!(pins.is_empty());
     }
 }

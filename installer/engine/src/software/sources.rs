@@ -9,7 +9,7 @@ use castrum_config::blueprint::Blueprint;
 use castrum_config::software::{CATALOG, ChartRef, Release, ReleaseSource};
 use castrum_model::names::ReleaseName;
 use castrum_planner::lock::LockedChart;
-use semver::{Version, VersionReq};
+use semver::{Comparator, Op, Version, VersionReq};
 
 use super::chart::Chart;
 use super::{compose, helm};
@@ -84,25 +84,64 @@ pub fn satisfies(version: &str, constraint: Option<&str>) -> bool {
     let Some(constraint) = constraint else { return true };
     let parse = |text: &str| Version::parse(text.trim_start_matches('v'));
     let Ok(parsed) = parse(version) else { return version == constraint };
-    if let Ok(exact) = parse(constraint) {
+    if let Some(exact) = parse(constraint).ok().filter(|exact| !exact.build.is_empty()) {
         return parsed == exact;
     }
-    ranges(constraint).flatten().any(|range| range.matches(&parsed))
+    // `semver` accepts a prerelease only if a comparator names the same version. Helm accepts every prerelease in a
+    // range that names any.
+    let Version { major, minor, patch, pre, .. } = parsed.clone();
+    let itself = Comparator { op: Op::Exact, major, minor: Some(minor), patch: Some(patch), pre };
+    let holds = |term: &Term| {
+        VersionReq { comparators: vec![term.comparator.clone(), itself.clone()] }.matches(&parsed)
+            != term.is_negated
+    };
+    constraint.split("||").filter_map(parse_range).any(|terms| {
+        (parsed.pre.is_empty() || terms.iter().any(|term| !term.comparator.pre.is_empty()))
+            && terms.iter().all(holds)
+    })
 }
 
 /// Whether [`satisfies`] understands `text`.
 pub fn is_constraint(text: &str) -> bool {
-    ranges(text).all(|range| range.is_some())
+    text.split("||").all(|range| parse_range(range).is_some())
 }
 
-/// The alternatives of a constraint. An invalid one is `None`.
-fn ranges(constraint: &str) -> impl Iterator<Item = Option<VersionReq>> {
-    constraint.split("||").map(|range| {
-        let range = range.trim().trim_start_matches('v');
-        let bare =
-            range.starts_with(|first: char| first.is_ascii_digit()) && !range.contains(['x', 'X', '*']);
-        VersionReq::parse(&format!("{}{range}", if bare { "~" } else { "" })).ok()
-    })
+/// One comparison of a range, such as `>=1.2` or `!=1.2.3`.
+struct Term {
+    comparator: Comparator,
+    is_negated: bool,
+}
+
+/// Parses comparisons that are separated by spaces or commas, in Helm's syntax:
+/// <https://github.com/Masterminds/semver#checking-version-constraints>.
+fn parse_range(range: &str) -> Option<Vec<Term>> {
+    let mut words = range.split([' ', ',']).filter(|word| !word.is_empty()).peekable();
+    let mut terms = Vec::new();
+    while let Some(word) = words.next() {
+        let version = word.trim_start_matches(['=', '!', '<', '>', '~', '^']);
+        let operator = word.strip_suffix(version)?;
+        let version = if version.is_empty() { words.next()? } else { version };
+        if operator.is_empty() && words.next_if_eq(&"-").is_some() {
+            terms.extend([parse_term(">=", version)?, parse_term("<=", words.next()?)?]);
+        } else {
+            terms.push(parse_term(operator, version)?);
+        }
+    }
+    (!terms.is_empty()).then_some(terms)
+}
+
+fn parse_term(operator: &str, version: &str) -> Option<Term> {
+    let version = version.trim_start_matches('v');
+    let is_any = version.split('.').all(|part| matches!(part, "*" | "x" | "X"));
+    let text = match operator {
+        "" | "=" | ">=" if is_any => ">=0".to_owned(),
+        "" | "!=" => format!("={version}"),
+        "=>" => format!(">={version}"),
+        "=<" => format!("<={version}"),
+        "~>" => format!("~{version}"),
+        _ => format!("{operator}{version}"),
+    };
+    Some(Term { comparator: text.parse().ok()?, is_negated: operator == "!=" })
 }
 
 /// Returns the chart of a release and its pin. A remote chart stays at `pinned` while that satisfies the blueprint;
@@ -157,6 +196,32 @@ mod tests {
         }
         for constraint in ["1.2.0", "1.1", "2.x", ">1.2.3", "latest"] {
             assert!(!satisfies("1.2.3", Some(constraint)), "{constraint}");
+        }
+    }
+
+    #[test]
+    fn ranges_have_the_syntax_of_helm() {
+        for (constraint, inside, outside) in [
+            (">=1.2.0 <2.0.0", "1.9.0", "2.0.0"),
+            (">= v1.2, < v2", "1.2.0", "1.1.9"),
+            ("1.2.3 || >=2 <3", "2.5.0", "1.2.4"),
+            ("1.2 - 1.4.5", "1.4.5", "1.4.6"),
+            ("1.2.3 - 1.4", "1.4.9", "1.2.2"),
+            ("1.2.x", "1.2.9", "1.3.0"),
+            ("<=2.x", "2.9.0", "3.0.0"),
+            ("~>1.2.3", "1.2.9", "1.3.0"),
+            ("1.x !=1.2.3", "1.2.4", "1.2.3"),
+            ("*", "0.1.0", "1.0.0-rc.1"),
+            (">=1.0.0-0", "1.5.0-rc.1", "0.9.0"),
+            ("1.2.3", "1.2.3+a", "1.2.4"),
+            ("1.2.3+a", "1.2.3+a", "1.2.3+b"),
+        ] {
+            assert!(is_constraint(constraint), "{constraint}");
+            let found = [inside, outside].map(|version| satisfies(version, Some(constraint)));
+            assert_eq!(found, [true, false], "{constraint}");
+        }
+        for text in ["", "latest", ">=", "1.2 -", "1.x ||", "<>1"] {
+            assert!(!is_constraint(text), "{text}");
         }
     }
 }

@@ -42,7 +42,7 @@ pub(super) fn postgresql(world: &TestCluster) {
     assert!(refusal.contains("password authentication failed"), "{refusal}");
 
     let ran = fail_to_install(world, entries(&json!({ "majorVersion": 15, "password": password })));
-    assert!(printed(&ran, "PostgreSQL 17 cannot be downgraded"), "{}", ran.tail());
+    assert!(printed(&ran, "cannot be downgraded from the data format 17 to 15"), "{}", ran.tail());
     assert_eq!(query(world, NOTES), "first second");
 }
 

@@ -2,11 +2,12 @@
 
 use std::fmt::Write as _;
 
-use castrum_engine::ops::SiteFailure;
+use castrum_engine::ops::{ReleaseInfo, SiteFailure, SoftwareOutcome};
 use castrum_model::diagnostic::Severity;
 use castrum_model::keys::{NodeCertificate, PublicKeys};
 use castrum_model::names::Timestamp;
 use castrum_model::preflight::{self, PreflightFailure, PreflightReport};
+use castrum_planner::event::EventKind;
 use castrum_planner::forecast::forecast;
 use castrum_planner::lock::StateChange;
 use castrum_planner::plan::{Action, FailureArea, FailureReason, Plan, PlanFailure, Step, StepReason};
@@ -23,7 +24,7 @@ use crate::view::get::{Filter, ListKind, get_json, get_text};
 use crate::view::graph::{GraphFormat, graph_text};
 use crate::view::plan::{plan_json, plan_text};
 use crate::view::preflight::{Preflight, preflight_json, preflight_text};
-use crate::view::run_summary::{RunSummary, destroyed_text, finish_text};
+use crate::view::run_summary::{RunSummary, destroyed_text, finish_text, software_finish_text};
 use crate::view::status::{node_json, node_text, status_json, status_text};
 use crate::view::style::{json_text, yaml};
 
@@ -51,8 +52,8 @@ fn plan_lists_failures_and_remaining_waits() {
 #[test]
 fn status_shows_nodes_components_and_problems() {
     let case = small();
-    assert_snapshot!(status_text(&case.cluster(), &opts(110)));
-    assert_snapshot!("status_narrow", status_text(&case.cluster(), &opts(40)));
+    assert_snapshot!(status_text(&case.cluster(), Some(&[]), &opts(110)));
+    assert_snapshot!("status_narrow", status_text(&case.cluster(), Some(&[]), &opts(40)));
     assert_snapshot!("status_json", json_text(&status_json(&case.cluster(), NOW)));
 }
 
@@ -66,7 +67,7 @@ fn status_lists_the_public_addresses_of_nodes_without_a_load_balancer() {
     let endpoints = status["endpoints"].as_array().unwrap();
     let roles: Vec<_> = endpoints.iter().map(|endpoint| endpoint["role"].as_str().unwrap()).collect();
     assert_eq!(roles, ["master", "master", "master", "public-agent"]);
-    let text = status_text(&case.cluster(), &opts(60));
+    let text = status_text(&case.cluster(), Some(&[]), &opts(60));
     assert!(text.contains("203.0.113.7  80/tcp, 8080/tcp"), "{text}");
 }
 
@@ -75,7 +76,7 @@ fn status_of_a_cluster_without_resources_says_that_it_does_not_exist() {
     let mut case = blank(GROUPS);
     case.observed = castrum_planner::observed::Observed::default();
     case.plan = castrum_planner::planner::plan(&case.desired, &case.observed, NOW).unwrap();
-    let text = status_text(&case.cluster(), &opts(110));
+    let text = status_text(&case.cluster(), Some(&[]), &opts(110));
     assert!(text.contains("destroyed or not created yet"), "{text}");
 }
 
@@ -205,6 +206,46 @@ fn apply_summary_shows_failures_and_next_commands() {
     assert_snapshot!("successful_apply_summary", finish_text(&finish, &opts(110)));
 }
 
+fn missing_release() -> Vec<ReleaseInfo> {
+    vec![ReleaseInfo { name: "db".to_owned(), source: Some("castrum/postgresql".to_owned()), observed: None }]
+}
+
+#[test]
+fn status_headline_reports_missing_and_unknown_software() {
+    let mut case = blank(GROUPS);
+    make_healthy(&mut case);
+    case.plan = Plan::default();
+    let text = status_text(&case.cluster(), Some(&missing_release()), &opts(0));
+    assert!(text.contains("missing or unhealthy; 6 of 6 nodes healthy; 0 of 1 release healthy"), "{text}");
+    assert!(status_text(&case.cluster(), None, &opts(0)).contains("the state of the software is unknown"));
+}
+
+#[test]
+fn software_summary_omits_only_a_healthy_platform() {
+    let mut case = blank(GROUPS);
+    make_healthy(&mut case);
+    let software = SoftwareOutcome { releases: missing_release(), failures: Vec::new() };
+    let [healthy, unhealthy] = [case, small()].map(|case| {
+        let cluster = case.cluster();
+        let finish = RunSummary { cluster, software: &software, events: &[], blueprint: "c.yaml", code: 25 };
+        software_finish_text(&finish, &opts(0))
+    });
+    assert!(healthy.contains("not installed") && healthy.contains("`castrum apply c.yaml`"), "{healthy}");
+    assert!(!healthy.contains("Nodes") && !healthy.contains("destroy"), "{healthy}");
+    assert!(unhealthy.contains("Nodes"), "{unhealthy}");
+}
+
+#[test]
+fn journal_shows_the_causes_of_a_failed_step() {
+    let mut events = apply_events();
+    for event in &mut events {
+        if let EventKind::StepFailed { causes, .. } = &mut event.kind {
+            causes.push("no such image".to_owned());
+        }
+    }
+    assert!(events_text(&events, &EventFilter::default(), &opts(0)).contains("  no such image\n"));
+}
+
 #[test]
 fn destroy_summary_lists_what_was_not_deleted() {
     let case = small();
@@ -216,8 +257,8 @@ fn destroy_summary_lists_what_was_not_deleted() {
 #[test]
 fn colour_only_adds_escape_codes() {
     let case = small();
-    let plain = status_text(&case.cluster(), &opts(110));
-    let coloured = status_text(&case.cluster(), &crate::view::Opts { color: true, ..opts(110) });
+    let plain = status_text(&case.cluster(), Some(&[]), &opts(110));
+    let coloured = status_text(&case.cluster(), Some(&[]), &crate::view::Opts { color: true, ..opts(110) });
     assert!(coloured.contains("\u{1b}[31m"));
     let mut stripped = coloured;
     for code in ["0", "1", "2", "31", "32", "33", "36"] {
@@ -235,7 +276,7 @@ fn views_render_an_empty_cluster() {
     case.lock.pins.components.clear();
     case.observed = castrum_planner::observed::Observed::default();
     let cluster = case.cluster();
-    let mut text = status_text(&cluster, &opts(100));
+    let mut text = status_text(&cluster, Some(&[]), &opts(100));
     for subject in ListKind::value_variants().iter().copied() {
         text += &get_text(subject, &cluster, &Filter::default(), &opts(100));
         assert!(get_json(subject, &cluster, &Filter::default(), NOW)["items"].is_array());
@@ -262,7 +303,7 @@ fn status_warns_about_expiring_certificates() {
     let year = 365 * 86_400_000;
     for (days, expected) in [(31, ""), (29, "expires in 29d"), (1, "expires in 1d 0h"), (0, "has expired")] {
         let now = Timestamp(NOW.0 - 600_000 + year - days * 86_400_000);
-        let text = status_text(&case.cluster(), &Opts { now, ..opts(110) });
+        let text = status_text(&case.cluster(), Some(&[]), &Opts { now, ..opts(110) });
         assert_eq!(text.contains("Certificates"), !expected.is_empty(), "{text}");
         assert!(text.contains(expected), "{text}");
         let json = status_json(&case.cluster(), now);
@@ -279,7 +320,7 @@ fn status_warns_about_expiring_certificates() {
         );
     }
     case.observed.nodes.clear();
-    assert!(!status_text(&case.cluster(), &opts(110)).contains("Certificates"));
+    assert!(!status_text(&case.cluster(), Some(&[]), &opts(110)).contains("Certificates"));
     // An agent with an expired certificate cannot connect, so the expiry comes from the keyring.
     let (certificate, until) = (None, Timestamp(NOW.0 - 1));
     let ended = NodeCertificate {
@@ -292,7 +333,10 @@ fn status_warns_about_expiring_certificates() {
     };
     let keys = PublicKeys { nodes: [(node("agents-1"), ended)].into(), ..PublicKeys::default() };
     case.desired = case.desired.with_keys(keys);
-    assert_snapshot!("status_with_an_expired_certificate", status_text(&case.cluster(), &opts(110)));
+    assert_snapshot!(
+        "status_with_an_expired_certificate",
+        status_text(&case.cluster(), Some(&[]), &opts(110))
+    );
 }
 
 #[test]

@@ -52,7 +52,7 @@ fn texts(case: &Case) -> Vec<(String, String)> {
     let mut texts = vec![
         ("plan".to_owned(), plan_text(&forecast, no_changes(), &case.observed, &opts)),
         ("destroyed".to_owned(), destroyed_text(&case.plan, &case.desired.name, 30, &opts)),
-        ("status".to_owned(), status_text(&cluster, &opts)),
+        ("status".to_owned(), status_text(&cluster, Some(&[]), &opts)),
         ("finish".to_owned(), finish_text(&finish, &opts)),
         ("events".to_owned(), events_text(&events(), &EventFilter::default(), &opts)),
         ("ndjson".to_owned(), events_ndjson(&events(), &EventFilter::default())),
@@ -104,6 +104,7 @@ fn events() -> Vec<castrum_planner::event::Event> {
             EventKind::StepFailed {
                 id: step(),
                 message: evil(),
+                causes: vec![evil()],
                 hint: note.clone(),
                 retry_at: None,
                 not_ready: false,
@@ -134,7 +135,7 @@ fn all_views_sanitize_untrusted_text() {
         assert_sanitized(&view, &text);
         assert!(!view.contains("svg") || !text.contains("<script"), "{view}");
     }
-    let status = status_text(&case.cluster(), &opts(0));
+    let status = status_text(&case.cluster(), Some(&[]), &opts(0));
     assert!(status.contains("evil"), "the printable text is still shown:\n{status}");
 }
 

@@ -100,14 +100,14 @@ fn plan_for_ten_thousand_nodes_fits_in_few_lines() {
 fn status_of_ten_thousand_nodes_fits_in_few_lines() {
     let mut case = large();
     make_healthy(&mut case);
-    let healthy = status_text(&case.cluster(), &opts(120));
+    let healthy = status_text(&case.cluster(), Some(&[]), &opts(120));
     assert!(healthy.lines().count() < 20, "{healthy}");
     assert!(healthy.contains("9990 nodes healthy"), "{healthy}");
     for number in 1..=500 {
         case.observed.nodes.remove(&node(&format!("agents-{number}")));
     }
     case.plan.blocked = waits();
-    let unhealthy = status_text(&case.cluster(), &opts(120));
+    let unhealthy = status_text(&case.cluster(), Some(&[]), &opts(120));
     assert!(
         unhealthy.lines().count() < 70 && unhealthy.contains("460 more that are not healthy"),
         "{unhealthy}"

@@ -292,8 +292,9 @@ fn retried_failures_are_printed_only_after_a_delay() {
     let mut failed = |ms: u64, again: bool| {
         let retry_at = again.then_some(Timestamp(T + ms + 500));
         let (id, message) = (StepId::Enroll { node: node("masters-1") }, "connection refused".to_owned());
-        screen
-            .on_event(&at(ms, EventKind::StepFailed { id, message, hint: None, retry_at, not_ready: false }));
+        let causes = Vec::new();
+        let kind = EventKind::StepFailed { id, message, causes, hint: None, retry_at, not_ready: false };
+        screen.on_event(&at(ms, kind));
         out.text().lines().count()
     };
     assert_eq!([failed(0, true), failed(1_000, true), failed(14_000, true)], [0, 0, 0]);

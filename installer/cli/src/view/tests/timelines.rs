@@ -7,6 +7,7 @@ use castrum_planner::plan::{
     Blocked, Condition, FailureArea, FailureReason, PlanFailure, Progress, StepId, StepReason, Subject,
     WaitReason,
 };
+use castrum_planner::software::ReleaseAction;
 use insta::assert_snapshot;
 
 use super::fixtures::{T, component, node, opts, small};
@@ -77,6 +78,7 @@ pub(super) fn apply_events() -> Vec<Event> {
                 EventKind::StepFailed {
                     id,
                     message,
+                    causes: Vec::new(),
                     hint: Some("check the network".to_owned()),
                     retry_at,
                     not_ready: false,
@@ -192,4 +194,15 @@ fn many_nodes_share_rows() {
     assert_snapshot!(timeline_text(&timeline, &opts(100)));
     let svg = timeline_svg(&timeline);
     assert!(svg.contains("agents (1000)") && svg.len() < 20_000, "{} bytes", svg.len());
+}
+
+#[test]
+fn run_that_changes_only_software_has_a_bar_for_each_release() {
+    let text = |id: StepId| {
+        timeline_text(&timeline(&[begin(0, id.clone()), done(4_000, id)], None).unwrap(), &opts(80))
+    };
+    let release = text(StepId::Release { name: "db".parse().unwrap(), action: ReleaseAction::Install });
+    assert!(release.lines().any(|line| line.starts_with("db ") && line.contains("rrr|")), "{release}");
+    let other = text(StepId::ResolveImages);
+    assert!(!other.contains("unfinished\n"), "a run without bars should have no legend:\n{other}");
 }

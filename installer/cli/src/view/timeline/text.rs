@@ -3,6 +3,7 @@
 use castrum_engine::text::utc;
 use castrum_model::names::Timestamp;
 use castrum_model::status::Phase;
+use castrum_planner::plan::StepId;
 use unicode_width::UnicodeWidthStr as _;
 
 use super::{Kind, Lane, Span, SpanOutcome, Timeline};
@@ -25,6 +26,7 @@ const MAX_NODES_WITH_COMPONENT_ROWS: usize = 12;
 const MAX_NODE_ROWS: usize = 60;
 
 const LEGEND: &str = "m create machine  b boot until heartbeat  = components  | healthy  > unfinished";
+const RELEASES: &str = "r change release  | done  x failed  > unfinished";
 const PHASES: &str = "f fetching  p preparing  w waiting  s starting  j joining  c checks  x failing";
 
 pub fn timeline_text(timeline: &Timeline, opts: &Opts) -> String {
@@ -61,7 +63,8 @@ struct Bar {
     bad: bool,
 }
 
-/// Renders one bar per node, or per node group above `MAX_NODE_ROWS` nodes, and the legend.
+/// Renders one bar per node, or per node group above `MAX_NODE_ROWS` nodes, one per changed release, and the
+/// legend. Renders nothing if there is no bar.
 pub(crate) fn bars(timeline: &Timeline, detail: Detail, opts: &Opts) -> String {
     let width = if opts.width == 0 { 120 } else { opts.width.max(40) };
     let name_width = if timeline.nodes().count() > MAX_NODE_ROWS { 24 } else { 18 }.min(width / 3);
@@ -78,6 +81,16 @@ pub(crate) fn bars(timeline: &Timeline, detail: Detail, opts: &Opts) -> String {
             }
         }
     }
+    let node_rows = lines.len();
+    lines.extend(timeline.lanes.iter().flat_map(|lane| &lane.spans).filter_map(|span| scale.release(span)));
+    if lines.is_empty() {
+        return String::new();
+    }
+    let legends = [
+        (LEGEND, node_rows > 0),
+        (PHASES, node_rows > 0 && detail == Detail::Components),
+        (RELEASES, lines.len() > node_rows),
+    ];
     let names = lines.iter().map(|line| line.name.width()).fold(name_width, usize::max);
     let mut text = Text::new(opts);
     text.line(&scale.axis(names));
@@ -88,9 +101,8 @@ pub(crate) fn bars(timeline: &Timeline, detail: Detail, opts: &Opts) -> String {
         let tone = if line.bad { Tone::Bad } else { Tone::Plain };
         text.line(format!("{name}{pad} {}  {}", paint(opts.color, tone, &cells), line.took).trim_end());
     }
-    text.line(&paint(opts.color, Tone::Dim, &wrap(LEGEND, width, 0)));
-    if detail == Detail::Components {
-        text.line(&paint(opts.color, Tone::Dim, &wrap(PHASES, width, 0)));
+    for (legend, _) in legends.into_iter().filter(|(_, is_used)| *is_used) {
+        text.line(&paint(opts.color, Tone::Dim, &wrap(legend, width, 0)));
     }
     text.out
 }
@@ -148,6 +160,21 @@ impl Scale<'_> {
     fn group(&self, name: &str, lanes: &[&Lane]) -> Bar {
         let all = Lane::merged(format!("{name} ({})", lanes.len()), lanes);
         self.node(&all, lanes.iter().any(|lane| lane.has_problem()))
+    }
+
+    /// Draws the bar of a step that changes a release. Returns `None` for any other span.
+    fn release(&self, span: &Span) -> Option<Bar> {
+        let Some(StepId::Release { name, .. }) = &span.step else { return None };
+        let end_marker = match span.outcome {
+            SpanOutcome::Done => '|',
+            SpanOutcome::Failed => 'x',
+            SpanOutcome::Open => '>',
+        };
+        let mut cells = vec!['.'; self.cells];
+        self.paint(&mut cells, span.start, span.end, 'r');
+        self.paint(&mut cells, span.end, span.end, end_marker);
+        let bad = span.outcome != SpanOutcome::Done;
+        Some(Bar { name: name.to_string(), cells, took: duration(span.length()), bad })
     }
 
     /// Draws a component's bar. A component has several spans if it was updated again after becoming healthy.

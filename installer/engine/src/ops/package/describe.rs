@@ -104,11 +104,7 @@ pub async fn describe_package(
     })
 }
 
-async fn load(
-    context: Option<&Context>,
-    reference: &ChartRef,
-    version: Option<&str>,
-) -> Result<Chart, Error> {
+pub(super) fn locate(context: Option<&Context>, reference: &ChartRef) -> Result<Location, Error> {
     let none = BTreeMap::new();
     let repositories = context.map_or(&none, |context| &context.blueprint.repositories);
     if let ChartRef::Repository { repository, .. } = reference
@@ -120,8 +116,15 @@ async fn load(
         ));
     }
     let base_dir = context.map_or(Path::new("."), |context| context.base_dir.as_path());
-    let location =
-        Location::in_repositories(&ReleaseSource::Chart(reference.clone()), repositories, base_dir);
+    Ok(Location::in_repositories(&ReleaseSource::Chart(reference.clone()), repositories, base_dir))
+}
+
+async fn load(
+    context: Option<&Context>,
+    reference: &ChartRef,
+    version: Option<&str>,
+) -> Result<Chart, Error> {
+    let location = locate(context, reference)?;
     if let Location::Remote { url, name } = &location {
         let (cache, channel) =
             (cache()?, context.and_then(|context| context.blueprint.stack.channel.as_deref()));

@@ -12,7 +12,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use rustix::io::{FdFlags, fcntl_setfd};
 
-use super::{ReleaseInfo, Software, installer, plan_deployments, release_infos};
+use super::{ReleaseInfo, Software, installer, plan_deployments, release_infos, skip_unapproved};
 use crate::ops::context::Context;
 use crate::ops::environment::is_simulated;
 use crate::ops::error::{Error, ErrorClass};
@@ -68,22 +68,7 @@ impl Software {
         let mut observed = installer.observe().await?;
         let mut plan = plan_deployments(&deployments, &observed);
         refuse_conflicts(&plan)?;
-        let is_unapproved = |change: &mut ReleaseChange| {
-            let is_same = |known: &ReleaseChange| {
-                (&known.name, &known.volumes, known.backup) == (&change.name, &change.volumes, change.backup)
-            };
-            (change.action == ReleaseAction::Uninstall || change.backup)
-                && !approved.changes.iter().any(is_same)
-        };
-        let skipped = plan.changes.extract_if(.., is_unapproved).map(|change| {
-            let text = format!(
-                "did not {} `{}`, because the approved plan did not list that",
-                change.action.as_str(),
-                change.name
-            );
-            Error::new(ErrorClass::Software, text).hint("run `castrum apply` again to review it")
-        });
-        let mut failures: Vec<Error> = skipped.collect();
+        let mut failures = skip_unapproved(&mut plan, approved);
         registry::push_package_images(context, operation.frontend, &self.pins.images, &engine.events).await?;
 
         let run = Run {
@@ -195,11 +180,25 @@ impl Run<'_> {
             }
             self.installer.deploy(change, deployment, &report).await.map(|()| "ready")
         };
-        let outcome = result.await.map_err(|error| self.redact(error)).inspect_err(|error| {
+        let mut work = Box::pin(result);
+        let result = tokio::select! {
+            biased;
+            result = &mut work => result,
+            () = self.engine.cancel.wait() => {
+                let text = format!(
+                    "waiting for the step `{id}` to finish or time out; a second Ctrl-C or SIGTERM stops it \
+                     immediately, and the next `castrum apply` repeats it"
+                );
+                events.emit(EventKind::Notice { text });
+                work.await
+            }
+        };
+        let outcome = result.map_err(|error| self.redact(error)).inspect_err(|error| {
             let (message, hint) = (error.message.clone(), error.hints.first().cloned());
             events.emit(EventKind::StepFailed {
                 id: id.clone(),
                 message,
+                causes: error.causes.clone(),
                 hint,
                 retry_at: None,
                 not_ready: false,

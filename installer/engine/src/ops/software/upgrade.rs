@@ -10,7 +10,7 @@ use crate::events::Events;
 use crate::ops::context::Context;
 use crate::ops::environment::{cache, is_simulated};
 use crate::ops::error::Error;
-use crate::software::images::{self, ImageRecipe};
+use crate::software::images::{ImageBuilder, ImageRecipe};
 
 /// Pins the newest charts and image packages of the `chosen` releases, or of all if it is empty. Keeps the replaced
 /// pins for a rollback.
@@ -29,11 +29,10 @@ pub(in crate::ops) async fn upgrade_software(
     let recipes = software.recipes_of_chosen(context, chosen)?;
     if !recipes.is_empty() && !is_simulated(context) {
         let channel = context.blueprint.stack.channel.as_deref();
-        images::resolve_newest(&recipes, &mut software.pins.images, &cache()?, channel, events).await?;
+        let builder = ImageBuilder { cache: &cache()?, channel, events };
+        builder.resolve_newest(&recipes, &mut software.pins.images).await?;
     }
-    let mut previous = std::mem::replace(&mut pins.software, software.pins);
-    previous.charts.retain(|name, chart| pins.software.charts.get(name) != Some(chart));
-    previous.images.retain(|name, image| pins.software.images.get(name) != Some(image));
+    let previous = pins.software.replace(software.pins);
     if !previous.is_empty() {
         pins.previous_software = previous;
     }

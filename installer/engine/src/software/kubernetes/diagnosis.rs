@@ -54,6 +54,28 @@ pub async fn unready(api: &Api, namespace: &str, name: &str) -> Result<Vec<Unrea
     Ok(found)
 }
 
+/// The quoted names of the release's claims that stay unbound until a pod mounts them.
+pub async fn unused_claims(api: &Api, namespace: &str, name: &str) -> Result<Vec<String>, Error> {
+    let mut found = Vec::new();
+    let Some(revision) = Revision::latest(api, Some((namespace, name))).await?.pop() else {
+        return Ok(found);
+    };
+    for declared in revision.objects.iter().filter(|object| object["kind"] == "PersistentVolumeClaim") {
+        let (namespace, name) = (revision.namespace_of(declared), string(declared, "/metadata/name"));
+        let claim = api.get(&format!("/api/v1/namespaces/{namespace}/persistentvolumeclaims/{name}")).await?;
+        // The scheduler sets this annotation for the first pod that mounts the claim.
+        let is_used = claim["metadata"]["annotations"]["volume.kubernetes.io/selected-node"].is_string();
+        if claim["status"]["phase"] == "Pending" && !is_used {
+            let class = string(&claim, "/spec/storageClassName");
+            let class = api.get(&format!("/apis/storage.k8s.io/v1/storageclasses/{class}")).await?;
+            if class["volumeBindingMode"] == "WaitForFirstConsumer" {
+                found.push(format!("`{name}`"));
+            }
+        }
+    }
+    Ok(found)
+}
+
 impl Unready {
     /// The events and last log lines of the newest pod, or else the events and conditions of the workload.
     pub async fn explain(&self, api: &Api) -> Result<Vec<String>, Error> {

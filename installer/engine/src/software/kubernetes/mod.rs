@@ -185,6 +185,32 @@ impl Kubernetes {
         ))
     }
 
+    /// The next steps after Helm failed with `causes`. Must run before the rollback.
+    async fn failure_hints(
+        &self,
+        change: &ReleaseChange,
+        causes: &[String],
+        workloads_ready: bool,
+    ) -> Vec<String> {
+        let name = change.name.as_str();
+        let timed_out = causes.iter().any(|line| line.contains("context deadline exceeded"));
+        // The claim of a pod that cannot be scheduled is unbound too.
+        if timed_out
+            && workloads_ready
+            && let Ok(claims) = diagnosis::unused_claims(&self.api, &change.namespace, name).await
+            && !claims.is_empty()
+        {
+            return vec![format!(
+                "Helm waits until every PersistentVolumeClaim is bound, but the StorageClass binds a claim only on first \
+                 use, and no pod mounts {}. Mount each claim once, with `replicas: 1` or from a Job in `software.{name}`, \
+                 or remove it from the release; then run `castrum apply` again",
+                claims.join(", ")
+            )];
+        }
+        let or_wait = if timed_out { ", or raise its `timeout`," } else { "" };
+        vec![format!("correct `software.{name}` in the blueprint{or_wait} and run `castrum apply` again")]
+    }
+
     /// Marks the release's latest revision as failed if it is pending, and returns its number.
     async fn fail_pending_revision(&self, change: &ReleaseChange) -> Result<Option<u32>, Error> {
         let latest =
@@ -233,6 +259,7 @@ impl Installer for Kubernetes {
         // Helm's own `--rollback-on-failure` would delete the pods before their logs can be read.
         let unready =
             diagnosis::unready(&self.api, &change.namespace, change.name.as_str()).await.unwrap_or_default();
+        let hints = self.failure_hints(change, &error.causes, unready.is_empty()).await;
         let mut causes = error.causes;
         for workload in &unready {
             causes.extend(workload.explain(&self.api).await.unwrap_or_else(|error| vec![error.message]));
@@ -246,14 +273,7 @@ impl Installer for Kubernetes {
                 causes.extend(error.lines().iter().map(|line| format!("rollback: {line}")));
                 "could not be rolled back".to_owned()
             });
-        let hint = format!(
-            "correct `software.{}` in the blueprint, or raise its `timeout`, and run `castrum apply` again",
-            change.name
-        );
-        Err(Error {
-            causes,
-            ..Error::new(ErrorClass::Software, format!("{failed}; it {outcome}")).hint(hint)
-        })
+        Err(Error { causes, hints, ..Error::new(ErrorClass::Software, format!("{failed}; it {outcome}")) })
     }
 
     async fn uninstall(&self, change: &ReleaseChange, delete_volumes: bool) -> Result<(), Error> {

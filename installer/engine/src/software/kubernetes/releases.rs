@@ -50,6 +50,23 @@ impl Revision {
             path = format!("/api/v1/namespaces/{namespace}/secrets");
         }
         let secrets = api.list(&path, &[("labelSelector", &selector)]).await?;
+        let mut all = Self::latest_of(secrets);
+        for revision in all.iter_mut().filter(|revision| revision.label(DIGEST_LABEL).is_some()) {
+            revision.record = decode(string(&revision.secret, "/data/release")).ok_or_else(|| {
+                Error::other(format!(
+                    "cannot decode Helm's Secret `{}`",
+                    string(&revision.secret, "/metadata/name")
+                ))
+            })?;
+            let objects =
+                documents(string(&revision.record, "/manifest")).filter_map(|text| parse_document(text).ok());
+            revision.objects = objects.filter(Value::is_object).collect();
+        }
+        Ok(all)
+    }
+
+    /// The latest revision of each release in `secrets`, without its record and objects.
+    fn latest_of(secrets: Vec<Value>) -> Vec<Self> {
         let mut all: Vec<Self> = secrets
             .into_iter()
             .map(|secret| Self { secret, record: Value::Null, data_format: None, objects: Vec::new() })
@@ -65,18 +82,7 @@ impl Revision {
             }
             is_same
         });
-        for revision in all.iter_mut().filter(|revision| revision.label(DIGEST_LABEL).is_some()) {
-            revision.record = decode(string(&revision.secret, "/data/release")).ok_or_else(|| {
-                Error::other(format!(
-                    "cannot decode Helm's Secret `{}`",
-                    string(&revision.secret, "/metadata/name")
-                ))
-            })?;
-            let objects =
-                documents(string(&revision.record, "/manifest")).filter_map(|text| parse_document(text).ok());
-            revision.objects = objects.filter(Value::is_object).collect();
-        }
-        Ok(all)
+        all
     }
 
     fn label(&self, name: &str) -> Option<&str> {
@@ -139,7 +145,7 @@ impl Revision {
             .any(|found| !found["metadata"]["deletionTimestamp"].is_null())
     }
 
-    fn namespace_of<'a>(&'a self, object: &'a Value) -> &'a str {
+    pub fn namespace_of<'a>(&'a self, object: &'a Value) -> &'a str {
         Some(string(object, "/metadata/namespace")).filter(|own| !own.is_empty()).unwrap_or(self.namespace())
     }
 
@@ -155,6 +161,7 @@ impl Revision {
             status: self.status(),
             digest: self.label(DIGEST_LABEL).map(str::to_owned),
             values: self.record["config"].as_object().map(ValueDigests::of).unwrap_or_default(),
+            defaults: self.record["chart"]["values"].as_object().map(ValueDigests::of).unwrap_or_default(),
             data_format: self.data_format.clone(),
             installed_at: timestamp(&self.record, "/info/first_deployed"),
             ..ObservedRelease::default()
@@ -272,7 +279,8 @@ fn owns_claim(object: &Value, claim: &str) -> bool {
 fn urls(ingress: &Value) -> impl Iterator<Item = String> {
     let scheme = if list(ingress, "/spec/tls").is_empty() { "http" } else { "https" };
     list(ingress, "/spec/rules").iter().map(move |rule| {
-        format!("{scheme}://{}{}", rule["host"].as_str().unwrap_or("*"), string(rule, "/http/paths/0/path"))
+        let host = rule["host"].as_str().filter(|host| !host.is_empty()).unwrap_or("*");
+        format!("{scheme}://{host}/{}", string(rule, "/http/paths/0/path").trim_start_matches('/'))
     })
 }
 
@@ -297,5 +305,26 @@ mod tests {
         let owned = ["data-db-0", "data-db-12", "data-db-2-0", "data-db-old-0", "db"]
             .map(|claim| owns_claim(&set, claim));
         assert_eq!(owned, [true, true, false, false, false]);
+    }
+
+    #[test]
+    fn data_format_is_that_of_the_last_deployed_revision() {
+        let secrets = [
+            ("db", "9", "deployed", "15"),
+            ("db", "11", "pending-upgrade", "17"),
+            ("db", "10", "failed", "17"),
+            ("new", "1", "failed", "17"),
+            ("upgraded", "1", "failed", "15"),
+            ("upgraded", "2", "deployed", "17"),
+        ]
+        .map(|(name, version, status, format)| {
+            let labels =
+                json!({ "name": name, "version": version, "status": status, DATA_FORMAT_LABEL: format });
+            json!({ "metadata": { "namespace": "default", "labels": labels } })
+        });
+        let latest = Revision::latest_of(secrets.into());
+        let found: Vec<_> =
+            latest.iter().map(|revision| (revision.number(), revision.data_format.as_deref())).collect();
+        assert_eq!(found, [(11, Some("15")), (1, None), (2, Some("17"))]);
     }
 }
