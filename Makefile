@@ -22,13 +22,17 @@ EMULATED := $(filter-out openstack,$(CLOUDS))
 PROVIDERS ?= local libvirt metal $(EMULATED)
 
 .PHONY: demo demo-libvirt demo-metal clean-demo clean-demo-libvirt clean-demo-metal \
-	build build-quick build-quick-vm agent imager bench bench-clouds setup setup-test setup-oidc setup-browser setup-vm format deny lint list-providers \
-	test test-providers test-openstack test-clouds-boot test-e2e test-kubernetes test-software test-catalog test-vm test-soak test-all \
+	build build-quick build-quick-vm agent imager install uninstall dist pins bench bench-clouds setup setup-test setup-oidc setup-browser setup-vm format deny lint list-providers \
+	test test-providers test-openstack test-clouds-boot test-e2e test-kubernetes test-distributions test-software test-catalog test-vm test-soak test-all \
 	test-unit test-sim test-smoke test-provider-local test-provider-libvirt test-provider-metal test-aws-faults \
-	test-scenarios test-scenarios-kubernetes test-scenarios-software test-scenarios-catalog test-scenarios-vm test-soak-sim test-soak-mutants test-soak-aws test-soak-clouds test-azurite \
+	test-scenarios test-scenarios-kubernetes test-scenarios-distributions test-scenarios-software test-scenarios-catalog test-scenarios-vm test-soak-sim test-soak-mutants test-soak-aws test-soak-clouds test-azurite \
 	$(foreach step,build lint test-unit test-provider test-boot,$(CLOUDS:%=$(step)-%))
 # Compiling the AWS SDK takes 8 GiB, and tests on real nodes need all CPUs.
 .NOTPARALLEL:
+
+# The Debian mirror for machines without apt. The default is the one in this machine's apt sources, without its login.
+DEBIAN_MIRROR ?= $(shell apt-get indextargets --no-release-info --format '$$(SITE)' 2>/dev/null | grep -m1 '^http.*/debian$$')
+build build-quick build-quick-vm bench: export CASTRUM_DEFAULT_DEBIAN_MIRROR = $(DEBIAN_MIRROR)
 
 ## Using Castrum
 
@@ -79,6 +83,18 @@ $(CLOUDS:%=build-%): build-%:
 	cargo build --package castrum-provider-$*
 	install -D --strip -t $(DIST) $(TARGET)/debug/castrum-provider-$*
 
+# Installs the binaries of the last build. It builds nothing, so that `sudo make install` does not run Cargo as root.
+PREFIX ?= /usr/local
+install:
+	DESTDIR="$(DESTDIR)" PREFIX="$(PREFIX)" installer/package.sh install $(DIST)
+
+uninstall:
+	DESTDIR="$(DESTDIR)" PREFIX="$(PREFIX)" installer/package.sh uninstall
+
+# A tarball and a .deb with all providers, and their checksums.
+dist: build $(CLOUDS:%=build-%)
+	installer/package.sh dist $(DIST) $(TARGET)/packages
+
 # ONLY=kubernetes selects benchmarks by name.
 bench: setup-vm build $(if $(ONLY),,bench-clouds)
 	cargo run --release --package castrum-tests --bin bench -- $(ONLY)
@@ -112,6 +128,9 @@ test-e2e:
 test-kubernetes:
 	$(SUITE) setup-test setup-oidc lint agent test-scenarios-kubernetes
 
+test-distributions:
+	$(SUITE) setup-test lint test-scenarios-distributions
+
 test-software:
 	$(SUITE) setup-test setup-browser lint test-scenarios-software
 
@@ -125,7 +144,7 @@ test-soak:
 	$(SUITE) setup-test lint $(EMULATED:%=lint-%) test-soak-sim test-soak-mutants test-soak-aws test-soak-clouds test-azurite
 
 test-all:
-	$(SUITE) test test-providers test-openstack test-clouds-boot test-e2e test-kubernetes test-software test-catalog test-vm test-soak
+	$(SUITE) test test-providers test-openstack test-clouds-boot test-e2e test-kubernetes test-distributions test-software test-catalog test-vm test-soak
 
 list-providers:
 	@echo $(PROVIDERS)
@@ -175,6 +194,10 @@ $(CLOUDS:%=lint-%): lint-%:
 	$(CARGO) build --package castrum-provider-$* --all-targets
 	install -D --strip -t $(TESTED) $(TARGET)/debug/castrum-provider-$*
 
+# Regenerates installer/artifacts/data/pins.tsv from the mirror's current package lists.
+pins:
+	UPDATE_PINS=1 CASTRUM_DEBIAN_MIRROR="$(DEBIAN_MIRROR)" $(CARGO_TEST) --lib shipped_pins_cover
+
 # Many of these tests wait for a timer or a child process, so more threads than cores finish sooner.
 test-unit: lint
 	$(CARGO_TEST) -- --test-threads 4
@@ -210,12 +233,16 @@ test-aws-faults: lint lint-aws
 # With the release agent, whose size and memory use these tests check. ONLY=backup:: selects tests by name.
 test-scenarios: lint agent
 	install -D -t $(TESTED)/release $(TESTED)/castrum $(DIST)/castrum-agent
-	CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- --skip kubernetes:: --skip software:: $(ONLY)
+	CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- --skip distributions:: --skip kubernetes:: --skip software:: $(ONLY)
 
 # One cluster at a time, because each needs all CPUs. ONLY=upgrade selects a test by name.
 test-scenarios-kubernetes: lint agent
 	install -D -t $(TESTED)/release $(TESTED)/castrum $(DIST)/castrum-agent
 	CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- --test-threads 1 --skip $(SMOKE) kubernetes::$(ONLY)
+
+# ONLY=swarm selects tests by name.
+test-scenarios-distributions: lint
+	$(CARGO_TEST) --test e2e -- --test-threads 1 distributions::$(ONLY)
 
 # ONLY=bundle selects a test by name.
 test-scenarios-software: lint

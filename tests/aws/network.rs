@@ -67,6 +67,7 @@ async fn security_groups_follow_the_admin_setting_and_the_node_ranges_of_other_s
         let node_ranges = vec![range.to_owned()];
         let rack = Site {
             provider: "ssh".to_owned(),
+            os: None,
             image: None,
             bastion: None,
             node_ranges,

@@ -89,13 +89,17 @@ async fn changing_instance_type_or_zone_replaces_machines() {
 async fn pinning_a_newer_image_replaces_all_machines() {
     let (emulator, before) = shared_account().await;
     let harness = MotoCluster::new(emulator, small(1)).await;
-    harness.project.change(|lock| OLDER_IMAGE.clone_into(&mut lock.pins.images.get_mut(&site()).unwrap().id));
+    let key: castrum_planner::lock::ImageKey = site().as_str().parse().unwrap();
+    harness.project.change(|lock| OLDER_IMAGE.clone_into(&mut lock.pins.images.get_mut(&key).unwrap().id));
     let (outcome, _) = harness.apply().await;
     assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
     let (engine, _events, _canceller) = harness.engine();
     let mut next = harness.project.lock();
-    assert_eq!(pin_newest_images(&engine.sites, &mut next.pins).await.unwrap(), [site()].into());
-    assert_ne!(next.pins.images[&site()].id, OLDER_IMAGE);
+    assert_eq!(
+        pin_newest_images(&engine.sites, &[key.clone()].into(), &mut next.pins).await.unwrap(),
+        [site()].into()
+    );
+    assert_ne!(next.pins.images[&key].id, OLDER_IMAGE);
     harness.project.change(|lock| *lock = next);
     let desired = harness.desired();
     let observed = engine.observe(&desired).await;

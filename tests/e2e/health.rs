@@ -136,7 +136,7 @@ fn assert_host_with_docker_is_refused(world: &TestCluster, hosts: &ExistingHosts
 
 fn assert_broken_container_network_is_unhealthy(world: &TestCluster) {
     let iptables = "usr=/opt/castrum/active/docker/store/usr; lib=$usr/lib/x86_64-linux-gnu; \
-        LD_LIBRARY_PATH=$lib XTABLES_LIBDIR=$lib/xtables $usr/sbin/iptables";
+        XTABLES_LIBDIR=$lib/xtables $usr/sbin/iptables";
     as_root(
         world,
         &format!("{iptables} -I DOCKER-USER -i docker0 -j DROP; systemctl restart castrum-docker"),

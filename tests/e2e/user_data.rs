@@ -35,6 +35,7 @@ pub fn assert_user_data_is_valid(world: &TestCluster) {
     let with_disks = user_data(&UserDataInputs {
         node: &boot.node,
         authorized_keys: world.trust().logins(),
+        extra: None,
         token: &JoinToken::parse(&"ab".repeat(32)).expect("a token"),
         disks: vec![BootDisk { volume: "vol-0a1b2c".to_owned(), mount: "/srv/data".to_owned() }],
         boot_config: Some(&boot),

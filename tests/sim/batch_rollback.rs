@@ -281,7 +281,8 @@ fn with_runtime(version: &str) -> Cluster {
     declared.changes.versions = Some(serde_json::from_value(rule).expect("a rule"));
     let (name, architecture) = ("runtime".to_owned(), "amd64".to_owned());
     let (bundle, sha256) = (Some(blob(version)), Digest::of(version.as_bytes()));
-    let packages = vec![LockedPackage { name, version: version.to_owned(), architecture, sha256, size: 1 }];
+    let packages =
+        vec![LockedPackage { name, version: version.to_owned(), architecture, sha256, size: 1, path: None }];
     cluster
         .lock
         .pins

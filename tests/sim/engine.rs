@@ -517,6 +517,36 @@ fn simulated_world_persists_in_its_state_file() {
 }
 
 #[test]
+fn settled_node_is_loaded_with_its_status_and_still_recovers_from_a_crash() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let state = Some(dir.path().join("world.json").display().to_string());
+    let settings = Settings { state, ..Settings::default() };
+    let (agent, mut saved) = (node("agents-1"), None);
+    on_sim(async {
+        let harness = Harness::new(small(3), settings.clone());
+        harness.apply().await.expect("manifests render");
+        tokio::time::sleep(std::time::Duration::from_mins(10)).await;
+        saved = Some((harness.project.lock(), harness.world.summary()));
+    });
+    let (lock, healthy) = saved.expect("the first run ended");
+    on_sim(async {
+        let mut cluster = small(3);
+        cluster.lock = lock;
+        let world = Harness::new(cluster, settings).world;
+        assert_eq!(
+            world.summary()[&agent],
+            healthy[&agent],
+            "a restarted agent would have to run its checks"
+        );
+
+        world.crash(&agent, &component("runtime"));
+        assert_ne!(world.summary()[&agent], healthy[&agent]);
+        tokio::time::sleep(std::time::Duration::from_mins(10)).await;
+        assert_eq!(world.summary(), healthy);
+    });
+}
+
+#[test]
 fn slow_component_fails_only_after_the_ready_timeout() {
     on_sim(async {
         let slow = ComponentBehavior { check: Range::exactly(170_000), ..ComponentBehavior::default() };

@@ -39,8 +39,10 @@ fn nodes_not_yet_reached_by_a_rollout_are_reported_with_their_old_version() {
     let converged = PlanFixture::converged(&small(2));
     let store: ComponentName = "store".parse().expect("a valid name");
     let deployed_counts = |fixture: &PlanFixture| {
-        let forecast = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("manifests render");
-        let versions = deployed::compare(&fixture.desired, &fixture.observed, &forecast);
+        let (desired, observed, now) = (&fixture.desired, &fixture.observed, fixture.now);
+        let (preview, versions) =
+            deployed::forecast_and_compare(desired, observed, now).expect("manifests render");
+        assert_eq!(preview, forecast(desired, observed, now).expect("manifests render"));
         let version = versions.of_component(&store);
         (version.up_to_date, version.differing.values().map(BTreeSet::len).sum::<usize>())
     };

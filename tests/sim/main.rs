@@ -14,6 +14,7 @@ mod docs;
 mod drain;
 mod engine;
 mod forecasts;
+mod hooks;
 mod hosts;
 mod images;
 mod infrastructure;

@@ -130,7 +130,7 @@ fn data_format_version_is_found_in_the_packages_of_another_component() {
     let mut cluster = small(1);
     let (architecture, sha256) = ("amd64".to_owned(), Digest::of(b"x"));
     let (component_name, version) = ("engine".to_owned(), "20.10.24+dfsg1-1".to_owned());
-    let package = LockedPackage { name: component_name, version, architecture, sha256, size: 1 };
+    let package = LockedPackage { name: component_name, version, architecture, sha256, size: 1, path: None };
     cluster.lock.pins.components.get_mut("engine").expect("pinned").packages.push(package);
     assert_eq!(engine_version(&cluster.desired(), &cluster.lock.pins, &name("pool")), "20.10.24+dfsg1-1");
 }

@@ -253,6 +253,7 @@ fn a_backup_of_another_cluster_or_a_newer_engine_is_refused() {
         architecture: "amd64".to_owned(),
         sha256: Digest::of(b"x"),
         size: 1,
+        path: None,
     };
     lock.pins.components.get_mut("store").expect("pinned").packages.push(engine);
     let (own, other): (_, ClusterId) =

@@ -215,7 +215,7 @@ fn with_store_version(version: &str) -> Cluster {
     let (version, sha256) = (version.to_owned(), Digest::of(version.as_bytes()));
     let bundle = |name: &str| Some(blob(&format!("{name} {version}")));
     let (store, panel) = (bundle("store"), bundle("panel"));
-    let packages = vec![LockedPackage { name, version, architecture, sha256, size: 1 }];
+    let packages = vec![LockedPackage { name, version, architecture, sha256, size: 1, path: None }];
     let store = LockedComponent { packages, bundle: store, ..LockedComponent::default() };
     let panel = LockedComponent { bundle: panel, ..LockedComponent::default() };
     cluster.lock.pins.components.extend([(component("store"), store), (component("panel"), panel)]);

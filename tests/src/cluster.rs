@@ -44,6 +44,7 @@ impl Cluster {
         }
         let sim = Site {
             provider: "sim".to_owned(),
+            os: None,
             image: None,
             node_ranges: Vec::new(),
             bastion: None,
@@ -73,6 +74,8 @@ impl Cluster {
             role,
             site: site(),
             count,
+            os: None,
+            image: None,
             size: Size { cpus: 2, memory_mib: 2048, disk_gib: 20 },
             disks: Vec::new(),
             zones: Vec::new(),
@@ -81,6 +84,9 @@ impl Cluster {
             taints: Vec::new(),
             schedulable: None,
             settings: BTreeMap::new(),
+            host: castrum_config::host::HostConfig::default(),
+            cloud_init: [].into(),
+            hooks: None,
             machines: Vec::new(),
         };
         self.blueprint.groups.insert(name.parse().expect("a valid name"), group);

@@ -16,6 +16,8 @@ use castrum_model::boot::{BOOT_FILE, BootConfig, TOKEN_FILE};
 use castrum_model::names::{ClusterId, NodeName, Role};
 use ring::rand::SystemRandom;
 
+use crate::process::status_field;
+
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
 /// How long the node agent may take to accept connections.
@@ -47,11 +49,7 @@ pub fn agent(binary: &Path) -> Outcome<IdleUsage> {
         std::thread::sleep(Duration::from_millis(20));
     }
     std::thread::sleep(Duration::from_secs(2));
-    let status = fs::read_to_string(format!("/proc/{}/status", agent.0.id()))?;
-    let field = |name: &str| -> Outcome<f64> {
-        let line = status.lines().find_map(|line| line.strip_prefix(name)).ok_or("no such field")?;
-        Ok(line.split_whitespace().next().unwrap_or_default().parse()?)
-    };
+    let field = |name| status_field(agent.0.id(), name);
     #[expect(clippy::cast_precision_loss, reason = "a few million bytes")]
     let file = fs::metadata(binary)?.len() as f64 / f64::from(1 << 20);
     Ok(IdleUsage { file, resident: field("VmRSS:")? / 1024.0, threads: field("Threads:")? })

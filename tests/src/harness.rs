@@ -324,6 +324,7 @@ fn node_user_data(desired: &Desired, masters: &[Peer], node: &NodeName, joins: b
         token: &token,
         disks: Vec::new(),
         boot_config: boot.as_ref(),
+        extra: None,
     }))
 }
 

@@ -11,6 +11,8 @@ use castrum_engine::software::chart::Chart;
 use castrum_engine::software::helm;
 use castrum_planner::lock::Lock;
 
+use crate::process::children_cpu;
+
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
 const BLUEPRINT: &str = "\
@@ -27,8 +29,6 @@ const APP_VALUES: &str =
     "{image: 'castrum.internal/system:1', port: 8080, command: [busybox, httpd, -f, -p, '8080']}";
 const REPEATS: usize = 5;
 const RELEASES: usize = 20;
-/// The unit of the times in `/proc/PID/stat` on x86-64 (`USER_HZ`, see `man 7 time`).
-const TICKS_PER_SECOND: f64 = 100.0;
 
 /// The cost of one `apply`, in seconds.
 #[derive(Debug, Clone, Copy)]
@@ -109,7 +109,7 @@ fn measure_software(castrum: &Path, dir: &Path) -> Outcome<SoftwareCost> {
     Ok(SoftwareCost { empty_plan, full_plan: plan()?, apply: median(apply), helm: median(plain) })
 }
 
-fn median(mut times: Vec<f64>) -> f64 {
+pub(crate) fn median(mut times: Vec<f64>) -> f64 {
     times.sort_by(f64::total_cmp);
     times[times.len() / 2]
 }
@@ -130,7 +130,7 @@ fn create(castrum: &Path, dir: &Path) -> Outcome<CreationCost> {
 }
 
 /// Runs a program in `dir`, and returns its wall time in seconds.
-fn run(program: &Path, dir: &Path, args: &[&str]) -> Outcome<f64> {
+pub(crate) fn run(program: &Path, dir: &Path, args: &[&str]) -> Outcome<f64> {
     let (started, mut command) = (Instant::now(), Command::new(std::path::absolute(program)?));
     command.args(args).current_dir(dir).env("XDG_CONFIG_HOME", dir.join("config"));
     let output = command.stdin(Stdio::null()).output()?;
@@ -138,14 +138,6 @@ fn run(program: &Path, dir: &Path, args: &[&str]) -> Outcome<f64> {
         return Err(format!("`{}` failed:\n{}", args[0], String::from_utf8_lossy(&output.stderr)).into());
     }
     Ok(started.elapsed().as_secs_f64())
-}
-
-/// The CPU time of the children that this process has waited for: `cutime` and `cstime` in `man 5 proc`.
-fn children_cpu() -> Outcome<f64> {
-    let stat = fs::read_to_string("/proc/self/stat")?;
-    let (_, after_name) = stat.rsplit_once(')').ok_or("`/proc/self/stat` has no process name")?;
-    let ticks = after_name.split_whitespace().skip(13).take(2).map(str::parse::<f64>);
-    Ok(ticks.sum::<Result<f64, _>>()? / TICKS_PER_SECOND)
 }
 
 /// The cgroup v2 mount point, on unified and on hybrid hosts.

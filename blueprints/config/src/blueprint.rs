@@ -5,14 +5,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use castrum_model::hooks::Hooks;
 use castrum_model::names::{ClusterName, Digest, GroupName, ReleaseName, Role, SiteName};
 use castrum_model::network::Port;
 use castrum_model::preflight::PreflightCategory;
-use castrum_model::resource::{Disk, ExistingMachine, ImageSource, ListedHost, Size};
+use castrum_model::resource::{Disk, ExistingMachine, ImageSource, ImageSpec, ListedHost, Size};
 use castrum_model::settings::Settings;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::host::HostConfig;
 use crate::settings::CommonSettings;
 use crate::software::{BundleConfig, Release};
 
@@ -59,10 +61,22 @@ impl Blueprint {
         zones
     }
 
+    /// The image that a group's machines boot from. The group's `image` or `os` overrides both fields of its site.
+    pub fn image_of(&self, group: &Group) -> ImageSpec {
+        match self.sites.get(&group.site) {
+            Some(site) if group.os.is_none() && group.image.is_none() => site.default_image(),
+            _ => image_spec(group.os.as_deref(), group.image.as_ref()),
+        }
+    }
+
     /// The groups of a site that have at least one node.
     pub fn populated_groups<'a>(&'a self, site: &'a SiteName) -> impl Iterator<Item = &'a Group> {
         self.groups.values().filter(move |group| group.site == *site && group.count > 0)
     }
+}
+
+fn image_spec(os: Option<&str>, source: Option<&ImageSource>) -> ImageSpec {
+    ImageSpec { release: os.unwrap_or(castrum_model::os::RELEASE).to_owned(), source: source.cloned() }
 }
 
 /// A location, such as a cloud region, in which one provider creates nodes.
@@ -70,6 +84,9 @@ impl Blueprint {
 pub struct Site {
     /// The provider's name: `local`, `ssh`, `sim`, or that of an executable `castrum-provider-NAME`.
     pub provider: String,
+    /// The OS release of the groups that choose no image, as written.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub os: Option<String>,
     /// The image that machines boot from, instead of the provider's own. A path is as written, until the engine makes it
     /// absolute.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -85,6 +102,11 @@ pub struct Site {
 }
 
 impl Site {
+    /// The image of the groups that choose none.
+    pub fn default_image(&self) -> ImageSpec {
+        image_spec(self.os.as_deref(), self.image.as_ref())
+    }
+
     pub fn common_settings(&self) -> CommonSettings {
         CommonSettings::read(&self.settings)
     }
@@ -96,6 +118,12 @@ pub struct Group {
     pub role: Role,
     pub site: SiteName,
     pub count: u32,
+    /// The group's own OS release. [`Blueprint::image_of`] applies the defaults.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub os: Option<String>,
+    /// The group's own image file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image: Option<ImageSource>,
     pub size: Size,
     pub disks: Vec<Disk>,
     /// The zones for round-robin placement. If empty, all zones of a site with subnets, else none.
@@ -112,6 +140,14 @@ pub struct Group {
     /// Provider-specific settings for the group's machines.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: Settings,
+    /// The host settings of the group, merged with those of its site.
+    #[serde(default, skip_serializing_if = "HostConfig::is_empty")]
+    pub host: HostConfig,
+    /// Additional cloud-init configuration for the group's machines.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub cloud_init: Settings,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hooks: Option<Hooks>,
     /// The hosts, all of one kind, for providers that do not create machines. If set, `count` is their number.
     pub machines: Vec<ListedHost>,
 }
@@ -152,6 +188,8 @@ pub struct StackConfig {
     pub version: Option<String>,
     /// The name or URL of the conda channel.
     pub channel: Option<String>,
+    /// The URL of a mirror's `debian` archive.
+    pub debian_mirror: Option<String>,
     /// Archives that replace the stack's sources, by component.
     pub sources: BTreeMap<String, SourceOverride>,
     /// The distribution release to take packages from. Defaults to the one that the stack names for a component.

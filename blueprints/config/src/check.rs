@@ -3,9 +3,13 @@
 //! All checks run, even after an error. A check that depends on a missing or invalid value is skipped,
 //! because that value has already been reported. Only a document without errors becomes a blueprint.
 
+mod cloud_init;
 mod groups;
+mod host;
+mod images;
 mod machines;
 mod software;
+mod ssh;
 mod unsupported;
 
 use std::collections::BTreeMap;
@@ -53,12 +57,15 @@ pub fn check(document: &Document) -> Result<ValidatedBlueprint, Findings> {
         validator.state();
         validator.software();
         for site in &raw.sites {
-            validator.image(site);
+            validator.host_settings("sites", &site.name, &site.host);
             validator.unsupported_bastion(site);
         }
         for group in &raw.groups {
             validator.group(group);
+            validator.host_settings("groups", &group.name, &group.host);
         }
+        validator.images();
+        validator.ssh_defaults();
         validator.check_unique_machines();
     }
     let findings = std::mem::take(&mut validator.diagnostics).into_findings(document.file());
@@ -132,29 +139,6 @@ impl<'a> Validator<'a> {
         for site in unused.into_keys() {
             let message = format!("no group uses site {}", quote(site));
             self.warn(steps!["sites", site], &message, "remove the site, or name it in a group's `site`");
-        }
-    }
-
-    /// Checks that a site's image, if it has one, has either a `url` or a `path`, but not both.
-    fn image(&mut self, site: &RawSite) {
-        let name = site.name.as_str();
-        let has = |key: &'static str| self.document.contains(steps!["sites", name, "image", key]);
-        match (has("url"), has("path"), has("sha256")) {
-            (true, true, _) => {
-                let message = "an image cannot have both a `url` and a `path`";
-                self.key_error(
-                    Code::Conflict,
-                    steps!["sites", name, "image", "path"],
-                    message,
-                    "remove one of them",
-                );
-            }
-            (false, false, true) => {
-                let message = format!("`sites.{name}.image` needs a `url` or a `path`");
-                let hint = "add the location of the file that has this `sha256`";
-                self.error(Code::MissingKey, steps!["sites", name, "image"], &message, hint);
-            }
-            _ => {}
         }
     }
 
@@ -314,7 +298,10 @@ impl<'a> Validator<'a> {
             let (provider, image) = (site.provider.clone()?, site.image.clone());
             let (node_ranges, settings) = (site.node_ranges.clone(), site.settings.clone());
             let bastion = site.bastion.clone();
-            Some((site.name.parse().ok()?, Site { provider, image, node_ranges, bastion, settings }))
+            Some((
+                site.name.parse().ok()?,
+                Site { provider, os: site.os.clone(), image, node_ranges, bastion, settings },
+            ))
         });
         let groups =
             raw.groups.iter().map(|group| Some((group.name.parse().ok()?, self.build_group(group)?)));

@@ -2,8 +2,9 @@
 //!
 //! Read in this order: [`tree`] (YAML to nodes), [`fields`] (the field table), [`validate`] (checks the tree against the
 //! table), [`raw`] (converts the tree to types). Rules that involve several values are in [`check`](crate::check).
-//! [`schema`], [`explain`] and [`fmt`] are driven by the same table.
+//! [`schema`], [`explain`] and [`fmt`] are driven by the same table. [`compose()`] adds overlays and variables.
 
+mod compose;
 pub mod explain;
 mod fields;
 mod finding;
@@ -19,14 +20,19 @@ mod source;
 mod tree;
 mod types;
 mod validate;
+mod variables;
+
+use std::collections::BTreeMap;
 
 use serde_json::Value;
 
+pub use compose::compose;
 pub use fields::API_VERSION;
 pub use finding::{Code, Finding, Findings};
 pub(crate) use finding::{DiagnosticCollector, SpanDiagnostic};
 pub(crate) use formats::is_download_url;
 pub use formats::{parse_chart, seconds};
+pub use variables::{ENV_PREFIX, Variable, VariableInputs};
 
 use castrum_model::diagnostic::is_unprintable;
 use path::{Step, show};
@@ -48,6 +54,8 @@ pub struct Document {
     pub(crate) diagnostics: DiagnosticCollector,
     /// Whether the tree represents the whole text, without YAML errors.
     intact: bool,
+    /// The declared variables by name. Only [`compose()`] sets them.
+    pub variables: BTreeMap<String, Variable>,
 }
 
 /// A problem that a later stage found in a blueprint value, such as an unknown stack setting.
@@ -67,16 +75,25 @@ pub fn read(file: &str, bytes: &[u8]) -> Document {
     let mut diagnostics = DiagnosticCollector::default();
     let source = decode_source(file, bytes, &mut diagnostics);
     let root = source.as_ref().and_then(|source| tree::build(source, &mut diagnostics));
-    let source = source.unwrap_or_else(|| Source::new(file, ""));
-    let intact = root.is_some() && diagnostics.is_empty();
-    if let Some(root) = &root {
-        validate::walk(&source, root, &Shape::Record(&fields::BLUEPRINT), &mut diagnostics);
-    }
-    let raw = raw::read(root.as_ref());
-    Document { source, root, raw, diagnostics, intact }
+    Document::from_tree(source.unwrap_or_else(|| Source::new(file, "")), root, diagnostics)
 }
 
 impl Document {
+    /// Validates `root` against the field table. `diagnostics` has the errors from building the tree.
+    fn from_tree(source: Source, root: Option<Node>, mut diagnostics: DiagnosticCollector) -> Self {
+        let intact = root.is_some() && diagnostics.is_empty();
+        if let Some(root) = &root {
+            validate::walk(&source, root, &Shape::Record(&fields::BLUEPRINT), &mut diagnostics);
+        }
+        let raw = raw::read(root.as_ref());
+        Self { source, root, raw, diagnostics, intact, variables: BTreeMap::new() }
+    }
+
+    /// Whether the blueprint extends another file.
+    pub fn is_overlay(&self) -> bool {
+        self.contains(&[Step::Key(compose::EXTENDS)])
+    }
+
     pub fn file(&self) -> &str {
         &self.source.file
     }
@@ -114,6 +131,15 @@ impl Document {
     pub(crate) fn contains(&self, steps: &[Step<'_>]) -> bool {
         let Some(root) = &self.root else { return false };
         steps.iter().try_fold(root, |node, step| Some(node.child(*step)?.0)).is_some()
+    }
+
+    /// The names of the entries of the top-level map `section` that have any of `keys`. Unlike [`Self::contains`] for each
+    /// entry, this reads the map only once.
+    pub(crate) fn entries_with(&self, section: &str, keys: &[&str]) -> std::collections::BTreeSet<&str> {
+        let entries =
+            self.root.iter().filter_map(|root| root.entry(section)).flat_map(|map| map.value.entries());
+        let matching = entries.filter(|entry| keys.iter().any(|key| entry.value.entry(key).is_some()));
+        matching.map(|entry| &*entry.key).collect()
     }
 
     /// Returns the span of the value at `steps`, or the closest enclosing span.

@@ -5,6 +5,7 @@
 pub mod blueprint;
 pub mod check;
 pub mod document;
+pub mod host;
 pub mod overlaps;
 pub mod render;
 pub mod scheduling;

@@ -2,8 +2,9 @@
 //!
 //! `variables.rs` defines the template variables, and `helpers.rs` the helpers.
 //!
-//! A component whose templates read no field of `node` except `role` is rendered once per role. A template gets the
-//! large variables only if it reads them. Both keep rendering linear in the number of nodes.
+//! A template file that reads no field of `node` except `role` is rendered once per role, and so is a component that
+//! has only such templates. A template gets the large variables only if it reads them. Both keep rendering linear in
+//! the number of nodes.
 
 mod credentials;
 mod helpers;
@@ -31,6 +32,9 @@ use serde_json::{Value, json};
 
 use crate::blueprint::Blueprint;
 use crate::stack::{CheckTemplate, Component, ServicePort, SharedSecret, Stack, Variables};
+
+/// An address that is reserved for documentation (RFC 5737).
+const SAMPLE_ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
 
 /// An error while rendering a component.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -62,13 +66,12 @@ pub struct NodeContext<'a> {
     pub disks: &'a [Disk],
 }
 
-/// The template variables for the cluster. The list of all nodes is built lazily, because most components
+/// The template variables for the cluster. The list of all nodes is built on demand, because most templates
 /// need only the masters.
 #[derive(Debug)]
 pub struct ClusterContext<'a> {
     masters: Vec<Value>,
     all: &'a [NodeContext<'a>],
-    nodes: OnceCell<Vec<Value>>,
     member_lists: Option<&'a MemberLists>,
 }
 
@@ -77,16 +80,12 @@ impl<'a> ClusterContext<'a> {
     pub fn new(nodes: &'a [NodeContext<'a>]) -> Self {
         let masters = nodes.iter().filter(|node| node.role == Role::Master);
         let masters = masters.map(NodeContext::value).collect();
-        Self { masters, all: nodes, nodes: OnceCell::new(), member_lists: None }
+        Self { masters, all: nodes, member_lists: None }
     }
 
     #[must_use]
     pub fn with_member_lists(self, member_lists: &'a MemberLists) -> Self {
         Self { member_lists: Some(member_lists), ..self }
-    }
-
-    fn nodes(&self) -> &[Value] {
-        self.nodes.get_or_init(|| self.all.iter().map(NodeContext::value).collect())
     }
 
     /// Returns the members of `name` (all masters if no list is recorded), and whether `node` joins an
@@ -155,6 +154,8 @@ pub struct Renderer {
     templates: Handlebars<'static>,
     components: BTreeMap<ComponentName, PreparedComponent>,
     secrets: BTreeMap<String, SharedSecret>,
+    /// The variable `node.host`, by group.
+    hosts: BTreeMap<String, Value>,
 }
 
 #[derive(Debug, Clone)]
@@ -169,7 +170,10 @@ struct PreparedComponent {
     provided_secrets: BTreeMap<String, ProvidedSecret>,
     read: Variables,
     is_per_node: bool,
-    needs_nodes: bool,
+    /// The template files that render the same on all nodes of a role.
+    shared_templates: Vec<String>,
+    /// The template files and inline templates that read the variable `nodes`.
+    node_list_templates: Vec<String>,
 }
 
 impl Renderer {
@@ -194,7 +198,14 @@ impl Renderer {
             let provided_secrets = references.map(|(name, reference)| {
                 (name, ProvidedSecret { fingerprint: inputs.secrets.get(&reference).cloned(), reference })
             });
+            let is_shared =
+                |path: &&String| !Variables::in_text(&stack.template_text(path)).differ_within_role();
+            let reads_nodes = |text: &str| Variables::in_text(text).contains("nodes");
+            let files = component.template_paths().filter(|path| reads_nodes(&stack.template_text(path)));
+            let inline = component.inline_templates().into_iter().filter(|text| reads_nodes(text));
             let mut prepared = PreparedComponent {
+                node_list_templates: files.cloned().chain(inline).collect(),
+                shared_templates: component.template_paths().filter(is_shared).cloned().collect(),
                 provided_secrets: provided_secrets.collect(),
                 component: component.clone(),
                 inputs: inputs.components[name].clone(),
@@ -202,7 +213,6 @@ impl Renderer {
                 file: stack.component_files.get(name).map_or("stack.yaml", String::as_str).to_owned(),
                 constants: variables::constants(name, &read, stack, &blueprint.stack, inputs),
                 is_per_node: read.differ_within_role(),
-                needs_nodes: read.contains("nodes"),
                 read,
             };
             for check in &mut prepared.component.checks {
@@ -210,7 +220,8 @@ impl Renderer {
             }
             (name.clone(), prepared)
         });
-        Ok(Self { components: components.collect(), templates, secrets: stack.secrets.clone() })
+        let hosts = crate::host::variables(&blueprint.groups);
+        Ok(Self { components: components.collect(), templates, hosts, secrets: stack.secrets.clone() })
     }
 
     /// The components that must be healthy before `name` is started.
@@ -270,7 +281,7 @@ impl Renderer {
 
     /// Whether the templates of `name` use the list of all nodes.
     pub fn needs_nodes(&self, name: &ComponentName) -> bool {
-        self.components[name].needs_nodes
+        !self.components[name].node_list_templates.is_empty()
     }
 
     /// Whether the component `name` has a systemd unit, and therefore a log.
@@ -296,11 +307,23 @@ impl Renderer {
         &'a self,
         name: &'a ComponentName,
         node: &NodeContext<'_>,
-        cluster: &ClusterContext<'_>,
+        cluster: &ClusterContext<'a>,
     ) -> TemplateExpander<'a> {
         let prepared = &self.components[name];
-        let context = Context::from(variables::for_node(name, prepared, node, cluster));
-        TemplateExpander { templates: &self.templates, component: name, file: &prepared.file, context }
+        let mut variables = variables::for_node(name, prepared, node, cluster);
+        if let Some(host) = self.hosts.get(node.group).filter(|_| prepared.read.contains("node.host")) {
+            variables["node"]["host"] = host.clone();
+        }
+        let context = Context::from(variables);
+        TemplateExpander {
+            templates: &self.templates,
+            component: name,
+            file: &prepared.file,
+            context,
+            nodes: cluster.all,
+            node_list_templates: &prepared.node_list_templates,
+            shared: None,
+        }
     }
 
     /// The name and description of each check of `name` that must pass before a master is changed.
@@ -325,7 +348,7 @@ impl Renderer {
         for (name, group) in &blueprint.groups {
             samples.extend((1..=group.count.min(7)).map(|number| (NodeName::of(name, number), name, group)));
         }
-        let address = IpAddr::from([192, 0, 2, 1]);
+        let address = SAMPLE_ADDRESS;
         let nodes = samples.iter().map(|(name, group_name, group)| NodeContext {
             name,
             role: group.role,
@@ -364,7 +387,13 @@ impl Renderer {
 
     /// Starts a rendering session for one cluster state. The session caches results that nodes share.
     pub fn session<'a>(&'a self, cluster: &'a ClusterContext<'a>) -> Session<'a> {
-        Session { renderer: self, cluster, shared: BTreeMap::new() }
+        Session {
+            renderer: self,
+            cluster,
+            shared: BTreeMap::new(),
+            shared_files: BTreeMap::new(),
+            samples: BTreeMap::new(),
+        }
     }
 }
 
@@ -374,7 +403,13 @@ pub struct Session<'a> {
     renderer: &'a Renderer,
     cluster: &'a ClusterContext<'a>,
     shared: BTreeMap<(ComponentName, Role, MembershipRole), Rendered>,
+    shared_files: BTreeMap<(ComponentName, Role), SharedFiles>,
+    /// The results of [`Self::render_sample`], by group.
+    samples: BTreeMap<(ComponentName, String, MembershipRole), Rendered>,
 }
+
+/// The output of each of a component's `shared_templates`, from the first node of a role that rendered it.
+type SharedFiles = BTreeMap<String, OnceCell<String>>;
 
 impl Session<'_> {
     pub fn render(
@@ -395,15 +430,37 @@ impl Session<'_> {
         Ok(rendered)
     }
 
-    fn render_one(
-        &self,
+    /// Renders a component for a sample node of the group of `node`. All nodes of the group share the result, so it
+    /// is only good for a preview.
+    pub fn render_sample(
+        &mut self,
         name: &ComponentName,
         node: &NodeContext<'_>,
         membership_role: MembershipRole,
     ) -> Result<Rendered, RenderError> {
-        let PreparedComponent { component, inputs, wave, provided_secrets, .. } =
+        let key = (name.clone(), node.group.to_owned(), membership_role.clone());
+        if let Some(rendered) = self.samples.get(&key) {
+            return Ok(rendered.clone());
+        }
+        let sample_name: NodeName = "sample-1".parse().expect("a valid name");
+        let sample = NodeContext { name: &sample_name, address: SAMPLE_ADDRESS, zone: None, ..node.clone() };
+        let rendered = self.render(name, &sample, membership_role)?;
+        self.samples.insert(key, rendered.clone());
+        Ok(rendered)
+    }
+
+    fn render_one(
+        &mut self,
+        name: &ComponentName,
+        node: &NodeContext<'_>,
+        membership_role: MembershipRole,
+    ) -> Result<Rendered, RenderError> {
+        let PreparedComponent { component, inputs, wave, provided_secrets, shared_templates, .. } =
             &self.renderer.components[name];
-        let expander = self.renderer.expander(name, node, self.cluster);
+        let unrendered = || shared_templates.iter().map(|path| (path.clone(), OnceCell::new())).collect();
+        let shared = &*self.shared_files.entry((name.clone(), node.role)).or_insert_with(unrendered);
+        let expander =
+            TemplateExpander { shared: Some(shared), ..self.renderer.expander(name, node, self.cluster) };
         let is_on_node = |required: &&ComponentName| self.renderer.roles(required).contains(&node.role);
         Ok(Rendered::new(ComponentManifest {
             name: name.clone(),
@@ -440,7 +497,12 @@ struct TemplateExpander<'a> {
     templates: &'a Handlebars<'static>,
     component: &'a ComponentName,
     file: &'a str,
+    /// All variables except `nodes`. Only the `node_list_templates` get that list, because Handlebars copies
+    /// every variable for each partial.
     context: Context,
+    nodes: &'a [NodeContext<'a>],
+    node_list_templates: &'a [String],
+    shared: Option<&'a SharedFiles>,
 }
 
 impl TemplateExpander<'_> {
@@ -453,13 +515,32 @@ impl TemplateExpander<'_> {
         RenderError::Render { component: self.component.clone(), location, message }
     }
 
+    fn expand(&self, template: &str) -> Result<String, handlebars::RenderError> {
+        let with_nodes = self.node_list_templates.iter().any(|listed| listed == template).then(|| {
+            let mut variables = self.context.data().clone();
+            variables["nodes"] = self.nodes.iter().map(NodeContext::value).collect();
+            Context::from(variables)
+        });
+        let context = with_nodes.as_ref().unwrap_or(&self.context);
+        // Copy the text, because Handlebars returns even the shortest one in a buffer of 8 KiB.
+        Ok(self.templates.render_with_context(template, context)?.as_str().to_owned())
+    }
+
     fn file(&self, template: &str) -> Result<String, RenderError> {
-        self.templates.render_with_context(template, &self.context).map_err(|error| {
+        let shared = self.shared.and_then(|files| files.get(template));
+        if let Some(text) = shared.and_then(OnceCell::get) {
+            return Ok(text.clone());
+        }
+        let text = self.expand(template).map_err(|error| {
             // The error may be in a partial that `template` includes.
             let path = error.template_name.as_deref().unwrap_or(template);
             let line = error.line_no.map_or(String::new(), |line| format!("line {line} of "));
             self.error(format!("{line}the template `{path}`"), &error)
-        })
+        })?;
+        if let Some(shared) = shared {
+            shared.get_or_init(|| text.clone());
+        }
+        Ok(text)
     }
 
     fn unit(&self, component: &Component) -> Result<Option<String>, RenderError> {
@@ -495,8 +576,7 @@ impl TemplateExpander<'_> {
         if !text.contains("{{") {
             return Ok(text.to_owned());
         }
-        let rendered = self.templates.render_with_context(text, &self.context);
-        rendered.map_err(|error| self.error(format!("`{location}` in `{}`", self.file), &error))
+        self.expand(text).map_err(|error| self.error(format!("`{location}` in `{}`", self.file), &error))
     }
 
     fn value(&self, location: &str, value: &Value) -> Result<Value, RenderError> {
@@ -661,8 +741,15 @@ mod tests {
             templates.register_template_string("listing", listing).unwrap();
             let component = "mirror".parse().unwrap();
             let context = Context::null();
-            let expander =
-                TemplateExpander { templates: &templates, component: &component, file: "", context };
+            let expander = TemplateExpander {
+                templates: &templates,
+                component: &component,
+                file: "",
+                context,
+                nodes: &[],
+                node_list_templates: &[],
+                shared: None,
+            };
             expander.live_files(&[("*".to_owned(), "listing".to_owned())].into())
         };
         assert_eq!(live_files("a/b: |\n  text\n"), Ok([("a/b".to_owned(), "text\n".to_owned())].into()));
@@ -761,6 +848,27 @@ mod tests {
         assert!(Arc::ptr_eq(&first, &second));
         let [_, second] = with_partial("b\n{{@root.node.name}}\n");
         assert_eq!(second.live_config["file"], "a:\n  b\n  agents-2\nz\n");
+    }
+
+    #[test]
+    fn shared_file_is_rendered_beside_a_per_node_file_and_neither_keeps_spare_capacity() {
+        let templates = [("shared", "{{node.role}}"), ("own", "{{> name}}"), ("name", "{{node.name}}")];
+        let [first, second] = render_web(&small_stack("config: {a: shared, b: own}", &templates));
+        for (web, name) in [(first, "agents-1"), (second, "agents-2")] {
+            assert_eq!([web.config["a"].as_str(), web.config["b"].as_str()], ["agent", name]);
+            assert!(web.config.values().all(|text| text.capacity() < 100));
+        }
+    }
+
+    #[test]
+    fn node_list_is_available_in_files_partials_and_inline_templates() {
+        let list = "{{#each nodes}}{{name}};{{/each}}";
+        let check = format!("{{name: a, description: A., assert: {{tcp: \"{list}\"}}}}");
+        let fields = format!("liveConfig: {{a: list, b: outer}}\nchecks: [{check}]");
+        let [web, _] = render_web(&small_stack(&fields, &[("list", list), ("outer", "{{> list}}")]));
+        let expected = "agents-1;agents-2;";
+        assert_eq!([web.live_config["a"].as_str(), web.live_config["b"].as_str()], [expected; 2]);
+        assert_eq!(web.checks[0].assert, Assertion::Tcp(expected.to_owned()));
     }
 
     #[test]

@@ -10,6 +10,7 @@ mod changes;
 mod commands;
 mod credentials;
 mod custom_checks;
+mod host;
 mod members;
 mod optional;
 mod setting;

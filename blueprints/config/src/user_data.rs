@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use castrum_model::boot::{AGENT_UNIT_FILE, BOOT_FILE, BootConfig, LOGIN_USER, TOKEN_FILE};
 use castrum_model::names::{NodeName, ResourceKind, ResourcePath};
 use castrum_model::resource::{MachineSpec, ObservedResource};
+use castrum_model::settings::Settings;
 use castrum_model::trust::{HOST_KEY_PROOF_SCRIPT, JoinToken};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -31,6 +32,24 @@ const HOST_KEYS_SCRIPT_FILE: &str = "/var/lib/castrum/host-keys.py";
 const FETCH_AGENT_FILE: &str = "/var/lib/castrum/fetch-agent.py";
 const DISKS_SCRIPT_FILE: &str = "/var/lib/castrum/disks.py";
 const DISKS_FILE: &str = "/var/lib/castrum/disks.json";
+
+/// The keys that a group's `cloudInit` cannot set: those that Castrum sets, and those that would undo them.
+pub(crate) const RESERVED_KEYS: [&str; 10] = [
+    "hostname",
+    "preserve_hostname",
+    "manage_etc_hosts",
+    "locale",
+    "ssh_genkeytypes",
+    "ssh_pwauth",
+    "fqdn",
+    "ssh_keys",
+    "merge_how",
+    "merge_type",
+];
+/// The lists of Castrum that a group's `cloudInit` extends.
+pub(crate) const APPENDED_KEYS: [&str; 3] = ["users", "write_files", "runcmd"];
+/// The size limit of a group's `cloudInit`, in bytes of JSON.
+pub(crate) const EXTRA_LIMIT: usize = 2048;
 
 /// A volume, and where the machine mounts it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,6 +87,8 @@ pub struct UserDataInputs<'a> {
     /// The configuration for a machine that fetches the node agent itself. `None` if the CLI installs it over
     /// SSH.
     pub boot_config: Option<&'a BootConfig>,
+    /// The validated `cloudInit` of the node's group.
+    pub extra: Option<&'a Settings>,
 }
 
 pub fn user_data(input: &UserDataInputs<'_>) -> String {
@@ -95,7 +116,7 @@ pub fn user_data(input: &UserDataInputs<'_>) -> String {
         files.push(file(FETCH_AGENT_FILE, "0600", FETCH_AGENT));
         commands.push(json!(["python3", FETCH_AGENT_FILE, BOOT_FILE]));
     }
-    let document = json!({
+    let mut document = json!({
         "hostname": input.node,
         "preserve_hostname": false,
         "manage_etc_hosts": "localhost",
@@ -114,6 +135,12 @@ pub fn user_data(input: &UserDataInputs<'_>) -> String {
         "write_files": files,
         "runcmd": commands,
     });
+    for (key, value) in input.extra.into_iter().flatten() {
+        match (document[key].as_array_mut(), value.as_array()) {
+            (Some(own), Some(added)) => own.extend_from_slice(added),
+            _ => document[key] = value.clone(),
+        }
+    }
     format!("#cloud-config\n{document}\n")
 }
 
@@ -164,6 +191,7 @@ mod tests {
             token: &token,
             disks: disks.collect(),
             boot_config: Some(&boot),
+            extra: None,
         });
         let yaml: serde_json::Value = serde_saphyr::from_str(&text).expect("user-data is YAML");
         assert_eq!(yaml["hostname"], "agents-1");
@@ -171,6 +199,32 @@ mod tests {
         assert_eq!(yaml["write_files"].as_array().map(Vec::len), Some(10));
         assert!(text.contains(&format!("{GROW_SCRIPT_FILE} /run/grow-disks / /srv/disk-1 /srv/disk-2 ")));
         assert!(text.len() < USER_DATA_LIMIT, "{} bytes", text.len());
+    }
+
+    #[test]
+    fn extra_lists_are_appended_and_every_own_key_is_protected() {
+        let token = JoinToken::parse(&"ab".repeat(32)).expect("a token");
+        let node = "masters-1".parse().expect("a name");
+        let render = |extra: Option<&Settings>| -> serde_json::Value {
+            let (authorized_keys, disks) = (Vec::new(), Vec::new());
+            let inputs = UserDataInputs {
+                node: &node,
+                authorized_keys,
+                token: &token,
+                disks,
+                boot_config: None,
+                extra,
+            };
+            serde_saphyr::from_str(&user_data(&inputs)).expect("user-data is YAML")
+        };
+        let mut expected = render(None);
+        for key in expected.as_object().expect("a map").keys() {
+            assert!(RESERVED_KEYS.iter().chain(&APPENDED_KEYS).any(|known| known == key), "{key}");
+        }
+        expected["runcmd"].as_array_mut().expect("a list").push(json!("date"));
+        expected["timezone"] = json!("UTC");
+        let extra = [("runcmd".to_owned(), json!(["date"])), ("timezone".to_owned(), json!("UTC"))].into();
+        assert_eq!(render(Some(&extra)), expected);
     }
 
     #[test]
@@ -183,6 +237,7 @@ mod tests {
             token: &token,
             disks: Vec::new(),
             boot_config: None,
+            extra: None,
         });
         assert!(
             !text.contains(DISKS_FILE) && !text.contains(BOOT_FILE) && !text.contains("BEGIN CERTIFICATE")

@@ -154,13 +154,6 @@ impl PublicKeys {
         next.nodes.retain(|node, _| !nodes.contains(node));
         next
     }
-
-    #[must_use]
-    pub fn with_certificate(&self, node: &NodeName, record: NodeCertificate) -> Self {
-        let mut next = self.clone();
-        next.nodes.insert(node.clone(), record);
-        next
-    }
 }
 
 impl NodeCertificate {

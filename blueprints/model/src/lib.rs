@@ -7,6 +7,7 @@ pub mod boot;
 pub mod boot_log;
 pub mod call;
 pub mod diagnostic;
+pub mod hooks;
 pub mod keys;
 pub mod manifest;
 pub mod membership;

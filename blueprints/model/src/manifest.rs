@@ -20,6 +20,7 @@ use serde_json::Value;
 
 use crate::availability::{Availability, AvailabilityScripts};
 use crate::call::Call;
+use crate::hooks::Hooks;
 use crate::keys::Credentials;
 use crate::membership::MemberChange;
 use crate::names::{ClusterId, ClusterName, ComponentName, Digest, NodeName, Role};
@@ -33,6 +34,10 @@ pub const MANIFEST_FORMAT: u32 = 1;
 
 /// The directory in which the node agent unpacks component bundles, with all versions side by side.
 pub const STORE_DIR: &str = "/opt/castrum/store";
+/// The directory of the dynamic loaders and libraries that the programs of bundles use, with one subdirectory per set.
+pub const RUNTIME_DIR: &str = "/opt/castrum/runtime";
+/// The directory of a bundle whose content the node agent links into [`RUNTIME_DIR`].
+pub const BUNDLE_RUNTIME_DIR: &str = ".runtime";
 /// The symlink to the active release, which one rename switches atomically. The layout is
 /// `ACTIVE_DIR/<component>/{store,config,secrets,unit}`.
 pub const ACTIVE_DIR: &str = "/opt/castrum/active";
@@ -89,6 +94,9 @@ pub struct Manifest {
     /// The blueprint's `access.authorizedKeys`: SSH public keys that may log in as the user `castrum`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub authorized_keys: Vec<String>,
+    /// The commands to run before and after a change of the components.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hooks: Option<Arc<Hooks>>,
     /// Membership changes that this node must perform once, by component.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub member_operations: BTreeMap<ComponentName, MemberOperation>,
@@ -144,6 +152,10 @@ pub struct Batch {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub overlapping: BTreeSet<String>,
 }
+
+// With `Eq`, an `Arc` compares its pointer before its content.
+impl Eq for Manifest {}
+impl Eq for ComponentManifest {}
 
 impl Manifest {
     pub fn component(&self, name: &ComponentName) -> Option<&ComponentManifest> {

@@ -67,16 +67,23 @@ macro_rules! text_type {
 }
 pub(crate) use text_type;
 
-/// Defines a string type whose values pass `$is_valid`, or by default match [`LABEL_PATTERN`].
+/// Defines a string type whose values pass `$is_valid`, or by default match [`LABEL_PATTERN`]. Clones share the
+/// allocation, because every status, step and wait holds names.
 macro_rules! name {
     ($(#[$doc:meta])* $type:ident, $kind:literal) => {
         name!($(#[$doc])* $type, $kind, is_label, LABEL_RULE);
     };
     ($(#[$doc:meta])* $type:ident, $kind:literal, $is_valid:path, $rule:expr) => {
         $(#[$doc])*
-        #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-        #[serde(try_from = "String", into = "String")]
-        pub struct $type(String);
+        #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
+        #[serde(try_from = "String")]
+        pub struct $type(Arc<str>);
+
+        impl Serialize for $type {
+            fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                serializer.serialize_str(&self.0)
+            }
+        }
 
         impl $type {
             pub fn as_str(&self) -> &str {
@@ -87,7 +94,7 @@ macro_rules! name {
         impl FromStr for $type {
             type Err = NameError;
             fn from_str(text: &str) -> Result<Self, NameError> {
-                if $is_valid(text) { Ok(Self(text.to_owned())) } else { Err(NameError::new($kind, text, $rule)) }
+                if $is_valid(text) { Ok(Self(text.into())) } else { Err(NameError::new($kind, text, $rule)) }
             }
         }
 
@@ -136,7 +143,7 @@ name!(
 impl NodeName {
     /// The `ordinal`-th node (from 1) of `group`.
     pub fn of(group: &GroupName, ordinal: u32) -> Self {
-        Self(format!("{group}-{ordinal}"))
+        Self(format!("{group}-{ordinal}").into())
     }
 }
 
@@ -147,7 +154,7 @@ name!(
 
 impl ClusterId {
     pub fn from_bytes(random: [u8; 6]) -> Self {
-        Self(hex(&random))
+        Self(hex(&random).into())
     }
 }
 

@@ -1,6 +1,10 @@
 //! The operating system that nodes run.
 
-/// The OS release of the images that providers build or look up for nodes.
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// The OS release of the nodes whose group and site choose none.
 pub const RELEASE: &str = "debian-12";
 
 /// The Debian suite name of [`RELEASE`].
@@ -8,3 +12,65 @@ pub const SUITE: &str = "bookworm";
 
 /// The glibc version of [`RELEASE`]. Binaries that need a newer glibc do not run on nodes.
 pub const LIBC: (u32, u32) = (2, 36);
+
+/// The values of a blueprint's `os` field.
+pub const RELEASES: [&str; 6] =
+    ["debian-11", "debian-12", "debian-13", "ubuntu-22.04", "ubuntu-24.04", "rocky-9"];
+
+/// The releases that Castrum can build an image of, each with its Debian suite.
+pub const BUILDABLE: [(&str, &str); 3] =
+    [("debian-11", "bullseye"), ("debian-12", "bookworm"), ("debian-13", "trixie")];
+
+/// The oldest systemd that runs the stacks' units. It introduced `LoadCredential=`.
+pub const MIN_SYSTEMD: u32 = 247;
+
+/// The CPU architecture that bundles and the node agent are built for.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Architecture {
+    #[default]
+    Amd64,
+}
+
+impl Architecture {
+    /// The name that Debian packages and container images use.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Amd64 => "amd64",
+        }
+    }
+
+    /// The name that `uname -m` prints.
+    pub const fn machine(self) -> &'static str {
+        match self {
+            Self::Amd64 => "x86_64",
+        }
+    }
+
+    /// Whether a file that starts with `header` is an ELF file for another architecture.
+    pub fn is_foreign_elf(self, header: &[u8]) -> bool {
+        // `e_machine`, from the System V ABI.
+        let machine: u16 = match self {
+            Self::Amd64 => 62,
+        };
+        header.starts_with(b"\x7fELF") && header.get(18..20) != Some(&machine.to_le_bytes()[..])
+    }
+}
+
+impl fmt::Display for Architecture {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} ({})", self.as_str(), self.machine())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn elf_header_names_the_architecture() {
+        let header = |machine: u8| [&b"\x7fELF"[..], &[0; 14], &[machine, 0]].concat();
+        assert!(!Architecture::Amd64.is_foreign_elf(&header(62)));
+        assert!(Architecture::Amd64.is_foreign_elf(&header(183)));
+    }
+}

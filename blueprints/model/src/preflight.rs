@@ -13,6 +13,7 @@
 mod conflicts;
 mod evaluate;
 mod paths;
+mod platform;
 mod requirements;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +27,7 @@ use crate::network::Port;
 pub use conflicts::{CONFLICTS_SCRIPT, Conflict, Sign};
 pub use evaluate::{CLOCK_HINT, CLOCK_WARNING_MS, ROUTE_HINT, clock_severity, evaluate_requirements};
 pub use paths::{PathMtu, PathState, SitePath};
+pub use platform::{PLATFORM_SCRIPT, Platform};
 pub use requirements::{
     ComponentRequirements, KernelRequirement, Lookup, Recommendation, Requirements, ServedPort,
 };
@@ -51,10 +53,12 @@ pub enum PreflightCategory {
     Clock,
     /// Existing software that a component would break or take over.
     Conflicts,
+    /// The CPU architecture, systemd, the C library and installed programs.
+    Os,
 }
 
 impl PreflightCategory {
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::Cpus,
         Self::Memory,
         Self::Disk,
@@ -66,6 +70,7 @@ impl PreflightCategory {
         Self::Mtu,
         Self::Clock,
         Self::Conflicts,
+        Self::Os,
     ];
 
     pub fn as_str(self) -> &'static str {
@@ -81,6 +86,7 @@ impl PreflightCategory {
             Self::Mtu => "mtu",
             Self::Clock => "clock",
             Self::Conflicts => "conflicts",
+            Self::Os => "os",
         }
     }
 }
@@ -195,6 +201,8 @@ pub struct Measurements {
     pub ports: BTreeMap<Port, Option<String>>,
     /// The output of [`CONFLICTS_SCRIPT`].
     pub conflicts: Option<String>,
+    /// The output of [`PLATFORM_SCRIPT`].
+    pub platform: Option<String>,
     /// Connectivity to each peer that was up.
     pub peers: BTreeMap<NodeName, PeerMeasurement>,
     /// The paths to a few nodes of each other site that were up.

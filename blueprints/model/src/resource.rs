@@ -442,6 +442,15 @@ impl ExistingMachine {
     pub fn endpoint(&self) -> (String, u16) {
         (self.address.to_ascii_lowercase(), self.port.unwrap_or(22))
     }
+
+    /// The ID of the machine's resource: `ADDRESS`, or `ADDRESS:PORT` for a port other than 22.
+    pub fn id(&self) -> String {
+        match self.port {
+            None | Some(22) => self.address.clone(),
+            Some(port) if self.address.contains(':') => format!("[{}]:{port}", self.address),
+            Some(port) => format!("{}:{port}", self.address),
+        }
+    }
 }
 
 /// A machine property that can differ from the desired spec.

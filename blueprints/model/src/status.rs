@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::availability::AvailabilityStatus;
+use crate::hooks::HookStage;
 use crate::manifest::Batch;
 use crate::names::{ClusterId, ComponentName, Digest, NodeName, Timestamp};
 use crate::preflight::PreflightReport;
@@ -180,13 +181,15 @@ pub enum RollbackReason {
         /// What blocked the drain, if that is known.
         note: Option<String>,
     },
+    /// A hook failed. If it was `before`, nothing was restarted.
+    Hook { stage: HookStage, error: String },
 }
 
 impl RollbackReason {
     pub fn component(&self) -> Option<&ComponentName> {
         match self {
             Self::Unhealthy { component, .. } => Some(component),
-            Self::DrainTimeout { .. } => None,
+            Self::DrainTimeout { .. } | Self::Hook { .. } => None,
         }
     }
 }
@@ -199,6 +202,7 @@ impl std::fmt::Display for RollbackReason {
                 (Some(phase), None) => write!(f, "{component} {phase}"),
                 (None, _) => write!(f, "{component} was never started"),
             },
+            Self::Hook { stage, error } => write!(f, "the `{stage}` hook failed: {error}"),
             Self::DrainTimeout { seconds, workloads, note } => {
                 write!(f, "the node was not drained within {seconds} s: ")?;
                 match (note, workloads) {

@@ -3,7 +3,8 @@
 //! | request | caller | response |
 //! |---|---|---|
 //! | `POST /v1/join` [`JoinRequest`] | a node without a certificate | [`JoinResponse`]; waits up to 25 s for the CLI's decision |
-//! | `GET /v1/blob/<digest>` | any node; without a certificate, only for the agent binary | the bytes |
+//! | `GET /v1/blob/<digest>` | any node; without a certificate, only for the agent binary | the bytes; with `?follow=true`, also while the server is still downloading them |
+//! | `PUT /v1/upstream/<digest>/<node>` `null` | that node | the [`Peer`](crate::manifest::Peer) to download the blob from, or `null` for the masters |
 //! | `GET /v1/holders/<digest>` | any node | `Vec<`[`Peer`](crate::manifest::Peer)`>`: some nodes that reported having the blob |
 //! | `GET /v1/manifest/<node>?after=<generation>&wait=<seconds>` | that node, or the CLI | [`SignedManifest`](crate::manifest::SignedManifest); waits up to 25 s; 204 if none is newer |
 //! | `PUT /v1/status` [`NodeStatus`] | that node | 204 |

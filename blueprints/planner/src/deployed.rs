@@ -2,19 +2,42 @@
 
 use std::collections::BTreeMap;
 
+use castrum_config::render::RenderError;
 use castrum_model::manifest::Manifest;
-use castrum_model::names::{ComponentName, GroupName, NodeName};
+use castrum_model::names::{ComponentName, GroupName, NodeName, Timestamp};
 use castrum_model::status::NodeStatus;
 
 use crate::change::{ComponentDeployment, DeployedVersions};
 use crate::desired::Desired;
+use crate::forecast;
 use crate::observed::Observed;
 use crate::plan::{Action, Forecast};
+use crate::planner::Planner;
 use crate::rollout::manifests::desired_manifests;
 
+/// Returns the [`forecast`](forecast::forecast) and the deployed versions. Both need the components of every node,
+/// which are rendered only once.
+pub fn forecast_and_compare(
+    desired: &Desired,
+    observed: &Observed,
+    now: Timestamp,
+) -> Result<(Forecast, DeployedVersions), RenderError> {
+    let mut planner = Planner::for_preview(desired, observed);
+    // If the pending manifests cannot be rendered, their nodes count as unknown.
+    let pending = desired_manifests(desired, observed, &mut planner.rendered).unwrap_or_default();
+    let forecast = forecast::run(planner, desired, observed, now)?.forecast;
+    let deployed = compare(desired, observed, &forecast, &pending);
+    Ok((forecast, deployed))
+}
+
 /// Compares the status of each node with the last manifest that `forecast` publishes to it. If that changes
-/// no running component, or none is published, compares with the node's desired manifest instead.
-pub fn compare(desired: &Desired, observed: &Observed, forecast: &Forecast) -> DeployedVersions {
+/// no running component, or none is published, compares with the node's `pending` manifest instead.
+fn compare(
+    desired: &Desired,
+    observed: &Observed,
+    forecast: &Forecast,
+    pending: &BTreeMap<NodeName, Manifest>,
+) -> DeployedVersions {
     let status_of = |name: &NodeName| Some(&observed.heartbeat(name)?.status);
     let steps = forecast.rounds.iter().flat_map(|round| &round.steps);
     let mut published: BTreeMap<&NodeName, &Manifest> = steps
@@ -26,9 +49,6 @@ pub fn compare(desired: &Desired, observed: &Observed, forecast: &Forecast) -> D
     published.retain(|name, manifest| {
         status_of(name).is_some_and(|status| changes_running_component(manifest, status))
     });
-    // If the pending manifests cannot be rendered, their nodes count as unknown.
-    let pending =
-        desired_manifests(desired, observed, |name| !published.contains_key(name)).unwrap_or_default();
     let has_unobserved_site = !observed.unobserved.is_empty();
     let others =
         ComponentDeployment { unknown: usize::from(has_unobserved_site), ..ComponentDeployment::default() };

@@ -14,21 +14,23 @@ use castrum_config::blueprint::{Blueprint, Limits};
 use castrum_config::overlaps::container_ranges;
 use castrum_config::render::{ComponentInputs, NodeContext, RenderError, RenderInputs, Renderer};
 use castrum_config::stack::{ServicePort, Stack};
+use castrum_model::hooks::Hooks;
 use castrum_model::keys::PublicKeys;
 use castrum_model::manifest::Blob;
 use castrum_model::names::{
     ClusterId, ClusterName, ComponentName, GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName,
 };
 use castrum_model::network::{ContainerRange, Port};
-use castrum_model::preflight::{Conflict, Preflight, PreflightCategory};
+use castrum_model::preflight::{Conflict, Platform, Preflight, PreflightCategory};
 use castrum_model::resource::{Capabilities, Disk, ListedHost, MachineWarnings, ResourceSpec};
+use castrum_model::settings::Settings;
 
 use crate::lock::{
-    ClusterState, Lock, NodeLifecycle, Pins, StateChange, irreversibly_upgraded_bundles, node_ordinals,
-    site_machines, undeclared_hosts,
+    ClusterState, ImageKey, Lock, NodeLifecycle, Pins, StateChange, irreversibly_upgraded_bundles,
+    node_ordinals, site_machines, undeclared_hosts,
 };
 use crate::observed::Observed;
-use crate::requirements::for_role;
+use crate::requirements::{for_role, platform};
 pub(crate) use infrastructure::image_name;
 use infrastructure::{AGENT, Infrastructure};
 pub use workload_data::WorkloadData;
@@ -60,6 +62,10 @@ pub struct Desired {
     pub limits: Limits,
     /// SSH public keys that may log in to the machines that Castrum created.
     pub authorized_keys: Vec<String>,
+    /// The hooks of the groups that have any.
+    pub hooks: BTreeMap<String, Arc<Hooks>>,
+    /// The `cloudInit` of each group.
+    pub cloud_init: Arc<BTreeMap<GroupName, Settings>>,
     /// For each node, the rolled-back generation to retry.
     pub retry: BTreeMap<NodeName, u64>,
     /// The public part of the keyring: the certificates and trust roots that nodes should have.
@@ -174,7 +180,8 @@ impl Desired {
     ) -> Vec<&'a ResourcePath> {
         let Some(ResourceSpec::Machine(spec)) = self.resources.get(path) else { return Vec::new() };
         if let Some(host) = &spec.existing {
-            let on_host = observed.resources.values().filter(|resource| resource.id == host.address);
+            let id = host.id();
+            let on_host = observed.resources.values().filter(|resource| resource.id == id);
             return on_host.map(|resource| &resource.path).collect();
         }
         let Some(host) = &spec.host else { return Vec::new() };
@@ -256,13 +263,19 @@ pub enum ResolveError {
     NotPinned { item: String },
     #[error("the capabilities of site `{site}` are unknown")]
     UnknownSite { site: SiteName },
-    #[error("provider `{provider}` cannot boot machines from an image file: remove `sites.{site}.image`")]
-    ImageUnsupported { site: SiteName, provider: String },
+    #[error("provider `{provider}` cannot boot machines from an image file: remove `{field}.image`")]
+    ImageUnsupported { field: String, provider: String },
+    #[error("provider `{provider}` cannot choose the operating system of machines: remove `{field}.os`")]
+    OsUnsupported { field: String, provider: String },
     #[error(
         "the firewalls of site `{site}` must allow the nodes of site `{other}`, but their addresses are unknown: set \
          the site's `cidr` if Castrum creates its network, or else list their ranges in `sites.{other}.nodeRanges`"
     )]
     UnknownNodeRanges { site: SiteName, other: SiteName },
+    #[error(
+        "the provider of group `{group}` does not pass user data to machines: remove `groups.{group}.cloudInit`"
+    )]
+    CloudInitUnsupported { group: GroupName },
     #[error("failed to render the stack")]
     Render(#[from] RenderError),
 }
@@ -283,9 +296,15 @@ pub fn resolve(
         let provider =
             capabilities.get(site).ok_or_else(|| ResolveError::UnknownSite { site: site.clone() })?;
         let infrastructure = Infrastructure::new(blueprint, stack, site, provider)?;
-        let image = provider.image_names.then(|| pinned_image(pins, site)).transpose()?;
         resources.append(&mut infrastructure.resources());
         for (name, group) in blueprint.groups.iter().filter(|(_, group)| group.site == *site) {
+            let image = provider
+                .image_names
+                .then(|| pinned_image(pins, &ImageKey::of(blueprint, group)))
+                .transpose()?;
+            if !group.cloud_init.is_empty() && !provider.user_data {
+                return Err(ResolveError::CloudInitUnsupported { group: name.clone() });
+            }
             for (ordinal, host) in node_ordinals(&pins.sites, name, group) {
                 resources.extend(infrastructure.machine(name, group, ordinal, host, image));
                 let node_name = NodeName::of(name, ordinal);
@@ -310,6 +329,7 @@ pub fn resolve(
     let preflight = |role| (role, Arc::new(Preflight::new(for_role(role, blueprint, stack, pins))));
     let undeclared = pins.sites.keys().flat_map(|site| undeclared_hosts(blueprint, &pins.sites, site));
     let eventually_consistent = capabilities.iter().filter(|(_, provider)| provider.stale_ms > 0);
+    let groups = || blueprint.groups.iter();
     Ok(Desired {
         cluster: pins.cluster_id.clone(),
         name: blueprint.name.clone(),
@@ -326,6 +346,12 @@ pub fn resolve(
         agent,
         limits: blueprint.limits,
         authorized_keys: blueprint.access.authorized_keys.clone(),
+        hooks: groups()
+            .filter_map(|(name, group)| Some((name.to_string(), group.hooks.clone()?.into())))
+            .collect(),
+        cloud_init: Arc::new(
+            groups().map(|(name, group)| (name.clone(), group.cloud_init.clone())).collect(),
+        ),
         retry: BTreeMap::new(),
         keys: Arc::default(),
         eventually_consistent_sites: eventually_consistent.map(|(site, _)| site.clone()).collect(),
@@ -370,9 +396,24 @@ pub fn conflicting_software(
         .collect()
 }
 
-fn pinned_image<'a>(pins: &'a Pins, site: &SiteName) -> Result<&'a str, ResolveError> {
-    let pinned = pins.images.get(site).map(|image| image.id.as_str());
-    pinned.ok_or_else(|| ResolveError::NotPinned { item: format!("the image of the site `{site}`") })
+/// The requirements on the CPU and the OS of each machine of a site, by resource path. Empty if the blueprint ignores them.
+pub fn required_platforms(
+    blueprint: &Blueprint,
+    stack: &Stack,
+    pins: &Pins,
+    site: &SiteName,
+) -> BTreeMap<ResourcePath, Platform> {
+    if blueprint.preflight.ignored.contains(&PreflightCategory::Os) {
+        return BTreeMap::new();
+    }
+    let hosts =
+        site_machines(blueprint, &pins.sites, site).filter(|(_, group, _)| !group.machines.is_empty());
+    hosts.map(|(path, group, _)| (path, platform(group.role, stack, pins))).collect()
+}
+
+fn pinned_image<'a>(pins: &'a Pins, key: &ImageKey) -> Result<&'a str, ResolveError> {
+    let pinned = pins.images.get(key).map(|image| image.id.as_str());
+    pinned.ok_or_else(|| ResolveError::NotPinned { item: format!("the image of the site `{key}`") })
 }
 
 /// Creates the renderer for `stack` with the blueprint's settings and the lock file's pins.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use castrum_model::names::{NodeName, Timestamp};
 
-use crate::desired::Desired;
+use crate::desired::{Desired, DesiredNode};
 use crate::observed::{Observed, StepFailure};
 use crate::plan::{
     Action, Blocked, Condition, DeferredChange, FailureArea, FailureReason, Plan, PlanFailure, Step, StepId,
@@ -15,7 +15,10 @@ pub(crate) struct Draft<'a> {
     pub(crate) desired: &'a Desired,
     pub(crate) observed: &'a Observed,
     pub(crate) now: Timestamp,
+    /// [`Desired::masters`], which would visit every node on each call.
+    masters: Vec<(&'a NodeName, &'a DesiredNode)>,
     plan: Plan,
+    step_ids: BTreeSet<StepId>,
     failed_nodes: BTreeSet<NodeName>,
 }
 
@@ -42,7 +45,20 @@ impl Wait {
 
 impl<'a> Draft<'a> {
     pub(crate) fn new(desired: &'a Desired, observed: &'a Observed, now: Timestamp) -> Self {
-        Self { desired, observed, now, plan: Plan::default(), failed_nodes: BTreeSet::new() }
+        let (masters, plan) = (desired.masters().collect(), Plan::default());
+        Self {
+            desired,
+            observed,
+            now,
+            masters,
+            plan,
+            step_ids: BTreeSet::new(),
+            failed_nodes: BTreeSet::new(),
+        }
+    }
+
+    pub(crate) fn masters(&self) -> impl Iterator<Item = (&'a NodeName, &'a DesiredNode)> {
+        self.masters.iter().copied()
     }
 
     pub(crate) fn finish(self) -> Plan {
@@ -70,7 +86,7 @@ impl<'a> Draft<'a> {
     /// Whether the step is in the plan so far, or waits for a retry.
     pub(crate) fn is_pending(&self, id: &StepId) -> bool {
         self.observed.failures.get(id).is_some_and(|failure| self.may_retry(failure))
-            || self.plan.steps.iter().any(|step| step.id == *id)
+            || self.step_ids.contains(id)
     }
 
     fn may_retry(&self, failure: &StepFailure) -> bool {
@@ -82,13 +98,13 @@ impl<'a> Draft<'a> {
     /// Adds a step, or a wait while it backs off, or a failure once it is no longer retried.
     pub(crate) fn step(&mut self, action: Action, reason: StepReason) {
         let step = Step::new(action, reason);
-        let Some(failure) = self.observed.failures.get(&step.id) else { return self.plan.steps.push(step) };
+        let Some(failure) = self.observed.failures.get(&step.id) else { return self.add_step(step) };
         let wait = |waits_for| Wait {
             node: step.action.node(),
             ..Wait::new(step.id.clone().into(), waits_for, failure.message.clone(), failure.first)
         };
         match failure.retry_at.filter(|_| self.may_retry(failure)) {
-            Some(at) if at <= self.now => self.plan.steps.push(step),
+            Some(at) if at <= self.now => self.add_step(step),
             Some(at) => {
                 self.wake(at);
                 self.wait(wait(WaitReason::Retry { at }));
@@ -98,6 +114,11 @@ impl<'a> Draft<'a> {
                 self.stall(wait(WaitReason::Operator));
             }
         }
+    }
+
+    fn add_step(&mut self, step: Step) {
+        self.step_ids.insert(step.id.clone());
+        self.plan.steps.push(step);
     }
 
     fn record_step_failure(&mut self, action: &Action, failure: &StepFailure) {

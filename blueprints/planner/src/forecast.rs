@@ -10,7 +10,7 @@ use castrum_config::render::RenderError;
 use castrum_model::availability::{Availability, AvailabilityStatus, DecommissionStep};
 use castrum_model::keys::NodeCertificate;
 use castrum_model::manifest::{ComponentManifest, Manifest};
-use castrum_model::names::{NodeName, ResourceKind, ResourcePath, Timestamp};
+use castrum_model::names::{NodeName, ResourceKind, ResourcePath, Role, Timestamp};
 use castrum_model::resource::{ObservedMachine, ObservedResource, PowerState, ResourceSpec};
 use castrum_model::status::{CheckResult, ComponentStatus, NodeStatus, Phase, Verdict};
 use castrum_model::wire::ManifestVersion;
@@ -35,11 +35,20 @@ pub struct ForecastOutcome {
 
 /// Forecasts rounds until no step is left, even after waiting, or until `MAX_ROUNDS` is reached.
 pub fn forecast(desired: &Desired, observed: &Observed, now: Timestamp) -> Result<Forecast, RenderError> {
-    forecast_outcome(desired, observed, now).map(|outcome| outcome.forecast)
+    run(Planner::for_preview(desired, observed), desired, observed, now).map(|outcome| outcome.forecast)
 }
 
-/// Forecasts all rounds, and also returns the resulting state.
+/// Forecasts all rounds with each node's own manifest, and also returns the resulting state.
 pub fn forecast_outcome(
+    desired: &Desired,
+    observed: &Observed,
+    now: Timestamp,
+) -> Result<ForecastOutcome, RenderError> {
+    run(Planner::default(), desired, observed, now)
+}
+
+pub(crate) fn run(
+    mut planner: Planner,
     desired: &Desired,
     observed: &Observed,
     now: Timestamp,
@@ -47,26 +56,29 @@ pub fn forecast_outcome(
     let indices = desired.nodes.keys().cloned().zip(1..).collect();
     let (desired, observed) = (desired.clone(), observed.clone());
     let mut cluster = SimulatedCluster { desired, observed, indices, now, before_first_wait: true };
-    let mut planner = Planner::default();
     let mut rounds = Vec::new();
     loop {
-        let next = planner.plan(&cluster.desired, &cluster.observed, now)?;
+        let mut next = planner.plan(&cluster.desired, &cluster.observed, now)?;
         let progress = next.progress();
         let idle = next.steps.is_empty()
             && !cluster.simulate_first_heartbeats()
             && !(cluster.before_first_wait && next.blocked.iter().any(ends_with_time));
         let last = idle || rounds.len() >= MAX_ROUNDS;
+        if !rounds.is_empty() && !last {
+            next.blocked = Vec::new();
+        }
         for step in &next.steps {
             cluster.assume(&step.action);
         }
-        cluster.let_time_pass();
         if !next.steps.is_empty() || last {
+            next.steps.shrink_to_fit();
             rounds.push(next);
         }
         if last {
             let SimulatedCluster { desired, observed, .. } = cluster;
             return Ok(ForecastOutcome { forecast: Forecast { rounds, progress }, desired, observed });
         }
+        cluster.let_time_pass();
     }
 }
 
@@ -166,7 +178,7 @@ impl SimulatedCluster {
             replaces_expired: known.expires <= self.now,
             ..known.clone()
         };
-        self.desired = self.desired.clone().with_keys(self.desired.keys.with_certificate(node, known));
+        Arc::make_mut(&mut self.desired.keys).nodes.insert(node.clone(), known);
     }
 
     fn simulated_resource(&self, path: &ResourcePath, spec: &ResourceSpec) -> ObservedResource {
@@ -217,12 +229,18 @@ impl SimulatedCluster {
 
     /// Simulates that a manifest is published and, unless it is a placeholder, applied by its node.
     fn publish(&mut self, manifest: &Arc<Manifest>) {
-        let (now, previous) = (self.now, self.next_status(&manifest.node));
+        let now = self.now;
         let version = ManifestVersion { generation: manifest.generation, content: manifest.content.clone() };
         self.observed.record_published(&manifest.node, version, now);
         self.observed.record_master_manifest(manifest);
         if manifest.is_placeholder() {
             return;
+        }
+        // The manifest replaces every component, so `next_status` need not copy them.
+        if let Some(heartbeat) =
+            self.observed.nodes.get_mut(&manifest.node).and_then(|node| node.heartbeat.as_mut())
+        {
+            Arc::make_mut(&mut heartbeat.status).components.clear();
         }
         let components = manifest.components.iter().map(|c| (c.name.clone(), healthy(c, manifest, now)));
         let status = NodeStatus {
@@ -235,7 +253,7 @@ impl SimulatedCluster {
             credentials: manifest.credentials.as_ref().map(|credentials| credentials.digest.clone()),
             availability: reached(manifest.availability),
             components: components.collect(),
-            ..previous
+            ..self.next_status(&manifest.node)
         };
         self.observed.record_enabled(manifest);
         self.observed.record_status(status, 0, now);
@@ -252,13 +270,15 @@ fn healthy(component: &ComponentManifest, manifest: &Manifest, since: Timestamp)
     let operation = manifest.member_operations.get(&component.name);
     let ok =
         || CheckResult { verdict: Verdict::Ok, since, at: since, output: String::new(), is_leader: false };
+    // The planner reads passing checks only on masters, and they would be the largest part of an agent's status.
+    let checks = component.checks.iter().filter(|_| manifest.role == Role::Master);
     ComponentStatus {
         applied: manifest.desired_digest(component).clone(),
         live_config: component.live_config_digest(),
         phase: Phase::Healthy,
         since,
         note: None,
-        checks: component.checks.iter().map(|check| (check.name.clone(), ok())).collect(),
+        checks: checks.map(|check| (check.name.clone(), ok())).collect(),
         restarts: 0,
         crash_loop: false,
         log: Vec::new(),

@@ -25,7 +25,7 @@ pub(crate) use applied_machines::{group_zones, inherited_settings};
 pub use hosts::{declared_hosts, declared_nodes, existing_machines, inventory, undeclared_hosts};
 pub(crate) use hosts::{highest_ordinal, node_ordinals, site_machines};
 pub use lifecycle::NodeLifecycle;
-pub use pins::{LockedComponent, LockedImage, LockedStack, Pins};
+pub use pins::{ImageKey, LockedComponent, LockedImage, LockedStack, Pins};
 pub use sites::LockedSite;
 pub use software::{LockedChart, LockedContainerImage, SoftwarePins};
 pub use state::{ClusterState, PendingRestore, StateChange};

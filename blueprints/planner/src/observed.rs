@@ -15,7 +15,6 @@ use castrum_model::names::{
 use castrum_model::resource::{ObservedMachine, ObservedResource, PowerState, UnobservedSite};
 use castrum_model::status::{NodeStatus, Phase};
 use castrum_model::wire::ManifestVersion;
-use serde::{Deserialize, Serialize};
 
 use crate::plan::StepId;
 
@@ -23,7 +22,7 @@ use crate::plan::StepId;
 const MAX_REORDERING_MS: u64 = 10_000;
 
 /// The observed state of the cluster. Times are by the CLI's clock.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct Observed {
     /// When the sites were last observed.
     pub taken_at: Timestamp,
@@ -32,31 +31,24 @@ pub struct Observed {
     pub unobserved: Vec<UnobservedSite>,
     /// When the run began to listen for heartbeats. A node that was unreachable before may still reconnect.
     /// `None` for a one-time observation.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listening_since: Option<Timestamp>,
     /// The nodes to which a manifest is being published, so their status may be about to change.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub publishing: BTreeSet<NodeName>,
     /// The nodes that were issued a certificate since the CLI last read the keyring.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub admitted: BTreeSet<NodeName>,
     /// The progress of each node that this run decommissions.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub decommissioning: BTreeMap<NodeName, DecommissionStage>,
     pub nodes: BTreeMap<NodeName, ObservedNode>,
     /// Steps that failed and have not succeeded since. Not serialized, because JSON keys must be strings.
-    #[serde(skip)]
     pub failures: BTreeMap<StepId, StepFailure>,
 }
 
 /// The observed state of one node.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct ObservedNode {
     /// When this run created or powered on the machine. Earlier statuses are ignored.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub powered_on_at: Option<Timestamp>,
     /// Whether the node's machine was re-created during this run.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_recreated: bool,
     /// Since when the machine has been running without a heartbeat.
     pub awaited_since: Option<Timestamp>,
@@ -68,10 +60,8 @@ pub struct ObservedNode {
     /// When the CLI first knew that the `published` manifest was stored on a master.
     pub published_at: Option<Timestamp>,
     /// When `published` replaced an earlier manifest. `None` if it is the first one that the CLI has seen.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub republished_at: Option<Timestamp>,
     /// The full `published` manifest, kept for masters only, so that member operations can be added to it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub manifest: Option<Arc<Manifest>>,
     /// The components that any manifest has enabled on the node's current machine. The set only grows.
     pub enabled: BTreeSet<ComponentName>,
@@ -81,20 +71,16 @@ pub struct ObservedNode {
     pub since: BTreeMap<ComponentName, (Phase, Timestamp)>,
     /// The manifest content with which the node has been fully healthy, and since when. `None` while it is
     /// unhealthy.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub healthy_period: Option<HealthyPeriod>,
     /// The furthest phase that each unhealthy component has reached, and when. Returning to an earlier phase
     /// does not restart the timeout.
-    #[serde(default)]
     pub furthest_phase: BTreeMap<ComponentName, (Phase, Timestamp)>,
     /// When the CLI first observed the problem that the agent currently reports.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem_since: Option<Timestamp>,
 }
 
 /// The progress of decommissioning a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DecommissionStage {
     /// The node accepts no new workloads.
     Cordoned,
@@ -105,14 +91,14 @@ pub enum DecommissionStage {
 }
 
 /// A period in which a node has been fully healthy with the manifest whose content digest is `content`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HealthyPeriod {
     pub content: Digest,
     pub since: Timestamp,
 }
 
 /// A status report from a node.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct Heartbeat {
     /// When the node sent the report, by the CLI's clock.
     pub at: Timestamp,

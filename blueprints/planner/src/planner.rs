@@ -8,7 +8,7 @@
 //! is reported, and work that does not depend on it continues.
 
 use castrum_config::render::RenderError;
-use castrum_model::names::Timestamp;
+use castrum_model::names::{Role, Timestamp};
 
 use crate::desired::Desired;
 use crate::draft::Draft;
@@ -26,10 +26,21 @@ pub fn plan(desired: &Desired, observed: &Observed, now: Timestamp) -> Result<Pl
 /// Plans successive rounds and caches rendered manifests between them. The plans equal those of [`plan`].
 #[derive(Debug, Default)]
 pub struct Planner {
-    rendered: RenderCache,
+    pub(crate) rendered: RenderCache,
 }
 
 impl Planner {
+    /// A planner for a preview. New agents have only placeholder addresses anyway, so those of one
+    /// group share their rendered components.
+    pub(crate) fn for_preview(desired: &Desired, observed: &Observed) -> Self {
+        let new_agents = desired
+            .nodes
+            .iter()
+            .filter(|(_, node)| node.role != Role::Master && observed.machine(&node.machine).is_none())
+            .filter(|(name, _)| observed.heartbeat(name).is_none());
+        Self { rendered: RenderCache::sampling(new_agents.map(|(name, _)| name.clone()).collect()) }
+    }
+
     pub fn plan(
         &mut self,
         desired: &Desired,

@@ -6,7 +6,7 @@ use castrum_config::blueprint::Blueprint;
 use castrum_config::stack::{Component, PortScope, Stack};
 use castrum_model::manifest::{STATE_DIR, STORE_DIR};
 use castrum_model::names::{ComponentName, Role};
-use castrum_model::preflight::{ComponentRequirements, Conflict, Requirements, ServedPort};
+use castrum_model::preflight::{ComponentRequirements, Conflict, Platform, Requirements, ServedPort};
 
 use crate::lock::Pins;
 
@@ -19,8 +19,8 @@ const MIB: u64 = 1 << 20;
 
 /// The machine requirements of `role`.
 pub fn for_role(role: Role, blueprint: &Blueprint, stack: &Stack, pins: &Pins) -> Requirements {
-    let mut requirements =
-        Requirements { ignored: blueprint.preflight.ignored.clone(), ..Requirements::default() };
+    let (ignored, platform) = (blueprint.preflight.ignored.clone(), Some(platform(role, stack, pins)));
+    let mut requirements = Requirements { ignored, platform, ..Requirements::default() };
     let sites: BTreeSet<_> = blueprint.groups.values().map(|group| &group.site).collect();
     if sites.len() > 1 {
         requirements.sites =
@@ -42,9 +42,22 @@ pub fn for_role(role: Role, blueprint: &Blueprint, stack: &Stack, pins: &Pins) -
     requirements
 }
 
+/// The requirements of `role` on a machine's CPU and operating system.
+pub(crate) fn platform(role: Role, stack: &Stack, pins: &Pins) -> Platform {
+    let components = || stack.components.iter().filter(|(_, component)| component.roles.contains(&role));
+    let programs = components().flat_map(|(_, component)| component.requirements.programs.iter().cloned());
+    Platform {
+        architecture: pins.architecture,
+        glibc: components().filter_map(|(name, _)| pins.components.get(name)?.glibc).max(),
+        // Preflight itself runs `awk`.
+        programs: programs.chain(["awk".to_owned()]).collect(),
+    }
+}
+
 fn add_component(requirements: &mut Requirements, name: &ComponentName, component: &Component) {
-    let ComponentRequirements { cpus, memory_mib, disk_mib, kernel, recommended, names, mtu, conflicts } =
-        &component.requirements;
+    let ComponentRequirements {
+        cpus, memory_mib, disk_mib, kernel, recommended, names, mtu, conflicts, ..
+    } = &component.requirements;
     requirements.millicpus += thousandths(*cpus);
     requirements.memory_mib += memory_mib;
     let data_directory = component.directories.first().map_or(STATE_DIR, |directory| &directory.path);

@@ -5,7 +5,7 @@ name: kubernetes
 version: 1.34.3
 description: Kubernetes with etcd, containerd, a pod network, ingress, storage, a registry, logs, metrics and alerts.
 
-# Bundles bring every library except glibc. The other packages here are programs and data that any Linux host has.
+# Programs and data that any Linux host has, or that only package scripts need. Bundles bring all libraries, even glibc.
 provided:
   - adduser
   - base-files
@@ -14,7 +14,6 @@ provided:
   - dash
   - debconf
   - init-system-helpers
-  - libc6
   - lsb-base
   - media-types
   - netbase

@@ -5,7 +5,7 @@ name: swarm
 version: 1.0.0
 description: etcd, Docker Engine in swarm mode, Prometheus, an admin router and an edge proxy, all from Debian packages.
 
-# Packages that every node's OS provides: Debian's required packages and the dependencies of systemd and cloud-init.
+# Programs and data that any Linux host has, or that only package scripts need. Bundles bring all libraries, even glibc.
 provided:
   - adduser
   - base-files
@@ -14,23 +14,6 @@ provided:
   - dash
   - debconf
   - init-system-helpers
-  - libacl1
-  - libattr1
-  - libblkid1
-  - libc6
-  - libcap2
-  - libcrypt1
-  - libgcc-s1
-  - libgcrypt20
-  - libgpg-error0
-  - liblz4-1
-  - liblzma5
-  - libpcre2-8-0
-  - libselinux1
-  - libssl3
-  - libsystemd0
-  - libudev1
-  - libzstd1
   - lsb-base
   - media-types
   - netbase
@@ -42,7 +25,6 @@ provided:
   - sysvinit-utils
   - tar
   - tzdata
-  - zlib1g
 
 components:
   etcd:
@@ -124,14 +106,11 @@ components:
     source:
       deb:
         packages: [containerd, runc]
-        # Newer Debian releases build these packages against a C library that the nodes do not have.
-        native: [runc]
         keep:
           - usr/bin/containerd
           - usr/bin/containerd-shim-runc-v2
           - usr/bin/ctr
           - usr/sbin/runc
-          - usr/lib/x86_64-linux-gnu
     directories:
       - {path: /var/lib/castrum/containerd, mode: "0711"}
     requirements:
@@ -152,12 +131,12 @@ components:
   docker:
     category: container-runtimes
     description: Docker Engine, used by operators and by the swarm.
+    workloadData: the data in Docker volumes
     roles: [master, agent, public-agent]
     requires: [containerd]
     source:
       deb:
         packages: [docker.io, iptables, tini]
-        native: [iptables, tini]
         also: {trixie: [docker-cli]}
         without: [containerd, dmsetup, runc]
         links:
@@ -169,12 +148,13 @@ components:
           - usr/bin/tini-static
           - usr/sbin/dockerd
           - usr/sbin/xtables-nft-multi
-          - usr/lib/x86_64-linux-gnu
+          - usr/lib/x86_64-linux-gnu/xtables
     # Members of this account's group may use Docker's socket.
     account: castrum-docker
     directories:
       - {path: /var/lib/castrum/docker, owner: root, mode: "0711"}
     requirements:
+      programs: [perl, tar]
       cpus: 0.1
       memoryMiB: 192
       diskMiB: 512
@@ -211,6 +191,10 @@ components:
         description: IP addresses of the DNS servers that containers use. If the list is empty, they use the host's resolvers.
         type: ipList
         default: []
+      registryMirrors:
+        description: The URLs of mirrors for Docker's default registry. They are tried in order, before the registry itself.
+        default: []
+        schema: {type: array, items: {type: string, pattern: "^https?://[A-Za-z0-9.-]+(:[0-9]+)?/?$"}}
     config:
       check.sh: docker/check.sh.hbs
       daemon.json: docker/daemon.json.hbs
@@ -246,6 +230,7 @@ components:
       - {number: 7946, protocol: udp, from: cluster, purpose: gossip between engines}
       - {number: 4789, protocol: udp, from: cluster, purpose: overlay network traffic}
     requirements:
+      programs: [gzip, ip, nsenter, perl, setpriv, tar, unshare]
       cpus: 0.1
       memoryMiB: 64
       kernel: ["module:vxlan"]

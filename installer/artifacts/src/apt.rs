@@ -9,6 +9,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 
+use castrum_model::os::SUITE;
 use serde::Serialize;
 use tokio::process::Command;
 
@@ -44,11 +45,11 @@ impl Apt {
         self.run(cache, "apt-get", &with_packages(&["-qq", "download"], specs), Some(dir)).await.map(drop)
     }
 
-    /// Downloads `url` with apt's transports, so that apt's proxies, logins and trust store apply.
-    pub(crate) async fn download_url(&self, cache: &Cache, url: &str, to: &Path) -> Result<()> {
-        let to = to.to_string_lossy();
-        let args = ["-qq", "download-file", url, &to];
-        self.run(cache, "/usr/lib/apt/apt-helper", &args, None).await.map(drop)
+    /// Whether apt is installed and has a source for the nodes' Debian release.
+    pub(crate) async fn has_nodes_suite(&self, cache: &Cache) -> bool {
+        let args = ["indextargets", "--no-release-info", "--format", "$(RELEASE)"];
+        let output = self.spawn(cache, "apt-get", &args, None).await;
+        output.is_ok_and(|output| String::from_utf8_lossy(&output.stdout).lines().any(|suite| suite == SUITE))
     }
 
     /// Runs `apt-get update`. Fails if the package list of any source cannot be downloaded.
@@ -87,8 +88,7 @@ impl Apt {
         }
         let apt_output = [output.stdout, output.stderr].concat();
         let packages = args.iter().skip_while(|&&arg| arg != "--").skip(1).copied().collect::<Vec<_>>();
-        let command = program.rsplit('/').next().unwrap_or(program);
-        let error = classify(command, &packages.join(" "), &String::from_utf8_lossy(&apt_output));
+        let error = classify(program, &packages.join(" "), &String::from_utf8_lossy(&apt_output));
         let unknown = matches!(error, ArtifactError::UnknownPackage { .. });
         if unknown && !self.has_lists(cache).await? {
             return Err(ArtifactError::NoPackageLists);

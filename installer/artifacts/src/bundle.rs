@@ -14,25 +14,33 @@ use serde::Serialize;
 use tokio::sync::watch;
 
 use super::cache::HashingWriter;
-use super::elf::GLIBC_LIBRARIES;
-use super::tree::{EntryError, Filter, Tree};
+use super::elf::{GLIBC_LIBRARIES, LOADER, Version};
+use super::relocate::relocate;
+use super::tree::{EntryError, Filter, LIBRARY_DIR, Tree};
 use super::{
     Archive, ArtifactError, ArtifactSpec, Cache, Listener, Progress, ResolvedSource, Result, Stage, fetch,
     oci, pack, paths, unpack,
 };
 
 /// Part of the cache key. Increment it whenever the same inputs start to produce different bundle bytes.
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
 
 /// Documentation directories, which bundles omit because no binary needs them at run time.
 const DOCUMENTATION: [&str; 4] = ["usr/share/doc", "usr/share/man", "usr/share/locale", "usr/share/lintian"];
 
-/// The directory of shared libraries in Debian packages, below `/` or `/usr`.
-const LIBRARY_DIR: &str = "lib/x86_64-linux-gnu";
-
 /// The bundle that an earlier call of [`bundle`] built from the same inputs, if the cache still has it.
 pub fn cached_bundle(cache: &Cache, spec: &ArtifactSpec, packages: &[LockedPackage]) -> Option<Blob> {
     cache.cached_bundle(&cache_key(spec, packages))
+}
+
+/// The oldest glibc that a host needs for a bundle that was built in this cache, as major and minor version. `None` if the
+/// bundle needs none.
+pub fn host_glibc(cache: &Cache, bundle: &Blob) -> Option<(u32, u32)> {
+    cache.cached_result(&glibc_key(&bundle.digest)).flatten()
+}
+
+fn glibc_key(bundle: &Digest) -> Digest {
+    Digest::of_json(&("glibc", bundle))
 }
 
 /// Packs a component's already fetched files into a cached blob, unless one exists for the same inputs.
@@ -125,7 +133,9 @@ impl BundleJob {
         let staging = self.cache.staging()?;
         let spool_error = |source| ArtifactError::Spool { source };
         let new_spool = || tempfile::tempfile_in(staging.path()).map_err(spool_error);
-        let (mut nodes, mut spool) = self.build_tree(new_spool()?)?.finish();
+        let mut tree = self.build_tree(new_spool()?)?;
+        let glibc = self.provide_libraries(&mut tree)?;
+        let (mut nodes, mut spool) = tree.finish();
         if nodes.is_empty() {
             return Err(ArtifactError::Empty { component: self.name() });
         }
@@ -140,29 +150,38 @@ impl BundleJob {
         let written = written.map_err(|source| self.write_error(source, staged.path()))?;
         let (digest, size) = written.finish();
         let blob = self.cache.store(staged, digest, size)?;
+        self.cache.record_result(&glibc_key(&blob.digest), &glibc)?;
         self.cache.record_bundle(cache_key, &blob)?;
         Ok(blob)
     }
 
     fn build_tree(&self, spool: File) -> Result<Tree> {
-        let tree = match &self.spec.source {
+        Ok(match &self.spec.source {
             ResolvedSource::Deb(deb) => self.build_package_tree(deb, spool)?,
             ResolvedSource::Archive(archive) => self.build_archive_tree(archive, spool)?,
             ResolvedSource::File(file, content) => {
                 let mode = if file.executable { 0o755 } else { 0o644 };
                 single_file_tree(&file.path, &file.target, mode, content.as_bytes(), spool)?
             }
-        };
+        })
+    }
+
+    /// Adds the libraries that the files need if the packages include glibc, or else checks that none is missing. Returns
+    /// the glibc version that the host must have.
+    fn provide_libraries(&self, tree: &mut Tree) -> Result<Option<Version>> {
         if self.spec.is_layer {
-            return Ok(tree);
+            return Ok(None);
         }
-        tree.check_glibc_version()?;
         if self.spec.image.is_some() {
-            tree.check_libraries(&[])?;
-        } else if self.spec.self_contained {
+            return tree.check_libraries(&[]).map(|()| None);
+        }
+        if self.spec.is_deb() && tree.library(LOADER).is_some() {
+            return relocate(tree).map(|()| None);
+        }
+        if self.spec.self_contained {
             tree.check_libraries(&GLIBC_LIBRARIES)?;
         }
-        Ok(tree)
+        tree.needed_glibc()
     }
 
     fn new_tree(&self, filter: Filter, spool: File) -> Tree {

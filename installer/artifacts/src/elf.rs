@@ -3,16 +3,19 @@
 
 use std::io::{Read, Seek};
 
-use object::elf::{DT_NEEDED, FileHeader64};
-use object::read::elf::FileHeader as _;
+use object::elf::{DT_NEEDED, DT_SONAME, FileHeader64, PT_INTERP};
+use object::read::elf::{FileHeader as _, ProgramHeader as _};
 use object::{Endianness, ReadCache};
 
 /// A glibc version as (major, minor), such as 2.36.
 pub(crate) type Version = (u32, u32);
 
+/// The file name of glibc's dynamic loader.
+pub(crate) const LOADER: &str = "ld-linux-x86-64.so.2";
+
 /// The libraries of Debian's `libc6` that programs link against.
 pub(crate) const GLIBC_LIBRARIES: [&str; 11] = [
-    "ld-linux-x86-64.so.2",
+    LOADER,
     "libanl.so.1",
     "libBrokenLocale.so.1",
     "libc.so.6",
@@ -48,6 +51,20 @@ pub(crate) fn needed_libraries(file: impl Read + Seek) -> Option<Vec<String>> {
     let table = header.sections(endian, data).ok()?.dynamic_table(endian, data).ok()?;
     let needed = table.iter().filter(|entry| entry.tag == DT_NEEDED).take(MAX_ENTRIES);
     needed.map(|entry| Some(String::from_utf8_lossy(table.string(entry).ok()?).into_owned())).collect()
+}
+
+/// Whether a file is a program that needs a dynamic loader. Libraries that can also be run, such as glibc, do not count.
+pub(crate) fn is_dynamic_program(file: impl Read + Seek) -> bool {
+    let data = &ReadCache::new(file);
+    let inspect = || {
+        let header = FileHeader64::<Endianness>::parse(data).ok()?;
+        let endian = header.endian().ok()?;
+        let segments = header.program_headers(endian, data).ok()?;
+        let table = header.sections(endian, data).ok()?.dynamic_table(endian, data).ok()?;
+        let has_loader = segments.iter().any(|segment| segment.p_type(endian) == PT_INTERP);
+        Some(has_loader && table.iter().all(|entry| entry.tag != DT_SONAME))
+    };
+    inspect().unwrap_or(false)
 }
 
 /// Parses a symbol version such as `GLIBC_2.34`.

@@ -36,6 +36,18 @@ pub enum ArtifactError {
     InvalidChannel,
     #[error("failed to download `{name}` from {host}: {detail}")]
     Download { name: String, host: String, detail: String },
+    #[error("`{name}` was not found on {host}")]
+    NotOnServer { name: String, host: String },
+    #[error("no Debian mirror is set, and this machine has no apt source for `{SUITE}`")]
+    NoMirror,
+    #[error("the Debian mirror on {host} has no suite `{suite}`")]
+    NoSuite { suite: String, host: String },
+    #[error("package `{package}` was not found in the Debian mirror")]
+    NotInMirror { package: String },
+    #[error("neither `gpgv` nor `sqv` is installed, so Debian's package lists cannot be verified")]
+    NoVerifier,
+    #[error("the mirror's `InRelease` file for `{suite}` was rejected: {why}")]
+    Untrusted { suite: String, why: &'static str },
     #[error("failed to resolve `{packages}`: {detail}")]
     Unsatisfiable {
         /// The requested packages, separated by spaces.
@@ -98,10 +110,31 @@ impl ArtifactError {
     /// Suggests how the operator can fix the error.
     pub fn hint(&self) -> Option<String> {
         Some(match self {
-            Self::Spawn { program, .. } => {
-                format!("install `{program}`; Castrum needs the packages apt, dpkg and xz-utils")
+            Self::Spawn { program, .. } => format!("install `{program}`"),
+            Self::NoPackageLists => "run `apt-get update`".to_owned(),
+            Self::StaleLists { .. } => {
+                "run `apt-get update`; if the file is still missing, run `castrum upgrade` to refresh the pins".to_owned()
             }
-            Self::NoPackageLists | Self::StaleLists { .. } => "run `apt-get update`".to_owned(),
+            Self::NoMirror => {
+                "set `stack.debianMirror` or `CASTRUM_DEBIAN_MIRROR` to the URL of a mirror's `debian` archive, such as \
+                 `https://mirror.example.org/debian`"
+                    .to_owned()
+            }
+            Self::NoSuite { .. } => {
+                "check `stack.release`, and the URL in `stack.debianMirror` or `CASTRUM_DEBIAN_MIRROR`; the security \
+                 archive must be at that URL with `-security` appended"
+                    .to_owned()
+            }
+            Self::NotInMirror { .. } => {
+                "check the name and the release; without apt, Castrum finds only `NAME` and `NAME=VERSION` in Debian's \
+                 `main` component"
+                    .to_owned()
+            }
+            Self::NoVerifier => "install `gpgv`, which is part of GnuPG, or `sqv`".to_owned(),
+            Self::Untrusted { .. } => {
+                "check this machine's clock, and use a mirror that is a current, unmodified copy of Debian's archive"
+                    .to_owned()
+            }
             Self::UnknownPackage { .. } => {
                 "run `apt-get update`, and check that apt's sources include the package's suite and component"
                     .to_owned()
@@ -109,10 +142,9 @@ impl ArtifactError {
             Self::NoRelease { .. } => format!(
                 "check that apt's sources include `{SUITE}` and that the release name in `stack.release` is correct"
             ),
-            Self::NewerLibc { package, .. } => format!(
-                "list `{package}` under `native` in the stack's component, or keep the component on an \
-                 older release with `stack.componentReleases`"
-            ),
+            Self::NewerLibc { .. } => {
+                "use a statically linked build; for Debian packages, remove `libc6` from the stack's `provided`".to_owned()
+            }
             Self::MissingLibrary { .. } => {
                 "add the library to the source's `packages` and `keep`, or exclude the file with `drop`"
                     .to_owned()
@@ -121,15 +153,14 @@ impl ArtifactError {
                 "compare the archive's layout with the source's `strip`, and map other paths with `files`"
                     .to_owned()
             }
-            Self::Download { .. } => {
-                "check the URL, `https_proxy` and `SSL_CERT_FILE`, or name a mirror in `stack.channel` or \
-                 `stack.sources`"
+            Self::Download { .. } | Self::NotOnServer { .. } => {
+                "check the URL, `https_proxy` and `SSL_CERT_FILE`, or name a mirror in `stack.debianMirror`, \
+                 `stack.channel` or `stack.sources`"
                     .to_owned()
             }
-            Self::PinnedVersionMissing { name, .. } => format!(
-                "run `apt-get update`; if the version is still missing, remove `{name}` from \
-                 `castrum.lock` to pin the current version, or add an apt source that keeps old versions"
-            ),
+            Self::PinnedVersionMissing { .. } => {
+                "run `castrum upgrade` to refresh the pins; on Debian 12, run `apt-get update` first".to_owned()
+            }
             Self::Offline { .. } => {
                 "check that this machine can reach its package archive (set a proxy with apt's \
                  `Acquire::http::Proxy`)"

@@ -11,6 +11,7 @@ use futures_util::future::{self, FutureExt as _};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use tokio::time::{self, MissedTickBehavior};
 
+use super::download::Downloader;
 use super::packages::parse_file_name;
 use super::{
     Apt, Archive, ArtifactError, ArtifactSpec, Cache, Listener, Progress, ResolvedSource, Result, Stage,
@@ -34,17 +35,28 @@ pub async fn fetch(
     locked: &BTreeMap<ComponentName, Vec<LockedPackage>>,
     listener: Listener<'_>,
 ) -> Result<()> {
+    let downloader = Downloader::default();
     let mut downloads = Vec::new();
-    let archives = missing_archives(cache, specs);
-    let mut packages = missing_packages(cache, locked);
-    packages.retain(|package| archives.iter().all(|archive| archive.sha256 != package.sha256));
+    let (archives, packages) = missing_files(cache, specs, locked);
     for batch in batches(packages) {
         downloads.push(fetch_packages(apt, cache, batch, listener).left_future());
     }
     for archive in archives {
-        downloads.push(fetch_archive(apt, cache, archive, listener).right_future());
+        downloads.push(fetch_archive(&downloader, cache, archive, listener).right_future());
     }
     stream::iter(downloads).buffer_unordered(DOWNLOADS).try_for_each(future::ok).await
+}
+
+/// The archives and the Debian packages that are not cached.
+pub(crate) fn missing_files(
+    cache: &Cache,
+    specs: &BTreeMap<ComponentName, ArtifactSpec>,
+    locked: &BTreeMap<ComponentName, Vec<LockedPackage>>,
+) -> (Vec<Archive>, Vec<LockedPackage>) {
+    let archives = missing_archives(cache, specs);
+    let mut packages = missing_packages(cache, locked);
+    packages.retain(|package| archives.iter().all(|archive| archive.sha256 != package.sha256));
+    (archives, packages)
 }
 
 fn missing_packages(
@@ -110,39 +122,32 @@ async fn fetch_packages(
 }
 
 pub(crate) async fn fetch_archive(
-    apt: &Apt,
+    downloader: &Downloader,
     cache: &Cache,
     archive: Archive,
     listener: Listener<'_>,
 ) -> Result<()> {
-    let staging = cache.staging()?;
-    let to = staging.path().join("archive");
-    let name = file_name(&archive.url);
-    if let Some(path) = archive.url.strip_prefix("file://") {
-        tokio::fs::copy(path, &to).await.map_err(ArtifactError::file("copy", path))?;
-    } else {
-        let watch = || size_of(&to).map(|size| progress(name, size, 0)).into_iter().collect();
-        let downloaded = with_progress(apt.download_url(cache, &archive.url, &to), watch, listener).await;
-        downloaded.map_err(|error| download_error(&archive.url, error))?;
-    }
-    let size = verify_and_store(cache, to, name, &archive.sha256).await?;
-    listener(progress(name, size, size));
-    Ok(())
+    fetch_file(downloader, cache, &archive.url, file_name(&archive.url), &archive.sha256, 0, listener).await
 }
 
-/// Rewords apt's error for the download of `url`. URLs are left out, because a path or a redirect may hold a token.
-fn download_error(url: &str, error: ArtifactError) -> ArtifactError {
-    let (ArtifactError::Apt { detail, .. }
-    | ArtifactError::Offline { detail }
-    | ArtifactError::StaleLists { detail }
-    | ArtifactError::Unauthenticated { detail }) = &error
-    else {
-        return error;
-    };
-    let cause = detail.trim_start_matches("Failed to fetch").trim_end_matches("; Download Failed");
-    let words: Vec<&str> = cause.split_whitespace().filter(|word| !word.contains("://")).collect();
-    let host = url.split('/').nth(2).unwrap_or_default().to_owned();
-    ArtifactError::Download { name: file_name(url).to_owned(), host, detail: words.join(" ") }
+/// Downloads `url` into the cache. `name` and `size`, which is zero if unknown, are for progress and errors.
+pub(crate) async fn fetch_file(
+    downloader: &Downloader,
+    cache: &Cache,
+    url: &str,
+    name: &str,
+    sha256: &Digest,
+    size: u64,
+    listener: Listener<'_>,
+) -> Result<()> {
+    let staging = cache.staging()?;
+    let to = staging.path().join("download");
+    let watch = || size_of(&to).map(|done| progress(name, done, size)).into_iter().collect();
+    // Boxed, because the future of every operation would otherwise contain the HTTP client's.
+    with_progress(Box::pin(downloader.download(url, &to)), watch, listener).await?;
+    let size = verify_and_store(cache, to, name, sha256).await?;
+    listener(progress(name, size, size));
+    Ok(())
 }
 
 fn spec(package: &LockedPackage) -> String {

@@ -117,8 +117,8 @@ fn check_deb(deb: &DebSource) -> Result<(), String> {
     if deb.release.as_ref().is_some_and(|release| !is_label(release)) {
         return Err("`release` must be the name of a Debian release, such as `trixie`".to_owned());
     }
-    if !deb.native.is_empty() || !deb.also.is_empty() {
-        return Err("`native` and `also` apply only to the components of a stack".to_owned());
+    if !deb.also.is_empty() {
+        return Err("`also` applies only to the components of a stack".to_owned());
     }
     Ok(())
 }

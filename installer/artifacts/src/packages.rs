@@ -1,11 +1,10 @@
 //! Parses Debian control paragraphs and computes dependency closures (deb-control(5), Debian Policy chapter
 //! 7).
 //!
-//! Apt has already selected a consistent set of packages. This module only finds the subset that a component
-//! needs beyond the packages that the node provides.
+//! Apt or the mirror's index has already selected a consistent set of packages. This module only finds the subset that
+//! a component needs beyond the packages that the node provides.
 //!
-//! The `deb822` and `debversion` crates are not used: they would replace only the line splitting, and no
-//! versions are compared here.
+//! The `deb822` crate is not used: it would replace only the line splitting.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,6 +32,8 @@ pub(crate) struct Paragraph {
     pub(crate) arch: String,
     pub(crate) size: u64,
     pub(crate) sha256: String,
+    /// The file's path in the archive.
+    pub(crate) path: String,
     /// Dependencies as groups of alternatives, without version and architecture qualifiers.
     pub(crate) depends: Vec<Vec<String>>,
     pub(crate) provides: Vec<String>,
@@ -69,7 +70,7 @@ fn unescape(text: &str) -> Option<String> {
     String::from_utf8(bytes).ok()
 }
 
-/// Reads the paragraphs that `apt-cache show` prints.
+/// Reads a package list, or the paragraphs that `apt-cache show` prints.
 pub(crate) fn parse_paragraphs(text: &str) -> Vec<Paragraph> {
     text.split("\n\n").map(parse_paragraph).filter(|paragraph| !paragraph.name.is_empty()).collect()
 }
@@ -86,6 +87,7 @@ fn parse_paragraph(text: &str) -> Paragraph {
             "Version" => value.clone_into(&mut paragraph.version),
             "Architecture" => value.clone_into(&mut paragraph.arch),
             "SHA256" => value.clone_into(&mut paragraph.sha256),
+            "Filename" => value.clone_into(&mut paragraph.path),
             "Size" => paragraph.size = value.parse().unwrap_or(0),
             "Depends" | "Pre-Depends" => paragraph.depends.extend(parse_depends(value)),
             "Provides" => paragraph.provides = parse_depends(value).into_iter().flatten().collect(),
@@ -95,7 +97,7 @@ fn parse_paragraph(text: &str) -> Paragraph {
     paragraph
 }
 
-fn parse_depends(text: &str) -> Vec<Vec<String>> {
+pub(crate) fn parse_depends(text: &str) -> Vec<Vec<String>> {
     let name = |item: &str| item.trim().split([' ', '(', '[', ':']).next().unwrap_or("").to_owned();
     text.split(',')
         .map(|group| group.split('|').map(name).filter(|name| !name.is_empty()).collect::<Vec<_>>())

@@ -8,10 +8,11 @@ use rattler_conda_types::Subdir;
 use tokio::sync::Mutex;
 
 use super::cache::persist_program;
+use super::download::Downloader;
 use super::fetch::{fetch_archive, file_name};
 use super::spec::conda_url;
 use super::tree::{Filter, Node, Tree};
-use super::{Apt, Archive, ArtifactError, Cache, Result, unpack};
+use super::{Archive, ArtifactError, Cache, Result, unpack};
 
 /// Makes concurrent callers share one download.
 static FIRST_USE: Mutex<()> = Mutex::const_new(());
@@ -31,7 +32,7 @@ pub async fn conda_program(
     }
     let archive = Archive::new(conda_url(channel, Subdir::Linux64, &package.file)?, package.sha256.clone());
     if cache.blob(&archive.sha256).is_none() {
-        fetch_archive(&Apt::default(), cache, archive.clone(), &|_| ()).await?;
+        fetch_archive(&Downloader::default(), cache, archive.clone(), &|_| ()).await?;
     }
     let (cache, path) = (cache.clone(), path.to_owned());
     let task = tokio::task::spawn_blocking(move || extract(&cache, &archive, path, &target).map(|()| target));

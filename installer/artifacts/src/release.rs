@@ -12,7 +12,7 @@ use castrum_model::os::SUITE;
 use super::cache::lock_dir;
 use super::{Apt, ArtifactError, Cache, Result};
 
-/// Whether to refresh Castrum's own package lists, which exist only for releases other than the nodes'.
+/// Whether to refresh Castrum's own package lists. With apt, they exist only for releases other than the nodes'.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ListFreshness {
     /// Use the cached lists, and download them only if there are none.

@@ -16,7 +16,7 @@ use super::{Apt, ArtifactError, ArtifactSpec, Cache, ListFreshness, ResolvedSour
 const SOLVERS: usize = 2;
 
 /// Part of the cache key. Increment it whenever the same inputs start to resolve to different packages.
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
 
 /// The configuration items that name the files from which apt selects packages (apt.conf(5), "Directories").
 const APT_INPUTS: [&str; 7] = [
@@ -46,9 +46,8 @@ pub async fn resolve(
 ) -> Result<BTreeMap<ComponentName, Vec<LockedPackage>>> {
     let mut releases: BTreeMap<Option<String>, BTreeMap<ComponentName, ArtifactSpec>> = BTreeMap::new();
     for (component, spec) in specs {
-        for part in spec.split_by_release() {
-            releases.entry(part.release.clone()).or_default().insert(component.clone(), part);
-        }
+        let release = spec.release.clone().filter(|_| spec.is_deb());
+        releases.entry(release).or_default().insert(component.clone(), spec.with_release_packages());
     }
     if !specs.values().any(ArtifactSpec::is_deb) {
         return resolve_parts(apt, cache, specs).await;
@@ -69,18 +68,10 @@ pub async fn resolve(
     }
     // `for_release` may have downloaded package lists.
     let key = cache_key(apt, specs, &inputs);
-    let mut pinned: BTreeMap<ComponentName, BTreeMap<String, LockedPackage>> = BTreeMap::new();
-    // The nodes' Debian release (`None`) sorts first, so its version wins if both supply a package.
+    let mut pinned = BTreeMap::new();
     for (apt, parts) in solvers {
-        for (component, packages) in resolve_parts(&apt, cache, &parts).await? {
-            let by_name = pinned.entry(component).or_default();
-            for package in packages {
-                by_name.entry(package.name.clone()).or_insert(package);
-            }
-        }
+        pinned.extend(resolve_parts(&apt, cache, &parts).await?);
     }
-    let pinned = pinned.into_iter().map(|(component, by_name)| (component, by_name.into_values().collect()));
-    let pinned: BTreeMap<_, Vec<_>> = pinned.collect();
     cache.record_result(&key, &pinned)?;
     Ok(pinned)
 }
@@ -188,10 +179,10 @@ async fn describe(
     Ok(described)
 }
 
-fn to_locked_package(paragraph: &Paragraph) -> Result<LockedPackage> {
-    let Paragraph { name, version, arch: architecture, size, sha256, .. } = paragraph.clone();
+pub(crate) fn to_locked_package(paragraph: &Paragraph) -> Result<LockedPackage> {
+    let Paragraph { name, version, arch: architecture, size, sha256, path, .. } = paragraph.clone();
     let sha256 = sha256.parse().map_err(|_| no_digest(&name, &version))?;
-    Ok(LockedPackage { name, version, architecture, sha256, size })
+    Ok(LockedPackage { name, version, architecture, sha256, size, path: Some(path) })
 }
 
 fn no_digest(name: &str, version: &str) -> ArtifactError {

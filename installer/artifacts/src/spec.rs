@@ -99,24 +99,16 @@ impl ArtifactSpec {
         let ResolvedSource::Archive(archive) = &self.source else { return None };
         let (name, version) = archive.package.clone()?;
         let (architecture, sha256) = (ARCHITECTURE.to_owned(), archive.sha256.clone());
-        Some(LockedPackage { name, version, architecture, sha256, size: 0 })
+        Some(LockedPackage { name, version, architecture, sha256, size: 0, path: None })
     }
 
-    /// Splits the spec by Debian release. Returns two specs if some packages are `native`, that is, must come
-    /// from the nodes' release; otherwise one. If both resolve a package, the first spec's version is used.
-    pub(crate) fn split_by_release(&self) -> Vec<Self> {
-        let (ResolvedSource::Deb(deb), Some(release)) = (&self.source, &self.release) else {
-            return vec![Self { release: None, ..self.clone() }];
-        };
-        let also = deb.also.get(release).into_iter().flatten();
-        let others = deb.packages.difference(&deb.native).chain(also).cloned().collect();
-        let source_for = |packages| ResolvedSource::Deb(DebSource { packages, ..deb.clone() });
-        let provided = self.provided.union(&deb.native).cloned().collect();
-        let rest = Self { source: source_for(others), provided, ..self.clone() };
-        if deb.native.is_empty() {
-            return vec![rest];
+    /// The spec with the packages that `also` lists for its release.
+    pub(crate) fn with_release_packages(&self) -> Self {
+        let mut spec = self.clone();
+        if let (ResolvedSource::Deb(deb), Some(release)) = (&mut spec.source, &self.release) {
+            deb.packages.extend(deb.also.get(release).into_iter().flatten().cloned());
         }
-        vec![Self { source: source_for(deb.native.clone()), release: None, ..self.clone() }, rest]
+        spec
     }
 }
 

@@ -11,13 +11,17 @@ use std::os::unix::fs::FileExt as _;
 
 use castrum_model::os::LIBC;
 
-use super::elf::{needed_libc, needed_libraries};
+use super::elf::{Version, needed_libc, needed_libraries};
 use super::{ArtifactError, Result, paths};
 
 /// Size limit of a bundle's uncompressed files. A larger one indicates an attack or a mistake.
 const MAX_BYTES: u64 = 8 << 30;
 const MAX_NODES: usize = 1_000_000;
 const SETUID_OR_SETGID: u32 = 0o6000;
+/// The directory of shared libraries in Debian packages, below `/` or `/usr`.
+pub(crate) const LIBRARY_DIR: &str = "lib/x86_64-linux-gnu";
+/// The kernel follows at most this many symlinks (`path_resolution(7)`).
+const MAX_SYMLINKS: u32 = 40;
 
 /// The directory, file or symlink at one path.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -73,14 +77,16 @@ pub(crate) struct Tree {
     current: HashMap<String, (u32, Content)>,
     /// Directories that a package ships non-empty, even if the filter excludes all of their entries.
     parents: HashSet<String>,
+    /// The entries directly in [`LIBRARY_DIR`] by name, including filtered ones.
+    libraries: HashMap<String, Node>,
     spool: Spool,
 }
 
 impl Tree {
     pub(crate) fn new(filter: Filter, spool: File) -> Self {
         let spool = Spool { file: spool, end: 0, next: 0, buffer: vec![0; 1 << 18] };
-        let (nodes, current, parents) = Default::default();
-        Self { filter, is_layer: false, packages: Vec::new(), nodes, current, parents, spool }
+        let (nodes, current, parents, libraries) = Default::default();
+        Self { filter, is_layer: false, packages: Vec::new(), nodes, current, parents, libraries, spool }
     }
 
     /// The tree of an image layer. Its symlinks may point into other layers. Setuid and setgid bits are cleared instead
@@ -131,6 +137,11 @@ impl Tree {
 
     fn insert(&mut self, path: String, mut node: Node) -> Result<(), EntryError> {
         self.parents.insert(paths::parent(&path).to_owned());
+        if let Some((dir, name)) = path.rsplit_once('/')
+            && dir.strip_prefix("usr/").unwrap_or(dir) == LIBRARY_DIR
+        {
+            self.libraries.insert(name.to_owned(), node.clone());
+        }
         if !self.filter.includes(&path) {
             return Ok(());
         }
@@ -163,17 +174,63 @@ impl Tree {
         }
     }
 
-    /// Checks that no file needs a newer glibc than the nodes have.
-    pub(crate) fn check_glibc_version(&self) -> Result<()> {
-        for (path, (node, origin)) in &self.nodes {
+    /// The path, the content and the package of each regular file.
+    pub(crate) fn files(&self) -> impl Iterator<Item = (&str, Content, &str)> {
+        self.nodes.iter().filter_map(|(path, (node, origin))| match node {
+            Node::File { content, .. } => Some((path.as_str(), *content, self.packages[*origin].as_str())),
+            Node::Dir { .. } | Node::Link { .. } => None,
+        })
+    }
+
+    pub(crate) fn read(&self, content: Content) -> SpoolReader<'_> {
+        self.spool.reader(content)
+    }
+
+    /// The shared library `name` of any package, even if the filter excludes it.
+    pub(crate) fn library(&self, name: &str) -> Option<Content> {
+        let mut node = self.libraries.get(name)?;
+        for _ in 0..MAX_SYMLINKS {
+            match node {
+                Node::File { content, .. } => return Some(*content),
+                Node::Link { destination } => node = self.libraries.get(destination.rsplit('/').next()?)?,
+                Node::Dir { .. } => break,
+            }
+        }
+        None
+    }
+
+    /// Adds the result of [`Tree::library`] at `path`, regardless of the filter.
+    pub(crate) fn add_library(&mut self, path: String, content: Content) {
+        self.nodes.insert(path, (Node::File { mode: 0o755, content }, 0));
+    }
+
+    /// Gives every file with the content `old` the content `bytes`.
+    pub(crate) fn replace_content(&mut self, old: Content, bytes: &[u8]) -> io::Result<()> {
+        let new = self.spool.append(bytes).map_err(|error| match error {
+            EntryError::Read(error) | EntryError::Spool(error) => error,
+            EntryError::Rule(_) | EntryError::Conflict(_) => io::ErrorKind::FileTooLarge.into(),
+        })?;
+        for (node, _) in self.nodes.values_mut() {
             if let Node::File { content, .. } = node
-                && let Some(needs) = needed_libc(self.spool.reader(*content)).filter(|needs| *needs > LIBC)
+                && *content == old
             {
-                let (package, path) = (self.packages[*origin].clone(), path.clone());
-                return Err(ArtifactError::NewerLibc { package, path, needs });
+                *content = new;
             }
         }
         Ok(())
+    }
+
+    /// Returns the newest glibc version that a file needs. Fails if it is newer than that of the default node image.
+    pub(crate) fn needed_glibc(&self) -> Result<Option<Version>> {
+        let needs = self
+            .files()
+            .filter_map(|(path, content, package)| Some((needed_libc(self.read(content))?, path, package)));
+        match needs.max() {
+            Some((needs, path, package)) if needs > LIBC => {
+                Err(ArtifactError::NewerLibc { package: package.to_owned(), path: path.to_owned(), needs })
+            }
+            newest => Ok(newest.map(|(needs, ..)| needs)),
+        }
     }
 
     /// Checks that every shared library that a file needs is in the tree, or is one of `host_libraries`.
@@ -181,11 +238,10 @@ impl Tree {
         let present = self.nodes.iter().filter(|(_, (node, _))| !is_dir(node) && !self.is_dangling(node));
         let names = present.filter_map(|(path, _)| path.rsplit('/').next());
         let available: HashSet<&str> = names.chain(host_libraries.iter().copied()).collect();
-        for (path, (node, origin)) in &self.nodes {
-            let Node::File { content, .. } = node else { continue };
-            let needed = needed_libraries(self.spool.reader(*content)).unwrap_or_default();
+        for (path, content, package) in self.files() {
+            let needed = needed_libraries(self.read(content)).unwrap_or_default();
             if let Some(library) = needed.into_iter().find(|library| !available.contains(library.as_str())) {
-                let (package, path) = (self.packages[*origin].clone(), path.clone());
+                let (package, path) = (package.to_owned(), path.to_owned());
                 return Err(ArtifactError::MissingLibrary { package, path, library });
             }
         }
@@ -277,8 +333,7 @@ impl Tree {
     }
 
     fn canonicalize(&self, path: &str, depth: u32) -> Option<String> {
-        // The kernel follows at most 40 symlinks (path_resolution(7)).
-        if depth > 40 {
+        if depth > MAX_SYMLINKS {
             return None;
         }
         let mut real = String::new();

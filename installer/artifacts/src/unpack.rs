@@ -3,12 +3,12 @@
 
 use std::borrow::Cow;
 use std::fs::File;
-use std::io::{self, Read, Seek as _};
+use std::io::{self, BufRead as _, BufReader, Read, Seek as _};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
 
-use bzip2::read::MultiBzDecoder;
-use flate2::read::MultiGzDecoder;
+use bzip2::bufread::MultiBzDecoder;
+use flate2::bufread::MultiGzDecoder;
+use liblzma::bufread::XzDecoder;
 use tar::{Entry, EntryType};
 use zip::ZipArchive;
 
@@ -26,9 +26,38 @@ enum PathMapping<'a> {
 
 /// Adds the files of the Debian package at `path`.
 pub(crate) fn add_deb(tree: &mut Tree, package: &str, path: &Path) -> Result<()> {
-    let mut command = Command::new("dpkg-deb");
-    command.arg("--fsys-tarfile").arg(path).stdin(Stdio::null());
-    add_stream(tree, package, Stream::from_program(command)?, PathMapping::Debian)
+    let file = File::open(path).map_err(ArtifactError::file("read", path))?;
+    add_tar(tree, package, data_member(file).and_then(decompress), PathMapping::Debian)
+}
+
+/// Returns the content of the member `data.tar*` of a Debian package, which is an `ar` archive (deb(5), ar(5)).
+fn data_member(mut file: File) -> io::Result<impl Read> {
+    let invalid = || io::Error::other("the file is not a Debian package");
+    let (mut magic, mut header) = ([0; 8], [0; 60]);
+    if file.read_exact(&mut magic).is_err() || magic != *b"!<arch>\n" {
+        return Err(invalid());
+    }
+    loop {
+        file.read_exact(&mut header).map_err(|_| invalid())?;
+        let size: u32 = String::from_utf8_lossy(&header[48..58]).trim().parse().map_err(|_| invalid())?;
+        if header.starts_with(b"data.tar") {
+            return Ok(file.take(size.into()));
+        }
+        // Members are padded to an even size.
+        file.seek_relative(i64::from(size) + i64::from(size % 2))?;
+    }
+}
+
+/// Detects gzip, bzip2, zstd and xz by their first bytes. Any other content is returned unchanged.
+fn decompress<'a>(reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+    let mut reader = BufReader::with_capacity(1 << 16, reader);
+    Ok(match reader.fill_buf()? {
+        [0x1f, 0x8b, ..] => Box::new(MultiGzDecoder::new(reader)),
+        [b'B', b'Z', b'h', ..] => Box::new(MultiBzDecoder::new(reader)),
+        [0x28, 0xb5, 0x2f, 0xfd, ..] => Box::new(zstd::Decoder::with_buffer(reader)?),
+        [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Box::new(XzDecoder::new_multi_decoder(reader)),
+        _ => Box::new(reader),
+    })
 }
 
 /// Adds the files of `archive`, which is stored at `path`: a `.conda` package, or a tar that is plain or
@@ -37,22 +66,13 @@ pub(crate) fn add_archive(tree: &mut Tree, package: &str, path: &Path, archive: 
     let unreadable = |source| ArtifactError::File { action: "read", path: path.to_owned(), source };
     let mut file = File::open(path).map_err(unreadable)?;
     let mut magic = Vec::new();
-    file.by_ref().take(6).read_to_end(&mut magic).map_err(unreadable)?;
+    file.by_ref().take(4).read_to_end(&mut magic).map_err(unreadable)?;
     file.rewind().map_err(unreadable)?;
     let mapping = PathMapping::Archive(archive);
-    let stream = match magic.as_slice() {
-        [b'P', b'K', 3, 4, ..] => return add_conda(tree, package, file, mapping),
-        [0x1f, 0x8b, ..] => Stream::from_reader(MultiGzDecoder::new(file)),
-        [b'B', b'Z', b'h', ..] => Stream::from_reader(MultiBzDecoder::new(file)),
-        [0x28, 0xb5, 0x2f, 0xfd, ..] => Stream::from_reader(zstd::Decoder::new(file).map_err(unreadable)?),
-        [0xfd, b'7', b'z', b'X', b'Z', 0] => {
-            let mut command = Command::new("xz");
-            command.arg("-dc").stdin(file);
-            Stream::from_program(command)?
-        }
-        _ => Stream::from_reader(file),
-    };
-    add_stream(tree, package, stream, mapping)
+    if magic.starts_with(b"PK\x03\x04") {
+        return add_conda(tree, package, file, mapping);
+    }
+    add_tar(tree, package, decompress(file), mapping)
 }
 
 /// Adds the files of a `.conda` package, which is an uncompressed zip with the files in `pkg-*.tar.zst`
@@ -63,83 +83,22 @@ fn add_conda(tree: &mut Tree, package: &str, file: File, mapping: PathMapping<'_
     let index = zip.file_names().position(|name| name.is_ok_and(|name| name.starts_with("pkg-")));
     let index = index.ok_or_else(|| corrupt("the zip file is not a conda package".to_owned()))?;
     let payload = zip.by_index(index).map_err(|error| corrupt(error.to_string()))?;
-    let tar = zstd::Decoder::new(payload).map_err(|error| corrupt(error.to_string()))?;
-    add_stream(tree, package, Stream::from_reader(tar), mapping)
+    add_tar(tree, package, zstd::Decoder::new(payload), mapping)
 }
 
-/// An uncompressed tar stream, and the child process that produces it, if any.
-struct Stream<'a> {
-    reader: Box<dyn Read + 'a>,
-    child: Option<ChildGuard>,
-}
-
-impl<'a> Stream<'a> {
-    fn from_reader(reader: impl Read + 'a) -> Self {
-        Self { reader: Box::new(reader), child: None }
-    }
-
-    fn from_program(mut command: Command) -> Result<Self> {
-        let program = command.get_program().to_string_lossy().into_owned();
-        let failed = |source| ArtifactError::Spawn { program, source };
-        let spawned = command.env("LC_ALL", "C").stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
-        let mut child = spawned.map_err(failed)?;
-        let reader = Box::new(child.stdout.take().expect("stdout is piped"));
-        Ok(Self { reader, child: Some(ChildGuard(child)) })
-    }
-
-    /// Drains the stream so that the child process can exit. Returns an error message if reading or the
-    /// process failed.
-    fn finish(mut self) -> Option<String> {
-        let drained = io::copy(&mut self.reader, &mut io::sink());
-        let Some(mut child) = self.child.take() else { return drained.err().map(|error| error.to_string()) };
-        child.wait_for_error()
-    }
-}
-
-/// A child process that is killed on drop.
-struct ChildGuard(Child);
-
-impl ChildGuard {
-    fn wait_for_error(&mut self) -> Option<String> {
-        let mut stderr = String::new();
-        if let Some(pipe) = self.0.stderr.take() {
-            // If stderr is unreadable, the exit status is reported instead.
-            let _ = pipe.take(4096).read_to_string(&mut stderr);
-        }
-        match self.0.wait() {
-            Ok(status) if status.success() => None,
-            Ok(status) if stderr.trim().is_empty() => Some(status.to_string()),
-            Ok(_) => Some(stderr.trim().replace('\n', "; ")),
-            Err(error) => Some(error.to_string()),
-        }
-    }
-}
-
-impl Drop for ChildGuard {
-    fn drop(&mut self) {
-        // Ignore both errors, which occur only if the process has already been reaped.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-fn add_stream(
+fn add_tar(
     tree: &mut Tree,
     package: &str,
-    mut stream: Stream<'_>,
+    tar: io::Result<impl Read>,
     mapping: PathMapping<'_>,
 ) -> Result<()> {
+    let corrupt =
+        |error: io::Error| ArtifactError::Corrupt { package: package.to_owned(), detail: error.to_string() };
+    let mut tar = tar.map_err(corrupt)?;
     tree.begin(package);
-    let detail = match add_entries(tree, package, &mut stream.reader, mapping) {
-        Ok(()) => stream.finish(),
-        Err(ArtifactError::Corrupt { detail, .. }) => {
-            // For a truncated stream, the child's stderr is more informative than the tar reader's error.
-            drop(stream.reader);
-            stream.child.and_then(|mut child| child.wait_for_error()).or(Some(detail))
-        }
-        Err(error) => return Err(error),
-    };
-    detail.map_or(Ok(()), |detail| Err(ArtifactError::Corrupt { package: package.to_owned(), detail }))
+    add_entries(tree, package, &mut tar, mapping)?;
+    // A decoder verifies its checksum at the end of the stream.
+    io::copy(&mut tar, &mut io::sink()).map(drop).map_err(corrupt)
 }
 
 fn add_entries(

@@ -8,6 +8,7 @@ mod kubernetes;
 mod logs;
 mod machine;
 mod package;
+mod watch;
 
 use std::path::PathBuf;
 
@@ -26,6 +27,7 @@ pub use machine::{
     BootDevice, Console, Image, ImageBuild, ImagePush, ImageTarget, Power, PowerStart, PowerStop,
 };
 pub use package::{EditOptions, Package, PackageInstall};
+pub use watch::Watch;
 
 /// Provision and operate a cluster on any infrastructure from one blueprint file.
 #[derive(Debug, Parser)]
@@ -49,6 +51,17 @@ pub struct Global {
     /// Log more detail (repeat for more: -vv, -vvv)
     #[arg(short, long, global = true, action = clap::ArgAction::Count)]
     pub verbose: u8,
+    /// Set a variable of the blueprint (repeatable; not for secrets)
+    #[arg(long = "var", global = true, value_name = "NAME=VALUE", value_parser = parse_variable)]
+    pub variables: Vec<(String, String)>,
+    /// Read variables from a YAML file (repeatable; `--var` takes precedence)
+    #[arg(long = "var-file", global = true, value_name = "FILE")]
+    pub variable_files: Vec<PathBuf>,
+}
+
+fn parse_variable(text: &str) -> Result<(String, String), &'static str> {
+    let (name, value) = text.split_once('=').ok_or("expected `NAME=VALUE`")?;
+    Ok((name.to_owned(), value.to_owned()))
 }
 
 /// The output format.
@@ -164,6 +177,12 @@ pub enum Command {
         /// Shell to generate the script for
         shell: Shell,
     },
+    /// Write the man pages, for packaging
+    #[command(hide = true)]
+    ManPages {
+        /// Existing directory to write the pages to
+        directory: PathBuf,
+    },
 }
 
 /// Arguments of `castrum ui`.
@@ -257,6 +276,8 @@ pub struct Apply {
     /// Take all versions and files from this offline bundle, and download nothing
     #[arg(long, value_name = "FILE")]
     pub bundle: Option<PathBuf>,
+    #[command(flatten)]
+    pub watch: Watch,
 }
 
 /// Arguments of `castrum upgrade`.

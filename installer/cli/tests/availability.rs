@@ -83,10 +83,12 @@ fn drain_neither_waits_for_nor_applies_changes_on_other_nodes() {
     declare("");
     run(&["apply", "--yes"], 0);
     // Pauses agents-3, so that it keeps its old configuration.
-    let mut world: serde_json::Value = serde_json::from_str(&read(".castrum/world.json")).expect("JSON");
+    let saved = read(".castrum/world.json");
+    let (world, agents) = saved.split_once('\n').expect("a line for each node");
+    let mut world: serde_json::Value = serde_json::from_str(world).expect("JSON");
     world["resources"]["by_path"]["here/machine/agents-3"][0]["machine"]["power"] = "paused".into();
     world["nodes"]["agents-3"]["paused"] = true.into();
-    std::fs::write(path(".castrum/world.json"), world.to_string()).expect("written");
+    std::fs::write(path(".castrum/world.json"), format!("{world}\n{agents}")).expect("written");
     declare("docker: { bridge: 172.26.1.1/24 }");
     run(&["apply", "--yes"], 30);
     run(&["node", "drain", "agents-1", "--yes"], 0);

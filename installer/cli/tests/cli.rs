@@ -390,6 +390,30 @@ fn forbidden_setting_change_blocks_the_whole_apply_until_it_is_reverted() {
 }
 
 #[test]
+fn first_and_last_host_setting_restart_no_other_component() {
+    for stack in ["swarm", "kubernetes"] {
+        let blueprint = |host: &str| {
+            format!(
+                "apiVersion: castrum/v1\nname: a\nstack: {{ name: {stack} }}\nsites:\n  here: {{ provider: sim }}\n\
+                 groups:\n  masters: {{ role: master, count: 1 }}\n  w: {{ role: agent, count: 1{host} }}\n"
+            )
+        };
+        let dir = new_project(&blueprint(""));
+        for host in [", host: { sysctls: { net.ipv4.tcp_keepalive_time: 601 } }", ""] {
+            assert_eq!(code(&castrum(dir.path(), &["apply", "--yes"])), 0);
+            std::fs::write(dir.path().join("cluster.yaml"), blueprint(host)).expect("written");
+            let plan = text(&castrum(dir.path(), &["plan"]).stdout);
+            assert!(plan.contains("~ host on") && !plan.contains("nodes of the cluster"), "{plan}");
+            assert!(!plan.contains("Will be interrupted"), "{plan}");
+            assert!(
+                plan.lines().all(|line| !line.ends_with(": restart") || line.contains("~ host on")),
+                "{plan}"
+            );
+        }
+    }
+}
+
+#[test]
 fn saved_retry_plan_retries_the_failed_change() {
     let quota = "{ name: swarm, settings: { etcd: { quotaBytes: 4294967296 } } }";
     let changed = SMALL.replace("{ name: swarm }", quota);
@@ -431,10 +455,11 @@ fn plan_that_would_lose_quorum_is_refused_and_changes_nothing() {
     let read = |path: &std::path::Path| std::fs::read_to_string(path).expect("it exists");
     let lock = || read(&dir.path().join("castrum.lock"));
     let running = read(&state_path);
-    let mut paused: serde_json::Value = serde_json::from_str(&running).expect("JSON");
+    let (paused, agents) = running.split_once('\n').expect("a line for each node");
+    let mut paused: serde_json::Value = serde_json::from_str(paused).expect("JSON");
     paused["resources"]["by_path"]["here/machine/masters-3"][0]["machine"]["power"] = "paused".into();
     paused["nodes"]["masters-3"]["paused"] = true.into();
-    std::fs::write(&state_path, paused.to_string()).expect("written");
+    std::fs::write(&state_path, format!("{paused}\n{agents}")).expect("written");
 
     let rotated = run(&["keys", "rotate", "--yes"]);
     assert_eq!(code(&rotated), 24, "{}", text(&rotated.stderr));

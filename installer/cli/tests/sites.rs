@@ -65,6 +65,7 @@ impl TestDir {
     /// The sites that contain resources of the cluster, according to the simulator's state file.
     fn sites_with_resources(&self) -> Vec<&str> {
         let world = std::fs::read_to_string(self.0.path().join(".castrum/world.json")).unwrap_or_default();
+        let world = world.lines().next().unwrap_or_default();
         let is_used = |site: &&str| world.contains(&format!("\"{site}/"));
         ["here", "there"].into_iter().filter(is_used).collect()
     }
@@ -263,9 +264,8 @@ fn ssh_site_with_different_hosts_is_not_treated_as_a_rename() {
 impl TestDir {
     /// The lock file and the simulated resources, which a refused command must not change.
     fn snapshot(&self) -> (Value, Value) {
-        let world =
-            std::fs::read(self.0.path().join(".castrum/world.json")).expect("the simulator's state file");
-        let mut world: Value = serde_json::from_slice(&world).expect("JSON");
+        let world = std::fs::read_to_string(self.0.path().join(".castrum/world.json")).expect("it exists");
+        let mut world: Value = serde_json::from_str(world.lines().next().expect("a line")).expect("JSON");
         (self.lock(), world["resources"].take())
     }
 

@@ -5,13 +5,13 @@ use std::fs::File;
 use std::path::PathBuf;
 
 use castrum_artifacts::{
-    Apt, ArtifactError, ArtifactSpec, Cache, ListFreshness, Progress, bundle_all, digest_of, fetch, resolve,
+    ArtifactError, ArtifactSpec, Cache, ListFreshness, PackageSource, Progress, bundle_all, digest_of,
 };
 use castrum_model::manifest::Blob;
 use castrum_model::names::{ComponentName, Digest, SiteName};
-use castrum_model::os::RELEASE;
+use castrum_model::os::Architecture;
 use castrum_planner::event::EventKind;
-use castrum_planner::lock::{LockedComponent, LockedImage, Pins};
+use castrum_planner::lock::{ImageKey, LockedComponent, LockedImage, Pins};
 use castrum_planner::plan::{StepId, StepReason};
 use castrum_provider::Failure;
 
@@ -25,18 +25,22 @@ pub enum PinError {
     Artifact(#[from] ArtifactError),
     #[error("the node agent `castrum-agent` was not found next to `castrum` or at `CASTRUM_AGENT`")]
     NoAgent,
-    #[error("site `{site}`: failed to find an image for {RELEASE}")]
-    Image { site: SiteName, source: Failure },
+    #[error("the node agent `{path}` is not built for {architecture}")]
+    AgentArchitecture { path: String, architecture: Architecture },
+    #[error("site `{}`: failed to find an image for {}", .key.site, .key.release)]
+    Image { key: Box<ImageKey>, source: Failure },
     #[error("the cluster runs version {pinned}, which the stack no longer has")]
     UnknownVersion { pinned: String, available: String },
     #[error("the bundle of {component} has the digest {built}, but the lock file pins {pinned}")]
     BundleMismatch { component: ComponentName, built: Digest, pinned: Digest },
 }
 
-/// Pins the local agent binary and each new or changed component, and caches all pinned bundles.
+/// Pins the local agent binary and each new or changed component, and caches all pinned bundles. `mirror` is the
+/// blueprint's Debian mirror.
 pub async fn pin(
     sources: &BTreeMap<ComponentName, ArtifactSpec>,
     pins: &mut Pins,
+    mirror: Option<&str>,
     cache: &Cache,
     events: &Events,
 ) -> Result<(), PinError> {
@@ -45,9 +49,10 @@ pub async fn pin(
     let new = unpinned(sources, pins);
     if !new.is_empty() {
         let (id, reason) = (StepId::ResolvePackages, StepReason::UnpinnedComponents { count: new.len() });
-        pins.components.extend(resolve_step(id, reason, new, ListFreshness::Cached, cache, events).await?);
+        pins.components
+            .extend(resolve_step(id, reason, new, ListFreshness::Cached, mirror, cache, events).await?);
     }
-    bundle_missing(sources, pins, cache, events).await
+    bundle_missing(sources, pins, mirror, cache, events).await
 }
 
 /// Re-resolves the Debian packages of the `chosen` components (all if empty) against fresh package lists.
@@ -55,12 +60,13 @@ pub async fn pin(
 pub async fn resolve_newest(
     mut sources: BTreeMap<ComponentName, ArtifactSpec>,
     chosen: &BTreeSet<ComponentName>,
+    mirror: Option<&str>,
     cache: &Cache,
     events: &Events,
 ) -> Result<BTreeMap<ComponentName, LockedComponent>, PinError> {
     sources.retain(|name, spec| spec.is_deb() && (chosen.is_empty() || chosen.contains(name)));
     let (id, reason) = (StepId::CheckPackages, StepReason::PackagedComponents { count: sources.len() });
-    Ok(resolve_step(id, reason, sources, ListFreshness::Fresh, cache, events).await?)
+    Ok(resolve_step(id, reason, sources, ListFreshness::Fresh, mirror, cache, events).await?)
 }
 
 /// New pins for the archives that have a version and differ from `pins`. Needs no download. Only an archive from
@@ -75,7 +81,13 @@ pub fn changed_archives(
             pins.previous_components.get(&name).filter(|previous| previous.source == source).cloned();
         Some((
             name,
-            previous.unwrap_or(LockedComponent { source, release: spec.release, packages, bundle: None }),
+            previous.unwrap_or(LockedComponent {
+                source,
+                release: spec.release,
+                packages,
+                bundle: None,
+                glibc: None,
+            }),
         ))
     });
     changed.collect()
@@ -87,45 +99,61 @@ pub(crate) async fn resolve_step(
     reason: StepReason,
     sources: BTreeMap<ComponentName, ArtifactSpec>,
     freshness: ListFreshness,
+    mirror: Option<&str>,
     cache: &Cache,
     events: &Events,
 ) -> Result<BTreeMap<ComponentName, LockedComponent>, ArtifactError> {
     events.emit(EventKind::StepStarted { id: id.clone(), reason });
-    let mut resolved = resolve(&Apt::default(), cache, &sources, freshness).await?;
+    let package_source = PackageSource::select(cache, mirror, &sources).await;
+    let mut resolved = package_source.resolve(cache, &sources, freshness).await?;
     let count: usize = resolved.values().map(Vec::len).sum();
     events.emit(EventKind::StepDone { id, outcome: format!("{count} packages") });
     let components = sources.into_iter().map(|(name, spec)| {
         let packages = resolved.remove(&name).unwrap_or_default();
-        (name, LockedComponent { source: Some(spec.digest()), release: spec.release, packages, bundle: None })
+        (
+            name,
+            LockedComponent {
+                source: Some(spec.digest()),
+                release: spec.release,
+                packages,
+                bundle: None,
+                glibc: None,
+            },
+        )
     });
     Ok(components.collect())
 }
 
-/// Pins an image for each site whose provider offers images. Keeps a pin unless it is for another OS release.
-pub async fn pin_images(sites: &Sites, pins: &mut Pins) -> Result<(), PinError> {
-    let has_images = |site: &SiteName| sites.0.get(site).is_some_and(|provider| provider.images().is_some());
-    pins.images.retain(|site, image| has_images(site) && image.release == RELEASE);
-    for (site, provider) in &sites.0 {
-        let Some(images) = provider.images().filter(|_| !pins.images.contains_key(site)) else { continue };
-        let found = images.find(RELEASE).await;
-        let id = found.map_err(|source| PinError::Image { site: site.clone(), source })?;
-        pins.images.insert(site.clone(), LockedImage { release: RELEASE.to_owned(), id });
+/// Pins each of the `wanted` images that is not pinned yet, if its site's provider offers images.
+pub async fn pin_images(sites: &Sites, wanted: &BTreeSet<ImageKey>, pins: &mut Pins) -> Result<(), PinError> {
+    let lookup = |key: &ImageKey| sites.0.get(&key.site).and_then(|provider| provider.images());
+    pins.images.retain(|key, image| lookup(key).is_some() && image.release == key.release);
+    for key in wanted {
+        let Some(images) = lookup(key).filter(|_| !pins.images.contains_key(key)) else { continue };
+        let found = images.find(&key.release).await;
+        let id = found.map_err(|source| PinError::Image { key: Box::new(key.clone()), source })?;
+        pins.images.insert(key.clone(), LockedImage { release: key.release.clone(), id });
     }
     Ok(())
 }
 
-/// Pins the newest image of every site whose provider offers images, and keeps the previous pins for
-/// rollback. Returns the sites whose image changed.
-pub async fn pin_newest_images(sites: &Sites, pins: &mut Pins) -> Result<BTreeSet<SiteName>, PinError> {
+/// Pins the newest version of the `wanted` images, drops the other image pins, and keeps the previous pins for
+/// rollback. Returns the sites in which an image changed.
+pub async fn pin_newest_images(
+    sites: &Sites,
+    wanted: &BTreeSet<ImageKey>,
+    pins: &mut Pins,
+) -> Result<BTreeSet<SiteName>, PinError> {
     let mut newer = pins.clone();
     newer.images.clear();
-    pin_images(sites, &mut newer).await?;
+    pin_images(sites, wanted, &mut newer).await?;
+    pins.images.retain(|key, _| wanted.contains(key));
     let mut changed = BTreeSet::new();
-    for (site, image) in newer.images {
-        let previous = pins.images.insert(site.clone(), image.clone());
+    for (key, image) in newer.images {
+        let previous = pins.images.insert(key.clone(), image.clone());
         if let Some(previous) = previous.filter(|previous| *previous != image) {
-            pins.previous_images.insert(site.clone(), previous);
-            changed.insert(site);
+            changed.insert(key.site.clone());
+            pins.previous_images.insert(key, previous);
         }
     }
     Ok(changed)
@@ -140,7 +168,13 @@ pub fn local_agent() -> Option<Blob> {
 
 /// Pins and caches the node agent binary from `CASTRUM_AGENT`, or from next to this executable.
 pub fn pin_agent(pins: &mut Pins, cache: &Cache) -> Result<(), PinError> {
-    pins.agent = Some(cache.import_file(&agent_binary()?)?);
+    let (path, architecture, mut header) = (agent_binary()?, pins.architecture, [0; 20]);
+    let read =
+        std::fs::File::open(&path).and_then(|mut file| std::io::Read::read_exact(&mut file, &mut header));
+    if read.is_ok() && architecture.is_foreign_elf(&header) {
+        return Err(PinError::AgentArchitecture { path: path.display().to_string(), architecture });
+    }
+    pins.agent = Some(cache.import_file(&path)?);
     Ok(())
 }
 
@@ -167,6 +201,7 @@ fn unpinned(
 async fn bundle_missing(
     sources: &BTreeMap<ComponentName, ArtifactSpec>,
     pins: &mut Pins,
+    mirror: Option<&str>,
     cache: &Cache,
     events: &Events,
 ) -> Result<(), PinError> {
@@ -181,7 +216,7 @@ async fn bundle_missing(
     }
     let (id, reason) = (StepId::BuildBundles, StepReason::MissingBundles { count: missing.len() });
     events.emit(EventKind::StepStarted { id: id.clone(), reason });
-    let bundles = build_bundles(&missing, &pins.components, cache, events).await?;
+    let bundles = build_bundles(&missing, &pins.components, mirror, cache, events).await?;
     let bytes: u64 = bundles.values().map(|bundle| bundle.size).sum();
     events.emit(EventKind::StepDone { id, outcome: format!("{} MiB", bytes >> 20) });
     for (component, bundle) in bundles {
@@ -199,6 +234,7 @@ async fn bundle_missing(
 pub(crate) async fn build_bundles(
     specs: &BTreeMap<ComponentName, ArtifactSpec>,
     locked: &BTreeMap<ComponentName, LockedComponent>,
+    mirror: Option<&str>,
     cache: &Cache,
     events: &Events,
 ) -> Result<BTreeMap<ComponentName, Blob>, ArtifactError> {
@@ -215,15 +251,16 @@ pub(crate) async fn build_bundles(
         let release = locked[name].release.as_deref().filter(|_| spec.is_deb());
         by_release.entry(release).or_default().insert(name.clone(), spec.clone());
     }
+    let package_source = PackageSource::select(cache, mirror, specs).await;
     for (release, specs) in by_release {
-        let apt = Apt::default().for_release(cache, release, ListFreshness::Cached).await?;
-        fetch(&apt, cache, &specs, &packages_of(&specs), &listener).await?;
+        package_source.fetch(cache, release, &specs, &packages_of(&specs), &listener).await?;
     }
     bundle_all(cache, specs, &packages_of(specs), &listener).await
 }
 
 /// Pins a bundle, and the sizes of its packages, some of which are only known after the download.
 pub(crate) fn pin_bundle(locked: &mut LockedComponent, bundle: Blob, cache: &Cache) {
+    locked.glibc = castrum_artifacts::host_glibc(cache, &bundle).or(locked.glibc);
     locked.bundle = Some(bundle);
     for package in &mut locked.packages {
         package.size = cache.blob(&package.sha256).map_or(package.size, |blob| blob.size);
@@ -239,7 +276,7 @@ fn agent_binary() -> Result<PathBuf, PinError> {
 
 #[cfg(test)]
 mod tests {
-    use castrum_artifacts::artifact_specs;
+    use castrum_artifacts::{Mirror, artifact_specs};
     use castrum_config::blueprint::StackConfig;
     use castrum_config::stack::Stack;
     use castrum_config::stacks;
@@ -247,6 +284,44 @@ mod tests {
     use castrum_planner::lock::Lock;
 
     use super::*;
+    use crate::software::chart::Chart;
+
+    /// The sources of the built-in stacks and of the catalog's images, with their names.
+    fn built_in_sources() -> Vec<(String, ArtifactSpec)> {
+        let mut sources = Vec::new();
+        for name in stacks::NAMES {
+            let files = stacks::files(name).expect("the stack is built in");
+            let stack = Stack::read(&files).expect("valid");
+            let specs =
+                artifact_specs(&stack, &files, &StackConfig::default(), &stack.version).expect("specs");
+            sources.extend(specs.into_iter().map(|(component, spec)| (format!("{name}/{component}"), spec)));
+        }
+        for chart in Chart::built_in_names().filter_map(Chart::built_in) {
+            for image in &chart.package.images {
+                let specs = image.layers.iter().map(|layer| layer.spec(None).expect("a spec"));
+                sources.extend(specs.map(|spec| (image.name.clone(), spec)));
+            }
+        }
+        sources
+    }
+
+    /// `make pins` runs this test with `UPDATE_PINS=1`, which regenerates the pins instead.
+    #[tokio::test]
+    async fn shipped_pins_cover_the_stacks_and_the_catalog() {
+        let mut sources = built_in_sources();
+        let mirror = Mirror::new(std::env::var("CASTRUM_DEBIAN_MIRROR").ok().as_deref());
+        if std::env::var_os("UPDATE_PINS").is_some() {
+            let specs: Vec<_> = sources.into_iter().map(|(_, spec)| spec).collect();
+            let cache = Cache::open(Cache::default_root()).expect("a cache");
+            let pins = mirror.generate_pins(&cache, &specs).await.expect("the mirror has all packages");
+            let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../artifacts/data/pins.tsv");
+            std::fs::write(path, pins).expect("the file is writable");
+            return;
+        }
+        sources.retain(|(_, spec)| !mirror.pins_cover(spec));
+        let uncovered: Vec<_> = sources.into_iter().map(|(name, _)| name).collect();
+        assert!(uncovered.is_empty(), "run `make pins`; the shipped pins do not cover {uncovered:?}");
+    }
 
     #[test]
     fn pinned_component_keeps_its_release_when_its_source_is_edited() {
@@ -275,7 +350,7 @@ mod tests {
         assert_eq!(released(&named, &pins), Some(Some("trixie".to_owned())), "nothing is pinned yet");
         let (name, version) = ("etcd-server".to_owned(), "3.4".to_owned());
         let (architecture, sha256) = ("amd64".to_owned(), Digest::of(b"etcd"));
-        let packages = vec![LockedPackage { name, version, architecture, sha256, size: 1 }];
+        let packages = vec![LockedPackage { name, version, architecture, sha256, size: 1, path: None }];
         let source = Some(named[&etcd].digest());
         let pinned = LockedComponent { source, packages, ..LockedComponent::default() };
         pins.components.insert(etcd.clone(), pinned);

@@ -160,6 +160,17 @@ impl Bake {
         now: Timestamp,
     ) -> BakeOutcome {
         let Some(policy) = &next.bake else { return BakeOutcome::Passed };
+        if let Some(run) = facts.hooks.next() {
+            let action = Action::RunHook { run: run.clone() };
+            if let Some(error) = facts.attempt(&action).and_then(|attempt| attempt.error.clone()) {
+                return BakeOutcome::Failed(RollbackReason::Hook { stage: run.stage, error });
+            }
+            // A running hook has its own timeout, so the other timers start again.
+            if decision.actions.contains(&action) {
+                (self.since, self.drained, self.healthy_since, self.relapsed) = (now, None, None, None);
+                return BakeOutcome::Pending(now.plus(EVALUATION_INTERVAL_MS));
+            }
+        }
         if awaits_drain(next, facts) {
             return self.await_drain(policy.drain_timeout, decision, now);
         }

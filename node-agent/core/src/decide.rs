@@ -2,6 +2,7 @@
 
 mod availability;
 mod drain;
+mod hooks;
 mod live_config;
 mod membership;
 mod reload;
@@ -73,21 +74,20 @@ pub fn decide(manifest: &Manifest, facts: &NodeFacts, now: Timestamp) -> Decisio
     }
     let unprepared: BTreeSet<&ComponentName> =
         manifest.components.iter().filter(|c| !decider.prepare(c)).map(|c| &c.name).collect();
-    let obsolete_removed = decider.remove_obsolete(unprepared.is_empty());
+    let may_begin = unprepared.is_empty() && facts.hooks.before.is_none();
+    let obsolete_removed = decider.remove_obsolete(may_begin);
     // Whether the node has switched to the manifest's credentials, files and units. No process starts before that.
-    let switched = decider.install_credentials()
-        && unprepared.is_empty()
-        && obsolete_removed
-        && !draining
-        && decider.activate();
+    let switched =
+        decider.install_credentials() && may_begin && obsolete_removed && !draining && decider.activate();
     for component in &manifest.components {
         if !unprepared.contains(&component.name) {
             decider.run(component, switched, &unprepared);
         }
         decider.apply_live_config(component);
     }
-    decider.reconcile_availability(decider.effective_availability(unprepared.is_empty()));
+    decider.reconcile_availability(decider.effective_availability(may_begin));
     decider.run_member_operations();
+    decider.run_hook(unprepared.is_empty(), switched);
     let is_up_to_date =
         |component: &Arc<ComponentManifest>| component.unit.is_none() || facts.is_running_current(component);
     if switched && decider.decision.actions.is_empty() && manifest.components.iter().all(is_up_to_date) {

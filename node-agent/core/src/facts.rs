@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::availability::{Availability, AvailabilityRequest};
+use castrum_model::hooks::HookRun;
 use castrum_model::manifest::{Blob, ComponentManifest, Manifest};
 use castrum_model::names::{ComponentName, Digest, Timestamp};
 use castrum_model::preflight::{PREFLIGHT_RETRY_MS, PreflightReport};
@@ -11,6 +12,7 @@ use castrum_model::status::CheckResult;
 use serde::{Deserialize, Serialize};
 
 use crate::decide::is_running_current;
+use crate::hooks::PendingHooks;
 
 /// The observed state of a node, as input for a decision.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,6 +51,8 @@ pub struct NodeFacts {
     /// Whether the manifest's change is baking: the node rolls it back unless it becomes healthy.
     #[serde(default)]
     pub baking: bool,
+    #[serde(default, skip_serializing_if = "PendingHooks::is_empty")]
+    pub hooks: PendingHooks,
     /// Recent actions that failed or have not had their effect yet. They determine the backoff.
     pub attempts: Vec<Attempt>,
 }
@@ -196,7 +200,7 @@ pub enum UnitState {
     Unknown,
 }
 
-/// An operation that the node agent performs. Every action is idempotent.
+/// An operation that the node agent performs. Every action is idempotent, and hooks must be too.
 ///
 /// `process` is the [`ComponentManifest::process_digest`] that the process runs with afterwards.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -246,6 +250,8 @@ pub enum Action {
     SetAvailability { component: ComponentName, desired: Availability },
     /// Add, promote or remove a member of a component.
     ChangeMembers { component: ComponentName, serial: u64 },
+    /// Run one of the operator's hooks.
+    RunHook { run: HookRun },
     /// Delete files that are no longer used.
     CollectGarbage {
         stores: BTreeSet<String>,
@@ -278,6 +284,7 @@ impl Action {
             | Self::SetAvailability { component, .. } => Some(component),
             Self::Preflight { .. }
             | Self::AuthorizeKeys
+            | Self::RunHook { .. }
             | Self::InstallCredentials { .. }
             | Self::Activate { .. }
             | Self::Reload { .. }
@@ -352,6 +359,7 @@ impl Action {
             Self::Join { .. } => "join",
             Self::SetAvailability { .. } => "set-availability",
             Self::ChangeMembers { .. } => "change-members",
+            Self::RunHook { .. } => "run-hook",
             Self::CollectGarbage { .. } => "collect-garbage",
         }
     }
@@ -378,6 +386,7 @@ pub fn backoff(action: &Action, count: u32) -> u64 {
         Action::Preflight { .. } => (1_000, PREFLIGHT_RETRY_MS),
         // A draining node repeats this request until its workloads have ended.
         Action::SetAvailability { .. } => (1_000, 4_000),
+        Action::RunHook { .. } => (5_000, 60_000),
         _ => (200, 10_000),
     };
     (initial_ms << count.saturating_sub(1).min(16)).min(max_ms)

@@ -25,6 +25,7 @@ mod decide;
 mod effects;
 mod facts;
 mod generation;
+mod hooks;
 mod machine;
 mod self_update;
 mod state;
@@ -40,6 +41,7 @@ pub use facts::{
     UnitState, config_name, desired_release, release_name, store_name,
 };
 pub use generation::{Envelope, Offer, compare_offer};
+pub use hooks::PendingHooks;
 pub use machine::{Backend, ComponentObservation, NodeMachine, Now, Observation, Rejection, Round};
 pub use self_update::{AgentUpdate, check_agent_update};
 pub use state::{ComponentState, NodeState, STATE_FORMAT, StartIntent};

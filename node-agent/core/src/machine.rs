@@ -276,6 +276,7 @@ impl<B: Backend> NodeMachine<B> {
             components,
             preflight: self.state.preflight.clone(),
             baking: self.bake.is_some(),
+            hooks: self.state.hooks.clone(),
             attempts: self.attempts.values().cloned().collect(),
             ..files
         }
@@ -320,13 +321,15 @@ impl<B: Backend> NodeMachine<B> {
         name: &ComponentName,
         change: impl FnOnce(&mut ComponentState),
     ) -> Result<(), B::SaveError> {
-        let Some(current) = self.state.components.get(name) else { return Ok(()) };
-        let mut next = current.clone();
-        change(&mut next);
-        // This runs in every round, and usually changes nothing: avoid copying the stored manifests.
-        if next == *current {
+        let Some(current) = self.state.components.get_mut(name) else { return Ok(()) };
+        // This runs in every round, and usually changes nothing: avoid copying the whole state.
+        let before = current.clone();
+        change(current);
+        if *current == before {
             return Ok(());
         }
-        self.update(|state| drop(state.components.insert(name.clone(), next)))
+        self.backend
+            .save(&self.state)
+            .inspect_err(|_| drop(self.state.components.insert(name.clone(), before)))
     }
 }

@@ -12,6 +12,7 @@ use castrum_model::status::RolledBack;
 use serde::{Deserialize, Serialize};
 
 use crate::facts::{CompletedRestore, UnitSnapshot, UnitState};
+use crate::hooks::PendingHooks;
 
 /// The version of the serialized [`NodeState`].
 pub const STATE_FORMAT: u32 = 1;
@@ -36,6 +37,8 @@ pub struct NodeState<E> {
     pub units_loaded: Option<Digest>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub preflight: Option<PreflightReport>,
+    #[serde(default, skip_serializing_if = "PendingHooks::is_empty")]
+    pub hooks: PendingHooks,
     pub components: BTreeMap<ComponentName, ComponentState>,
 }
 
@@ -49,6 +52,7 @@ impl<E> Default for NodeState<E> {
             pre_batch: None,
             units_loaded: None,
             preflight: None,
+            hooks: PendingHooks::default(),
             components: BTreeMap::new(),
         }
     }

@@ -36,7 +36,7 @@ use crate::sync::run_blocking;
 use activation::{activate, configure, create_data_dir, unit_link, write_bootstrap_config};
 use bundle::{UnpackError, unpack};
 use membership::{JoinError, join, leave, wait_until_joined};
-use script::{RESTORE_TIMEOUT, ScriptError, lock_scripts, restore, run_member_operation};
+use script::{RESTORE_TIMEOUT, ScriptError, lock_scripts, restore, run_hook, run_member_operation};
 use secrets::{SecretsError, write_secret_files};
 
 pub(crate) use membership::read_output;
@@ -63,6 +63,8 @@ pub enum ActionError {
     Leave(#[source] ScriptError),
     #[error("failed to change the component's member list")]
     MemberOperation(#[source] ScriptError),
+    #[error(transparent)]
+    Hook(ScriptError),
     #[error("failed to request a change of this node's availability")]
     Availability(#[from] MasterRequestError),
     #[error("failed to change this master's availability: {0}")]
@@ -133,7 +135,10 @@ impl ActionExecutor {
             Action::Unpack { component, blob } => {
                 let bundle = self.verified_blob(&blob.digest).await?;
                 let target = paths.store().join(store_name(component, blob));
-                run_blocking(move || unpack(&bundle, &target)).await.ok_or(ActionError::NoThread)??;
+                let runtimes = paths.runtimes();
+                run_blocking(move || unpack(&bundle, &target, &runtimes))
+                    .await
+                    .ok_or(ActionError::NoThread)??;
             }
             Action::CreateAccount { account, .. } => accounts::create(paths, account).await?,
             Action::CreateDirectory { component, path } => {
@@ -193,6 +198,9 @@ impl ActionExecutor {
                     lock_scripts(paths, component, RESTORE_TIMEOUT).await.map_err(ActionError::Leave)?;
                 leave(paths, systemd, tls, find(component)?).await?;
             }
+            Action::RunHook { run } => {
+                run_hook(paths, &manifest.node, run).await.map_err(ActionError::Hook)?;
+            }
             Action::Join { component } => join(context, tls, find(component)?).await?,
             Action::CollectGarbage { stores, configs, releases, blobs } => {
                 let garbage: Vec<PathBuf> =
@@ -200,7 +208,11 @@ impl ActionExecutor {
                         .into_iter()
                         .flat_map(|(dir, names)| names.iter().map(move |name| dir.join(name)))
                         .collect();
-                let removal = run_blocking(move || garbage.iter().try_for_each(|path| remove_atomic(path)));
+                let (store, runtimes) = (paths.store(), paths.runtimes());
+                let removal = run_blocking(move || {
+                    garbage.iter().try_for_each(|path| remove_atomic(path))?;
+                    bundle::remove_unused_runtimes(&store, &runtimes)
+                });
                 removal.await.ok_or(ActionError::NoThread)??;
                 context.artifact_store.remove(blobs)?;
             }

@@ -3,6 +3,7 @@
 //! A blob is written to a `.part` file, and renamed to its SHA-256 digest only after it is verified and flushed. Every file
 //! named by a digest can therefore be served to other nodes.
 
+mod download;
 mod fetch;
 mod writer;
 
@@ -24,6 +25,7 @@ use crate::host::files::{FileError, digest_of, remove};
 use crate::paths::Paths;
 use crate::sync::lock;
 
+pub(crate) use download::Download;
 pub use fetch::FetchError;
 pub(crate) use writer::BlobWriter;
 
@@ -56,7 +58,7 @@ type FetchResult = Option<Result<PathBuf, Arc<FetchError>>>;
 pub struct ArtifactStore {
     dir: PathBuf,
     cluster: Option<Arc<Cluster>>,
-    in_flight: Mutex<BTreeMap<Blob, watch::Receiver<FetchResult>>>,
+    in_flight: Mutex<BTreeMap<Blob, (watch::Receiver<FetchResult>, Download)>>,
     fetch_permits: Semaphore,
 }
 
@@ -134,16 +136,23 @@ impl ArtifactStore {
         }
     }
 
+    /// The running download of a blob, if there is one.
+    pub(crate) fn download(&self, digest: &Digest) -> Option<Download> {
+        let in_flight = lock(&self.in_flight);
+        in_flight.iter().find(|(blob, _)| blob.digest == *digest).map(|(_, (_, download))| download.clone())
+    }
+
     fn start_or_join_fetch(self: &Arc<Self>, blob: &Blob) -> watch::Receiver<FetchResult> {
         let mut in_flight = lock(&self.in_flight);
-        if let Some(existing) = in_flight.get(blob) {
+        if let Some((existing, _)) = in_flight.get(blob) {
             return existing.clone();
         }
         let (sender, result) = watch::channel(None);
-        in_flight.insert(blob.clone(), result.clone());
+        let (progress_sender, progress) = watch::channel(None);
+        in_flight.insert(blob.clone(), (result.clone(), Download { size: blob.size, progress }));
         let (store, blob) = (Arc::clone(self), blob.clone());
         tokio::spawn(async move {
-            let fetched = fetch::fetch(&store, &blob).await.map_err(Arc::new);
+            let fetched = fetch::fetch(&store, &blob, &progress_sender).await.map_err(Arc::new);
             lock(&store.in_flight).remove(&blob);
             sender.send_replace(Some(fetched));
         });

@@ -18,6 +18,7 @@ use crate::error::chain;
 use crate::http::HttpError;
 use crate::relay::Relay;
 
+const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(3);
 const HOLDERS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size limit for a master's response to `GET /v1/nodes`, in bytes.
 const NODES_LIMIT: usize = 256 * 1024;
@@ -95,6 +96,18 @@ impl Cluster {
         }
         all.retain(|peer| peer.name != self.node);
         all.into_iter().map(|peer| (peer.name, peer.address)).collect()
+    }
+
+    /// Joins the blob's download tree on the selected master, and returns the node to download from. `None` means
+    /// the masters. A master joins no tree.
+    pub(crate) async fn upstream(&self, digest: &Digest) -> Option<Peer> {
+        let master = self.masters.current().filter(|_| self.relay.is_none())?;
+        let path = format!("/v1/upstream/{digest}/{}", self.node);
+        let call = Call::with_body(Method::PUT, &path, &(), UPSTREAM_TIMEOUT);
+        self.client.json(&master, call).await.unwrap_or_else(|error| {
+            debug!(master = %master.name, error = chain(&error), "failed to query the source of a blob");
+            None
+        })
     }
 
     /// Some nodes that report having the blob, other than this node and the masters.

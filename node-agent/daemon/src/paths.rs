@@ -106,6 +106,11 @@ impl Paths {
         self.at("/opt/castrum/store")
     }
 
+    /// The loaders and libraries that the unpacked bundles brought.
+    pub fn runtimes(&self) -> PathBuf {
+        self.at(castrum_model::manifest::RUNTIME_DIR)
+    }
+
     /// The rendered config trees, with one directory per component and config digest.
     pub fn config(&self) -> PathBuf {
         self.at("/opt/castrum/config")

@@ -19,7 +19,8 @@ use std::process::{Command, Stdio};
 
 use castrum_model::network::Port;
 use castrum_model::preflight::{
-    CONFLICTS_SCRIPT, Conflict, DiskMeasurement, Lookup, Measurements, Requirements,
+    CONFLICTS_SCRIPT, Conflict, DiskMeasurement, Lookup, Measurements, PLATFORM_SCRIPT, Platform,
+    Requirements,
 };
 use rustix::fs::statvfs;
 
@@ -51,6 +52,7 @@ pub fn measure(
         names: requirements.names.iter().map(|lookup| (*lookup, resolve(*lookup, address))).collect(),
         ports: BTreeMap::new(),
         conflicts: None,
+        platform: requirements.platform.as_ref().and_then(describe_platform),
         peers: BTreeMap::new(),
         paths: Vec::new(),
     };
@@ -69,8 +71,17 @@ pub fn measure(
 /// Runs [`CONFLICTS_SCRIPT`] and returns its output; `None` if the script fails.
 fn find_conflicts(conflicts: &[Conflict]) -> Option<String> {
     let signs = conflicts.iter().flat_map(|conflict| &conflict.signs).map(ToString::to_string);
-    let script = format!("{CONFLICTS_SCRIPT}find_conflicts \"$@\"");
-    let output = Command::new("sh").args(["-c", &script, "sh"]).args(signs).output().ok()?;
+    call_shell_function(CONFLICTS_SCRIPT, "find_conflicts", signs)
+}
+
+/// Runs [`PLATFORM_SCRIPT`] and returns its output; `None` if the script fails.
+fn describe_platform(platform: &Platform) -> Option<String> {
+    call_shell_function(PLATFORM_SCRIPT, "describe_platform", platform.programs.iter().cloned())
+}
+
+fn call_shell_function(script: &str, name: &str, arguments: impl Iterator<Item = String>) -> Option<String> {
+    let script = format!("{script}{name} \"$@\"");
+    let output = Command::new("sh").args(["-c", &script, "sh"]).args(arguments).output().ok()?;
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
@@ -162,6 +173,15 @@ mod tests {
         let conflict = Conflict { software: "a daemon".to_owned(), signs, hint: String::new() };
         let expected = format!("conflict socket:{}\nconflict socket:{}\n", path("bound"), path("link"));
         assert_eq!(find_conflicts(&[conflict]), Some(expected));
+    }
+
+    #[test]
+    fn this_machine_lacks_only_the_program_that_does_not_exist() {
+        let programs = ["sh", "no-such-program"].map(str::to_owned).into();
+        let platform = Platform { glibc: Some((2, 17)), programs, ..Platform::default() };
+        let unmet = platform.unmet(&describe_platform(&platform).unwrap());
+        let messages: Vec<_> = unmet.iter().map(|(message, _)| message.as_str()).collect();
+        assert_eq!(messages, ["the program `no-such-program` is not installed"]);
     }
 
     #[test]

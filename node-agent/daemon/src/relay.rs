@@ -3,6 +3,7 @@
 //! Every change advances a cursor. A watcher long-polls for the changes after its cursor.
 
 mod change_log;
+mod download_trees;
 mod joins;
 mod manifests;
 mod statuses;
@@ -24,6 +25,7 @@ use tokio::sync::watch;
 use crate::identity::Identity;
 use crate::sync::lock;
 use change_log::ChangeLog;
+use download_trees::DownloadTrees;
 use joins::{JoinRequestState, Joins};
 use manifests::Manifests;
 use statuses::Statuses;
@@ -53,6 +55,7 @@ struct State {
     manifests: Manifests,
     statuses: Statuses,
     joins: Joins,
+    downloads: DownloadTrees,
     /// Wakes the long polls that wait for a newer manifest of a node.
     generations: BTreeMap<NodeName, watch::Sender<u64>>,
 }
@@ -73,7 +76,8 @@ impl Relay {
         let cursor = watch::Sender::new(changes.newest());
         let joins = Joins::new(max_joins, max_joins_per_node);
         let (statuses, generations) = (Statuses::default(), BTreeMap::new());
-        let state = State { changes, manifests, statuses, joins, generations };
+        let downloads = DownloadTrees::default();
+        let state = State { changes, manifests, statuses, joins, downloads, generations };
         Ok(Self { identity, state: Mutex::new(state), cursor })
     }
 
@@ -132,6 +136,16 @@ impl Relay {
     /// Returns some of the nodes that report having the blob.
     pub(crate) fn holders(&self, digest: &Digest) -> Vec<Peer> {
         lock(&self.state).statuses.holders(digest)
+    }
+
+    /// Adds `node` to the blob's download tree, and returns the node that it should download from. Returns `None`
+    /// if it should use the masters, as it must for a backup snapshot or a blob outside its manifest.
+    pub(crate) fn upstream(&self, digest: &Digest, node: Peer) -> Option<Peer> {
+        let mut state = lock(&self.state);
+        if !state.manifests.needs_software(&node.name, digest) {
+            return None;
+        }
+        state.downloads.join(digest, node, Instant::now())
     }
 
     pub(crate) fn blobs(&self) -> BTreeSet<Digest> {

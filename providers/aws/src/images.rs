@@ -2,6 +2,7 @@
 
 use aws_sdk_ec2::types::{Image, ImageState};
 use castrum_kit::failure::invalid;
+use castrum_kit::images::vendor_image;
 use castrum_model::os::RELEASE;
 use castrum_provider::{Failure, MachineSpec};
 
@@ -9,9 +10,6 @@ use crate::cloud::Aws;
 use crate::failure::SdkResult;
 use crate::list::filter;
 use crate::settings::ImageName;
-
-/// The AWS account that publishes the official Debian images.
-const DEBIAN_ACCOUNT: &str = "136693071363";
 
 /// The root disk of an image.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,7 +21,8 @@ pub(crate) struct RootVolume {
 
 /// The newest AMI that matches the site's `image` setting, or else the newest official one of `release`.
 pub(crate) async fn find(aws: &Aws, release: &str) -> Result<String, Failure> {
-    let official = || ImageName { owner: DEBIAN_ACCOUNT.to_owned(), name: format!("{release}-amd64-*") };
+    let vendor = vendor_image(release)?;
+    let official = || ImageName { owner: vendor.aws_owner.to_owned(), name: vendor.aws_name.to_owned() };
     let ImageName { owner, name } = aws.settings.image.clone().unwrap_or_else(official);
     let call = aws.ec2.describe_images().owners(&owner).filters(filter("name", &name));
     let call = call.filters(filter("state", "available")).filters(filter("architecture", "x86_64"));

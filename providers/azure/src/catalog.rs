@@ -142,12 +142,11 @@ impl Azure {
     }
 
     pub(crate) async fn newest_image(&self, release: &str) -> Result<String, Failure> {
-        // https://wiki.debian.org/Cloud/MicrosoftAzure
-        let debian = release.strip_prefix("debian-").map(|number| format!("Debian:{release}:{number}-gen2"));
+        let official = castrum_kit::images::vendor_image(release)?.azure.map(str::to_owned);
         let unknown = || {
             invalid(format!("no Azure image is known for `{release}`")).with_hint("set the site's `image`")
         };
-        let image = self.settings.image.clone().or(debian).ok_or_else(unknown)?;
+        let image = self.settings.image.clone().or(official).ok_or_else(unknown)?;
         let [publisher, offer, sku] = image.split(':').collect::<Vec<_>>()[..] else {
             self.image(&image).await?;
             return Ok(image);

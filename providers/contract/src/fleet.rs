@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use castrum_model::availability::{DecommissionProgress, DecommissionStep};
+use castrum_model::hooks::HookRun;
 use castrum_model::manifest::{Blob, Manifest, Peer};
 use castrum_model::names::{Digest, NodeName, Role, SiteName, Timestamp};
 use castrum_model::resource::ExistingMachine;
@@ -65,6 +66,11 @@ pub trait Fleet: Send + Sync {
         node: &NodeName,
         step: DecommissionStep,
     ) -> Result<DecommissionProgress, Failure>;
+
+    /// Runs a hook on a node that is about to be removed. A simulated node runs no commands, so the default succeeds.
+    async fn run_hook(&self, _node: &NodeEndpoint, _run: &HookRun) -> Result<(), Failure> {
+        Ok(())
+    }
 
     /// Waits for at least one event and returns all queued events.
     async fn next_events(&self) -> Vec<FleetEvent>;

@@ -193,7 +193,8 @@ impl Cloud for Gcp {
     }
 
     async fn find_image(&self, release: &str) -> Result<String, Failure> {
-        let default = format!("projects/debian-cloud/global/images/family/{release}");
+        let vendor = castrum_kit::images::vendor_image(release)?;
+        let default = format!("projects/{}/global/images/family/{}", vendor.gcp_project, vendor.gcp_family);
         let image = self.image(self.settings.image.as_ref().unwrap_or(&default)).await?;
         Ok(link::of(&image["selfLink"]).to_owned())
     }

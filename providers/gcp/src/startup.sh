@@ -10,8 +10,8 @@ if [ -z "$(ip rule list priority 101)" ]; then
     ip rule add priority 101 $metadata prohibit
 fi
 
-# Google's Debian images lack cloud-init (https://github.com/andsens/bootstrap-vz/pull/469). Once installed, cloud-init reads
-# the `user-data` metadata at the next boot.
+# Google's Debian and Rocky Linux images lack cloud-init (https://github.com/andsens/bootstrap-vz/pull/469). Once installed,
+# cloud-init reads the `user-data` metadata at the next boot.
 if command -v cloud-init >/dev/null; then
     exit
 fi
@@ -23,7 +23,11 @@ apt: {preserve_sources_list: true}
 EOF
 export DEBIAN_FRONTEND=noninteractive
 # Cloud NAT may need a moment, and unattended upgrades may hold the package lock.
-until apt-get update && apt-get install --yes --no-install-recommends cloud-init; do
+until if command -v dnf >/dev/null; then
+    dnf install --assumeyes cloud-init
+else
+    apt-get update && apt-get install --yes --no-install-recommends cloud-init
+fi; do
     sleep 5
 done
 systemctl reboot

@@ -23,6 +23,8 @@ struct Index {
     repo: String,
     suite: String,
     component: String,
+    /// The publisher of the archive, such as `Debian`.
+    origin: String,
     signed_by: Option<String>,
     /// The file and stanza that declare the source.
     entry: String,
@@ -31,11 +33,8 @@ struct Index {
 /// The sources of `suite` (with its updates and security suites).
 pub(crate) fn host_sources(suite: &str) -> Result<Sources, Failure> {
     let targets = run(Command::new("apt-get").args(["indextargets", "Created-By: Packages"]), "")?;
-    let mut lines: Vec<String> = parse_targets(&targets)
-        .into_iter()
-        .filter(|index| belongs_to(&index.suite, suite))
-        .map(|index| line(index, declared_keyring))
-        .collect();
+    let indexes = select(parse_targets(&targets), suite, host_suite().ok().as_deref());
+    let mut lines: Vec<String> = indexes.into_iter().map(|index| line(index, declared_keyring)).collect();
     lines.sort();
     lines.dedup();
     if lines.is_empty() {
@@ -46,6 +45,22 @@ pub(crate) fn host_sources(suite: &str) -> Result<Sources, Failure> {
     }
     let dump = run(Command::new("apt-config").arg("dump"), "")?;
     Ok(Sources { lines: lines.join("\n") + "\n", options: network_options(&dump) })
+}
+
+/// The indexes of `suite`. If the host has none, they are derived from the Debian archives of its own suite.
+fn select(mut indexes: Vec<Index>, suite: &str, host_suite: Option<&str>) -> Vec<Index> {
+    let has_suite = indexes.iter().any(|index| belongs_to(&index.suite, suite));
+    let Some(own) = host_suite.filter(|_| !has_suite) else {
+        indexes.retain(|index| belongs_to(&index.suite, suite));
+        return indexes;
+    };
+    indexes.retain(|index| {
+        belongs_to(&index.suite, own) && index.origin == "Debian" && index.component == "main"
+    });
+    for index in &mut indexes {
+        index.suite = index.suite.replacen(own, suite, 1);
+    }
+    indexes
 }
 
 /// The code name of the host's Debian release.
@@ -79,6 +94,7 @@ fn parse_target(stanza: &str) -> Index {
             "Repo-URI" => index.repo = value,
             "Release" => index.suite = value,
             "Component" => index.component = value,
+            "Origin" => index.origin = value,
             "Signed-By" => index.signed_by = Some(value),
             "Sourcesentry" => index.entry = value,
             _ => {}
@@ -132,9 +148,8 @@ mod tests {
 
     #[test]
     fn only_the_suite_and_its_updates_and_security_sources_are_selected() {
-        let lines: Vec<String> = parse_targets(TARGETS)
+        let lines: Vec<String> = select(parse_targets(TARGETS), "bookworm", Some("bookworm"))
             .into_iter()
-            .filter(|index| belongs_to(&index.suite, "bookworm"))
             .map(|index| line(index, |entry| Some(format!("/keys/{}", entry.len()))))
             .collect();
         assert_eq!(
@@ -146,6 +161,15 @@ mod tests {
         );
         assert!(belongs_to("bookworm/updates", "bookworm"));
         assert!(!belongs_to("trixie", "bookworm"));
+    }
+
+    #[test]
+    fn another_suite_comes_from_the_debian_archives_of_the_host() {
+        let targets = TARGETS.replace("Component: main\n", "Component: main\nOrigin: Debian\n")
+            + "\nComponent: main\nOrigin: Vendor\nRelease: bookworm\n";
+        let indexes = select(parse_targets(&targets), "bullseye", Some("bookworm"));
+        let suites: Vec<_> = indexes.iter().map(|index| index.suite.as_str()).collect();
+        assert_eq!(suites, ["bullseye", "bullseye-security"]);
     }
 
     #[test]

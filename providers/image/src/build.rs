@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use castrum_model::names::Digest;
+use castrum_model::os::{Architecture, BUILDABLE};
 use castrum_provider::{Failure, FailureClass};
 use serde::Serialize;
 
@@ -50,27 +51,33 @@ pub struct Recipe {
 }
 
 impl Recipe {
-    /// The recipe for `release`, which is `debian-12`, `debian-13` or `host`.
+    /// The recipe for `release`, which is one of [`BUILDABLE`] or `host`.
     pub fn new(release: &str, target: Target) -> Result<Self, Failure> {
-        let suite = match release {
-            "debian-12" => "bookworm".to_owned(),
-            "debian-13" => "trixie".to_owned(),
-            "host" => apt::host_suite()?,
-            other => {
+        let suite = match BUILDABLE.iter().find(|(name, _)| *name == release) {
+            Some((_, suite)) => (*suite).to_owned(),
+            None if release == "host" => apt::host_suite()?,
+            None => {
                 return Err(Failure::new(
                     FailureClass::Invalid,
-                    format!("cannot build an image of release `{other}`"),
+                    format!("cannot build an image of release `{release}`"),
                 )
-                .with_hint("use `debian-12`, `debian-13` or `host`"));
+                .with_hint("use `debian-11`, `debian-12`, `debian-13` or `host`"));
             }
         };
         let (setup, bootable) = (include_str!("scripts/setup.sh"), include_str!("scripts/bootable.sh"));
-        let (packages, scripts) = match target {
+        let (packages, mut scripts) = match target {
             Target::Container => (vec![BASE_PACKAGES], vec![setup]),
             Target::Vm => (vec![BASE_PACKAGES, BOOTABLE_PACKAGES, VM_PACKAGES], vec![setup, bootable]),
             Target::Metal => (vec![BASE_PACKAGES, BOOTABLE_PACKAGES, METAL_PACKAGES], vec![setup, bootable]),
         };
-        let packages = packages.into_iter().flat_map(str::split_whitespace).map(str::to_owned).collect();
+        let mut packages: BTreeSet<_> =
+            packages.into_iter().flat_map(str::split_whitespace).map(str::to_owned).collect();
+        if suite == "bullseye" {
+            scripts.push(include_str!("scripts/bullseye.sh"));
+            // The package `systemd` still contains the resolver.
+            packages.remove("systemd-resolved");
+            packages.insert(if target == Target::Container { "ifupdown" } else { "netplan.io" }.to_owned());
+        }
         Ok(Self { suite, architecture: std::env::consts::ARCH, target, packages, scripts })
     }
 
@@ -157,7 +164,7 @@ pub(crate) fn build(recipe: &Recipe, dir: &Path, report: Reporter<'_>) -> Result
         return Err(Failure::new(FailureClass::Denied, "building the node image needs root")
             .with_hint("run as root, or set the site's `image` to a file from `sudo castrum image build`"));
     }
-    if bootable && recipe.architecture != "x86_64" {
+    if bootable && recipe.architecture != Architecture::Amd64.machine() {
         return Err(Failure::new(FailureClass::Unsupported, "bootable images can be built only on x86-64"));
     }
     let image = BuiltImage { dir: dir.to_owned() };

@@ -15,6 +15,7 @@
 
 pub mod cidr;
 pub mod failure;
+pub mod images;
 pub mod json;
 pub mod labels;
 pub mod objects;

@@ -91,9 +91,9 @@ fn is_release(image: &Value, release: &str) -> bool {
     let is_copy = image["image_type"] == "snapshot"
         || image["image_type"] == "backup"
         || image["base_image_ref"].is_string();
-    (described == release || words.iter().copied().take(2).eq(release.split('-')))
-        && !is_other_architecture
-        && !is_copy
+    let wanted: Vec<_> = release.split(['-', '.']).collect();
+    let is_named = words.iter().filter(|word| **word != "linux").take(wanted.len()).eq(&wanted);
+    (described == release || is_named) && !is_other_architecture && !is_copy
 }
 
 impl OpenStack {
@@ -279,5 +279,7 @@ mod tests {
         ] {
             assert_eq!(is_release(&image, "debian-12"), expected, "{image}");
         }
+        assert!(is_release(&json!({ "name": "Ubuntu 24.04 LTS" }), "ubuntu-24.04"));
+        assert!(is_release(&json!({ "name": "Rocky Linux 9" }), "rocky-9"));
     }
 }

@@ -70,6 +70,7 @@ impl NodeContext<'_> {
         if !self.node.is_running() {
             return;
         }
+        self.node.wake();
         for _ in 0..MAX_ROUNDS {
             let Some(manifest) = self.node.core.manifest().cloned() else { return self.publish(None, None) };
             let (observation, now) = (self.node.observe(manifest), self.clocks());

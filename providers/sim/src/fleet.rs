@@ -111,8 +111,8 @@ fn append_updates(state: &WorldState, after: u64, attached_at: u64, updates: &mu
             updates.extend(node.last_status(state.time));
         }
         if let Some(stored) = state.stored.get(name).filter(|stored| stored.version > after) {
-            updates.push(FleetEvent::Published(name.clone(), stored.manifest.version()));
-            if stored.manifest.role == Role::Master {
+            updates.push(FleetEvent::Published(name.clone(), stored.id.clone()));
+            if stored.role == Role::Master {
                 updates.push(FleetEvent::MasterManifest(Arc::clone(&stored.manifest)));
             }
         }
@@ -253,6 +253,9 @@ fn upload_blob(state: &mut WorldState, name: &NodeName, blob: &Blob) -> Result<(
 
 /// Deletes the snapshots of `replaced` that no stored manifest names from the reachable masters.
 fn delete_unused_snapshots(state: &mut WorldState, replaced: &Manifest) {
+    if snapshots(replaced).next().is_none() {
+        return;
+    }
     let named: BTreeSet<Digest> =
         state.stored.values().flat_map(|stored| snapshots(&stored.manifest)).collect();
     let unused: Vec<Digest> = snapshots(replaced).filter(|snapshot| !named.contains(snapshot)).collect();
@@ -278,8 +281,8 @@ fn store_manifest(state: &mut WorldState, manifest: &Arc<Manifest>) -> Result<()
     let name = &manifest.node;
     let mut before = 0;
     if let Some(stored) = state.stored.get(name) {
-        let (kept, offered) = (stored.manifest.generation, manifest.generation);
-        match compare_offer(&stored.manifest.version(), &manifest.version()) {
+        let (kept, offered) = (stored.id.generation, manifest.generation);
+        match compare_offer(&stored.id, &manifest.version()) {
             Offer::Same => return Ok(()),
             Offer::Older => {
                 return Err(format!("generation {offered} is older than the stored generation {kept}"));
@@ -291,7 +294,7 @@ fn store_manifest(state: &mut WorldState, manifest: &Arc<Manifest>) -> Result<()
         }
     }
     let version = state.peers.record_update(name, before);
-    let stored = StoredManifest { manifest: manifest.clone(), version };
+    let stored = StoredManifest::new(Arc::clone(manifest), version);
     if let Some(replaced) = state.stored.insert(name.clone(), stored) {
         delete_unused_snapshots(state, &replaced.manifest);
         state.replaced.insert(name.clone(), replaced);

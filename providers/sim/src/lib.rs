@@ -16,8 +16,10 @@
 mod agent;
 mod audit;
 mod clock;
+mod cpu;
 mod events;
 mod fleet;
+mod lazy;
 mod node;
 mod peers;
 mod persistence;
@@ -26,6 +28,7 @@ mod random;
 mod rate_limit;
 mod resources;
 mod settings;
+mod settled;
 mod site;
 mod state;
 mod world;

@@ -14,10 +14,12 @@ use castrum_model::manifest::{Check, ComponentManifest, Manifest};
 use castrum_model::names::{ClusterId, ComponentName, Digest, NodeName, ResourcePath, Role, Timestamp};
 use castrum_model::status::{CheckResult, FailedAgentUpdate, NodeStatus};
 use castrum_provider::BootDevice;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::events::NodeEvent;
+use crate::lazy::{FromLine, Lazy};
+use crate::settled::Settled;
 
 /// The error message for a full disk.
 pub(crate) const DISK_FULL: &str = "simulated: no space left on the device";
@@ -58,8 +60,9 @@ pub(crate) struct Node {
     pub(crate) paused: bool,
     /// Whether the machine hangs. The provider still reports it as running.
     pub(crate) hung: bool,
-    #[serde(serialize_with = "save_core", deserialize_with = "load_core")]
-    pub(crate) core: NodeMachine<Identity>,
+    /// The node agent's state machine. It has its own line in the world's file.
+    #[serde(skip)]
+    pub(crate) core: Lazy<NodeMachine<Identity>>,
     /// The node's files, blobs and accounts. The other fields of `NodeFacts` are unused.
     pub(crate) files: NodeFacts,
     pub(crate) units: BTreeMap<ComponentName, Unit>,
@@ -126,13 +129,23 @@ impl Backend for Identity {
     }
 }
 
-fn save_core<S: Serializer>(core: &NodeMachine<Identity>, serializer: S) -> Result<S::Ok, S::Error> {
-    (core.backend(), core.state()).serialize(serializer)
+/// A node's line in the world's file is its identity and its state.
+impl FromLine for NodeMachine<Identity> {
+    fn from_line(line: &str) -> serde_json::Result<Self> {
+        let (identity, state) = serde_json::from_str(line)?;
+        Ok(Self::new(identity, state))
+    }
 }
 
-fn load_core<'de, D: Deserializer<'de>>(deserializer: D) -> Result<NodeMachine<Identity>, D::Error> {
-    let (identity, state) = Deserialize::deserialize(deserializer)?;
-    Ok(NodeMachine::new(identity, state))
+/// The accepted manifest in a node's line.
+impl FromLine for Arc<Manifest> {
+    fn from_line(line: &str) -> serde_json::Result<Self> {
+        #[derive(Deserialize)]
+        struct Accepted {
+            manifest: Arc<Manifest>,
+        }
+        serde_json::from_str(line).map(|(_, state): (Identity, Accepted)| state.manifest)
+    }
 }
 
 /// A systemd unit.
@@ -172,7 +185,7 @@ impl Checks {
     }
 }
 
-/// The state of a node that is not saved to the world's file.
+/// The state of a node that is not saved to the world's file, except for the status of a settled node.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct VolatileState {
     /// Changes with every power loss and replacement, so that events scheduled before then are dropped.
@@ -197,6 +210,8 @@ pub(crate) struct VolatileState {
     pub(crate) reported_version: u64,
     /// When the node's join request was approved.
     pub(crate) joined_at: Timestamp,
+    /// Set if the node was loaded as settled, until its node agent next runs.
+    pub(crate) settled: Option<Settled>,
 }
 
 impl Node {
@@ -218,7 +233,7 @@ impl Node {
             agent: AgentState::Absent,
             paused: false,
             hung: false,
-            core: NodeMachine::new(Identity { name, incarnation }, NodeState::default()),
+            core: NodeMachine::new(Identity { name, incarnation }, NodeState::default()).into(),
             files: NodeFacts::default(),
             units: BTreeMap::new(),
             tasks: BTreeMap::new(),
@@ -278,7 +293,7 @@ impl Node {
     pub(crate) fn start_agent(&mut self, cluster: &ClusterId, now: Timestamp) {
         self.run.jobs.retain(|_, job| job.action.starts());
         self.run.checks.clear();
-        (self.run.wake_at, self.run.pending_agent) = (None, None);
+        (self.run.wake_at, self.run.pending_agent, self.run.settled) = (None, None, None);
 
         // Start later than the previous process, even in the same instant: start times order the statuses.
         let (last, mut started_at) = (self.run.status.take(), self.clock(now));
@@ -298,7 +313,7 @@ impl Node {
         );
         initial.agent.clone_from(&self.agent_binary);
         initial.credentials.clone_from(&self.files.credentials);
-        self.core = NodeMachine::new(identity, self.core.state().clone());
+        self.core = NodeMachine::new(identity, self.core.state().clone()).into();
         self.core.start(self.run.status.insert(resume_status(initial, last)), now);
     }
 
@@ -331,12 +346,22 @@ impl Node {
 /// What systemd would report. `since_boot` stays 0, so the agent does not wait to see whether a new process stays up.
 fn snapshot(unit: Option<&Unit>) -> UnitSnapshot {
     let state = unit.map_or(UnitState::Inactive, |unit| unit.state);
+    let description = match state {
+        UnitState::Inactive => "inactive",
+        UnitState::Activating => "activating",
+        UnitState::Active => "active",
+        UnitState::Deactivating => "deactivating",
+        UnitState::Failed => "failed",
+        UnitState::Unknown => "unknown",
+    };
     UnitSnapshot {
         state,
-        description: format!("{state:?}").to_lowercase(),
+        description: description.to_owned(),
+        awaits_restart: false,
+        restarts: 0,
         invocation: unit.filter(|unit| unit.started_since_boot).map(|unit| unit.starts.to_string()),
         since: unit.map(|unit| unit.since).unwrap_or_default(),
-        ..UnitSnapshot::default()
+        since_boot: Timestamp(0),
     }
 }
 

@@ -2,20 +2,29 @@
 //!
 //! The file is replaced atomically. Resources, node state and the time are kept. Running actions are lost, as if every agent had
 //! been restarted.
+//!
+//! The first line is a [`SavedWorld`] in JSON. One line for each node follows, in the order of their names, with the
+//! state of its node agent. Those lines hold most of the data, and that of a [`Settled`] node is parsed only on use.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::io::{BufRead as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use castrum_agent_core::NodeMachine;
 use castrum_model::manifest::Manifest;
 use castrum_model::names::{ClusterId, ComponentName, NodeName, Role, SiteName, Timestamp};
+use castrum_model::status::NodeStatus;
 use serde::{Deserialize, Serialize};
 
+use crate::lazy::{FromLine as _, Lazy};
 use crate::node::{AgentState, Node, OsState};
 use crate::quorum::Quorum;
 use crate::resources::ResourceStore;
+use crate::settled::Settled;
 use crate::state::{StoredManifest, WorldState};
 
 /// Why a world cannot be loaded from its file.
@@ -34,12 +43,15 @@ pub enum WorldError {
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct SavedWorld {
+struct SavedWorld<'a> {
     format_version: u32,
     cluster: ClusterId,
     time: Timestamp,
-    resources: ResourceStore,
-    nodes: BTreeMap<NodeName, Node>,
+    resources: Cow<'a, ResourceStore>,
+    nodes: Cow<'a, BTreeMap<NodeName, Node>>,
+    /// The settled nodes that have accepted the manifest that the masters store.
+    settled: BTreeMap<NodeName, (Settled, Cow<'a, NodeStatus>)>,
+    /// The manifests that the masters store for all other nodes.
     manifests: BTreeMap<NodeName, Arc<Manifest>>,
     bootstrap_nodes: BTreeMap<ComponentName, Vec<NodeName>>,
     #[serde(default)]
@@ -58,6 +70,7 @@ pub(crate) struct WorldFile {
 /// The minimum time between two saves, as a multiple of the last save's duration. This limits saving to about
 /// 5% of the run time.
 const SAVE_PAUSE_FACTOR: u32 = 20;
+const BUFFER_BYTES: usize = 1 << 20;
 
 impl WorldFile {
     pub(crate) fn new(path: PathBuf, is_read_only: bool) -> Self {
@@ -65,27 +78,45 @@ impl WorldFile {
     }
 
     /// Loads the file into `state`. Returns whether the file exists.
-    pub(crate) fn load(&self, state: &mut WorldState) -> Result<bool, WorldError> {
-        let path = self.path.clone();
-        let text = match fs::read(&path) {
-            Ok(text) => text,
+    pub(crate) fn load(&mut self, state: &mut WorldState) -> Result<bool, WorldError> {
+        let start = Instant::now();
+        let read_error = |source| WorldError::Read { path: self.path.clone(), source };
+        let parse_error = |source| WorldError::Parse { path: self.path.clone(), source };
+        let mut lines = match fs::File::open(&self.path) {
+            Ok(file) => io::BufReader::with_capacity(BUFFER_BYTES, file).lines(),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-            Err(source) => return Err(WorldError::Read { path, source }),
+            Err(source) => return Err(read_error(source)),
         };
-        let saved: SavedWorld = serde_json::from_slice(&text)
-            .map_err(|source| WorldError::Parse { path: path.clone(), source })?;
+        let mut next_line =
+            || lines.next().unwrap_or_else(|| Err(io::ErrorKind::UnexpectedEof.into())).map_err(read_error);
+        let mut saved: SavedWorld<'_> = serde_json::from_str(&next_line()?).map_err(parse_error)?;
         if saved.cluster != state.cluster {
-            return Err(WorldError::OtherCluster { path, cluster: saved.cluster });
+            return Err(WorldError::OtherCluster { path: self.path.clone(), cluster: saved.cluster });
+        }
+        let manifests = saved.manifests.into_iter();
+        state.stored = manifests.map(|(name, manifest)| (name, StoredManifest::new(manifest, 0))).collect();
+        state.nodes = saved.nodes.into_owned();
+        for (name, node) in &mut state.nodes {
+            let line = next_line()?;
+            let Some((settled, status)) = saved.settled.remove(name) else {
+                node.core = NodeMachine::from_line(&line).map_err(parse_error)?.into();
+                continue;
+            };
+            let line = Arc::from(line);
+            let (manifest, id) = (Lazy::unparsed(Arc::clone(&line)), settled.manifest.clone());
+            state.stored.insert(name.clone(), StoredManifest { manifest, id, role: node.role, version: 0 });
+            node.core = Lazy::unparsed(line);
+            (node.run.settled, node.run.status) = (Some(settled), Some(status.into_owned()));
+        }
+        for (name, stored) in &mut state.stored {
+            stored.version = state.peers.record_update(name, 0);
         }
         state.time = saved.time;
-        state.resources = saved.resources;
-        state.nodes = saved.nodes;
+        state.resources = saved.resources.into_owned();
         state.peers.bootstrap_nodes = saved.bootstrap_nodes;
         state.peers.quorums = saved.quorums;
-        for (node, manifest) in saved.manifests {
-            let version = state.peers.record_update(&node, 0);
-            state.stored.insert(node, StoredManifest { manifest, version });
-        }
+        // The file is up to date, so loading counts as a save.
+        (self.save_duration, self.saved_at) = (start.elapsed(), Some(Instant::now()));
         Ok(true)
     }
 
@@ -116,14 +147,23 @@ impl WorldFile {
                 _ => Ok(()),
             };
         }
-        let stored = state.stored.iter();
+        let (mut settled, mut manifests) = (BTreeMap::new(), BTreeMap::new());
+        for (name, stored) in &state.stored {
+            let node = state.nodes.get(name);
+            let found = node.and_then(|node| node.settled().zip(node.run.status.as_ref().map(Cow::Borrowed)));
+            match found.filter(|(found, _)| found.manifest == stored.id) {
+                Some(found) => drop(settled.insert(name.clone(), found)),
+                None => drop(manifests.insert(name.clone(), Arc::clone(&stored.manifest))),
+            }
+        }
         let saved = SavedWorld {
-            format_version: 1,
+            format_version: 2,
             cluster: state.cluster.clone(),
             time: state.time,
-            resources: state.resources.clone(),
-            nodes: state.nodes.clone(),
-            manifests: stored.map(|(n, stored)| (n.clone(), Arc::clone(&stored.manifest))).collect(),
+            resources: Cow::Borrowed(&state.resources),
+            nodes: Cow::Borrowed(&state.nodes),
+            settled,
+            manifests,
             bootstrap_nodes: state.peers.bootstrap_nodes.clone(),
             quorums: state.peers.quorums.clone(),
         };
@@ -131,7 +171,16 @@ impl WorldFile {
         if let Some(dir) = self.path.parent() {
             fs::create_dir_all(dir)?;
         }
-        fs::write(&temp_path, serde_json::to_vec(&saved)?)?;
+        let mut file = io::BufWriter::with_capacity(BUFFER_BYTES, fs::File::create(&temp_path)?);
+        serde_json::to_writer(&mut file, &saved)?;
+        for Node { core, .. } in state.nodes.values() {
+            file.write_all(b"\n")?;
+            match core.line() {
+                Some(line) => file.write_all(line.as_bytes())?,
+                None => serde_json::to_writer(&mut file, &(core.backend(), core.state()))?,
+            }
+        }
+        file.into_inner()?;
         fs::rename(&temp_path, &self.path)
     }
 }
@@ -143,6 +192,9 @@ pub(crate) fn resume(state: &mut WorldState, site: &SiteName) {
     let mut names: Vec<(NodeName, Role)> = loaded.map(|(name, node)| (name.clone(), node.role)).collect();
     names.sort_by_key(|(_, role)| *role);
     for (name, _) in names {
+        if state.resume_settled(&name) {
+            continue;
+        }
         let Some(node) = state.nodes.get_mut(&name) else { continue };
         node.run.boot_count = 1;
         match (node.system, node.agent) {

@@ -250,6 +250,12 @@ impl Settings {
     pub(crate) fn behavior(&self, component: &ComponentName) -> &ComponentBehavior {
         self.components.get(component).unwrap_or(&self.component)
     }
+
+    /// Whether any health check may fail.
+    pub(crate) fn breaks_checks(&self) -> bool {
+        let mut behaviors = self.components.values().chain([&self.component]);
+        behaviors.any(|behavior| !behavior.broken_on.is_empty() || !behavior.breaks_with.is_empty())
+    }
 }
 
 /// Returns the schema of a `sim` site's settings, and the problems that the schema cannot express.

@@ -4,16 +4,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use castrum_agent_core::{AgentUpdate, check_agent_update};
+use castrum_agent_core::{AgentUpdate, Envelope as _, check_agent_update};
 use castrum_model::manifest::Manifest;
 use castrum_model::names::{ClusterId, Digest, NodeName, ResourcePath, Role, SiteName, Timestamp};
 use castrum_model::resource::PowerState;
 use castrum_model::status::FailedAgentUpdate;
+use castrum_model::wire::ManifestVersion;
 
 use crate::agent::NodeContext;
 use crate::audit::{SimEvent, SimEventKind};
 use crate::clock::EPOCH;
 use crate::events::{EventQueue, NodeEvent, ScheduledEvent};
+use crate::lazy::Lazy;
 use crate::node::{AgentState, Node, NodeFaults, OsState};
 use crate::peers::Peers;
 use crate::rate_limit::{Bucket, CallClass};
@@ -77,9 +79,18 @@ impl SiteState {
 /// A manifest that the masters store.
 #[derive(Debug, Clone)]
 pub(crate) struct StoredManifest {
-    pub(crate) manifest: Arc<Manifest>,
+    pub(crate) manifest: Lazy<Arc<Manifest>>,
+    /// The manifest's generation, content digest and role, which are known without parsing it.
+    pub(crate) id: ManifestVersion,
+    pub(crate) role: Role,
     /// The value of `Peers::version` when the manifest was stored.
     pub(crate) version: u64,
+}
+
+impl StoredManifest {
+    pub(crate) fn new(manifest: Arc<Manifest>, version: u64) -> Self {
+        Self { id: manifest.version(), role: manifest.role, manifest: manifest.into(), version }
+    }
 }
 
 impl WorldState {
@@ -231,7 +242,7 @@ impl WorldState {
         if self.peers.masters.len() == 1 {
             for (name, node) in &self.nodes {
                 let stored = self.stored.get(name);
-                if stored.is_some_and(|stored| stored.manifest.generation > node.core.generation()) {
+                if stored.is_some_and(|stored| stored.id.generation > node.generation()) {
                     self.queue.add(now, name, node.run.boot_count, NodeEvent::PullManifest);
                 }
             }
@@ -247,20 +258,20 @@ impl WorldState {
         let serves_bad_data =
             |name| self.nodes.get(name).is_some_and(|node: &Node| node.faults.serves_bad_data);
         let replayed = self.replaced.get(name).filter(|_| self.peers.masters.keys().any(serves_bad_data));
-        if let Some(stored) = replayed.cloned() {
-            self.offer(name, stored.manifest);
+        if let Some(stored) = replayed {
+            self.offer(name, Arc::clone(&stored.manifest));
         }
-        let Some(stored) = self.stored.get(name).cloned() else { return };
-        let is_older =
-            self.nodes.get(name).is_none_or(|node| stored.manifest.generation < node.core.generation());
+        let Some(manifest) = self.stored.get(name).map(|stored| Arc::clone(&stored.manifest)) else { return };
+        let is_older = self.nodes.get(name).is_none_or(|node| manifest.generation < node.generation());
         if !is_older && !self.begin_agent_update(name) {
-            self.offer(name, stored.manifest);
+            self.offer(name, manifest);
         }
     }
 
     fn offer(&mut self, name: &NodeName, manifest: Arc<Manifest>) {
-        let (now, generation) = (self.time, manifest.generation);
-        if self.nodes.get_mut(name).is_some_and(|node| matches!(node.core.accept(manifest, now), Ok(true))) {
+        let (generation, Some(node)) = (manifest.generation, self.nodes.get_mut(name)) else { return };
+        node.wake();
+        if matches!(node.core.accept(manifest, self.time), Ok(true)) {
             self.log_event(name, || SimEventKind::ManifestAccepted(generation));
             self.converge(name);
         }

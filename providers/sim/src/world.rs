@@ -13,6 +13,7 @@ use tokio::sync::Notify;
 
 use crate::audit::{Audit, SimEvent, SimEventKind};
 use crate::clock::SimClock;
+use crate::cpu::CpuMeter;
 use crate::node::{AgentState, Node, NodeFaults};
 use crate::persistence::{WorldError, WorldFile};
 use crate::state::WorldState;
@@ -28,6 +29,7 @@ pub struct World {
     /// Whether the world was loaded from a file and [`Self::warm_up`] has not run yet.
     needs_warm_up: AtomicBool,
     is_read_only: bool,
+    cpu: CpuMeter,
 }
 
 /// How many milliseconds a loaded world runs before the first observation, so that every check has a result.
@@ -55,6 +57,7 @@ impl World {
             changed: Notify::new(),
             needs_warm_up,
             is_read_only,
+            cpu: CpuMeter::new(),
         })
     }
 
@@ -69,8 +72,8 @@ impl World {
         if let Some(file) = &*file {
             return file.check_same_path(&path);
         }
-        let (opened, mut state) = (WorldFile::new(path, self.is_read_only), self.lock());
-        if opened.load(&mut state)? {
+        let (mut opened, mut state) = (WorldFile::new(path, self.is_read_only), self.lock());
+        if self.cpu.measure(|| opened.load(&mut state))? {
             self.clock.resume_from(state.time);
             self.needs_warm_up.store(true, Ordering::Relaxed);
         }
@@ -94,8 +97,10 @@ impl World {
     pub(crate) fn with_state<R>(&self, work: impl FnOnce(&mut WorldState) -> R) -> R {
         let now = self.clock.time();
         let mut state = self.lock();
-        state.advance(now);
-        work(&mut state)
+        self.cpu.measure(|| {
+            state.advance(now);
+            work(&mut state)
+        })
     }
 
     /// Runs `work` on the state, saves the world if it has a file and a save is due, and wakes waiting tasks.
@@ -212,6 +217,7 @@ impl World {
         self.change(|state| {
             let (now, found) = (state.time, state.nodes.get_mut(node));
             if let Some(found) = found.filter(|found| found.core.state().components.contains_key(component)) {
+                found.wake();
                 found.set_unit(component, UnitState::Failed, now);
                 found.run.checks.remove(component);
                 state.log_event(node, || SimEventKind::Crashed(component.clone()));
@@ -286,7 +292,7 @@ impl Drop for World {
         let file = self.file.get_mut().unwrap_or_else(PoisonError::into_inner);
         let state = self.state.get_mut().unwrap_or_else(PoisonError::into_inner);
         if let Some(file) = file {
-            file.save(state, true);
+            self.cpu.measure(|| file.save(state, true));
         }
     }
 }

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use async_trait::async_trait;
 use castrum_model::names::{ClusterId, Digest, ResourceKind, ResourcePath, Timestamp};
 use castrum_model::network::{ContainerRange, Port};
-use castrum_model::preflight::{CONFLICTS_SCRIPT, Conflict};
+use castrum_model::preflight::{CONFLICTS_SCRIPT, Conflict, PLATFORM_SCRIPT, Platform};
 use castrum_model::resource::ExistingMachine;
 use castrum_provider::{
     Capabilities, Change, EnsureRequest, EnsureResponse, Failure, FailureClass, MachineSpec, Observation,
@@ -21,7 +21,7 @@ use crate::owner::Owner;
 
 const OBSERVE: &str = include_str!("scripts/read-owner.sh");
 static CHECK: LazyLock<String> =
-    LazyLock::new(|| [CONFLICTS_SCRIPT, include_str!("scripts/check.sh")].concat());
+    LazyLock::new(|| [CONFLICTS_SCRIPT, PLATFORM_SCRIPT, include_str!("scripts/check.sh")].concat());
 const CLAIM: &str = include_str!("scripts/claim.sh");
 const RELEASE: &str = include_str!("scripts/release.sh");
 
@@ -46,6 +46,8 @@ pub struct ExistingHosts {
     pub listening: BTreeMap<ResourcePath, BTreeSet<Port>>,
     /// The software that must not already be installed on each host.
     pub conflicts: BTreeMap<ResourcePath, Vec<Conflict>>,
+    /// The requirements on the CPU and the operating system of each host.
+    pub platforms: BTreeMap<ResourcePath, Platform>,
     /// The IP ranges that containers use, which must not contain a host's address.
     pub container_ranges: Vec<ContainerRange>,
 }
@@ -70,8 +72,17 @@ impl SshProvider {
             let message = format!("on machine `{}`, {}", machine.address, conflict.found_in(output)?);
             Some(Failure::new(FailureClass::Unsupported, message).with_hint(&conflict.hint))
         });
-        let others = output.lines().filter(|line| !line.starts_with("conflict "));
-        conflicts.chain(others.map(|line| preflight_failure(machine, line))).collect()
+        // The script describes only a host that no cluster has claimed.
+        let is_described = output.lines().any(|line| line.starts_with("platform "));
+        let platform = self.hosts.platforms.get(path).filter(|_| is_described);
+        let unmet =
+            platform.into_iter().flat_map(|platform| platform.unmet(output)).map(|(message, hint)| {
+                let message = format!("on machine `{}`, {message}", machine.address);
+                Failure::new(FailureClass::Unsupported, message).with_hint(hint)
+            });
+        let others =
+            output.lines().filter(|line| !line.starts_with("conflict ") && !line.starts_with("platform "));
+        unmet.chain(conflicts).chain(others.map(|line| preflight_failure(machine, line))).collect()
     }
 
     /// Reports a host whose address is in a container range. Blueprint validation cannot do this for a host
@@ -238,7 +249,9 @@ impl Provider for SshProvider {
             let ports = ports.map(|port| format!("{}:{}", port.protocol.as_str(), port.number));
             let signs =
                 self.hosts.conflicts.get(path).into_iter().flatten().flat_map(|conflict| &conflict.signs);
+            let programs = self.hosts.platforms.get(path).into_iter().flat_map(|platform| &platform.programs);
             std::iter::once(self.cluster.to_string())
+                .chain(programs.map(|program| format!("program:{program}")))
                 .chain(ports)
                 .chain(signs.map(ToString::to_string))
                 .collect()
@@ -277,14 +290,14 @@ fn preflight_failure(machine: &ExistingMachine, line: &str) -> Failure {
         );
     }
     let message = format!("machine `{}` lacks {line}, which nodes need", machine.address);
-    Failure::new(FailureClass::Unsupported, message).with_hint("use a machine with Debian 12 and systemd")
+    Failure::new(FailureClass::Unsupported, message).with_hint("use a Linux machine with systemd")
 }
 
 fn unexpected(machine: &ExistingMachine, text: &str) -> Failure {
     let shown: String = text.chars().take(200).collect();
     let message = format!("machine `{}` returned unexpected output: {shown}", machine.address);
     Failure::new(FailureClass::Transient, message)
-        .with_hint("make sure that the user's login shell prints nothing on startup")
+        .with_hint("make sure that `sudo` and the background jobs of the user's login shell print nothing")
 }
 
 /// Adds a host to `resources`. If two hosts have the same path, keeps the one that answered (the first, if
@@ -316,7 +329,7 @@ fn claimed(
     let incarnation = Digest::of(format!("{}\0{}", machine.address, owner.claimed_at.0).as_bytes());
     ObservedResource {
         path: owner.resource,
-        id: machine.address.clone(),
+        id: machine.id(),
         spec: owner.spec,
         ready: true,
         note: None,
@@ -342,7 +355,7 @@ fn unreachable_host(
     let declared_address = machine.address.parse().ok();
     ObservedResource {
         path: path.clone(),
-        id: machine.address.clone(),
+        id: machine.id(),
         spec: None,
         ready: false,
         note: Some(failure.message.clone()),

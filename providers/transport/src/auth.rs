@@ -10,11 +10,13 @@ use russh::client::{AuthResult, Handle, Handler};
 use russh::keys::agent::AgentIdentity;
 use russh::keys::agent::client::AgentClient;
 use russh::keys::key::PrivateKeyWithHashAlg;
-use russh::keys::{HashAlg, PrivateKey, PublicKey};
+use russh::keys::{Certificate, HashAlg, PrivateKey, PublicKey};
+use russh::{AgentAuthError, Signer};
 use tokio::net::UnixStream;
 
 use crate::config::HostSettings;
 use crate::error::{SshError, fingerprint};
+use crate::host_key::is_supported;
 
 /// The identities that are offered to a host.
 #[derive(Clone, Default)]
@@ -22,6 +24,8 @@ pub struct Auth {
     keys: Vec<Arc<PrivateKey>>,
     agent: Option<PathBuf>,
     files: Vec<PathBuf>,
+    /// User certificates, in addition to the `-cert.pub` file beside each key file.
+    certificates: Vec<PathBuf>,
     /// Whether `files` was set explicitly, instead of holding OpenSSH's default key files.
     files_are_explicit: bool,
     /// Whether ssh-agent keys are offered only if they match one of `files` (OpenSSH's `IdentitiesOnly`).
@@ -85,6 +89,7 @@ impl Auth {
             let explicit = if self.files_are_explicit { self.files.clone() } else { Vec::new() };
             self = self.with_files([explicit, settings.identity_files.clone()].concat());
         }
+        self.certificates.clone_from(&settings.certificate_files);
         self.only_listed |= settings.identities_only;
         self.agent = settings.identity_agent.clone().unwrap_or(self.agent);
         self
@@ -130,7 +135,7 @@ pub(crate) async fn authenticate(
 enum FileKey {
     Usable(Arc<PrivateKey>),
     /// Only the public key is usable, for the given reason. ssh-agent may hold the private key.
-    PublicOnly(PublicKey, &'static str),
+    PublicOnly(PublicKey, String),
 }
 
 impl FileKey {
@@ -139,6 +144,25 @@ impl FileKey {
             Self::Usable(key) => key.public_key(),
             Self::PublicOnly(key, _) => key,
         }
+    }
+}
+
+/// Signs with one identity of ssh-agent, which refuses to sign for a certificate that it does not hold.
+struct AgentSigner<'a> {
+    client: &'a mut AgentClient<UnixStream>,
+    held: &'a AgentIdentity,
+}
+
+impl Signer for AgentSigner<'_> {
+    type Error = AgentAuthError;
+
+    async fn auth_sign(
+        &mut self,
+        _: &AgentIdentity,
+        hash: Option<HashAlg>,
+        data: Vec<u8>,
+    ) -> Result<Vec<u8>, Self::Error> {
+        Ok(self.client.sign_request(self.held, hash, data).await?)
     }
 }
 
@@ -158,10 +182,26 @@ impl<H: Handler> Login<'_, H> {
         let mut files = Vec::new();
         for path in &auth.files {
             match read_file(path) {
-                Ok(key) => files.extend(key.map(|key| (path, key))),
+                Ok(key) => files.push((path, key)),
+                Err(_) if !auth.files_are_explicit && !path.exists() => {}
                 Err(reason) => self.tried.push(format!("{}: {reason}", path.display())),
             }
         }
+        let mut certificates = Vec::new();
+        let beside_keys = auth.files.iter().map(|path| with_suffix(path, "-cert.pub"));
+        for path in auth.certificates.iter().cloned().chain(beside_keys.filter(|path| path.exists())) {
+            match Certificate::read_file(&path) {
+                Ok(certificate) => certificates.push(certificate),
+                Err(error) => self.tried.push(format!("{}: {error}", path.display())),
+            }
+        }
+        let certificates_of = |key: &PublicKey| -> Vec<Certificate> {
+            certificates
+                .iter()
+                .filter(|certificate| certificate.public_key() == key.key_data())
+                .cloned()
+                .collect()
+        };
         let mut agent = None;
         if let Some(socket) = &auth.agent {
             match self.open_agent(socket).await {
@@ -176,8 +216,15 @@ impl<H: Handler> Login<'_, H> {
             identities.retain(|id| !auth.only_listed || file_position(id).is_some());
             identities.sort_by_key(|id| file_position(id).unwrap_or(usize::MAX));
             for identity in &*identities {
-                if self.offer_agent(client, identity).await {
+                if self.offer_agent(client, identity, identity).await {
                     return true;
+                }
+                let AgentIdentity::PublicKey { key, .. } = identity else { continue };
+                for certificate in certificates_of(key) {
+                    let offered = AgentIdentity::Certificate { certificate, comment: String::new() };
+                    if self.offer_agent(client, identity, &offered).await {
+                        return true;
+                    }
                 }
             }
         }
@@ -188,7 +235,13 @@ impl<H: Handler> Login<'_, H> {
             let name = path.display().to_string();
             match file {
                 FileKey::Usable(key) if self.offer_key(&name, key.clone()).await => return true,
-                FileKey::Usable(_) => {}
+                FileKey::Usable(key) => {
+                    for certificate in certificates_of(key.public_key()) {
+                        if self.offer_certificate(&name, key.clone(), certificate).await {
+                            return true;
+                        }
+                    }
+                }
                 FileKey::PublicOnly(_, reason) => self.tried.push(format!("{name}: {reason}")),
             }
         }
@@ -199,17 +252,53 @@ impl<H: Handler> Login<'_, H> {
         if self.ended {
             return false;
         }
-        let key = PrivateKeyWithHashAlg::new(key, None);
+        let hash = self.signature_hash(key.public_key()).await;
+        let key = PrivateKeyWithHashAlg::new(key, hash);
         let result = self.handle.authenticate_publickey(self.user, key).await;
         self.record_result(name, result.map_err(|error| error.to_string()))
     }
 
-    async fn offer_agent(&mut self, agent: &mut AgentClient<UnixStream>, identity: &AgentIdentity) -> bool {
+    async fn offer_certificate(
+        &mut self,
+        name: &str,
+        key: Arc<PrivateKey>,
+        certificate: Certificate,
+    ) -> bool {
         if self.ended {
             return false;
         }
+        let result = if key.algorithm().is_rsa() {
+            // `russh` would announce this signature as SHA-1, which servers refuse.
+            Err("an RSA certificate works only through ssh-agent".to_owned())
+        } else {
+            let result = self.handle.authenticate_openssh_cert(self.user, key, certificate).await;
+            result.map_err(|error| error.to_string())
+        };
+        self.record_result(&format!("the certificate of {name}"), result)
+    }
+
+    /// The hash for an RSA signature: SHA-512, unless the server announces only SHA-256 (RFC 8332).
+    async fn signature_hash(&mut self, key: &PublicKey) -> Option<HashAlg> {
+        if !key.algorithm().is_rsa() {
+            return None;
+        }
+        let announced = self.handle.best_supported_rsa_hash().await.ok().flatten().flatten();
+        Some(announced.unwrap_or(HashAlg::Sha512))
+    }
+
+    /// Offers `identity`, which is ssh-agent's identity `held` or a certificate for it.
+    async fn offer_agent(
+        &mut self,
+        client: &mut AgentClient<UnixStream>,
+        held: &AgentIdentity,
+        identity: &AgentIdentity,
+    ) -> bool {
+        if self.ended {
+            return false;
+        }
+        let agent = &mut AgentSigner { client, held };
         let public = identity.public_key().into_owned();
-        let hash = if public.algorithm().is_rsa() { Some(HashAlg::Sha512) } else { None };
+        let hash = self.signature_hash(&public).await;
         let result = match identity {
             AgentIdentity::PublicKey { key, .. } => {
                 self.handle.authenticate_publickey_with(self.user, key.clone(), hash, agent).await
@@ -254,36 +343,38 @@ impl<H: Handler> Login<'_, H> {
     }
 }
 
-/// Reads a key file; `None` if neither it nor its `.pub` is readable. Fails if other users have access to it.
-fn read_file(path: &Path) -> Result<Option<FileKey>, String> {
-    let Ok(text) = std::fs::read_to_string(path) else {
-        let public = read_public(path).or_else(|| PublicKey::read_openssh_file(path).ok());
-        return Ok(public.map(|key| FileKey::PublicOnly(key, "not in ssh-agent")));
+/// Reads a key file. If it holds no usable private key, its public key can still select a key in ssh-agent.
+fn read_file(path: &Path) -> Result<FileKey, String> {
+    let read_public = |path: &Path| PublicKey::read_openssh_file(path).ok();
+    if let Some(public) = read_public(path) {
+        return Ok(FileKey::PublicOnly(public, "not in ssh-agent".to_owned()));
+    }
+    let (public, reason) = match read_private(path) {
+        Ok(key) if key.is_encrypted() => (key.public_key().clone(), "encrypted".to_owned()),
+        Ok(key) if is_supported(key.public_key()) => return Ok(FileKey::Usable(Arc::new(key))),
+        Ok(key) => (key.public_key().clone(), format!("a key of type {}", key.algorithm())),
+        Err(reason) => match read_public(&with_suffix(path, ".pub")) {
+            Some(public) => (public, reason),
+            None => return Err(reason),
+        },
     };
+    Ok(FileKey::PublicOnly(public, format!("{reason}, and not in ssh-agent")))
+}
+
+/// Reads a key in the OpenSSH, PKCS#1, PKCS#8 or SEC1 format. Fails if other users have access to the file.
+fn read_private(path: &Path) -> Result<PrivateKey, String> {
+    let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
     let mode = std::fs::metadata(path).map_err(|error| error.to_string())?.permissions().mode();
     if mode & 0o077 != 0 {
         return Err(format!("others may read it (mode {:o})", mode & 0o777));
     }
-    if let Ok(key) = PrivateKey::from_openssh(&text) {
-        let public = key.public_key().clone();
-        return Ok(Some(match (key.is_encrypted(), public.algorithm().is_rsa()) {
-            (true, _) => FileKey::PublicOnly(public, "encrypted, and not in ssh-agent"),
-            (_, true) => FileKey::PublicOnly(public, "an RSA key, which works only through ssh-agent"),
-            _ => FileKey::Usable(Arc::new(key)),
-        }));
-    }
-    match (russh::keys::decode_secret_key(&text, None), read_public(path)) {
-        (Ok(key), _) => Ok(Some(FileKey::Usable(Arc::new(key)))),
-        (Err(_), Some(public)) => Ok(Some(FileKey::PublicOnly(
-            public,
-            "encrypted or in an unsupported format, and not in ssh-agent",
-        ))),
-        (Err(error), None) => Err(error.to_string()),
-    }
+    PrivateKey::from_openssh(&text)
+        .or_else(|_| russh::keys::decode_secret_key(&text, None))
+        .map_err(|error| format!("encrypted or in an unsupported format ({error})"))
 }
 
-fn read_public(path: &Path) -> Option<PublicKey> {
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
-    name.push(".pub");
-    PublicKey::read_openssh_file(Path::new(&name)).ok()
+    name.push(suffix);
+    name.into()
 }

@@ -19,6 +19,9 @@ pub enum SshError {
     /// The TCP connection succeeded, but the SSH handshake failed.
     #[error("the SSH handshake with `{address}` failed")]
     Handshake { address: String, source: russh::Error },
+    /// `reason` includes the command's standard error, but not its command line, which may hold a secret.
+    #[error("the `ProxyCommand` for `{address}` did not connect: {reason}")]
+    ProxyCommand { address: String, reason: String },
     #[error("`{address}` refused every identity of user `{user}`: {}", tried.join("; "))]
     AuthRefused {
         address: String,
@@ -106,6 +109,7 @@ impl SshError {
             Self::Unreachable { .. }
             | Self::UnreachableFromBastion { .. }
             | Self::Handshake { .. }
+            | Self::ProxyCommand { .. }
             | Self::HostKeyProofMissing { .. } => SshErrorKind::Unreachable,
             Self::AuthRefused { .. } | Self::Refused { .. } | Self::TunnelRefused { .. } => {
                 SshErrorKind::Refused
@@ -134,6 +138,7 @@ impl SshError {
                 "the server offers no supported algorithm; give it an `ed25519` host key".into()
             }
             Self::Handshake { .. } => "check that an SSH server listens on that port".into(),
+            Self::ProxyCommand { .. } => "check that `ssh` can log in to this host without a prompt".into(),
             Self::AuthRefused { user, .. } => {
                 format!("add your public key to the `authorized_keys` of `{user}`, or load the key into ssh-agent")
             }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use russh::keys::{Algorithm, EcdsaCurve, PublicKey};
+use russh::keys::{Algorithm, EcdsaCurve, HashAlg, PublicKey};
 
 use crate::error::{SshError, fingerprint};
 use crate::known_hosts::{self, RecordedKeys};
@@ -51,17 +51,24 @@ pub(crate) fn key_line(key: &PublicKey) -> String {
     PublicKey::new(key.key_data().clone(), "").to_openssh().unwrap_or_default()
 }
 
-/// The algorithms whose signatures can be verified here. RSA is not among them: its library has a timing flaw
-/// (RUSTSEC-2023-0071), and every OpenSSH server since 2014 has an ed25519 key.
-const VERIFIABLE: [Algorithm; 4] = [
+/// The accepted host key algorithms, in order of preference. RSA with SHA-1 is excluded, as in OpenSSH 8.8.
+const VERIFIABLE: [Algorithm; 6] = [
     Algorithm::Ed25519,
     Algorithm::Ecdsa { curve: EcdsaCurve::NistP256 },
     Algorithm::Ecdsa { curve: EcdsaCurve::NistP384 },
     Algorithm::Ecdsa { curve: EcdsaCurve::NistP521 },
+    Algorithm::Rsa { hash: Some(HashAlg::Sha512) },
+    Algorithm::Rsa { hash: Some(HashAlg::Sha256) },
 ];
 
-fn is_verifiable(key: &PublicKey) -> bool {
-    VERIFIABLE.contains(&key.algorithm())
+/// Whether `key` can sign with `algorithm`. An RSA key works with any hash.
+fn signs_with(key: &PublicKey, algorithm: &Algorithm) -> bool {
+    key.algorithm() == *algorithm || (key.algorithm().is_rsa() && matches!(algorithm, Algorithm::Rsa { .. }))
+}
+
+/// Whether signatures of this key type can be made and verified in this process.
+pub(crate) fn is_supported(key: &PublicKey) -> bool {
+    VERIFIABLE.iter().any(|algorithm| signs_with(key, algorithm))
 }
 
 /// A policy resolved for one host, so that no files are read during the handshake.
@@ -76,8 +83,9 @@ impl HostKeyCheck {
         let address = target.to_string();
         let mut recorded = match policy {
             HostKeyPolicy::Proven(_) => return Ok(Self { address, recorded: None }),
-            HostKeyPolicy::Pinned(keys) if !keys.iter().any(is_verifiable) => {
-                let reason = "declare an ed25519 or ECDSA host key; others cannot be verified".to_owned();
+            HostKeyPolicy::Pinned(keys) if !keys.iter().any(is_supported) => {
+                let reason =
+                    "declare an ed25519, ECDSA or RSA host key; others cannot be verified".to_owned();
                 return Err(SshError::Key { name: format!("host key of {target}"), reason });
             }
             HostKeyPolicy::Pinned(keys) => RecordedKeys { trusted: keys.clone(), revoked: Vec::new() },
@@ -87,7 +95,7 @@ impl HostKeyCheck {
                 None => known_hosts::look_up(files, &target.address, target.port)?,
             },
         };
-        recorded.trusted.retain(is_verifiable);
+        recorded.trusted.retain(is_supported);
         Ok(Self { address, recorded: Some(recorded) })
     }
 
@@ -95,7 +103,7 @@ impl HostKeyCheck {
     /// host with several keys from presenting one that is not on record.
     pub(crate) fn algorithms(&self) -> Vec<Algorithm> {
         let trusted = self.recorded.as_ref().map_or(&[][..], |recorded| &recorded.trusted);
-        let is_used = |algorithm: &Algorithm| trusted.iter().any(|key| key.algorithm() == *algorithm);
+        let is_used = |algorithm: &Algorithm| trusted.iter().any(|key| signs_with(key, algorithm));
         VERIFIABLE.into_iter().filter(|algorithm| trusted.is_empty() || is_used(algorithm)).collect()
     }
 

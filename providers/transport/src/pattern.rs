@@ -31,14 +31,18 @@ pub(crate) fn matches(pattern: &str, text: &str) -> bool {
 
 /// Whether `text` matches one of `patterns` and none of those that begin with `!`, ignoring ASCII case.
 pub(crate) fn list_matches<'a>(patterns: impl IntoIterator<Item = &'a str>, text: &str) -> bool {
-    let text = text.to_ascii_lowercase();
+    let patterns: Vec<String> = patterns.into_iter().map(str::to_ascii_lowercase).collect();
+    list_matches_case(patterns.iter().map(String::as_str), &text.to_ascii_lowercase())
+}
+
+/// Like [`list_matches`], but case-sensitive, as `Host` lines and user names are.
+pub(crate) fn list_matches_case<'a>(patterns: impl IntoIterator<Item = &'a str>, text: &str) -> bool {
     let mut matched = false;
     for pattern in patterns {
-        let pattern = pattern.to_ascii_lowercase();
         match pattern.strip_prefix('!') {
-            Some(excluded) if matches(excluded, &text) => return false,
+            Some(excluded) if matches(excluded, text) => return false,
             Some(_) => {}
-            None => matched |= matches(&pattern, &text),
+            None => matched |= matches(pattern, text),
         }
     }
     matched

@@ -1,4 +1,4 @@
-//! Arguments for a remote shell: SSH carries one string, which the login shell of the user splits again.
+//! Arguments for a remote command, which is one string that `sh` splits again.
 
 use std::borrow::Cow;
 

@@ -43,6 +43,8 @@ pub struct Hop {
 #[derive(Clone)]
 pub struct Route {
     pub(crate) bastion: Option<Arc<Bastion>>,
+    /// The `ProxyCommand` that connects to the first host, unless there is a bastion.
+    pub(crate) proxy_command: Option<String>,
     pub(crate) jumps: Vec<Hop>,
     pub(crate) last: Hop,
 }
@@ -50,12 +52,16 @@ pub struct Route {
 impl Route {
     /// A route without jump hosts.
     pub fn direct(target: Target, auth: Auth, policy: HostKeyPolicy) -> Self {
-        Self { bastion: None, jumps: Vec::new(), last: Hop { target, auth, policy } }
+        Self { bastion: None, proxy_command: None, jumps: Vec::new(), last: Hop { target, auth, policy } }
     }
 
     /// Adds `jump` as the last host before the destination.
     #[must_use]
     pub fn through(mut self, jump: Hop) -> Self {
+        if self.jumps.is_empty() {
+            // The command connects to the destination, which is no longer the first host.
+            self.proxy_command = None;
+        }
         self.jumps.push(jump);
         self
     }
@@ -83,52 +89,46 @@ pub struct RouteRequest {
 impl ClientConfig {
     /// Resolves the route to a machine from this configuration.
     pub fn route(&self, request: &RouteRequest) -> Result<Route, SshError> {
-        let settings = self.host(&request.name, request.user.as_deref());
-        let jumps = self.jumps_of(&request.name, &settings, &request.auth, 0)?;
-        Ok(Route { bastion: None, jumps, last: self.hop(request, &settings) })
+        self.route_at_depth(request, 0)
+    }
+
+    /// `depth` is the number of jump hosts that follow the requested host.
+    fn route_at_depth(&self, request: &RouteRequest, depth: usize) -> Result<Route, SshError> {
+        let settings = self.host(&request.name, request.user.as_deref(), request.port)?;
+        let refuse = |reason: &str| SshError::Config {
+            location: format!("host `{}`", request.name),
+            reason: reason.into(),
+        };
+        let depth = depth + settings.proxy_jump.len();
+        if depth > MAX_HOPS {
+            return Err(refuse("`ProxyJump` forms a cycle, or has too many hosts"));
+        }
+        let (mut proxy_command, mut jumps) = (settings.proxy_command.clone(), Vec::new());
+        for jump in &settings.proxy_jump {
+            let jump = parse_jump(jump, request.auth.without_keys())
+                .ok_or_else(|| refuse("failed to parse a host in `ProxyJump`"))?;
+            // Follow only the first jump host's own proxy settings; the others are reached through it.
+            if jumps.is_empty() {
+                let first = self.route_at_depth(&jump, depth)?;
+                (proxy_command, jumps) = (first.proxy_command, first.jumps);
+                jumps.push(first.last);
+            } else {
+                jumps.push(self.hop(&jump, &self.host(&jump.name, jump.user.as_deref(), jump.port)?));
+            }
+        }
+        Ok(Route { bastion: None, proxy_command, jumps, last: self.hop(request, &settings) })
     }
 
     fn hop(&self, request: &RouteRequest, settings: &HostSettings) -> Hop {
-        let user = request.user.clone().or_else(|| settings.user.clone());
         let target = Target {
             address: settings.host_name.clone(),
-            port: request.port.or(settings.port).unwrap_or(22),
-            user: user.unwrap_or_else(|| self.local_user.clone()),
+            port: settings.port.unwrap_or(22),
+            user: settings.user.clone().unwrap_or_else(|| self.local_user.clone()),
         };
         let known_hosts =
             KnownHosts { files: settings.known_hosts.clone(), alias: settings.host_key_alias.clone() };
         let policy = request.policy.clone().unwrap_or(HostKeyPolicy::KnownHosts(known_hosts));
         Hop { target, auth: request.auth.clone().with_settings(settings), policy }
-    }
-
-    fn jumps_of(
-        &self,
-        name: &str,
-        settings: &HostSettings,
-        auth: &Auth,
-        depth: usize,
-    ) -> Result<Vec<Hop>, SshError> {
-        let refuse =
-            |reason: &str| SshError::Config { location: format!("host `{name}`"), reason: reason.into() };
-        if settings.proxy_jump.is_empty() && settings.proxy_command.is_some() {
-            return Err(refuse("`ProxyCommand` is not supported; use `ProxyJump`"));
-        }
-        let depth = depth + settings.proxy_jump.len();
-        if depth > MAX_HOPS {
-            return Err(refuse("`ProxyJump` forms a cycle, or has too many hosts"));
-        }
-        let mut hops = Vec::new();
-        for (index, jump) in settings.proxy_jump.iter().enumerate() {
-            let request = parse_jump(jump, auth.without_keys())
-                .ok_or_else(|| refuse("failed to parse a host in `ProxyJump`"))?;
-            let jump_settings = self.host(&request.name, request.user.as_deref());
-            // Follow only the first jump host's own `ProxyJump`; the others are reached through it.
-            if index == 0 {
-                hops = self.jumps_of(&request.name, &jump_settings, auth, depth)?;
-            }
-            hops.push(self.hop(&request, &jump_settings));
-        }
-        Ok(hops)
     }
 }
 
@@ -176,11 +176,11 @@ mod tests {
     }
 
     #[test]
-    fn jump_cycles_and_proxy_commands_are_refused() {
+    fn jump_cycles_and_shell_syntax_in_proxied_names_are_refused() {
         let cycle = route("Host a\n ProxyJump b\nHost b\n ProxyJump a\n", "a").unwrap_err();
         assert!(cycle.to_string().contains("cycle"), "{cycle}");
-        let command = route("Host a\n ProxyCommand nc %h %p\n", "a").unwrap_err();
-        assert!(command.to_string().contains("use `ProxyJump`"), "{command}");
+        let command = route("ProxyCommand nc %h %p\n", "a;id").unwrap_err();
+        assert!(command.to_string().contains("not safe in a shell command"), "{command}");
         assert_eq!(route("Host a\n ProxyJump none\n ProxyCommand none\n", "a").unwrap(), "me@a:22");
     }
 }

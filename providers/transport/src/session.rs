@@ -6,6 +6,8 @@ pub(crate) mod shell;
 pub(crate) mod tunnel;
 
 mod connect;
+mod launch;
+mod proxy;
 mod stream;
 
 use std::fmt;
@@ -25,7 +27,7 @@ use crate::route::{Route, Target};
 use crate::session::connect::{Client, ConnectionInfo};
 use crate::session::stream::AbortOnDrop;
 
-/// How long a machine may take to start a streamed command or a shell.
+/// How long a machine may take to start an interactive shell.
 const CHANNEL_OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An authenticated session. Clones share the connection, which ends when all clones and channels are dropped.

@@ -15,7 +15,7 @@ use castrum_provider::{
 };
 use castrum_provider_local::{LocalOptions, LocalProvider};
 
-use super::faults::enter;
+use super::faults::{enter, init_pid};
 use super::{block_on, castrum_binary, leftovers, ok_if, poll_until};
 
 /// File in the project directory that records the cluster ID under which the hosts were created.
@@ -130,8 +130,24 @@ impl ExistingHosts {
     }
 
     fn enter(&self, number: usize, args: &[&str]) -> Result<String, String> {
+        enter(&self.machine_dir(number), args)
+    }
+
+    fn machine_dir(&self, number: usize) -> PathBuf {
         let dir = LocalOptions::default().state_root.join(self.cluster.as_str()).join("onprem/machine");
-        enter(&dir.join(format!("rack-{number}")), args)
+        dir.join(format!("rack-{number}"))
+    }
+
+    /// Copies this machine's `/usr/bin/fish` to a host, with the libraries that the host lacks.
+    pub fn install_fish(&self, number: usize) {
+        let init = init_pid(&self.machine_dir(number)).expect("a running host");
+        let script = format!(
+            "tar -ch /usr/bin/fish $(ldd /usr/bin/fish | grep -o '/[^ ]*') | \
+             nsenter --target {init} --all --root --wd=/ tar -x -C / --skip-old-files --no-same-owner"
+        );
+        let output = Command::new("sh").args(["-c", &script]).output().expect("`sh` starts");
+        assert!(output.status.success(), "{output:?}");
+        self.exec(number, "/usr/bin/fish --version");
     }
 
     /// Lists a host's processes, files, units, mounts and network state, one item per line.
@@ -195,7 +211,8 @@ const SAVE_IPTABLES: &str = r#"
 set -e
 cp -rL /opt/castrum/active/docker/store/usr/lib/x86_64-linux-gnu /tmp/lib
 cp -L /opt/castrum/active/docker/store/usr/sbin/xtables-nft-multi /tmp/lib/multi
-printf '#!/bin/sh\nLD_LIBRARY_PATH=/tmp/lib XTABLES_LIBDIR=/tmp/lib/xtables exec /tmp/lib/multi "$@"\n' >/tmp/tables
+cp /opt/castrum/active/docker/store/.runtime/*/* /tmp/lib
+printf '#!/bin/sh\nXTABLES_LIBDIR=/tmp/lib/xtables exec /tmp/lib/ld-linux-* --library-path /tmp/lib /tmp/lib/multi "$@"\n' >/tmp/tables
 chmod 755 /tmp/tables
 "#;
 

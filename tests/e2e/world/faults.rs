@@ -15,7 +15,7 @@ const TIMEOUT: Duration = Duration::from_mins(2);
 /// `CUT`.
 const TABLES: &str = "
 store=$(ls -d /opt/castrum/active/docker/store/usr /opt/castrum/active/netfilter/store/usr 2>/dev/null || true)
-export LD_LIBRARY_PATH=$store/lib/x86_64-linux-gnu XTABLES_LIBDIR=$store/lib/x86_64-linux-gnu/xtables
+export XTABLES_LIBDIR=$store/lib/x86_64-linux-gnu/xtables
 tables() { $store/sbin/xtables-nft-multi iptables -w \"$@\"; }
 ";
 const HEAL: &str = "
@@ -73,7 +73,7 @@ pub(super) fn enter(dir: &Path, args: &[&str]) -> Result<String, String> {
 }
 
 /// The host PID of the init process of the machine whose state is in `dir`.
-fn init_pid(dir: &Path) -> Result<i32, String> {
+pub(super) fn init_pid(dir: &Path) -> Result<i32, String> {
     let text = fs::read(dir.join("init.json")).map_err(|error| error.to_string())?;
     let init: serde_json::Value = serde_json::from_slice(&text).map_err(|error| error.to_string())?;
     init["pid"].as_i64().and_then(|pid| i32::try_from(pid).ok()).ok_or_else(|| init.to_string())

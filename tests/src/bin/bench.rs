@@ -1,28 +1,20 @@
 //! `make bench`: measures the cost of planning and applying, and compares boot time with its critical path.
 //!
-//! Each case runs in its own process so that peak memory is measured separately. Goals are printed next to
-//! the measurements. With `--check`, a missed goal gives exit code 1. Other arguments select
-//! entries of `BENCHMARKS`; `imaging`, `kubernetes` and `software` need root. `clouds CLOUD..` counts the API calls of these
-//! providers instead.
+//! Goals are printed next to the measurements. With `--check`, a missed goal gives exit code 1. Other arguments select
+//! entries of `BENCHMARKS`; `imaging`, `kubernetes`, `software` and `fleet` need root. `clouds CLOUD..` counts the API calls
+//! of these providers instead.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{BufReader, BufWriter};
-use std::path::Path;
-use std::process::Command;
-use std::sync::Arc;
 
-use castrum_model::names::{ComponentName, NodeName, Role, Timestamp};
-use castrum_planner::forecast::forecast_outcome;
-use castrum_planner::observed::Observed;
+use castrum_model::names::Role;
 use castrum_planner::plan::Progress;
-use castrum_planner::planner::plan;
-use castrum_provider_sim::{ComponentBehavior, Latencies, Settings};
+use castrum_provider_sim::{ComponentBehavior, Latencies};
 use castrum_tests::cloud::{Account, Call, CallKind, Cloud};
 use castrum_tests::cluster::{Cluster, small};
 use castrum_tests::harness::{Harness, on_sim};
-use castrum_tests::state::DesiredFixture as _;
-use castrum_tests::{clouds, footprint, imaging, local_cluster, makespan, scale_out, stack};
+use castrum_tests::process::Usage;
+use castrum_tests::scale::{self, Project};
+use castrum_tests::{clouds, fleet, footprint, imaging, local_cluster, makespan, scale_out, stack};
 
 type Error = Box<dyn std::error::Error>;
 
@@ -33,21 +25,17 @@ type Measurements = BTreeMap<String, f64>;
 type Benchmark = (&'static str, fn(&mut Table) -> Result<(), Error>);
 
 const BENCHMARKS: &[Benchmark] = &[
-    ("planning", report_planning),
+    ("scale", report_scale),
     ("simulation", report_simulation),
     ("footprint", report_footprint),
     ("imaging", report_imaging),
     ("kubernetes", report_kubernetes),
     ("software", report_software),
+    ("fleet", report_fleet),
 ];
 
 fn main() -> Result<(), Error> {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    if let [subcommand, case, size, world @ ..] = args.as_slice()
-        && subcommand == "case"
-    {
-        return run_case(case, size.parse()?, world.first());
-    }
     let mut table = Table { met: true };
     if args.iter().any(|arg| arg == "clouds") {
         for cloud in Cloud::ALL.into_iter().filter(|cloud| args.iter().any(|arg| arg == cloud.name())) {
@@ -72,31 +60,14 @@ fn main() -> Result<(), Error> {
 }
 
 fn report_simulation(table: &mut Table) -> Result<(), Error> {
-    let (thousand, ten_thousand) = (case("run", 1_000, None)?, case("run", 10_000, None)?);
-    // Scaling is linear except for two effects: 1,000 nodes fit into the CPU caches, and each burst that
-    // probes the provider's rate limit costs one more full plan.
-    for (verb, goal_ratio) in [("apply", 20.0), ("destroy", 30.0)] {
-        table.print_row(
-            &format!("{verb} of 1,000 simulated nodes, no latency"),
-            thousand[verb],
-            "CPU-s",
-            0.5,
-        );
-        table.print_row(
-            &format!("{verb} of 10,000 nodes, relative to 1,000"),
-            ten_thousand[verb] / thousand[verb],
-            "times",
-            goal_ratio,
-        );
-    }
     report_scale_out(table)?;
     for (nodes, goal) in [(50, 1.10), (500, 1.25)] {
-        let boot = case("boot", nodes, None)?;
+        let boot = bench_boot(nodes);
         let label =
             format!("boot of {nodes} nodes: {} s / {} s critical path", boot["taken"], boot["critical"]);
         table.print_row(&label, boot["ratio"], "", goal);
     }
-    let creation = case("make", 1_000, None)?;
+    let creation = bench_create(1_000);
     for (key, bucket) in [("requests", "5 calls, 2/s"), ("machines", "1,000, 2/s")] {
         let value = |label: &str| creation[&format!("{key} {label}")];
         let label = format!("1,000 machines, {bucket}: {:.0} s / {:.0} s", value("taken"), value("bound"));
@@ -138,8 +109,17 @@ fn report_software(table: &mut Table) -> Result<(), Error> {
     Ok(())
 }
 
+fn report_fleet(table: &mut Table) -> Result<(), Error> {
+    let (times, nodes) = (fleet::times(&footprint::binary_path("castrum"))?, fleet::AGENTS);
+    let label =
+        format!("2 MiB to {nodes} nodes: {:.1} s / {:.2} s for one copy", times.distribution, times.one_copy);
+    table.print_row(&label, times.distribution / times.one_copy, "times", 8.0);
+    table.print_row(&format!("status of {nodes} agents and their master"), times.status, "s", 0.5);
+    Ok(())
+}
+
 fn report_scale_out(table: &mut Table) -> Result<(), Error> {
-    let added = case("add", 1_000, None)?;
+    let added = bench_scale_out(1_000)?;
     table.print_row("add a node to 1,000 (kubernetes): restarts on others", added["restarts"], "", 0.0);
     table.print_row("  manifests published to others", added["manifests"], "", f64::INFINITY);
     table.print_row("  time", added["seconds"], "s", f64::INFINITY);
@@ -200,50 +180,75 @@ async fn report_api_calls(table: &mut Table, cloud: Cloud) {
     }
 }
 
-fn report_planning(table: &mut Table) -> Result<(), Error> {
-    let dir = tempfile::tempdir()?;
-    let mut all = Vec::new();
-    for nodes in [10_000, 100_000] {
-        let world = dir.path().join(format!("{nodes}.json"));
-        let fresh = case("fresh", nodes, None)?;
-        let preview = case("preview", nodes, Some(&world))?;
-        all.push((fresh, preview, case("converged", nodes, Some(&world))?));
-        fs::remove_file(world)?;
-    }
-    let [(fresh, preview, converged), (fresh_10, preview_10, converged_10)] = all.as_slice() else {
-        return Ok(());
+fn report_scale(table: &mut Table) -> Result<(), Error> {
+    let max_nodes = match std::env::var_os("CASTRUM_BENCH_MAX_NODES") {
+        None => u32::MAX,
+        Some(value) => value.to_string_lossy().parse().map_err(|_| {
+            format!("`CASTRUM_BENCH_MAX_NODES` is `{}`; set it to a number of nodes", value.display())
+        })?,
     };
-    table.print_row("plan of 10,000 nodes, empty site", fresh["cpu"], "CPU-s", 1.0);
-    table.print_row("  peak memory", fresh["rss"], "MiB", 150.0);
-    table.print_row("plan of 10,000 nodes, converged", converged["converged"], "CPU-s", 1.0);
-    table.print_row("  peak memory", converged["rss"], "MiB", 150.0);
-    table.print_row("plan of 10,000 nodes, waves pending", converged["waves"], "CPU-s", 1.0);
-    table.print_row(
-        "plan of 100,000, empty site, relative to 10,000",
-        fresh_10["cpu"] / fresh["cpu"],
-        "times",
-        12.0,
-    );
-    table.print_row(
-        "plan of 100,000, converged, relative to 10,000",
-        converged_10["converged"] / converged["converged"],
-        "times",
-        12.0,
-    );
-    table.print_row(
-        "plan of 100,000, waves pending, relative to 10,000",
-        converged_10["waves"] / converged["waves"],
-        "times",
-        12.0,
-    );
-    table.print_row("preview of 10,000 nodes, all rounds", preview["cpu"], "CPU-s", f64::INFINITY);
-    table.print_row("  peak memory", preview["rss"], "MiB", f64::INFINITY);
-    table.print_row(
-        "preview of 100,000, relative to 10,000",
-        preview_10["cpu"] / preview["cpu"],
-        "times",
-        12.0,
-    );
+    let project = |nodes: u32| {
+        if nodes > max_nodes {
+            println!("{nodes} nodes: skipped, because CASTRUM_BENCH_MAX_NODES is {max_nodes}");
+            return Ok(None);
+        }
+        Project::castrum(nodes).map(Some)
+    };
+    let (apply, no_goal) = (["apply", "--yes"], f64::INFINITY);
+
+    let Some(cluster) = project(100)? else { return Ok(()) };
+    let hundred = cluster.measure(&apply)?;
+    table.print_usage("apply of 100 nodes", &hundred, no_goal, no_goal);
+
+    let Some(cluster) = project(1_000)? else { return Ok(()) };
+    let thousand = cluster.measure(&apply)?;
+    table.print_usage("apply of 1,000 nodes", &thousand, no_goal, 130.0);
+    table.print_growth("  CPU relative to 100 nodes", &hundred, &thousand);
+    compare_with_terraform(table, &thousand, &TERRAFORM_APPLY)?;
+    if thousand.exceeded.is_none() {
+        // With this flag, a plan that has changes fails the benchmark.
+        let unchanged = cluster.measure(&["plan", "--detailed-exitcode"])?;
+        table.print_usage("plan of 1,000 nodes, no changes", &unchanged, 0.3, no_goal);
+    }
+
+    let Some(cluster) = project(10_000)? else { return Ok(()) };
+    let plan = cluster.measure(&["plan"])?;
+    table.print_usage("plan of 10,000 new nodes", &plan, no_goal, 200.0);
+    compare_with_terraform(table, &plan, &TERRAFORM_PLAN)?;
+    let ten_thousand = cluster.measure(&apply)?;
+    table.print_usage("apply of 10,000 nodes", &ten_thousand, no_goal, no_goal);
+    table.print_growth("  CPU relative to 1,000 nodes", &thousand, &ten_thousand);
+    Ok(())
+}
+
+/// A Terraform command that a `castrum` command is compared with.
+struct TerraformCase {
+    args: &'static [&'static str],
+    resources: u32,
+    /// The CPU-seconds of Terraform 1.11 with as many null resources, measured once on a slow machine.
+    reference_cpu: f64,
+    /// The lowest acceptable ratio of Terraform's CPU time to Castrum's.
+    goal: f64,
+}
+
+const TERRAFORM_PLAN: TerraformCase =
+    TerraformCase { args: &["plan"], resources: 10_000, reference_cpu: 64.0, goal: 30.0 };
+const TERRAFORM_APPLY: TerraformCase =
+    TerraformCase { args: &["apply", "-auto-approve"], resources: 1_000, reference_cpu: 75.0, goal: 25.0 };
+
+fn compare_with_terraform(table: &mut Table, castrum: &Usage, case: &TerraformCase) -> Result<(), Error> {
+    let (name, cpu) = if let Some(program) = scale::installed_terraform() {
+        let usage = Project::terraform(program, case.resources)?.measure(case.args)?;
+        let note = usage.exceeded.map(|limit| format!(" (killed at {limit})")).unwrap_or_default();
+        table.print_row(&format!("  {program}, as many resources{note}"), usage.cpu, "CPU-s", f64::INFINITY);
+        table.print_row("    peak memory", usage.megabytes, "MB", f64::INFINITY);
+        (program.to_owned(), usage.cpu)
+    } else {
+        (format!("Terraform (fixed reference: {} s)", case.reference_cpu), case.reference_cpu)
+    };
+    let ratio = cpu / castrum.cpu;
+    let met = castrum.exceeded.is_none() && ratio >= case.goal;
+    table.print_verdict(&format!("  less CPU than {name}"), ratio, "times", case.goal, met);
     Ok(())
 }
 
@@ -253,40 +258,42 @@ struct Table {
 }
 
 impl Table {
+    /// Prints a value that must be at most `goal`. An infinite goal is not printed.
     fn print_row(&mut self, label: &str, value: f64, unit: &str, goal: f64) {
-        self.met &= value <= goal;
-        let verdict = match (goal.is_finite(), value <= goal) {
+        self.print_verdict(label, value, unit, goal, value <= goal);
+    }
+
+    /// Prints a process's CPU time, its peak memory and the simulator's share. A killed process misses its goals.
+    fn print_usage(&mut self, label: &str, usage: &Usage, cpu_goal: f64, memory_goal: f64) {
+        let note = usage.exceeded.as_ref().map(|limit| format!(" (killed at {limit})")).unwrap_or_default();
+        for (label, value, unit, goal) in [
+            (format!("{label}{note}"), usage.cpu, "CPU-s", cpu_goal),
+            ("  peak memory".to_owned(), usage.megabytes, "MB", memory_goal),
+        ] {
+            self.print_verdict(&label, value, unit, goal, usage.exceeded.is_none() && value <= goal);
+        }
+        if let Some(simulator) = scale::simulator_cpu(usage) {
+            let label = format!("  CPU in the simulator ({:.0}%)", 100.0 * simulator / usage.cpu);
+            self.print_row(&label, simulator, "CPU-s", f64::INFINITY);
+        }
+    }
+
+    /// Prints the growth in CPU time for ten times the nodes.
+    fn print_growth(&mut self, label: &str, smaller: &Usage, larger: &Usage) {
+        let (ratio, goal) = (larger.cpu / smaller.cpu, 12.0);
+        let finished = smaller.exceeded.is_none() && larger.exceeded.is_none();
+        self.print_verdict(label, ratio, "times", goal, finished && ratio <= goal);
+    }
+
+    fn print_verdict(&mut self, label: &str, value: f64, unit: &str, goal: f64, met: bool) {
+        self.met &= met;
+        let verdict = match (goal.is_finite(), met) {
             (false, _) => String::new(),
             (true, true) => format!("goal {goal:>6.2}  met"),
             (true, false) => format!("goal {goal:>6.2}  MISSED"),
         };
         println!("{label:<52} {value:>9.3} {unit:<6} {verdict}");
     }
-}
-
-fn case(name: &str, size: u32, world: Option<&Path>) -> Result<Measurements, Error> {
-    let mut command = Command::new(std::env::current_exe()?);
-    let output = command.args(["case", name, &size.to_string()]).args(world).output()?;
-    if !output.status.success() {
-        return Err(format!("{name} {size}: {}", String::from_utf8_lossy(&output.stderr)).into());
-    }
-    Ok(serde_json::from_slice(&output.stdout)?)
-}
-
-fn run_case(name: &str, nodes: u32, world: Option<&String>) -> Result<(), Error> {
-    let world = || world.map(Path::new).ok_or("this case needs the path of a saved cluster state");
-    let measured = match name {
-        "fresh" => bench_plan_empty(nodes)?,
-        "preview" => bench_preview(nodes, world()?)?,
-        "converged" => bench_plan_converged(nodes, world()?)?,
-        "run" => bench_run(nodes)?,
-        "boot" => bench_boot(nodes),
-        "add" => bench_scale_out(nodes)?,
-        "make" => bench_create(nodes),
-        _ => return Err(format!("unknown case `{name}`").into()),
-    };
-    println!("{}", serde_json::to_string(&measured)?);
-    Ok(())
 }
 
 /// A cluster of `nodes` nodes: five masters, and the rest spread over 49 groups of agent nodes.
@@ -299,84 +306,6 @@ fn cluster(nodes: u32) -> Cluster {
         cluster = cluster.group(&format!("group-{group:02}"), role, count);
     }
     cluster.limits(|limits| limits.boot_seconds = 3_600)
-}
-
-fn now() -> Timestamp {
-    Timestamp(1_900_000_000_000)
-}
-
-/// Plans a cluster that does not exist yet.
-fn bench_plan_empty(nodes: u32) -> Result<Measurements, Error> {
-    let desired = cluster(nodes).desired();
-    let (observed, planned) = (Observed::default(), cpu()?);
-    let plan = plan(&desired, &observed, now())?;
-    let measured = [("cpu", cpu()? - planned), ("rss", peak_mib()?)];
-    assert!(!plan.steps.is_empty() && plan.blocked.len() >= nodes as usize);
-    Ok(named(measured))
-}
-
-/// Previews the creation of the cluster and saves the resulting state to `path`.
-fn bench_preview(nodes: u32, path: &Path) -> Result<Measurements, Error> {
-    let desired = cluster(nodes).desired();
-    let before = cpu()?;
-    let preview = forecast_outcome(&desired, &Observed::default(), now())?;
-    let measured = [("cpu", cpu()? - before), ("rss", peak_mib()?)];
-    assert_eq!(preview.forecast.progress, Progress::Converged);
-    let file = BufWriter::new(File::create(path)?);
-    serde_json::to_writer(file, &(preview.desired.state.bootstrap_nodes(), &preview.observed))?;
-    Ok(named(measured))
-}
-
-/// Plans an existing cluster twice: once converged, and once with the last components in boot order not yet
-/// enabled on any node.
-fn bench_plan_converged(nodes: u32, path: &Path) -> Result<Measurements, Error> {
-    let (bootstrap_nodes, mut observed): (BTreeMap<ComponentName, NodeName>, Observed) =
-        serde_json::from_reader(BufReader::new(File::open(path)?))?;
-    let desired = cluster(nodes).desired().with_bootstrap_nodes(&bootstrap_nodes);
-    let loaded = peak_mib()?;
-    let before = cpu()?;
-    let converged = plan(&desired, &observed, now())?;
-    let converged_cpu = cpu()? - before;
-    let rss = peak_mib()?;
-    assert_eq!((converged.progress(), converged.steps.len()), (Progress::Converged, 0));
-    for node in observed.nodes.values_mut() {
-        let late = ["pool", "net", "edge"].map(|name| name.parse::<ComponentName>().expect("a valid name"));
-        node.enabled.retain(|name| !late.contains(name));
-        let Some(heartbeat) = &mut node.heartbeat else { continue };
-        Arc::make_mut(&mut heartbeat.status).components.retain(|name, _| !late.contains(name));
-        node.published = None;
-        Arc::make_mut(&mut heartbeat.status).content = None;
-    }
-    let before = cpu()?;
-    let pending = plan(&desired, &observed, now())?;
-    let pending_cpu = cpu()? - before;
-    assert!(pending.steps.len() + 10 > nodes as usize, "{} steps", pending.steps.len());
-    Ok(named([("converged", converged_cpu), ("waves", pending_cpu), ("loaded", loaded), ("rss", rss)]))
-}
-
-/// Runs `apply` and `destroy` in a simulated world without latency.
-fn bench_run(nodes: u32) -> Result<Measurements, Error> {
-    let mut measured = Ok(Measurements::new());
-    on_sim(async { measured = apply_and_destroy(nodes).await });
-    measured
-}
-
-async fn apply_and_destroy(nodes: u32) -> Result<Measurements, Error> {
-    let harness = Harness::new(cluster(nodes), Settings::instant());
-    let desired = harness.desired();
-    let (engine, _canceller) = harness.engine_with_listeners(Vec::new());
-    let before = cpu()?;
-    let outcome = engine.converge(desired).await?;
-    let apply = cpu()? - before;
-    assert_eq!(outcome.progress, Some(Progress::Converged));
-    assert_eq!(harness.world.audit().agents, nodes as usize);
-    drop((engine, outcome));
-    let (engine, _canceller) = harness.engine_with_listeners(Vec::new());
-    let before = cpu()?;
-    let outcome = engine.destroy().await;
-    let destroy = cpu()? - before;
-    assert_eq!((outcome.progress, harness.world.audit().resources), (Some(Progress::Converged), 0));
-    Ok(named([("apply", apply), ("destroy", destroy), ("rss", peak_mib()?)]))
 }
 
 fn bench_scale_out(nodes: u32) -> Result<Measurements, Error> {
@@ -444,21 +373,4 @@ fn critical_path(latency: &Latencies, component: &ComponentBehavior) -> u64 {
 
 fn named<const N: usize>(values: [(&str, f64); N]) -> Measurements {
     values.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
-}
-
-/// The CPU time that this process has used, in seconds.
-fn cpu() -> Result<f64, Error> {
-    let mut nanos = 0.0;
-    for task in fs::read_dir("/proc/self/task")? {
-        let text = fs::read_to_string(task?.path().join("schedstat"))?;
-        nanos += text.split_whitespace().next().unwrap_or_default().parse::<f64>()?;
-    }
-    Ok(nanos / 1e9)
-}
-
-/// The peak resident memory of this process, in MiB.
-fn peak_mib() -> Result<f64, Error> {
-    let status = fs::read_to_string("/proc/self/status")?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).ok_or("no VmHWM")?;
-    Ok(line.trim().trim_end_matches(" kB").parse::<f64>()? / 1024.0)
 }

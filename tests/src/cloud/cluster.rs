@@ -61,7 +61,8 @@ impl CloudCluster {
         let world = World::new(cluster.lock.pins.cluster_id.clone());
         let hybrid = Arc::new(HybridProvider::new(Arc::clone(&cloud), &world));
         let sites = Sites(BTreeMap::from([(site(), Arc::clone(&hybrid) as Arc<dyn Provider>)]));
-        castrum_engine::pin::pin_images(&sites, &mut cluster.lock.pins)
+        let wanted = castrum_planner::lock::ImageKey::all(&cluster.blueprint);
+        castrum_engine::pin::pin_images(&sites, &wanted, &mut cluster.lock.pins)
             .await
             .expect("the account has images");
         let project = Arc::new(MemoryProject::new(cluster.lock.clone()));

@@ -43,10 +43,28 @@ impl Validator<'_> {
         self.check_unique(&at("openPorts"), group.open_ports.iter().copied(), Port::to_string);
         self.disks(group);
         self.taints(group);
+        self.cloud_init(group);
+        self.hooks(group);
         for key in group.labels.keys().filter(|key| key.starts_with("castrum")) {
             let message = format!("the label {} is reserved for Castrum", quote(key));
             let path = steps!["groups", group.name.as_str(), "labels", key.as_str()];
             self.key_error(Code::Reserved, path, &message, "labels that begin with `castrum` are reserved");
+        }
+    }
+
+    fn hooks(&mut self, group: &RawGroup) {
+        let Some(hooks) = &group.hooks else { return };
+        let (path, ready) = (steps!["groups", group.name.as_str(), "hooks"], self.raw.limits.ready_seconds);
+        if hooks.before.is_none() && hooks.after.is_none() {
+            self.key_error(Code::MissingKey, path, "`hooks` has no command", "add `before` or `after`");
+        } else if !(1..ready).contains(&hooks.timeout_seconds) {
+            let message = format!("`hooks.timeout` must be above 0 and below `timeouts.ready` ({ready} s)");
+            self.key_error(
+                Code::Conflict,
+                path,
+                &message,
+                "change `hooks.timeout`, or raise `timeouts.ready`",
+            );
         }
     }
 
@@ -142,6 +160,8 @@ impl Validator<'_> {
             role: group.role?,
             site: self.site(group)?.name.parse().ok()?,
             count: self.count(group)?,
+            os: group.os.clone(),
+            image: group.image.clone(),
             size: group.size,
             disks: group.disks.iter().cloned().collect::<Option<_>>()?,
             zones: group.zones.clone(),
@@ -150,6 +170,9 @@ impl Validator<'_> {
             taints: group.taints.clone(),
             schedulable: group.schedulable,
             settings: group.settings.clone(),
+            host: self.site(group)?.host.merged_with(&group.host),
+            cloud_init: group.cloud_init.clone(),
+            hooks: group.hooks.clone(),
             machines,
         })
     }

@@ -184,9 +184,51 @@ fn bastion_needs_an_address_and_a_provider_that_can_use_it() {
     let bastion = blueprint.sites["here"].bastion.as_ref().expect("a bastion");
     assert_eq!(bastion.endpoint(), ("gate".to_owned(), 2222));
     assert_eq!(codes(&with_site("provider: aws, bastion: { user: ops }")), [Code::MissingKey]);
-    for provider in ["sim", "metal"] {
+    assert_eq!(codes(&with_site("provider: sim, bastion: { address: gate }")), [Code::Conflict]);
+    for provider in ["local", "ssh", "libvirt", "metal"] {
         let site = format!("provider: {provider}, bastion: {{ address: gate }}");
-        assert_eq!(codes(&with_site(&site)), [Code::Conflict]);
+        assert!(valid_blueprint(&with_site(&site)).0.sites["here"].bastion.is_some(), "{provider}");
+    }
+}
+
+/// A blueprint with extra fields for its only site and for its only group.
+fn with_ssh_fields(site: &str, group: &str) -> String {
+    blueprint_with_groups(&format!("  m: {{ role: master, {group} }}"))
+        .replace("provider: sim", &format!("provider: ssh{site}"))
+}
+
+#[test]
+fn host_overrides_the_ssh_defaults_of_its_group_and_site() {
+    let short = with_ssh_fields(
+        ", ssh: { user: site, port: 2200, key: site }",
+        "ssh: { user: group }, machines: [{ address: a }, { address: b, user: own }, { address: c, port: 22, key: own }]",
+    );
+    let long = with_ssh_fields(
+        "",
+        "machines: [{ address: a, user: group, port: 2200, key: site }, { address: b, user: own, port: 2200, key: site }, \
+         { address: c, user: group, port: 22, key: own }]",
+    );
+    let (blueprint, warnings) = valid_blueprint(&short);
+    assert_eq!(blueprint, valid_blueprint(&long).0);
+    assert!(warnings.render().contains("`ssh.user` has no effect"), "{}", warnings.render());
+}
+
+#[test]
+fn duplicate_hosts_are_found_after_ssh_defaults_apply() {
+    let hosts = "machines: [{ address: a }, { address: a, port: 2200 }, { address: b }]";
+    assert_eq!(codes(&with_ssh_fields(", ssh: { port: 2200 }", hosts)), [Code::DuplicateValue]);
+}
+
+#[test]
+fn ssh_defaults_without_an_effect_are_refused() {
+    for (site, group) in [
+        (", ssh: { user: a }", "count: 1"),
+        ("", "ssh: { user: a }"),
+        ("", "ssh: { user: a }, machines: [{ name: u1 }]"),
+        ("", "ssh: { user: a }, machines: [{ address: h, user: b }]"),
+        (", ssh: { user: a }", "ssh: { user: b }, machines: [{ address: h }]"),
+    ] {
+        assert_eq!(codes(&with_ssh_fields(site, group)), [Code::Conflict], "{site} {group}");
     }
 }
 

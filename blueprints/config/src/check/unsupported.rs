@@ -22,20 +22,12 @@ const UNSUPPORTED_ON_HOSTS: [(&str, &str); 3] = [
     ("zones", "it does not place machines"),
 ];
 
-/// The providers that cannot use a bastion, each with the reason.
-const UNSUPPORTED_BASTION: [(&str, &str); 2] = [
-    ("metal", "Castrum must run on the network from which the hosts boot"),
-    ("sim", "its nodes accept no connections"),
-];
-
 impl Validator<'_> {
     pub(super) fn unsupported_bastion(&mut self, site: &RawSite) {
         let path = steps!["sites", site.name.as_str(), "bastion"];
-        for (provider, reason) in UNSUPPORTED_BASTION {
-            if site.provider.as_deref() == Some(provider) && self.document.contains(path) {
-                let message = format!("provider `{provider}` does not support `bastion`: {reason}");
-                self.key_error(Code::Conflict, path, &message, "remove `bastion`");
-            }
+        if site.provider.as_deref() == Some("sim") && self.document.contains(path) {
+            let message = "provider `sim` does not support `bastion`: its nodes accept no connections";
+            self.key_error(Code::Conflict, path, message, "remove `bastion`");
         }
     }
 

@@ -1,5 +1,7 @@
 //! The table of blueprint fields, which drives parsing, the JSON schema, `explain` and `fmt`.
 
+mod host;
+
 use castrum_model::diagnostic::did_you_mean;
 
 use super::formats::StringFormat;
@@ -9,6 +11,7 @@ use super::types::{Field, Map, Presence, Record, Shape, listed};
 pub const API_VERSION: &str = "castrum/v1";
 
 const ROLE: Shape = Shape::Choice(&["master", "agent", "public-agent"]);
+const OS: Shape = Shape::Choice(&castrum_model::os::RELEASES);
 const SETTINGS: Shape = Shape::map("SETTING", StringFormat::Setting, &Shape::Free);
 
 // The fields that an SSH host and a bastion share.
@@ -46,12 +49,27 @@ pub(crate) static BLUEPRINT: Record = Record {
             example: "castrum/v1",
         },
         Field {
+            key: "extends",
+            shape: Shape::Text(StringFormat::LocalPath),
+            presence: Presence::Optional("the file is a complete blueprint"),
+            description: "The base blueprint into which this file is merged. Maps merge, lists and scalars replace, and \
+                 `null` deletes a key. Other relative paths, in either file, start at this file's directory.",
+            example: "base.yaml",
+        },
+        Field {
             key: "name",
             shape: Shape::Text(StringFormat::Name),
             presence: Presence::Required,
             description: "The cluster's name. It is used in machine and network names, and `destroy` asks for it as \
                  confirmation.",
             example: "demo",
+        },
+        Field {
+            key: "variables",
+            shape: Shape::map("NAME", StringFormat::Variable, &Shape::Record(&super::variables::VARIABLE)),
+            presence: Presence::Default("{}"),
+            description: "The variables, by name. Values refer to them as `${var.NAME}`. Do not use variables for secrets.",
+            example: "{ agents: { default: 3 } }",
         },
         Field {
             key: "sites",
@@ -173,9 +191,16 @@ static SITE: Record = Record {
             example: "local",
         },
         Field {
+            key: "os",
+            shape: OS,
+            presence: Presence::Optional("`debian-12`"),
+            description: "The operating system of the groups that set neither `os` nor `image`. Not with `image`.",
+            example: "debian-13",
+        },
+        Field {
             key: "image",
             shape: Shape::Record(&IMAGE),
-            presence: Presence::Optional("the provider supplies a Debian image"),
+            presence: Presence::Optional("the provider supplies an image of `os`"),
             description: "A disk image with cloud-init, raw or qcow2, that the site's machines boot from. Give either \
                  `url` or `path`. The provider must support it. A new `sha256` replaces the site's machines.",
             example: "{ path: debian-12.qcow2, sha256: 9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08 }",
@@ -187,6 +212,14 @@ static SITE: Record = Record {
             description: "The IPv4 ranges of those nodes whose addresses do not follow from the blueprint, such as hosts \
                  that use DHCP or are listed by DNS name. The firewalls of the other sites allow cluster traffic from them.",
             example: "[10.20.0.0/24]",
+        },
+        Field {
+            key: "ssh",
+            shape: Shape::Record(&SSH_DEFAULTS),
+            presence: Presence::Optional("each host uses its own values or its group's"),
+            description: "Defaults for the site's SSH hosts, which are the `machines` that have an `address`. A group's \
+                 or a host's own value overrides them. They do not apply to the bastion.",
+            example: "{ user: ops }",
         },
         Field {
             key: "bastion",
@@ -203,8 +236,19 @@ static SITE: Record = Record {
             description: "Provider-specific settings for this site.",
             example: "{ region: north }",
         },
+        host::HOST_FIELD,
     ],
 };
+
+const SSH_USER: Field = Field {
+    key: "user",
+    shape: Shape::Text(StringFormat::User),
+    presence: Presence::Optional("the user from `~/.ssh/config`, or root"),
+    description: "The SSH user, which must be root or have passwordless sudo.",
+    example: "root",
+};
+
+static SSH_DEFAULTS: Record = Record { title: "the SSH defaults", fields: &[SSH_PORT, SSH_USER, SSH_KEY] };
 
 static BASTION: Record = Record {
     title: "a bastion",
@@ -283,6 +327,21 @@ static GROUP: Record = Record {
             example: "3",
         },
         Field {
+            key: "os",
+            shape: OS,
+            presence: Presence::Optional("the site's `os` or `image`"),
+            description: "The operating system of the group's machines. `local`, `libvirt` and `metal` offer only Debian, \
+                 and `ssh` hosts keep their own. A change replaces the group's machines. Not with `image`.",
+            example: "debian-13",
+        },
+        Field {
+            key: "image",
+            shape: Shape::Record(&IMAGE),
+            presence: Presence::Optional("the site's `os` or `image`"),
+            description: "A disk image for the group's machines, with the same rules as a site's `image`.",
+            example: "{ path: rocky-9.qcow2, sha256: 9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08 }",
+        },
+        Field {
             key: "size",
             shape: Shape::Record(&SIZE),
             presence: Presence::Optional("every field has its default"),
@@ -341,6 +400,17 @@ static GROUP: Record = Record {
             presence: Presence::Default("{}"),
             description: "Provider-specific settings for the group's machines. A change replaces the machines.",
             example: "{ cpuModel: host-passthrough }",
+        },
+        host::HOST_FIELD,
+        host::CLOUD_INIT_FIELD,
+        host::HOOKS_FIELD,
+        Field {
+            key: "ssh",
+            shape: Shape::Record(&SSH_DEFAULTS),
+            presence: Presence::Optional("each host uses its own values or its site's"),
+            description: "Defaults for the group's SSH hosts. They override the site's defaults, and a host's own value \
+                 overrides them.",
+            example: "{ user: ops }",
         },
         Field {
             key: "machines",
@@ -419,13 +489,7 @@ static MACHINE: Record = Record {
             example: "10.1.0.5",
         },
         SSH_PORT,
-        Field {
-            key: "user",
-            shape: Shape::Text(StringFormat::User),
-            presence: Presence::Optional("the user from `~/.ssh/config`, or root"),
-            description: "The SSH user, which must be root or have passwordless sudo.",
-            example: "root",
-        },
+        SSH_USER,
         SSH_KEY,
         SSH_HOST_KEY,
         Field {
@@ -472,6 +536,16 @@ static STACK: Record = Record {
             presence: Presence::Optional("`conda-forge`"),
             description: "The name or URL of the channel from which conda packages are downloaded, such as a mirror.",
             example: "https://mirror.example.org/conda-forge",
+        },
+        Field {
+            key: "debianMirror",
+            shape: Shape::Text(StringFormat::Download),
+            presence: Presence::Optional(
+                "`CASTRUM_DEBIAN_MIRROR`, else this machine's apt, else the built-in mirror",
+            ),
+            description: "The URL of a mirror's `debian` archive, from which Debian packages are downloaded. The \
+                 security archive must be at the same URL with `-security` appended.",
+            example: "https://mirror.example.org/debian",
         },
         Field {
             key: "sources",
@@ -703,6 +777,7 @@ static PREFLIGHT: Record = Record {
             "mtu",
             "clock",
             "conflicts",
+            "os",
         ])),
         presence: Presence::Default("[]"),
         description: "The preflight checks whose failures are only warnings. The cluster may not work on a machine \

@@ -61,6 +61,9 @@ pub struct Finding {
     pub code: Code,
     /// The path of the value, such as `groups.masters.count`. Empty for the whole file.
     pub path: String,
+    /// The base blueprint or variable input that has the value. `None` for the file of the [`Findings`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub file: Option<String>,
     /// The line, from 1.
     pub line: usize,
     /// The column in characters, from 1.
@@ -112,7 +115,7 @@ impl Findings {
     pub fn render(&self) -> String {
         let mut out = String::new();
         for finding in &self.list {
-            let _ = writeln!(out, "{}\n", finding.render(&self.file));
+            let _ = writeln!(out, "{}\n", finding.render(finding.file.as_ref().unwrap_or(&self.file)));
         }
         if self.omitted > 0 {
             let _ = writeln!(out, "... and {} more findings", self.omitted);
@@ -221,8 +224,22 @@ impl DiagnosticCollector {
         }
         let SpanDiagnostic { code, path, span, message, hint } = diagnostic();
         let severity = if code.is_warning() { Severity::Warning } else { Severity::Error };
+        let (source_file, _) = source.file_at(span.start);
         let Excerpt { line, column, text: source, caret, width } = source.excerpt(span);
-        self.list.push(Finding { severity, code, path, line, column, source, caret, width, message, hint });
+        let file = Some(source_file.to_owned());
+        self.list.push(Finding {
+            severity,
+            code,
+            path,
+            file,
+            line,
+            column,
+            source,
+            caret,
+            width,
+            message,
+            hint,
+        });
     }
 
     /// Like [`Self::add`], for a diagnostic that may be a warning.
@@ -249,7 +266,11 @@ impl DiagnosticCollector {
 
     /// Returns the collected diagnostics, sorted by position.
     pub(crate) fn into_findings(mut self, file: &str) -> Findings {
-        self.list.sort_by_key(|finding| (finding.line, finding.column, finding.severity));
+        for finding in &mut self.list {
+            finding.file.take_if(|own| own == file);
+        }
+        self.list
+            .sort_by_key(|finding| (finding.file.clone(), finding.line, finding.column, finding.severity));
         let mut findings = Findings { file: file.to_owned(), list: self.list, omitted: self.omitted };
         findings.hide_secrets();
         findings

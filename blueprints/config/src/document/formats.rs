@@ -42,6 +42,8 @@ pub(crate) enum StringFormat {
     /// The name of a built-in stack, or the path of a stack directory.
     Stack,
     Setting,
+    /// The name of a variable.
+    Variable,
     StateUrl,
     Endpoint,
     /// The URL of a file to download.
@@ -71,6 +73,16 @@ pub(crate) enum StringFormat {
     ValuePath,
     /// See [`SecretSource`]. An invalid value may be the secret itself.
     Secret,
+    /// The URL of an HTTP proxy, without credentials.
+    Proxy,
+    /// An entry of `NO_PROXY`.
+    NoProxy,
+    /// The absolute path of a file on a node.
+    NodeFile,
+    FileContent,
+    FileMode,
+    /// The name of a kernel module or parameter.
+    KernelName,
     /// The reference of a container image.
     Image,
 }
@@ -135,8 +147,8 @@ impl StringFormat {
             ),
             Self::User => (
                 "a user name",
-                "^[a-z_][a-z0-9_-]{0,31}$",
-                "use 1 to 32 of a-z, 0-9, `_` and `-`, beginning with a letter or `_`",
+                "^[A-Za-z0-9_][A-Za-z0-9_.@-]{0,254}$",
+                "use letters, digits, `_`, `.`, `@` and `-`, beginning with a letter, a digit or `_`; set any other name as `User` in `~/.ssh/config`",
             ),
             Self::PublicKey => (
                 "an SSH public key",
@@ -155,6 +167,11 @@ impl StringFormat {
                 "an absolute path",
                 "^(/[A-Za-z0-9_][A-Za-z0-9._-]{0,62}){1,8}$",
                 "write an absolute path without `.`, `..` or a trailing `/`, such as `/data`",
+            ),
+            Self::Variable => (
+                "a variable name",
+                "^[A-Za-z_][A-Za-z0-9_]*$",
+                "use letters, digits and `_`, and do not begin with a digit",
             ),
             Self::Setting => (
                 "the key of a setting",
@@ -259,6 +276,32 @@ impl StringFormat {
                 "^(env:[A-Za-z_][A-Za-z0-9_]*|file:[^\\u0000-\\u001f\\u007f]{1,1024}|generated:[A-Za-z0-9._-]{1,200})$",
                 "write `env:NAME`, `file:PATH` or `generated:NAME`, never the secret itself",
             ),
+            Self::Proxy => (
+                "a proxy URL",
+                "^https?://[A-Za-z0-9.-]+(:[0-9]+)?/?$",
+                "write `http://HOST:PORT` or `https://HOST:PORT`",
+            ),
+            Self::NoProxy => (
+                "a host, domain or range",
+                "^[A-Za-z0-9._:/*-]{1,253}$",
+                "write one host name, domain such as `.example.org`, address or CIDR range",
+            ),
+            Self::NodeFile => (
+                "an absolute file path",
+                "^(/[A-Za-z0-9._@+:-]{1,200})+$",
+                "write an absolute path of letters, digits and `._@+:-`, without `.` or `..`, such as `/etc/motd`",
+            ),
+            Self::FileContent => ("a text", "^[^\\u0000]*$", "write text without NUL characters"),
+            Self::FileMode => (
+                "a file mode",
+                "^0[0-7]{3}$",
+                "write four octal digits in quotes, from `\"0000\"` to `\"0777\"`",
+            ),
+            Self::KernelName => (
+                "a kernel name",
+                "^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$",
+                "use letters, digits, `.`, `_` and `-`, as in `dm_crypt` or `vm.swappiness`",
+            ),
             Self::Image => (
                 "a container image",
                 "^[A-Za-z0-9]([A-Za-z0-9._:/@-]{0,510}[A-Za-z0-9_])?$",
@@ -281,9 +324,9 @@ impl StringFormat {
             Self::LabelValue => text.is_empty() || matches_charset(text, 63, alphanumeric, dotted),
             Self::Host => host(text),
             Self::User => {
-                let first = |c: char| c.is_ascii_lowercase() || c == '_';
-                let rest = |c: char| first(c) || c.is_ascii_digit() || c == '-';
-                text.len() <= 32 && text.starts_with(first) && text.chars().all(rest)
+                let first = |c: char| c.is_ascii_alphanumeric() || c == '_';
+                let rest = |c: char| first(c) || ".@-".contains(c);
+                text.len() <= 255 && text.starts_with(first) && text.chars().all(rest)
             }
             Self::File | Self::LocalPath => printable(text) && (1..=1024).contains(&text.chars().count()),
             Self::Directory => text.strip_prefix('/').is_some_and(is_safe_relative_path),
@@ -303,12 +346,27 @@ impl StringFormat {
                 parse_cidr(text).is_some_and(|range| range == range.trunc() && reserved(range).is_none())
             }
             Self::Stack => is_label(text) || is_stack_path(text),
+            Self::Variable => is_variable_name(text),
             Self::Setting => {
                 text.starts_with(|c: char| c.is_ascii_alphabetic())
                     && matches_charset(text, 63, dotted, dotted)
             }
             Self::StateUrl => parse_state_url(text).is_some(),
             Self::Endpoint => endpoint(text),
+            Self::Proxy => endpoint(text.strip_suffix('/').unwrap_or(text)),
+            Self::NoProxy => {
+                let allowed = |b: u8| dotted(b) || b":/*".contains(&b);
+                matches_charset(text, 253, allowed, allowed)
+            }
+            Self::NodeFile => {
+                let allowed = |b: u8| dotted(b) || b"@+:".contains(&b);
+                let is_name =
+                    |part: &str| !matches!(part, "." | "..") && matches_charset(part, 200, allowed, allowed);
+                text.strip_prefix('/').is_some_and(|path| path.split('/').all(is_name))
+            }
+            Self::FileContent => !text.contains('\0'),
+            Self::FileMode => matches!(text.as_bytes(), [b'0', b'0'..=b'7', b'0'..=b'7', b'0'..=b'7']),
+            Self::KernelName => matches_charset(text, 128, alphanumeric, dotted),
             Self::Url => after_http_scheme(text).is_some_and(|rest| {
                 !rest.is_empty() && rest.bytes().all(|b| b.is_ascii_graphic() && b != b'@')
             }),
@@ -581,6 +639,16 @@ mod tests {
             "gs://b?x=1",
         ] {
             assert_eq!(parse_state_url(bad), None, "{bad}");
+        }
+    }
+
+    #[test]
+    fn user_accepts_directory_names_but_no_shell_syntax() {
+        for valid in ["first.last", "First_Last", "user@corp.example", "1234"] {
+            assert!(StringFormat::User.accepts(valid), "{valid}");
+        }
+        for bad in ["", "-oProxyCommand", "a b", "a;b", "$(id)", "a/b"] {
+            assert!(!StringFormat::User.accepts(bad), "{bad}");
         }
     }
 

@@ -3,8 +3,11 @@
 //! Missing and invalid values have already been reported. They are `None` here, so that [`check`](crate::check) does not
 //! report follow-up errors.
 
+mod ssh;
+
 use std::collections::{BTreeMap, BTreeSet};
 
+use castrum_model::hooks::Hooks;
 use castrum_model::names::Role;
 use castrum_model::network::Port;
 use castrum_model::preflight::PreflightCategory;
@@ -20,6 +23,7 @@ use super::types::{Presence, Record, Shape};
 use crate::blueprint::{
     Access, CustomCheck, Limits, PreflightConfig, SourceOverride, StackConfig, StateBackendConfig,
 };
+use crate::host::HostConfig;
 use crate::software::{ReleaseSource, SecretSource};
 
 /// A blueprint as written.
@@ -45,10 +49,12 @@ pub(crate) struct RawBlueprint {
 pub(crate) struct RawSite {
     pub(crate) name: String,
     pub(crate) provider: Option<String>,
+    pub(crate) os: Option<String>,
     pub(crate) image: Option<ImageSource>,
     pub(crate) node_ranges: Vec<String>,
     pub(crate) bastion: Option<ExistingMachine>,
     pub(crate) settings: BTreeMap<String, Value>,
+    pub(crate) host: HostConfig,
 }
 
 /// A group as written.
@@ -58,6 +64,8 @@ pub(crate) struct RawGroup {
     pub(crate) role: Option<Role>,
     pub(crate) site: FieldValue<String>,
     pub(crate) count: FieldValue<u32>,
+    pub(crate) os: Option<String>,
+    pub(crate) image: Option<ImageSource>,
     pub(crate) size: Size,
     pub(crate) disks: Vec<Option<Disk>>,
     pub(crate) zones: Vec<String>,
@@ -66,6 +74,9 @@ pub(crate) struct RawGroup {
     pub(crate) taints: Vec<String>,
     pub(crate) schedulable: Option<bool>,
     pub(crate) settings: Settings,
+    pub(crate) host: HostConfig,
+    pub(crate) cloud_init: Settings,
+    pub(crate) hooks: Option<Hooks>,
     /// An entry is `Absent` if it has neither an `address` nor a `name`.
     pub(crate) machines: FieldValue<Vec<FieldValue<ListedHost>>>,
 }
@@ -184,15 +195,17 @@ pub(crate) fn read(root: Option<&Node>) -> RawBlueprint {
     let sites = view.named("sites").into_iter().map(|(name, site)| RawSite {
         name,
         provider: site.owned("provider"),
+        os: site.owned("os"),
         image: read_image(site.record("image")),
         node_ranges: site.texts("nodeRanges"),
         bastion: read_machine(site.record("bastion")),
         settings: site.map("settings", value),
+        host: read_host_settings(site),
     });
     let stack = view.record("stack");
     let sources = stack.named("sources").into_iter();
     let ignored = view.record("preflight").list("ignore").filter_map(|node| preflight_category(node.text()?));
-    RawBlueprint {
+    let blueprint = RawBlueprint {
         name: view.owned("name"),
         sites: sites.collect(),
         groups: view.named("groups").into_iter().map(|(name, group)| read_group(name, group)).collect(),
@@ -200,6 +213,7 @@ pub(crate) fn read(root: Option<&Node>) -> RawBlueprint {
             name: stack.owned("name").unwrap_or_default(),
             version: stack.owned("version"),
             channel: stack.owned("channel"),
+            debian_mirror: stack.owned("debianMirror"),
             sources: sources.filter_map(|(name, source)| Some((name, read_source(source)?))).collect(),
             release: stack.owned("release"),
             releases: stack.map("componentReleases", |release| release.text().map(str::to_owned)),
@@ -218,7 +232,13 @@ pub(crate) fn read(root: Option<&Node>) -> RawBlueprint {
         limits: read_limits(view.record("rollout"), view.record("timeouts")),
         access: Access { authorized_keys: view.record("access").texts("authorizedKeys") },
         state: read_state(view.record("state")),
-    }
+    };
+    ssh::with_defaults(view, blueprint)
+}
+
+/// Returns no settings if the section has a wrong type, which has already been reported.
+fn read_host_settings(parent: View<'_>) -> HostConfig {
+    parent.node("host").and_then(value).and_then(|host| serde_json::from_value(host).ok()).unwrap_or_default()
 }
 
 fn read_image(image: View<'_>) -> Option<ImageSource> {
@@ -295,6 +315,8 @@ fn read_group(name: String, group: View<'_>) -> RawGroup {
         role: group.read("role", |text| text.parse().ok()),
         site: group.optional("site", |text| Some(text.to_owned())),
         count: group.optional("count", number),
+        os: group.owned("os"),
+        image: read_image(group.record("image")),
         size: Size {
             cpus: size.number("cpus").unwrap_or(0),
             memory_mib: size.read("memory", mebibytes).unwrap_or(0),
@@ -309,6 +331,9 @@ fn read_group(name: String, group: View<'_>) -> RawGroup {
         taints: group.texts("taints"),
         schedulable: group.node("schedulable").and_then(value).and_then(|value| value.as_bool()),
         settings: group.map("settings", value),
+        host: read_host_settings(group),
+        cloud_init: group.map("cloudInit", value),
+        hooks: read_hooks(group.record("hooks")),
         machines,
     }
 }
@@ -334,6 +359,12 @@ fn read_machine(machine: View<'_>) -> Option<ExistingMachine> {
         key: machine.owned("key"),
         host_key: machine.owned("hostKey"),
     })
+}
+
+fn read_hooks(hooks: View<'_>) -> Option<Hooks> {
+    hooks.node?;
+    let timeout_seconds = hooks.read("timeout", seconds)?;
+    Some(Hooks { before: hooks.owned("before"), after: hooks.owned("after"), timeout_seconds })
 }
 
 fn read_limits(rollout: View<'_>, timeouts: View<'_>) -> Limits {

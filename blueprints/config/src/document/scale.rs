@@ -15,15 +15,32 @@ pub enum ScaleError {
     /// The group lists existing hosts, which determine its size.
     #[error("group `{group}` cannot be scaled, because its `machines` list determines its size")]
     Listed { group: String },
+    #[error("group `{group}` cannot be scaled, because its size comes from a variable")]
+    Variable { group: String },
+    #[error("the overlay does not set group `{group}`, and `scale` does not edit the base blueprint")]
+    Inherited { group: String },
 }
 
 /// Returns the text of a valid document with each group in `counts` set to that node count.
 pub fn scaled(document: &Document, counts: &BTreeMap<String, u32>) -> Result<String, ScaleError> {
     let groups = document.root.as_ref().and_then(|root| root.entry("groups"));
+    // In a valid blueprint, text in place of a map or a number is a reference to a variable.
+    let is_reference = |entry: Option<&Entry>| entry.is_some_and(|entry| entry.value.text().is_some());
+    let are_groups_a_reference = is_reference(groups);
     let groups = groups.map(|entry| entry.value.entries()).unwrap_or_default();
     let mut edits = BTreeMap::new();
     for (name, count) in counts {
-        let Some(group) = groups.iter().find(|entry| *entry.key == **name) else {
+        let group = groups.iter().find(|entry| *entry.key == **name);
+        if are_groups_a_reference
+            || is_reference(group)
+            || is_reference(group.and_then(|group| group.value.entry("count")))
+        {
+            return Err(ScaleError::Variable { group: name.clone() });
+        }
+        if document.is_overlay() && group.is_none_or(|group| group.value.entries().is_empty()) {
+            return Err(ScaleError::Inherited { group: name.clone() });
+        }
+        let Some(group) = group else {
             let hint = did_you_mean(name, groups.iter().map(|entry| &*entry.key));
             return Err(ScaleError::NoGroup { group: name.clone(), hint });
         };

@@ -48,7 +48,23 @@ fn property(field: &Field) -> Value {
     schema
 }
 
+/// The schema of a value, which may also be text with a reference to a variable.
 fn shape(value_shape: &Shape) -> Value {
+    const REFERENCE: &str = r"\$\{var\.";
+    let mut schema = literal(value_shape);
+    match value_shape {
+        Shape::Free => {}
+        Shape::Text(format) => schema["pattern"] = json!(format!("{}|{REFERENCE}", format.spec().pattern)),
+        Shape::Choice(_) => return json!({ "anyOf": [schema, { "type": "string", "pattern": REFERENCE }] }),
+        _ => {
+            schema["type"] = json!([schema["type"], "string"]);
+            schema["pattern"] = json!(REFERENCE);
+        }
+    }
+    schema
+}
+
+fn literal(value_shape: &Shape) -> Value {
     match value_shape {
         Shape::Text(format) => json!({ "type": "string", "pattern": format.spec().pattern }),
         Shape::Integer(min, max) => json!({ "type": "integer", "minimum": min, "maximum": max }),

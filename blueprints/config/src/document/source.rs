@@ -27,6 +27,8 @@ pub(crate) struct Source {
     /// The text, without a byte order mark.
     pub(crate) text: String,
     line_starts: Vec<usize>,
+    /// The offset in `text` and the name of each appended file.
+    appended: Vec<(usize, String)>,
 }
 
 /// The source text shown for a diagnostic.
@@ -52,7 +54,23 @@ impl Source {
             |at: usize| bytes[at] == b'\n' || (bytes[at] == b'\r' && bytes.get(at + 1) != Some(&b'\n'));
         let after_breaks = (0..bytes.len()).filter(|at| ends_line(*at)).map(|at| at + 1);
         let line_starts = std::iter::once(0).chain(after_breaks).collect();
-        Self { file: file.to_owned(), text, line_starts }
+        Self { file: file.to_owned(), text, line_starts, appended: Vec::new() }
+    }
+
+    /// Appends the text of another file on a new line, and returns its offset.
+    pub(crate) fn append(&mut self, other: &Self) -> usize {
+        self.text.push('\n');
+        let offset = self.text.len();
+        self.text.push_str(&other.text);
+        self.line_starts.extend(other.line_starts.iter().map(|start| start + offset));
+        self.appended.push((offset, other.file.clone()));
+        offset
+    }
+
+    /// The name of the file that contains `offset`, and the number of lines before that file.
+    pub(crate) fn file_at(&self, offset: usize) -> (&str, usize) {
+        let appended = self.appended.iter().rfind(|(start, _)| *start <= offset);
+        appended.map_or((self.file.as_str(), 0), |(start, file)| (file.as_str(), self.line(*start) - 1))
     }
 
     /// The line that `offset` is on, from 1.
@@ -84,6 +102,7 @@ impl Source {
     pub(crate) fn excerpt(&self, span: Span) -> Excerpt {
         let line = self.line(span.start);
         let line_text = self.line_text(line);
+        let line = line - self.file_at(span.start).1;
         let before = self.indent(span.start);
         let covered = self.slice(span).split(['\n', '\r']).next().unwrap_or("").trim_end().chars().count();
         // Never echo a line that may contain a private key or a password.

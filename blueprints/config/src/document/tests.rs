@@ -122,7 +122,8 @@ fn every_field_description_reaches_the_schema_and_explain() {
 #[test]
 fn parser_and_schema_reject_misspelled_fields() {
     for (path, field) in fields::all() {
-        let misspelt = format!("{}s_", field.key);
+        // `https` is a field too.
+        let misspelt = if field.key == "http" { "htp".to_owned() } else { format!("{}s_", field.key) };
         let data = changed(&full(&BLUEPRINT), &path, |object, key| {
             let value = object[key].take();
             object.as_object_mut().expect("an object").remove(key);
@@ -150,6 +151,8 @@ fn parser_and_schema_reject_wrong_types() {
             let takes_maps =
                 matches!(field.shape, Shape::Map(map) if matches!(map.value, Shape::Free | Shape::Map(_)));
             if (value.is_object() && takes_maps)
+                || matches!(field.shape, Shape::Free)
+                || (value.is_string() && matches!(field.shape, Shape::Text(StringFormat::FileContent)))
                 || (value.is_boolean() && matches!(field.shape, Shape::Boolean))
             {
                 continue;
@@ -187,7 +190,7 @@ groups:
   masters: { role: master, count: 3, site: here }
   workers: { role: agent, site: here, disks: [{ size: 1GiB, mount: /a }] }
   old: { role: agent, site: rack, machines: [{ address: h }] }
-  bare: { role: agent, site: there, machines: [{ name: u1 }] }
+  bare: { role: agent, site: there, machines: [{ name: u1 }], image: { path: g.raw, sha256: dddddddddddddddddddddddddddddddddddddddddddddddddddddddddddddddd } }
 stack: { sources: { etcd: { url: \"file:///a.tar\", sha256: cccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccc } } }
 software: { db: { chart: castrum/postgresql }, extra: { manifests: ./k8s }, old: { compose: ./old.yaml } }
 checks: { c: { description: It passes., run: c.sh } }
@@ -198,10 +201,14 @@ state: { url: \"s3://b/p\" }
     let changes = [
         ("name", "name: base", "name: other"),
         ("sites.NAME.provider", "provider: sim", "provider: local"),
+        ("sites.NAME.os", "provider: sim", "provider: sim, os: debian-13"),
         ("sites.NAME.image.url", "path: i.raw", "url: \"https://h/i.raw\""),
         ("sites.NAME.image.path", "i.raw", "j.raw"),
         ("sites.NAME.image.sha256", "sha256: a", "sha256: b"),
         ("sites.NAME.nodeRanges", "provider: sim", "provider: sim, nodeRanges: [10.1.0.0/24]"),
+        ("sites.NAME.ssh.port", "provider: ssh", "provider: ssh, ssh: { port: 23 }"),
+        ("sites.NAME.ssh.user", "provider: ssh", "provider: ssh, ssh: { user: me }"),
+        ("sites.NAME.ssh.key", "provider: ssh", "provider: ssh, ssh: { key: k }"),
         ("sites.NAME.bastion.address", "address: gate", "address: door"),
         ("sites.NAME.bastion.port", "address: gate", "address: gate, port: 2222"),
         ("sites.NAME.bastion.user", "address: gate", "address: gate, user: ops"),
@@ -212,9 +219,63 @@ state: { url: \"s3://b/p\" }
             "address: gate, hostKey: ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIHBlOzfp2k9DkdtYB0UiZs6rGjJ4tCZs1Tt5FCBqeXfz",
         ),
         ("sites.NAME.settings", "provider: sim", "provider: sim, settings: { a: 1 }"),
+        (
+            "sites.NAME.host.proxy.http",
+            "provider: sim",
+            "provider: sim, host: { proxy: { http: \"http://p\" } }",
+        ),
+        (
+            "sites.NAME.host.proxy.https",
+            "provider: sim",
+            "provider: sim, host: { proxy: { https: \"http://p\" } }",
+        ),
+        (
+            "sites.NAME.host.proxy.noProxy",
+            "provider: sim",
+            "provider: sim, host: { proxy: { http: \"http://p\", noProxy: [a] } }",
+        ),
+        ("sites.NAME.host.caCertificates", "provider: sim", "provider: sim, host: { caCertificates: [a] }"),
+        (
+            "sites.NAME.host.dns.servers",
+            "provider: sim",
+            "provider: sim, host: { dns: { servers: [10.0.0.2] } }",
+        ),
+        (
+            "sites.NAME.host.dns.search",
+            "provider: sim",
+            "provider: sim, host: { dns: { servers: [10.0.0.2], search: [a] } }",
+        ),
+        ("sites.NAME.host.ntp", "provider: sim", "provider: sim, host: { ntp: [a] }"),
+        ("sites.NAME.host.mtu", "provider: sim", "provider: sim, host: { mtu: 9000 }"),
+        (
+            "sites.NAME.host.files[].path",
+            "provider: sim",
+            "provider: sim, host: { files: [{ path: /b, content: a }] }",
+        ),
+        (
+            "sites.NAME.host.files[].content",
+            "provider: sim",
+            "provider: sim, host: { files: [{ path: /a, content: b }] }",
+        ),
+        (
+            "sites.NAME.host.files[].source",
+            "provider: sim",
+            "provider: sim, host: { files: [{ path: /a, source: a }] }",
+        ),
+        (
+            "sites.NAME.host.files[].mode",
+            "provider: sim",
+            "provider: sim, host: { files: [{ path: /a, source: a, mode: \"0600\" }] }",
+        ),
+        ("sites.NAME.host.sysctls", "provider: sim", "provider: sim, host: { sysctls: { a: 1 } }"),
+        ("sites.NAME.host.kernelModules", "provider: sim", "provider: sim, host: { kernelModules: [a] }"),
         ("groups.NAME.role", workers, "role: public-agent, site: here"),
         ("groups.NAME.site", workers, "role: agent, site: there"),
         ("groups.NAME.count", "count: 3", "count: 5"),
+        ("groups.NAME.os", "count: 3", "count: 3, os: debian-13"),
+        ("groups.NAME.image.url", "path: g.raw", "url: \"https://h/g.raw\""),
+        ("groups.NAME.image.path", "g.raw", "h.raw"),
+        ("groups.NAME.image.sha256", "sha256: d", "sha256: e"),
         ("groups.NAME.size.cpus", "count: 3", "count: 3, size: { cpus: 7 }"),
         ("groups.NAME.size.memory", "count: 3", "count: 3, size: { memory: 7GiB }"),
         ("groups.NAME.size.disk", "count: 3", "count: 3, size: { disk: 7GiB }"),
@@ -226,6 +287,51 @@ state: { url: \"s3://b/p\" }
         ("groups.NAME.taints", "count: 3", "count: 3, taints: [\"a:NoSchedule\"]"),
         ("groups.NAME.schedulable", "count: 3", "count: 3, schedulable: true"),
         ("groups.NAME.settings", "count: 3", "count: 3, settings: { a: b }"),
+        ("groups.NAME.host.proxy.http", "count: 3", "count: 3, host: { proxy: { http: \"http://p\" } }"),
+        ("groups.NAME.host.proxy.https", "count: 3", "count: 3, host: { proxy: { https: \"http://p\" } }"),
+        (
+            "groups.NAME.host.proxy.noProxy",
+            "count: 3",
+            "count: 3, host: { proxy: { http: \"http://p\", noProxy: [a] } }",
+        ),
+        ("groups.NAME.host.caCertificates", "count: 3", "count: 3, host: { caCertificates: [a] }"),
+        ("groups.NAME.host.dns.servers", "count: 3", "count: 3, host: { dns: { servers: [10.0.0.2] } }"),
+        (
+            "groups.NAME.host.dns.search",
+            "count: 3",
+            "count: 3, host: { dns: { servers: [10.0.0.2], search: [a] } }",
+        ),
+        ("groups.NAME.host.ntp", "count: 3", "count: 3, host: { ntp: [a] }"),
+        ("groups.NAME.host.mtu", "count: 3", "count: 3, host: { mtu: 9000 }"),
+        (
+            "groups.NAME.host.files[].path",
+            "count: 3",
+            "count: 3, host: { files: [{ path: /b, content: a }] }",
+        ),
+        (
+            "groups.NAME.host.files[].content",
+            "count: 3",
+            "count: 3, host: { files: [{ path: /a, content: b }] }",
+        ),
+        (
+            "groups.NAME.host.files[].source",
+            "count: 3",
+            "count: 3, host: { files: [{ path: /a, source: a }] }",
+        ),
+        (
+            "groups.NAME.host.files[].mode",
+            "count: 3",
+            "count: 3, host: { files: [{ path: /a, source: a, mode: \"0600\" }] }",
+        ),
+        ("groups.NAME.host.sysctls", "count: 3", "count: 3, host: { sysctls: { a: 1 } }"),
+        ("groups.NAME.host.kernelModules", "count: 3", "count: 3, host: { kernelModules: [a] }"),
+        ("groups.NAME.cloudInit", "count: 3", "count: 3, cloudInit: { timezone: UTC }"),
+        ("groups.NAME.hooks.before", "count: 3", "count: 3, hooks: { before: a }"),
+        ("groups.NAME.hooks.after", "count: 3", "count: 3, hooks: { after: a }"),
+        ("groups.NAME.hooks.timeout", "count: 3", "count: 3, hooks: { after: a, timeout: 5s }"),
+        ("groups.NAME.ssh.port", "site: rack", "site: rack, ssh: { port: 23 }"),
+        ("groups.NAME.ssh.user", "site: rack", "site: rack, ssh: { user: me }"),
+        ("groups.NAME.ssh.key", "site: rack", "site: rack, ssh: { key: k }"),
         ("groups.NAME.machines[].address", "address: h", "address: i"),
         ("groups.NAME.machines[].privateAddress", "address: h", "address: h, privateAddress: 10.0.0.1"),
         ("groups.NAME.machines[].port", "address: h", "address: h, port: 23"),
@@ -237,6 +343,7 @@ state: { url: \"s3://b/p\" }
         ("stack.name", "sources:", "name: other, sources:"),
         ("stack.version", "sources:", "version: 1.2.3, sources:"),
         ("stack.channel", "sources:", "channel: other, sources:"),
+        ("stack.debianMirror", "sources:", "debianMirror: \"https://a.test/debian\", sources:"),
         ("stack.sources.COMPONENT.url", "a.tar", "b.tar"),
         ("stack.sources.COMPONENT.sha256", "sha256: c", "sha256: d"),
         ("stack.sources.COMPONENT.version", "a.tar\"", "a.tar\", version: 1.2.3"),
@@ -282,6 +389,8 @@ state: { url: \"s3://b/p\" }
         assert_ne!(blueprint(&base.replacen(from, to, 1)), blueprint(base), "{path}");
     }
     let leaves = fields::all().into_iter().filter(|(_, field)| field.shape.inner().1.is_none());
+    // `compose` consumes these fields, and has its own tests.
+    let leaves = leaves.filter(|(path, _)| path != "extends" && !path.starts_with("variables."));
     // `apiVersion` has only one value.
     let leaves: Vec<String> = leaves.map(|(path, _)| path).filter(|path| path != "apiVersion").collect();
     assert_eq!(changes.map(|(path, ..)| path).to_vec(), leaves);

@@ -118,8 +118,11 @@ impl<'a> Walker<'a> {
             return;
         }
         let login_hint = match format {
+            StringFormat::Proxy => {
+                Some("allow the nodes' addresses on the proxy, or use a relay that adds the login")
+            }
             StringFormat::Download | StringFormat::Channel => {
-                Some("put the login for the server into apt's `auth.conf`; see `man apt_auth.conf`")
+                Some("put the login for the server into `~/.netrc`")
             }
             StringFormat::Chart | StringFormat::Repository if !text.contains("@sha256:") => {
                 Some("keep private charts in an OCI registry, and log in with `helm registry login`")

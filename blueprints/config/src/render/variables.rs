@@ -47,7 +47,7 @@ pub(super) fn constants(
     })
 }
 
-/// All variables of the component `name` on `node`.
+/// The variables of the component `name` on `node`, except `nodes`.
 pub(super) fn for_node(
     name: &ComponentName,
     prepared: &PreparedComponent,
@@ -63,9 +63,6 @@ pub(super) fn for_node(
         let (members, existing) = cluster.members(name, node);
         variables["members"] = members.into_owned().into();
         variables["existing"] = existing.into();
-    }
-    if prepared.needs_nodes {
-        variables["nodes"] = cluster.nodes().into();
     }
     variables
 }

@@ -12,7 +12,7 @@ use crate::document::is_download_url;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub enum Source {
-    /// Debian packages with their library closure, resolved through the machine's own apt configuration.
+    /// Debian packages with their library closure, resolved through apt or a Debian mirror.
     Deb(DebSource),
     /// A conda package, pinned by the stack's `packages` or `versions`. Its dependencies are not included.
     Conda(CondaSource),
@@ -35,10 +35,6 @@ pub struct DebSource {
     /// Additional dependencies to exclude.
     #[serde(default)]
     pub without: BTreeSet<String>,
-    /// Packages that always come from the release that the nodes run, because a build against a newer C
-    /// library would not run there.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub native: BTreeSet<String>,
     /// Additional packages, keyed by the distribution release that needs them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub also: BTreeMap<String, BTreeSet<String>>,
@@ -229,9 +225,6 @@ pub(super) fn check(component: &Component, document: &StackDocument, report: &mu
     match &component.source {
         Some(Source::Deb(deb)) => {
             listed.extend(deb.package_names());
-            for package in deb.native.difference(&deb.packages) {
-                report(&format!("`native` refers to the package `{package}`, which is not in `packages`"));
-            }
             if deb.release.as_ref().is_some_and(|release| !is_label(release)) {
                 report("`release` must be the name of a Debian release, such as `trixie`");
             }

@@ -3,6 +3,7 @@
 use serde_json::Value;
 
 use super::Component;
+use crate::host::sysctl_text;
 
 /// The key of [`TASK_UNIT`] among the stack's files. It cannot collide with a relative path.
 pub(super) const TASK_UNIT_PATH: &str = "//task.service";
@@ -76,6 +77,6 @@ impl Component {
 /// Writes only a value that differs, because many parameters are read-only in a container.
 fn sysctl(key: &str, value: &Value) -> String {
     let path = format!("/proc/sys/{}", key.replace('.', "/"));
-    let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    let value = sysctl_text(value);
     format!("ExecStartPre=+/bin/sh -c 'grep -qxF -e \"{value}\" {path} || echo \"{value}\" > {path}'\n")
 }

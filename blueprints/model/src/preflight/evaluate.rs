@@ -33,6 +33,7 @@ pub fn evaluate_requirements(
     measurements: &Measurements,
 ) -> Vec<PreflightFailure> {
     let mut evaluator = Evaluator { requirements, failures: Vec::new() };
+    evaluator.platform(measurements.platform.as_deref());
     evaluator.cpus(measurements.millicpus);
     evaluator.memory(measurements.memory_mib);
     evaluator.kernel(&measurements.kernel);
@@ -94,6 +95,16 @@ impl Evaluator<'_> {
 
     fn not_measured(&mut self, category: PreflightCategory, subject: &str) {
         self.error(category, format!("failed to determine {subject}"), "check the agent log on the node");
+    }
+
+    fn platform(&mut self, output: Option<&str>) {
+        let Some(platform) = &self.requirements.platform else { return };
+        let Some(output) = output else {
+            return self.not_measured(PreflightCategory::Os, "the operating system");
+        };
+        for (message, hint) in platform.unmet(output) {
+            self.error(PreflightCategory::Os, message, &hint);
+        }
     }
 
     fn cpus(&mut self, measured: Option<u64>) {

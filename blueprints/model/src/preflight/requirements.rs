@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Conflict, PreflightCategory};
+use super::{Conflict, Platform, PreflightCategory};
 use crate::names::{ComponentName, GroupName, NodeName, Role, SiteName};
 use crate::network::Port;
 
@@ -33,6 +33,8 @@ pub struct ComponentRequirements {
     pub mtu: u32,
     /// Software that must not be on the machine before the component is installed.
     pub conflicts: Vec<Conflict>,
+    /// The programs that the component's scripts take from the machine, besides the shell, coreutils, `grep`, `sed` and `awk`.
+    pub programs: BTreeSet<String>,
 }
 
 /// A recommended kernel feature.
@@ -149,6 +151,9 @@ pub struct Requirements {
     /// The packet size in bytes that must pass between nodes without fragmentation; 0 for no requirement.
     pub mtu: u32,
     pub conflicts: Vec<Conflict>,
+    /// `None` if the CPU and the operating system are not checked.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub platform: Option<Platform>,
     /// The categories in the blueprint's `preflight.ignore`. Their failures are only warnings.
     pub ignored: BTreeSet<PreflightCategory>,
     /// The site of each group, for measuring the paths between sites. Empty if all groups are in one site.

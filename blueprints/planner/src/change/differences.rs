@@ -34,9 +34,12 @@ pub(super) fn addition() -> Difference {
 }
 
 /// The difference for a component that was disabled, or else removed from the stack.
-pub(super) fn removal(applied: &AppliedConfig, is_disabled: bool) -> Difference {
+pub(super) fn removal(name: &ComponentName, applied: &AppliedConfig, is_disabled: bool) -> Difference {
     let (class, reason) = match (applied.quorum, &applied.unit) {
         (true, _) => (ChangeClass::Forbidden, "the component is a quorum store, and its data would be lost"),
+        (false, Some(_)) if name.as_str() == castrum_config::host::COMPONENT => {
+            (ChangeClass::Restart, "the component is stopped, which restores the original host settings")
+        }
         (false, Some(_)) => (ChangeClass::Restart, "the component is stopped and its data is left in place"),
         (false, None) => (ChangeClass::Live, "the component has no running process"),
     };
@@ -106,7 +109,7 @@ impl ComponentComparison<'_> {
             all.push(Difference::new(Attribute::Bootstrap, class, BOOTSTRAP_ONLY).with_hint(hint));
         }
         if before.metadata != self.desired.metadata {
-            all.push(Difference::new(Attribute::Checks, ChangeClass::Live, "no process reads the checks"));
+            all.push(Difference::new(Attribute::Checks, ChangeClass::Live, "no process reads them"));
         }
         if before.reload != self.desired.reload {
             all.push(Difference::new(Attribute::ReloadedFiles, ChangeClass::Live, "no process reads it"));

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_config::stack::ChangeClass;
 use castrum_model::names::{Digest, GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName};
+use castrum_model::os::RELEASE;
 use castrum_model::resource::{Capabilities, INSTANCE_TYPE, MachineProperty, ResourceSpec, VolumeSpec};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -268,11 +269,15 @@ impl Comparison<'_> {
         let mut all = setting_differences("", &from.settings, &to.settings, String::clone);
         let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         all.extend(setting_differences("settings.", &from.group_settings, &to.group_settings, text));
+        let reason = || format!("a machine keeps the image that it was created from: {REPLACED}");
+        if from.os != to.os {
+            let [from, to] = [from, to].map(|config| config.os.as_deref().unwrap_or(RELEASE));
+            all.push(difference("os", ChangeClass::Recreate, reason()).with_values(from, to));
+        }
         if from.image != to.image {
             let name = |image: Option<&Digest>| image.map_or_else(|| "default".to_owned(), image_name);
-            let reason = format!("a machine keeps the image that it was created from: {REPLACED}");
             let (from, to) = (name(from.image.as_ref()), name(to.image.as_ref()));
-            all.push(difference("image", ChangeClass::Recreate, reason).with_values(from, to));
+            all.push(difference("image", ChangeClass::Recreate, reason()).with_values(from, to));
         }
         all
     }
@@ -373,6 +378,7 @@ mod tests {
             zones,
             settings: MachineSettings::new(),
             group_settings: BTreeMap::new(),
+            os: None,
             image: None,
         }
     }

@@ -154,7 +154,11 @@ pub fn changes(
             }
             None => {
                 let is_disabled = stack.disabled.contains_key(name);
-                previous.last().map(|last| differences::removal(last, is_disabled)).into_iter().collect()
+                previous
+                    .last()
+                    .map(|last| differences::removal(name, last, is_disabled))
+                    .into_iter()
+                    .collect()
             }
         };
         differences.sort_by_key(|difference| Reverse((difference.class, difference.reversibility)));

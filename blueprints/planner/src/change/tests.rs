@@ -46,8 +46,14 @@ impl Platform {
         let sha256 = Digest::of(version.as_bytes());
         let bundle = Some(Blob { digest: sha256.clone(), size: 1 });
         let (package, version) = (package.to_owned(), version.to_owned());
-        let packages =
-            vec![LockedPackage { name: package, version, architecture: "amd64".to_owned(), sha256, size: 1 }];
+        let packages = vec![LockedPackage {
+            name: package,
+            version,
+            architecture: "amd64".to_owned(),
+            sha256,
+            size: 1,
+            path: None,
+        }];
         let locked = LockedComponent { packages, bundle, ..LockedComponent::default() };
         self.lock.pins.components.insert(name(component), locked);
         self

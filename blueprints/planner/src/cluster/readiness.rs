@@ -46,8 +46,8 @@ impl<'a> ClusterReadiness<'a> {
             let is_master = node_state.node.role == Role::Master;
             for name in &desired.role_components[&node_state.node.role] {
                 // A master that is not a member yet does not count towards the quorum size.
-                let list = members::member_list(desired, name);
-                if is_master && list.is_some_and(|list| !list.members.contains_key(*node)) {
+                let list = || members::member_list(desired, name);
+                if is_master && list().is_some_and(|list| !list.members.contains_key(*node)) {
                     continue;
                 }
                 let counts = components.get_mut(name).expect("every component of a role is in the stack");

@@ -9,10 +9,9 @@ use castrum_config::blueprint::{Blueprint, Group, Site};
 use castrum_config::stack::{PortScope, ServicePort, Stack};
 use castrum_model::names::{Digest, GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName};
 use castrum_model::network::{AGENT_PORT, Port, PortRange, Protocol};
-use castrum_model::os::RELEASE;
 use castrum_model::resource::{
-    Attachments, Capabilities, FirewallRule, FirewallSpec, ImageSource, ImageSpec, ListedHost,
-    LoadBalancerSpec, MachineSpec, NetworkSpec, ResourceSpec, TrafficSource, VolumeSpec,
+    Attachments, Capabilities, FirewallRule, FirewallSpec, ImageSpec, ListedHost, LoadBalancerSpec,
+    MachineSpec, NetworkSpec, ResourceSpec, TrafficSource, VolumeSpec,
 };
 
 use super::ResolveError;
@@ -40,11 +39,7 @@ impl<'a> Infrastructure<'a> {
         capabilities: &'a Capabilities,
     ) -> Result<Self, ResolveError> {
         let infrastructure = Self { blueprint, stack, site, capabilities };
-        let boots_sources = capabilities.image_sources && infrastructure.supports(ResourceKind::Image);
-        if infrastructure.image_source().is_some() && !boots_sources {
-            let provider = blueprint.sites[site].provider.clone();
-            return Err(ResolveError::ImageUnsupported { site: site.clone(), provider });
-        }
+        infrastructure.check_images()?;
         if infrastructure.supports(ResourceKind::Firewall) && infrastructure.has_nodes(site) {
             let unknown = infrastructure
                 .other_sites()
@@ -83,13 +78,21 @@ impl<'a> Infrastructure<'a> {
         remote.chain(self.has_role(Role::Master).then_some(local)).collect()
     }
 
-    fn image_source(&self) -> Option<&ImageSource> {
-        self.blueprint.sites[self.site].image.as_ref()
-    }
-
-    /// The name of the site's image resource.
-    fn image(&self) -> String {
-        self.image_source().map_or_else(|| RELEASE.to_owned(), |source| image_name(&source.sha256))
+    /// Fails if the site or one of its groups chooses an image in a way that the provider does not support.
+    fn check_images(&self) -> Result<(), ResolveError> {
+        let (site, has_images) = (&self.blueprint.sites[self.site], self.supports(ResourceKind::Image));
+        let groups = self.groups().map(|(name, group)| ("groups", name.as_str(), &group.os, &group.image));
+        for (section, name, os, image) in groups.chain([("sites", self.site.as_str(), &site.os, &site.image)])
+        {
+            let (field, provider) = (format!("{section}.{name}"), site.provider.clone());
+            if image.is_some() && !(has_images && self.capabilities.image_sources) {
+                return Err(ResolveError::ImageUnsupported { field, provider });
+            }
+            if os.is_some() && !has_images && !self.capabilities.image_names {
+                return Err(ResolveError::OsUnsupported { field, provider });
+            }
+        }
+        Ok(())
     }
 
     fn groups(&self) -> impl Iterator<Item = (&'a GroupName, &'a Group)> {
@@ -103,12 +106,14 @@ impl<'a> Infrastructure<'a> {
 
     /// All resources except machines and their volumes and addresses.
     pub(super) fn resources(&self) -> BTreeMap<ResourcePath, ResourceSpec> {
-        let image = ImageSpec { source: self.image_source().cloned(), ..ImageSpec::of_release(RELEASE) };
-        let mut specs = vec![
-            (self.image(), ResourceSpec::Image(image)),
-            (NETWORK.to_owned(), ResourceSpec::Network(self.network())),
-            (FIREWALL.to_owned(), ResourceSpec::Firewall(self.firewall())),
-        ];
+        let mut images: Vec<_> = self.groups().map(|(_, group)| self.blueprint.image_of(group)).collect();
+        if images.is_empty() {
+            images.push(self.blueprint.sites[self.site].default_image());
+        }
+        let mut specs: Vec<_> =
+            images.into_iter().map(|image| (resource_name(&image), ResourceSpec::Image(image))).collect();
+        specs.push((NETWORK.to_owned(), ResourceSpec::Network(self.network())));
+        specs.push((FIREWALL.to_owned(), ResourceSpec::Firewall(self.firewall())));
         specs.extend(Role::ALL.into_iter().filter_map(|role| self.balancer(role)));
         specs.retain(|(_, spec)| self.supports(spec.kind()));
         self.with_paths(specs)
@@ -224,7 +229,8 @@ impl<'a> Infrastructure<'a> {
         image: Option<&str>,
     ) -> BTreeMap<ResourcePath, ResourceSpec> {
         let (node, zone) = (NodeName::of(name, ordinal), self.zone(group, ordinal));
-        let own_image = self.supports(ResourceKind::Image).then(|| self.image());
+        let own_image =
+            self.supports(ResourceKind::Image).then(|| resource_name(&self.blueprint.image_of(group)));
         let attached = self.attachments(group, &node, zone.as_deref());
         let mut specs: Vec<_> =
             attached.address.iter().map(|name| (name.clone(), ResourceSpec::Address)).collect();
@@ -302,6 +308,11 @@ fn merge_ranges(rules: BTreeSet<FirewallRule>) -> Vec<FirewallRule> {
         }
     }
     merged
+}
+
+/// The name of an image's resource.
+fn resource_name(image: &ImageSpec) -> String {
+    image.source.as_ref().map_or_else(|| image.release.replace('.', "-"), |source| image_name(&source.sha256))
 }
 
 /// The name of the image resource for the file with this digest.

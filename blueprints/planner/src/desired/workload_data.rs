@@ -33,7 +33,7 @@ impl WorkloadData {
 impl Desired {
     /// The warning for removing the resource at `path`, if it is a machine that may hold workload data. A node whose
     /// group is no longer declared, or whose role changes, is assumed to hold data.
-    pub(crate) fn data_loss(&self, path: &ResourcePath) -> Option<String> {
+    pub fn data_loss(&self, path: &ResourcePath) -> Option<String> {
         let name = path.node()?;
         let (group, _) = name.as_str().rsplit_once('-')?;
         let node = self.nodes.get(&name);

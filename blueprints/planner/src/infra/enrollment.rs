@@ -18,6 +18,7 @@ const ENROLL_AGAIN_SECONDS: u32 = 20;
 
 pub(crate) fn plan<'a>(draft: &mut Draft<'a>) -> NodeStates<'a> {
     let (desired, observed) = (draft.desired, draft.observed);
+    let stores: Vec<_> = desired.renderer.names().filter(|name| desired.renderer.is_quorum(name)).collect();
     let mut node_states = NodeStates::new();
     for (name, node) in desired.nodes.iter() {
         let (machine, observation) = (observed.machine(&node.machine), observed.nodes.get(name));
@@ -32,7 +33,7 @@ pub(crate) fn plan<'a>(draft: &mut Draft<'a>) -> NodeStates<'a> {
             heartbeat = heartbeat
                 .filter(|heartbeat| !draft.overdue(heartbeat.at, draft.desired.limits.heartbeat_seconds));
         }
-        if let Some(reason) = heartbeat.and_then(|heartbeat| role_conflict(draft, node, heartbeat)) {
+        if let Some(reason) = heartbeat.and_then(|heartbeat| role_conflict(draft, &stores, node, heartbeat)) {
             let wait = agent_wait(name, WaitReason::DeclaredRole, &reason.to_string(), observed.taken_at);
             draft.fail_node(name, reason, observed.taken_at, FailureArea::Safety);
             draft.stall(Wait { subject: Subject::Change { node: name.clone() }, ..wait });
@@ -58,14 +59,19 @@ fn address_conflict(draft: &Draft<'_>, name: &NodeName, machine: &ObservedMachin
     Some(FailureReason::AddressConflict { address, range: range.to_string(), hint: range.hint() })
 }
 
-/// The failure if the node runs a quorum store that its declared role must not run, or if it has joined without a
-/// quorum store that its declared role must run.
-fn role_conflict(draft: &Draft<'_>, node: &DesiredNode, heartbeat: &Heartbeat) -> Option<FailureReason> {
+/// The failure if the node runs one of the quorum `stores` that its declared role must not run, or if it has joined
+/// without one that its declared role must run.
+fn role_conflict(
+    draft: &Draft<'_>,
+    stores: &[&ComponentName],
+    node: &DesiredNode,
+    heartbeat: &Heartbeat,
+) -> Option<FailureReason> {
     let (renderer, running) = (&draft.desired.renderer, &heartbeat.status.components);
     let depends_on = |name: &ComponentName, store: &ComponentName| {
         renderer.names().any(|known| known == name) && renderer.requires(name).contains(store)
     };
-    renderer.names().filter(|name| renderer.is_quorum(name)).find_map(|store| {
+    stores.iter().find_map(|&store| {
         let should_run = renderer.roles(store).contains(&node.role);
         let is_member = running.contains_key(store);
         let conflicts = if is_member {
@@ -148,7 +154,7 @@ fn plan_unreachable_node(
         nodes::needs_expired_certificate_replaced(draft.desired, name, draft.observed.heartbeat(name));
     // An agent node reports through the masters, so restarting its node agent cannot help until a master reports.
     let can_report = node.role == Role::Master
-        || draft.desired.masters().any(|(master, _)| draft.observed.heartbeat(master).is_some());
+        || draft.masters().any(|(master, _)| draft.observed.heartbeat(master).is_some());
     let enroll = (node.is_enrolled_over_ssh() || predates_all_masters(draft, machine) || expired)
         && !nodes::has_expired_certificate(draft, name)
         && enrolled_at.is_none_or(|at| can_report && draft.overdue(at, ENROLL_AGAIN_SECONDS));
@@ -175,7 +181,7 @@ fn plan_unreachable_node(
 
 /// Whether a provider is still creating the first master, which may take longer than `timeouts.boot`.
 fn awaits_first_master(draft: &Draft<'_>) -> bool {
-    let machines = || draft.desired.masters().map(|(_, master)| &master.machine);
+    let machines = || draft.masters().map(|(_, master)| &master.machine);
     machines().all(|path| draft.observed.machine(path).is_none())
         && machines().any(|path| draft.is_pending(&ensure_id(path)))
 }
@@ -183,11 +189,11 @@ fn awaits_first_master(draft: &Draft<'_>) -> bool {
 /// Whether every master is newer than the machine, and one has reported. The machine's node agent then knows
 /// only deleted masters and must be enrolled again.
 fn predates_all_masters(draft: &Draft<'_>, machine: &ObservedMachine) -> bool {
-    let (desired, observed) = (draft.desired, draft.observed);
+    let observed = draft.observed;
     let is_newer =
         |master: &ObservedMachine| master.address.is_some() && master.created_at > machine.created_at;
-    desired.masters().all(|(_, node)| observed.machine(&node.machine).is_some_and(is_newer))
-        && desired.masters().any(|(name, _)| observed.heartbeat(name).is_some())
+    draft.masters().all(|(_, node)| observed.machine(&node.machine).is_some_and(is_newer))
+        && draft.masters().any(|(name, _)| observed.heartbeat(name).is_some())
 }
 
 fn agent_wait(name: &NodeName, waits_for: WaitReason, last_seen: &str, since: Timestamp) -> Wait {

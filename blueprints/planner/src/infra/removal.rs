@@ -156,7 +156,7 @@ pub(crate) fn is_registering_nodes(draft: &Draft<'_>) -> bool {
         if renderer.has_membership(name) {
             return !state.bootstrap_nodes().is_empty();
         }
-        let mut heartbeats = draft.desired.masters().map(|(master, _)| draft.observed.heartbeat(master));
+        let mut heartbeats = draft.masters().map(|(master, _)| draft.observed.heartbeat(master));
         heartbeats
             .any(|heartbeat| heartbeat.is_none_or(|heartbeat| heartbeat.status.components.contains_key(name)))
     })

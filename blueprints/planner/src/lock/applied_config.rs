@@ -67,7 +67,7 @@ impl std::fmt::Display for Attribute {
             Self::Credentials => write!(f, "certificates and keys"),
             Self::Files => write!(f, "files"),
             Self::Bootstrap => write!(f, "bootstrap calls"),
-            Self::Checks => write!(f, "checks and outputs"),
+            Self::Checks => write!(f, "checks, outputs or dependencies"),
             Self::ReloadedFiles => write!(f, "reloadable files"),
             Self::Roles => write!(f, "roles"),
             Self::Version(name) => write!(f, "version of {name}"),
@@ -245,6 +245,13 @@ fn inputs(
         ];
         let fields = fields.into_iter().filter(|(field, _)| read.contains_node_field(field));
         inputs.extend(fields.map(|(field, value)| (format!("groups.{group_name}.{field}"), value)));
+    }
+    if read.contains("node.host") {
+        for (group, field, value) in castrum_config::host::recorded_variables(groups) {
+            if read.contains(&format!("node.host.{field}")) {
+                inputs.insert(format!("groups.{group}.host.{field}"), value);
+            }
+        }
     }
     inputs
 }

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use castrum_config::blueprint::{Blueprint, Group};
 use castrum_model::names::{Digest, GroupName, Role, SiteName};
+use castrum_model::os::RELEASE;
 use castrum_model::resource::{Capabilities, MachineSettings};
 use castrum_model::settings::Settings;
 use serde::{Deserialize, Serialize};
@@ -39,7 +40,10 @@ pub struct MachineConfig {
     /// The group's own `settings`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub group_settings: Settings,
-    /// The digest of the site's `image`; `None` for the provider's own image.
+    /// The OS release; `None` for the default release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub os: Option<String>,
+    /// The digest of the group's or the site's `image`; `None` for the provider's own image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<Digest>,
 }
@@ -54,7 +58,7 @@ pub fn machine_configs(
 ) -> MachineConfigs {
     let config_of = |group: &Group| {
         let provider = capabilities.get(&group.site);
-        let image = blueprint.sites.get(&group.site).and_then(|site| site.image.as_ref());
+        let image = blueprint.image_of(group);
         let config = MachineConfig {
             site: group.site.clone(),
             role: Some(group.role),
@@ -67,17 +71,22 @@ pub fn machine_configs(
             zones: provider.map_or_else(|| group.zones.clone(), |provider| group_zones(group, provider)),
             settings: provider.map(|provider| inherited_settings(group, provider)).unwrap_or_default(),
             group_settings: group.settings.clone(),
-            image: image.map(|image| image.sha256.clone()),
+            os: Some(image.release).filter(|release| release != RELEASE),
+            image: image.source.map(|source| source.sha256),
         };
         if group.machines.is_empty() { config } else { config.for_existing_hosts() }
     };
     blueprint.groups.iter().map(|(name, group)| (name.clone(), config_of(group))).collect()
 }
 
-/// The site's settings for a group's machines, without those that the group overrides.
+/// The site's settings for a group's machines, without those that the group overrides. The digest of the group's
+/// `cloudInit` is one of them, because it also applies only when a machine is created.
 pub(crate) fn inherited_settings(group: &Group, provider: &Capabilities) -> MachineSettings {
     let mut settings = provider.machine_settings.get(&group.role).cloned().unwrap_or_default();
     settings.retain(|name, _| !group.settings.contains_key(name));
+    if !group.cloud_init.is_empty() {
+        settings.insert("cloudInit".to_owned(), Digest::of_json(&group.cloud_init).short().to_owned());
+    }
     settings
 }
 

@@ -1,9 +1,13 @@
 //! The `pins` section of the lock file.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::str::FromStr;
 
+use castrum_config::blueprint::{Blueprint, Group};
 use castrum_model::manifest::Blob;
 use castrum_model::names::{ClusterId, ClusterName, ComponentName, Digest, SiteName};
+use castrum_model::os::{Architecture, RELEASE};
 use castrum_model::package::LockedPackage;
 use serde::{Deserialize, Serialize};
 
@@ -20,6 +24,12 @@ pub struct Pins {
     pub cluster_id: ClusterId,
     /// The name of the cluster. A blueprint with another name is refused.
     pub cluster_name: ClusterName,
+    /// The CPU architecture of `agent` and of the bundles in `components`.
+    #[serde(default)]
+    pub architecture: Architecture,
+    /// Digests of the values with which the last `apply` overrode the defaults of variables. A command that omits one is refused.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub variables: BTreeMap<String, Digest>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stack: Option<LockedStack>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -27,12 +37,12 @@ pub struct Pins {
     /// The sites in use. A site that is removed from the blueprint stays here until it is empty.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sites: BTreeMap<SiteName, LockedSite>,
-    /// The machine image of each site whose provider has images.
+    /// The machine images of the sites whose provider has images, one for each OS release.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub images: BTreeMap<SiteName, LockedImage>,
+    pub images: BTreeMap<ImageKey, LockedImage>,
     /// The images before the last image upgrade, for `rollback --images`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub previous_images: BTreeMap<SiteName, LockedImage>,
+    pub previous_images: BTreeMap<ImageKey, LockedImage>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub components: BTreeMap<ComponentName, LockedComponent>,
     /// The components that the last upgrade changed, as they were before it, for `rollback`.
@@ -56,6 +66,8 @@ impl Pins {
         Self {
             cluster_id,
             cluster_name,
+            architecture: Architecture::default(),
+            variables: BTreeMap::new(),
             stack: None,
             agent: None,
             sites: BTreeMap::new(),
@@ -74,9 +86,9 @@ impl Pins {
     /// are consumed, so a second rollback does not undo the first.
     pub fn roll_back_images(&mut self) -> BTreeSet<SiteName> {
         let mut changed = BTreeSet::new();
-        for (site, image) in std::mem::take(&mut self.previous_images) {
-            if self.images.insert(site.clone(), image).is_some() {
-                changed.insert(site);
+        for (key, image) in std::mem::take(&mut self.previous_images) {
+            if self.images.insert(key.clone(), image).is_some() {
+                changed.insert(key.site);
             }
         }
         changed
@@ -89,6 +101,55 @@ pub struct LockedStack {
     pub name: String,
     pub version: String,
     pub digest: Digest,
+}
+
+/// The site and the OS release of a pinned image. Written as `SITE/RELEASE`, or as `SITE` for the default release.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct ImageKey {
+    pub site: SiteName,
+    pub release: String,
+}
+
+impl ImageKey {
+    pub fn of(blueprint: &Blueprint, group: &Group) -> Self {
+        Self { site: group.site.clone(), release: blueprint.image_of(group).release }
+    }
+
+    /// The keys of all groups, whether or not their providers have images.
+    pub fn all(blueprint: &Blueprint) -> BTreeSet<Self> {
+        blueprint.groups.values().map(|group| Self::of(blueprint, group)).collect()
+    }
+}
+
+impl fmt::Display for ImageKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { site, release } = self;
+        if release == RELEASE { write!(f, "{site}") } else { write!(f, "{site}/{release}") }
+    }
+}
+
+impl FromStr for ImageKey {
+    type Err = <SiteName as FromStr>::Err;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (site, release) = text.split_once('/').unwrap_or((text, RELEASE));
+        Ok(Self { site: site.parse()?, release: release.to_owned() })
+    }
+}
+
+impl TryFrom<String> for ImageKey {
+    type Error = <Self as FromStr>::Err;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        text.parse()
+    }
+}
+
+impl From<ImageKey> for String {
+    fn from(key: ImageKey) -> Self {
+        key.to_string()
+    }
 }
 
 /// A machine image of a provider.
@@ -115,4 +176,29 @@ pub struct LockedComponent {
     /// The bundle built from the packages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bundle: Option<Blob>,
+    /// The oldest glibc of a host that can run the bundle, as major and minor version. `None` if the bundle needs none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub glibc: Option<(u32, u32)>,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn missing_architecture_is_amd64_and_a_plain_site_key_is_the_default_release() {
+        let image = |release| json!({ "release": release, "id": "a" });
+        let images = json!({ "here": image("debian-12"), "here/rocky-9": image("rocky-9") });
+        let written = json!({ "cluster_id": "0123456789ab", "cluster_name": "demo", "images": images });
+        let pins: Pins = serde_json::from_value(written).unwrap();
+        assert!(
+            pins.images
+                .iter()
+                .all(|(key, image)| key.site.as_str() == "here" && key.release == image.release)
+        );
+        let again = serde_json::to_value(&pins).unwrap();
+        assert_eq!((&again["architecture"], &again["images"]), (&json!("amd64"), &images));
+    }
 }

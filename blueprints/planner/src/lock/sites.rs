@@ -69,8 +69,8 @@ impl Lock {
             }
         }
         self.pins.sites.remove(name);
-        self.pins.images.remove(name);
-        self.pins.previous_images.remove(name);
+        self.pins.images.retain(|key, _| key.site.as_str() != name);
+        self.pins.previous_images.retain(|key, _| key.site.as_str() != name);
         let mut machines = self.state.applied_machines().clone();
         machines.retain(|_, config| config.site.as_str() != name);
         self.state.apply(StateChange::SetAppliedMachines(machines));

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{ComponentName, Digest};
+use castrum_model::package::LockedPackage;
 
 use crate::lock::{LockedComponent, Pins};
 
@@ -26,7 +27,10 @@ pub fn upgrade_pins(
     let mut before = BTreeMap::new();
     for (name, new) in resolved {
         let Some(current) = pins.components.get_mut(&name) else { continue };
-        if current.packages == new.packages {
+        // A file that has moved within the archive is still the same package.
+        let without_path = |package: &LockedPackage| LockedPackage { path: None, ..package.clone() };
+        if current.packages.iter().map(without_path).eq(new.packages.iter().map(without_path)) {
+            current.packages = new.packages;
             current.bundle.take_if(|_| current.source != new.source);
             (current.source, current.release) = (new.source, new.release);
             continue;
@@ -72,7 +76,6 @@ pub fn roll_back_pins(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use castrum_model::package::LockedPackage;
 
     fn name(text: &str) -> ComponentName {
         text.parse().expect("a name")
@@ -81,9 +84,10 @@ mod tests {
     fn pinned(version: &str, release: Option<&str>) -> LockedComponent {
         let (package, architecture) = ("p".to_owned(), "amd64".to_owned());
         let (sha256, version) = (Digest::of(version.as_bytes()), version.to_owned());
-        let packages = vec![LockedPackage { name: package, version, architecture, sha256, size: 1 }];
+        let packages =
+            vec![LockedPackage { name: package, version, architecture, sha256, size: 1, path: None }];
         let (source, release) = (Some(Digest::of(b"source")), release.map(str::to_owned));
-        LockedComponent { source, release, packages, bundle: None }
+        LockedComponent { source, release, packages, bundle: None, glibc: None }
     }
 
     fn pins() -> Pins {

@@ -40,9 +40,7 @@ impl MasterChangeError {
                 "declare the current masters and apply that first; the masters can be changed afterwards"
             }
             Self::HostRenamed { .. } => {
-                "declare the host under its current name; a master with a new name needs a different host. \
-                 If only the host's address changed, first run `castrum forget` on its current name, so \
-                 that it keeps that name"
+                "declare the host under its current name; a master with a new name needs a different host"
             }
             Self::OnlyMember { .. } => {
                 "keep the current machine; or add more masters and apply that first; or run `castrum \

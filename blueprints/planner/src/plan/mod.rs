@@ -74,7 +74,8 @@ pub enum Progress {
 /// A preview of the remaining rounds of a run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Forecast {
-    /// The plan of each round. The last has no steps, unless the forecast hit its round limit.
+    /// The plan of each round. The last has no steps, unless the forecast hit its round limit. Only the first and
+    /// the last list their waits: in between, most components of every node wait for a later round.
     pub rounds: Vec<Plan>,
     /// How close the cluster is to the desired state after the last round.
     pub progress: Progress,

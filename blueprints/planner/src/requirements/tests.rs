@@ -29,6 +29,7 @@ fn requirements() -> Requirements {
         }],
         mtu: 1500,
         conflicts: vec![Conflict::with_account("etcd")],
+        platform: Some(Platform::default()),
         ignored: BTreeSet::new(),
         sites: BTreeMap::new(),
     }
@@ -54,6 +55,7 @@ fn sufficient() -> Measurements {
         names: [Lookup::HostName, Lookup::Address].map(|lookup| (lookup, Ok("a".to_owned()))).into(),
         ports: [(port(2379), None)].into(),
         conflicts: Some(String::new()),
+        platform: Some("platform machine x86_64\n".to_owned()),
         peers: [(other(), reachable_peer())].into(),
         paths: Vec::new(),
     }
@@ -510,6 +512,7 @@ mod blocked_install {
             incarnation: None,
             failed_peers: BTreeSet::new(),
             authorized_keys: Vec::new(),
+            hooks: None,
             bake: None,
             availability: castrum_model::availability::Availability::Active,
             credentials: None,

@@ -42,6 +42,8 @@ pub(crate) struct NodeFields {
 #[derive(Debug, Default)]
 pub(crate) struct RenderCache {
     is_disabled: bool,
+    /// The nodes that get their group's sample components.
+    sampled: Arc<BTreeSet<NodeName>>,
     cache_key: Option<CacheKey>,
     masters: Vec<Peer>,
     addresses: Vec<IpAddr>,
@@ -76,6 +78,11 @@ impl RenderCache {
         Self { is_disabled: true, ..Self::default() }
     }
 
+    /// A cache for a preview, in which the `sampled` nodes share one rendering per group.
+    pub(crate) fn sampling(sampled: BTreeSet<NodeName>) -> Self {
+        Self { sampled: Arc::new(sampled), ..Self::default() }
+    }
+
     /// Updates the inputs and drops the cached components that depend on a changed one.
     pub(crate) fn update_inputs(
         &mut self,
@@ -91,7 +98,8 @@ impl RenderCache {
         };
         if !self.cache_key.as_ref().is_some_and(same) || self.masters != masters {
             let cache_key = Some((Arc::clone(&desired.renderer), Arc::clone(&desired.nodes)));
-            *self = Self { is_disabled: self.is_disabled, cache_key, masters, ..Self::default() };
+            let (is_disabled, sampled) = (self.is_disabled, Arc::clone(&self.sampled));
+            *self = Self { is_disabled, sampled, cache_key, masters, ..Self::default() };
         }
         let mut stale = BTreeSet::new();
         if !self.addresses.iter().copied().eq(nodes.iter().map(|node| node.address)) {
@@ -162,10 +170,14 @@ impl RenderCache {
         }
         let mut reusable = cached.content.take().map_or_else(Vec::new, |content| content.components.clone());
         reusable.append(&mut cached.reusable);
-        let render = |&name: &&ComponentName| match reusable.iter().find(|old| old.manifest.name == *name) {
-            Some(rendered) => Ok(rendered.clone()),
-            None => render_component(session, name, node, join_mode(desired, masters, node, name), restores)
-                .map(|rendered| with_held_bundle(rendered, self.held_bundles.get(name))),
+        let is_sampled = self.sampled.contains(node.name);
+        let render = |&name: &&ComponentName| {
+            if let Some(rendered) = reusable.iter().find(|old| old.manifest.name == *name) {
+                return Ok(rendered.clone());
+            }
+            let membership_role = join_mode(desired, masters, node, name);
+            let rendered = render_component(session, name, node, membership_role, restores, is_sampled)?;
+            Ok(with_held_bundle(rendered, self.held_bundles.get(name)))
         };
         let rendered = enabled.iter().map(render).collect::<Result<_, _>>()?;
         let content = Arc::new(RenderedNode::new(desired, masters, node, rendered, node_fields, credentials));
@@ -200,6 +212,7 @@ impl RenderedNode {
             preflight: desired.preflight.get(&node.role).cloned(),
             failed_peers: node_fields.excused,
             authorized_keys: desired.authorized_keys.clone(),
+            hooks: desired.hooks.get(node.group).cloned(),
             bake: Some(bake_policy(&desired.limits)),
             availability: desired_availability(desired, node.name),
             credentials,
@@ -218,9 +231,11 @@ fn render_component(
     node: &NodeContext<'_>,
     membership_role: MembershipRole,
     restores: &RestoreProgress,
+    is_sampled: bool,
 ) -> Result<Rendered, RenderError> {
     let bootstraps = membership_role == MembershipRole::Bootstrap;
-    let rendered = session.render(name, node, membership_role)?;
+    let render = if is_sampled { Session::render_sample } else { Session::render };
+    let rendered = render(session, name, node, membership_role)?;
     match restores.get(name) {
         // Only the bootstrap node restores a bootstrapped component. The other nodes join it.
         Some(restore) if bootstraps || rendered.manifest.membership.is_none() => {
@@ -308,22 +323,21 @@ pub(super) fn listed_nodes<'a>(desired: &Desired, node_states: &NodeStates<'a>) 
     listed.filter_map(|(name, state)| context(desired, name, state)).collect()
 }
 
-/// Renders the desired manifests of the nodes selected by `is_selected`, limited to the components that they last
-/// reported. Skips nodes that never reported or have no address.
+/// Renders the desired manifests of the nodes, limited to the components that they last reported. Skips nodes that
+/// never reported or have no address.
 pub(crate) fn desired_manifests(
     desired: &Desired,
     observed: &Observed,
-    is_selected: impl Fn(&NodeName) -> bool,
+    cache: &mut RenderCache,
 ) -> Result<BTreeMap<NodeName, Manifest>, RenderError> {
     let desired = &*desired.adjusted_to(observed);
     let node_states = enrollment::plan(&mut Draft::new(desired, observed, observed.taken_at));
     let contexts = listed_nodes(desired, &node_states);
-    let mut cache = RenderCache::disabled();
     cache.update_inputs(desired, &contexts, &RestoreProgress::default());
     let cluster = ClusterContext::new(&contexts).with_member_lists(desired.state.members());
     let mut session = desired.renderer.session(&cluster);
     let mut manifests = BTreeMap::new();
-    for (name, node_state) in node_states.iter().filter(|(name, _)| is_selected(name)) {
+    for (name, node_state) in &node_states {
         let Some(node) = context(desired, name, node_state) else { continue };
         let Some(last) = node_state.last_heartbeat() else { continue };
         let components = desired.role_components[&node_state.node.role].iter();

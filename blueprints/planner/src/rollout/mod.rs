@@ -13,7 +13,7 @@ mod replacement;
 mod schedule;
 mod upgrade_order;
 
-use castrum_config::render::{ClusterContext, RenderError, Rendered};
+use castrum_config::render::{ClusterContext, RenderError};
 use castrum_model::names::{ComponentName, Digest, NodeName, ResourcePath, Role};
 
 use crate::cluster::members;
@@ -94,11 +94,12 @@ pub(crate) fn plan<'a>(
     let mut schedule = schedule_updates(draft, node_states, &progress, &updates, members_change);
     order.hold_agents(node_states, &progress, &updates, &mut schedule);
     for (live, enabled, content) in &reachable_nodes {
-        publish(draft, live, content, &updates[live.name], &schedule, &readiness);
-        order.await_upgrade(draft, live, &progress, &updates[live.name]);
-        await_health(draft, live, enabled, updates[live.name].failed.is_some());
+        let update = &updates[live.name];
+        publish(draft, live, content, update, &schedule, &readiness);
+        order.await_upgrade(draft, live, &progress, update);
+        await_health(draft, live, enabled, update.failed.is_some());
         availability::await_availability(draft, live);
-        if updates[live.name].published {
+        if update.published {
             keys::await_new_keys(draft, live);
         }
     }
@@ -114,12 +115,14 @@ fn node_update<'a>(
     enabled: &[&'a ComponentName],
     content: &RenderedNode,
 ) -> NodeUpdate<'a> {
-    let status = node_state.heartbeat.map(|heartbeat| &heartbeat.status);
-    let differs = |(_, rendered): &(&&ComponentName, &Rendered)| {
-        let reported = status.and_then(|status| status.components.get(&rendered.manifest.name));
-        reported.is_some_and(|reported| reported.applied != rendered.digest)
-    };
-    let differing = enabled.iter().zip(&content.components).filter(differs).map(|(name, _)| *name).collect();
+    let (mut differing, mut changes_live_config) = (Vec::new(), false);
+    for (&name, rendered) in enabled.iter().zip(&content.components) {
+        let Some(reported) = nodes::component_status(node_state.heartbeat, name) else { continue };
+        if reported.applied != rendered.digest {
+            differing.push(name);
+        }
+        changes_live_config |= reported.live_config != rendered.manifest.live_config_digest();
+    }
     let rollback = nodes::active_rollback(desired, name, node_state);
     let is_desired = |(name, digest): (&ComponentName, &Digest)| {
         content.components.iter().any(|target| target.manifest.name == *name && target.digest == *digest)
@@ -133,10 +136,6 @@ fn node_update<'a>(
         Some(_) if readiness.blobs.contains(&desired.agent.digest) => AgentChange::Due,
         Some(_) => AgentChange::NotUploaded,
     };
-    let changes_live_config = content.manifest.components.iter().any(|component| {
-        let reported = status.and_then(|status| status.components.get(&component.name));
-        reported.is_some_and(|reported| reported.live_config != component.live_config_digest())
-    });
     let content = content.manifest.content.clone();
     NodeUpdate { content, differing, changes_live_config, agent, published, complete, failed }
 }

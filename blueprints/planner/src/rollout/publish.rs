@@ -46,8 +46,8 @@ pub(super) fn publish(
         return add_publish_step(draft, live.node_state, manifest.with_digest(), reason);
     }
     let reported = &live.heartbeat.status.components;
-    let restore_due =
-        content.components.iter().any(|r| restore::is_due(&r.manifest, reported.get(&r.manifest.name)));
+    let mut restored = content.manifest.components.iter().filter(|component| component.restore.is_some());
+    let restore_due = restored.any(|component| restore::is_due(component, reported.get(&component.name)));
     let awaits_restore = |name: &&ComponentName| match draft.desired.state.bootstrap_nodes().get(*name) {
         // With no bootstrap node chosen, the manifest does not make the node rejoin this component, so it can
         // be published for the restore of another component.
@@ -102,7 +102,7 @@ fn reason(
     let availability = availability::availability_change(status, manifest);
     let keys_change = !nodes::has_desired_credentials(draft.desired, live.name, status);
     let starts_components =
-        manifest.components.iter().any(|component| !status.components.contains_key(&component.name));
+        || manifest.components.iter().any(|component| !status.components.contains_key(&component.name));
     match (update.agent != AgentChange::None, update.differing.is_empty(), availability) {
         (false, true, None) if let Some(operation) = manifest.member_operations.values().next() => {
             operation_reason(operation)
@@ -113,7 +113,7 @@ fn reason(
         (false, true, _) if keys_change => StepReason::KeysChanged,
         (false, false, _) => StepReason::ComponentsChanged,
         (false, true, Some(want)) => StepReason::Availability { want },
-        (false, true, None) if starts_components => StepReason::ComponentsStarted,
+        (false, true, None) if starts_components() => StepReason::ComponentsStarted,
         (false, true, None) if update.changes_live_config => StepReason::LiveConfigChanged,
         (false, true, None) => StepReason::NoRestart,
     }
@@ -160,7 +160,7 @@ fn await_turn(draft: &mut Draft<'_>, live: &ReachableNode<'_>, hold: &ScheduleHo
         let differing = update.differing.iter().map(|name| (*name).clone()).collect();
         draft.defer(DeferredChange { node: live.name.clone(), differing });
     }
-    let last_seen = hold.last_seen.clone().unwrap_or_else(|| describe_generation(live));
+    let last_seen = hold.last_seen.as_deref().map_or_else(|| describe_generation(live), str::to_owned);
     let since = hold.failing_since.unwrap_or(draft.observed.taken_at);
     let subject = Subject::Change { node: live.name.clone() };
     let wait = Wait::new(subject, hold.waits_for.clone(), last_seen.clone(), since);
@@ -222,6 +222,8 @@ fn independent_new_components(current: &Manifest, target: &Manifest) -> Vec<Arc<
         dependencies.all(|next| find_current(&next.name).is_none_or(|running| running.digest == next.digest))
     };
     let new = target.components.iter().filter(|component| find_current(&component.name).is_none());
+    // Host settings affect the running components, so they wait for the node's turn.
+    let new = new.filter(|component| component.name.as_str() != castrum_config::host::COMPONENT);
     new.filter(has_unchanged_dependencies).cloned().collect()
 }
 

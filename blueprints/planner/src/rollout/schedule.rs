@@ -26,7 +26,7 @@ use agents::batches::BatchRollback;
 pub(crate) struct ScheduleHold {
     pub(crate) waits_for: WaitReason,
     /// The last observation of the awaited condition, if it concerns another node.
-    pub(crate) last_seen: Option<String>,
+    pub(crate) last_seen: Option<Box<str>>,
     /// Whether the awaited condition can still be met in this run.
     pub(crate) can_progress: bool,
     /// The time by which to plan again.
@@ -36,15 +36,15 @@ pub(crate) struct ScheduleHold {
 }
 
 impl ScheduleHold {
-    pub(super) fn new(waits_for: WaitReason, can_progress: bool) -> Box<Self> {
-        Box::new(Self { waits_for, last_seen: None, can_progress, wake: None, failing_since: None })
+    pub(super) fn new(waits_for: WaitReason, can_progress: bool) -> Self {
+        Self { waits_for, last_seen: None, can_progress, wake: None, failing_since: None }
     }
 }
 
 pub(super) type Holds<'a> = BTreeMap<&'a NodeName, ScheduleHold>;
 
 /// The result of a scheduling rule: `Ok` if the node may be changed now.
-type Admission = Result<(), Box<ScheduleHold>>;
+type Admission = Result<(), ScheduleHold>;
 
 /// The scheduling decisions of one round.
 #[derive(Default)]
@@ -93,6 +93,7 @@ fn departing_nodes<'a>(draft: &Draft<'a>) -> BTreeSet<&'a NodeName> {
 pub(super) struct ScheduleContext<'a> {
     desired: &'a Desired,
     node_states: &'a NodeStates<'a>,
+    masters: Vec<(&'a NodeName, &'a NodeState<'a>)>,
     progress: &'a ProgressAnalysis<'a>,
     updates: &'a NodeUpdates<'a>,
     now: Timestamp,
@@ -116,11 +117,22 @@ impl<'a> ScheduleContext<'a> {
             desired.state.replaced_nodes().into_iter().filter(|name| node_states.contains_key(*name));
         let stalled_replacements = replaced.filter(|name| is_replacement_stalled(draft, name)).collect();
         let listening = draft.observed.listening_since();
-        Self { desired, node_states, progress, updates, now, listening, departing, stalled_replacements }
+        let masters = nodes::masters(node_states).collect();
+        Self {
+            desired,
+            node_states,
+            masters,
+            progress,
+            updates,
+            now,
+            listening,
+            departing,
+            stalled_replacements,
+        }
     }
 
     fn masters(&self) -> impl Iterator<Item = (&'a NodeName, &'a NodeState<'a>)> {
-        nodes::masters(self.node_states)
+        self.masters.iter().copied()
     }
 
     fn agents(&self) -> impl Iterator<Item = (&'a NodeName, &'a NodeState<'a>)> {

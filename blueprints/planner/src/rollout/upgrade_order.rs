@@ -87,7 +87,7 @@ impl<'a> UpgradeOrder<'a> {
             if let Some(hold) = self.hold_on(role).filter(|_| role != Role::Master) {
                 schedule
                     .holds
-                    .insert(name, *ScheduleHold::new(hold.waits_for.clone(), hold.can_end(progress)));
+                    .insert(name, ScheduleHold::new(hold.waits_for.clone(), hold.can_end(progress)));
             }
         }
     }

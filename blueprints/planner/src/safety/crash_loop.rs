@@ -61,9 +61,8 @@ fn on_most_masters(
     draft: &Draft<'_>,
     since: impl Fn(&ObservedNode) -> Option<Timestamp>,
 ) -> Option<Timestamp> {
-    let masters = || draft.desired.masters();
     let mut times: Vec<_> =
-        masters().filter_map(|(name, _)| since(draft.observed.nodes.get(name)?)).collect();
+        draft.masters().filter_map(|(name, _)| since(draft.observed.nodes.get(name)?)).collect();
     times.sort();
-    times.get(masters().count() / 2).copied()
+    times.get(draft.masters().count() / 2).copied()
 }

@@ -116,7 +116,13 @@ pub fn check_disruption(
     now: Timestamp,
 ) -> DisruptionReport {
     let (declared, desired) = (desired, &*desired.adjusted_to(observed));
-    let live_changes = changes.iter().filter(|change| change.class <= ChangeClass::Reload);
+    // Removing the last host setting stops no process. Components that restart for it have their own changes.
+    let removes_host_settings = |change: &Change| {
+        change.component.as_str() == castrum_config::host::COMPONENT
+            && desired.renderer.names().all(|name| *name != change.component)
+    };
+    let live_changes =
+        changes.iter().filter(|change| change.class <= ChangeClass::Reload || removes_host_settings(change));
     // Changing a component that has no process restarts nothing.
     let without_process = desired.renderer.names().filter(|name| !desired.renderer.has_process(name));
     let without_restart = live_changes.map(|change| &change.component).chain(without_process).collect();

@@ -10,8 +10,8 @@ use castrum_model::names::{ComponentName, NodeName, Timestamp};
 
 use super::crash_loop;
 use crate::cluster::nodes::{
-    NodeState, NodeStates, active_rollback, failed_agent_update, has_publish_failed, is_enabled, masters,
-    ready_timeout_seconds, waiting_since,
+    NodeState, NodeStates, active_rollback, all_healthy, failed_agent_update, has_publish_failed, is_enabled,
+    masters, ready_timeout_seconds, waiting_since,
 };
 use crate::cluster::readiness::ClusterReadiness;
 use crate::cluster::{members, restores};
@@ -39,7 +39,10 @@ impl<'a> ProgressAnalysis<'a> {
             let agent_update_failed = node_state
                 .heartbeat
                 .is_some_and(|heartbeat| failed_agent_update(draft.desired, heartbeat).is_some());
-            let overdue = || components.iter().any(|c| is_overdue(draft, node_state, c));
+            let overdue = || {
+                !all_enabled_healthy(node_state)
+                    && components.iter().any(|c| is_overdue(draft, node_state, c))
+            };
             let rolled_back = || active_rollback(draft.desired, name, node_state).is_some();
             let late =
                 || manifest_is_overdue(draft, node_state) || has_publish_failed(draft, name, node_state);
@@ -162,6 +165,12 @@ impl<'a> ProgressAnalysis<'a> {
             self.stalled_components.insert(name, all.collect());
         }
     }
+}
+
+/// Whether the node reports exactly its enabled components, all healthy. This common case needs no lookup by name.
+fn all_enabled_healthy(node_state: &NodeState<'_>) -> bool {
+    let Some((observed, heartbeat)) = node_state.observed.zip(node_state.heartbeat) else { return false };
+    all_healthy(node_state) && observed.enabled.iter().eq(heartbeat.status.components.keys())
 }
 
 fn is_overdue(draft: &Draft<'_>, node_state: &NodeState<'_>, name: &ComponentName) -> bool {

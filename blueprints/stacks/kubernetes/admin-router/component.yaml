@@ -5,7 +5,7 @@ enabledBy: enabled
 source:
   deb:
     packages: [haproxy]
-    keep: [usr/sbin/haproxy, usr/lib/x86_64-linux-gnu]
+    keep: [usr/sbin/haproxy]
 account: castrum-admin-router
 ports:
   - {number: 8443, protocol: tcp, from: outside, purpose: "admin router, with mutual TLS"}

@@ -4,7 +4,7 @@ roles: [master, agent, public-agent]
 source:
   deb:
     packages: [haproxy]
-    keep: [usr/sbin/haproxy, usr/lib/x86_64-linux-gnu]
+    keep: [usr/sbin/haproxy]
 account: castrum-api-proxy
 ports:
   - {number: 6444, protocol: tcp, from: node, purpose: the Kubernetes API for this node}

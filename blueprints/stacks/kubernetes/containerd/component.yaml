@@ -7,8 +7,6 @@ source:
     # containerd 1.6 of Debian 12 has reached its end of life.
     release: trixie
     packages: [containerd, containernetworking-plugins, runc]
-    # Debian 13 builds these against a C library that the nodes do not have.
-    native: [containernetworking-plugins, runc]
     without: [iptables, nftables]
     keep:
       - usr/bin/containerd
@@ -19,7 +17,6 @@ source:
       - usr/lib/cni/host-local
       - usr/lib/cni/loopback
       - usr/lib/cni/portmap
-      - usr/lib/x86_64-linux-gnu
 directories:
   - {path: /var/lib/castrum/containerd, mode: "0711"}
 modules: [overlay]

@@ -7,7 +7,7 @@ source:
 account: castrum-coredns
 ports:
   - {number: 8181, protocol: tcp, from: node, purpose: CoreDNS health}
-requirements: {cpus: 0.05, memoryMiB: 48}
+requirements: {programs: [ip], cpus: 0.05, memoryMiB: 48}
 settings:
   upstreams:
     description: The DNS servers for names outside the cluster. If the list is empty, the node's resolvers are used.

@@ -6,7 +6,7 @@ requires: [addons]
 source:
   deb:
     packages: [haproxy]
-    keep: [usr/sbin/haproxy, usr/lib/x86_64-linux-gnu]
+    keep: [usr/sbin/haproxy]
 account: castrum-ingress-gateway
 ports:
   - {number: 6445, protocol: tcp, from: cluster, purpose: the ingress's view of the Kubernetes API}

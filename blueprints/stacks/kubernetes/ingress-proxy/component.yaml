@@ -5,7 +5,7 @@ enabledBy: ingress.enabled
 source:
   deb:
     packages: [haproxy]
-    keep: [usr/sbin/haproxy, usr/lib/x86_64-linux-gnu]
+    keep: [usr/sbin/haproxy]
 account: castrum-ingress-proxy
 ports:
   - {number: 6445, protocol: tcp, from: node, purpose: the ingress's view of the Kubernetes API}

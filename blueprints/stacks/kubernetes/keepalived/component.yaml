@@ -7,8 +7,8 @@ source:
   deb:
     packages: [keepalived, openssl]
     without: [iproute2]
-    keep: [usr/sbin/keepalived, usr/bin/openssl, usr/lib/x86_64-linux-gnu]
-requirements: {memoryMiB: 16}
+    keep: [usr/sbin/keepalived, usr/bin/openssl]
+requirements: {programs: [ip], memoryMiB: 16}
 settings:
   address:
     description: An unused IPv4 address in the masters' subnet at which the API answers, or "" for none.

@@ -4,7 +4,7 @@ roles: [master, agent, public-agent]
 enabledBy: enabled
 requires: [addons, api-proxy, kubectl]
 workloadData: the data in local PersistentVolumes
-requirements: {memoryMiB: 48}
+requirements: {programs: [find, mountpoint], memoryMiB: 48}
 settings:
   enabled: {description: Whether schedulable nodes offer local volumes., type: boolean, default: true}
   spare:

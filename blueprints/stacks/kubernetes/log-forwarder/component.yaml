@@ -5,11 +5,11 @@ enabledBy: log-server.enabled
 source:
   deb:
     packages: [rsyslog, rsyslog-openssl]
-    keep: [usr/sbin/rsyslogd, usr/lib/x86_64-linux-gnu]
+    keep: [usr/sbin/rsyslogd, usr/lib/x86_64-linux-gnu/rsyslog]
 account: castrum-log-forwarder
 directories:
   - {path: /var/lib/castrum/log-forwarder, mode: "0700"}
-requirements: {cpus: 0.05, memoryMiB: 32, diskMiB: 192}
+requirements: {programs: [find, ss], cpus: 0.05, memoryMiB: 32, diskMiB: 192}
 settings:
   bufferMiB:
     description: The disk space on each node for the logs of one unreachable master. Beyond it, that master misses lines.

@@ -5,13 +5,13 @@ enabledBy: enabled
 source:
   deb:
     packages: [rsyslog, rsyslog-openssl]
-    keep: [usr/sbin/rsyslogd, usr/lib/x86_64-linux-gnu]
+    keep: [usr/sbin/rsyslogd, usr/lib/x86_64-linux-gnu/rsyslog]
 account: castrum-log-server
 directories:
   - {path: /var/lib/castrum/logs, mode: "0700"}
 ports:
   - {number: 6514, protocol: tcp, from: cluster, purpose: logs}
-requirements: {cpus: 0.05, memoryMiB: 32, diskMiB: 1024}
+requirements: {programs: [find, flock, ss, xargs], cpus: 0.05, memoryMiB: 32, diskMiB: 1024}
 settings:
   enabled: {description: Whether logs are collected. This also controls `log-forwarder`., type: boolean, default: true}
   retention: {description: How long a log file is kept after its last line., type: duration, default: 7d}

@@ -10,6 +10,7 @@ sysctls:
   net.bridge.bridge-nf-call-iptables: 1
   net.ipv4.ip_forward: 1
 requirements:
+  programs: [ip, bridge]
   memoryMiB: 48
   kernel: ["module:bridge", "module:br_netfilter", "module:veth", "module:vxlan"]
   # Pods use an MTU of 1450 bytes, and VXLAN adds 50.

@@ -13,7 +13,7 @@ directories:
   - {path: /var/lib/castrum/registry, mode: "0700"}
 ports:
   - {number: 5000, protocol: tcp, from: cluster, purpose: image pulls}
-requirements: {cpus: 0.05, memoryMiB: 48, diskMiB: 512}
+requirements: {programs: [flock, setpriv, ss, tar], cpus: 0.05, memoryMiB: 48, diskMiB: 512}
 settings:
   enabled: {description: Whether masters run a registry., type: boolean, default: true}
 credentials:

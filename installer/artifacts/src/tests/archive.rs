@@ -189,7 +189,7 @@ async fn unavailable_packages_are_reported_with_a_hint() {
     packages[0].version = "0.9".to_owned();
     let error = archive.fetch(&packages).await.unwrap_err();
     assert_eq!(error.to_string(), "pinned package `app` 0.9 is no longer in the archive");
-    assert!(error.hint().unwrap().contains("castrum.lock"));
+    assert!(error.hint().unwrap().contains("`castrum upgrade`"));
 
     fs::remove_dir_all(archive.fixture.dir.path().join("lists")).unwrap();
     let error = archive.resolve(&deb_spec(&["app"], &[])).await.unwrap_err();

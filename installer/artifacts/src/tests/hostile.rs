@@ -96,7 +96,7 @@ async fn corrupt(bytes: &[u8]) -> String {
 #[tokio::test]
 async fn corrupt_packages_are_rejected() {
     let intact = deb_of(&[file("usr/big", &"x".repeat(100_000)), file("usr/y", "y")]);
-    assert!(corrupt(b"not a package").await.starts_with("app: dpkg-deb: error:"));
+    assert_eq!(corrupt(b"not a package").await, "app: the file is not a Debian package");
     assert!(corrupt(&intact[..60_000]).await.starts_with("app: "));
     assert!(corrupt(&intact[..100]).await.starts_with("app: "));
     assert!(corrupt(b"").await.starts_with("app: "));

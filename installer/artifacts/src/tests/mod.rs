@@ -6,6 +6,7 @@ mod bundles;
 mod hostile;
 mod images;
 mod killed;
+mod mirror;
 mod real;
 mod releases;
 mod sources;
@@ -118,6 +119,7 @@ impl TestCache {
             architecture: "all".to_owned(),
             sha256,
             size: bytes.len() as u64,
+            path: None,
         }
     }
 
@@ -191,7 +193,6 @@ fn deb_spec(packages: &[&str], provided: &[&str]) -> ArtifactSpec {
         packages: names(packages),
         release: None,
         without: BTreeSet::new(),
-        native: BTreeSet::new(),
         also: BTreeMap::new(),
         links: BTreeMap::new(),
         keep: BTreeSet::new(),

@@ -71,13 +71,13 @@ fn spec_for_release(release: Option<&str>) -> ArtifactSpec {
     let ArtifactSpec { source: ResolvedSource::Deb(deb), .. } = deb_spec(&["app", "tool"], &[]) else {
         unreachable!()
     };
-    let (native, also) = (names(&["tool"]), BTreeMap::from([("trixie".to_owned(), names(&["more"]))]));
-    let source = ResolvedSource::Deb(DebSource { native, also, ..deb });
+    let also = BTreeMap::from([("trixie".to_owned(), names(&["more"]))]);
+    let source = ResolvedSource::Deb(DebSource { also, ..deb });
     ArtifactSpec { release: release.map(str::to_owned), ..ArtifactSpec::new(source) }
 }
 
 #[tokio::test]
-async fn packages_not_listed_as_native_come_from_the_selected_debian_release() {
+async fn packages_come_from_the_selected_debian_release() {
     let suites = Suites::new();
     suites.publish("bookworm", &[("app", "1"), ("tool", "1")]);
     suites.publish("trixie", &[("app", "2"), ("tool", "2"), ("more", "2")]);
@@ -88,10 +88,10 @@ async fn packages_not_listed_as_native_come_from_the_selected_debian_release() {
     };
     assert_eq!(pinned(None, ListFreshness::Cached).await.unwrap(), ["app 1", "tool 1"]);
     assert_eq!(pinned(Some("bookworm"), ListFreshness::Cached).await.unwrap(), ["app 1", "tool 1"]);
-    assert_eq!(pinned(Some("trixie"), ListFreshness::Cached).await.unwrap(), ["app 2", "more 2", "tool 1"]);
+    assert_eq!(pinned(Some("trixie"), ListFreshness::Cached).await.unwrap(), ["app 2", "more 2", "tool 2"]);
     suites.publish("trixie", &[("app", "3"), ("tool", "3"), ("more", "3")]);
-    assert_eq!(pinned(Some("trixie"), ListFreshness::Cached).await.unwrap(), ["app 2", "more 2", "tool 1"]);
-    assert_eq!(pinned(Some("trixie"), ListFreshness::Fresh).await.unwrap(), ["app 3", "more 3", "tool 1"]);
+    assert_eq!(pinned(Some("trixie"), ListFreshness::Cached).await.unwrap(), ["app 2", "more 2", "tool 2"]);
+    assert_eq!(pinned(Some("trixie"), ListFreshness::Fresh).await.unwrap(), ["app 3", "more 3", "tool 3"]);
     let error = pinned(Some("nosuch"), ListFreshness::Cached).await.unwrap_err();
     assert!(matches!(&error, ArtifactError::NoRelease { release } if release == "nosuch"), "{error:?}");
     assert!(error.hint().unwrap().contains("`stack.release`"));
@@ -110,6 +110,6 @@ async fn binaries_that_need_a_newer_glibc_are_rejected() {
     let error = bundle("GLIBC_2.38").await.unwrap_err();
     let expected = "`usr/bin/app` in package `app` needs glibc 2.38, but nodes have 2.36";
     assert_eq!(error.to_string(), expected);
-    assert!(error.hint().unwrap().contains("list `app` under `native`"));
+    assert!(error.hint().unwrap().contains("remove `libc6`"));
     assert!(fixture.leftovers().is_empty());
 }

@@ -1,6 +1,7 @@
 //! Rejects arguments that parse but that the command would ignore or misuse.
 
 use std::collections::BTreeSet;
+use std::ffi::OsString;
 
 use castrum_engine::ops::{Error, ErrorClass};
 use castrum_engine::state::is_stream;
@@ -14,15 +15,33 @@ use super::{Bundle, BundleCreate, Cli, Command, Format, Node, Plan, Timeline};
 pub fn reject_ignored(cli: &Cli, matches: &ArgMatches) -> Result<(), Error> {
     let given = |matches: &ArgMatches, id| matches.value_source(id) == Some(ValueSource::CommandLine);
     let reject = |text: &str, hint: &str| Err(Error::new(ErrorClass::Usage, text).hint(hint));
+    // Clap lets the values after a subcommand replace those before it.
+    let is_variable = |word: &OsString| {
+        word.to_str().is_some_and(|word| matches!(word.split('=').next(), Some("--var" | "--var-file")))
+    };
+    let written = std::env::args_os().take_while(|word| word != "--").filter(is_variable).count();
+    let passes_arguments = matches!(cli.command, Command::Kubectl(_) | Command::Node(Node::Ssh { .. }));
+    if written > cli.global.variables.len() + cli.global.variable_files.len() && !passes_arguments {
+        return reject(
+            "`--var` or `--var-file` is given both before and after the command",
+            "put all of them after the command",
+        );
+    }
     match &cli.command {
         Command::Init(_)
         | Command::Fmt(_)
         | Command::Completion { .. }
+        | Command::ManPages { .. }
         | Command::Kubectl(_)
         | Command::Node(Node::Ssh { .. } | Node::Logs { .. })
             if cli.global.output != Format::Table && given(matches, "output") =>
         {
             reject("this command has no JSON or YAML output", "remove `--output`")
+        }
+        Command::Init(_) | Command::Fmt(_) | Command::Completion { .. }
+            if given(matches, "variables") || given(matches, "variable_files") =>
+        {
+            reject("this command does not expand variables", "remove `--var` and `--var-file`")
         }
         Command::Explain(args)
             if args.path.as_deref() != Some("wait")

@@ -12,6 +12,7 @@ use crate::output::{note, note_opts, opts, print, print_json, print_lines};
 use crate::terminal::Terminal;
 use crate::view::approval::blocked_removals_text;
 use crate::view::changes::{Changes, upgrade_json, upgrade_text};
+use crate::view::diagnosis::diagnosis_text;
 use crate::view::plan::{plan_json, plan_text};
 use crate::view::run_summary::{RunSummary, destroyed_text, finish_text, software_finish_text};
 use crate::view::software::failures_text;
@@ -19,7 +20,7 @@ use crate::view::style::json_line;
 use crate::view::{ClusterView, document};
 
 pub async fn plan(args: &args::Plan, global: &Global) -> Result<u8, Error> {
-    let context = load(&args.blueprint.file)?;
+    let context = load(&args.blueprint.file)?.observer();
     let options = ApplyOptions {
         retry: args.retry,
         delete_volumes: args.delete_volumes,
@@ -115,7 +116,8 @@ pub async fn destroy(args: &args::Destroy, global: &Global) -> Result<u8, Error>
 
 /// Returns the run's exit code. With table output, first prints the run's summary on standard error.
 pub fn summarize(context: &Context, result: &ApplyResult, global: &Global) -> u8 {
-    let ApplyResult { run, software, observed_at, is_software_only, desired, lock, events } = result;
+    let ApplyResult { run, software, observed_at, is_software_only, desired, lock, events, diagnoses } =
+        result;
     let opts = note_opts(global, *observed_at);
     if global.output == Format::Table {
         let (observed, plan) = (&run.outcome.observed, &run.outcome.plan);
@@ -124,6 +126,7 @@ pub fn summarize(context: &Context, result: &ApplyResult, global: &Global) -> u8
         let finish = RunSummary { cluster, software, events, blueprint: &blueprint, code: run.code() };
         let render = if *is_software_only { software_finish_text } else { finish_text };
         note(&render(&finish, &opts));
+        note(&diagnosis_text(diagnoses, &opts));
     } else {
         note(&failures_text(&software.failures, &opts));
         for failure in &software.failures {

@@ -18,6 +18,7 @@ use crate::terminal::Terminal;
 use crate::view::ClusterView;
 use crate::view::boot::boot_text;
 use crate::view::condition::{WaitCondition, WaitOutcome};
+use crate::view::diagnosis::diagnosis_text;
 use crate::view::explain_wait::{WaitQuery, is_about, waits_json, waits_text};
 use crate::view::get::{Filter, ListKind, get_json, get_text};
 use crate::view::graph::{GraphFormat, graph_text};
@@ -29,7 +30,15 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
     let context = Context::load(&args.blueprint.file)?;
     let inspection = inspect_existing(&context, global).await?;
     let (cluster, now) = (view(&context, &inspection), inspection.preview.clock.now());
-    match (&args.node, global.output) {
+    let only: Option<NodeName> = args.node.as_deref().map(parse).transpose()?;
+    // During a run, nodes are expected to boot and restart.
+    let diagnoses = if inspection.is_running {
+        Vec::new()
+    } else {
+        ops::diagnose_nodes(&context, cluster.lock, cluster.desired, cluster.observed, now, only.as_ref())
+            .await
+    };
+    match (only, global.output) {
         (None, format) => {
             let releases = ops::list_releases(&context).await.inspect_err(|error| {
                 note(&format!("warning: failed to read the releases: {}\n", clean(&error.message)));
@@ -37,15 +46,16 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
             let releases = releases.as_deref().ok();
             if format == Format::Table {
                 print(&status_text(&cluster, releases, &opts(global, now)));
+                print(&diagnosis_text(&diagnoses, &opts(global, now)));
             } else {
                 let mut document = status_json(&cluster, now);
+                document["diagnoses"] = json!(diagnoses);
                 document["software"] = json!(releases.unwrap_or_default());
                 document["software_healthy"] = json!(releases.map(|all| all.iter().all(is_healthy)));
                 print_json(&document, format);
             }
         }
-        (Some(name), format) => {
-            let node: NodeName = parse(name)?;
+        (Some(node), format) => {
             let unknown = || undeclared("node", node.as_str());
             let boot = ops::diagnose_boot(&inspection, &node).await.unwrap_or_else(|error| {
                 note(&format!(
@@ -58,8 +68,10 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
                 let opts = opts(global, now);
                 print(&node_text(&cluster, &node, &opts).ok_or_else(unknown)?);
                 print(&boot.map(|boot| boot_text(&node, &boot, &opts)).unwrap_or_default());
+                print(&diagnosis_text(&diagnoses, &opts));
             } else {
                 let mut document = node_json(&cluster, &node, now).ok_or_else(unknown)?;
+                document["diagnoses"] = json!(diagnoses);
                 document["boot"] = json!(boot);
                 print_json(&document, format);
             }

@@ -1,14 +1,12 @@
 //! `castrum kubeconfig` and `kubectl`.
 
-use std::fs::File;
-use std::io::{self, Write as _};
-use std::os::fd::AsRawFd as _;
+use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
 
 use castrum_engine::ops::{self, Context, Error, ErrorClass, Kubeconfig, KubeconfigOptions};
-use rustix::fs::{MemfdFlags, memfd_create};
+use castrum_engine::software::helm::{inheritable_file, inherited_path};
 use serde_json::json;
 
 use crate::args::{self, Format, Global};
@@ -69,10 +67,9 @@ pub fn kubectl(args: &args::Kubectl) -> Result<u8, Error> {
 
 /// Returns only on failure. The kubeconfig is an anonymous file in memory, so it is gone when kubectl ends.
 fn exec_kubectl(program: &Path, args: &args::Kubectl, kubeconfig: &str) -> io::Result<u8> {
-    let mut file = File::from(memfd_create("kubeconfig", MemfdFlags::empty())?);
-    file.write_all(kubeconfig.as_bytes())?;
+    let file = inheritable_file(kubeconfig.as_bytes())?;
     let mut command = Command::new(program);
-    command.args(&args.arguments).env("KUBECONFIG", format!("/proc/self/fd/{}", file.as_raw_fd()));
+    command.args(&args.arguments).env("KUBECONFIG", inherited_path(&file));
     // kubectl's plugins and editors have no use for the keyring's passphrase.
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("CASTRUM_")) {
         command.env_remove(name);

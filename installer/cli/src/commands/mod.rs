@@ -18,6 +18,7 @@ mod package;
 mod provider;
 mod repair;
 mod validate;
+mod watch;
 
 use std::path::Path;
 use std::str::FromStr;
@@ -31,6 +32,7 @@ use crate::output::{note, print};
 
 pub fn run(cli: &Cli) -> Result<u8, Error> {
     let global = &cli.global;
+    ops::set_variables(&global.variable_files, &global.variables)?;
     match &cli.command {
         Command::Init(args) => init::run(args),
         Command::Validate(args) => validate::run(args, global),
@@ -48,7 +50,14 @@ pub fn run(cli: &Cli) -> Result<u8, Error> {
             print(&String::from_utf8_lossy(&script));
             Ok(exit::SUCCESS)
         }
+        Command::ManPages { directory } => {
+            clap_mangen::generate_to(crate::command(), directory).map(|()| exit::SUCCESS).map_err(|error| {
+                let message = format!("cannot write the man pages to `{}`: {error}", directory.display());
+                Error::new(ErrorClass::Other, message)
+            })
+        }
         Command::Plan(args) => block_on(&args.blueprint.file, apply::plan(args, global)),
+        Command::Apply(args) if args.watch.is_enabled => watch::run(&args.file, &args.watch, global),
         Command::Apply(args) => apply::apply(args, global),
         Command::Scale(args) => block_on(&args.blueprint.file, apply::scale(args, global)),
         Command::Package(command) => package::run(command, global),

@@ -84,7 +84,7 @@ async fn collected_logs(
 async fn ssh(context: &Context, node: &str, words: &[String]) -> Result<u8, Error> {
     let session = ops::node_session(context, &parse(node)?).await?;
     if !words.is_empty() {
-        // As with `ssh HOST COMMAND...`, the arguments are joined into one line for the remote shell.
+        // As with `ssh HOST COMMAND...`, the arguments are joined into one line, which `sh` runs.
         return exit_code(shell::command(&session, &words.join(" ")).await);
     }
     if !std::io::stdin().is_terminal() {

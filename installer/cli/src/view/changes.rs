@@ -138,8 +138,10 @@ pub fn upgrade_json(pin_changes: &PinChanges, changes: Changes<'_>) -> Value {
             move |(package, (from, to))| json!({ "name": name, "package": package, "from": from, "to": to }),
         )
     });
-    let images =
-        pin_changes.images.iter().map(|(site, (from, to))| json!({ "site": site, "from": from, "to": to }));
+    let images = pin_changes
+        .images
+        .iter()
+        .map(|(key, (from, to))| json!({ "site": key.site, "os": key.release, "from": from, "to": to }));
     let fields = json!({
         "packages": packages.collect::<Vec<_>>(),
         "software_packages": software.collect::<Vec<_>>(),

@@ -128,11 +128,13 @@ impl Graph {
     }
 
     fn components(&mut self, stack: &Stack, groups: &BTreeMap<&GroupName, Members<'_>>) {
+        // Host settings add wave 0, which needs a layer of its own.
+        let base = NODES + u32::from(stack.waves.values().any(|wave| *wave == 0));
         for (name, component) in &stack.components {
             let wave = stack.waves.get(name).copied().unwrap_or(1);
             let quorum = if component.quorum { ", quorum" } else { "" };
             let detail = format!("wave {wave}{quorum}: {}", comma_list(&component.roles));
-            self.vertex(&format!("component/{name}"), "component", name.to_string(), detail, NODES + wave);
+            self.vertex(&format!("component/{name}"), "component", name.to_string(), detail, base + wave);
         }
         for (name, component) in &stack.components {
             let id = format!("component/{name}");

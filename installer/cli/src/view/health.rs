@@ -28,6 +28,8 @@ pub(crate) struct NodeSummary<'a> {
     pub(crate) machine: Option<&'a ObservedMachine>,
     /// The machine's state as one word, such as `on`, `off`, `paused` or `absent`.
     pub(crate) power: &'static str,
+    /// The provider's reason why the machine is not ready.
+    machine_note: Option<&'a str>,
     pub(crate) agent: AgentReachability,
     pub(crate) heartbeat_at: Option<Timestamp>,
     pub(crate) status: Option<&'a NodeStatus>,
@@ -51,6 +53,8 @@ pub(crate) enum AgentReachability {
     Unreachable,
     /// No master has a heartbeat from the node agent.
     Never,
+    /// The machine may exist, but no master reports any heartbeat.
+    Unknown,
 }
 
 impl AgentReachability {
@@ -59,6 +63,7 @@ impl AgentReachability {
             Self::Reachable => "reachable",
             Self::Unreachable => "unreachable",
             Self::Never => "never",
+            Self::Unknown => "unknown",
         }
     }
 }
@@ -85,6 +90,15 @@ impl NodeSummary<'_> {
     /// Formats [`Self::age_ms`].
     pub(crate) fn age_text(&self, at: Timestamp, now: Timestamp) -> Option<String> {
         age(now, now.plus(self.age_ms(at, now)?))
+    }
+
+    /// Describes a machine that is not running, with the provider's reason if the state is unknown.
+    pub(crate) fn machine_problem(&self) -> String {
+        match (self.power, self.machine_note) {
+            ("unknown", Some(note)) => note.to_owned(),
+            ("unknown", None) => "the provider does not know the state of its machine".to_owned(),
+            (power, _) => format!("its machine is {power}"),
+        }
     }
 
     pub(crate) fn is_healthy(&self) -> bool {
@@ -186,10 +200,13 @@ fn summarize<'a>(
     let heartbeat = observed.and_then(|observed| observed.heartbeat.as_ref());
     let timeout_ms = u64::from(cluster.desired.limits.heartbeat_seconds) * 1000;
     let heartbeat_at = heartbeat.map(|heartbeat| heartbeat.at);
+    let power = power(cluster, node);
+    let has_heartbeats = || cluster.observed.nodes.values().any(|node| node.heartbeat.is_some());
     let agent = match heartbeat_at {
         Some(at) if now.since(at) >= timeout_ms => AgentReachability::Unreachable,
         Some(_) => AgentReachability::Reachable,
-        None => AgentReachability::Never,
+        None if power == "absent" || has_heartbeats() => AgentReachability::Never,
+        None => AgentReachability::Unknown,
     };
     let published = observed.and_then(|observed| observed.published.as_ref());
     let status = heartbeat.map(|heartbeat| &*heartbeat.status);
@@ -201,7 +218,8 @@ fn summarize<'a>(
         name,
         desired: node,
         machine,
-        power: power(cluster, node),
+        power,
+        machine_note: cluster.observed.resources.get(&node.machine).and_then(|seen| seen.note.as_deref()),
         agent,
         heartbeat_at,
         status,
@@ -254,7 +272,7 @@ fn problem(summary: &NodeSummary<'_>, by_node: &ByNode<'_>) -> Option<Problem> {
         return error(format!("the update to agent {} failed: {}", update.agent.short(), update.reason));
     }
     if !matches!(summary.power, "on" | "creating") {
-        return error(format!("its machine is {}", summary.power));
+        return error(summary.machine_problem());
     }
     if let Some(text) = worst_component(summary) {
         return Some(text);

@@ -10,6 +10,7 @@ pub mod boot;
 pub mod bundle;
 pub mod changes;
 pub mod condition;
+pub mod diagnosis;
 mod endpoints;
 pub mod events;
 pub mod explain_wait;

@@ -16,7 +16,7 @@ pub(crate) fn ranges<'a>(
     max_ranges: usize,
 ) -> String {
     let mut sorted: Vec<&str> = names.into_iter().map(Borrow::borrow).collect();
-    sorted.sort_unstable_by_key(|name| natural(name));
+    sorted.sort_by_cached_key(|name| natural(name));
     sorted.dedup();
     let mut runs: Vec<(&str, &str, usize)> = Vec::new();
     for name in sorted {

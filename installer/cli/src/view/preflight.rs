@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::health::{AgentReachability, NodeSummary, nodes};
 use super::names::ranges;
 use super::site_paths::SitePaths;
-use super::style::{Text, Tone, counted};
+use super::style::{Text, Tone, comma_list, counted};
 use super::table::{Table, cell, toned};
 use super::{ClusterView, Opts, document};
 
@@ -84,10 +84,11 @@ fn unmeasured(cluster: &ClusterView<'_>, node: &NodeSummary<'_>) -> Option<(Stri
         ("on", AgentReachability::Never) => {
             "its agent has never reported and may be unable to reach the masters (port 7443/tcp)"
         }
+        ("on", AgentReachability::Unknown) => "no master reports the state of its agent",
         ("on", AgentReachability::Unreachable) => "its agent is unreachable",
         ("on", AgentReachability::Reachable) => "its agent has not measured the machine yet",
         ("creating", _) => "its machine is being created",
-        (power, _) => &format!("its machine is {power}"),
+        _ => &node.machine_problem(),
     };
     Some((why.to_owned(), format!("run `castrum explain wait {}` for details", node.name)))
 }
@@ -161,12 +162,30 @@ fn state(report: Option<&PreflightReport>) -> (Tone, &'static str) {
     }
 }
 
+/// The first line, which counts every reason why preflight fails.
+fn headline(preflight: &Preflight<'_>) -> String {
+    let Preflight { cluster, sites, nodes, clocks, .. } = preflight;
+    let (name, total) = (&cluster.desired.name, counted(nodes.len(), "node"));
+    if preflight.is_clear() {
+        return format!("Preflight of cluster {name}: 0 of {total} blocked");
+    }
+    let clocks = clocks.iter().filter(|failure| failure.severity == Severity::Error).count();
+    let blocked = nodes.iter().filter(|node| is_blocked(cluster, node)).count();
+    let missing = nodes.iter().filter_map(|node| unmeasured(cluster, node)).count();
+    let reasons = [
+        (sites.len(), counted(sites.len(), "site error")),
+        (clocks, counted(clocks, "clock error")),
+        (blocked, format!("{blocked} of {total} blocked")),
+        (missing, format!("{missing} of {total} not measured")),
+    ];
+    let reasons = reasons.into_iter().filter(|(count, _)| *count > 0).map(|(_, text)| text);
+    format!("Preflight of cluster {name} failed: {}", comma_list(reasons))
+}
+
 pub fn preflight_text(preflight: &Preflight<'_>, opts: &Opts) -> String {
     let Preflight { cluster, sites, nodes: all, clocks, paths } = preflight;
     let mut text = Text::new(opts);
-    let blocked = all.iter().filter(|node| is_blocked(cluster, node)).count();
-    let total = counted(all.len(), "node");
-    text.line(&format!("Preflight of cluster {}: {blocked} of {total} blocked", cluster.desired.name));
+    text.line(&headline(preflight));
     if !sites.is_empty() {
         text.heading("Sites");
         for failure in *sites {

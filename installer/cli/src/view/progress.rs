@@ -14,15 +14,19 @@ use castrum_engine::events::Listener;
 use castrum_model::names::Timestamp;
 use castrum_model::status::Phase;
 use castrum_planner::event::{Event, EventKind};
+use castrum_planner::plan::StepId;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use super::Opts;
 use super::events::event_line;
-use super::style::{Tone, fit, json_line, paint};
+use super::style::{Tone, bytes, fit, json_line, paint};
 use state::State;
 
 /// Above this node count, finished steps and nodes or components that come up get no line of their own.
 const VERBOSE_NODE_LIMIT: usize = 60;
+
+/// A plain log reports the progress of downloading and bundling after this long without a line.
+const TRANSFER_QUIET_MS: u64 = 15_000;
 
 /// The status lines that a wide terminal shows after the `events` of a run.
 pub(crate) fn status_lines(events: &[Event]) -> Vec<(Tone, String)> {
@@ -56,6 +60,8 @@ struct Inner {
     width: Arc<dyn Fn() -> usize + Send + Sync>,
     /// The terminal width at the last redraw.
     drawn_width: usize,
+    /// The time of the last event that printed a line.
+    printed_at: Timestamp,
     state: State,
 }
 
@@ -64,7 +70,8 @@ impl HumanScreen {
         let ScreenOpts { target, color, width, nodes } = opts;
         let style = ProgressStyle::with_template("{msg}").expect("the template is valid");
         let bar = ProgressBar::with_draw_target(None, target).with_style(style);
-        let inner = Inner { out, bar, color, width, drawn_width: 0, state: State::new(nodes) };
+        let state = State::new(nodes);
+        let inner = Inner { out, bar, color, width, drawn_width: 0, printed_at: Timestamp(0), state };
         Self(Arc::new(Mutex::new(inner)))
     }
 
@@ -90,9 +97,11 @@ impl Listener for HumanScreen {
         let width = if inner.bar.is_hidden() { 0 } else { (inner.width)() };
         let opts = Opts { width, color: inner.color, now: event.at };
         let mut lines = String::new();
-        if inner.should_print(&event.kind)
-            && let Some(line) = event_line(event, inner.state.started, &opts)
+        let transfer = inner.transfer_activity(event);
+        if let Some(shown) = transfer.as_ref().or(inner.should_print(&event.kind).then_some(event))
+            && let Some(line) = event_line(shown, inner.state.started, &opts)
         {
+            inner.printed_at = event.at;
             lines.push_str(&line);
             lines.push('\n');
         }
@@ -101,11 +110,27 @@ impl Listener for HumanScreen {
         {
             lines.push_str(&inner.state.heartbeat(&opts));
         }
-        inner.show(&lines);
+        // A redraw visits every wait and step, so in a large cluster the next tick shows an event that prints nothing.
+        if !lines.is_empty() || inner.state.nodes <= VERBOSE_NODE_LIMIT {
+            inner.show(&lines);
+        }
     }
 }
 
 impl Inner {
+    /// Turns the progress of a download or a bundle into a printable event, if a plain log has been quiet for long.
+    fn transfer_activity(&self, event: &Event) -> Option<Event> {
+        let EventKind::StepProgress { id: id @ StepId::Transfer { .. }, done, .. } = &event.kind else {
+            return None;
+        };
+        let quiet_ms = event.at.since(self.printed_at.max(self.state.started));
+        (self.bar.is_hidden() && quiet_ms >= TRANSFER_QUIET_MS).then(|| {
+            let message = format!("{} so far", bytes(*done));
+            let kind = EventKind::StepActivity { id: id.clone(), message, is_update: false };
+            Event { kind, ..event.clone() }
+        })
+    }
+
     /// Whether to print a line for the event. Routine successes are printed only in small clusters.
     fn should_print(&self, kind: &EventKind) -> bool {
         let few = self.state.nodes <= VERBOSE_NODE_LIMIT;

@@ -202,7 +202,15 @@ fn next_commands(finish: &RunSummary<'_>, all: &[NodeSummary<'_>]) -> Vec<(Strin
                 (format!("castrum node logs {}{option}", node.name), "show its logs")
             });
         }
-        next.push((format!("castrum apply{argument}"), "resume; completed steps are not repeated"));
+        let mut failures = finish.cluster.plan.failures.iter();
+        next.push(if failures.any(|failure| matches!(failure.reason, FailureReason::RolledBack { .. })) {
+            (
+                format!("castrum apply{argument} --retry"),
+                "retry the rolled-back change after fixing the cause",
+            )
+        } else {
+            (format!("castrum apply{argument}"), "resume; completed steps are not repeated")
+        });
     }
     if finish.code == 0 && finish.cluster.stack.kubeconfig.is_some() {
         next.push((format!("castrum kubeconfig{argument}"), "write a kubeconfig file for kubectl"));

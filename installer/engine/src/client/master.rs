@@ -31,6 +31,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsConnector;
 
 use super::error::MasterApiError;
@@ -63,6 +64,12 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 #[async_trait]
 pub trait Dial: Send + Sync {
     async fn dial(&self) -> io::Result<Box<dyn Stream>>;
+
+    /// Opens a connection by another route, after the peer that [`Self::dial`] reached failed the TLS handshake.
+    /// Returns `None` if no other route works.
+    async fn dial_fallback(&self) -> Option<Box<dyn Stream>> {
+        None
+    }
 }
 
 /// Dials a master directly over TCP.
@@ -230,14 +237,25 @@ impl MasterClient {
         let node = || self.node.clone();
         let server =
             ServerName::try_from(node_dns(&self.node)).map_err(|source| self.invalid_request(source))?;
-        let connected = async {
-            let stream = self.dial.dial().await;
-            let stream = stream.map_err(|source| MasterApiError::Unreachable { node: node(), source })?;
-            let session = TlsConnector::from(self.tls.config()).connect(server, stream).await;
-            session.map_err(|source| MasterApiError::from_handshake(&self.node, source))
-        };
         let timed_out = |_| MasterApiError::TimedOut { node: node(), after: self.connect_timeout };
-        let session = tokio::time::timeout(self.connect_timeout, connected).await.map_err(timed_out)??;
+        let handshake = |stream: Box<dyn Stream>, deadline: Instant| {
+            let session = TlsConnector::from(self.tls.config()).connect(server.clone(), stream);
+            async move {
+                let session = timeout_at(deadline, session).await.map_err(timed_out)?;
+                session.map_err(|source| MasterApiError::from_handshake(&self.node, source))
+            }
+        };
+        let deadline = Instant::now() + self.connect_timeout;
+        let stream = timeout_at(deadline, self.dial.dial()).await.map_err(timed_out)?;
+        let stream = stream.map_err(|source| MasterApiError::Unreachable { node: node(), source })?;
+        let session = match Box::pin(handshake(stream, deadline)).await {
+            Ok(session) => session,
+            Err(error) => {
+                let deadline = Instant::now() + self.connect_timeout;
+                let stream = timeout_at(deadline, self.dial.dial_fallback()).await.ok().flatten();
+                Box::pin(handshake(stream.ok_or(error)?, deadline)).await?
+            }
+        };
         let (sender, connection) = http1::handshake(TokioIo::new(session))
             .await
             .map_err(|source| MasterApiError::from_connection(&self.node, source))?;

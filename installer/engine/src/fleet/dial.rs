@@ -9,7 +9,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use castrum_model::network::AGENT_PORT;
 use castrum_provider::NodeEndpoint;
-use castrum_transport::{Bastion, SshError};
+use castrum_transport::{Bastion, SshError, Tunnel};
 use tokio::time::timeout;
 
 use super::FleetShared;
@@ -60,31 +60,61 @@ impl Dial for AgentDialer {
     }
 }
 
-/// Dials a master's API like [`AgentDialer`]. Falls back to an SSH tunnel, unless the connection was actively refused.
+/// Dials a master's API like [`AgentDialer`], and falls back to an SSH tunnel.
+///
+/// The address of an existing host may belong to a gateway that forwards only the SSH port. The gateway may refuse
+/// the node agent's port, or another service or node may answer there.
 pub(super) struct FallbackDialer {
     shared: Arc<FleetShared>,
     endpoint: NodeEndpoint,
     agent: AgentDialer,
+    /// Set once a peer has failed the TLS handshake, so that later connections do not wait for that peer again.
+    prefers_tunnel: AtomicBool,
 }
 
 impl FallbackDialer {
     pub(super) fn new(shared: Arc<FleetShared>, endpoint: NodeEndpoint) -> Self {
-        Self { agent: AgentDialer::new(&shared, &endpoint), shared, endpoint }
+        let agent = AgentDialer::new(&shared, &endpoint);
+        Self { shared, endpoint, agent, prefers_tunnel: AtomicBool::new(false) }
+    }
+
+    /// Opens a tunnel to the node agent. Returns `None` if the SSH login fails.
+    async fn tunnel(&self) -> Option<Result<Tunnel, SshError>> {
+        let session = self.shared.session(&self.endpoint).await.ok()?;
+        Some(session.tunnel("127.0.0.1", AGENT_PORT, CONNECT_TIMEOUT).await)
     }
 }
 
 #[async_trait]
 impl Dial for FallbackDialer {
     async fn dial(&self) -> io::Result<Box<dyn Stream>> {
+        if self.prefers_tunnel.load(Ordering::Relaxed)
+            && let Some(stream) = self.dial_fallback().await
+        {
+            return Ok(stream);
+        }
         let error = match self.agent.dial().await {
             Ok(stream) => return Ok(stream),
-            // Skip the tunnel: the node agent is not listening yet, or SSH would fail at the bastion too.
-            Err(error) if error.kind() == ErrorKind::ConnectionRefused => return Err(error),
             Err(error) => error,
         };
-        let Ok(session) = self.shared.session(&self.endpoint).await else { return Err(error) };
-        let tunnel =
-            session.tunnel("127.0.0.1", AGENT_PORT, CONNECT_TIMEOUT).await.map_err(io::Error::other)?;
-        Ok(Box::new(tunnel))
+        // A machine that a provider created has its own address. Either its node agent is not listening yet, or
+        // SSH would fail at the bastion too.
+        if error.kind() == ErrorKind::ConnectionRefused && self.endpoint.existing.is_none() {
+            return Err(error);
+        }
+        match self.tunnel().await {
+            Some(Ok(tunnel)) => Ok(Box::new(tunnel)),
+            Some(Err(refusal)) => {
+                Err(io::Error::new(error.kind(), format!("{}; {}", chain(&error), chain(&refusal))))
+            }
+            None => Err(error),
+        }
+    }
+
+    async fn dial_fallback(&self) -> Option<Box<dyn Stream>> {
+        self.endpoint.existing.as_ref()?;
+        let tunnel = self.tunnel().await.and_then(Result::ok);
+        self.prefers_tunnel.store(tunnel.is_some(), Ordering::Relaxed);
+        Some(Box::new(tunnel?))
     }
 }

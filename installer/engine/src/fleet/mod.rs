@@ -5,6 +5,7 @@ mod admit;
 mod connection;
 mod dial;
 mod enroll;
+mod hook;
 pub mod identify;
 mod login;
 mod manifest_sync;
@@ -18,6 +19,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use async_trait::async_trait;
 use castrum_artifacts::Cache;
 use castrum_model::availability::{DecommissionProgress, DecommissionStep};
+use castrum_model::hooks::HookRun;
 use castrum_model::manifest::{Blob, SignedManifest};
 use castrum_model::names::{ClusterId, NodeName, Role, SiteName};
 use castrum_provider::{Enrollment, Failure, FailureClass, Fleet, FleetEvent, NodeEndpoint, Publication};
@@ -211,6 +213,10 @@ impl Fleet for RealFleet {
         }
         let message = format!("failed to decommission {node} through any master: {reason}");
         Err(Failure::new(FailureClass::Transient, message))
+    }
+
+    async fn run_hook(&self, node: &NodeEndpoint, run: &HookRun) -> Result<(), Failure> {
+        hook::run(&self.shared, node, run).await
     }
 
     async fn next_events(&self) -> Vec<FleetEvent> {

@@ -12,6 +12,7 @@ use castrum_model::boot::{ACCESS_KEY_SUFFIX, BootConfig};
 use castrum_model::keys::{NodeCertificate, PublicKeys, RotationStage};
 use castrum_model::manifest::{Manifest, Peer, SignedManifest};
 use castrum_model::names::{ClusterId, Digest, NodeName, Role, Timestamp};
+use castrum_model::settings::Settings;
 use castrum_model::trust::{JoinRequest, JoinToken, signing_input};
 use castrum_provider::{Publication, UserData};
 use ring::rand::SystemRandom;
@@ -291,10 +292,11 @@ impl Trust {
         disks: Vec<BootDisk>,
         token: &JoinToken,
         boot_config: Option<&BootConfig>,
+        extra: Option<&Settings>,
     ) -> UserData {
         let mut authorized_keys = self.logins();
         authorized_keys.extend(self.authorized_keys.iter().map(|key| format!("{key}{ACCESS_KEY_SUFFIX}")));
-        UserData::new(user_data(&UserDataInputs { node, authorized_keys, token, disks, boot_config }))
+        UserData::new(user_data(&UserDataInputs { node, authorized_keys, token, disks, boot_config, extra }))
     }
 }
 

@@ -9,7 +9,7 @@ use castrum_planner::change::{
 };
 use castrum_planner::desired::Desired;
 use castrum_planner::event::Event;
-use castrum_planner::lock::{Lock, SoftwarePins, StateChange, machine_configs};
+use castrum_planner::lock::{ImageKey, Lock, SoftwarePins, StateChange, machine_configs};
 use castrum_planner::plan::Progress;
 use ring::rand::SystemRandom;
 
@@ -18,10 +18,12 @@ use super::blueprint_edit::BlueprintEdit;
 use super::boot::report_failed_boots;
 use super::bundle::OfflineBundle;
 use super::context::{Context, lock_with_placeholders};
+use super::diagnose::{Diagnosis, diagnose_nodes};
 use super::environment::{is_simulated, lock_with_local_agent, pin_artifacts, run_fleet};
 use super::error::{Error, ErrorClass};
 use super::files::{read_blueprint, write_blueprint};
 use super::frontend::{Confirmation, Frontend, Report};
+use super::moved_hosts::follow_moved_hosts;
 use super::operation::{Operation, RunResult, classify};
 use super::preview::{PlanReport, Preview, preview};
 use super::safeguards::{
@@ -32,6 +34,7 @@ use super::saved_plan::{SavedPlan, plan_digest};
 use super::site_preflight::{NewImages, is_cloud, preflight};
 use super::software::{Software, SoftwareOutcome};
 use super::stack_secrets::pin_secrets;
+use super::watch::record_applied;
 use crate::backup::BackupStore;
 use crate::fleet::ManifestSyncScope;
 use crate::keyring::trust::unix_seconds;
@@ -64,6 +67,8 @@ pub struct ApplyResult {
     /// The lock file after the run.
     pub lock: Lock,
     pub events: Vec<Event>,
+    /// Why nodes are unreachable or failing. Empty unless the run failed.
+    pub diagnoses: Vec<Diagnosis>,
 }
 
 /// Computes what [`apply`] would do. An unsafe plan is returned too, so that it can be shown:
@@ -73,10 +78,11 @@ pub async fn plan(
     frontend: &dyn Frontend,
     options: &ApplyOptions,
 ) -> Result<PlanReport, Error> {
-    let lock = match &options.bundle {
+    let mut lock = match &options.bundle {
         Some(path) => Some(OfflineBundle::load(context, path).await?.next_lock(context, frontend)?),
         None => lock_with_local_agent(context)?,
     };
+    follow_moved_hosts(context, frontend, lock.as_mut()).await?;
     let software = Software::load(context, software_pins(lock.as_ref())).await?;
     let preview = checked_preview(context, frontend, lock.as_ref(), options.retry).await?;
     warn_without_keyring(context, frontend, &preview.observed)?;
@@ -128,7 +134,12 @@ pub(super) struct Request<'a> {
     pub(super) edit: Option<&'a BlueprintEdit>,
     /// The offline bundle whose pins are in `next`.
     pub(super) bundle: Option<&'a OfflineBundle>,
+    /// The check that takes the place of a person's approval in `apply --watch`.
+    pub(super) unattended: Option<&'a PlanGuard<'a>>,
 }
+
+/// Fails if a plan must not run.
+type PlanGuard<'a> = dyn Fn(&Preview, &PlanReport) -> Result<(), Error> + Sync + 'a;
 
 /// Observes the cluster. Refuses site renames, range overlaps, changed fixed settings and invalid masters.
 async fn checked_preview(
@@ -155,6 +166,21 @@ async fn checked_preview(
     Ok(preview)
 }
 
+/// Returns the lock file to plan with, and the changed lock file to write after approval. Both follow moved hosts.
+async fn planned_locks(
+    context: &Context,
+    frontend: &dyn Frontend,
+    mut next: Option<Lock>,
+) -> Result<(Option<Lock>, Option<Lock>), Error> {
+    let mut lock = if next.is_some() { next.clone() } else { lock_with_local_agent(context)? };
+    for host in follow_moved_hosts(context, frontend, lock.as_mut()).await? {
+        let mut changed = next.map_or_else(|| context.existing_lock(), Ok)?;
+        host.record(&mut changed);
+        next = Some(changed);
+    }
+    Ok((lock, next))
+}
+
 /// Plans, checks the plan, asks for approval, and reconciles until the cluster matches the blueprint.
 pub(super) async fn converge(operation: &Operation<'_>, request: Request<'_>) -> Result<ApplyResult, Error> {
     // The future takes about 16 KiB, which the future of every caller would otherwise contain.
@@ -163,11 +189,16 @@ pub(super) async fn converge(operation: &Operation<'_>, request: Request<'_>) ->
 
 async fn plan_and_reconcile(operation: &Operation<'_>, request: Request<'_>) -> Result<ApplyResult, Error> {
     let (context, frontend) = (operation.context, operation.frontend);
-    let Request { approved, skip_software, options, next, edit, bundle } = request;
+    let Request { approved, skip_software, options, next, edit, bundle, unattended } = request;
     let retry = options.retry || options.saved.as_ref().is_some_and(|saved| saved.retry);
     let delete_volumes = options.saved.as_ref().map_or(options.delete_volumes, |saved| saved.delete_volumes);
     let blueprint = context.project.blueprint_path();
-    let lock = if next.is_some() { next.clone() } else { lock_with_local_agent(context)? };
+    // Following a moved host needs a person's approval.
+    let (lock, next) = if unattended.is_some() {
+        (next.clone(), next)
+    } else {
+        planned_locks(context, frontend, next).await?
+    };
     let mut software =
         if skip_software { None } else { Some(Software::load(context, software_pins(lock.as_ref())).await?) };
     let preview = checked_preview(context, frontend, lock.as_ref(), retry).await?;
@@ -176,7 +207,7 @@ async fn plan_and_reconcile(operation: &Operation<'_>, request: Request<'_>) -> 
     if let Some(software) = &software {
         plan.software = software.plan(context, frontend, &preview, delete_volumes).await?;
     }
-    let current_digest = || plan_digest(&context.project, &plan).ok();
+    let current_digest = || plan_digest(context, &plan).ok();
     if options.saved.is_some_and(|saved| current_digest() != Some(saved.digest)) {
         let text = "the saved plan is stale: the blueprint, the lock file or the cluster has changed";
         return Err(Error::new(ErrorClass::Stale, text)
@@ -184,6 +215,7 @@ async fn plan_and_reconcile(operation: &Operation<'_>, request: Request<'_>) -> 
     }
     frontend.note(&context.release_mismatch_notes(lock.as_ref()));
     plan.check()?;
+    unattended.map_or(Ok(()), |guard| guard(&preview, &plan))?;
     let images = preflight(&preview).await?;
     refuse_without_keyring(context, &preview.observed)?;
     // Also ask for approval if the forecast ends in a wait, because unlisted steps may follow it.
@@ -235,10 +267,19 @@ async fn plan_and_reconcile(operation: &Operation<'_>, request: Request<'_>) -> 
             failure.get_or_insert(ErrorClass::Software);
         }
     }
+    let diagnoses = if failure.is_some() && !engine.cancel.is_set() {
+        diagnose_nodes(context, &lock, &desired, &outcome.observed, observed_at, None).await
+    } else {
+        Vec::new()
+    };
     let run = RunResult::finish_with_software(&engine, outcome, failure, &installed.failures);
     let (events, _) = read_journal(&context.project.journal_path()).unwrap_or_default();
     // The run may have changed the lock file.
     let lock = context.lock().ok().flatten().unwrap_or(lock);
+    // `--watch` must not resume a change that a person has interrupted.
+    if unattended.is_some() || run.failure != Some(ErrorClass::Interrupted) {
+        record_applied(context, &lock);
+    }
     Ok(ApplyResult {
         run,
         observed_at,
@@ -248,6 +289,7 @@ async fn plan_and_reconcile(operation: &Operation<'_>, request: Request<'_>) -> 
         desired,
         lock,
         events: runs(events).pop().unwrap_or_default(),
+        diagnoses,
     })
 }
 
@@ -266,6 +308,7 @@ async fn start(
     let mut lock = next.map_or_else(|| project.lock_or_new(&context.blueprint.name), Ok)?;
     let masters = preview.masters(Some(&lock))?;
     lock.state.apply(StateChange::SetMasters(masters));
+    lock.pins.variables = super::variables::overridden_variables(&context.document, &lock.pins);
     lock.pins.pin_sites(&context.blueprint, &preview.observed);
     project.write_lock(&lock)?;
     context.keyring(&lock.pins.cluster_id)?.open_or_create(unix_seconds(), &SystemRandom::new())?;
@@ -273,7 +316,7 @@ async fn start(
     let trust = context.trust(&lock.pins.cluster_id)?;
     let events = operation.start_run(&lock.pins.cluster_id, &preview.clock)?;
     lock.pins.images.extend(images);
-    pin_images(&preview.sites, &mut lock.pins).await?;
+    pin_images(&preview.sites, &ImageKey::all(&context.blueprint), &mut lock.pins).await?;
     // A bundle has pinned everything, including its own node agent.
     if !has_bundle {
         pin_artifacts(context, &mut lock, &events).await?;

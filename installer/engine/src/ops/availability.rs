@@ -2,7 +2,6 @@
 
 use castrum_model::availability::{Availability, PinnedAvailability};
 use castrum_model::names::{NodeName, Role, Timestamp};
-use castrum_planner::deployed;
 use castrum_planner::lock::{Lock, StateChange};
 
 use super::context::{Context, lock_with_placeholders};
@@ -95,8 +94,8 @@ pub async fn set_availability(
     let pinned = context.desired(&as_pinned(context, &lock), &current.sites)?;
     let keys = (*current.desired.keys).clone();
     current.desired = pinned.with_keys(keys).only(node.clone());
-    let plan = current.report(current.forecast()?);
-    let deployed = deployed::compare(&current.desired, &current.observed, &plan.forecast);
+    let (forecast, deployed) = current.forecast_and_compare()?;
+    let plan = current.report(forecast);
     // Refuse if the node has other pending changes, because its next manifest would include them.
     if let Some(component) = deployed.differing_on(node).next() {
         let text = format!(

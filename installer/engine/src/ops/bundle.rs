@@ -15,8 +15,7 @@ use std::path::Path;
 use castrum_artifacts::{Cache, digest_of};
 use castrum_config::blueprint::Site;
 use castrum_image::{Recipe, Target};
-use castrum_model::names::Digest;
-use castrum_model::os::RELEASE;
+use castrum_model::names::{Digest, SiteName};
 use castrum_planner::lock::{Lock, LockedComponent, Pins, upgrade_pins};
 use castrum_provider_local::LocalOptions;
 use russh::keys::{HashAlg, PublicKey};
@@ -305,21 +304,33 @@ fn without_comment(key: &PublicKey) -> String {
     PublicKey::from(key.key_data().clone()).to_openssh().expect("an Ed25519 key has an OpenSSH encoding")
 }
 
-/// The recipe of the image of `local` nodes, if the blueprint has any.
+/// The recipe of the image of `local` nodes, if the blueprint has any. Fails if they need several images.
 fn node_image_recipe(context: &Context) -> Result<Option<Recipe>, Error> {
-    let is_local = context.blueprint.sites.values().any(|site| site.provider == "local");
-    Ok(is_local.then(|| Recipe::new(RELEASE, Target::Container)).transpose()?)
+    let blueprint = &context.blueprint;
+    let local = blueprint.groups.values().filter(|group| blueprint.sites[&group.site].provider == "local");
+    let mut releases = local.map(|group| blueprint.image_of(group).release);
+    let Some(release) = releases.next() else { return Ok(None) };
+    if let Some(other) = releases.find(|other| *other != release) {
+        let text =
+            format!("a bundle holds one image for `local` nodes, but they use `{release}` and `{other}`");
+        return Err(Error::refused(text).hint("give all groups of `local` sites the same `os`"));
+    }
+    Ok(Some(Recipe::new(&release, Target::Container)?))
 }
 
 /// An error for each site that would build or download a disk image, which a bundle does not hold.
 fn sites_without_image(context: &Context) -> impl Iterator<Item = Error> {
-    let has_file = |site: &Site| site.image.as_ref().is_some_and(|image| image.path().is_some());
-    let needs_network = move |site: &Site| match site.provider.as_str() {
-        "libvirt" => !has_file(site),
-        "metal" => !has_file(site) || !site.settings.contains_key("imager"),
+    let blueprint = &context.blueprint;
+    let has_files = move |name: &SiteName| {
+        let mut groups = blueprint.groups.values().filter(|group| group.site == *name);
+        groups.all(|group| blueprint.image_of(group).source.is_some_and(|image| image.path().is_some()))
+    };
+    let needs_network = move |name: &SiteName, site: &Site| match site.provider.as_str() {
+        "libvirt" => !has_files(name),
+        "metal" => !has_files(name) || !site.settings.contains_key("imager"),
         _ => false,
     };
-    context.blueprint.sites.iter().filter(move |(_, site)| needs_network(site)).map(|(name, _)| {
+    blueprint.sites.iter().filter(move |(name, site)| needs_network(name, site)).map(|(name, _)| {
         Error::refused(format!("the bundle does not hold the disk image of the site `{name}`"))
             .hint("run `castrum image build`, copy its directory along with the bundle, and add the lines that it prints to the site")
     })
@@ -355,8 +366,14 @@ mod tests {
     fn index(etcd: &str, chart: &str) -> BundleIndex {
         let digest = Digest::of(etcd.as_bytes());
         let (name, architecture) = ("etcd".to_owned(), "amd64".to_owned());
-        let package =
-            LockedPackage { name, version: etcd.to_owned(), architecture, sha256: digest.clone(), size: 1 };
+        let package = LockedPackage {
+            name,
+            version: etcd.to_owned(),
+            architecture,
+            sha256: digest.clone(),
+            size: 1,
+            path: None,
+        };
         let chart = LockedChart {
             source: "oci://a/b".to_owned(),
             version: chart.to_owned(),

@@ -7,21 +7,23 @@ use std::sync::{Arc, OnceLock};
 
 use castrum_artifacts::{ArtifactSpec, artifact_specs};
 use castrum_config::blueprint::Blueprint;
-use castrum_config::document::{Code, Document, Findings, Problem, read};
+use castrum_config::document::{Code, Document, Findings, Problem};
 use castrum_config::stack::{Stack, StackFiles, custom_check_file};
 use castrum_config::{check, stacks};
 use castrum_model::manifest::Blob;
 use castrum_model::names::{ClusterId, ComponentName, Digest};
-use castrum_model::os::{RELEASE, SUITE};
+use castrum_model::os::SUITE;
 use castrum_planner::change::{Change, DeployedVersions, changes};
 use castrum_planner::desired::{Desired, renderer, resolve};
 use castrum_planner::lock::{
-    AppliedConfig, AppliedConfigs, Lock, LockedImage, LockedStack, Pins, component_configs,
+    AppliedConfig, AppliedConfigs, ImageKey, Lock, LockedImage, LockedStack, Pins, component_configs,
 };
 
 use super::error::{Error, ErrorClass, WithClass as _};
 use super::files::read_blueprint;
+use super::host_files::read_host_files;
 use super::site_networks::complete_node_ranges;
+use super::variables::{composed_document, refuse_omitted_variables};
 use super::{software_validation, validation};
 use crate::fleet::Bastions;
 use crate::keyring::trust::Trust;
@@ -46,7 +48,7 @@ pub struct Context {
     pub warnings: String,
     /// Every warning, including those about sites whose provider could not validate their settings.
     pub findings: Findings,
-    document: Document,
+    pub(super) document: Document,
     pub(super) bastions: OnceLock<Bastions>,
     pub(super) is_observer: bool,
 }
@@ -99,13 +101,15 @@ impl Context {
     fn validated(path: &Path, bytes: &[u8]) -> Result<Self, Error> {
         // Relative paths in a piped blueprint start at the working directory.
         let project = Project::for_blueprint(if is_stream(path) { Path::new("-") } else { path });
-        let document = read(&path.display().to_string(), bytes);
+        let document = composed_document(path, bytes);
         let checked = check::check(&document).map_err(Error::invalid)?;
         let mut blueprint = checked.blueprint;
         let base_dir = std::path::absolute(project.dir().join(".")).with_class(ErrorClass::Other)?;
         resolve_image_paths(&mut blueprint, &base_dir);
+        read_host_files(&document, &mut blueprint, &base_dir)?;
         let mut files = stack_files(&document, &blueprint, &project)?;
         let stack = Stack::read(&files).map(|stack| stack.without_disabled(&blueprint.stack));
+        let stack = stack.and_then(|stack| stack.with_host_settings(&blueprint));
         let stack = stack.and_then(|stack| stack.with_checks(&blueprint.checks));
         let stack = stack.with_class(ErrorClass::InvalidBlueprint)?;
         files.append(&mut custom_check_scripts(&document, &blueprint, project.dir())?);
@@ -118,7 +122,7 @@ impl Context {
         let mut findings = document.findings_with(&problems);
         findings.list.extend(checked.warnings.list);
         findings.hide_secrets();
-        findings.list.sort_by_key(|finding| (finding.line, finding.column));
+        findings.list.sort_by_key(|finding| (finding.file.clone(), finding.line, finding.column));
         if problems.iter().any(|problem| !problem.code.is_warning()) {
             return Err(Error::invalid(findings));
         }
@@ -162,6 +166,7 @@ impl Context {
     }
 
     pub(super) fn desired(&self, lock: &Lock, sites: &Sites) -> Result<Desired, Error> {
+        refuse_omitted_variables(&self.document, &lock.pins)?;
         resolve(&self.blueprint, &self.stack, lock, &sites.capabilities())
             .with_class(ErrorClass::InvalidBlueprint)
     }
@@ -261,8 +266,8 @@ impl Context {
     }
 }
 
-/// The placeholder that previews use for an image that is not pinned yet.
-pub(super) const UNPINNED_IMAGE: &str = "not-pinned-yet";
+/// The placeholder that previews use for an image that is not pinned yet. The OS release follows it.
+pub(super) const UNPINNED_IMAGE: &str = "not-pinned-yet:";
 
 /// Returns the lock file with placeholders for anything that is unpinned or whose source has changed. For
 /// previews and simulations; `apply` on a real cluster pins the real values.
@@ -272,9 +277,10 @@ pub(super) fn lock_with_placeholders(context: &Context, lock: Option<Lock>) -> L
     let mut lock =
         lock.unwrap_or_else(|| Lock::new(ClusterId::from_bytes([0; 6]), context.blueprint.name.clone()));
     lock.pins.agent.get_or_insert_with(|| placeholder("agent"));
-    for site in context.blueprint.sites.keys() {
-        let image = LockedImage { release: RELEASE.to_owned(), id: UNPINNED_IMAGE.to_owned() };
-        lock.pins.images.entry(site.clone()).or_insert(image);
+    for key in ImageKey::all(&context.blueprint) {
+        let image =
+            LockedImage { release: key.release.clone(), id: format!("{UNPINNED_IMAGE}{}", key.release) };
+        lock.pins.images.entry(key).or_insert(image);
     }
     // Ignore missing stack files here; `apply` reports them.
     for (name, spec) in context.bundle_sources(&lock.pins).unwrap_or_default() {
@@ -286,9 +292,10 @@ pub(super) fn lock_with_placeholders(context: &Context, lock: Option<Lock>) -> L
     lock
 }
 
-/// Makes the paths of the sites' images absolute. The files need not exist, because only `ensure` reads them.
+/// Makes the paths of the images absolute. The files need not exist, because only `ensure` reads them.
 fn resolve_image_paths(blueprint: &mut Blueprint, base_dir: &Path) {
-    for image in blueprint.sites.values_mut().filter_map(|site| site.image.as_mut()) {
+    let of_groups = blueprint.groups.values_mut().filter_map(|group| group.image.as_mut());
+    for image in blueprint.sites.values_mut().filter_map(|site| site.image.as_mut()).chain(of_groups) {
         let Some(path) = image.path() else { continue };
         let in_home = path.strip_prefix("~/").and_then(|rest| Some(std::env::home_dir()?.join(rest)));
         image.location = in_home.unwrap_or_else(|| base_dir.join(path)).display().to_string();

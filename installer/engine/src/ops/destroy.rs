@@ -11,6 +11,7 @@ use super::error::Error;
 use super::frontend::{Confirmation, Frontend, Report};
 use super::operation::{Operation, RunResult, classify_progress};
 use super::site_preflight::refuse_inaccessible_clouds;
+use super::variables::refuse_omitted_variables;
 use crate::keyring::{Keyring, KeyringError};
 use crate::reconcile::{Engine, Noop};
 use crate::text::clean;
@@ -19,6 +20,8 @@ use crate::text::clean;
 pub async fn destroy(context: &Context, frontend: &dyn Frontend) -> Result<Option<RunResult>, Error> {
     let operation = Operation::begin(context, frontend, "destroy")?;
     let Some(lock) = context.lock()? else { return Ok(None) };
+    // A variable may select the region or account in which the resources are.
+    refuse_omitted_variables(&context.document, &lock.pins)?;
     let sites = context.sites(&lock).await?;
     refuse_inaccessible_clouds(&sites).await?;
     let clock = clock(&sites);
@@ -52,6 +55,7 @@ pub async fn destroy(context: &Context, frontend: &dyn Frontend) -> Result<Optio
 /// Forgets the destroyed nodes in the keyring, and the sites, images and state in the lock file.
 fn clear_node_state(context: &Context, frontend: &dyn Frontend, mut lock: Lock) -> Result<(), Error> {
     lock.reset();
+    lock.pins.variables.clear();
     context.project.write_lock(&lock)?;
     if context.has_keyring()? {
         let file = context.keyring(&lock.pins.cluster_id)?;

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use castrum_artifacts::Cache;
 use castrum_config::blueprint::Blueprint;
 use castrum_config::check::check;
-use castrum_config::document::read;
 use castrum_planner::lock::{Lock, upgrade_pins};
 use castrum_provider::{Clock, Fleet};
 use tokio::runtime::{Builder, Runtime};
@@ -16,6 +15,7 @@ use tokio::runtime::{Builder, Runtime};
 use super::context::{Context, lock_with_placeholders};
 use super::error::{Error, ErrorClass, WithClass as _};
 use super::providers::{SIM, ssh_options};
+use super::variables::composed_document;
 use crate::backup::Snapshots;
 use crate::clock::SystemClock;
 use crate::events::Events;
@@ -38,7 +38,7 @@ fn has_simulated_site(blueprint: &Blueprint) -> bool {
 pub fn runtime_for_blueprint(path: &Path) -> Result<Runtime, Error> {
     // Ignore errors here, because the operation reports them later.
     let bytes = if is_stream(path) { None } else { read_blueprint(path).ok() };
-    let checked = bytes.and_then(|bytes| check(&read("", &bytes)).ok());
+    let checked = bytes.and_then(|bytes| check(&composed_document(path, &bytes)).ok());
     runtime(checked.is_some_and(|checked| has_simulated_site(&checked.blueprint)))
 }
 
@@ -150,7 +150,8 @@ pub(super) async fn pin_artifacts(context: &Context, lock: &mut Lock, events: &E
         lock.pins.images = images;
         return Ok(());
     }
-    Ok(pin(&sources, &mut lock.pins, &cache()?, events).await?)
+    let mirror = context.blueprint.stack.debian_mirror.as_deref();
+    Ok(pin(&sources, &mut lock.pins, mirror, &cache()?, events).await?)
 }
 
 /// Opens the user's cache of downloaded packages and built bundles.

@@ -172,7 +172,8 @@ impl From<ProjectError> for Error {
             }
             ProjectError::OtherCluster { ref locked, .. } => Self::from_error(ErrorClass::Refused, &error)
                 .hint(format!("to manage `{locked}`, set `name: {locked}`; a cluster cannot be renamed"))
-                .hint("to create another cluster, copy only the blueprint to a new directory; if it has a `state.url`, change that too"),
+                .hint("to create another cluster, copy only the blueprint to a new directory; if it has a `state.url`, change that too")
+                .hint("for several environments, write one overlay for each; see `castrum explain extends`"),
             ProjectError::Locked { .. } => Self::from_error(ErrorClass::Locked, &error)
                 .hint("wait for the other command to finish; `castrum events --follow` shows its progress"),
             ProjectError::Lock { ref source, .. } => Self::from_error(ErrorClass::Other, &error).hint(source.hint()),
@@ -209,6 +210,9 @@ impl From<PinError> for Error {
             PinError::Image { source, .. } => source.hint.clone(),
             PinError::UnknownVersion { available, .. } => {
                 Some(format!("run `castrum upgrade`, or set `stack.version` to one of {available}"))
+            }
+            PinError::AgentArchitecture { architecture, .. } => {
+                Some(format!("set `CASTRUM_AGENT` to a `castrum-agent` for {architecture}"))
             }
             PinError::NoAgent => {
                 Some("build it with `make build`, or set `CASTRUM_AGENT` to its path".to_owned())

@@ -17,6 +17,7 @@ use super::context::{Context, lock_with_placeholders};
 use super::environment::{clock, observer_fleet};
 use super::error::{Error, ErrorClass, WithClass as _};
 use super::frontend::Frontend;
+use super::moved_hosts::find_moved_hosts;
 use super::power::stop_times;
 use super::preview::{Preview, preview};
 use crate::reconcile::Engine;
@@ -35,8 +36,13 @@ pub struct Inspection {
 pub async fn inspect(
     context: &Context,
     frontend: &dyn Frontend,
-    lock: Option<Lock>,
+    mut lock: Option<Lock>,
 ) -> Result<Inspection, Error> {
+    if let Some(lock) = &mut lock {
+        for host in Box::pin(find_moved_hosts(context, lock)).await?.0 {
+            host.record(lock);
+        }
+    }
     let mut preview = preview(context, frontend, lock.clone()).await?;
     let lock = lock_with_placeholders(context, lock);
     // Treat an unreadable journal as empty, so that it does not prevent the inspection.

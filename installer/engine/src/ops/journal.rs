@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use castrum_planner::event::{Event, EventKind};
-use rustix::fs::inotify;
 
 use super::context::Context;
 use super::error::{Error, ErrorClass};
@@ -51,10 +50,10 @@ pub fn find_run(events: Vec<Event>, id: Option<&str>) -> Option<Vec<Event>> {
     }
 }
 
-/// Waits until a journal changes: with inotify for a local one, by polling for a remote one.
+/// Waits until a journal changes: with inotify for a local one on Linux, and otherwise by polling.
 pub struct JournalWatch(Option<Arc<OwnedFd>>);
 
-/// How often a remote journal is polled.
+/// How often a journal is polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 impl JournalWatch {
@@ -63,16 +62,24 @@ impl JournalWatch {
             return Ok(Self(None));
         }
         let path = project.journal_path();
-        let watch = || -> std::io::Result<Self> {
-            let dir = path.parent().unwrap_or(Path::new("."));
-            let fd = inotify::init(inotify::CreateFlags::CLOEXEC)?;
-            inotify::add_watch(&fd, dir, inotify::WatchFlags::MODIFY | inotify::WatchFlags::CREATE)?;
-            Ok(Self(Some(Arc::new(fd))))
-        };
-        watch().map_err(|error| Error::other(format!("cannot watch `{}`: {error}", path.display())))
+        Self::for_directory(path.parent().unwrap_or(Path::new(".")))
+            .map_err(|error| Error::other(format!("cannot watch `{}`: {error}", path.display())))
     }
 
-    /// Waits until a file in the local journal's directory changes, or for 2 s with a remote journal.
+    #[cfg(target_os = "linux")]
+    fn for_directory(dir: &Path) -> std::io::Result<Self> {
+        use rustix::fs::inotify;
+        let fd = inotify::init(inotify::CreateFlags::CLOEXEC)?;
+        inotify::add_watch(&fd, dir, inotify::WatchFlags::MODIFY | inotify::WatchFlags::CREATE)?;
+        Ok(Self(Some(Arc::new(fd))))
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    fn for_directory(dir: &Path) -> std::io::Result<Self> {
+        std::fs::metadata(dir).map(|_| Self(None))
+    }
+
+    /// Waits until a file in the local journal's directory changes, or for 2 s if the journal is polled.
     pub async fn wait(&self) {
         let Some(fd) = &self.0 else {
             // Sleep on a thread, because Tokio's clock is virtual in a simulated cluster.

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use castrum_config::document::software::{with_release, without_release};
-use castrum_config::document::{parse_chart, read};
+use castrum_config::document::{Document, parse_chart, read};
 use castrum_config::software::{CATALOG, ChartRef};
 use castrum_model::diagnostic::quote;
 use castrum_model::names::ReleaseName;
@@ -128,6 +128,7 @@ impl BlueprintEdit {
                 .hint("choose another name with `--name`, or edit the entry and run `castrum apply`"));
         }
         let edit = Self::new(context, |document| {
+            refuse_indirect_software(document)?;
             with_release(document, name.as_str(), entry).ok_or_else(unsupported_layout)
         })?;
         if let Some(chart) = edit.context.charts.get(&name) {
@@ -154,8 +155,20 @@ impl BlueprintEdit {
             return Err(Error::refused(format!("cannot uninstall `{name}`, because `{dependent}` needs it"))
                 .hint(format!("uninstall `{dependent}` first, or remove `{name}` from its `needs`")));
         }
-        Self::new(context, |document| without_release(document, name).ok_or_else(unsupported_layout))
+        Self::new(context, |document| {
+            refuse_indirect_software(document)?;
+            without_release(document, name).ok_or_else(unsupported_layout)
+        })
     }
+}
+
+/// Fails unless the file itself lists all releases.
+fn refuse_indirect_software(document: &Document) -> Result<(), Error> {
+    if document.is_overlay() || document.data().is_some_and(|data| data["software"].is_string()) {
+        return Err(Error::usage("cannot edit `software` in an overlay, or if it comes from a variable")
+            .hint("edit `software` by hand, and run `castrum apply`"));
+    }
+    Ok(())
 }
 
 /// Fails if `values` sets a secret of the package, or a value that its schema marks as `writeOnly`.

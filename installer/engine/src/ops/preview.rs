@@ -96,8 +96,7 @@ pub(super) async fn preview_with(
 impl Preview {
     /// Forecasts a run and lists unsafe changes without refusing them. `lock` has the last applied settings.
     pub(super) fn plan(&self, context: &Context, lock: Option<&Lock>) -> Result<PlanReport, Error> {
-        let forecast = self.forecast()?;
-        let deployed_versions = deployed::compare(&self.desired, &self.observed, &forecast);
+        let (forecast, deployed_versions) = self.forecast_and_compare()?;
         let changes = context.changes(lock, &self.component_configs, &deployed_versions);
         let disruption =
             check_disruption(&self.desired, &self.observed, &forecast, &changes, self.clock.now());
@@ -131,6 +130,11 @@ impl Preview {
         let is_removed =
             |path: &&ResourcePath| !desired.resources.contains_key(*path) || desired.is_replaced(path);
         self.observed.resources.keys().filter(is_removed).cloned().collect()
+    }
+
+    pub(super) fn forecast_and_compare(&self) -> Result<(Forecast, DeployedVersions), Error> {
+        deployed::forecast_and_compare(&self.desired, &self.observed, self.clock.now())
+            .with_class(ErrorClass::InvalidBlueprint)
     }
 
     pub(super) fn forecast(&self) -> Result<Forecast, Error> {

@@ -151,7 +151,7 @@ impl Context {
             let pins_image = preview.sites.0.get(name).is_some_and(|provider| provider.images().is_some());
             if pinned.settings.get(IMAGE) != site.settings.get(IMAGE)
                 && pins_image
-                && let Some(image) = lock.pins.images.get(name)
+                && let Some((_, image)) = lock.pins.images.iter().find(|(key, _)| key.site == *name)
             {
                 let text = format!(
                     "`sites.{name}.settings.{IMAGE}` has changed, but the lock file pins the image `{}`",

@@ -11,7 +11,7 @@ use super::context::Context;
 use super::error::{Error, ErrorClass, WithClass as _};
 use super::files::{read_blueprint, write_file};
 use super::preview::PlanReport;
-use crate::state::{Project, is_stream};
+use crate::state::is_stream;
 
 const KIND: &str = "castrum-plan";
 
@@ -40,7 +40,7 @@ impl SavedPlan {
             format_version: 1,
             kind: KIND.to_owned(),
             blueprint: std::path::absolute(blueprint).unwrap_or_else(|_| blueprint.to_owned()),
-            digest: plan_digest(&context.project, plan)?,
+            digest: plan_digest(context, plan)?,
             retry,
             delete_volumes: plan.software.delete_volumes,
         };
@@ -63,9 +63,10 @@ impl SavedPlan {
     }
 }
 
-/// The digest of blueprint, lock file and steps.
-pub(super) fn plan_digest(project: &Project, plan: &PlanReport) -> Result<Digest, Error> {
-    let blueprint = read_blueprint(project.blueprint_path())?;
+/// The digest of the blueprint with its bases and variables, the lock file and the steps.
+pub(super) fn plan_digest(context: &Context, plan: &PlanReport) -> Result<Digest, Error> {
+    let project = &context.project;
+    let blueprint = (read_blueprint(project.blueprint_path())?, context.document.data());
     let lock = project.read_lock()?;
     let rounds = plan.forecast.rounds.iter();
     let steps: Vec<Vec<_>> =

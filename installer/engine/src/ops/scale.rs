@@ -13,6 +13,7 @@ use super::blueprint_edit::BlueprintEdit;
 use super::context::Context;
 use super::error::{Error, ErrorClass};
 use super::frontend::Frontend;
+use super::moved_hosts::follow_moved_hosts;
 use super::operation::Operation;
 use super::preview::{Preview, preview};
 
@@ -23,6 +24,12 @@ impl BlueprintEdit {
             scaled(document, counts).map_err(|error| {
                 let hint = match &error {
                     ScaleError::NoGroup { hint, .. } => hint.clone(),
+                    ScaleError::Variable { .. } => {
+                        Some("change the variable's value, and run `castrum apply`".to_owned())
+                    }
+                    ScaleError::Inherited { group } => {
+                        Some(format!("set `groups.{group}.count` in the overlay, and run `castrum apply`"))
+                    }
                     ScaleError::Listed { .. } => {
                         Some("add or remove entries under `machines` in the blueprint".to_owned())
                     }
@@ -41,8 +48,9 @@ pub async fn replace_node(
 ) -> Result<ApplyResult, Error> {
     let operation = Operation::begin(context, frontend, "node replace")?;
     let mut next = context.existing_lock()?;
-    require_declared(context, &next, node)?;
     next.state.apply(StateChange::MarkForReplacement { node: node.clone(), requested: true });
+    follow_moved_hosts(context, frontend, Some(&mut next)).await?;
+    require_declared(context, &next, node)?;
     converge(&operation, Request { next: Some(next), ..Request::default() }).await
 }
 

@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 
 use castrum_model::names::{ResourceKind, ResourcePath, SiteName};
-use castrum_model::os::RELEASE;
 use castrum_model::resource::{MachineSpec, ResourceSpec};
-use castrum_planner::lock::LockedImage;
+use castrum_planner::lock::{ImageKey, LockedImage};
 use castrum_provider::{Failure, Provider};
 
 use super::bastions::bastion_failure;
@@ -25,8 +24,8 @@ pub struct SiteFailure {
     pub hint: Option<String>,
 }
 
-/// The images that were looked up and checked for sites without a pinned image.
-pub(super) type NewImages = BTreeMap<SiteName, LockedImage>;
+/// The images that were looked up and checked because they were not pinned yet.
+pub(super) type NewImages = BTreeMap<ImageKey, LockedImage>;
 
 /// The sites and machines to check.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -117,9 +116,8 @@ impl Preview {
             let failures = if let Some(failure) = bastion_failure(&self.bastions, site).await {
                 vec![failure]
             } else {
-                let (failures, image) = self.check_with_retries(site, provider, &machines).await;
-                images
-                    .extend(image.map(|id| (site.clone(), LockedImage { release: RELEASE.to_owned(), id })));
+                let (failures, found) = self.check_with_retries(site, provider, &machines).await;
+                images.extend(found);
                 failures
             };
             for Failure { message, hint, .. } in failures {
@@ -134,14 +132,14 @@ impl Preview {
         site: &SiteName,
         provider: &dyn Provider,
         machines: &[MachineSpec],
-    ) -> (Vec<Failure>, Option<String>) {
+    ) -> (Vec<Failure>, NewImages) {
         let may_retry = is_cloud(provider) && !self.is_down(site.as_str());
         let mut delays = RETRY_DELAYS_MS.into_iter().filter(|_| may_retry);
         loop {
-            let (failures, image) = check(provider, machines.to_vec()).await;
+            let (failures, images) = check(site, provider, machines.to_vec()).await;
             let is_temporary =
                 !failures.is_empty() && failures.iter().all(|failure| failure.class.is_retryable());
-            let Some(delay) = delays.next().filter(|_| is_temporary) else { return (failures, image) };
+            let Some(delay) = delays.next().filter(|_| is_temporary) else { return (failures, images) };
             let delay = failures.iter().filter_map(|failure| failure.retry_after_ms).fold(delay, u64::max);
             self.clock.sleep_until(self.clock.now().plus(delay)).await;
         }
@@ -163,21 +161,38 @@ impl Preview {
     }
 }
 
-/// Runs the provider's checks. If the machines' image is not pinned yet, looks it up first, and also returns its id.
-async fn check(provider: &dyn Provider, mut machines: Vec<MachineSpec>) -> (Vec<Failure>, Option<String>) {
-    let is_unpinned = |machine: &MachineSpec| machine.image.as_deref() == Some(UNPINNED_IMAGE);
-    let found = match provider.images() {
-        Some(images) if machines.iter().any(is_unpinned) => Some(images.find(RELEASE).await),
-        _ => None,
-    };
-    let image = found.clone().and_then(Result::ok);
-    for machine in machines.iter_mut().filter(|machine| is_unpinned(machine)) {
-        machine.image.clone_from(&image);
+/// Runs the provider's checks. First looks up the machines' images that are not pinned yet, and also returns these.
+async fn check(
+    site: &SiteName,
+    provider: &dyn Provider,
+    mut machines: Vec<MachineSpec>,
+) -> (Vec<Failure>, NewImages) {
+    let mut found: BTreeMap<String, Result<String, Failure>> = BTreeMap::new();
+    for machine in &mut machines {
+        let unpinned = machine.image.as_deref().and_then(|image| image.strip_prefix(UNPINNED_IMAGE));
+        let (Some(release), Some(images)) = (unpinned.map(str::to_owned), provider.images()) else {
+            continue;
+        };
+        let id = match found.remove(&release) {
+            Some(id) => id,
+            None => images.find(&release).await,
+        };
+        machine.image = id.as_ref().ok().cloned();
+        found.insert(release, id);
     }
-    let mut failures = provider.preflight(&machines).await;
+    let (mut failures, mut images) = (provider.preflight(&machines).await, NewImages::new());
     // A failed lookup usually has a cause that the provider has just reported, such as missing credentials.
-    if failures.is_empty() {
-        failures.extend(found.and_then(Result::err));
+    let is_explained = !failures.is_empty();
+    for (release, id) in found {
+        match id {
+            Ok(id) => {
+                images.insert(
+                    ImageKey { site: site.clone(), release: release.clone() },
+                    LockedImage { release, id },
+                );
+            }
+            Err(failure) => failures.extend((!is_explained).then_some(failure)),
+        }
     }
-    (failures, image)
+    (failures, images)
 }

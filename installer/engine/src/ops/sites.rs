@@ -6,7 +6,7 @@ use std::sync::Arc;
 use castrum_config::blueprint::Site;
 use castrum_config::overlaps::container_ranges;
 use castrum_model::names::{ResourcePath, SiteName};
-use castrum_planner::desired::{conflicting_software, listening_ports};
+use castrum_planner::desired::{conflicting_software, listening_ports, required_platforms};
 use castrum_planner::lock::{Lock, LockedSite, existing_machines, inventory, undeclared_hosts};
 use castrum_provider::{Hello, Provider};
 use castrum_provider_sim::World;
@@ -91,6 +91,7 @@ impl Context {
             enrolled: pinned_hosts.map(|node| ResourcePath::machine(name, node)).collect(),
             listening: listening_ports(&self.blueprint, &self.stack, &lock.pins, name),
             conflicts: conflicting_software(&self.blueprint, &self.stack, &lock.pins, name),
+            platforms: required_platforms(&self.blueprint, &self.stack, &lock.pins, name),
             container_ranges: container_ranges(&self.blueprint, &self.stack),
         };
         let hello = Hello {
@@ -201,6 +202,7 @@ impl Context {
 fn as_declared(pinned: &LockedSite) -> Site {
     Site {
         provider: pinned.provider.clone(),
+        os: None,
         image: None,
         node_ranges: Vec::new(),
         bastion: pinned.bastion.clone(),

@@ -73,7 +73,8 @@ impl Software {
         }
         let (recipes, channel) =
             (self.recipes_of_chosen(context, &BTreeSet::new())?, context.blueprint.stack.channel.as_deref());
-        ImageBuilder { cache: &cache()?, channel, events }.pin(&recipes, &mut self.pins.images).await
+        let mirror = context.blueprint.stack.debian_mirror.as_deref();
+        ImageBuilder { cache: &cache()?, channel, mirror, events }.pin(&recipes, &mut self.pins.images).await
     }
 
     /// Writes the pins to `pins`. A rollback can no longer return a release to an older chart if the blueprint has moved on.

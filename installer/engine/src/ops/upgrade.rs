@@ -9,8 +9,8 @@ use std::sync::Arc;
 use castrum_model::names::{ComponentName, NodeName, ReleaseName, SiteName};
 use castrum_planner::change::update_replacement_marks;
 use castrum_planner::lock::{
-    AppliedConfig, Lock, LockedChart, LockedComponent, PinRollbackError, SoftwarePins, roll_back_pins,
-    upgrade_pins,
+    AppliedConfig, ImageKey, Lock, LockedChart, LockedComponent, PinRollbackError, SoftwarePins,
+    roll_back_pins, upgrade_pins,
 };
 use castrum_planner::software::SoftwarePlan;
 
@@ -45,8 +45,8 @@ pub struct PinChanges {
     pub packages: BTreeMap<ComponentName, BTreeMap<String, Versions>>,
     /// The same for the software layer, by release (for its chart) or by image.
     pub software: BTreeMap<String, BTreeMap<String, Versions>>,
-    /// The old and new image, by site.
-    pub images: BTreeMap<SiteName, (String, String)>,
+    /// The old and new image, by site and OS release.
+    pub images: BTreeMap<ImageKey, (String, String)>,
     /// The nodes whose machines are replaced to use the new images.
     pub replaced: BTreeSet<NodeName>,
 }
@@ -75,9 +75,9 @@ impl PinChanges {
         };
         let (packages, software) =
             (changed(&components(before), components(after)), changed(&software(before), software(after)));
-        let images = after.pins.images.iter().filter_map(|(site, image)| {
-            let known = before.pins.images.get(site).filter(|known| known.id != image.id)?;
-            Some((site.clone(), (known.id.clone(), image.id.clone())))
+        let images = after.pins.images.iter().filter_map(|(key, image)| {
+            let known = before.pins.images.get(key).filter(|known| known.id != image.id)?;
+            Some((key.clone(), (known.id.clone(), image.id.clone())))
         });
         let replaced = after.state.replaced_nodes().into_iter();
         let replaced = replaced.filter(|node| !before.state.is_replaced(node)).cloned().collect();
@@ -130,11 +130,24 @@ pub async fn check_upgrade(
 }
 
 /// Pins the newest versions and rolls them out. Returns `None` if every node is already up to date.
+///
+/// Before any package is pinned, only refreshes the cached package lists, from which the first pins are then resolved.
 pub async fn upgrade(
     context: &Context,
     frontend: &dyn Frontend,
     target: UpgradeTarget<'_>,
 ) -> Result<Option<ApplyResult>, Error> {
+    if matches!(target, UpgradeTarget::Packages(_)) && !is_simulated(context) {
+        let lock = context.project.lock_or_new(&context.blueprint.name)?;
+        if lock.pins.components.is_empty() {
+            pin_newest(context, frontend, &lock, target, &fetch_events(frontend)).await?;
+            frontend.note(
+                "The cluster has no pinned packages yet. The next `castrum apply` or `castrum bundle create` on this \
+                 machine pins the newest versions.\n",
+            );
+            return Ok(None);
+        }
+    }
     let operation = Operation::begin(context, frontend, "upgrade")?;
     let (lock, events) = (context.existing_lock()?, fetch_events(frontend));
     let mut next = pin_newest(context, frontend, &lock, target, &events).await?;
@@ -191,7 +204,8 @@ async fn pin_newest(
             }
         }
         UpgradeTarget::Images => {
-            let changed = pin_newest_images(&context.sites(lock).await?, &mut next.pins).await?;
+            let wanted = ImageKey::all(&context.blueprint);
+            let changed = pin_newest_images(&context.sites(lock).await?, &wanted, &mut next.pins).await?;
             context.accept_image_settings(&mut next);
             replace_machines(context, frontend, &mut next, &changed).await?;
         }
@@ -214,7 +228,8 @@ async fn pin_newest_components(
     let sources = context.bundle_sources(&next.pins)?;
     let mut resolved = changed_archives(&sources, &next.pins);
     if !is_simulated(context) {
-        resolved.extend(resolve_newest(sources, chosen, &cache()?, events).await?);
+        let mirror = context.blueprint.stack.debian_mirror.as_deref();
+        resolved.extend(resolve_newest(sources, chosen, mirror, &cache()?, events).await?);
     }
     if !upgrade_pins(&mut next.pins, resolved).is_empty() {
         let previous = pinned.filter(|_| pinned != context.pinned_version(&next.pins));

@@ -120,9 +120,11 @@ fn check_settings(
     let (provider, schemas) = (site.provider.as_str(), &validation.schema);
     let mut problems =
         below(&["sites", name.as_str(), "settings"], site_problems(provider, &site.settings, validation)?);
-    if site.image.is_some() && !validation.image_sources {
+    let images = groups_of(blueprint, name).map(|(name, group)| ("groups", name.as_str(), &group.image));
+    let images = images.chain([("sites", name.as_str(), &site.image)]);
+    for (section, name, _) in images.filter(|(.., image)| image.is_some() && !validation.image_sources) {
         problems.push(Problem {
-            keys: ["sites", name.as_str(), "image"].map(str::to_owned).into(),
+            keys: [section, name, "image"].map(str::to_owned).into(),
             code: Code::Conflict,
             message: format!("provider `{provider}` cannot boot machines from an image file"),
             hint: Some(

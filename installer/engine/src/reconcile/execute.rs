@@ -25,6 +25,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 
 use super::Engine;
+use super::hook::removal_hook;
 use super::progress::reported;
 use super::project::master_peers;
 use super::rate_limit::{LaneKey, RateLimiter};
@@ -202,7 +203,16 @@ pub(super) fn jobs<'e>(
             Action::Decommission { node, stage } => {
                 let drain_timeout_ms = u64::from(desired.limits.drain_seconds) * 1000;
                 let deadline = STEP_DEADLINE + Duration::from_millis(drain_timeout_ms);
-                let work = decommission(engine, node, stage, replaced.is_some(), drain_timeout_ms);
+                let hook = removal_hook(&node, desired, observed, engine.clock.now())
+                    .filter(|_| stage == DecommissionStep::Cordon);
+                let deadline = deadline
+                    + Duration::from_secs(hook.as_ref().map_or(0, |(_, run)| run.timeout_seconds.into()));
+                let work = async move {
+                    if let Some((endpoint, run)) = &hook {
+                        engine.fleet.run_hook(endpoint, run).await?;
+                    }
+                    decommission(engine, node, stage, replaced.is_some(), drain_timeout_ms).await
+                };
                 reported(engine, id.clone(), with_deadline(deadline, work)).boxed()
             }
             Action::Publish { manifest, content } => {

@@ -13,6 +13,7 @@
 mod contention;
 mod destroy;
 mod execute;
+mod hook;
 mod noop;
 mod observe;
 mod progress;
@@ -86,12 +87,19 @@ pub struct Engine {
 
 /// Updates that arrive within this window are planned together.
 const DEBOUNCE_MS: u64 = 20;
+/// The window of a large cluster, per node. Both the cost of a round and the rate of updates grow with the
+/// number of nodes, so a fixed window would make the cost of a run quadratic.
+const DEBOUNCE_MS_PER_NODE: u64 = 2;
+const MAX_DEBOUNCE_MS: u64 = 5_000;
 /// A run gives up once it has made no progress for the longest configured timeout plus this margin.
 const STALL_MS: u64 = 60_000;
 /// If the wall clock gains more than this on the monotonic clock, the CLI's machine was suspended.
 const SUSPEND_THRESHOLD_MS: u128 = 10_000;
 /// How often a waiting run reports what it is waiting for.
 const HEARTBEAT_MS: u64 = 10_000;
+/// A report lists every wait, so reports of thousands of waits are less frequent, which keeps the journal small.
+const HEARTBEAT_MS_PER_WAIT: u64 = 5;
+const MAX_HEARTBEAT_MS: u64 = 60_000;
 
 impl Engine {
     /// An engine that only observes. It cannot be cancelled and cannot change the project.
@@ -323,7 +331,9 @@ impl<'e> Run<'e> {
             }
         }
         let now = self.engine.clock.now();
-        if now.since(self.reported_at) >= HEARTBEAT_MS && !plan.blocked.is_empty() {
+        let interval =
+            (plan.blocked.len() as u64 * HEARTBEAT_MS_PER_WAIT).clamp(HEARTBEAT_MS, MAX_HEARTBEAT_MS);
+        if now.since(self.reported_at) >= interval && !plan.blocked.is_empty() {
             self.reported_at = now;
             self.engine.events.emit(EventKind::Waiting { blocked: plan.blocked.clone() });
         }
@@ -394,13 +404,26 @@ impl<'e> Run<'e> {
         let sleep = engine.clock.sleep_until(self.wake(plan));
         // Poll in a fixed order, so that a simulated run is reproducible from its seed.
         tokio::select! {
-                        biased;
-                        () = engine.cancel.wait(), if !engine.cancel.is_set() => engine.events.emit(EventKind::Interrupted),
-                        Some(results) = self.jobs.next(), if !self.jobs.is_empty() => effects = self.record_results(results, observed),
-                        updates = engine.fleet.next_events() => self.apply_updates(updates, observed),
-                        () = sleep => {}
+            biased;
+            () = engine.cancel.wait(), if !engine.cancel.is_set() => engine.events.emit(EventKind::Interrupted),
+            Some(results) = self.jobs.next(), if !self.jobs.is_empty() => effects = self.record_results(results, observed),
+            updates = engine.fleet.next_events() => self.apply_updates(updates, observed),
+            () = sleep => {}
         }
+        let window = (desired.nodes.len() as u64 * DEBOUNCE_MS_PER_NODE).min(MAX_DEBOUNCE_MS);
+        let window_end = engine.clock.now().plus(window);
         engine.clock.sleep_until(engine.clock.now().plus(DEBOUNCE_MS)).await;
+        // Steps make progress only while they are polled.
+        while engine.clock.now() < window_end && !engine.cancel.is_set() {
+            tokio::select! {
+                biased;
+                () = engine.cancel.wait() => engine.events.emit(EventKind::Interrupted),
+                Some(results) = self.jobs.next(), if !self.jobs.is_empty() => {
+                    effects.extend(self.record_results(results, observed));
+                }
+                () = engine.clock.sleep_until(window_end) => break,
+            }
+        }
         self.collect_finished(&mut effects, observed);
         for effect in effects {
             apply(effect, observed, desired, engine.clock.now());
@@ -480,12 +503,15 @@ fn apply(effect: Effect, observed: &mut Observed, desired: &mut Desired, now: Ti
                 }
                 // A node's boot timeout starts when the providers have finished its machine and that of the first master.
                 let was_ready = observed.resources.get(&resource.path).is_some_and(|known| known.ready);
-                let is_first_master = desired.masters().any(|(name, _)| *name == node)
+                let is_first_master = desired.nodes.get(&node).is_some_and(|node| node.role == Role::Master)
                     && desired.masters().all(|(_, master)| observed.machine(&master.machine).is_none());
                 if resource.ready && !was_ready {
-                    for (_, entry) in
-                        observed.nodes.iter_mut().filter(|(name, _)| is_first_master || **name == node)
-                    {
+                    let nodes = if is_first_master {
+                        observed.nodes.range_mut::<NodeName, _>(..)
+                    } else {
+                        observed.nodes.range_mut::<NodeName, _>(&node..=&node)
+                    };
+                    for (_, entry) in nodes {
                         entry.awaited_since = entry.awaited_since.and(Some(now));
                     }
                 }
@@ -501,8 +527,7 @@ fn apply(effect: Effect, observed: &mut Observed, desired: &mut Desired, now: Ti
         }
         Effect::Recorded(change, _) => desired.apply(change),
         Effect::Renewed(node, certificate) => {
-            let keys = desired.keys.with_certificate(&node, certificate);
-            *desired = desired.clone().with_keys(keys);
+            Arc::make_mut(&mut desired.keys).nodes.insert(node, certificate);
         }
         Effect::RotationAdvanced(keys) => *desired = desired.clone().with_keys(keys),
         Effect::Decommissioned(node, stage) => observed.record_decommission_stage(&node, stage),

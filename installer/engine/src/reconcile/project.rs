@@ -63,7 +63,8 @@ impl ProjectPort for TrustedProject {
                 self.trust.boot_config(&desired.cluster, node, role, enrollment, masters.clone(), agent)
             });
             let disks = disks_of(node, desired, observed);
-            (node.clone(), self.trust.user_data(node, disks, token, config.as_ref()))
+            let extra = desired.cloud_init.get(&desired.nodes[node].group);
+            (node.clone(), self.trust.user_data(node, disks, token, config.as_ref(), extra))
         });
         Ok(user_data.collect())
     }

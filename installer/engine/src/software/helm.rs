@@ -4,12 +4,11 @@ use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, Write as _};
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 
 use castrum_artifacts::{Cache, conda_program};
 use castrum_config::stack::CondaPackage;
 use castrum_model::names::Digest;
-use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Map, Value, json};
 use tempfile::TempDir;
@@ -137,15 +136,21 @@ pub fn command(program: &Path) -> Command {
 
 /// A file in memory that child processes can open as [`inherited_path`].
 pub fn inheritable_file(content: &[u8]) -> io::Result<File> {
-    memory_file(content, MemfdFlags::empty())
+    let file = memory_file(content)?;
+    fcntl_setfd(&file, FdFlags::empty())?;
+    Ok(file)
 }
 
 pub fn inherited_path(file: &File) -> String {
-    format!("/proc/self/fd/{}", file.as_raw_fd())
+    format!("/dev/fd/{}", file.as_raw_fd())
 }
 
-fn memory_file(content: &[u8], flags: MemfdFlags) -> io::Result<File> {
-    let mut file = File::from(memfd_create("castrum", flags)?);
+/// A file without a name. Only Linux keeps it off the disk.
+fn memory_file(content: &[u8]) -> io::Result<File> {
+    #[cfg(target_os = "linux")]
+    let mut file = File::from(rustix::fs::memfd_create("castrum", rustix::fs::MemfdFlags::CLOEXEC)?);
+    #[cfg(not(target_os = "linux"))]
+    let mut file = tempfile::tempfile()?;
     file.write_all(content)?;
     file.rewind()?;
     Ok(file)
@@ -157,9 +162,8 @@ fn memory_file(content: &[u8], flags: MemfdFlags) -> io::Result<File> {
 /// is dropped, Helm is asked to stop, and marks the release as failed.
 pub async fn run(mut command: Command, input: &[u8]) -> Result<String, Error> {
     let run = async {
-        let file = |content| memory_file(content, MemfdFlags::CLOEXEC);
-        let (mut stdout, mut stderr) = (file(&[])?, file(&[])?);
-        command.stdin(Stdio::from(file(input)?)).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
+        let (mut stdout, mut stderr) = (memory_file(&[])?, memory_file(&[])?);
+        command.stdin(memory_file(input)?).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
         let status = StopOnDrop(command.process_group(0).spawn()?).0.wait().await?;
         let (file, mut bytes) = (if status.success() { &mut stdout } else { &mut stderr }, Vec::new());
         file.rewind()?;

@@ -84,6 +84,8 @@ pub struct ImageBuilder<'a> {
     pub cache: &'a Cache,
     /// The conda channel, if it is not the default one.
     pub channel: Option<&'a str>,
+    /// The blueprint's Debian mirror.
+    pub mirror: Option<&'a str>,
     pub events: &'a Events,
 }
 
@@ -120,7 +122,7 @@ impl ImageBuilder<'_> {
 
     /// Resolves the layers of all `recipes` together, and returns unbuilt pins.
     async fn resolve(&self, recipes: &[&ImageRecipe], freshness: ListFreshness) -> Result<ImagePins, Error> {
-        let Self { cache, channel, events } = *self;
+        let Self { cache, channel, mirror, events } = *self;
         if recipes.is_empty() {
             return Ok(ImagePins::new());
         }
@@ -133,7 +135,7 @@ impl ImageBuilder<'_> {
         let specs = layers.map(|layer| layer.spec(channel).map(|spec| (key(layer), spec)));
         let specs: BTreeMap<_, _> = specs.collect::<Result<_, _>>().map_err(failed)?;
         let reason = StepReason::ImageLayers { count: specs.len() };
-        let resolved = resolve_step(StepId::ResolveImages, reason, specs, freshness, cache, events)
+        let resolved = resolve_step(StepId::ResolveImages, reason, specs, freshness, mirror, cache, events)
             .await
             .map_err(failed)?;
         let pins = recipes.iter().map(|recipe| {
@@ -145,7 +147,7 @@ impl ImageBuilder<'_> {
 
     /// Builds the layers that are not cached, and pins or verifies the image's digest.
     async fn build(&self, recipe: &ImageRecipe, pin: &mut LockedContainerImage) -> Result<(), Error> {
-        let Self { cache, channel, events } = *self;
+        let Self { cache, channel, events, .. } = *self;
         let (name, mut layers) = (&recipe.name, pin.layers.clone());
         let failed = |error| failure(format!("failed to build the image `{name}`"), &error);
         // A new pin names no bundles yet, but the cache may have them from another cluster.
@@ -189,14 +191,14 @@ impl ImageBuilder<'_> {
         recipe: &ImageRecipe,
         layers: &mut [LockedComponent],
     ) -> Result<(), ArtifactError> {
-        let Self { cache, channel, events } = *self;
+        let Self { cache, channel, mirror, events } = *self;
         let name_at = |index: usize| layer_name(&(index + 1).to_string());
         let (mut specs, mut locked) = (BTreeMap::new(), BTreeMap::new());
         for (index, layer) in layers.iter().enumerate().filter(|(_, layer)| !is_cached(layer, cache)) {
             specs.insert(name_at(index), recipe.layers[index].spec(channel)?);
             locked.insert(name_at(index), layer.clone());
         }
-        let mut bundles = build_bundles(&specs, &locked, cache, events).await?;
+        let mut bundles = build_bundles(&specs, &locked, mirror, cache, events).await?;
         for (index, layer) in layers.iter_mut().enumerate() {
             if let Some(bundle) = bundles.remove(&name_at(index)) {
                 pin_bundle(layer, bundle, cache);
@@ -283,7 +285,7 @@ mod tests {
             ("app:1", "", "at least one layer"),
             ("app:1", "{deb: {packages: [./a.deb]}}", "`./a.deb` is not"),
             ("app:1", "{deb: {packages: [a], release: ../a}}", "`release` must be"),
-            ("app:1", "{deb: {packages: [a], native: [a]}}", "`native` and `also`"),
+            ("app:1", "{deb: {packages: [a], also: {trixie: [b]}}}", "`also` applies only"),
             ("app:1", &conda("file: ../a-1-0.conda"), "`file` must be"),
             ("app:1", &conda("file: a-1-0.conda, into: ../a"), "`into` must be"),
         ] {
@@ -309,8 +311,12 @@ mod tests {
         };
         let events = Events::new("test", Arc::new(SystemClock), Vec::new());
         let caches = ["online", "offline"].map(|name| Cache::open(dir.path().join(name)).unwrap());
-        let [online, offline] =
-            caches.each_ref().map(|cache| ImageBuilder { cache, channel: Some(&channel), events: &events });
+        let [online, offline] = caches.each_ref().map(|cache| ImageBuilder {
+            cache,
+            channel: Some(&channel),
+            mirror: None,
+            events: &events,
+        });
 
         let mut pins = ImagePins::new();
         online.pin(&[app("opt"), app("opt")], &mut pins).await.unwrap();

@@ -11,7 +11,7 @@ use castrum_config::document::BYTES_LIMIT;
 #[error("the blueprint `{}` cannot be read", path.display())]
 pub struct ReadBlueprintError {
     pub path: PathBuf,
-    source: io::Error,
+    pub(crate) source: io::Error,
 }
 
 /// Whether `path` is `-`, a file descriptor, a pipe or a device, and not a file in a directory.

@@ -7,9 +7,14 @@ use tokio::sync::watch;
 
 use super::lease::{LeaseTerm, MonotonicTime};
 
-/// Reads `CLOCK_BOOTTIME`, which is monotonic and keeps running during suspend.
+#[cfg(target_os = "linux")]
+const CLOCK: ClockId = ClockId::Boottime;
+#[cfg(not(target_os = "linux"))]
+const CLOCK: ClockId = ClockId::Monotonic;
+
+/// Reads a monotonic clock. On Linux, that is `CLOCK_BOOTTIME`, which keeps running during suspend.
 pub fn monotonic_now() -> MonotonicTime {
-    let time = clock_gettime(ClockId::Boottime);
+    let time = clock_gettime(CLOCK);
     let (seconds, nanos) = (u64::try_from(time.tv_sec), u64::try_from(time.tv_nsec));
     MonotonicTime(seconds.unwrap_or(0) * 1000 + nanos.unwrap_or(0) / 1_000_000)
 }

@@ -11,6 +11,8 @@
 //! The node does this by itself, so an interrupted CLI run leaves no node drained. An operator's cordon or
 //! drain stays afterwards. Only a baking change waits for a drain, because only a bake has a timeout.
 
+use std::cell::LazyCell;
+
 use castrum_model::availability::Availability;
 use castrum_model::manifest::{ComponentManifest, Manifest};
 use castrum_model::names::{Digest, Role};
@@ -55,10 +57,12 @@ pub fn awaits_drain(manifest: &Manifest, facts: &NodeFacts) -> bool {
     };
     // After the release is activated, only components that read the node's own certificate still wait, because
     // its change activates no release. A change of secret files does.
-    let switched = facts.active.as_ref().is_some_and(|release| is_release_of(manifest, release))
-        && facts.units_loaded.as_ref() == Some(&units_digest(manifest));
+    let switched = LazyCell::new(|| {
+        facts.active.as_ref().is_some_and(|release| is_release_of(manifest, release))
+            && facts.units_loaded.as_ref() == Some(&units_digest(manifest))
+    });
     let waits = |component: &ComponentManifest| {
-        !switched || (component.credentials.is_some() && component.secrets.is_none())
+        !*switched || (component.credentials.is_some() && component.secrets.is_none())
     };
     drains_before_changes(manifest)
         && manifest.availability != Availability::Drained

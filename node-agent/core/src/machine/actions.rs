@@ -58,6 +58,13 @@ impl<B: Backend> NodeMachine<B> {
         now: Now,
     ) -> Option<String> {
         let action = self.running.take(action)?;
+        let result = match &action {
+            Action::RunHook { run } => {
+                let saved = self.update(|state| state.hooks.finish(run, result.is_ok()));
+                saved.map_err(|error| B::describe(&error)).and(result)
+            }
+            _ => result,
+        };
         let result = result.and_then(|measurements| match action {
             Action::Preflight { .. } => self.record_preflight(measurements.as_ref(), now.wall),
             _ => self.record_success(&action).map_err(|error| B::describe(&error)),

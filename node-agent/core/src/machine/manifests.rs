@@ -138,7 +138,8 @@ impl<B: Backend> NodeMachine<B> {
             log,
             at,
         };
-        self.update(|state| state.rolled_back = Some(rolled_back))?;
+        let hooks = self.state.hooks.for_rollback();
+        self.update(|state| (state.rolled_back, state.hooks) = (Some(rolled_back), hooks))?;
         self.bake = None;
         self.attempts.clear();
         self.keep_newest_live_config();
@@ -167,6 +168,7 @@ impl<B: Backend> NodeMachine<B> {
     fn store(&mut self, envelope: B::Envelope, manifest: Arc<Manifest>) -> Result<(), B::SaveError> {
         let manifest = apply_batch_rollback(manifest, self.pre_batch.as_deref());
         let last_good = self.last_good_for(&manifest);
+        let hooks = self.state.hooks.for_manifest(self.manifest().map(AsRef::as_ref), &manifest);
         let (retained, target) =
             (self.state.pre_batch.clone().zip(self.pre_batch.clone()), self.rollback_target());
         let retained =
@@ -177,7 +179,7 @@ impl<B: Backend> NodeMachine<B> {
         let ((stored_last_good, last_good), (stored_pre_batch, pre_batch)) =
             (last_good.unzip(), pre_batch.unzip());
         self.update(|state| {
-            (state.manifest, state.rolled_back) = (Some(envelope), None);
+            (state.manifest, state.rolled_back, state.hooks) = (Some(envelope), None, hooks);
             (state.last_good, state.pre_batch) = (stored_last_good, stored_pre_batch);
         })?;
         (self.accepted, self.last_good, self.pre_batch) = (Some(manifest), last_good, pre_batch);

@@ -53,6 +53,7 @@ fn manifest() -> Manifest {
         incarnation: None,
         failed_peers: BTreeSet::new(),
         authorized_keys: Vec::new(),
+        hooks: None,
         bake: None,
         availability: castrum_model::availability::Availability::Active,
         credentials: None,

@@ -6,6 +6,7 @@ use std::io;
 use std::rc::Rc;
 
 use castrum_model::availability::Availability;
+use castrum_model::hooks::{HookStage, Hooks};
 use castrum_model::manifest::{BakePolicy, Batch};
 use castrum_model::names::NodeName;
 use castrum_model::status::{NodeStatus, RollbackReason};
@@ -357,4 +358,74 @@ fn no_batch_rollback_is_offered_for_a_change_that_adds_a_component_or_changes_cr
             serde_json::json!({"authorities": ["CA"], "verify_keys": ["key"], "digest": Digest::of(b"")});
         manifest.credentials = Some(serde_json::from_value(keys).unwrap());
     }));
+}
+
+fn with_hooks(generation: u64, version: u32, script: &str) -> Arc<Manifest> {
+    let script = Some(script.to_owned());
+    let hooks = Hooks { before: script.clone(), after: script, timeout_seconds: 5 };
+    versioned_with(generation, version, |manifest| manifest.hooks = Some(Arc::new(hooks)))
+}
+
+/// Runs rounds with passing checks until no action is due or the node rolls back. The hook at the stage `failing`
+/// fails. Returns the hooks and restarts.
+fn run_change(machine: &mut Machine, failing: Option<HookStage>) -> Vec<String> {
+    let mut done = Vec::new();
+    loop {
+        let manifest = Arc::clone(machine.manifest().unwrap());
+        let mut files = NodeFacts::default();
+        converge(&manifest, &mut files);
+        let checks = [("answers".to_owned(), ok())].into();
+        let observed = ComponentObservation { unit: active(), checks, ..ComponentObservation::default() };
+        let components = [(name("etcd"), observed)].into();
+        let observation = Observation { manifest, files, components, reading_logs: false };
+        let Some(round) = machine.reconcile(observation, BOTH_CLOCKS).unwrap() else { return done };
+        let Some(action) = round.decision.actions.first() else { return done };
+        assert!(machine.begin_action(&round, action).unwrap());
+        let mut result = Ok(None);
+        if let Action::RunHook { run } = action {
+            assert_ne!(phase(&round.decision, "etcd"), Phase::Healthy, "the rollout must wait for the hook");
+            done.push(format!("{} {} {}", run.stage, run.change, run.components));
+            if failing == Some(run.stage) {
+                result = Err("refused".to_owned());
+            }
+        } else if action.starts() {
+            done.push("restart".to_owned());
+        }
+        machine.finish_action(action, result, BOTH_CLOCKS);
+    }
+}
+
+/// A healthy node that has accepted a change with hooks.
+fn changing_with_hooks() -> Machine {
+    let (mut machine, _) = ready_to_start();
+    run_change(&mut machine, None);
+    machine.accept(with_hooks(2, 1, "old"), NOW).unwrap();
+    assert_eq!(run_change(&mut machine, None), NONE, "a new hook alone runs and restarts nothing");
+    machine.accept(with_hooks(3, 2, "new"), NOW).unwrap();
+    machine
+}
+
+#[test]
+fn hooks_run_once_around_a_restart_even_if_the_agent_restarts() {
+    let mut machine = restarted(&changing_with_hooks());
+    assert_eq!(run_change(&mut machine, None), ["before update etcd", "restart", "after update etcd"]);
+    assert_eq!(run_change(&mut restarted(&machine), None), NONE);
+}
+
+#[test]
+fn failed_before_hook_rolls_back_without_a_restart() {
+    let mut machine = changing_with_hooks();
+    assert_eq!(run_change(&mut machine, Some(HookStage::Before)), ["before update etcd"]);
+    let reason = machine.state().rolled_back.as_ref().unwrap().reason.to_string();
+    assert_eq!(reason, "the `before` hook failed: refused");
+    assert_eq!(run_change(&mut machine, None), NONE);
+}
+
+#[test]
+fn failed_after_hook_rolls_back_and_then_runs_only_once_more() {
+    let mut machine = changing_with_hooks();
+    let failing = Some(HookStage::After);
+    assert_eq!(run_change(&mut machine, failing), ["before update etcd", "restart", "after update etcd"]);
+    assert_eq!(run_change(&mut machine, failing), ["restart", "after rollback etcd"]);
+    assert!(version(&machine) == "1" && machine.state().hooks.is_empty());
 }

@@ -4,8 +4,8 @@
 //! /opt/castrum/active ─▶ releases/7-0123456789ab/etcd/store  ─▶ store/etcd-0123456789ab
 //!                                               /config ─▶ config/etcd-0123456789ab/files
 //!                                               /secrets ─▶ config/etcd-0123456789ab/secrets
-//!                                               /unit   ─▶ config/etcd-0123456789ab/castrum-etcd.service
-//! /etc/systemd/system/castrum-etcd.service ─▶ /opt/castrum/active/etcd/unit
+//!                                               /castrum-etcd.service ─▶ config/etcd-0123456789ab/castrum-etcd.service
+//! /etc/systemd/system/castrum-etcd.service ─▶ /opt/castrum/active/etcd/castrum-etcd.service
 //! ```
 
 use std::os::unix::fs::symlink;
@@ -81,7 +81,10 @@ pub(crate) fn activate(paths: &Paths, manifest: &Manifest, release: &str) -> Res
     }
     for component in &manifest.components {
         let link = unit_link(paths, &component.name);
-        if component.unit.is_some() {
+        if let Some(tree) = config_name(component).filter(|_| component.unit.is_some()) {
+            // Not part of `create_release`, because the releases of older node agents lack this link.
+            let (name, config) = (component.unit_name(), Path::new("../../../config").join(tree));
+            swap_link(&target.join(component.name.as_str()).join(&name), &config.join(&name))?;
             swap_link(&link, &unit_target(&component.name))?;
         } else {
             remove(&link)?;
@@ -112,9 +115,6 @@ fn create_release(target: &Path, manifest: &Manifest) -> Result<(), FileError> {
             if component.secrets.is_some() {
                 link(SECRETS_DIR, tree.join(SECRETS_DIR))?;
             }
-            if component.unit.is_some() {
-                link("unit", tree.join(component.unit_name()))?;
-            }
         }
         sync_dir(&dir)?;
     }
@@ -139,6 +139,7 @@ pub(crate) fn unit_link(paths: &Paths, component: &ComponentName) -> PathBuf {
     paths.units().join(unit_name(component))
 }
 
+/// The target has the name of the unit, because systemd 247 treats all links to files of one name as aliases.
 pub(crate) fn unit_target(component: &ComponentName) -> PathBuf {
-    Path::new(ACTIVE_DIR).join(component.as_str()).join("unit")
+    Path::new(ACTIVE_DIR).join(component.as_str()).join(unit_name(component))
 }

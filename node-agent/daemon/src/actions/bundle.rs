@@ -8,10 +8,12 @@ use std::io::{self, Read};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, symlink};
 use std::path::{Component, Path, PathBuf};
 
+use castrum_model::manifest::BUNDLE_RUNTIME_DIR;
 use tar::{Entry, EntryType};
 
 use crate::host::files::{
-    FileError, make_dir, parent, remove, rename_synced, safe_relative_path, set_mode, temporary_sibling,
+    FileError, list_dir, make_dir, parent, remove, rename_synced, safe_relative_path, set_mode,
+    temporary_sibling,
 };
 
 /// The largest zstd window (2^27 = 128 MiB). A larger one would need too much memory on a small machine.
@@ -28,16 +30,52 @@ pub enum UnpackError {
     Refused { entry: PathBuf, reason: &'static str },
 }
 
-/// Unpacks `bundle` into a temporary directory, which then replaces `target`. This function blocks.
-pub fn unpack(bundle: &Path, target: &Path) -> Result<(), UnpackError> {
+/// Unpacks `bundle` into a temporary directory, which then replaces `target`. Links the bundle's libraries into `runtimes`.
+/// This function blocks.
+pub fn unpack(bundle: &Path, target: &Path, runtimes: &Path) -> Result<(), UnpackError> {
     make_dir(parent(target))?;
     let temporary = temporary_sibling(target);
     remove(&temporary)?;
-    let result = unpack_into(bundle, &temporary).and_then(|()| Ok(commit(&temporary, target)?));
+    let result = unpack_into(bundle, &temporary).and_then(|()| {
+        link_runtimes(&temporary, runtimes)?;
+        Ok(commit(&temporary, target)?)
+    });
     if result.is_err() {
         remove(&temporary)?;
     }
     result
+}
+
+/// Hard-links the runtimes of the unpacked bundle `dir` to where its programs expect them. A runtime is named after its
+/// content, so an existing file is the same file from another bundle.
+fn link_runtimes(dir: &Path, runtimes: &Path) -> Result<(), FileError> {
+    for runtime in list_dir(&dir.join(BUNDLE_RUNTIME_DIR))? {
+        let shared = runtimes.join(runtime.file_name().unwrap_or_default());
+        make_dir(&shared)?;
+        // Components run under their own accounts.
+        set_mode(runtimes, 0o755)?;
+        set_mode(&shared, 0o755)?;
+        for library in list_dir(&runtime)? {
+            let link = shared.join(library.file_name().unwrap_or_default());
+            match fs::hard_link(&library, &link) {
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+                linked => linked.map_err(FileError::context("link", &link))?,
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Removes the entries of `runtimes` that no bundle in `store` has.
+pub fn remove_unused_runtimes(store: &Path, runtimes: &Path) -> Result<(), FileError> {
+    let (candidates, bundles) = (list_dir(runtimes)?, list_dir(store)?);
+    for runtime in candidates {
+        let in_bundle = Path::new(BUNDLE_RUNTIME_DIR).join(runtime.file_name().unwrap_or_default());
+        if !bundles.iter().any(|bundle| bundle.join(&in_bundle).exists()) {
+            remove(&runtime)?;
+        }
+    }
+    Ok(())
 }
 
 fn commit(temporary: &Path, target: &Path) -> Result<(), FileError> {
@@ -185,6 +223,21 @@ mod tests {
     }
 
     #[test]
+    fn shared_runtime_stays_until_its_last_bundle_is_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, runtimes) = (dir.path().join("store"), dir.path().join("runtime"));
+        let bundle = bundle(dir.path(), &[(".runtime/abc/libc.so.6", EntryType::Regular, 0o755, "glibc")]);
+        for name in ["one", "two"] {
+            unpack(&bundle, &store.join(name), &runtimes).unwrap();
+        }
+        for (removed, left) in [("one", Some("glibc")), ("two", None)] {
+            remove(&store.join(removed)).unwrap();
+            remove_unused_runtimes(&store, &runtimes).unwrap();
+            assert_eq!(fs::read_to_string(runtimes.join("abc/libc.so.6")).ok().as_deref(), left);
+        }
+    }
+
+    #[test]
     fn a_bundle_is_unpacked_with_modes_and_links() {
         let dir = tempfile::tempdir().unwrap();
         let entries = [
@@ -195,7 +248,7 @@ mod tests {
             ("usr/bin/again", EntryType::Link, 0o755, "usr/bin/run"),
         ];
         let target = dir.path().join("store/etcd-1");
-        unpack(&bundle(dir.path(), &entries), &target).unwrap();
+        unpack(&bundle(dir.path(), &entries), &target, dir.path()).unwrap();
         let run = fs::metadata(target.join("usr/bin/run")).unwrap();
         assert_eq!(run.permissions().mode() & 0o7777, 0o755, "set-uid is dropped");
         assert_eq!(run.nlink(), 2);
@@ -223,7 +276,7 @@ mod tests {
         for case in cases {
             let dir = tempfile::tempdir().unwrap();
             let target = dir.path().join("in/store/etcd-1");
-            let result = unpack(&bundle(dir.path(), case), &target);
+            let result = unpack(&bundle(dir.path(), case), &target, dir.path());
             assert!(matches!(result, Err(UnpackError::Refused { .. })), "{case:?}: {result:?}");
             assert_eq!(fs::read_dir(dir.path().join("in/store")).unwrap().count(), 0, "{case:?}");
             assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "{case:?}");
@@ -238,7 +291,10 @@ mod tests {
         let bytes = fs::read(&path).unwrap();
         fs::write(&path, &bytes[..bytes.len() / 2]).unwrap();
         let target = dir.path().join("store/etcd-1");
-        assert!(matches!(unpack(&path, &target), Err(UnpackError::File(_) | UnpackError::Archive { .. })));
+        assert!(matches!(
+            unpack(&path, &target, dir.path()),
+            Err(UnpackError::File(_) | UnpackError::Archive { .. })
+        ));
         assert_eq!(fs::read_dir(dir.path().join("store")).unwrap().count(), 0);
     }
 }

@@ -1,4 +1,4 @@
-//! Runs the restore and membership scripts of a component.
+//! Runs the restore and membership scripts of a component, and the operator's hooks.
 //!
 //! A script and its child processes hold a per-component file lock. The script survives a restart of the agent, and the next
 //! agent waits for the lock, so two scripts of a component never overlap. Scripts must be idempotent: one may run again after
@@ -11,8 +11,9 @@ use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
+use castrum_model::hooks::HookRun;
 use castrum_model::manifest::{MemberOperation, RestoreManifest};
-use castrum_model::names::ComponentName;
+use castrum_model::names::{ComponentName, NodeName};
 use rustix::process::{Signal, kill_process_group};
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
@@ -66,6 +67,15 @@ pub(crate) async fn run_member_operation(
     let mut command = shell(&operation.script);
     command.args([operation.kind.as_str(), operation.node.as_str()]).arg(operation.address.to_string());
     run(paths, component, command, MEMBER_OPERATION_TIMEOUT).await
+}
+
+pub(crate) async fn run_hook(paths: &Paths, node: &NodeName, hook: &HookRun) -> Result<(), ScriptError> {
+    let mut command = Command::new("sh");
+    // A failure reports the end of stderr, so stdout goes there too.
+    command.arg("-euc").arg(format!("exec >&2; {}", hook.script)).arg("hook");
+    command.envs(hook.environment(node)).current_dir("/");
+    let lock_name: ComponentName = "castrum-hooks".parse().expect("a valid name");
+    run(paths, &lock_name, command, Duration::from_secs(hook.timeout_seconds.into())).await
 }
 
 /// Waits up to `time_limit` for the component's script to end. No other starts until the result is dropped.

@@ -60,6 +60,7 @@ fn manifest(generation: u64, components: Vec<ComponentManifest>) -> Manifest {
         incarnation: None,
         failed_peers: std::collections::BTreeSet::new(),
         authorized_keys: Vec::new(),
+        hooks: None,
         bake: None,
         member_operations: std::collections::BTreeMap::new(),
         batch_rollback: std::collections::BTreeMap::new(),
@@ -115,12 +116,12 @@ fn installed_files_are_observed_and_reachable_through_the_active_link() {
     let active = paths.active().join("etcd");
     assert_eq!(fs::read_to_string(active.join("store/bin/run")).unwrap(), "program");
     assert_eq!(fs::read_to_string(active.join("config/a/b.conf")).unwrap(), "etcd");
-    assert_eq!(fs::read_to_string(active.join("unit")).unwrap(), "[Service]\n");
+    assert_eq!(fs::read_to_string(active.join("castrum-etcd.service")).unwrap(), "[Service]\n");
     assert_eq!(fs::metadata(paths.at("/var/lib/etcd")).unwrap().mode() & 0o7777, 0o1750);
     let link = fs::read_link(paths.units().join("castrum-etcd.service")).unwrap();
     assert_eq!(
         link,
-        Path::new("/opt/castrum/active/etcd/unit"),
+        Path::new("/opt/castrum/active/etcd/castrum-etcd.service"),
         "the link target does not include the test root"
     );
 }

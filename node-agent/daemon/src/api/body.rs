@@ -15,6 +15,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::Context;
 use super::error::{ErrorResponse, Result};
+use crate::artifact_store::Download;
 
 /// Bytes read from a file at a time. Together with the TLS buffer, this bounds the memory of one download.
 const CHUNK: usize = 64 * 1024;
@@ -60,4 +61,19 @@ pub(super) fn stream(file: File, permit: OwnedSemaphorePermit) -> io::Result<Res
         (&file).read_exact(&mut chunk).map(|()| chunk)
     });
     Ok(([(CONTENT_LENGTH, size)], Body::from_stream(chunks)).into_response())
+}
+
+/// Streams a blob as it arrives on this node, and holds `permit` until the response ends.
+pub(super) fn forward(download: Download, permit: OwnedSemaphorePermit) -> Response {
+    let size = download.size;
+    let chunks =
+        stream::try_unfold((download, 0, permit), move |(mut download, offset, permit)| async move {
+            if offset == size {
+                return io::Result::Ok(None);
+            }
+            let chunk = download.read_at(offset, CHUNK).await?;
+            let next = offset + chunk.len() as u64;
+            Ok(Some((chunk, (download, next, permit))))
+        });
+    ([(CONTENT_LENGTH, size)], Body::from_stream(chunks)).into_response()
 }

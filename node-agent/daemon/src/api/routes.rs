@@ -65,6 +65,7 @@ pub(super) fn router(ctx: Arc<Context>) -> Router {
     // Access depends on the node or blob in the path, so these handlers authorize the caller themselves.
     let per_resource = Router::new()
         .route("/v1/blob/{digest}", get(blob))
+        .route("/v1/upstream/{digest}/{node}", put(upstream))
         .route("/v1/manifest/{node}", get(manifest))
         .route("/v1/availability/{component}/{node}", put(availability))
         .route("/v1/member/{component}/{node}", put(remove_stale_members));
@@ -172,7 +173,29 @@ async fn probe(State(ctx): Ctx, Extension(caller): CallerExt, body: Body) -> Res
     Ok(Json(response.await))
 }
 
-async fn blob(State(ctx): Ctx, Extension(caller): CallerExt, Path(digest): Path<Digest>) -> Result<Response> {
+async fn upstream(
+    State(ctx): Ctx,
+    Extension(caller): CallerExt,
+    Path((digest, node)): Path<(Digest, NodeName)>,
+    body: Body,
+) -> Result<Json<Option<Peer>>> {
+    read_own_node_request::<()>(&ctx, &caller, &node, body).await?;
+    Ok(Json(relay(&ctx)?.upstream(&digest, Peer { name: node, address: caller.from })))
+}
+
+#[derive(Deserialize)]
+struct BlobQuery {
+    /// Whether to forward the blob if this node is still downloading it.
+    #[serde(default)]
+    follow: bool,
+}
+
+async fn blob(
+    State(ctx): Ctx,
+    Extension(caller): CallerExt,
+    Path(digest): Path<Digest>,
+    Query(query): Query<BlobQuery>,
+) -> Result<Response> {
     caller.require(caller.is_member() || ctx.agent_binaries().contains(&digest), MEMBER)?;
     // Restrict who may read a backup snapshot: it holds all data of a store such as etcd, unencrypted.
     if let Some(readers) = ctx.cluster.relay.as_ref().and_then(|relay| relay.snapshot_readers(&digest)) {
@@ -183,6 +206,9 @@ async fn blob(State(ctx): Ctx, Extension(caller): CallerExt, Path(digest): Path<
     let slots = if caller.is_member() { &ctx.blobs } else { &ctx.anonymous_blobs };
     let permit = Arc::clone(slots).try_acquire_owned();
     let permit = permit.map_err(|_| ErrorResponse::unavailable("too many concurrent blob downloads"))?;
+    if let Some(download) = ctx.artifact_store.download(&digest).filter(|_| query.follow) {
+        return Ok(body::forward(download, permit));
+    }
     let response = File::open(ctx.artifact_store.path(&digest)).and_then(|file| body::stream(file, permit));
     response.map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => ErrorResponse::not_found("this node does not have the blob"),

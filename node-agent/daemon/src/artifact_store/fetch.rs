@@ -1,8 +1,9 @@
-//! Downloads a blob from the masters, or else from other nodes that have it.
+//! Downloads a blob from the node that a master assigns, else from the masters, else from other nodes that have it.
 //!
 //! No source is trusted: data with the wrong digest is discarded, and the next source is tried.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use castrum_model::manifest::{Blob, Peer};
@@ -10,8 +11,10 @@ use castrum_model::names::Digest;
 use http_body_util::BodyExt as _;
 use hyper::Method;
 use hyper::body::Body as _;
+use tokio::sync::watch;
 use tracing::warn;
 
+use super::download::Progress;
 use super::{ArtifactStore, ArtifactStoreError, BlobWriter};
 use crate::backoff::Backoff;
 use crate::cluster::Cluster;
@@ -70,20 +73,38 @@ impl From<ArtifactStoreError> for AttemptError {
     }
 }
 
-pub(super) async fn fetch(store: &ArtifactStore, blob: &Blob) -> Result<PathBuf, FetchError> {
+/// The kinds of sources, in the order in which they are tried.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SourceKind {
+    /// This node's parent in the blob's download tree, which may still be downloading the blob.
+    Upstream,
+    Master,
+    Holder,
+}
+
+pub(super) async fn fetch(
+    store: &ArtifactStore,
+    blob: &Blob,
+    progress: &watch::Sender<Option<Progress>>,
+) -> Result<PathBuf, FetchError> {
     let digest = blob.digest.clone();
     let (Ok(_permit), Some(cluster)) = (store.fetch_permits.acquire().await, &store.cluster) else {
         return Err(FetchError::Stopped { digest });
     };
     let mut backoff = Backoff::default();
     let mut errors = Vec::new();
-    for _ in 0..ROUNDS {
+    for round in 0..ROUNDS {
         errors.clear();
         let mut any_busy = false;
-        for use_masters in [true, false] {
-            let sources = if use_masters { cluster.masters.all() } else { cluster.holders(&digest).await };
+        for kind in [SourceKind::Upstream, SourceKind::Master, SourceKind::Holder] {
+            let sources = match kind {
+                SourceKind::Upstream if round > 0 => continue,
+                SourceKind::Upstream => cluster.upstream(&digest).await.into_iter().collect(),
+                SourceKind::Master => cluster.masters.all(),
+                SourceKind::Holder => cluster.holders(&digest).await,
+            };
             for source in sources {
-                match fetch_from(store, cluster, &source, blob).await {
+                match fetch_from(store, cluster, &source, kind, blob, progress).await {
                     Ok(path) => return Ok(path),
                     Err(AttemptError::Busy) => {
                         any_busy = true;
@@ -111,12 +132,16 @@ async fn fetch_from(
     store: &ArtifactStore,
     cluster: &Cluster,
     source: &Peer,
+    kind: SourceKind,
     blob: &Blob,
+    progress: &watch::Sender<Option<Progress>>,
 ) -> Result<PathBuf, AttemptError> {
     let source_error = |reason: &str| AttemptError::Source(reason.to_owned());
     let endpoint = cluster.client.endpoint(source)?;
     let mut connection = HttpConnection::open(&endpoint).await?;
-    let path = format!("/v1/blob/{}", blob.digest);
+    // Follow only the upstream's download. Two masters that lack the blob would wait for each other.
+    let query = if kind == SourceKind::Upstream { "?follow=true" } else { "" };
+    let path = format!("/v1/blob/{}{query}", blob.digest);
     let response =
         with_timeout(READ_TIMEOUT, &endpoint.name, connection.send(Method::GET, &path, None)).await?;
     match response.status().as_u16() {
@@ -130,11 +155,13 @@ async fn fetch_from(
         return Err(source_error("the blob has the wrong size"));
     }
     let mut writer = BlobWriter::begin(&store.dir, &blob.digest, Some(blob.size))?;
+    let file = Arc::new(writer.reader()?);
     let start = Instant::now();
     let stalled = |_| source_error("the transfer stalled");
     while let Some(frame) = tokio::time::timeout(READ_TIMEOUT, body.frame()).await.map_err(stalled)? {
         if let Some(data) = frame.map_err(|error| connection.connection_error(error))?.data_ref() {
             writer.write(data)?;
+            progress.send_replace(Some(Progress { file: Arc::clone(&file), received: writer.received() }));
         }
         let elapsed = start.elapsed();
         if elapsed > SLOW_SOURCE_GRACE && writer.received() < MIN_BYTES_PER_SECOND * elapsed.as_secs() {

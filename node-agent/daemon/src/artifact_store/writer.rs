@@ -53,6 +53,11 @@ impl BlobWriter {
         Ok(self.file.write_all(bytes).map_err(FileError::context("use", &self.temp))?)
     }
 
+    /// Opens the partial file for reading. The handle stays valid after the file is renamed or removed.
+    pub(super) fn reader(&self) -> Result<File, ArtifactStoreError> {
+        Ok(File::open(&self.temp).map_err(FileError::context("use", &self.temp))?)
+    }
+
     pub(crate) fn received(&self) -> u64 {
         self.received
     }

@@ -80,6 +80,12 @@ impl Manifests {
         self.stored.values().flat_map(|stored| stored.blobs.iter().cloned()).collect()
     }
 
+    /// Whether the node's manifest references the blob as a bundle or as the agent binary.
+    pub(super) fn needs_software(&self, node: &NodeName, digest: &Digest) -> bool {
+        let stored = self.stored.get(node);
+        stored.is_some_and(|stored| stored.blobs.contains(digest) && !stored.snapshots.contains(digest))
+    }
+
     pub(super) fn take_unused_snapshots(&mut self, unreferenced_for: Duration) -> BTreeSet<Digest> {
         if self.released_snapshots.is_empty() {
             return BTreeSet::new();

@@ -6,8 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use castrum_agent::api::{Context, Limits};
 use castrum_agent::artifact_store::{ArtifactStore, FetchError};
-use castrum_model::manifest::Blob;
+use castrum_model::manifest::{Blob, Peer};
 use castrum_model::names::{Digest, Role};
+use castrum_model::trust::{node_dns, role_dns};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_rustls::TlsAcceptor;
 
@@ -26,8 +27,7 @@ fn blob(bytes: &[u8]) -> Blob {
 
 /// Reports to `master`, from the node's own address, that the node `name` has a blob.
 async fn claim(world: &TestCluster, master: &Node, name: &str, last: u8, digest: &Digest) {
-    let names =
-        [castrum_model::trust::node_dns(&name.parse().unwrap()), castrum_model::trust::role_dns(Role::Agent)];
+    let names = [node_dns(&name.parse().unwrap()), role_dns(Role::Agent)];
     let body =
         serde_json::to_vec(&world.status(name, 1_000_000, std::slice::from_ref(digest))).unwrap().into();
     let call = TestRequest { method: "PUT", path: "/v1/status", body };
@@ -103,7 +103,7 @@ async fn concurrent_fetches_share_one_request() {
     for fetched in with_deadline("all have it", fetches).await {
         assert!(fetched.is_ok(), "{fetched:?}");
     }
-    assert_eq!(requests.load(Ordering::SeqCst), 1);
+    assert_eq!(requests.load(Ordering::SeqCst), 2, "one request for the upstream, and one for the blob");
     task.abort();
 }
 
@@ -169,6 +169,102 @@ async fn sources_with_wrong_data_are_skipped() {
     assert_eq!(std::fs::read(path).unwrap(), bytes);
     first_task.abort();
     second_task.abort();
+}
+
+/// Asks `master`, from the node's own address, for the name of the node that `agents-LAST` should download from.
+async fn upstream(world: &TestCluster, master: &Node, last: u8, digest: &Digest) -> Option<String> {
+    let node = format!("agents-{last}").parse().unwrap();
+    let client = world.client(&[node_dns(&node), role_dns(Role::Agent)]);
+    let path = format!("/v1/upstream/{digest}/{node}");
+    let call = TestRequest { method: "PUT", path: &path, body: "null".into() };
+    let (status, body) = send_from(&client, world.address(last), master.address, call).await;
+    assert_eq!(status, 200);
+    serde_json::from_slice::<Option<Peer>>(&body).unwrap().map(|peer| peer.name.to_string())
+}
+
+/// Makes `agents-7` and `agents-8` the first nodes in the blob's download tree, so `agents-9` gets `agents-7`.
+async fn start_download_tree(world: &TestCluster, master: &Node, blob: &Blob) {
+    let manifests = [7, 8, 9].map(|last| world.manifest(&format!("agents-{last}"), 1, Some(blob.clone())));
+    assert!(world.publish(master, &manifests).await.is_empty());
+    for last in [7, 8] {
+        assert_eq!(upstream(world, master, last, &blob.digest).await, None);
+    }
+}
+
+#[tokio::test]
+async fn third_node_downloads_from_the_first_instead_of_the_master() {
+    let (world, bytes) = (TestCluster::new(1), bytes());
+    let (master, first, blob) = (world.master(1).await, world.agent(7).await, blob(&bytes));
+    // The master lacks the blob and knows no holder, so only the upstream can provide it.
+    first.ctx.artifact_store.put(&blob.digest, &mut bytes.as_slice()).unwrap();
+    start_download_tree(&world, &master, &blob).await;
+    let third = world.agent(9).await;
+    let path = with_deadline("from the upstream", third.ctx.artifact_store.fetch(&blob)).await.unwrap();
+    assert_eq!(std::fs::read(path).unwrap(), bytes);
+}
+
+#[tokio::test]
+async fn blob_is_fetched_from_a_master_if_the_upstream_is_down() {
+    let (world, bytes) = (TestCluster::new(1), bytes());
+    let (master, blob) = (world.master(1).await, blob(&bytes));
+    master.ctx.artifact_store.put(&blob.digest, &mut bytes.as_slice()).unwrap();
+    start_download_tree(&world, &master, &blob).await;
+    let third = world.agent(9).await;
+    with_deadline("from the master", third.ctx.artifact_store.fetch(&blob)).await.unwrap();
+    assert_eq!(upstream(&world, &master, 9, &blob.digest).await.as_deref(), Some("agents-7"));
+}
+
+#[tokio::test]
+async fn snapshots_and_blobs_outside_the_manifest_get_no_upstream() {
+    let world = TestCluster::new(1);
+    let (master, snapshot) = (world.master(1).await, blob(b"data"));
+    for last in 7..=9 {
+        let manifest = world.restoring(&format!("agents-{last}"), 1, &snapshot);
+        assert!(world.publish(&master, &[manifest]).await.is_empty());
+        for digest in [&snapshot.digest, &Digest::of(b"other")] {
+            assert_eq!(upstream(&world, &master, last, digest).await, None);
+        }
+    }
+}
+
+#[tokio::test]
+async fn running_download_is_forwarded_only_to_followers() {
+    let (world, bytes) = (TestCluster::new(1), bytes());
+    let (master, blob) = (world.master(1).await, blob(&bytes));
+    // The only holder sends half of the blob, and the rest on demand.
+    let (_, tls) = world.enrolled("agents-8", Role::Agent, 8);
+    let listener = bind((world.address(8), world.port).into()).await;
+    claim(&world, &master, "agents-8", 8, &blob.digest).await;
+    let node = world.agent(7).await;
+    let (store, wanted) = (Arc::clone(&node.ctx.artifact_store), blob.clone());
+    let fetching = tokio::spawn(async move { store.fetch(&wanted).await });
+    let (stream, _) = with_deadline("the download", listener.accept()).await.unwrap();
+    let mut source = TlsAcceptor::from(tls.server).accept(stream).await.unwrap();
+    drop(source.read(&mut [0; 1024]).await);
+    let (first_half, second_half) = bytes.split_at(bytes.len() / 2);
+    let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n", bytes.len());
+    source.write_all(&[head.as_bytes(), first_half].concat()).await.unwrap();
+    source.flush().await.unwrap();
+
+    let path = format!("/v1/blob/{}", blob.digest);
+    assert_eq!(world.get(&world.installer(), &node, &path).await.0, 404);
+    let mut follower = dial(&world.installer(), std::net::Ipv4Addr::LOCALHOST.into(), node.address).await;
+    follower
+        .write_all(format!("GET {path}?follow=true HTTP/1.1\r\nhost: x\r\n\r\n").as_bytes())
+        .await
+        .unwrap();
+    let mut response = Vec::new();
+    let mut receive = async |part: &[u8]| {
+        while !response.ends_with(part) {
+            assert_ne!(follower.read_buf(&mut response).await.unwrap(), 0, "the response ended early");
+        }
+    };
+    with_deadline("the first half", receive(first_half)).await;
+    assert!(!fetching.is_finished());
+    source.write_all(second_half).await.unwrap();
+    source.flush().await.unwrap();
+    with_deadline("the whole blob", receive(&bytes)).await;
+    with_deadline("the download", fetching).await.unwrap().unwrap();
 }
 
 #[tokio::test]
@@ -246,7 +342,7 @@ async fn dual_stack_listener_records_the_ipv4_address_of_a_holder() {
     let digest = Digest::of(b"x");
     claim(&world, &master, "agents-7", 7, &digest).await;
     let (_, body) = world.get(&world.installer(), &master, &format!("/v1/holders/{digest}")).await;
-    let holders: Vec<castrum_model::manifest::Peer> = serde_json::from_slice(&body).unwrap();
+    let holders: Vec<Peer> = serde_json::from_slice(&body).unwrap();
     assert_eq!(holders.len(), 1);
     assert_eq!(holders[0].address, world.address(7));
     serving.abort();

@@ -18,6 +18,8 @@ async fn anonymous_callers_get_401_from_protected_routes_but_can_download_the_ag
     let anonymous = world.client(&[]);
     let calls = [
         ("GET", format!("/v1/blob/{secret}")),
+        ("GET", format!("/v1/blob/{secret}?follow=true")),
+        ("PUT", format!("/v1/upstream/{secret}/agents-7")),
         ("GET", format!("/v1/holders/{secret}")),
         ("GET", "/v1/manifest/agents-7?after=0".to_owned()),
         ("PUT", "/v1/status".to_owned()),

@@ -298,6 +298,7 @@ impl TestCluster {
             incarnation: None,
             failed_peers: BTreeSet::new(),
             authorized_keys: Vec::new(),
+            hooks: None,
             bake: None,
             member_operations: std::collections::BTreeMap::new(),
             batch_rollback: std::collections::BTreeMap::new(),

@@ -1,5 +1,5 @@
-# Prints one preflight failure per line. Arguments: the cluster, then ports such as `tcp:2379` and conflict signs such
-# as `unit:x.service`.
+# Prints one preflight failure per line. Arguments: the cluster, then programs such as `program:ip`, ports such as
+# `tcp:2379` and conflict signs such as `unit:x.service`.
 [ -d /run/systemd/system ] || echo systemd
 [ "$(uname -s)" = Linux ] || echo linux
 cluster=$1
@@ -8,6 +8,7 @@ shift
 if grep -qs "^castrum-cluster=$cluster\$" /etc/castrum/owner; then exit 0; fi
 # The claim refuses a machine of another cluster, with a better message than these.
 if [ ! -e /etc/castrum/owner ]; then
+    describe_platform $(printf '%s\n' "$@" | sed -n 's/^program://p')
     find_conflicts "$@"
     # Releasing the host deletes these paths, so they must not contain existing files.
     find /opt/castrum /var/lib/castrum /var/log/castrum /etc/systemd/system/castrum-* ! -type d -printf 'file %p\n' -quit 2>/dev/null

@@ -306,6 +306,20 @@ async fn preflight_ignores_unreachable_enrolled_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn preflight_reports_an_old_glibc_and_a_missing_program() {
+    let server = Server::start();
+    let (mut ssh, _) = site(OURS, &[machine(&server)]);
+    let platform = ssh.hosts.platforms.entry(path(1)).or_default();
+    platform.glibc = Some((9, 0));
+    platform.programs = ["sh", "no-such-program"].map(str::to_owned).into();
+    let mut findings = ssh.preflight(&[]).await;
+    findings.retain(|finding| !finding.message.contains("lacks systemd"));
+    assert_eq!(findings.len(), 2, "{findings:?}");
+    assert!(findings[0].message.ends_with("need at least glibc 9.0"), "{findings:?}");
+    assert!(findings[1].message.ends_with("`no-such-program` is not installed"), "{findings:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn preflight_reports_a_host_without_systemd_and_a_host_that_refuses_the_login() {
     let server = Server::start();
     let mut wrong_key = machine(&server);

@@ -29,17 +29,22 @@ impl ClientConfig {
     ) -> Result<(), SshError> {
         let mut conditions = outer.to_vec();
         for (number, line) in text.lines().enumerate() {
-            let invalid = |reason: String| SshError::Config {
-                location: format!("{}:{}", path.display(), number + 1),
-                reason,
-            };
+            let location = || format!("{}:{}", path.display(), number + 1);
+            let invalid = |reason: String| SshError::Config { location: location(), reason };
             let Some((keyword, arguments)) = split_line(line).map_err(invalid)? else { continue };
             match keyword.as_str() {
                 "host" => {
-                    let host = Condition { criterion: "originalhost".to_owned(), patterns: arguments };
+                    let host = Condition { criterion: "alias".to_owned(), patterns: arguments };
                     conditions = [outer, &[host]].concat();
                 }
-                "match" => conditions = [outer, &match_conditions(&arguments)].concat(),
+                "match" => match match_conditions(&arguments) {
+                    Some(inner) => conditions = [outer, &inner].concat(),
+                    None => self.needs_openssh = Some(location()),
+                },
+                "canonicalizehostname" if arguments != ["no"] => self.needs_openssh = Some(location()),
+                "include" if arguments.iter().any(|path| !is_simple_include(path)) => {
+                    self.needs_openssh = Some(location());
+                }
                 "include" if depth >= MAX_INCLUDE_DEPTH => {
                     return Err(invalid("`Include` is nested too deep".to_owned()));
                 }
@@ -61,6 +66,12 @@ impl ClientConfig {
         }
         Ok(())
     }
+}
+
+/// Whether `path` has no tokens, variables or character classes, and wildcards only in its last component.
+fn is_simple_include(path: &str) -> bool {
+    let directory = path.rsplit_once('/').map_or("", |(directory, _)| directory);
+    !path.contains(['%', '$', '[']) && !directory.contains(['*', '?'])
 }
 
 /// Expands wildcards in the last component of `path`. The result is sorted.
@@ -86,8 +97,8 @@ pub(super) fn expand_home(text: &str, home: &Path) -> PathBuf {
     text.strip_prefix("~/").map_or_else(|| PathBuf::from(text), |rest| home.join(rest))
 }
 
-/// Parses the arguments of a `Match` line. An unsupported criterion gives a condition that never holds.
-fn match_conditions(arguments: &[String]) -> Vec<Condition> {
+/// Parses the arguments of a `Match` line. Returns `None` if only OpenSSH can evaluate a criterion.
+fn match_conditions(arguments: &[String]) -> Option<Vec<Condition>> {
     let mut conditions = Vec::new();
     let mut arguments = arguments.iter();
     while let Some(criterion) = arguments.next() {
@@ -98,10 +109,10 @@ fn match_conditions(arguments: &[String]) -> Vec<Condition> {
                 let patterns = arguments.next().map(|list| list.split(',').map(str::to_owned).collect());
                 conditions.push(Condition { criterion, patterns: patterns.unwrap_or_default() });
             }
-            _ => return vec![Condition { criterion, patterns: Vec::new() }],
+            _ => return None,
         }
     }
-    conditions
+    Some(conditions)
 }
 
 /// Splits a line into its keyword and arguments. Returns `None` for a blank line or a comment.
@@ -114,7 +125,10 @@ fn split_line(line: &str) -> Result<Option<(String, Vec<String>)>, String> {
     let (keyword, rest) = line.split_at(end);
     let rest = rest.trim_start();
     let rest = rest.strip_prefix('=').unwrap_or(rest);
-    let arguments = split_arguments(rest)?;
+    let rest = rest.trim_start();
+    // The shell parses a command, so its quotes and spaces are kept.
+    let is_command = keyword.to_ascii_lowercase().ends_with("command") && !rest.is_empty();
+    let arguments = if is_command { vec![rest.to_owned()] } else { split_arguments(rest)? };
     if arguments.is_empty() {
         return Err(format!("`{keyword}` has no value"));
     }
@@ -124,19 +138,26 @@ fn split_line(line: &str) -> Result<Option<(String, Vec<String>)>, String> {
 fn split_arguments(text: &str) -> Result<Vec<String>, String> {
     let mut arguments = Vec::new();
     let mut argument: Option<String> = None;
-    let mut quoted = false;
-    for c in text.chars() {
+    let mut quote = None;
+    let mut chars = text.chars().peekable();
+    while let Some(c) = chars.next() {
+        let quoted = quote.is_some();
         match c {
-            '"' => {
-                quoted = !quoted;
+            '\\' => {
+                let escaped = chars.next_if(|&next| "\\\"'".contains(next) || (next == ' ' && !quoted));
+                argument.get_or_insert_default().push(escaped.unwrap_or(c));
+            }
+            '"' | '\'' if !quoted => {
+                quote = Some(c);
                 argument.get_or_insert_default();
             }
-            '#' if !quoted && argument.is_none() => break,
+            c if quote == Some(c) => quote = None,
+            '#' if argument.is_none() => break,
             c if c.is_whitespace() && !quoted => arguments.extend(argument.take()),
             c => argument.get_or_insert_default().push(c),
         }
     }
-    if quoted {
+    if quote.is_some() {
         return Err("a quotation mark is not closed".to_owned());
     }
     arguments.extend(argument);

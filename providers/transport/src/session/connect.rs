@@ -17,6 +17,7 @@ use crate::error::{SshError, fingerprint};
 use crate::host_key::{HostKeyCheck, HostKeyPolicy, key_line};
 use crate::route::{Hop, Route, Target};
 use crate::session::exec::Limits;
+use crate::session::proxy;
 use crate::session::stream::{AbortOnDrop, AbortableStream, ByteStream};
 use crate::session::tunnel::Tunnel;
 use crate::session::{Inner, Session};
@@ -185,30 +186,43 @@ impl Session {
 
     /// Like [`Self::open`], but ignores the route's bastion. `tunnel`, if given, is connected to the first hop.
     pub(crate) async fn open_after(
-        mut tunnel: Option<Tunnel>,
+        tunnel: Option<Tunnel>,
         route: &Route,
         time_limit: Duration,
     ) -> Result<Self, SshError> {
+        let (mut stream, proxy_log): (Option<Box<dyn ByteStream>>, _) = match (tunnel, &route.proxy_command) {
+            (Some(tunnel), _) => (Some(Box::new(tunnel)), None),
+            (None, Some(command)) => {
+                let (stream, log) =
+                    proxy::spawn(command, &route.jumps.first().unwrap_or(&route.last).target)?;
+                (Some(stream), Some(log))
+            }
+            (None, None) => (None, None),
+        };
         let mut phase = String::new();
         let work = async {
             let mut via = None;
             for hop in &route.jumps {
-                let jump = open_hop(hop, tunnel.take(), via, &mut phase).await?;
+                let jump = open_hop(hop, stream.take(), via, &mut phase).await?;
                 via = Some(prove_host_key(jump, &hop.policy).await?);
             }
-            open_hop(&route.last, tunnel.take(), via, &mut phase).await
+            open_hop(&route.last, stream.take(), via, &mut phase).await
         };
         // Box the large handshake future so that it does not bloat every caller's future.
         let result = timeout(time_limit, work.boxed()).await;
-        let session = result.map_err(|_| SshError::TimedOut { operation: phase, after: time_limit })??;
-        prove_host_key(session, &route.last.policy).await
+        let result = result.unwrap_or(Err(SshError::TimedOut { operation: phase, after: time_limit }));
+        match (result, proxy_log) {
+            (Ok(session), _) => prove_host_key(session, &route.last.policy).await,
+            (Err(error), Some(log)) => Err(log.explain(error).await),
+            (Err(error), None) => Err(error),
+        }
     }
 }
 
-/// Opens a session to one host, over `tunnel` or through `via` if given. Keeps `phase` up to date for the timeout message.
+/// Opens a session to one host, over `stream` or through `via` if given. Keeps `phase` up to date for the timeout message.
 async fn open_hop(
     hop: &Hop,
-    tunnel: Option<Tunnel>,
+    stream: Option<Box<dyn ByteStream>>,
     via: Option<Session>,
     phase: &mut String,
 ) -> Result<Session, SshError> {
@@ -216,8 +230,8 @@ async fn open_hop(
     let check = HostKeyCheck::new(&hop.policy, &hop.target)?;
     *phase = format!("connecting to `{address}`");
     let abort = AbortOnDrop::default();
-    let inner: Box<dyn ByteStream> = match tunnel {
-        Some(tunnel) => Box::new(tunnel),
+    let inner = match stream {
+        Some(stream) => stream,
         None => open_stream(&hop.target, via.as_ref()).await?,
     };
     let stream = AbortableStream { inner, abort: abort.0.clone() };

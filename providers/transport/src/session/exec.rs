@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use russh::{ChannelMsg, ChannelReadHalf};
 
 use crate::error::{ExitStatus, SshError};
+use crate::session::Session;
 use crate::session::channel::{Stdin, Writer};
-use crate::session::{CHANNEL_OPEN_TIMEOUT, Session};
+use crate::session::launch::Reader;
 
 /// How many characters of a command and of its standard error an error message shows.
 const SHOWN_CHARS: usize = 400;
@@ -59,8 +59,8 @@ pub enum Chunk {
 }
 
 impl Session {
-    /// Runs `command` in the user's login shell. A non-zero exit status is not an error. Dropping the future
-    /// closes the command's channel.
+    /// Runs `command` in `sh`. The output of the login shell's startup files is dropped. A non-zero exit status
+    /// is not an error. Dropping the future closes the command's channel.
     pub async fn exec(
         &self,
         command: &str,
@@ -101,22 +101,15 @@ impl Session {
         stdin: impl Into<Stdin>,
     ) -> Result<Streaming, SshError> {
         let stdin = stdin.into();
-        let operation = format!("starting `{}`", shortened(command));
-        let (reader, writer) = self.within(CHANNEL_OPEN_TIMEOUT, &operation, self.start(command)).await?;
+        let (reader, writer) = self.launch(command).await?;
         let mut streaming = Streaming::new(reader, writer);
         let writer = streaming.writer.clone();
         streaming.feeding = Some(tokio::spawn(async move { writer.feed(stdin).await }));
         Ok(streaming)
     }
 
-    async fn start(&self, command: &str) -> Result<(ChannelReadHalf, Writer), SshError> {
-        let (reader, writer) = self.channel().await?;
-        writer.half()?.exec(true, command).await.map_err(|_| self.lost())?;
-        Ok((reader, writer))
-    }
-
     async fn run(&self, command: &str, stdin: Stdin, limits: &Limits) -> Result<Output, SshError> {
-        let (mut reader, writer) = self.start(command).await?;
+        let (mut reader, writer) = self.launch(command).await?;
         let (mut stdout, mut stderr, mut status) = (Vec::new(), Vec::new(), None);
         let mut truncated = false;
         let mut append = |buffer: &mut Vec<u8>, data: &[u8], limit: usize| {
@@ -128,7 +121,7 @@ impl Session {
         let mut fed = false;
         loop {
             tokio::select! {
-                chunk = next_chunk(&mut reader, self, command) => match chunk? {
+                chunk = reader.next(self) => match chunk? {
                     Some(Chunk::Stdout(data)) => append(&mut stdout, &data, limits.stdout),
                     Some(Chunk::Stderr(data)) => append(&mut stderr, &data, limits.stderr),
                     Some(Chunk::Exit(exit)) => status = Some(exit),
@@ -145,34 +138,6 @@ impl Session {
     }
 }
 
-/// Reads the next chunk of a command's channel, or `None` once the channel is closed. Cancel-safe.
-async fn next_chunk(
-    reader: &mut ChannelReadHalf,
-    session: &Session,
-    command: &str,
-) -> Result<Option<Chunk>, SshError> {
-    while let Some(message) = reader.wait().await {
-        return Ok(Some(match message {
-            ChannelMsg::Data { data } => Chunk::Stdout(data),
-            ChannelMsg::ExtendedData { data, ext: 1 } => Chunk::Stderr(data),
-            ChannelMsg::ExitStatus { exit_status } => Chunk::Exit(ExitStatus::Code(exit_status)),
-            ChannelMsg::ExitSignal { signal_name, .. } => {
-                Chunk::Exit(ExitStatus::Signal(format!("{signal_name:?}").to_uppercase()))
-            }
-            ChannelMsg::Failure => {
-                return Err(SshError::Refused {
-                    address: session.address().to_owned(),
-                    request: format!("`{}`", shortened(command)),
-                    reason: "commands are not allowed".to_owned(),
-                });
-            }
-            ChannelMsg::Close => break,
-            _ => continue,
-        }));
-    }
-    Ok(None)
-}
-
 fn shortened(command: &str) -> String {
     match command.char_indices().nth(SHOWN_CHARS) {
         Some((at, _)) => format!("{}...", &command[..at]),
@@ -182,21 +147,21 @@ fn shortened(command: &str) -> String {
 
 /// A running command. Dropping it closes the command's channel.
 pub struct Streaming {
-    reader: ChannelReadHalf,
+    reader: Reader,
     pub(crate) writer: Arc<Writer>,
     feeding: Option<tokio::task::JoinHandle<Result<(), SshError>>>,
     ended: bool,
 }
 
 impl Streaming {
-    pub(crate) fn new(reader: ChannelReadHalf, writer: Writer) -> Self {
+    pub(crate) fn new(reader: Reader, writer: Writer) -> Self {
         Self { reader, writer: Arc::new(writer), feeding: None, ended: false }
     }
 
     /// The next chunk; `None` follows [`Chunk::Exit`]. Cancel-safe. There is no timeout, because a log may be
     /// idle; keepalives detect a dead machine.
     pub async fn next(&mut self) -> Result<Option<Chunk>, SshError> {
-        let chunk = next_chunk(&mut self.reader, &self.writer.session, "the command").await?;
+        let chunk = self.reader.next(&self.writer.session).await?;
         self.ended |= matches!(chunk, Some(Chunk::Exit(_)));
         if chunk.is_none() && !self.ended { Err(self.writer.session.lost()) } else { Ok(chunk) }
     }

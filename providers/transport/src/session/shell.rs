@@ -7,6 +7,7 @@ use bytes::Bytes;
 use crate::error::SshError;
 use crate::session::channel::Writer;
 use crate::session::exec::Streaming;
+use crate::session::launch::Reader;
 use crate::session::{CHANNEL_OPEN_TIMEOUT, Session};
 
 /// The size of a terminal, in characters.
@@ -50,7 +51,7 @@ impl Session {
                 .await
                 .map_err(|_| self.lost())?;
             writer.half()?.request_shell(true).await.map_err(|_| self.lost())?;
-            let streaming = Streaming::new(reader, writer);
+            let streaming = Streaming::new(Reader::unfiltered(reader), writer);
             Ok((ShellInput(streaming.writer.clone()), streaming))
         };
         self.within(CHANNEL_OPEN_TIMEOUT, "starting a shell", start).await

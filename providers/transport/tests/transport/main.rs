@@ -2,7 +2,9 @@
 
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+mod login_shells;
 mod networks;
+mod openssh;
 mod sessions;
 #[path = "../support/mod.rs"]
 mod support;

@@ -85,11 +85,10 @@ async fn login_works_with_in_memory_keys_agent_keys_and_key_files() {
     login(Auth::default().with_key(unauthorized.private()).with_key(server.client.private())).await.unwrap();
     login(Auth::default().with_files([unauthorized.0.clone(), server.client.0.clone()])).await.unwrap();
 
-    let refused = login(Auth::default().with_files([locked.0.clone(), rsa.0.clone()])).await.unwrap_err();
+    let refused = login(Auth::default().with_files([locked.0.clone()])).await.unwrap_err();
     assert_eq!(refused.kind(), SshErrorKind::Refused);
     let text = refused.to_string();
     assert!(text.contains("locked: encrypted, and not in ssh-agent"), "{text}");
-    assert!(text.contains("rsa: an RSA key, which works only through ssh-agent"), "{text}");
     assert!(refused.hint().unwrap().contains("authorized_keys"));
 
     for key in [&locked, &rsa, &server.client] {

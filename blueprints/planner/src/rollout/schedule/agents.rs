@@ -32,7 +32,7 @@ pub(super) fn schedule<'a>(context: &ScheduleContext<'a>, mut holds: Holds<'a>) 
     for (node, update) in &due {
         match agents.check_update(node, update) {
             Ok(()) => agents.begin(node),
-            Err(hold) => drop(holds.insert(node, *hold)),
+            Err(hold) => drop(holds.insert(node, hold)),
         }
     }
     due.retain(|(node, update)| !holds.contains_key(node) && !update.differing.is_empty());
@@ -55,7 +55,7 @@ pub(in crate::rollout) fn schedule_replacements<'a>(
     for node in due {
         match masters.clone().and_then(|()| agents.check_disruption(node)) {
             Ok(()) => agents.begin(node),
-            Err(hold) => drop(holds.insert(node, *hold)),
+            Err(hold) => drop(holds.insert(node, hold)),
         }
     }
     holds
@@ -232,7 +232,7 @@ impl<'n, 'a> AgentScheduler<'n, 'a> {
         self.check_public_capacity(node)
     }
 
-    fn wait_for_others(&self) -> Box<ScheduleHold> {
+    fn wait_for_others(&self) -> ScheduleHold {
         ScheduleHold::new(WaitReason::OtherNodes, self.context.any_can_progress(self.busy.iter().copied()))
     }
 
@@ -275,7 +275,7 @@ impl<'n, 'a> AgentScheduler<'n, 'a> {
                 let seconds = context.desired.limits.min_ready_seconds;
                 let waits_for = WaitReason::Canary { node: canary.clone(), seconds };
                 let hold = ScheduleHold::new(waits_for, !context.progress.is_stuck(canary));
-                Err(Box::new(ScheduleHold { wake, last_seen: context.describe_health(canary), ..*hold }))
+                Err(ScheduleHold { wake, last_seen: context.describe_health(canary).map(Into::into), ..hold })
             }
             _ => Ok(()),
         }

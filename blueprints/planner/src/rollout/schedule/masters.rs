@@ -25,7 +25,7 @@ pub(super) fn schedule<'a>(context: &ScheduleContext<'a>, members_change: bool, 
     for (node, update) in due {
         match masters.check_update(node, &update.differing) {
             Ok(()) => masters.begin(node),
-            Err(hold) => drop(holds.insert(node, *hold)),
+            Err(hold) => drop(holds.insert(node, hold)),
         }
     }
 }
@@ -103,7 +103,7 @@ impl<'n, 'a> MasterScheduler<'n, 'a> {
         });
         let Some((at, other)) = bake_ends.max().filter(|(at, _)| *at > context.now) else { return Ok(()) };
         let waits_for = WaitReason::FinalBake { node: other.clone(), seconds, last: node.clone() };
-        Err(Box::new(ScheduleHold { wake: Some(at), ..*ScheduleHold::new(waits_for, true) }))
+        Err(ScheduleHold { wake: Some(at), ..ScheduleHold::new(waits_for, true) })
     }
 
     /// Makes a healthy master wait for pending membership changes before a clustered component is interrupted
@@ -202,13 +202,13 @@ impl<'n, 'a> MasterScheduler<'n, 'a> {
                     description: description.to_owned(),
                 });
                 let deadline = since.plus(u64::from(context.desired.limits.ready_seconds) * 1000);
-                return Err(Box::new(ScheduleHold {
+                return Err(ScheduleHold {
                     waits_for: WaitReason::UpgradeGate { gate },
-                    last_seen: Some(detail),
+                    last_seen: Some(detail.into()),
                     can_progress: deadline > context.now,
                     wake: Some(deadline).filter(|at| *at > context.now),
                     failing_since: Some(since),
-                }));
+                });
             }
         }
         Ok(())

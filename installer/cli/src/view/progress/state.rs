@@ -34,7 +34,10 @@ pub(super) struct State {
     reachable: BTreeSet<NodeName>,
     phases: BTreeMap<NodeName, BTreeMap<ComponentName, Phase>>,
     by_phase: BTreeMap<Phase, usize>,
+    /// The waits of the last `Waiting` event.
     blocked: Vec<Blocked>,
+    /// The nodes that became reachable and the components that became healthy since then, which ends their waits.
+    ended: BTreeSet<Subject>,
     failures: usize,
     /// The steps that are being retried, with the time of the first failure or of the last printed one.
     retried: BTreeMap<StepId, Timestamp>,
@@ -86,19 +89,18 @@ impl State {
                 self.transfers.remove(id);
                 self.activities.remove(id);
             }
-            // Waits that an event shows to be over are dropped now, instead of at the next `Waiting` event.
             EventKind::NodeReachable { node } => {
                 self.reachable.insert(node.clone());
-                self.blocked.retain(|wait| wait.node.as_ref() != Some(node));
+                self.ended.insert(Subject::Node { node: node.clone() });
             }
             EventKind::ComponentPhase { node, component, phase, .. } => {
                 self.phase(node, component, *phase);
                 if *phase == Phase::Healthy {
                     let subject = Subject::Component { component: component.clone(), node: node.clone() };
-                    self.blocked.retain(|wait| wait.subject != subject);
+                    self.ended.insert(subject);
                 }
             }
-            EventKind::Waiting { blocked } => self.blocked.clone_from(blocked),
+            EventKind::Waiting { blocked } => (self.blocked, self.ended) = (blocked.clone(), BTreeSet::new()),
             EventKind::MarkedFailed { .. } => self.failures += 1,
             EventKind::RunFinished { .. } => self.running = false,
             _ => {}
@@ -149,6 +151,15 @@ impl State {
         *self.by_phase.entry(phase).or_default() += 1;
     }
 
+    /// The reported waits that no later event has shown to be over.
+    fn waits(&self) -> Vec<Blocked> {
+        let has_ended = |wait: &Blocked| {
+            let node = wait.node.clone().map(|node| Subject::Node { node });
+            self.ended.contains(&wait.subject) || node.is_some_and(|node| self.ended.contains(&node))
+        };
+        self.blocked.iter().filter(|wait| !has_ended(wait)).cloned().collect()
+    }
+
     /// Returns a one-line progress summary.
     fn summary(&self) -> String {
         let verb = if self.verb.is_empty() { "run" } else { &self.verb };
@@ -174,7 +185,7 @@ impl State {
         let transfers = self.transfers.iter().take(TRANSFERS);
         lines.extend(transfers.map(|(id, transfer)| (Tone::Change, transfer.line(id, width, self.now))));
         lines.extend(self.activity_lines().map(|line| (Tone::Change, line)));
-        let waits = group_waits(&self.blocked, 4);
+        let waits = group_waits(&self.waits(), 4);
         for wait in waits.iter().filter(|wait| !wait.stalled).take(WAITS) {
             lines.push((Tone::Warn, format!(". {}", wait.sentence(self.now))));
         }
@@ -202,7 +213,7 @@ impl State {
         for line in self.activity_lines() {
             text.line(&format!("  {line}"));
         }
-        wait_lines(&mut text, &self.blocked, WAITS);
+        wait_lines(&mut text, &self.waits(), WAITS);
         text.out
     }
 }

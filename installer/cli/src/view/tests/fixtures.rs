@@ -157,6 +157,7 @@ fn lock(stack: &Stack) -> Lock {
             architecture: "amd64".to_owned(),
             sha256: Digest::of(package.as_bytes()),
             size: 12_345_678,
+            path: None,
         });
         locked.source =
             Some(Digest::of(&serde_json::to_vec(&stack.components[name].source.as_ref().unwrap()).unwrap()));

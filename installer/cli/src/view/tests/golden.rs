@@ -469,3 +469,13 @@ fn unmeasured_node_of_an_existing_cluster_fails_preflight_with_a_reason() {
     }
     assert!(Preflight::new(case.cluster(), &[], Some(&node("agents-1")), NOW).is_clear());
 }
+
+#[test]
+fn status_shows_why_the_state_of_a_machine_is_unknown() {
+    let mut case = small();
+    let resource = case.observed.resources.get_mut(&case.desired.nodes[&node("agents-1")].machine).unwrap();
+    resource.machine.as_mut().unwrap().power = castrum_model::resource::PowerState::Unknown;
+    resource.note = Some("cannot connect to 192.0.2.1".to_owned());
+    let text = status_text(&case.cluster(), Some(&[]), &opts(200));
+    assert!(text.contains("cannot connect to 192.0.2.1"), "{text}");
+}

@@ -41,6 +41,7 @@ fn publications(case: &Case) -> Vec<Step> {
             incarnation: None,
             failed_peers: std::collections::BTreeSet::new(),
             authorized_keys: Vec::new(),
+            hooks: None,
             bake: None,
             member_operations: std::collections::BTreeMap::new(),
             batch_rollback: std::collections::BTreeMap::new(),

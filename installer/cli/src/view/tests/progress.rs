@@ -300,3 +300,13 @@ fn retried_failures_are_printed_only_after_a_delay() {
     assert_eq!([failed(0, true), failed(1_000, true), failed(14_000, true)], [0, 0, 0]);
     assert_eq!([failed(16_000, true), failed(17_000, true), failed(18_000, false)], [1, 1, 2]);
 }
+
+#[test]
+fn log_reports_a_long_download_every_15_seconds() {
+    let (out, mut screen) = screen(false, 100);
+    for second in 0..40 {
+        let id = StepId::Transfer { label: "fetch etcd".to_owned() };
+        screen.on_event(&at(second * 1000, EventKind::StepProgress { id, done: 1 << 20, total: 0 }));
+    }
+    assert_eq!(out.text().matches("fetch etcd: ").count(), 2, "{}", out.text());
+}

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use castrum_transport::TerminalSize;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
-use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::termios::{OptionalActions, Termios, isatty, tcgetattr, tcgetwinsize, tcsetattr};
 use tokio::sync::mpsc;
 
@@ -60,7 +59,8 @@ pub(super) struct Input {
 
 impl Input {
     pub(super) fn read(fd: OwnedFd) -> io::Result<Self> {
-        let (watched, stop) = pipe_with(PipeFlags::CLOEXEC)?;
+        let (watched, stop) = io::pipe()?;
+        let (watched, stop) = (OwnedFd::from(watched), OwnedFd::from(stop));
         let (sender, chunks) = mpsc::channel(4);
         std::thread::Builder::new()
             .name("stdin".to_owned())

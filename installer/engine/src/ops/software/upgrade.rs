@@ -29,7 +29,8 @@ pub(in crate::ops) async fn upgrade_software(
     let recipes = software.recipes_of_chosen(context, chosen)?;
     if !recipes.is_empty() && !is_simulated(context) {
         let channel = context.blueprint.stack.channel.as_deref();
-        let builder = ImageBuilder { cache: &cache()?, channel, events };
+        let mirror = context.blueprint.stack.debian_mirror.as_deref();
+        let builder = ImageBuilder { cache: &cache()?, channel, mirror, events };
         builder.resolve_newest(&recipes, &mut software.pins.images).await?;
     }
     let previous = pins.software.replace(software.pins);

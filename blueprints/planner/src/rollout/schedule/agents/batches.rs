@@ -59,7 +59,7 @@ impl<'a> AgentScheduler<'_, 'a> {
             };
             match admission {
                 Ok(()) => self.begin(node),
-                Err(hold) => drop(holds.insert(node, *hold)),
+                Err(hold) => drop(holds.insert(node, hold)),
             }
         }
         rollbacks

@@ -68,7 +68,7 @@ impl UpdateFailure<'_> {
     }
 
     /// The wait that this failure imposes on other nodes.
-    pub(super) fn hold(&self, context: &ScheduleContext<'_>) -> Box<ScheduleHold> {
+    pub(super) fn hold(&self, context: &ScheduleContext<'_>) -> ScheduleHold {
         let node = self.node;
         let (failure, failing_since) = match self.kind {
             FailureKind::RolledBack(_) => (CanaryFailure::RolledBack, None),
@@ -76,9 +76,9 @@ impl UpdateFailure<'_> {
             FailureKind::Unreachable(since) => (CanaryFailure::Unreachable, Some(since)),
         };
         let unreachable = || "its agent has been unreachable since it received the change".to_owned();
-        let last_seen = Some(context.describe_health(node).unwrap_or_else(unreachable));
+        let last_seen = Some(context.describe_health(node).unwrap_or_else(unreachable).into());
         let waits_for = WaitReason::FailedCanary { node: node.clone(), failure };
         let can_progress = !context.progress.is_stuck(node);
-        Box::new(ScheduleHold { waits_for, last_seen, can_progress, wake: None, failing_since })
+        ScheduleHold { waits_for, last_seen, can_progress, wake: None, failing_since }
     }
 }

@@ -47,7 +47,7 @@ export default function nodes({ redraw }) {
 function state({ healthy, machine, agent, availability }) {
   if (machine !== "on") return [machine === "creating" ? "change" : "bad", machine];
   if (agent.state === "never") return ["change", "not joined"];
-  if (agent.state === "unreachable") return ["bad", "unreachable"];
+  if (agent.state !== "reachable") return ["bad", agent.state];
   if (!healthy) return ["warn", "not healthy"];
   return availability.desired === "active" ? ["good", "healthy"] : ["warn", availability.state ?? availability.desired];
 }

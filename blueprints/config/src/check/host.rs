@@ -1,0 +1,60 @@
+//! Rules for the `host` section of a site or group.
+
+use std::collections::BTreeSet;
+
+use super::Validator;
+use crate::document::Code;
+use crate::document::path::Step;
+use crate::host::HostConfig;
+
+/// The most servers that the C library reads from `/etc/resolv.conf` (resolv.conf(5)).
+const MAX_DNS_SERVERS: usize = 3;
+pub(super) const CASTRUM_PATHS: [&str; 5] =
+    ["/etc/castrum/", "/opt/castrum/", "/run/castrum", "/var/lib/castrum/", "/etc/systemd/system/castrum-"];
+
+impl Validator<'_> {
+    /// Checks the `host` section of the entry `name` of `sites` or `groups`.
+    pub(super) fn host_settings(&mut self, section: &str, name: &str, host: &HostConfig) {
+        let mut error = |steps: &[Step<'_>], message: &str, hint: &str| {
+            let mut path = vec![Step::Key(section), Step::Key(name), Step::Key("host")];
+            path.extend(steps);
+            self.error(Code::BadValue, &path, message, hint);
+        };
+        if host
+            .proxy
+            .as_ref()
+            .is_some_and(|p| p.http.is_empty() && p.https.is_empty() && !p.no_proxy.is_empty())
+        {
+            let hint = "add `http` or `https`; a group's `proxy` replaces the site's as a whole";
+            error(&["proxy".into()], "`noProxy` has no effect without a proxy", hint);
+        }
+        if host.dns.as_ref().is_some_and(|dns| !(1..=MAX_DNS_SERVERS).contains(&dns.servers.len())) {
+            let message = format!("`dns` needs 1 to {MAX_DNS_SERVERS} servers");
+            error(&["dns".into()], &message, "list their addresses under `servers`");
+        }
+        let mut paths = BTreeSet::new();
+        for (index, file) in host.files.iter().enumerate() {
+            let at = ["files".into(), index.into()];
+            if file.content.is_some() == file.source.is_some() {
+                error(&at, "a file needs exactly one of `content` and `source`", "set one of them");
+            }
+            if !paths.insert(&file.path) {
+                error(&at, &format!("the file `{}` is listed twice", file.path), "remove one entry");
+            }
+            if CASTRUM_PATHS.iter().any(|prefix| file.path.starts_with(prefix)) {
+                error(&at, &format!("the path `{}` is reserved for Castrum", file.path), "use another path");
+            }
+        }
+        let is_line = |text: &str| !text.trim().is_empty() && !text.contains(char::is_control);
+        for (key, value) in &host.sysctls {
+            if !(value.is_i64() || value.is_u64() || value.as_str().is_some_and(is_line)) {
+                let message = format!("the value of `{key}` must be a whole number or one line of text");
+                error(
+                    &["sysctls".into(), key.as_str().into()],
+                    &message,
+                    "write it as `sysctl -n` prints it",
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! Validates the `os` and `image` fields of sites and groups.
+
+use castrum_model::os::BUILDABLE;
+
+use super::Validator;
+use crate::document::Code;
+use crate::document::path::steps;
+use crate::document::raw::RawSite;
+
+/// The providers that build their images instead of looking them up.
+const BUILDERS: [&str; 3] = ["local", "libvirt", "metal"];
+
+impl Validator<'_> {
+    pub(super) fn images(&mut self) {
+        let (raw, document) = (self.raw, self.document);
+        let [sites, groups] =
+            ["sites", "groups"].map(|section| document.entries_with(section, &["os", "image"]));
+        for site in raw.sites.iter().filter(|site| sites.contains(site.name.as_str())) {
+            self.image("sites", &site.name, site.os.as_deref(), Some(site));
+        }
+        for group in raw.groups.iter().filter(|group| groups.contains(group.name.as_str())) {
+            self.image("groups", &group.name, group.os.as_deref(), self.site(group));
+        }
+    }
+
+    /// Checks the entry `name` of `section`, which is `sites` or `groups`. Its machines are in `site`.
+    fn image(&mut self, section: &str, name: &str, os: Option<&str>, site: Option<&RawSite>) {
+        let has = |key: &'static str| self.document.contains(steps![section, name, "image", key]);
+        match (has("url"), has("path"), has("sha256")) {
+            (true, true, _) => {
+                let message = "an image cannot have both a `url` and a `path`";
+                let path = steps![section, name, "image", "path"];
+                self.key_error(Code::Conflict, path, message, "remove one of them");
+            }
+            (false, false, true) => {
+                let message = format!("`{section}.{name}.image` needs a `url` or a `path`");
+                let hint = "add the location of the file that has this `sha256`";
+                self.error(Code::MissingKey, steps![section, name, "image"], &message, hint);
+            }
+            _ => {}
+        }
+        let (Some(os), Some(site)) = (os, site) else { return };
+        let provider = site.provider.as_deref().unwrap_or_default();
+        let (message, hint) = if provider == "ssh" {
+            ("provider `ssh` does not support `os`: existing hosts keep their own".to_owned(), "remove `os`")
+        } else if self.document.contains(steps![section, name, "image"]) {
+            ("`os` and `image` both choose the machines' image".to_owned(), "remove one of them")
+        } else if site.settings.contains_key("image") {
+            let message = format!("`sites.{}.settings.image` chooses the image of the whole site", site.name);
+            (message, "remove that setting or `os`, or move the group to a second site")
+        } else if BUILDERS.contains(&provider) && BUILDABLE.iter().all(|(release, _)| *release != os) {
+            let hint =
+                "use a Debian release; on `libvirt` and `metal`, `image` can name a vendor's image instead";
+            (format!("provider `{provider}` cannot build an image of `{os}`"), hint)
+        } else {
+            return;
+        };
+        self.key_error(Code::Conflict, steps![section, name, "os"], &message, hint);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::check::check;
+    use crate::document::read;
+
+    /// The OS release of the masters, or the findings.
+    fn release(site: &str, group: &str) -> Result<String, String> {
+        let text = format!(
+            "apiVersion: castrum/v1\nname: a\nsites: {{ here: {{ provider: {site} }} }}\n\
+             groups: {{ masters: {{ role: master, {group} }} }}\n"
+        );
+        let checked = check(&read("test", text.as_bytes())).map_err(|findings| format!("{findings:?}"))?;
+        Ok(checked.blueprint.image_of(&checked.blueprint.groups["masters"]).release)
+    }
+
+    #[test]
+    fn group_overrides_the_os_of_its_site() {
+        assert_eq!(release("local", "count: 1").unwrap(), "debian-12");
+        assert_eq!(release("local, os: debian-13", "count: 1").unwrap(), "debian-13");
+        assert_eq!(release("local, os: debian-13", "os: debian-11").unwrap(), "debian-11");
+    }
+
+    #[test]
+    fn os_that_cannot_take_effect_is_refused() {
+        let both = format!("os: debian-11, image: {{ path: a.raw, sha256: {} }}", "a".repeat(64));
+        for (site, group, expected) in [
+            ("local", "os: rocky-9", "cannot build an image of `rocky-9`"),
+            ("ssh", "os: debian-11, machines: [{ address: h }]", "does not support `os`"),
+            ("ssh, os: debian-11", "machines: [{ address: h }]", "does not support `os`"),
+            ("libvirt", both.as_str(), "both choose"),
+            ("gcp, settings: { image: own }", "os: debian-11", "the image of the whole site"),
+        ] {
+            let error = release(site, group).unwrap_err();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+}

@@ -1,0 +1,284 @@
+//! Gives each declared variable its value, and expands the references `${var.NAME}` in a blueprint's values.
+
+use std::collections::BTreeMap;
+
+use castrum_model::diagnostic::{did_you_mean, quote};
+use serde_json::Value;
+use serde_saphyr::granit_parser::ScalarStyle;
+
+use super::compose::Composer;
+use super::finding::Code;
+use super::formats::StringFormat;
+use super::scalar::ScalarValue;
+use super::source::Span;
+use super::tree::{self, Entry, Kind, Node};
+use super::types::{Field, Presence, Record, Shape};
+use super::{BYTES_LIMIT, raw};
+
+/// The prefix of the environment variables that set a blueprint's variables.
+pub const ENV_PREFIX: &str = "CASTRUM_VAR_";
+const VARIABLES: &str = "variables";
+const OPENING: &str = "${var.";
+
+pub(super) static VARIABLE: Record = Record {
+    title: "a variable",
+    fields: &[
+        Field {
+            key: "description",
+            shape: Shape::Text(StringFormat::Sentence),
+            presence: Presence::Optional("the variable has no description"),
+            description: "The purpose of the variable, for readers of the blueprint.",
+            example: "The number of agents.",
+        },
+        Field {
+            key: "default",
+            shape: Shape::Free,
+            presence: Presence::Optional("every command needs a value for the variable"),
+            description: "The value that applies unless `CASTRUM_VAR_NAME`, `--var-file` or `--var` gives another.",
+            example: "3",
+        },
+    ],
+};
+
+/// Values for variables from outside the blueprint. Later fields, and later items, take precedence.
+#[derive(Debug, Clone, Default)]
+pub struct VariableInputs {
+    /// Names without [`ENV_PREFIX`], and values. Undeclared names are ignored: they may be meant for another blueprint.
+    pub environment: Vec<(String, String)>,
+    /// The name and content of each `--var-file`.
+    pub files: Vec<(String, Vec<u8>)>,
+    /// The name and value of each `--var`.
+    pub arguments: Vec<(String, String)>,
+}
+
+/// The values of a declared variable.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Variable {
+    pub default: Option<Value>,
+    /// The value from [`VariableInputs`], which overrides the default.
+    pub input: Option<Value>,
+}
+
+/// Expands the references in `root`, and returns its variables by name.
+pub(super) fn expand(
+    composer: &mut Composer,
+    root: &mut Node,
+    inputs: &VariableInputs,
+) -> BTreeMap<String, Variable> {
+    let declared = root.entry(VARIABLES).map_or(&[][..], |entry| entry.value.entries());
+    let mut given = read_inputs(composer, declared, inputs);
+    let (mut variables, mut values) = (BTreeMap::new(), BTreeMap::new());
+    for entry in declared {
+        let (name, default, input) = (&*entry.key, default_of(entry), given.remove(&*entry.key));
+        let variable =
+            Variable { default: default.and_then(raw::value), input: input.as_ref().and_then(raw::value) };
+        variables.insert(name.to_owned(), variable);
+        let value = input.or_else(|| default.cloned());
+        match &value {
+            None => {
+                let hint = format!(
+                    "pass `--var {name}=VALUE` or `--var-file`, set `{ENV_PREFIX}{name}`, or add a `default`"
+                );
+                composer.error(
+                    Code::MissingKey,
+                    entry.key_span,
+                    format!("the variable {} has no value", quote(name)),
+                    &hint,
+                );
+            }
+            Some(value) if has_reference(value) => {
+                let message = format!("the value of the variable {} refers to a variable", quote(name));
+                composer.error(
+                    Code::BadValue,
+                    value.span,
+                    message,
+                    "combine the variables where they are used",
+                );
+            }
+            Some(_) => {}
+        }
+        values.insert(name.to_owned(), value.unwrap_or(Node { span: entry.key_span, kind: Kind::Rejected }));
+    }
+    let mut expander = Expander { composer, values: &values, budget: Some(BYTES_LIMIT) };
+    if let Kind::Map(entries, _) = &mut root.kind {
+        for entry in entries.iter_mut().filter(|entry| &*entry.key != VARIABLES) {
+            expander.node(&mut entry.value);
+        }
+    }
+    variables
+}
+
+/// Whether any text in `node` has the form of a reference.
+pub(super) fn has_reference(node: &Node) -> bool {
+    node.text().is_some_and(|text| text.contains(OPENING)) || children(node).any(has_reference)
+}
+
+fn children(node: &Node) -> impl Iterator<Item = &Node> {
+    node.items().iter().chain(node.entries().iter().map(|entry| &entry.value))
+}
+
+/// The approximate size of `node` in bytes.
+fn size(node: &Node) -> usize {
+    let keys: usize = node.entries().iter().map(|entry| entry.key.len()).sum();
+    8 + keys + node.text().map_or(0, str::len) + children(node).map(size).sum::<usize>()
+}
+
+fn default_of(variable: &Entry) -> Option<&Node> {
+    let default = &variable.value.entry("default")?.value;
+    (default.scalar_value() != Some(ScalarValue::Null)).then_some(default)
+}
+
+/// Returns the input with the highest precedence for each variable, and reports undeclared names.
+fn read_inputs(
+    composer: &mut Composer,
+    declared: &[Entry],
+    inputs: &VariableInputs,
+) -> BTreeMap<String, Node> {
+    let find = |name: &str| declared.iter().find(|entry| &*entry.key == name);
+    let mut given = Vec::new();
+    for (name, text) in inputs.environment.iter().filter(|(name, _)| find(name).is_some()) {
+        given.push(read_text(composer, &format!("{ENV_PREFIX}{name}"), name, text, find(name)));
+    }
+    for (file, bytes) in &inputs.files {
+        match composer.append(file, bytes, tree::build) {
+            Some(Node { kind: Kind::Map(entries, _), .. }) => given.extend(entries.into_iter().map(Some)),
+            Some(Node { span, .. }) => {
+                let message = "a variable file must be a map of names and values".to_owned();
+                composer.error(Code::WrongType, span, message, "write one `NAME: VALUE` per line");
+            }
+            None => {}
+        }
+    }
+    for (name, text) in &inputs.arguments {
+        given.push(read_text(composer, &format!("--var {name}"), name, text, find(name)));
+    }
+    let mut values = BTreeMap::new();
+    for Entry { key, key_span, value } in given.into_iter().flatten() {
+        if find(&key).is_none() {
+            report_undeclared(composer, &key, key_span, declared.iter().map(|entry| &*entry.key));
+        }
+        values.insert(key.into_string(), value);
+    }
+    values
+}
+
+/// Reads a value from an argument or the environment: as text if the variable's default is text, and otherwise as YAML.
+fn read_text(
+    composer: &mut Composer,
+    origin: &str,
+    name: &str,
+    text: &str,
+    variable: Option<&Entry>,
+) -> Option<Entry> {
+    let is_text = text.is_empty() || variable.and_then(default_of).and_then(Node::text).is_some();
+    let value = composer.append(origin, text.as_bytes(), |source, diagnostics| {
+        if !is_text && text.starts_with(['[', '{', '"', '\'']) {
+            return tree::build(source, diagnostics);
+        }
+        let style = if is_text { ScalarStyle::DoubleQuoted } else { ScalarStyle::Plain };
+        Some(Node { span: Span { start: 0, end: source.text.len() }, kind: Kind::Scalar(text.into(), style) })
+    })?;
+    Some(Entry { key: name.into(), key_span: value.span, value })
+}
+
+fn report_undeclared<'a>(
+    composer: &mut Composer,
+    name: &str,
+    span: Span,
+    declared: impl Iterator<Item = &'a str>,
+) {
+    let hint = did_you_mean(name, declared)
+        .unwrap_or_else(|| "declare it under `variables` in the blueprint".to_owned());
+    composer.error(
+        Code::UnknownReference,
+        span,
+        format!("the variable {} is not declared", quote(name)),
+        &hint,
+    );
+}
+
+struct Expander<'a> {
+    composer: &'a mut Composer,
+    values: &'a BTreeMap<String, Node>,
+    /// The bytes that references may still add. `None` once the limit has been reported.
+    budget: Option<usize>,
+}
+
+impl<'a> Expander<'a> {
+    fn node(&mut self, node: &mut Node) {
+        match &mut node.kind {
+            Kind::List(items, _) => {
+                for item in items {
+                    self.node(item);
+                }
+            }
+            Kind::Map(entries, _) => {
+                for entry in entries {
+                    self.node(&mut entry.value);
+                }
+            }
+            Kind::Scalar(text, _) if text.contains(OPENING) => {
+                *node =
+                    self.scalar(text, node.span).unwrap_or(Node { span: node.span, kind: Kind::Rejected });
+            }
+            Kind::Scalar(..) | Kind::Rejected => {}
+        }
+    }
+
+    /// Expands the scalar at `span`. A lone reference takes the type and the position of the variable's value.
+    fn scalar(&mut self, text: &str, span: Span) -> Option<Node> {
+        if let Some((name, "")) = text.strip_prefix(OPENING).and_then(|rest| rest.split_once('}')) {
+            return self.value(name, span).cloned();
+        }
+        let (mut expanded, mut rest) = (String::new(), text);
+        while let Some((before, after)) = rest.split_once(OPENING) {
+            if let Some(before) = before.strip_suffix('$') {
+                expanded.extend([before, OPENING]);
+                rest = after;
+                continue;
+            }
+            let Some((name, after)) = after.split_once('}') else {
+                let message = "a reference to a variable lacks its closing `}`".to_owned();
+                self.composer.error(
+                    Code::BadValue,
+                    span,
+                    message,
+                    "write `${var.NAME}`, or `$${var.` for the literal text",
+                );
+                return None;
+            };
+            let value = self.value(name, span)?;
+            match &value.kind {
+                Kind::Scalar(text, _) if value.scalar_value() != Some(ScalarValue::Null) => {
+                    expanded.extend([before, &**text]);
+                }
+                Kind::Rejected => return None,
+                _ => {
+                    let message = format!(
+                        "the variable {} is a list, a map or null, so it cannot be part of a text",
+                        quote(name)
+                    );
+                    self.composer.error(Code::WrongType, span, message, "make the reference the whole value");
+                    return None;
+                }
+            }
+            rest = after;
+        }
+        expanded.push_str(rest);
+        Some(Node { span, kind: Kind::Scalar(expanded.into(), ScalarStyle::DoubleQuoted) })
+    }
+
+    /// Looks up the variable that the scalar at `span` refers to. `None` if an error was reported.
+    fn value(&mut self, name: &str, span: Span) -> Option<&'a Node> {
+        let Some(value) = self.values.get(name) else {
+            report_undeclared(self.composer, name, span, self.values.keys().map(String::as_str));
+            return None;
+        };
+        self.budget = self.budget?.checked_sub(size(value));
+        if self.budget.is_none() {
+            let message = format!("the variables expand to more than {} KiB", BYTES_LIMIT / 1024);
+            self.composer.error(Code::TooLarge, span, message, "use smaller values or fewer references");
+        }
+        self.budget.map(|_| value)
+    }
+}

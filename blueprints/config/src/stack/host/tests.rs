@@ -1,0 +1,191 @@
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use castrum_model::manifest::ComponentManifest;
+use castrum_model::names::{ClusterId, Role};
+
+use crate::blueprint::Blueprint;
+use crate::check::check;
+use crate::document::read;
+use crate::render::{ClusterContext, ComponentInputs, MembershipRole, NodeContext, RenderInputs, Renderer};
+use crate::stack::{Stack, StackError};
+
+/// Validates a blueprint with these `host` sections for the site and the group `agents`.
+fn blueprint(site: &str, agents: &str) -> Result<Blueprint, String> {
+    let text = format!(
+        "apiVersion: castrum/v1\nname: a\nsites:\n  here: {{ provider: sim, host: {{ {site} }} }}\ngroups:\n  \
+         masters: {{ role: master }}\n  agents: {{ role: agent, host: {{ {agents} }} }}\n"
+    );
+    check(&read("test", text.as_bytes()))
+        .map(|checked| checked.blueprint)
+        .map_err(|findings| findings.render())
+}
+
+fn stack(name: &str, blueprint: &Blueprint) -> Result<Stack, StackError> {
+    let stack = Stack::read(&crate::stacks::files(name).unwrap()).unwrap();
+    stack.without_disabled(&blueprint.stack).with_host_settings(blueprint)
+}
+
+/// Renders a component for a node of `group`.
+fn render(stack_name: &str, blueprint: &Blueprint, group: &str, component: &str) -> Arc<ComponentManifest> {
+    let stack = stack(stack_name, blueprint).unwrap();
+    let unpinned = ComponentInputs { epoch: 0, bundle: None, retired_bundles: BTreeSet::new() };
+    let inputs = RenderInputs {
+        secrets: BTreeMap::new(),
+        cluster: ClusterId::from_bytes([1; 6]),
+        name: blueprint.name.clone(),
+        components: stack.components.keys().map(|name| (name.clone(), unpinned.clone())).collect(),
+    };
+    let renderer = Renderer::new(blueprint, &stack, &inputs).unwrap();
+    renderer.check_templates(blueprint).unwrap();
+    let (name, labels) = (format!("{group}-1").parse().unwrap(), BTreeMap::new());
+    let nodes = [NodeContext {
+        name: &name,
+        role: Role::Agent,
+        address: IpAddr::from([192, 0, 2, 1]),
+        group,
+        site: "here",
+        zone: None,
+        labels: &labels,
+        taints: &[],
+        schedulable: true,
+        disks: &[],
+    }];
+    let cluster = ClusterContext::new(&nodes);
+    renderer
+        .session(&cluster)
+        .render(&component.parse().unwrap(), &nodes[0], MembershipRole::None)
+        .unwrap()
+        .manifest
+}
+
+#[test]
+fn stack_is_unchanged_without_host_settings() {
+    let blueprint = blueprint("", "").unwrap();
+    let plain =
+        Stack::read(&crate::stacks::files("swarm").unwrap()).unwrap().without_disabled(&blueprint.stack);
+    assert_eq!(stack("swarm", &blueprint), Ok(plain));
+}
+
+#[test]
+fn first_setting_changes_only_the_dependencies_of_components_that_have_none() {
+    let (with, without) = (blueprint("", "sysctls: { net.a: 1 }").unwrap(), blueprint("", "").unwrap());
+    for (name, root, dependent) in
+        [("swarm", "containerd", "docker"), ("kubernetes", "netfilter", "containerd")]
+    {
+        let both =
+            |component| [&with, &without].map(|blueprint| render(name, blueprint, "agents", component));
+        let [new, old] = both(dependent);
+        assert_eq!(new.digest, old.digest);
+        let [new, old] = both(root);
+        assert!(new.requires.contains("host") && new.process_digest() == old.process_digest());
+    }
+}
+
+#[test]
+fn conflicting_settings_are_refused() {
+    let file = |path| format!("files: [{{ path: {path}, content: a }}]");
+    let (outer, inner, resolvers) = (file("/etc/x"), file("/etc/x/y"), file("/etc/resolv.conf"));
+    for (name, site, agents, expected) in [
+        ("swarm", outer.as_str(), inner.as_str(), "`/etc/x/y` needs it as a directory"),
+        ("swarm", "dns: { servers: [10.0.0.2] }", resolvers.as_str(), "`host.dns` both manage"),
+        ("swarm", "", "sysctls: { net.ipv4.ip_forward: 0 }", "needs 1"),
+        ("swarm", "", "sysctls: { fs.inotify.max_user_instances: 8 }", "needs at least 128"),
+        ("kubernetes", "", "sysctls: { net.bridge.bridge-nf-call-iptables: 0 }", "`pod-network` needs 1"),
+    ] {
+        let findings = stack(name, &blueprint(site, agents).unwrap()).unwrap_err().findings;
+        assert!(findings.len() == 1 && findings[0].contains(expected), "{findings:?}");
+    }
+    let agents = format!("{}, sysctls: {{ net.ipv4.ip_forward: '1' }}", file("/etc/xy"));
+    stack("kubernetes", &blueprint(&outer, &agents).unwrap()).unwrap();
+}
+
+#[test]
+fn group_extends_the_site_and_content_is_not_a_template() {
+    let site = "ntp: [a], sysctls: { net.a: 1, net.b: 2 }";
+    let agents = r#"ntp: [b], sysctls: { net.b: "3 4" }, files: [{ path: /etc/a, content: "{{x}} $y\n" }]"#;
+    let blueprint = blueprint(site, agents).unwrap();
+    let settings = |group| render("swarm", &blueprint, group, "host").config["settings"].clone();
+    assert_eq!(settings("masters"), "ntp a\nsysctl net.a 1\nsysctl net.b 2\n");
+    assert_eq!(
+        settings("agents"),
+        "file 0644 /etc/a {{x}}\\0040$y\\0012\nntp b\nsysctl net.a 1\nsysctl net.b 3 4\n"
+    );
+}
+
+#[test]
+fn proxy_and_certificates_change_only_the_runtime_units_of_their_group() {
+    let agents = r#"proxy: { https: "http://p:3128", noProxy: [.corp] }, caCertificates: [a]"#;
+    let (with, without) = (blueprint("", agents).unwrap(), blueprint("", "").unwrap());
+    for (stack, runtime, range) in
+        [("swarm", "docker", "172.27.0.0/16"), ("kubernetes", "containerd", "100.96.0.0/11")]
+    {
+        let unit = |blueprint, group| render(stack, blueprint, group, runtime).unit.clone().unwrap();
+        let changed = unit(&with, "agents");
+        for part in
+            ["\n[Service]\nEnvironment=HTTP_PROXY= HTTPS_PROXY=http://p:3128\n", range, ",.corp\n# CA"]
+        {
+            assert!(changed.contains(part), "{changed}");
+        }
+        assert_eq!(unit(&with, "masters"), unit(&without, "masters"));
+    }
+}
+
+#[test]
+fn pod_network_follows_the_lowest_mtu_and_swarm_refuses_it() {
+    let blueprint = blueprint("mtu: 9000", "mtu: 1400").unwrap();
+    let network = render("kubernetes", &blueprint, "masters", "pod-network");
+    assert!(network.config["routes.sh"].contains("\"mtu\": 1350,"));
+    assert!(stack("swarm", &blueprint).unwrap_err().findings[0].contains("needs at least 1500"));
+}
+
+#[test]
+fn invalid_host_settings_are_refused() {
+    for (host, expected) in [
+        (r#"proxy: { http: "http://me:hunter2@p" }"#, "must not contain credentials"),
+        ("dns: { servers: [] }", "needs 1 to 3 servers"),
+        ("files: [{ path: /etc/a }]", "exactly one of"),
+        ("files: [{ path: /etc/castrum/a, content: a }]", "reserved"),
+        (r#"sysctls: { a.b: "1\nfile" }"#, "one line of text"),
+    ] {
+        let error = blueprint(host, "").unwrap_err();
+        assert!(error.contains(expected) && !error.contains("hunter2"), "{error}");
+    }
+}
+
+#[test]
+fn invalid_cloud_init_and_hooks_are_refused() {
+    let large = format!("cloudInit: {{ runcmd: [{}] }}", "a".repeat(3000));
+    for (provider, fields, expected) in [
+        ("sim", "cloudInit: { hostname: a }", "`hostname` is reserved"),
+        ("sim", "cloudInit: { runcmd: date }", "must be a list"),
+        ("sim", "cloudInit: { write_files: [{ path: /var/lib/castrum/a }] }", "is reserved"),
+        ("sim", large.as_str(), "exceeds"),
+        ("ssh", "machines: [{ address: h }], cloudInit: { timezone: UTC }", "does not support `cloudInit`"),
+        ("sim", "hooks: { timeout: 5s }", "has no command"),
+        ("sim", "hooks: { before: date, timeout: 10m }", "below `timeouts.ready`"),
+    ] {
+        let text = format!(
+            "apiVersion: castrum/v1\nname: a\nsites:\n  here: {{ provider: {provider} }}\ngroups:\n  \
+             masters: {{ role: master, {fields} }}\n"
+        );
+        let error = check(&read("test", text.as_bytes())).map(drop).unwrap_err().render();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn docker_gets_registry_mirrors_only_if_there_are_any() {
+    let mut blueprint = blueprint("", "").unwrap();
+    let mirrors = |blueprint: &Blueprint| {
+        let docker = render("swarm", blueprint, "agents", "docker");
+        serde_json::from_str::<serde_json::Value>(&docker.config["daemon.json"]).unwrap()["registry-mirrors"]
+            .take()
+    };
+    assert!(mirrors(&blueprint).is_null());
+    let urls = serde_json::json!(["https://mirror.example.org"]);
+    let settings = [("registryMirrors".to_owned(), urls.clone())].into();
+    blueprint.stack.settings.insert("docker".parse().unwrap(), settings);
+    assert_eq!(mirrors(&blueprint), urls);
+}

@@ -1,0 +1,45 @@
+//! Arguments of `castrum apply --watch`.
+
+use std::time::Duration;
+
+use castrum_engine::ops::MaxUnhealthy;
+use clap::Args;
+
+/// The options for running unattended.
+#[derive(Debug, Args)]
+#[group(conflicts_with_all = ["yes", "retry", "delete_volumes", "bundle"])]
+pub struct Watch {
+    /// Keep running: repair drift and renew certificates, but never apply a change that needs confirmation
+    #[arg(id = "watch", long = "watch")]
+    pub is_enabled: bool,
+    /// With `--watch`: the pause between passes
+    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = parse_duration, requires = "watch")]
+    pub interval: Duration,
+    /// With `--watch`: take a backup when the newest one is this old, such as `6h`
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, requires = "watch")]
+    pub backup_every: Option<Duration>,
+    /// With `--backup-every`: keep only the newest N backups of each component and release
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), requires = "backup_every")]
+    pub keep: Option<u32>,
+    /// With `--watch`: replace the machine of an agent that has been down for this long, such as `10m`
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, requires = "watch")]
+    pub replace_after: Option<Duration>,
+    /// With `--replace-after`: also replace agents that may hold data in local volumes, which is lost
+    #[arg(long, requires = "replace_after")]
+    pub allow_data_loss: bool,
+    /// With `--watch`: pause all repairs while more than this number or percentage of nodes is down
+    #[arg(long, value_name = "LIMIT", default_value = "40%", requires = "watch")]
+    pub max_unhealthy: MaxUnhealthy,
+    /// With `--watch`: a shell command to run when an alert fires or is resolved
+    #[arg(long, value_name = "COMMAND", requires = "watch")]
+    pub alert_command: Option<String>,
+}
+
+fn parse_duration(text: &str) -> Result<Duration, &'static str> {
+    let parse = |(unit, seconds): (char, u64)| {
+        let count = text.strip_suffix(unit)?.parse::<u32>().ok().filter(|count| *count > 0)?;
+        Some(Duration::from_secs(u64::from(count) * seconds))
+    };
+    let parsed = [('s', 1), ('m', 60), ('h', 3600), ('d', 86_400)].into_iter().find_map(parse);
+    parsed.ok_or("expected a positive duration such as `30s`, `10m`, `6h` or `1d`")
+}

@@ -1,0 +1,163 @@
+//! `apply --watch`: runs passes until a signal arrives, and reports their actions and alerts.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use castrum_engine::cancel::Cancel;
+use castrum_engine::clock::SystemClock;
+use castrum_engine::events::Listener;
+use castrum_engine::ops::{
+    self, Activity, Confirmation, Context, Error, ErrorClass, Frontend, Report, Watch, WatchAlert,
+    WatchOptions, WatchPass,
+};
+use castrum_model::names::ResourcePath;
+use castrum_provider::Clock as _;
+use serde_json::{Value, json};
+
+use super::load;
+use crate::args::{self, Format, Global};
+use crate::exit;
+use crate::interrupt::{STOPPING, interruptible};
+use crate::output::{note, print_lines};
+use crate::terminal::Terminal;
+use crate::view::document;
+use crate::view::style::json_line;
+
+const ALERT_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub fn run(blueprint: &Path, args: &args::Watch, global: &Global) -> Result<u8, Error> {
+    // Signals, pauses and alerts use real time, even if the passes use a simulation's virtual time.
+    let runtime = ops::runtime_for_provider(None)?;
+    let frontend = Unattended { global, cancel: runtime.block_on(async { interruptible(STOPPING) }) };
+    let options = WatchOptions {
+        backup_every: args.backup_every,
+        keep: args.keep,
+        replace_after: args.replace_after,
+        allow_data_loss: args.allow_data_loss,
+        max_unhealthy: args.max_unhealthy,
+    };
+    let (mut watch, cluster) = in_new_runtime(blueprint, async {
+        let context = load(blueprint)?;
+        Ok((Watch::new(&context, options)?, context.blueprint.name.to_string()))
+    })?;
+    let mut reporter = Reporter { args, global, cluster, firing: BTreeMap::new() };
+    while !frontend.cancel.is_set() {
+        let pass = async { Ok(watch.pass(&Context::load(blueprint)?, &frontend).await) };
+        let pass = in_new_runtime(blueprint, pass).unwrap_or_else(|error| WatchPass {
+            alerts: [(WatchAlert::CheckFailed, error.lines().join(": "))].into(),
+            ..WatchPass::default()
+        });
+        runtime.block_on(async {
+            reporter.report(pass).await;
+            let _ = tokio::time::timeout(args.interval, frontend.cancel.wait()).await;
+        });
+    }
+    Ok(exit::SUCCESS)
+}
+
+/// Runs `work` on a runtime of its own, so that none of its tasks and connections outlives it.
+fn in_new_runtime<T>(blueprint: &Path, work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    let runtime = ops::runtime_for_blueprint(blueprint)?;
+    let result = runtime.block_on(work);
+    runtime.shutdown_background();
+    result
+}
+
+/// Reports each action, and each alert once when it fires and once when it is resolved.
+struct Reporter<'a> {
+    args: &'a args::Watch,
+    global: &'a Global,
+    cluster: String,
+    firing: BTreeMap<WatchAlert, String>,
+}
+
+impl Reporter<'_> {
+    async fn report(&mut self, pass: WatchPass) {
+        for (alert, message) in &pass.alerts {
+            if self.firing.insert(alert.clone(), message.clone()).is_none() {
+                self.alert(alert, "firing", message).await;
+            }
+        }
+        for action in &pass.actions {
+            self.print("", json!({ "event": "watch-action", "message": action }));
+        }
+        // A pass that is paused or waiting has not looked at the other conditions.
+        let is_held = [WatchAlert::Paused, WatchAlert::Waiting].iter().any(|it| pass.alerts.contains_key(it));
+        let is_resolved = |alert: &WatchAlert, _: &mut String| {
+            let is_unknown = match alert {
+                WatchAlert::NodeDown(_) | WatchAlert::RepairFailed => is_held,
+                WatchAlert::ComponentUnhealthy(node, _) => {
+                    is_held || pass.alerts.contains_key(&WatchAlert::NodeDown(node.clone()))
+                }
+                _ => false,
+            };
+            pass.is_complete && !is_unknown && !pass.alerts.contains_key(alert)
+        };
+        let resolved: Vec<_> = self.firing.extract_if(.., is_resolved).collect();
+        for (alert, message) in resolved {
+            self.alert(&alert, "resolved", &message).await;
+        }
+    }
+
+    fn print(&self, prefix: &str, mut event: Value) {
+        event["at"] = json!(SystemClock.now());
+        let event = document("watch", event);
+        match self.global.output {
+            Format::Table => note(&format!("{prefix}{}\n", event["message"].as_str().unwrap_or_default())),
+            format => print_lines(&json_line(&event), format),
+        }
+    }
+
+    async fn alert(&self, alert: &WatchAlert, status: &str, message: &str) {
+        let name = alert.name();
+        let event = json!({ "event": "watch-alert", "alert": name, "status": status, "message": message });
+        self.print(&format!("alert {name} {status}: "), event);
+        let Some(command) = &self.args.alert_command else { return };
+        let mut shell = tokio::process::Command::new("sh");
+        shell.args(["-c", command]).stdin(Stdio::null()).stdout(std::io::stderr()).kill_on_drop(true);
+        shell.env("CASTRUM_ALERT", name).env("CASTRUM_ALERT_STATUS", status);
+        shell.env("CASTRUM_ALERT_MESSAGE", message).env("CASTRUM_ALERT_CLUSTER", &self.cluster);
+        let problem = match tokio::time::timeout(ALERT_TIMEOUT, shell.status()).await {
+            Ok(Ok(status)) if status.success() => return,
+            Ok(Ok(status)) => status.to_string(),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("it did not finish within {} seconds", ALERT_TIMEOUT.as_secs()),
+        };
+        note(&format!("warning: the alert command failed: {problem}\n"));
+    }
+}
+
+/// A frontend that approves nothing and shows only runs, so that a pass without work prints nothing.
+struct Unattended<'a> {
+    global: &'a Global,
+    cancel: Cancel,
+}
+
+impl Frontend for Unattended<'_> {
+    fn note(&self, _: &str) {}
+
+    fn report(&self, report: Report<'_>) {
+        Terminal::new(self.global).report(report);
+    }
+
+    fn confirm(&self, _: Confirmation<'_>) -> Result<(), Error> {
+        Err(Error::new(ErrorClass::Refused, "this change needs confirmation").hint("run `castrum apply`"))
+    }
+
+    fn accept_host_keys(&self, _: &BTreeMap<ResourcePath, String>) -> Result<bool, Error> {
+        Ok(false)
+    }
+
+    fn listener(&self, activity: Activity<'_>) -> Option<Box<dyn Listener>> {
+        match activity {
+            Activity::Run { .. } => Terminal::new(self.global).listener(activity),
+            Activity::Observe | Activity::Fetch => None,
+        }
+    }
+
+    fn cancellation(&self) -> Cancel {
+        self.cancel.clone()
+    }
+}

@@ -1,0 +1,82 @@
+//! Runs the real binary as an unprivileged user, with no program in `PATH` except those that a test adds.
+
+use std::fs;
+use std::os::unix::fs::{chown, symlink};
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
+
+use tempfile::TempDir;
+
+const NOBODY: u32 = 65534;
+const CREATE: [&str; 6] = ["bundle", "create", "--key", "key", "--out", "bundle.tar"];
+
+/// A home directory with the CLI, a signing key, and a blueprint that takes its packages from a mirror.
+struct Operator(TempDir);
+
+impl Operator {
+    fn new(mirror: &str) -> Self {
+        let dir = TempDir::new().expect("a directory");
+        let at = |name: &str| dir.path().join(name);
+        let keygen =
+            Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(at("key")).status();
+        assert!(keygen.expect("ssh-keygen runs").success());
+        let public = fs::read_to_string(at("key.pub")).expect("the public key");
+        let signer = public.split(' ').take(2).collect::<Vec<_>>().join(" ");
+        let blueprint = format!(
+            "apiVersion: castrum/v1\nname: small\nsites: {{ here: {{ provider: ssh }} }}\n\
+             groups: {{ masters: {{ role: master, machines: [{{ address: 192.0.2.1 }}] }} }}\n\
+             stack: {{ name: swarm, debianMirror: \"{mirror}\" }}\nbundle: {{ signers: [\"{signer}\"] }}\n"
+        );
+        fs::write(at("cluster.yaml"), blueprint).expect("a blueprint");
+        fs::write(at("castrum-agent"), "agent").expect("an agent");
+        // The build directory may be private.
+        let program = env!("CARGO_BIN_EXE_castrum");
+        let linked = fs::hard_link(program, at("castrum"));
+        linked.or_else(|_| fs::copy(program, at("castrum")).map(drop)).expect("a copy of the CLI");
+        if rustix::process::geteuid().is_root() {
+            for name in ["", "key"] {
+                chown(at(name), Some(NOBODY), Some(NOBODY)).expect("root changes owners");
+            }
+        }
+        Self(dir)
+    }
+
+    /// Checks the exit code, and returns stderr.
+    fn run(&self, args: &[&str], code: i32) -> String {
+        let dir = self.0.path();
+        let mut command = Command::new(dir.join("castrum"));
+        command.args(args).current_dir(dir).env_clear().env("HOME", dir).env("PATH", dir);
+        command.envs(std::env::vars_os().filter(|(name, _)| {
+            name == "SSL_CERT_FILE" || name.to_string_lossy().to_lowercase().ends_with("_proxy")
+        }));
+        if rustix::process::geteuid().is_root() {
+            command.uid(NOBODY).gid(NOBODY);
+        }
+        let output = command.output().expect("castrum runs");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(output.status.code(), Some(code), "{stderr}");
+        stderr
+    }
+}
+
+#[test]
+fn missing_pinned_file_names_a_command_that_needs_no_cluster() {
+    let operator = Operator::new("file:///nowhere/debian");
+    let error = operator.run(&CREATE, 11);
+    assert!(error.contains("is no longer in the archive") && error.contains("`castrum upgrade`"), "{error}");
+    let error = operator.run(&["upgrade"], 11);
+    assert!(error.contains("has no suite `bookworm`"), "{error}");
+}
+
+#[test]
+#[ignore = "downloads the stack from the mirror in this machine's apt sources"]
+fn stack_is_bundled_from_the_real_mirror_without_apt() {
+    let mut apt = Command::new("apt-get");
+    apt.args(["indextargets", "--no-release-info", "--format", "$(SITE)", "Release: bookworm"]);
+    let sites = String::from_utf8(apt.output().expect("apt runs").stdout).expect("UTF-8");
+    let operator = Operator::new(sites.lines().next().expect("a source for bookworm"));
+    operator.run(&CREATE, 0);
+    symlink("/usr/bin/gpgv", operator.0.path().join("gpgv")).expect("a link");
+    assert!(operator.run(&["upgrade"], 0).contains("no pinned packages yet"));
+    operator.run(&CREATE, 0);
+}

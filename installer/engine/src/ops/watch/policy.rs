@@ -1,0 +1,204 @@
+//! Decides what `apply --watch` may do without a person. These functions perform no I/O.
+
+use std::collections::BTreeSet;
+use std::str::FromStr;
+
+use castrum_model::names::{ComponentName, NodeName, Role};
+use castrum_planner::plan::{Action, Step};
+
+/// How many nodes may be down before all repairs pause.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MaxUnhealthy {
+    Nodes(usize),
+    /// A share of all nodes. It is rounded down, but always allows one node.
+    Percent(usize),
+}
+
+impl FromStr for MaxUnhealthy {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let parsed = match text.strip_suffix('%') {
+            Some(share) => share.parse().ok().filter(|share| (1..=100).contains(share)).map(Self::Percent),
+            None => text.parse().ok().map(Self::Nodes),
+        };
+        parsed.ok_or("expected a number of nodes, or a percentage from `1%` to `100%`")
+    }
+}
+
+/// The facts about one declared node.
+#[derive(Debug, Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "the facts are independent of each other")]
+pub(super) struct NodeHealth {
+    pub(super) name: NodeName,
+    pub(super) role: Role,
+    /// Whether the node has no machine, or no heartbeat within `timeouts.heartbeat`.
+    pub(super) is_down: bool,
+    /// The components that the last heartbeat does not report as healthy.
+    pub(super) unhealthy: Vec<ComponentName>,
+    pub(super) is_cordoned: bool,
+    /// Whether `node replace` or an earlier pass has requested a replacement that is not finished.
+    pub(super) is_being_replaced: bool,
+    /// Whether the provider can create a new machine, which is not true of existing hosts.
+    pub(super) is_replaceable: bool,
+    /// The warning about the workload data that is lost with the machine.
+    pub(super) data_loss: Option<String>,
+}
+
+/// Why no repair may run, if too much of the cluster is down. Such failures usually have a cause that new machines
+/// do not fix, such as a network partition.
+pub(super) fn pause_reason(nodes: &[NodeHealth], limit: MaxUnhealthy) -> Option<String> {
+    let masters = || nodes.iter().filter(|node| node.role == Role::Master);
+    let (up, all) = (masters().filter(|node| !node.is_down).count(), masters().count());
+    if up <= all / 2 {
+        return Some(format!("only {up} of {all} masters are reachable"));
+    }
+    let allowed = match limit {
+        MaxUnhealthy::Nodes(count) => count,
+        MaxUnhealthy::Percent(share) => (nodes.len() * share / 100).max(1),
+    };
+    let down = nodes.iter().filter(|node| node.is_down).count();
+    (down > allowed)
+        .then(|| format!("{down} of {} nodes are down, and `--max-unhealthy` allows {allowed}", nodes.len()))
+}
+
+/// The unhealthy components of reachable nodes that are also in `previous`. Updates `previous` for the next pass.
+pub(super) fn still_unhealthy(
+    nodes: &[NodeHealth],
+    previous: &mut BTreeSet<(NodeName, ComponentName)>,
+) -> Vec<(NodeName, ComponentName)> {
+    let reachable = nodes.iter().filter(|node| !node.is_down);
+    let current =
+        reachable.flat_map(|node| node.unhealthy.iter().map(|name| (node.name.clone(), name.clone())));
+    std::mem::replace(previous, current.collect()).intersection(previous).cloned().collect()
+}
+
+/// Why the machine of `node`, which is down, must not be replaced now.
+pub(super) fn replacement_obstacle(
+    node: &NodeHealth,
+    nodes: &[NodeHealth],
+    allow_data_loss: bool,
+) -> Option<String> {
+    if node.role == Role::Master {
+        Some("masters are never replaced automatically".to_owned())
+    } else if node.is_cordoned {
+        Some("cordoned nodes are not replaced".to_owned())
+    } else if !node.is_replaceable {
+        Some("its provider cannot create another host".to_owned())
+    } else if let Some(loss) = node.data_loss.as_ref().filter(|_| !allow_data_loss) {
+        Some(format!("a replacement {loss}; `--allow-data-loss` permits that"))
+    } else {
+        let other = nodes.iter().find(|other| other.is_being_replaced)?;
+        Some(format!("the replacement of {} is not finished", other.name))
+    }
+}
+
+/// Whether `node` is an agent whose replacement was already approved.
+pub(super) fn may_delete(node: Option<NodeName>, nodes: &[NodeHealth]) -> bool {
+    find(node, nodes).is_some_and(|node| node.is_being_replaced && node.role != Role::Master)
+}
+
+/// Whether `step` needs a person's approval even though the blueprint is unchanged.
+pub(super) fn needs_approval(step: &Step, nodes: &[NodeHealth]) -> bool {
+    let node = step.action.node();
+    match &step.action {
+        Action::Remove { .. } => !may_delete(node, nodes),
+        // A person may have powered a cordoned node off for maintenance.
+        Action::Ensure(_) => step.warning.is_some() || find(node, nodes).is_some_and(|node| node.is_cordoned),
+        Action::Reenroll { .. }
+        | Action::SetBootstrapNode { .. }
+        | Action::EndRestore { .. }
+        | Action::RestartRestore { .. }
+        | Action::AdvanceKeyRotation { .. } => true,
+        Action::Enroll { .. }
+        | Action::Upload { .. }
+        | Action::SetMembers { .. }
+        | Action::Renew { .. }
+        | Action::EndReplacement { .. }
+        | Action::Decommission { .. }
+        | Action::Publish { .. } => false,
+    }
+}
+
+fn find(name: Option<NodeName>, nodes: &[NodeHealth]) -> Option<&NodeHealth> {
+    name.and_then(|name| nodes.iter().find(|node| node.name == name))
+}
+
+#[cfg(test)]
+mod tests {
+    use castrum_model::names::ResourcePath;
+    use castrum_planner::plan::StepReason;
+
+    use super::*;
+
+    /// Three masters, then `agents` agents. The nodes at the indices in `down` are down.
+    fn cluster(agents: usize, down: &[usize]) -> Vec<NodeHealth> {
+        let node = |index: usize| NodeHealth {
+            name: format!("nodes-{}", index + 1).parse().unwrap(),
+            role: if index < 3 { Role::Master } else { Role::Agent },
+            is_down: down.contains(&index),
+            unhealthy: Vec::new(),
+            is_cordoned: false,
+            is_being_replaced: false,
+            is_replaceable: true,
+            data_loss: None,
+        };
+        (0..3 + agents).map(node).collect()
+    }
+
+    #[test]
+    fn repairs_pause_above_the_limit_or_without_a_majority_of_masters() {
+        for (down, limit, pauses) in [
+            ([3, 4, 5, 6].as_slice(), "40%", false),
+            (&[0, 3, 4, 5, 6], "40%", true),
+            (&[3], "1%", false),
+            (&[3], "0", true),
+            (&[0], "100%", false),
+            (&[0, 1], "100%", true),
+        ] {
+            let reason = pause_reason(&cluster(7, down), limit.parse().unwrap());
+            assert_eq!(reason.is_some(), pauses, "{down:?} with {limit}");
+        }
+        assert!("101%".parse::<MaxUnhealthy>().is_err());
+    }
+
+    #[test]
+    fn component_of_a_reachable_node_is_reported_from_its_second_unhealthy_pass_until_it_recovers() {
+        let (mut nodes, mut previous) = (cluster(2, &[4]), BTreeSet::new());
+        for node in &mut nodes[3..] {
+            node.unhealthy.push("engine".parse().unwrap());
+        }
+        assert_eq!([(); 3].map(|()| still_unhealthy(&nodes, &mut previous).len()), [0, 1, 1]);
+        nodes[3].unhealthy.clear();
+        assert_eq!(still_unhealthy(&nodes, &mut previous), []);
+    }
+
+    #[test]
+    fn only_one_uncordoned_replaceable_agent_without_data_is_replaced() {
+        let is_replaced = |allow_data_loss, change: fn(&mut [NodeHealth])| {
+            let mut nodes = cluster(2, &[3]);
+            change(&mut nodes);
+            replacement_obstacle(&nodes[3], &nodes, allow_data_loss).is_none()
+        };
+        assert!(is_replaced(false, |_| {}));
+        assert!(!is_replaced(true, |nodes| nodes[3].role = Role::Master));
+        assert!(!is_replaced(true, |nodes| nodes[3].is_cordoned = true));
+        assert!(!is_replaced(true, |nodes| nodes[3].is_replaceable = false));
+        assert!(!is_replaced(true, |nodes| nodes[4].is_being_replaced = true));
+        for allowed in [false, true] {
+            assert_eq!(is_replaced(allowed, |nodes| nodes[3].data_loss = Some("loses data".into())), allowed);
+        }
+    }
+
+    #[test]
+    fn only_the_machine_of_an_agent_that_is_being_replaced_is_deleted() {
+        let mut nodes = cluster(2, &[]);
+        nodes[0].is_being_replaced = true;
+        nodes[3].is_being_replaced = true;
+        for (node, expected) in [("nodes-1", true), ("nodes-4", false), ("nodes-5", true), ("old-1", true)] {
+            let path = ResourcePath::machine(&"here".parse().unwrap(), &node.parse().unwrap());
+            let step = Step::new(Action::Remove { path }, StepReason::Replaced);
+            assert_eq!(needs_approval(&step, &nodes), expected, "{node}");
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! Finds the `before` hook of a node that is about to be removed or replaced.
+
+use castrum_model::hooks::{HookRun, HookStage};
+use castrum_model::names::{ComponentName, NodeName, Role, Timestamp};
+use castrum_model::resource::ListedHost;
+use castrum_planner::desired::Desired;
+use castrum_planner::observed::Observed;
+use castrum_provider::NodeEndpoint;
+
+use super::execute::{machine_endpoint, reach};
+
+/// `None` if the node's group has no such hook, or if the node does not report: a dead node must stay removable.
+pub(super) fn removal_hook(
+    node: &NodeName,
+    desired: &Desired,
+    observed: &Observed,
+    now: Timestamp,
+) -> Option<(NodeEndpoint, HookRun)> {
+    let (group, _ordinal) = node.as_str().rsplit_once('-')?;
+    let hooks = desired.hooks.get(group)?;
+    let timeout_ms = u64::from(desired.limits.heartbeat_seconds) * 1000;
+    let heartbeat = observed.heartbeat(node).filter(|heartbeat| now.since(heartbeat.at) < timeout_ms)?;
+    let (change, endpoint) = if let Some(declared) = desired.nodes.get(node) {
+        ("replace", reach(node, declared, desired, observed)?)
+    } else {
+        let path = observed.machine_paths().find(|path| path.name == node.as_str())?;
+        let existing = desired.undeclared_hosts.get(path).and_then(ListedHost::ssh).cloned();
+        // The role only decides whether SSH may fall back to a master as the jump host.
+        ("remove", machine_endpoint(node, Role::Agent, &observed.resources[path], existing)?)
+    };
+    let components: Vec<&str> = heartbeat.status.components.keys().map(ComponentName::as_str).collect();
+    Some((endpoint, hooks.run(HookStage::Before, change, &components.join(" "))?))
+}

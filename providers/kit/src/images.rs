@@ -1,0 +1,61 @@
+//! The official x86-64 image of each OS release in the public clouds.
+
+use castrum_provider::Failure;
+
+use crate::failure::invalid;
+
+/// The names of one release's image.
+#[derive(Debug, Clone, Copy)]
+pub struct VendorImage {
+    /// The AWS account that publishes the AMIs.
+    pub aws_owner: &'static str,
+    /// A pattern for the names of the AMIs.
+    pub aws_name: &'static str,
+    pub gcp_project: &'static str,
+    pub gcp_family: &'static str,
+    /// `PUBLISHER:OFFER:SKU`. `None` if the image needs a marketplace plan, which Castrum does not accept for the user.
+    pub azure: Option<&'static str>,
+}
+
+/// The official image of `release`, such as `debian-12`.
+pub fn vendor_image(release: &str) -> Result<VendorImage, Failure> {
+    let image = |(aws_owner, gcp_project), aws_name, gcp_family, azure| {
+        Ok(VendorImage { aws_owner, aws_name, gcp_project, gcp_family, azure })
+    };
+    let (debian, ubuntu) = (("136693071363", "debian-cloud"), ("099720109477", "ubuntu-os-cloud"));
+    match release {
+        "debian-11" => image(debian, "debian-11-amd64-*", "debian-11", Some("Debian:debian-11:11-gen2")),
+        "debian-12" => image(debian, "debian-12-amd64-*", "debian-12", Some("Debian:debian-12:12-gen2")),
+        "debian-13" => image(debian, "debian-13-amd64-*", "debian-13", Some("Debian:debian-13:13-gen2")),
+        "ubuntu-22.04" => image(
+            ubuntu,
+            "ubuntu/images/hvm-ssd/ubuntu-jammy-22.04-amd64-server-*",
+            "ubuntu-2204-lts",
+            Some("Canonical:0001-com-ubuntu-server-jammy:22_04-lts-gen2"),
+        ),
+        "ubuntu-24.04" => image(
+            ubuntu,
+            "ubuntu/images/hvm-ssd-gp3/ubuntu-noble-24.04-amd64-server-*",
+            "ubuntu-2404-lts-amd64",
+            Some("Canonical:ubuntu-24_04-lts:server"),
+        ),
+        "rocky-9" => {
+            image(("792107900819", "rocky-linux-cloud"), "Rocky-9-EC2-Base-9.*", "rocky-linux-9", None)
+        }
+        _ => Err(invalid(format!("no official image is known for `{release}`"))
+            .with_hint("set the site's `image`")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_release_of_a_blueprint_has_a_vendor_image() {
+        for release in castrum_model::os::RELEASES {
+            assert!(vendor_image(release).is_ok(), "{release}");
+        }
+        assert!(vendor_image("debian-1").is_err());
+    }
+}

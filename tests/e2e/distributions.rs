@@ -1,0 +1,71 @@
+//! Runs both stacks on minimal Debian 11 and 13. The other tests use Debian 12.
+//!
+//! Each stack has two clusters, so that every role runs on each release. `make test-distributions` runs these tests.
+
+use serde_json::json;
+
+use crate::full::assert_workload_runs;
+use crate::kubernetes::{Step, run_steps, workloads};
+use crate::world::{SMALL, TestCluster};
+
+/// The Debian versions of the master and of the other nodes.
+type Versions = (u32, u32);
+
+#[test]
+fn kubernetes_with_the_master_on_debian_11_and_agents_on_13() {
+    kubernetes("k-11-13", (11, 13));
+}
+
+#[test]
+fn kubernetes_with_the_master_on_debian_13_and_agents_on_11() {
+    kubernetes("k-13-11", (13, 11));
+}
+
+#[test]
+fn swarm_with_the_master_on_debian_11_and_agents_on_13() {
+    swarm("s-11-13", (11, 13));
+}
+
+#[test]
+fn swarm_with_the_master_on_debian_13_and_agents_on_11() {
+    swarm("s-13-11", (13, 11));
+}
+
+fn kubernetes(name: &str, versions: Versions) {
+    const STEPS: &[Step] = &[
+        ("deploy app", workloads::deploy_app),
+        ("Job, DNS and Service", |world| workloads::assert_service_answers(world, "client")),
+        ("Ingress", workloads::await_ingress),
+        ("backup", back_up),
+        ("destroy", TestCluster::destroy_ok),
+    ];
+    let world = TestCluster::kubernetes(name, SMALL);
+    world.set("groups.masters.os", json!(format!("debian-{}", versions.0)));
+    world.set("sites.here.os", json!(format!("debian-{}", versions.1)));
+    apply(&world, versions);
+    run_steps(name, &world, STEPS);
+}
+
+fn swarm(name: &str, versions: Versions) {
+    let world = TestCluster::new(name, SMALL, "");
+    world.edit("role: master,", &format!("role: master, os: debian-{},", versions.0));
+    world.edit("provider: local", &format!("provider: local, os: debian-{}", versions.1));
+    apply(&world, versions);
+    assert_workload_runs(&world);
+    back_up(&world);
+    world.destroy_ok();
+}
+
+/// Creates the cluster, and asserts that each node runs its release. The first run also builds both images.
+fn apply(world: &TestCluster, (master, others): Versions) {
+    world.run_ok(&["apply", "--yes"]);
+    for (node, version) in [("masters-1", master), ("agents-1", others), ("public-1", others)] {
+        let release = world.ssh(node, "cat /etc/os-release");
+        assert!(release.contains(&format!("VERSION_ID=\"{version}\"")), "{node}: {release}");
+    }
+}
+
+fn back_up(world: &TestCluster) {
+    world.run_ok(&["backup"]);
+    world.run_ok(&["backup", "verify"]);
+}

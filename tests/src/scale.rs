@@ -1,0 +1,78 @@
+//! Measures whole `castrum` commands on large `sim` clusters, and Terraform on as many resources.
+
+use std::error::Error;
+use std::fmt::Write as _;
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+
+use tempfile::TempDir;
+
+use crate::footprint::binary_path;
+use crate::process::{self, Limits, Usage};
+
+type Outcome<T> = Result<T, Box<dyn Error>>;
+
+const MASTERS: u32 = 3;
+const GROUP_SIZE: u32 = 200;
+const LIMITS: Limits = Limits { seconds: 600, megabytes: 4_000.0 };
+
+/// A temporary directory with a configuration, and the program that reads the configuration.
+pub struct Project {
+    program: PathBuf,
+    dir: TempDir,
+}
+
+impl Project {
+    /// A blueprint of `nodes` simulated nodes with the `kubernetes` stack.
+    pub fn castrum(nodes: u32) -> Outcome<Self> {
+        let mut blueprint = format!(
+            "apiVersion: castrum/v1\nname: scale\nsites: {{ here: {{ provider: sim }} }}\n\
+             stack: {{ name: kubernetes }}\ngroups:\n  masters: {{ role: master, count: {MASTERS} }}\n"
+        );
+        let agents = nodes.saturating_sub(MASTERS);
+        for group in 0..agents.div_ceil(GROUP_SIZE) {
+            let count = GROUP_SIZE.min(agents - group * GROUP_SIZE);
+            writeln!(blueprint, "  g{group}: {{ role: agent, count: {count} }}")?;
+        }
+        Self::new(std::path::absolute(binary_path("castrum"))?, "cluster.yaml", &blueprint)
+    }
+
+    /// An initialized configuration of `count` resources. Their type is built in, so nothing is downloaded.
+    pub fn terraform(program: &str, count: u32) -> Outcome<Self> {
+        let configuration = format!("resource \"terraform_data\" \"node\" {{\n  count = {count}\n}}\n");
+        let project = Self::new(program.into(), "main.tf", &configuration)?;
+        project.measure(&["init"])?;
+        Ok(project)
+    }
+
+    fn new(program: PathBuf, file: &str, text: &str) -> Outcome<Self> {
+        let dir = tempfile::tempdir()?;
+        fs::write(dir.path().join(file), text)?;
+        Ok(Self { program, dir })
+    }
+
+    /// Runs the program in the project's directory, with a time limit and a memory limit.
+    pub fn measure(&self, args: &[&str]) -> Outcome<Usage> {
+        let mut command = Command::new(&self.program);
+        command.args(args).current_dir(&self.dir).env("XDG_CONFIG_HOME", self.dir.path().join("config"));
+        // Turns off Terraform's online check for a newer version.
+        command.env("CHECKPOINT_DISABLE", "1");
+        command.env("CASTRUM_LOG", "castrum_provider_sim=debug,warn");
+        process::measure(&mut command, LIMITS)
+    }
+}
+
+/// The CPU-seconds that the simulator logged as its own; `None` if it logged nothing, as in a killed process.
+pub fn simulator_cpu(usage: &Usage) -> Option<f64> {
+    let logged = usage.stderr.split("simulator CPU time: ").skip(1);
+    logged.filter_map(|rest| rest.split(' ').next()?.parse::<f64>().ok()).reduce(|sum, seconds| sum + seconds)
+}
+
+/// The first of `terraform` and `tofu` that is on `PATH`.
+pub fn installed_terraform() -> Option<&'static str> {
+    let path = std::env::var_os("PATH")?;
+    ["terraform", "tofu"]
+        .into_iter()
+        .find(|name| std::env::split_paths(&path).any(|dir| dir.join(name).is_file()))
+}
