@@ -31,7 +31,9 @@ PROVIDERS ?= local libvirt metal $(EMULATED)
 .NOTPARALLEL:
 
 # The Debian mirror for machines without apt. The default is the one in this machine's apt sources, without its login.
-DEBIAN_MIRROR ?= $(shell apt-get indextargets --no-release-info --format '$$(SITE)' 2>/dev/null | grep -m1 '^http.*/debian$$')
+# Debian's cloud images keep the URL in a mirror list.
+DEBIAN_MIRROR ?= $(shell { apt-get indextargets --no-release-info --format '$$(SITE)'; cat /etc/apt/mirrors/debian.list; } 2>/dev/null | \
+	grep -m1 '^http[^@]*/debian$$')
 build build-quick build-quick-vm bench: export CASTRUM_DEFAULT_DEBIAN_MIRROR = $(DEBIAN_MIRROR)
 
 ## Using Castrum
@@ -67,6 +69,7 @@ build-quick-vm: agent imager
 
 # Fully optimized, for production use.
 build: agent imager
+	$(if $(DEBIAN_MIRROR),,@echo 'warning: no Debian mirror was found, so the CLI gets no default one; set DEBIAN_MIRROR=URL' >&2)
 	cargo build --release --package castrum $(VM_PROVIDERS:%=--package %)
 	install -D -t $(DIST) $(addprefix $(TARGET)/release/,castrum $(VM_PROVIDERS))
 

@@ -48,13 +48,13 @@ install_tree() {
         mkdir -p "$(dirname "$prefix/${completions[$shell]}")"
         "$binaries/castrum" completion "$shell" >"$prefix/${completions[$shell]}"
     done
-    install -D -m 644 -t "$prefix/share/doc/castrum" "$repository/LICENSE"
+    install -D -m 644 -t "$prefix/share/doc/castrum" "$repository"/{LICENSE,blueprints/examples/castrum-watch.service}
 }
 
 # Keeps files that others have added, such as a third-party provider.
 uninstall_tree() {
     local prefix=$1
-    for file in bin/castrum "${programs[@]/#/libexec/castrum/}" "${completions[@]}" share/doc/castrum/LICENSE; do
+    for file in bin/castrum "${programs[@]/#/libexec/castrum/}" "${completions[@]}" share/doc/castrum/{LICENSE,castrum-watch.service}; do
         rm -f "$prefix/$file"
     done
     rm -f "$prefix"/share/man/man1/castrum{,-*}.1

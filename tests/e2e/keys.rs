@@ -91,23 +91,27 @@ fn assert_key_list_shows_new_ca(world: &TestCluster) {
     assert!(nodes.iter().all(|node| node["in_use"] == "current"), "{nodes:#?}");
 }
 
+/// Replaces the node's certificate with one that was issued `age_days` ago. The node reads it when its agent restarts.
+pub(crate) fn backdate_certificate(world: &TestCluster, node: &str, age_days: u64) {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs();
+    let role = if node.starts_with("masters-") { Role::Master } else { Role::Agent };
+    let identity = NodeIdentity {
+        node: node.parse().expect("a valid name"),
+        role,
+        addresses: vec![world.address(node)],
+    };
+    let rng = SystemRandom::new();
+    let issued = world.keyring().update(|keyring| {
+        keyring.renew(&identity, now - age_days * 24 * 3600, &rng).map(|issued| issued.pem)
+    });
+    let issued = issued.map_err(|error: EnrollError| error.to_string()).expect("a certificate");
+    world.ssh(node, &format!("sudo tee /var/lib/castrum/pki/node.crt >/dev/null <<'END'\n{issued}END"));
+}
+
 /// Installs a certificate that expired a year ago on every node, and restarts the units that read it.
 fn expire_node_certificates(world: &TestCluster) {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs();
-    let keyring = world.keyring();
     for node in world.nodes() {
-        let role = if node.starts_with("masters-") { Role::Master } else { Role::Agent };
-        let identity = NodeIdentity {
-            node: node.parse().expect("a valid name"),
-            role,
-            addresses: vec![world.address(node)],
-        };
-        let rng = SystemRandom::new();
-        let expired = keyring.update(|keyring| {
-            keyring.renew(&identity, now - 2 * 365 * 24 * 3600, &rng).map(|issued| issued.pem)
-        });
-        let expired = expired.map_err(|error: EnrollError| error.to_string()).expect("a certificate");
-        world.ssh(node, &format!("sudo tee /var/lib/castrum/pki/node.crt >/dev/null <<'END'\n{expired}END"));
+        backdate_certificate(world, node, 2 * 365);
     }
     for node in world.nodes() {
         world.ssh(node, &format!("sudo systemctl restart --no-block castrum-agent; sudo systemctl try-restart --no-block {CERTIFICATE_READERS}; true"));

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use crate::watch::await_output;
 use crate::world::{ExistingHosts, TestCluster, poll_until};
 
 const TIMEOUT: Duration = Duration::from_mins(2);
@@ -23,6 +24,10 @@ fn moved_agent_is_diagnosed_and_reinstalled_and_moved_master_is_refused() {
     let (old, new) = change_address(&hosts, 2);
     let diagnosis = await_diagnosis(&world, "ssh-failed");
     assert!(diagnosis.contains("edit its `address`"), "{diagnosis}");
+    let watch = world.start(&["apply", "--watch", "--interval", "1s"]);
+    await_output(&watch, "alert component-unhealthy firing");
+    assert!(!watch.output(0).stderr.contains("repair"), "{}", watch.output(0).tail());
+    watch.kill();
     world.edit(&format!("address: {old},"), &format!("address: {new},"));
     world.apply_ok();
     assert!(hosts.exec(2, "cat /etc/castrum/owner").contains("here/machine/agents-1\n"));
@@ -35,6 +40,16 @@ fn moved_agent_is_diagnosed_and_reinstalled_and_moved_master_is_refused() {
     assert_ne!(refused.code, 0, "{}", refused.tail());
     let message = format!("master masters-1 has changed from {old} to {new}");
     assert!(refused.stderr.contains(&message), "{}", refused.tail());
+}
+
+#[test]
+fn deleted_only_master_is_diagnosed() {
+    let world = TestCluster::new("gone", &[("masters", "master", 1)], "");
+    world.apply_ok();
+    world.delete_machines(&["masters-1"]);
+    let status = world.start(&["status"]).wait(TIMEOUT);
+    assert!(status.stdout.contains("no longer lists its machine"), "{}", status.tail());
+    world.destroy_ok();
 }
 
 /// Waits until `status` gives `cause` for the agent, and returns that diagnosis as JSON.

@@ -15,13 +15,16 @@ use crate::world::{ExistingHosts, TestCluster, poll_until};
 
 /// The longest time for one command.
 const TIMEOUT: Duration = Duration::from_mins(40);
+/// The host settings that `local` nodes cannot test, because they share this machine's kernel and clock.
+const HOST_SETTINGS: &str = "{ dns: { servers: [192.0.2.53], search: [example.org] }, ntp: [192.0.2.123], \
+    kernelModules: [dummy], sysctls: { vm.max_map_count: 262144, net.netfilter.nf_conntrack_max: 99999 } }";
 
 #[test]
 #[ignore = "boots virtual machines; run `make test-vm`"]
 fn kubernetes_enforces_a_memory_limit_on_a_single_machine() {
     let Some(testbed) = Testbed::enter("--uplink") else { return };
     let world = TestCluster::with_blueprint("kubernetes", include_str!("../vm/kubernetes.yaml"));
-    let image = build_image(&world, &testbed, "vm");
+    let image = build_image(&world, &testbed, "debian-12", "vm");
     world.edit("provider: libvirt,", &format!("provider: libvirt, image: {image},"));
     assert_becomes_healthy(&world);
 
@@ -50,18 +53,25 @@ fn kubernetes_enforces_a_memory_limit_on_a_single_machine() {
 fn libvirt_cluster_serves_a_workload() {
     let Some(testbed) = Testbed::enter("--uplink") else { return };
     let world = TestCluster::with_blueprint("libvirt", include_str!("../vm/libvirt.yaml"));
-    let image = build_image(&world, &testbed, "vm");
-    world.edit("provider: libvirt,", &format!("provider: libvirt, image: {image},"));
+    // The other tests boot Debian 12. Only a virtual machine has the release's own kernel.
+    world.edit("role: master,", "role: master, os: debian-13,");
+    // Debian 11's security archive lists a cloud kernel that some mirrors no longer serve.
+    let image = build_image(&world, &testbed, "debian-11", "metal");
+    world.edit("role: agent,", &format!("role: agent, image: {image}, host: {HOST_SETTINGS},"));
     assert_becomes_healthy(&world);
     assert_workload_runs(&world);
+    assert!(ssh(&world, "masters-1", "cat /etc/debian_version").starts_with("13."));
+    assert!(ssh(&world, "agents-1", "cat /proc/sys/kernel/osrelease").starts_with("5.10."));
+    assert_host_settings_are_in_effect(&world);
 
     let console = run(&world, &["node", "console", "agents-1"]);
     assert!(console.contains("agents-1 login:"), "{console}");
-    let boot_id = || read_file(&world, "agents-1", "/proc/sys/kernel/random/boot_id");
+    let boot_id = || ssh(&world, "agents-1", "cat /proc/sys/kernel/random/boot_id");
     let first_boot = boot_id();
     run(&world, &["node", "power", "cycle", "agents-1", "--yes"]);
     run(&world, &["wait-for", "node/agents-1/healthy", "--timeout", "1200"]);
     assert_ne!(boot_id(), first_boot);
+    assert_host_settings_are_in_effect(&world);
 
     world.destroy_ok();
     assert_eq!(testbed.shell("virsh -q 'list --all; net-list --all'; ls pool"), "");
@@ -82,7 +92,7 @@ fn mixed_cluster_of_libvirt_ssh_and_metal_becomes_healthy() {
         .replace("@CERTIFICATE@", &std::env::var("BMC_CERTIFICATE_SHA256").expect("a testbed with BMCs"))
         .replace("\"@SSH_HOST@\"", &hosts.blueprint_entries(1..=1));
     fs::write(world.blueprint(), blueprint).expect("a blueprint");
-    build_image(&world, &testbed, "metal");
+    build_image(&world, &testbed, "debian-12", "metal");
 
     let is_written =
         |event: &Event| matches!(event.kind, EventKind::BootStage { stage: BootStage::ImageWritten, .. });
@@ -96,7 +106,7 @@ fn mixed_cluster_of_libvirt_ssh_and_metal_becomes_healthy() {
         let path = paths.iter().find(|path| path["from"] == site && path["to"] == "kvm");
         assert!(path.is_some_and(|path| path["mtu"] == 1500 && path["rtt_ms"].is_number()), "{paths:#?}");
     }
-    let bond = read_file(&world, "servers-2", "/sys/class/net/bond0/bonding/slaves");
+    let bond = ssh(&world, "servers-2", "cat /sys/class/net/bond0/bonding/slaves");
     assert_eq!(bond.split_whitespace().count(), 2, "{bond}");
 
     world.destroy_ok();
@@ -109,30 +119,41 @@ fn mixed_cluster_of_libvirt_ssh_and_metal_becomes_healthy() {
 #[track_caller]
 fn run(world: &TestCluster, args: &[&str]) -> String {
     let ran = world.start(args).wait(TIMEOUT);
-    assert_eq!(
-        ran.code,
-        0,
-        "`{}` failed
-{}",
-        args.join(" "),
-        ran.tail()
-    );
+    assert_eq!(ran.code, 0, "`{}` failed\n{}", args.join(" "), ran.tail());
     println!("{}{}`{}` took {:?}", ran.stderr, ran.stdout, args.join(" "), ran.took);
     ran.stdout
 }
 
+/// Asks the kernel and the daemons of the agent, instead of reading the files that Castrum wrote.
+fn assert_host_settings_are_in_effect(world: &TestCluster) {
+    for (command, expected) in [
+        ("resolvectl dns", "Global: 192.0.2.53"),
+        ("resolvectl domain", "example.org"),
+        ("timedatectl show-timesync", "SystemNTPServers=192.0.2.123"),
+        ("cat /sys/module/dummy/initstate", "live"),
+        ("cat /proc/sys/vm/max_map_count", "262144"),
+        ("cat /proc/sys/net/netfilter/nf_conntrack_max", "99999"),
+    ] {
+        let output = ssh(world, "agents-1", command);
+        assert!(output.contains(expected), "`{command}` printed: {output}");
+    }
+}
+
 /// Retries, because a login to a busy emulated machine can outlast the SSH keepalives.
-fn read_file(world: &TestCluster, node: &str, path: &str) -> String {
-    poll_until(Duration::from_mins(5), &format!("`{path}` on {node}"), || {
-        let ran = world.try_ssh(node, &format!("cat {path}"));
+fn ssh(world: &TestCluster, node: &str, command: &str) -> String {
+    poll_until(Duration::from_mins(5), &format!("`{command}` on {node}"), || {
+        let ran = world.try_ssh(node, command);
         if ran.code == 0 { Ok(ran.stdout) } else { Err(ran.tail()) }
     })
 }
 
 /// Builds a node image into the testbed's directory `image`, and returns the value for a site's `image`.
-fn build_image(world: &TestCluster, testbed: &Testbed, target: &str) -> Value {
+fn build_image(world: &TestCluster, testbed: &Testbed, release: &str, target: &str) -> Value {
     let dir = testbed.dir.join("image").display().to_string();
-    let built = run(world, &["image", "build", "--target", target, "--out", &dir, "-o", "json"]);
+    let built = run(
+        world,
+        &["image", "build", "--release", release, "--target", target, "--out", &dir, "-o", "json"],
+    );
     serde_json::from_str::<Value>(&built).expect("JSON output")["image"].take()
 }
 

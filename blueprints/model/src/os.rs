@@ -10,9 +10,6 @@ pub const RELEASE: &str = "debian-12";
 /// The Debian suite name of [`RELEASE`].
 pub const SUITE: &str = "bookworm";
 
-/// The glibc version of [`RELEASE`]. Binaries that need a newer glibc do not run on nodes.
-pub const LIBC: (u32, u32) = (2, 36);
-
 /// The values of a blueprint's `os` field.
 pub const RELEASES: [&str; 6] =
     ["debian-11", "debian-12", "debian-13", "ubuntu-22.04", "ubuntu-24.04", "rocky-9"];

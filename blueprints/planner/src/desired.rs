@@ -200,6 +200,11 @@ impl Desired {
         }
     }
 
+    /// Whether the node runs on an SSH host that the blueprint lists.
+    pub fn is_existing_host(&self, node: &DesiredNode) -> bool {
+        matches!(self.resources.get(&node.machine), Some(ResourceSpec::Machine(spec)) if spec.existing.is_some())
+    }
+
     /// The components that can cordon and drain `node`. A master has none unless it is schedulable.
     pub fn drainable_components(&self, node: &DesiredNode) -> impl Iterator<Item = &ComponentName> {
         let runs_workloads = node.role != Role::Master || node.schedulable;

@@ -154,7 +154,7 @@ components:
     directories:
       - {path: /var/lib/castrum/docker, owner: root, mode: "0711"}
     requirements:
-      programs: [perl, tar]
+      programs: [apparmor_parser, perl, tar]
       cpus: 0.1
       memoryMiB: 192
       diskMiB: 512

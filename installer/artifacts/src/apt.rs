@@ -45,10 +45,14 @@ impl Apt {
         self.run(cache, "apt-get", &with_packages(&["-qq", "download"], specs), Some(dir)).await.map(drop)
     }
 
-    /// Whether apt is installed and has a source for the nodes' Debian release.
-    pub(crate) async fn has_nodes_suite(&self, cache: &Cache) -> bool {
-        let args = ["indextargets", "--no-release-info", "--format", "$(RELEASE)"];
-        let output = self.spawn(cache, "apt-get", &args, None).await;
+    /// Whether this machine runs the default Debian release, and has package lists for it. On another distribution, a
+    /// third party's source for that release would make apt select that distribution's packages.
+    pub(crate) async fn serves_default_release(&self, cache: &Cache) -> bool {
+        let os_release = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
+        if !os_release.lines().any(|line| line.strip_prefix("VERSION_CODENAME=") == Some(SUITE)) {
+            return false;
+        }
+        let output = self.spawn(cache, "apt-get", &["indextargets", "--format", "$(RELEASE)"], None).await;
         output.is_ok_and(|output| String::from_utf8_lossy(&output.stdout).lines().any(|suite| suite == SUITE))
     }
 

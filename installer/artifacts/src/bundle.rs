@@ -181,7 +181,7 @@ impl BundleJob {
         if self.spec.self_contained {
             tree.check_libraries(&GLIBC_LIBRARIES)?;
         }
-        tree.needed_glibc()
+        Ok(tree.needed_glibc())
     }
 
     fn new_tree(&self, filter: Filter, spool: File) -> Tree {

@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use castrum_model::names::{ComponentName, Digest};
-use castrum_model::os::{LIBC, SUITE};
+use castrum_model::os::SUITE;
 
 /// Why an artifact could not be built. [`ArtifactError::hint`] suggests a fix.
 #[derive(Debug, thiserror::Error)]
@@ -17,15 +17,6 @@ pub enum ArtifactError {
     UnknownPackage { name: String },
     #[error("release `{release}` was not found in this machine's apt sources for `{SUITE}`")]
     NoRelease { release: String },
-    #[error(
-        "`{path}` in package `{package}` needs glibc {}.{}, but nodes have {}.{}", needs.0, needs.1, LIBC.0, LIBC.1
-    )]
-    NewerLibc {
-        package: String,
-        path: String,
-        /// The required glibc version as (major, minor).
-        needs: (u32, u32),
-    },
     #[error("`{path}` in package `{package}` needs the library `{library}`, which is not in the bundle")]
     MissingLibrary { package: String, path: String, library: String },
     #[error("`{archive}` has nothing at `{path}`, which the component needs")]
@@ -38,7 +29,7 @@ pub enum ArtifactError {
     Download { name: String, host: String, detail: String },
     #[error("`{name}` was not found on {host}")]
     NotOnServer { name: String, host: String },
-    #[error("no Debian mirror is set, and this machine has no apt source for `{SUITE}`")]
+    #[error("no Debian mirror is set, and this machine is not a Debian `{SUITE}` with apt package lists")]
     NoMirror,
     #[error("the Debian mirror on {host} has no suite `{suite}`")]
     NoSuite { suite: String, host: String },
@@ -117,7 +108,7 @@ impl ArtifactError {
             }
             Self::NoMirror => {
                 "set `stack.debianMirror` or `CASTRUM_DEBIAN_MIRROR` to the URL of a mirror's `debian` archive, such as \
-                 `https://mirror.example.org/debian`"
+                 `https://mirror.example.org/debian`; on Debian 12, `apt-get update` is enough"
                     .to_owned()
             }
             Self::NoSuite { .. } => {
@@ -142,9 +133,6 @@ impl ArtifactError {
             Self::NoRelease { .. } => format!(
                 "check that apt's sources include `{SUITE}` and that the release name in `stack.release` is correct"
             ),
-            Self::NewerLibc { .. } => {
-                "use a statically linked build; for Debian packages, remove `libc6` from the stack's `provided`".to_owned()
-            }
             Self::MissingLibrary { .. } => {
                 "add the library to the source's `packages` and `keep`, or exclude the file with `drop`"
                     .to_owned()

@@ -22,12 +22,15 @@ pub enum PackageSource {
 }
 
 impl PackageSource {
-    /// Selects the first of: the blueprint's `mirror`, `CASTRUM_DEBIAN_MIRROR`, apt if it has a source for the nodes'
-    /// suite, and the default mirror. Does not run apt unless `specs` has Debian packages.
+    /// Selects the first of: the blueprint's `mirror`, `CASTRUM_DEBIAN_MIRROR`, apt if it serves the default Debian
+    /// release, and the default mirror. Does not run apt unless `specs` has Debian packages.
     pub async fn select(cache: &Cache, mirror: Option<&str>, specs: &Specs) -> Self {
         let variable = env::var("CASTRUM_DEBIAN_MIRROR").ok().filter(|url| !url.is_empty());
         let (named, apt) = (mirror.or(variable.as_deref()), Apt::default());
-        if named.is_none() && specs.values().any(ArtifactSpec::is_deb) && apt.has_nodes_suite(cache).await {
+        if named.is_none()
+            && specs.values().any(ArtifactSpec::is_deb)
+            && apt.serves_default_release(cache).await
+        {
             return Self::Apt(apt);
         }
         Self::Mirror(Mirror::new(named.or(DEFAULT_MIRROR).filter(|url| !url.is_empty())))

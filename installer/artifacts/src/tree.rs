@@ -9,8 +9,6 @@ use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write as _};
 use std::os::unix::fs::FileExt as _;
 
-use castrum_model::os::LIBC;
-
 use super::elf::{Version, needed_libc, needed_libraries};
 use super::{ArtifactError, Result, paths};
 
@@ -220,17 +218,9 @@ impl Tree {
         Ok(())
     }
 
-    /// Returns the newest glibc version that a file needs. Fails if it is newer than that of the default node image.
-    pub(crate) fn needed_glibc(&self) -> Result<Option<Version>> {
-        let needs = self
-            .files()
-            .filter_map(|(path, content, package)| Some((needed_libc(self.read(content))?, path, package)));
-        match needs.max() {
-            Some((needs, path, package)) if needs > LIBC => {
-                Err(ArtifactError::NewerLibc { package: package.to_owned(), path: path.to_owned(), needs })
-            }
-            newest => Ok(newest.map(|(needs, ..)| needs)),
-        }
+    /// Returns the newest glibc version that a file needs. Preflight compares it with each node's.
+    pub(crate) fn needed_glibc(&self) -> Option<Version> {
+        self.files().filter_map(|(_, content, _)| needed_libc(self.read(content))).max()
     }
 
     /// Checks that every shared library that a file needs is in the tree, or is one of `host_libraries`.

@@ -112,6 +112,15 @@ fn watch_pauses_while_the_master_is_down() {
 }
 
 #[test]
+fn watch_leaves_a_cordoned_node_off_and_still_reports_nodes_that_are_down() {
+    let project = Project::applied();
+    project.run("node cordon agents-1", 0);
+    project.run("node power off agents-1 --yes", 0);
+    let output = project.watch_until("sent node-down firing");
+    assert!(output.contains("sent waiting firing") && !output.contains("repaired"), "{output}");
+}
+
+#[test]
 fn watch_rejects_options_that_it_would_ignore() {
     let project = Project::applied();
     for command in ["apply --watch --yes", "apply --yes --interval 5m", "apply --watch --interval 5"] {

@@ -206,7 +206,8 @@ fn bootstrap(recipe: &Recipe, dir: &Path, root: &Path) -> Result<(), Failure> {
         "--kill-child=KILL",
         "--mount-proc",
     ]);
-    command.args(["mmdebstrap", "--quiet", "--variant=minbase", "--mode=root", "--format=directory"]);
+    // With `--quiet`, a failure would omit apt's errors.
+    command.args(["mmdebstrap", "--variant=minbase", "--mode=root", "--format=directory"]);
     command.args(recipe.packages.iter().map(|package| format!("--include={package}")));
     command.args(["--aptopt=APT::Install-Recommends \"false\"", "--aptopt=Acquire::Languages \"none\""]);
     command.arg("--aptopt").arg(write_input("apt.conf", &sources.options)?);

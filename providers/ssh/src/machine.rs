@@ -56,7 +56,7 @@ impl SshOptions {
             None => self.auth.clone(),
             Some(key) => {
                 let path = key.strip_prefix("~/").map_or_else(|| key.into(), |rest| self.home.join(rest));
-                self.auth.clone().with_files([path]).only_listed()
+                self.auth.clone().with_destination_key(path)
             }
         };
         let key = machine.host_key.as_deref().map(parse_public_key).transpose()?;

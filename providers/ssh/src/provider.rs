@@ -1,6 +1,7 @@
 //! Implements the `Provider` trait for existing hosts. `ensure` claims a host, and `remove` releases it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::LazyLock;
 
 use async_trait::async_trait;
@@ -256,18 +257,47 @@ impl Provider for SshProvider {
                 .chain(signs.map(ToString::to_string))
                 .collect()
         };
-        let checked = self.run_on_all(self.hosts.machines.iter(), &CHECK, arguments).await.into_iter();
+        let checked = self.run_on_all(self.hosts.machines.iter(), &CHECK, arguments).await;
+        let addresses: Vec<_> = checked
+            .iter()
+            .filter_map(|(_, machine, output)| machine.private_address.or(output.as_ref().ok()?.own_address))
+            .collect();
         checked
+            .into_iter()
             .flat_map(|(path, machine, output)| match output {
                 Err(_) if self.hosts.enrolled.contains(path) => Vec::new(),
                 Err(failure) => vec![failure],
                 Ok(output) => {
                     let findings = self.findings(path, machine, &output.text).into_iter();
-                    findings.chain(self.address_conflict(machine, &output)).collect()
+                    let conflict = self.address_conflict(machine, &output);
+                    findings
+                        .chain(conflict.or_else(|| unusable_address(machine, &output, &addresses)))
+                        .collect()
                 }
             })
             .collect()
     }
+}
+
+/// Reports a host whose end of the SSH connection cannot be its node address, as behind a tunnel or NAT. `addresses`
+/// has the node address of every host.
+fn unusable_address(
+    machine: &ExistingMachine,
+    output: &ScriptOutput,
+    addresses: &[IpAddr],
+) -> Option<Failure> {
+    let address = output.own_address.filter(|_| machine.private_address.is_none())?;
+    let problem = if address.is_loopback() && machine.address.parse() != Ok(address) {
+        "is a loopback address"
+    } else if addresses.iter().filter(|other| **other == address).count() > 1 {
+        "another host has too"
+    } else {
+        return None;
+    };
+    let message =
+        format!("SSH reaches machine `{}` at its address {address}, which {problem}", machine.address);
+    let hint = "set the machine's `privateAddress` to the address at which the other nodes reach it";
+    Some(Failure::new(FailureClass::Unsupported, message).with_hint(hint))
 }
 
 fn preflight_failure(machine: &ExistingMachine, line: &str) -> Failure {
@@ -319,11 +349,7 @@ fn merge(resources: &mut BTreeMap<ResourcePath, ObservedResource>, found: Observ
     }
 }
 
-fn claimed(
-    machine: &ExistingMachine,
-    owner: Owner,
-    own_address: Option<std::net::IpAddr>,
-) -> ObservedResource {
+fn claimed(machine: &ExistingMachine, owner: Owner, own_address: Option<IpAddr>) -> ObservedResource {
     let declared_address = machine.address.parse().ok();
     let address = machine.private_address.or(own_address).or(declared_address);
     let incarnation = Digest::of(format!("{}\0{}", machine.address, owner.claimed_at.0).as_bytes());

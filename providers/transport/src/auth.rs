@@ -30,6 +30,8 @@ pub struct Auth {
     files_are_explicit: bool,
     /// Whether ssh-agent keys are offered only if they match one of `files` (OpenSSH's `IdentitiesOnly`).
     only_listed: bool,
+    /// The key file that replaces `files` for the destination, but not for its jump hosts.
+    destination_key: Option<PathBuf>,
 }
 
 impl fmt::Debug for Auth {
@@ -83,8 +85,18 @@ impl Auth {
         self
     }
 
+    /// Like `ssh -i FILE -o IdentitiesOnly=yes`, which does not affect jump hosts. Applies to routes from a `ClientConfig`.
+    #[must_use]
+    pub fn with_destination_key(mut self, file: PathBuf) -> Self {
+        self.destination_key = Some(file);
+        self
+    }
+
     /// Applies a host's SSH settings. Its key files are appended to explicit ones, but replace the defaults.
     pub(crate) fn with_settings(mut self, settings: &HostSettings) -> Self {
+        if let Some(file) = self.destination_key.take() {
+            self = self.with_files([file]).only_listed();
+        }
         if !settings.identity_files.is_empty() {
             let explicit = if self.files_are_explicit { self.files.clone() } else { Vec::new() };
             self = self.with_files([explicit, settings.identity_files.clone()].concat());
@@ -103,8 +115,8 @@ impl Auth {
     }
 
     /// The identities for jump hosts. Excludes in-memory keys, which are only for the destination.
-    pub(crate) fn without_keys(&self) -> Self {
-        Self { keys: Vec::new(), ..self.clone() }
+    pub(crate) fn for_jump_host(&self) -> Self {
+        Self { keys: Vec::new(), destination_key: None, ..self.clone() }
     }
 }
 

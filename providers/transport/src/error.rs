@@ -173,11 +173,14 @@ fn unreachable_hint(source: &io::Error) -> Option<String> {
     Some(text.into())
 }
 
-/// Reads a text file. A missing file counts as empty.
+/// Reads a text file. As in OpenSSH, a missing file or a directory counts as empty, and invalid UTF-8 is no error.
 pub(crate) fn read_if_exists(path: &Path) -> Result<String, SshError> {
-    match std::fs::read_to_string(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
-        result => result.map_err(|source| SshError::File { path: path.to_owned(), source }),
+    match std::fs::read(path) {
+        Ok(bytes) => Ok(String::from_utf8_lossy(&bytes).into_owned()),
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::IsADirectory) => {
+            Ok(String::new())
+        }
+        Err(source) => Err(SshError::File { path: path.to_owned(), source }),
     }
 }
 

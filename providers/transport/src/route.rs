@@ -105,7 +105,7 @@ impl ClientConfig {
         }
         let (mut proxy_command, mut jumps) = (settings.proxy_command.clone(), Vec::new());
         for jump in &settings.proxy_jump {
-            let jump = parse_jump(jump, request.auth.without_keys())
+            let jump = parse_jump(jump, request.auth.for_jump_host())
                 .ok_or_else(|| refuse("failed to parse a host in `ProxyJump`"))?;
             // Follow only the first jump host's own proxy settings; the others are reached through it.
             if jumps.is_empty() {

@@ -30,6 +30,7 @@ const STEPS: &[Step] = &[
     ("CronJob", cron_job_runs),
     ("label change", label_change_restarts_nothing),
     ("DNS forwarding", outside_names_are_forwarded),
+    ("host settings", pods_follow_the_host_settings),
     ("bad flag", bad_flag_rolls_back),
     ("alert", alert_reaches_a_webhook),
     ("backup and restore", restore_returns_to_the_backup),
@@ -101,7 +102,28 @@ fn outside_names_are_forwarded(world: &TestCluster) {
     });
     world.set("stack.settings.coredns.upstreams", json!([address]));
     apply(world);
-    let lookup = ["exec", "store-0", "--", "busybox", "nslookup", "-type=a", "outside.example.org."];
+    await_upstream_answer(world, "outside.example.org.");
+}
+
+/// The settings stay for all later steps. Nothing listens on the proxy's port, so traffic inside the cluster must bypass it.
+fn pods_follow_the_host_settings(world: &TestCluster) {
+    let dns = json!({ "servers": [host_address(world)] });
+    let proxy = json!({ "http": "http://127.0.0.1:3128", "https": "http://127.0.0.1:3128" });
+    world.set("sites.here.host", json!({ "dns": dns, "mtu": 1400, "proxy": proxy }));
+    world.set("stack.settings.coredns.upstreams", json!([]));
+    apply(world);
+    await_upstream_answer(world, "other.example.org.");
+    workloads::run_job(
+        world,
+        &workloads::job("mtu", SYSTEM_IMAGE, "busybox grep -x 1350 /sys/class/net/eth0/mtu"),
+    );
+    let environment = world.exec("agents-1", "systemctl show --property Environment castrum-containerd");
+    assert!(environment.contains("HTTPS_PROXY=http://127.0.0.1:3128"), "{environment}");
+    assert_workloads_work(world, "after-host-settings");
+}
+
+fn await_upstream_answer(world: &TestCluster, name: &str) {
+    let lookup = ["exec", "store-0", "--", "busybox", "nslookup", "-type=a", name];
     world.await_kubectl(&lookup, |output| output.contains(&UPSTREAM_ANSWER.to_string()));
 }
 

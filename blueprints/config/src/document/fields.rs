@@ -243,7 +243,7 @@ static SITE: Record = Record {
 const SSH_USER: Field = Field {
     key: "user",
     shape: Shape::Text(StringFormat::User),
-    presence: Presence::Optional("the user from `~/.ssh/config`, or root"),
+    presence: Presence::Optional("the user from `~/.ssh/config`, or your own user name"),
     description: "The SSH user, which must be root or have passwordless sudo.",
     example: "root",
 };
@@ -484,7 +484,7 @@ static MACHINE: Record = Record {
         Field {
             key: "privateAddress",
             shape: Shape::Text(StringFormat::Address),
-            presence: Presence::Optional("`address`"),
+            presence: Presence::Optional("the machine's own end of the SSH connection"),
             description: "The address at which the other nodes reach the machine.",
             example: "10.1.0.5",
         },

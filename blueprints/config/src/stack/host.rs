@@ -71,7 +71,7 @@ impl Stack {
             let additions = [
                 (is_runtime && uses(|host| host.proxy.is_some()), proxy.as_str()),
                 (is_runtime && uses(|host| !host.ca_certificates.is_empty()), CA_COMMENT),
-                (reads_resolvers && uses(|host| host.dns.is_some()), DNS_COMMENT),
+                ((reads_resolvers || is_runtime) && uses(|host| host.dns.is_some()), DNS_COMMENT),
                 (follows_mtu && mtu.is_some(), MTU_COMMENT),
             ];
             let added: String =
@@ -164,8 +164,7 @@ fn unmet_sysctl(component: &Component, key: &str, value: &str) -> Option<String>
 
 /// The template of the unit lines that set the proxy variables. The field formats allow no character that systemd expands.
 fn proxy_environment(blueprint: &Blueprint, stack: &Stack) -> String {
-    let mut direct: BTreeSet<String> =
-        container_ranges(blueprint, stack).iter().map(|range| range.range.trunc().to_string()).collect();
+    let mut direct = BTreeSet::new();
     for site in blueprint.sites.values() {
         direct.extend(site.node_ranges.iter().cloned());
         direct.extend(site.common_settings().cidr.map(|cidr| cidr.to_string()));
@@ -173,8 +172,14 @@ fn proxy_environment(blueprint: &Blueprint, stack: &Stack) -> String {
     for host in blueprint.groups.values().flat_map(|group| &group.machines) {
         let ListedHost::Ssh(machine) = host else { continue };
         let address = machine.private_address.map_or_else(|| machine.address.clone(), |ip| ip.to_string());
-        direct.extend(address.parse::<Ipv4Addr>().is_ok_and(|ip| !ip.is_private()).then_some(address));
+        direct.extend(address.parse::<Ipv4Addr>().is_ok().then_some(address));
     }
+    // `DIRECT` covers the private ranges. Listing them too would restart every runtime when a site or host is added.
+    let is_private = |range: &str| {
+        range.split('/').next().and_then(|ip| ip.parse().ok()).is_some_and(|ip: Ipv4Addr| ip.is_private())
+    };
+    direct.retain(|range| !is_private(range));
+    direct.extend(container_ranges(blueprint, stack).iter().map(|range| range.range.trunc().to_string()));
     let direct: Vec<&str> = [DIRECT].into_iter().chain(direct.iter().map(String::as_str)).collect();
     [
         "{{#if (or node.host.httpProxy node.host.httpsProxy)}}[Service]\n",

@@ -98,18 +98,11 @@ async fn packages_come_from_the_selected_debian_release() {
 }
 
 #[tokio::test]
-async fn binaries_that_need_a_newer_glibc_are_rejected() {
+async fn bundle_records_the_glibc_that_its_binaries_need() {
     let fixture = TestCache::new();
-    let bundle = |needs: &str| {
-        let bytes = super::super::elf::tests::minimal_elf(needs);
-        let program = TarEntry { bytes, ..file("usr/bin/app", "") };
-        let (spec, fixture) = (deb_spec(&["app"], &[]), &fixture);
-        async move { fixture.bundle_debs(&spec, &[("app", vec![program])]).await }
-    };
-    assert!(bundle("GLIBC_2.36").await.is_ok());
-    let error = bundle("GLIBC_2.38").await.unwrap_err();
-    let expected = "`usr/bin/app` in package `app` needs glibc 2.38, but nodes have 2.36";
-    assert_eq!(error.to_string(), expected);
-    assert!(error.hint().unwrap().contains("remove `libc6`"));
+    let bytes = super::super::elf::tests::minimal_elf("GLIBC_2.38");
+    let program = TarEntry { bytes, ..file("usr/bin/app", "") };
+    let bundle = fixture.bundle_debs(&deb_spec(&["app"], &[]), &[("app", vec![program])]).await.unwrap();
+    assert_eq!(crate::host_glibc(&fixture.cache, &bundle), Some((2, 38)));
     assert!(fixture.leftovers().is_empty());
 }

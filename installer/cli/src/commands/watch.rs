@@ -83,7 +83,7 @@ impl Reporter<'_> {
         for action in &pass.actions {
             self.print("", json!({ "event": "watch-action", "message": action }));
         }
-        // A pass that is paused or waiting has not looked at the other conditions.
+        // A pass that is paused or waiting may not have looked at the other conditions.
         let is_held = [WatchAlert::Paused, WatchAlert::Waiting].iter().any(|it| pass.alerts.contains_key(it));
         let is_resolved = |alert: &WatchAlert, _: &mut String| {
             let is_unknown = match alert {

@@ -7,7 +7,7 @@ use castrum_model::names::{NodeName, Role, Timestamp};
 use castrum_model::network::AGENT_PORT;
 use castrum_model::resource::PowerState;
 use castrum_model::status::Phase;
-use castrum_planner::desired::Desired;
+use castrum_planner::desired::{Desired, DesiredNode};
 use castrum_planner::lock::Lock;
 use castrum_planner::observed::Observed;
 use castrum_provider::{Failure, FailureClass, NodeEndpoint};
@@ -96,16 +96,16 @@ pub async fn diagnose_nodes(
         let is_failing = heartbeat.is_none_or(|heartbeat| {
             heartbeat.status.components.values().any(|component| component.phase == Phase::Failing)
         });
-        let mut add = |cause, message, hint| found.push(Diagnosis::new(name, cause, message, hint));
+        let has_joined = observed.heartbeat(name).is_some() || member_address(lock, name).is_some();
+        let mut add = |cause, message: &str, hint| found.push(Diagnosis::new(name, cause, message, hint));
         match observed.machine(&node.machine).map(|machine| machine.power) {
-            None if observed.heartbeat(name).is_some()
-                && observed.observation_failure(&node.machine).is_none() =>
-            {
-                add(
-                    Cause::MachineGone,
-                    "the provider no longer lists its machine",
-                    "run `castrum apply` to create it again",
-                );
+            None if has_joined && observed.observation_failure(&node.machine).is_none() => {
+                let hint = if node.role == Role::Master {
+                    "run `castrum apply` to create it again; without a majority of the masters, run `castrum restore`"
+                } else {
+                    "run `castrum apply` to create it again"
+                };
+                add(Cause::MachineGone, "the provider no longer lists its machine", hint);
             }
             Some(PowerState::Off) => {
                 add(Cause::MachineOff, "its machine is powered off", "run `castrum apply` to start it");
@@ -114,11 +114,13 @@ pub async fn diagnose_nodes(
                 add(Cause::MachineOff, "its machine is paused", "resume it at its provider");
             }
             Some(power) if is_failing || power == PowerState::Unknown => {
-                suspects.extend(reach(name, node, desired, observed).map(|endpoint| Suspect {
-                    address: member_address(lock, name).unwrap_or(endpoint.peer.address),
-                    is_reporting: heartbeat.is_some(),
-                    endpoint,
-                }));
+                if let Some(endpoint) = reach(name, node, desired, observed) {
+                    let address = member_address(lock, name).unwrap_or(endpoint.peer.address);
+                    suspects.push(Suspect { endpoint, address, is_reporting: heartbeat.is_some() });
+                } else if let Some(note) = unreachable_host_note(node, desired, observed) {
+                    let hint = "check that the host is running and that its name resolves, or edit its `address` in the blueprint";
+                    add(Cause::SshFailed, &format!("SSH failed: {note}"), hint);
+                }
             }
             _ => {}
         }
@@ -148,6 +150,16 @@ pub async fn diagnose_nodes(
         Diagnosis::new(name, Cause::NotProbed, &message, &format!("run `castrum status --node {name}`"))
     }));
     found
+}
+
+/// The provider's error for an SSH host. A host that is listed by name has no IP address to probe while it is unreachable.
+fn unreachable_host_note<'a>(
+    node: &DesiredNode,
+    desired: &Desired,
+    observed: &'a Observed,
+) -> Option<&'a str> {
+    let note = observed.resources.get(&node.machine)?.note.as_deref();
+    note.filter(|_| desired.is_existing_host(node))
 }
 
 async fn probe(fleet: &RealFleet, endpoint: &NodeEndpoint) -> Result<String, Failure> {

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use castrum_model::names::{ComponentName, NodeName};
-use castrum_model::resource::ResourceSpec;
 use castrum_model::status::Phase;
 use castrum_planner::lock::{Lock, NodeLifecycle, StateChange};
+use castrum_planner::plan::Action;
 use castrum_planner::software::{ReleaseAction, SoftwarePlan};
 use castrum_provider::Clock as _;
 
@@ -182,17 +182,21 @@ impl Watch {
         }
         let preview = preview(context, frontend, Some(lock.clone())).await?;
         let (nodes, plan) = (node_health(&preview), preview.plan(context, Some(&lock))?);
-        if let Some(alert) = hold(&preview, &plan, &nodes, self.options.max_unhealthy) {
-            pass.alerts.extend([alert]);
+        pass.alerts.extend(hold(&preview, &plan, &nodes, self.options.max_unhealthy));
+        if pass.alerts.contains_key(&WatchAlert::Paused) {
             return Ok(());
         }
         for (node, component) in policy::still_unhealthy(&nodes, &mut self.unhealthy) {
             let message = format!("{component} on {node} is not healthy");
             pass.alerts.insert(WatchAlert::ComponentUnhealthy(node, component), message);
         }
-        let repair = if let Some(node) = self.dead_agent(&preview, &nodes, down_since, pass) {
+        let dead_agent = self.dead_agent(&preview, &nodes, down_since, pass);
+        if pass.alerts.contains_key(&WatchAlert::Waiting) {
+            return Ok(());
+        }
+        let repair = if let Some(node) = dead_agent {
             Repair::Replace(node)
-        } else if plan.has_steps() {
+        } else if has_possible_steps(&preview, &plan, &nodes) {
             Repair::Platform
         } else {
             let software = Software::load(context, lock.pins.software.clone()).await?;
@@ -320,7 +324,6 @@ fn node_health(preview: &Preview) -> Vec<NodeHealth> {
     let (now, timeout_ms) = (preview.clock.now(), u64::from(desired.limits.heartbeat_seconds) * 1000);
     let nodes = desired.nodes.iter().map(|(name, node)| {
         let is_reachable = observed.heartbeat(name).is_some_and(|last| now.since(last.at) <= timeout_ms);
-        let spec = desired.resources.get(&node.machine);
         let components = observed.heartbeat(name).into_iter().flat_map(|last| &last.status.components);
         let unhealthy = components.filter(|(_, component)| component.phase != Phase::Healthy);
         NodeHealth {
@@ -330,12 +333,28 @@ fn node_health(preview: &Preview) -> Vec<NodeHealth> {
             unhealthy: unhealthy.map(|(component, _)| component.clone()).collect(),
             is_cordoned: desired.state.cordons().contains_key(name),
             is_being_replaced: desired.state.lifecycles().get(name).is_some_and(NodeLifecycle::is_requested),
-            is_replaceable: matches!(spec, Some(ResourceSpec::Machine(spec)) if spec.existing.is_none())
-                && !desired.warnings.contains_key(&node.machine),
+            is_replaceable: !desired.is_existing_host(node) && !desired.warnings.contains_key(&node.machine),
             data_loss: desired.data_loss(&node.machine),
         }
     });
     nodes.collect()
+}
+
+/// Whether `plan` has steps other than those for SSH hosts that do not answer. A run for those would fail in every
+/// pass, and its backoff would delay later repairs.
+fn has_possible_steps(preview: &Preview, plan: &PlanReport, nodes: &[NodeHealth]) -> bool {
+    let is_unreachable_host = |health: &&NodeHealth| {
+        let node = &preview.desired.nodes[&health.name];
+        preview.desired.is_existing_host(node)
+            && preview.observed.resources.get(&node.machine).is_some_and(|host| !host.ready)
+    };
+    let unreachable: Vec<_> = nodes.iter().filter(is_unreachable_host).collect();
+    plan.forecast.rounds.iter().flat_map(|round| &round.steps).any(|step| {
+        let name = step.action.node();
+        // A node agent that still reports can receive a new certificate or manifest without SSH.
+        let host = unreachable.iter().find(|host| Some(&host.name) == name.as_ref());
+        host.is_none_or(|host| !host.is_down && !matches!(step.action, Action::Ensure(_)))
+    })
 }
 
 fn waiting(reason: &str) -> (WatchAlert, String) {

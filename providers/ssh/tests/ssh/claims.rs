@@ -395,6 +395,24 @@ async fn only_listed_hosts_can_be_ensured() {
     assert_eq!(ssh.remove(&path(1)).await.unwrap(), RemoveOutcome::Absent);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn preflight_asks_for_a_private_address_behind_a_tunnel_or_nat() {
+    let servers = [Server::start(), Server::start()];
+    let [first, second] = servers.each_ref().map(machine);
+    let tunneled = ExistingMachine { address: "localhost".into(), ..first.clone() };
+    let explicit = ExistingMachine { private_address: "10.1.0.1".parse().ok(), ..tunneled.clone() };
+    for (machines, expected) in
+        [(vec![tunneled], 1), (vec![first, second.clone()], 2), (vec![explicit, second], 0)]
+    {
+        let errors = preflight_errors(&site(OURS, &machines).0).await;
+        assert_eq!(
+            errors.iter().filter(|error| error.starts_with("SSH reaches")).count(),
+            expected,
+            "{errors:?}"
+        );
+    }
+}
+
 async fn preflight_errors(ssh: &SshProvider) -> Vec<String> {
     let errors = ssh.preflight(&[]).await.into_iter().map(|failure| failure.message);
     errors.filter(|message| !message.contains("lacks systemd")).collect()

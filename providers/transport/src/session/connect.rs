@@ -9,7 +9,7 @@ use russh::client::{self, ChannelOpenHandle, DisconnectReason, Msg};
 use russh::keys::{PublicKey, PublicKeyOrCertificate};
 use russh::{Channel, Preferred, cipher, compression};
 use tokio::net::TcpStream;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
 use crate::auth::authenticate;
@@ -39,6 +39,9 @@ const CIPHERS: &[cipher::Name] = &[
 ];
 /// How many bytes of the host key proof file are kept; the rest is dropped.
 const PROOF_BYTES: usize = 64 * 1024;
+/// Limits concurrent logins to jump hosts, which many routes share. By default, `sshd` drops connections at random once
+/// 10 are unauthenticated (`MaxStartups`).
+static JUMP_LOGINS: Semaphore = Semaphore::const_new(8);
 
 /// Connection state that the `russh` handler shares with the session.
 #[derive(Default)]
@@ -79,7 +82,7 @@ impl client::Handler for Client {
     async fn disconnected(&mut self, reason: DisconnectReason<russh::Error>) -> Result<(), russh::Error> {
         let text = match &reason {
             DisconnectReason::ReceivedDisconnect(info) => {
-                format!("the server disconnected:  {}", info.message)
+                format!("the server disconnected: {}", info.message)
             }
             DisconnectReason::Error(russh::Error::Disconnect | russh::Error::HUP) => {
                 "the server closed the connection".to_owned()
@@ -190,6 +193,9 @@ impl Session {
         route: &Route,
         time_limit: Duration,
     ) -> Result<Self, SshError> {
+        // After the time limit, the login starts without a permit, so that its own error is reported.
+        let is_indirect = !route.jumps.is_empty() || route.proxy_command.is_some();
+        let permit = if is_indirect { timeout(time_limit, JUMP_LOGINS.acquire()).await.ok() } else { None };
         let (mut stream, proxy_log): (Option<Box<dyn ByteStream>>, _) = match (tunnel, &route.proxy_command) {
             (Some(tunnel), _) => (Some(Box::new(tunnel)), None),
             (None, Some(command)) => {
@@ -206,6 +212,8 @@ impl Session {
                 let jump = open_hop(hop, stream.take(), via, &mut phase).await?;
                 via = Some(prove_host_key(jump, &hop.policy).await?);
             }
+            // A `ProxyCommand` may log in to a jump host itself. An unresponsive destination must not delay other routes.
+            let _permit = permit.filter(|_| route.jumps.is_empty());
             open_hop(&route.last, stream.take(), via, &mut phase).await
         };
         // Box the large handshake future so that it does not bloat every caller's future.

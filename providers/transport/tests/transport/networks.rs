@@ -57,6 +57,34 @@ async fn host_is_reached_through_a_jump_host() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn key_of_the_destination_does_not_replace_the_keys_of_the_jump_host() {
+    let (jump_host, inner) = jump_host_and_inner();
+    let known = |server: &Server| format!("{} {}\n", server.address, server.host.public_line());
+    std::fs::write(jump_host.path("known"), known(&jump_host) + &known(&inner)).unwrap();
+    let text = format!(
+        "Host {}\n ProxyJump {}\nHost *\n UserKnownHostsFile ~/known\n",
+        inner.address, jump_host.address
+    );
+    let config = ClientConfig::parse(&text, jump_host.dir.path(), "root").unwrap();
+    let auth =
+        Auth::default().with_files([jump_host.client.0.clone()]).with_destination_key(inner.client.0.clone());
+    let route = config.route(&RouteRequest { name: inner.address.clone(), auth, ..request() }).unwrap();
+    Session::open(&route, TIMEOUT).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn many_sessions_share_a_jump_host_with_the_default_connection_limit() {
+    let mut jump_host = isolated_server();
+    jump_host.link_from_here();
+    let mut inner =
+        Server::with(&Setup { own_network: true, config: "MaxStartups 100\n".into(), ..Setup::default() });
+    inner.link_from(&jump_host);
+    let route = config(&jump_host, &inner).route(&request()).unwrap();
+    let logins = (0..32).map(|_| Session::open(&route, Duration::from_mins(2)));
+    futures_util::future::try_join_all(logins).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn host_key_of_every_hop_is_verified() {
     let (jump_host, inner) = jump_host_and_inner();
     let config = config(&jump_host, &inner);

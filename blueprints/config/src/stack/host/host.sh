@@ -120,6 +120,12 @@ apply_kernel() {
     values sysctl | while read -r key value; do
         # In a container, only the network parameters belong to the node.
         case $key in net.*) ;; *) ! shares_kernel || continue ;; esac
+        # These parameters exist only once their module is loaded, which the other components would do too late.
+        shares_kernel || case $key in
+            net.netfilter.nf_conntrack* | net.nf_conntrack_max) modprobe nf_conntrack ;;
+            net.bridge.*) modprobe br_netfilter ;;
+            net.ipv4.vs.*) modprobe ip_vs ;;
+        esac
         current=$(cat "$(sysctl_path "$key")") || continue
         [ -e "$state/sysctls/$key" ] || printf '%s\n' "$current" >"$state/sysctls/$key"
         printf '%s\n' "$value" >"$(sysctl_path "$key")"
@@ -164,7 +170,7 @@ problems() {
     values sysctl | while read -r key value; do
         case $key in net.*) cause= ;; *) cause=$container ;; esac
         if ! current=$(cat "$(sysctl_path "$key")" 2>/dev/null); then
-            echo "the node has no sysctl $key"
+            echo "the node has no sysctl $key (if it belongs to a kernel module, add that to kernelModules)"
         elif [ "$(printf '%s\n' "$current" | squeeze)" != "$(printf '%s\n' "$value" | squeeze)" ]; then
             printf 'the sysctl %s is %s instead of %s%s\n' "$key" "$current" "$value" "$cause"
         fi

@@ -133,6 +133,30 @@ fn proxy_and_certificates_change_only_the_runtime_units_of_their_group() {
 }
 
 #[test]
+fn new_resolvers_restart_the_components_that_pass_them_to_workloads() {
+    let blueprints =
+        ["2", "3"].map(|last| blueprint(&format!("dns: {{ servers: [10.0.0.{last}] }}"), "").unwrap());
+    for (stack, component) in [("swarm", "docker"), ("kubernetes", "kubelet"), ("kubernetes", "coredns")] {
+        let [old, new] = blueprints.each_ref().map(|blueprint| render(stack, blueprint, "agents", component));
+        assert_ne!(old.process_digest(), new.process_digest(), "{component}");
+    }
+}
+
+#[test]
+fn only_a_public_node_range_changes_the_proxy_exceptions() {
+    let unit = |ranges: &[&str]| {
+        let mut blueprint = blueprint(r#"proxy: { https: "http://p:3128" }"#, "").unwrap();
+        blueprint
+            .sites
+            .values_mut()
+            .for_each(|site| site.node_ranges.extend(ranges.iter().map(ToString::to_string)));
+        render("swarm", &blueprint, "agents", "docker").unit.clone().unwrap()
+    };
+    assert_eq!(unit(&["10.5.0.0/16"]), unit(&[]));
+    assert!(unit(&["203.0.113.0/24"]).contains(",203.0.113.0/24"));
+}
+
+#[test]
 fn pod_network_follows_the_lowest_mtu_and_swarm_refuses_it() {
     let blueprint = blueprint("mtu: 9000", "mtu: 1400").unwrap();
     let network = render("kubernetes", &blueprint, "masters", "pod-network");
