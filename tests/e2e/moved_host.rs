@@ -1,8 +1,10 @@
 //! Tests what `status` and `apply` do when an existing host stops reporting or gets a new IP address.
 
+use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
+use castrum_artifacts::Cache;
 use serde_json::Value;
 
 use crate::watch::await_output;
@@ -24,10 +26,7 @@ fn moved_agent_is_diagnosed_and_reinstalled_and_moved_master_is_refused() {
     let (old, new) = change_address(&hosts, 2);
     let diagnosis = await_diagnosis(&world, "ssh-failed");
     assert!(diagnosis.contains("edit its `address`"), "{diagnosis}");
-    let watch = world.start(&["apply", "--watch", "--interval", "1s"]);
-    await_output(&watch, "alert component-unhealthy firing");
-    assert!(!watch.output(0).stderr.contains("repair"), "{}", watch.output(0).tail());
-    watch.kill();
+    assert_watch_only_alerts(&world, "component-unhealthy");
     world.edit(&format!("address: {old},"), &format!("address: {new},"));
     world.apply_ok();
     assert!(hosts.exec(2, "cat /etc/castrum/owner").contains("here/machine/agents-1\n"));
@@ -43,13 +42,44 @@ fn moved_agent_is_diagnosed_and_reinstalled_and_moved_master_is_refused() {
 }
 
 #[test]
+fn dead_host_that_is_listed_by_name_is_diagnosed() {
+    let groups = [("masters", "master", 1), ("agents", "agent", 1)];
+    let (mut world, hosts) = TestCluster::on_existing_hosts("named", &groups);
+    let (home, address) = (world.dir().to_owned(), hosts.address(2));
+    fs::create_dir(home.join(".ssh")).expect("a directory");
+    fs::write(home.join(".ssh/config"), format!("Host worker\n  HostName {address}\n")).expect("a file");
+    let cache = Cache::default_root().parent().expect("a directory").to_owned();
+    for (variable, dir) in [("HOME", home), ("XDG_CACHE_HOME", cache)] {
+        world.environment.insert(variable.to_owned(), dir.display().to_string());
+    }
+    world.edit(&format!("address: {address},"), "address: worker,");
+    world.edit("stack:", "timeouts: { heartbeat: 15s, drain: 15s }\nstack:");
+    world.apply_ok();
+
+    hosts.exec(2, "ip link set eth0 down");
+    let diagnosis = await_diagnosis(&world, "ssh-failed");
+    assert!(diagnosis.contains("edit its `address`"), "{diagnosis}");
+    assert_watch_only_alerts(&world, "node-down");
+}
+
+#[test]
 fn deleted_only_master_is_diagnosed() {
     let world = TestCluster::new("gone", &[("masters", "master", 1)], "");
     world.apply_ok();
     world.delete_machines(&["masters-1"]);
     let status = world.start(&["status"]).wait(TIMEOUT);
     assert!(status.stdout.contains("no longer lists its machine"), "{}", status.tail());
+    assert!(status.stdout.contains("run `castrum restore`"), "{}", status.tail());
     world.destroy_ok();
+}
+
+/// Asserts that `apply --watch` raises `alert` without starting a run, which could only fail.
+fn assert_watch_only_alerts(world: &TestCluster, alert: &str) {
+    let events = world.journal().0.len();
+    let watch = world.start(&["apply", "--watch", "--interval", "1s"]);
+    await_output(&watch, &format!("alert {alert} firing"));
+    assert_eq!(world.journal().0.len(), events, "{}", watch.output(0).tail());
+    watch.kill();
 }
 
 /// Waits until `status` gives `cause` for the agent, and returns that diagnosis as JSON.

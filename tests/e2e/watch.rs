@@ -1,10 +1,11 @@
 //! Runs `apply --watch` against real nodes.
 
+use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
 use crate::keys::backdate_certificate;
-use crate::world::{RunningProcess, TestCluster, poll_until};
+use crate::world::{ExistingHosts, RunningProcess, TestCluster, castrum_binary, poll_until};
 
 #[test]
 fn watch_renews_a_certificate_replaces_a_dead_agent_takes_backups_and_leaves_an_edit_alone() {
@@ -34,6 +35,58 @@ fn watch_renews_a_certificate_replaces_a_dead_agent_takes_backups_and_leaves_an_
     assert_eq!(world.machines().len(), 2);
     watch.kill();
     world.destroy_ok();
+}
+
+/// Follows "Run under systemd" in `docs/guides/unattended.md`, with a keyring passphrase.
+#[test]
+fn example_unit_takes_a_backup_and_stops_cleanly() {
+    const MASTER: usize = 1;
+    const OPERATOR: usize = 2;
+    let mut world = TestCluster::with_blueprint("unit", "");
+    let hosts = ExistingHosts::create(world.dir(), 2);
+    let dir = world.dir().display().to_string();
+    let blueprint = format!(
+        "apiVersion: castrum/v1\nname: e2e-unit\nsites: {{ here: {{ provider: ssh }} }}\nstack: {{ name: swarm }}\n\
+         groups: {{ masters: {{ role: master, machines: [{}] }} }}\n",
+        hosts.blueprint_entries(MASTER..=MASTER)
+    );
+    fs::write(world.blueprint(), blueprint).expect("a blueprint");
+    // The operator's host reaches no mirror, so this machine fills a cache for it.
+    world.environment.insert("XDG_CACHE_HOME".to_owned(), format!("{dir}/.cache"));
+    world.environment.insert("CASTRUM_KEYRING_PASSPHRASE".to_owned(), "correct horse battery".to_owned());
+    world.apply_ok();
+
+    world.edit(&dir, "/srv/castrum");
+    let copy = r#"set -eo pipefail
+        copy() { tar -c -C "$1" . | tar -x -C "$root/$2" --no-same-owner; }
+        root=$1 && mkdir "$root/srv/castrum" && copy "$2" srv/castrum
+        for program in "$3" "$3-agent"; do install -t "$root/usr/local/bin" "$program"; done"#;
+    let mut command = Command::new("bash");
+    command.args(["-c", copy, "bash"]).arg(hosts.root(OPERATOR)).arg(&dir).arg(castrum_binary());
+    assert!(command.status().expect("`bash` starts").success());
+    let unit = include_str!("../../blueprints/examples/castrum-watch.service");
+    hosts.exec(
+        OPERATOR,
+        &format!(
+            "set -e
+            useradd --system --create-home --home-dir /var/lib/castrum-watch castrum
+            mv /srv/castrum/.cache /var/lib/castrum-watch
+            chown -R castrum: /srv/castrum /var/lib/castrum-watch
+            (umask 077 && echo correct horse battery >/etc/castrum-watch.passphrase)
+            cd /srv/castrum
+            CASTRUM_KEYRING_PASSPHRASE='correct horse battery' runuser -u castrum -- /usr/local/bin/castrum apply --yes
+            sed -E 's/^#(LoadCredential|Environment)=/\\1=/' >/etc/systemd/system/castrum-watch.service <<'UNIT'\n{unit}UNIT
+            systemctl enable --now castrum-watch"
+        ),
+    );
+    poll_until(Duration::from_mins(4), "the unit to take a backup", || {
+        let log = hosts.exec(OPERATOR, "journalctl --unit castrum-watch");
+        if log.contains("created backup") { Ok(()) } else { Err(log) }
+    });
+    let stop =
+        "systemctl stop castrum-watch && ! systemctl is-failed castrum-watch && journalctl -u castrum-watch";
+    let log = hosts.exec(OPERATOR, stop);
+    assert!(!log.contains("alert") && !log.contains("Failed with result"), "{log}");
 }
 
 fn certificate_lasts_100_days(world: &TestCluster) -> bool {

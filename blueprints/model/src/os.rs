@@ -21,6 +21,11 @@ pub const BUILDABLE: [(&str, &str); 3] =
 /// The oldest systemd that runs the stacks' units. It introduced `LoadCredential=`.
 pub const MIN_SYSTEMD: u32 = 247;
 
+/// The Debian suite name in the text of `/etc/os-release`.
+pub fn suite_in(os_release: &str) -> Option<&str> {
+    os_release.lines().find_map(|line| Some(line.strip_prefix("VERSION_CODENAME=")?.trim_matches('"')))
+}
+
 /// The CPU architecture that bundles and the node agent are built for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

@@ -49,7 +49,7 @@ impl Apt {
     /// third party's source for that release would make apt select that distribution's packages.
     pub(crate) async fn serves_default_release(&self, cache: &Cache) -> bool {
         let os_release = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
-        if !os_release.lines().any(|line| line.strip_prefix("VERSION_CODENAME=") == Some(SUITE)) {
+        if castrum_model::os::suite_in(&os_release) != Some(SUITE) {
             return false;
         }
         let output = self.spawn(cache, "apt-get", &["indextargets", "--format", "$(RELEASE)"], None).await;

@@ -29,7 +29,7 @@ pub enum ArtifactError {
     Download { name: String, host: String, detail: String },
     #[error("`{name}` was not found on {host}")]
     NotOnServer { name: String, host: String },
-    #[error("no Debian mirror is set, and this machine is not a Debian `{SUITE}` with apt package lists")]
+    #[error("no Debian mirror is set, and this machine has no apt package lists of Debian `{SUITE}`")]
     NoMirror,
     #[error("the Debian mirror on {host} has no suite `{suite}`")]
     NoSuite { suite: String, host: String },

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Read as _;
 
-use castrum_model::names::{ComponentName, Digest};
+use castrum_model::names::Digest;
 use castrum_model::os::SUITE;
 use castrum_model::package::LockedPackage;
 use futures_util::future::{self, FutureExt as _};
@@ -20,12 +20,10 @@ use liblzma::read::XzDecoder;
 use self::index::PackageIndex;
 use super::download::Downloader;
 use super::fetch::{fetch_archive, fetch_file, missing_files};
+use super::package_source::{Locked, Specs};
 use super::packages::parse_paragraphs;
 use super::spec::ARCHITECTURE;
 use super::{ArtifactError, ArtifactSpec, Cache, ListFreshness, Listener, Result};
-
-type Specs = BTreeMap<ComponentName, ArtifactSpec>;
-type Locked = BTreeMap<ComponentName, Vec<LockedPackage>>;
 
 /// The entries of Debian's package lists that the built-in stacks and the catalog need.
 const SHIPPED_PINS: &str = include_str!("../data/pins.tsv");

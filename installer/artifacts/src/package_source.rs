@@ -8,8 +8,8 @@ use castrum_model::package::LockedPackage;
 
 use super::{Apt, ArtifactSpec, Cache, ListFreshness, Listener, Mirror, Result, fetch, resolve};
 
-type Specs = BTreeMap<ComponentName, ArtifactSpec>;
-type Locked = BTreeMap<ComponentName, Vec<LockedPackage>>;
+pub(crate) type Specs = BTreeMap<ComponentName, ArtifactSpec>;
+pub(crate) type Locked = BTreeMap<ComponentName, Vec<LockedPackage>>;
 
 /// The mirror that `make build` found in the build machine's apt configuration.
 const DEFAULT_MIRROR: Option<&str> = option_env!("CASTRUM_DEFAULT_DEBIAN_MIRROR");

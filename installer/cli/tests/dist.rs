@@ -90,6 +90,7 @@ fn packages_are_reproducible_and_complete() {
             "bash-completion/completions/castrum",
             "/_castrum",
             "/castrum.fish",
+            "doc/castrum/castrum-watch.service",
         ] {
             assert!(files.contains(file), "{file}: {files}");
         }

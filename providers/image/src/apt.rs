@@ -67,11 +67,7 @@ fn select(mut indexes: Vec<Index>, suite: &str, host_suite: Option<&str>) -> Vec
 pub(crate) fn host_suite() -> Result<String, Failure> {
     let path = Path::new("/etc/os-release");
     let text = fs::read_to_string(path).map_err(file_error("read", path))?;
-    let name = text
-        .lines()
-        .find_map(|line| line.strip_prefix("VERSION_CODENAME="))
-        .map(|name| name.trim_matches('"'));
-    name.map(str::to_owned).ok_or_else(|| {
+    castrum_model::os::suite_in(&text).map(str::to_owned).ok_or_else(|| {
         Failure::new(FailureClass::Unsupported, "failed to determine this host's Debian release")
             .with_hint("name a release, as in `debian-12`")
     })

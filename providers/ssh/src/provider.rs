@@ -287,15 +287,14 @@ fn unusable_address(
     addresses: &[IpAddr],
 ) -> Option<Failure> {
     let address = output.own_address.filter(|_| machine.private_address.is_none())?;
-    let problem = if address.is_loopback() && machine.address.parse() != Ok(address) {
-        "is a loopback address"
-    } else if addresses.iter().filter(|other| **other == address).count() > 1 {
-        "another host has too"
+    let problem = if addresses.iter().filter(|other| **other == address).count() > 1 {
+        "another machine would use the same one"
+    } else if address.is_loopback() && (addresses.len() > 1 || machine.address.parse() != Ok(address)) {
+        "other nodes cannot reach a loopback address"
     } else {
         return None;
     };
-    let message =
-        format!("SSH reaches machine `{}` at its address {address}, which {problem}", machine.address);
+    let message = format!("machine `{}` would use the node address {address}, but {problem}", machine.id());
     let hint = "set the machine's `privateAddress` to the address at which the other nodes reach it";
     Some(Failure::new(FailureClass::Unsupported, message).with_hint(hint))
 }

@@ -138,6 +138,11 @@ impl ExistingHosts {
         dir.join(format!("rack-{number}"))
     }
 
+    /// The host's root directory, as seen from this machine.
+    pub fn root(&self, number: usize) -> PathBuf {
+        format!("/proc/{}/root", init_pid(&self.machine_dir(number)).expect("a running host")).into()
+    }
+
     /// Copies this machine's `/usr/bin/fish` to a host, with the libraries that the host lacks.
     pub fn install_fish(&self, number: usize) {
         let init = init_pid(&self.machine_dir(number)).expect("a running host");

@@ -57,6 +57,7 @@ impl Platform {
         unmet.extend(values("missing").map(|program| {
             let package = match program {
                 "ip" | "ss" | "bridge" => "`iproute2` (`iproute` on Rocky Linux)".to_owned(),
+                "apparmor_parser" => "`apparmor`".to_owned(),
                 _ => format!("that provides `{program}`"),
             };
             (format!("the program `{program}` is not installed"), format!("install the package {package}"))

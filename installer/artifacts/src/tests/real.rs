@@ -7,11 +7,9 @@ use std::time::Instant;
 use castrum_config::blueprint::StackConfig;
 use castrum_config::stack::{Stack, StackFiles};
 
+use super::super::package_source::{Locked, Specs};
 use super::super::{Apt, ListFreshness, artifact_specs, bundle, bundle_all, fetch, resolve};
 use super::*;
-
-type Specs = BTreeMap<ComponentName, ArtifactSpec>;
-type Locked = BTreeMap<ComponentName, Vec<LockedPackage>>;
 
 /// Packages that a minimal Debian server with systemd provides.
 const BASE: [&str; 18] = [

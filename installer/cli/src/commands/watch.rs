@@ -83,13 +83,14 @@ impl Reporter<'_> {
         for action in &pass.actions {
             self.print("", json!({ "event": "watch-action", "message": action }));
         }
-        // A pass that is paused or waiting may not have looked at the other conditions.
+        // A pass that is paused or waiting attempts no repair.
         let is_held = [WatchAlert::Paused, WatchAlert::Waiting].iter().any(|it| pass.alerts.contains_key(it));
         let is_resolved = |alert: &WatchAlert, _: &mut String| {
             let is_unknown = match alert {
-                WatchAlert::NodeDown(_) | WatchAlert::RepairFailed => is_held,
+                WatchAlert::RepairFailed => is_held,
+                WatchAlert::NodeDown(_) => !pass.has_checked_nodes,
                 WatchAlert::ComponentUnhealthy(node, _) => {
-                    is_held || pass.alerts.contains_key(&WatchAlert::NodeDown(node.clone()))
+                    !pass.has_checked_nodes || pass.alerts.contains_key(&WatchAlert::NodeDown(node.clone()))
                 }
                 _ => false,
             };

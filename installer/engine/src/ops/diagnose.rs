@@ -99,9 +99,9 @@ pub async fn diagnose_nodes(
         let has_joined = observed.heartbeat(name).is_some() || member_address(lock, name).is_some();
         let mut add = |cause, message: &str, hint| found.push(Diagnosis::new(name, cause, message, hint));
         match observed.machine(&node.machine).map(|machine| machine.power) {
-            None if has_joined && observed.observation_failure(&node.machine).is_none() => {
-                let hint = if node.role == Role::Master {
-                    "run `castrum apply` to create it again; without a majority of the masters, run `castrum restore`"
+            None if has_joined && is_gone(node, observed) => {
+                let hint = if node.role == Role::Master && is_quorum_gone(lock, desired, observed) {
+                    "no majority of the masters is left; run `castrum restore` to create new ones from a backup"
                 } else {
                     "run `castrum apply` to create it again"
                 };
@@ -118,8 +118,9 @@ pub async fn diagnose_nodes(
                     let address = member_address(lock, name).unwrap_or(endpoint.peer.address);
                     suspects.push(Suspect { endpoint, address, is_reporting: heartbeat.is_some() });
                 } else if let Some(note) = unreachable_host_note(node, desired, observed) {
-                    let hint = "check that the host is running and that its name resolves, or edit its `address` in the blueprint";
-                    add(Cause::SshFailed, &format!("SSH failed: {note}"), hint);
+                    let hint = "check that `ssh` logs in to the host and that `sudo` needs no password; if the host has a \
+                                new name or address, edit its `address` in the blueprint";
+                    add(Cause::SshFailed, &ssh_failed(note, heartbeat.is_some()), hint);
                 }
             }
             _ => {}
@@ -150,6 +151,23 @@ pub async fn diagnose_nodes(
         Diagnosis::new(name, Cause::NotProbed, &message, &format!("run `castrum status --node {name}`"))
     }));
     found
+}
+
+fn is_gone(node: &DesiredNode, observed: &Observed) -> bool {
+    observed.machine(&node.machine).is_none() && observed.observation_failure(&node.machine).is_none()
+}
+
+/// Whether at least half of the masters that have joined have lost their machines.
+fn is_quorum_gone(lock: &Lock, desired: &Desired, observed: &Observed) -> bool {
+    let masters = desired.nodes.iter().filter(|(_, node)| node.role == Role::Master);
+    let members: Vec<_> = masters.filter(|(name, _)| member_address(lock, name).is_some()).collect();
+    let gone = members.iter().filter(|(_, node)| is_gone(node, observed)).count();
+    gone > 0 && 2 * gone >= members.len()
+}
+
+fn ssh_failed(error: &str, is_reporting: bool) -> String {
+    let prefix = if is_reporting { "its node agent still reports, but " } else { "" };
+    format!("{prefix}SSH failed: {error}")
 }
 
 /// The provider's error for an SSH host. A host that is listed by name has no IP address to probe while it is unreachable.
@@ -190,14 +208,8 @@ impl Suspect {
         if self.endpoint.existing.is_some() && failure.class == FailureClass::Transient {
             hint.push_str("; if the host has a new IP address, edit its `address` in the blueprint and run `castrum apply`");
         }
-        let prefix =
-            if self.is_reporting { "its node agent still reports, but SSH failed" } else { "SSH failed" };
-        Diagnosis::new(
-            &self.endpoint.peer.name,
-            Cause::SshFailed,
-            &format!("{prefix}: {}", failure.message),
-            &hint,
-        )
+        let message = ssh_failed(&failure.message, self.is_reporting);
+        Diagnosis::new(&self.endpoint.peer.name, Cause::SshFailed, &message, &hint)
     }
 
     /// Turns the output of [`PROBE`] into causes. A node that does not report always gets at least one.

@@ -81,6 +81,8 @@ pub struct WatchPass {
     pub alerts: BTreeMap<WatchAlert, String>,
     /// Whether every condition was checked. If not, an alert that is absent may still hold.
     pub is_complete: bool,
+    /// Whether the health of the nodes and their components was checked.
+    pub has_checked_nodes: bool,
 }
 
 /// The state that `apply --watch` keeps between passes.
@@ -191,6 +193,7 @@ impl Watch {
             pass.alerts.insert(WatchAlert::ComponentUnhealthy(node, component), message);
         }
         let dead_agent = self.dead_agent(&preview, &nodes, down_since, pass);
+        pass.has_checked_nodes = true;
         if pass.alerts.contains_key(&WatchAlert::Waiting) {
             return Ok(());
         }
@@ -243,7 +246,10 @@ impl Watch {
                 let earlier = down_since.get(&node.name).filter(|(seen, _)| *seen == machine.incarnation);
                 let since = earlier.map_or_else(Instant::now, |(_, since)| *since);
                 self.down_since.insert(node.name.clone(), (machine.incarnation.clone(), since));
-                match policy::replacement_obstacle(node, nodes, self.options.allow_data_loss) {
+                let is_waiting = pass.alerts.contains_key(&WatchAlert::Waiting);
+                let obstacle = policy::replacement_obstacle(node, nodes, self.options.allow_data_loss)
+                    .or_else(|| is_waiting.then(|| "repairs wait for `castrum apply`".to_owned()));
+                match obstacle {
                     Some(obstacle) => message = format!("{message} and is not replaced: {obstacle}"),
                     None if since.elapsed() >= limit => due = due.or_else(|| Some(node.name.clone())),
                     None => {}
@@ -349,7 +355,9 @@ fn has_possible_steps(preview: &Preview, plan: &PlanReport, nodes: &[NodeHealth]
             && preview.observed.resources.get(&node.machine).is_some_and(|host| !host.ready)
     };
     let unreachable: Vec<_> = nodes.iter().filter(is_unreachable_host).collect();
-    plan.forecast.rounds.iter().flat_map(|round| &round.steps).any(|step| {
+    // Later rounds assume that the steps of the first one succeeded.
+    let first_round = plan.forecast.rounds.iter().find(|round| !round.steps.is_empty());
+    first_round.into_iter().flat_map(|round| &round.steps).any(|step| {
         let name = step.action.node();
         // A node agent that still reports can receive a new certificate or manifest without SSH.
         let host = unreachable.iter().find(|host| Some(&host.name) == name.as_ref());

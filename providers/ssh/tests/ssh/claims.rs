@@ -401,15 +401,14 @@ async fn preflight_asks_for_a_private_address_behind_a_tunnel_or_nat() {
     let [first, second] = servers.each_ref().map(machine);
     let tunneled = ExistingMachine { address: "localhost".into(), ..first.clone() };
     let explicit = ExistingMachine { private_address: "10.1.0.1".parse().ok(), ..tunneled.clone() };
-    for (machines, expected) in
-        [(vec![tunneled], 1), (vec![first, second.clone()], 2), (vec![explicit, second], 0)]
-    {
+    for (machines, problem, expected) in [
+        (vec![tunneled], "loopback", 1),
+        (vec![first, second.clone()], "the same one", 2),
+        (vec![explicit.clone(), second], "loopback", 1),
+        (vec![explicit], "node address", 0),
+    ] {
         let errors = preflight_errors(&site(OURS, &machines).0).await;
-        assert_eq!(
-            errors.iter().filter(|error| error.starts_with("SSH reaches")).count(),
-            expected,
-            "{errors:?}"
-        );
+        assert_eq!(errors.iter().filter(|error| error.contains(problem)).count(), expected, "{errors:?}");
     }
 }
 

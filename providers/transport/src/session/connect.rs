@@ -177,7 +177,8 @@ impl client::Handler for Client {
 
 impl Session {
     /// Connects and authenticates to each hop of `route`. `time_limit` covers all hops together, except for the proof
-    /// of the last hop's host key: the first command on a booting machine waits long for its login session.
+    /// of the last hop's host key: the first command on a booting machine waits long for its login session. While too many
+    /// logins to jump hosts are in progress, this one first waits for up to another `time_limit`.
     pub async fn open(route: &Route, time_limit: Duration) -> Result<Self, SshError> {
         let Target { address, port, .. } = &route.jumps.first().unwrap_or(&route.last).target;
         let tunnel = match &route.bastion {
@@ -212,7 +213,7 @@ impl Session {
                 let jump = open_hop(hop, stream.take(), via, &mut phase).await?;
                 via = Some(prove_host_key(jump, &hop.policy).await?);
             }
-            // A `ProxyCommand` may log in to a jump host itself. An unresponsive destination must not delay other routes.
+            // The logins to jump hosts are done, except for one that a `ProxyCommand` may make by itself.
             let _permit = permit.filter(|_| route.jumps.is_empty());
             open_hop(&route.last, stream.take(), via, &mut phase).await
         };
