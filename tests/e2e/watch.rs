@@ -37,7 +37,7 @@ fn watch_renews_a_certificate_replaces_a_dead_agent_takes_backups_and_leaves_an_
     world.destroy_ok();
 }
 
-/// Follows "Run under systemd" in `docs/guides/unattended.md`, with a keyring passphrase.
+/// Follows "Run under systemd" in `docs/guides/unattended.md`, with a keyring passphrase and a relative path to the SSH key.
 #[test]
 fn example_unit_takes_a_backup_and_stops_cleanly() {
     const MASTER: usize = 1;
@@ -51,12 +51,12 @@ fn example_unit_takes_a_backup_and_stops_cleanly() {
         hosts.blueprint_entries(MASTER..=MASTER)
     );
     fs::write(world.blueprint(), blueprint).expect("a blueprint");
+    world.edit(&format!("key: {dir}/"), "key: ");
     // The operator's host reaches no mirror, so this machine fills a cache for it.
     world.environment.insert("XDG_CACHE_HOME".to_owned(), format!("{dir}/.cache"));
     world.environment.insert("CASTRUM_KEYRING_PASSPHRASE".to_owned(), "correct horse battery".to_owned());
     world.apply_ok();
 
-    world.edit(&dir, "/srv/castrum");
     let copy = r#"set -eo pipefail
         copy() { tar -c -C "$1" . | tar -x -C "$root/$2" --no-same-owner; }
         root=$1 && mkdir "$root/srv/castrum" && copy "$2" srv/castrum
@@ -73,8 +73,9 @@ fn example_unit_takes_a_backup_and_stops_cleanly() {
             mv /srv/castrum/.cache /var/lib/castrum-watch
             chown -R castrum: /srv/castrum /var/lib/castrum-watch
             (umask 077 && echo correct horse battery >/etc/castrum-watch.passphrase)
-            cd /srv/castrum
-            CASTRUM_KEYRING_PASSPHRASE='correct horse battery' runuser -u castrum -- /usr/local/bin/castrum apply --yes
+            cd /
+            CASTRUM_KEYRING_PASSPHRASE='correct horse battery' runuser -u castrum -- \
+                /usr/local/bin/castrum apply /srv/castrum/cluster.yaml --yes
             sed -E 's/^#(LoadCredential|Environment)=/\\1=/' >/etc/systemd/system/castrum-watch.service <<'UNIT'\n{unit}UNIT
             systemctl enable --now castrum-watch"
         ),

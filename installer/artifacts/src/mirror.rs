@@ -110,7 +110,9 @@ impl Mirror {
             let Some(first) = missing() else { break };
             let index = match self.index(cache, release, ListFreshness::Cached).await {
                 Ok(index) => index,
-                Err(error) if first.path.is_none() => return Err(error),
+                Err(error) if first.path.is_none() || matches!(error, ArtifactError::NoSuite { .. }) => {
+                    return Err(error);
+                }
                 // The missing package is the better explanation, and refreshing the pins reports this error.
                 Err(_) => break,
             };

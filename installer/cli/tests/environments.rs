@@ -59,7 +59,9 @@ fn each_overlay_has_its_own_lock_file_and_an_omitted_variable_is_refused() {
 fn value_of_a_variable_is_not_copied_to_the_saved_plan_or_the_lock_file() {
     let project = project();
     let dir = project.path();
-    fs::write(dir.join("base.yaml"), BASE.replace("  env: {}", "  env: {}\n  token: {}")).expect("written");
+    let site = "provider: sim, host: { files: [{ path: /etc/token, content: \"${var.token}\" }] }";
+    let base = BASE.replace("  env: {}", "  env: {}\n  token: {}").replace("provider: sim", site);
+    fs::write(dir.join("base.yaml"), base).expect("written");
     expect(dir, "plan staging.yaml --var token=hunter2 --out plan.json", 0, "");
     expect(dir, "apply plan.json --yes --var token=hunter2", 0, "");
     for file in ["plan.json", "staging.castrum.lock"] {

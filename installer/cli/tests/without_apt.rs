@@ -60,12 +60,15 @@ impl Operator {
 }
 
 #[test]
-fn missing_pinned_file_names_a_command_that_needs_no_cluster() {
+fn wrong_mirror_is_reported_by_bundle_create_and_by_upgrade_without_a_cluster() {
     let operator = Operator::new("file:///nowhere/debian");
-    let error = operator.run(&CREATE, 11);
-    assert!(error.contains("is no longer in the archive") && error.contains("`castrum upgrade`"), "{error}");
-    let error = operator.run(&["upgrade"], 11);
-    assert!(error.contains("has no suite `bookworm`"), "{error}");
+    for command in [&CREATE[..], &["upgrade"]] {
+        let error = operator.run(command, 11);
+        assert!(
+            error.contains("has no suite `bookworm`") && error.contains("`stack.debianMirror`"),
+            "{error}"
+        );
+    }
 }
 
 #[test]

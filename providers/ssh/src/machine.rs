@@ -23,6 +23,8 @@ pub struct SshOptions {
     pub bastion: Option<Arc<Bastion>>,
     /// The user's home directory, for key paths that start with `~/`.
     pub home: PathBuf,
+    /// The directory at which relative key paths start. Empty for the working directory.
+    pub base_dir: PathBuf,
     /// The timeout for connecting and authenticating, including jump hosts.
     pub connect: Duration,
     /// The timeout for a script. It must be long enough for releasing a host, which stops Castrum's services.
@@ -33,8 +35,8 @@ pub struct SshOptions {
 
 impl SshOptions {
     /// Uses the SSH configuration and identities of the current user.
-    pub fn from_environment() -> Result<Self, SshError> {
-        Ok(Self::new(ClientConfig::from_environment()?, Auth::from_environment()))
+    pub fn from_environment(base_dir: PathBuf) -> Result<Self, SshError> {
+        Ok(Self { base_dir, ..Self::new(ClientConfig::from_environment()?, Auth::from_environment()) })
     }
 
     /// Creates options with the default timeouts and concurrency.
@@ -44,6 +46,7 @@ impl SshOptions {
             auth,
             bastion: None,
             home: std::env::home_dir().unwrap_or_default(),
+            base_dir: PathBuf::new(),
             connect: Duration::from_secs(20),
             script: Duration::from_mins(3),
             parallel: 32,
@@ -55,7 +58,9 @@ impl SshOptions {
         let auth = match &machine.key {
             None => self.auth.clone(),
             Some(key) => {
-                let path = key.strip_prefix("~/").map_or_else(|| key.into(), |rest| self.home.join(rest));
+                let path = key
+                    .strip_prefix("~/")
+                    .map_or_else(|| self.base_dir.join(key), |rest| self.home.join(rest));
                 self.auth.clone().with_destination_key(path)
             }
         };

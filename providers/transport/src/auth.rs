@@ -15,7 +15,7 @@ use russh::{AgentAuthError, Signer};
 use tokio::net::UnixStream;
 
 use crate::config::HostSettings;
-use crate::error::{SshError, fingerprint};
+use crate::error::{SshError, TOO_MANY_IDENTITIES, fingerprint};
 use crate::host_key::is_supported;
 
 /// The identities that are offered to a host.
@@ -332,7 +332,7 @@ impl<H: Handler> Login<'_, H> {
             }
             Ok(AuthResult::Failure { .. }) if self.handle.is_closed() => {
                 self.ended = true;
-                "refused, and the server ended the session (too many identities?)".to_owned()
+                TOO_MANY_IDENTITIES.to_owned()
             }
             Ok(AuthResult::Failure { .. }) => "refused".to_owned(),
             Err(error) => error,

@@ -8,6 +8,10 @@ use std::{fmt, io};
 use russh::ChannelOpenFailure;
 use russh::keys::{HashAlg, PublicKey};
 
+/// The result of the attempt that exceeds the server's `MaxAuthTries`.
+pub(crate) const TOO_MANY_IDENTITIES: &str =
+    "refused, and the server ended the session (too many identities?)";
+
 /// An SSH error. It contains no secrets, because secrets are never part of a command line.
 ///
 /// `address` is `HOST:PORT`, and `found` is the fingerprint of the host key that the server presented.
@@ -139,8 +143,14 @@ impl SshError {
             }
             Self::Handshake { .. } => "check that an SSH server listens on that port".into(),
             Self::ProxyCommand { .. } => "check that `ssh` can log in to this host without a prompt".into(),
+            Self::AuthRefused { tried, .. } if tried.iter().any(|attempt| attempt.ends_with(TOO_MANY_IDENTITIES)) => {
+                "select one key with `key` in the blueprint, or with `IdentityFile` and `IdentitiesOnly` in `~/.ssh/config`".into()
+            }
             Self::AuthRefused { user, .. } => {
-                format!("add your public key to the `authorized_keys` of `{user}`, or load the key into ssh-agent")
+                format!(
+                    "check the `key` of this host or bastion in the blueprint, or load the key into ssh-agent; its public \
+                     key must be in the `authorized_keys` of `{user}`"
+                )
             }
             Self::HostKeyMismatch { .. } | Self::HostKeyUnproven { .. } => {
                 "find the cause before you continue; if the machine was re-created, replace the recorded host key".into()

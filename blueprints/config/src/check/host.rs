@@ -1,6 +1,7 @@
 //! Rules for the `host` section of a site or group.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use super::Validator;
 use crate::document::Code;
@@ -32,6 +33,15 @@ impl Validator<'_> {
             let message = format!("`dns` needs 1 to {MAX_DNS_SERVERS} servers");
             error(&["dns".into()], &message, "list their addresses under `servers`");
         }
+        for (index, server) in host.dns.iter().flat_map(|dns| &dns.servers).enumerate() {
+            if server.parse::<IpAddr>().is_ok_and(|address| address.is_loopback() || address.is_unspecified())
+            {
+                let message = format!("containers cannot reach the DNS server `{server}`");
+                let hint =
+                    "list the upstream servers, which `resolvectl dns` shows on a host with systemd-resolved";
+                error(&["dns".into(), "servers".into(), index.into()], &message, hint);
+            }
+        }
         let mut paths = BTreeSet::new();
         for (index, file) in host.files.iter().enumerate() {
             let at = ["files".into(), index.into()];
@@ -47,6 +57,14 @@ impl Validator<'_> {
         }
         let is_line = |text: &str| !text.trim().is_empty() && !text.contains(char::is_control);
         for (key, value) in &host.sysctls {
+            if !key.contains('.') {
+                let message = format!("`{key}` is not the full name of a kernel parameter");
+                error(
+                    &["sysctls".into(), key.as_str().into()],
+                    &message,
+                    "write it as `sysctl -a` prints it, such as `vm.swappiness`",
+                );
+            }
             if !(value.is_i64() || value.is_u64() || value.as_str().is_some_and(is_line)) {
                 let message = format!("the value of `{key}` must be a whole number or one line of text");
                 error(

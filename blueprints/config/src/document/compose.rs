@@ -45,6 +45,15 @@ impl Composer {
         self.diagnostics.add(&self.source, || SpanDiagnostic::new(code, span, message).hint(hint));
     }
 
+    pub(super) fn has_errors(&self) -> bool {
+        !self.diagnostics.is_empty()
+    }
+
+    /// Whether any input contains `text`, even in a value that an overlay replaced.
+    pub(super) fn mentions(&self, text: &str) -> bool {
+        self.source.text.contains(text)
+    }
+
     /// Appends an input and returns the tree that `parse` builds from it. `None` if an error was reported.
     pub(super) fn append(
         &mut self,

@@ -143,7 +143,7 @@ impl StringFormat {
             Self::Host => (
                 "a host name or address",
                 "^[A-Za-z0-9_:]([A-Za-z0-9_.:%-]{0,251}[A-Za-z0-9_])?$",
-                "write a host name, an IP address or a host alias from `~/.ssh/config`",
+                "write a host name, an IP address or a host alias from `~/.ssh/config`, without a user or a port",
             ),
             Self::User => (
                 "a user name",
@@ -279,7 +279,7 @@ impl StringFormat {
             Self::Proxy => (
                 "a proxy URL",
                 "^https?://[A-Za-z0-9.-]+(:[0-9]+)?/?$",
-                "write `http://HOST:PORT` or `https://HOST:PORT`",
+                "write `http://HOST:PORT` or `https://HOST:PORT`, with a name or an IPv4 address",
             ),
             Self::NoProxy => (
                 "a host, domain or range",
@@ -356,7 +356,12 @@ impl StringFormat {
             Self::Proxy => endpoint(text.strip_suffix('/').unwrap_or(text)),
             Self::NoProxy => {
                 let allowed = |b: u8| dotted(b) || b":/*".contains(&b);
-                matches_charset(text, 253, allowed, allowed)
+                let is_range = |(address, length): (&str, &str)| {
+                    let bits =
+                        address.parse::<IpAddr>().map(|address| if address.is_ipv4() { 32 } else { 128 });
+                    bits.is_ok_and(|bits| length.parse::<u8>().is_ok_and(|length| length <= bits))
+                };
+                matches_charset(text, 253, allowed, allowed) && text.split_once('/').is_none_or(is_range)
             }
             Self::NodeFile => {
                 let allowed = |b: u8| dotted(b) || b"@+:".contains(&b);
@@ -474,7 +479,7 @@ fn endpoint(text: &str) -> bool {
     let (host, port) = rest.split_once(':').map_or((rest, None), |(host, port)| (host, Some(port)));
     let inner = |b: u8| alphanumeric(b) || matches!(b, b'.' | b'-');
     matches_charset(host, 253, alphanumeric, inner)
-        && port.is_none_or(|port| positive_integer(port, 5).is_some())
+        && port.is_none_or(|port| positive_integer(port, 5).is_some_and(|port| u16::try_from(port).is_ok()))
 }
 
 /// Parses a duration with one unit, such as `90s` or `5m`, into seconds. `None` if zero or over a day.
@@ -537,7 +542,9 @@ fn host(text: &str) -> bool {
     let bytes = text.as_bytes();
     let (Some(first), Some(end)) = (bytes.first(), bytes.last()) else { return false };
     let ends = (last(*first) || *first == b':') && (last(*end) || bytes.len() == 1);
-    bytes.len() <= 253 && ends && bytes.iter().all(|b| inner(*b))
+    // An IPv6 address has at least two colons, so a single one introduces a port.
+    let has_port = text.matches(':').count() == 1;
+    bytes.len() <= 253 && ends && !has_port && bytes.iter().all(|b| inner(*b))
 }
 
 /// Whether `parts` is a relative path of at most 8 plain names. That excludes `..` and hidden files.
@@ -619,7 +626,7 @@ mod tests {
                 && StringFormat::Host.accepts("fe80::1")
                 && StringFormat::Host.accepts("rack_1")
         );
-        for bad in ["-oProxyCommand=x", "a b", "", "host;x", "a\n"] {
+        for bad in ["-oProxyCommand=x", "a b", "", "host;x", "a\n", "10.0.0.5:22"] {
             assert!(!StringFormat::Host.accepts(bad), "{bad}");
         }
     }

@@ -293,8 +293,13 @@ impl Builder<'_> {
             ErrorKind::DirectiveDisallowed => self.reject(span, "YAML directives", "remove this line"),
             kind => {
                 let message = format!("invalid YAML: {}", error.info());
+                let is_reference =
+                    self.source.text.get(span.start..).is_some_and(|rest| rest.starts_with("{var."));
+                let hint = is_reference
+                    .then_some("quote a reference inside `{ }` or `[ ]`, as in `\"${var.NAME}\"`");
                 self.report(
-                    SpanDiagnostic::new(Code::YamlSyntax, span, message).maybe_hint(syntax_hint(kind)),
+                    SpanDiagnostic::new(Code::YamlSyntax, span, message)
+                        .maybe_hint(hint.or(syntax_hint(kind))),
                 );
             }
         }

@@ -1,6 +1,6 @@
 //! Gives each declared variable its value, and expands the references `${var.NAME}` in a blueprint's values.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::diagnostic::{did_you_mean, quote};
 use serde_json::Value;
@@ -59,7 +59,7 @@ pub struct Variable {
     pub input: Option<Value>,
 }
 
-/// Expands the references in `root`, and returns its variables by name.
+/// Expands the references in `root`, and returns the variables that it uses, by name.
 pub(super) fn expand(
     composer: &mut Composer,
     root: &mut Node,
@@ -68,7 +68,9 @@ pub(super) fn expand(
     let declared = root.entry(VARIABLES).map_or(&[][..], |entry| entry.value.entries());
     let mut given = read_inputs(composer, declared, inputs);
     let (mut variables, mut values) = (BTreeMap::new(), BTreeMap::new());
+    let mut declared_at = Vec::new();
     for entry in declared {
+        declared_at.push((entry.key.to_string(), entry.key_span));
         let (name, default, input) = (&*entry.key, default_of(entry), given.remove(&*entry.key));
         let variable =
             Variable { default: default.and_then(raw::value), input: input.as_ref().and_then(raw::value) };
@@ -77,7 +79,7 @@ pub(super) fn expand(
         match &value {
             None => {
                 let hint = format!(
-                    "pass `--var {name}=VALUE` or `--var-file`, set `{ENV_PREFIX}{name}`, or add a `default`"
+                    "pass `--var {name}=VALUE` or `--var-file`, set `{ENV_PREFIX}{name}`, or write `{name}: {{ default: VALUE }}`"
                 );
                 composer.error(
                     Code::MissingKey,
@@ -99,13 +101,51 @@ pub(super) fn expand(
         }
         values.insert(name.to_owned(), value.unwrap_or(Node { span: entry.key_span, kind: Kind::Rejected }));
     }
-    let mut expander = Expander { composer, values: &values, budget: Some(BYTES_LIMIT) };
+    let mut expander =
+        Expander { composer, values: &values, used: BTreeSet::new(), budget: Some(BYTES_LIMIT) };
     if let Kind::Map(entries, _) = &mut root.kind {
         for entry in entries.iter_mut().filter(|entry| &*entry.key != VARIABLES) {
             expander.node(&mut entry.value);
         }
     }
+    let used = expander.used;
+    report_unused(composer, &declared_at, &used, inputs);
+    variables.retain(|name, _| used.contains(name));
     variables
+}
+
+/// Reports a variable that no file refers to, such as a misspelled one in an overlay, and a `--var` that has no effect.
+fn report_unused(
+    composer: &mut Composer,
+    declared: &[(String, Span)],
+    used: &BTreeSet<String>,
+    inputs: &VariableInputs,
+) {
+    // After an error, some references may not have been expanded.
+    if composer.has_errors() {
+        return;
+    }
+    for (name, span) in declared.iter().filter(|(name, _)| !used.contains(name)) {
+        if !composer.mentions(&format!("{OPENING}{name}}}")) {
+            let hint = did_you_mean(name, used.iter().map(String::as_str))
+                .unwrap_or_else(|| format!("refer to it as `{OPENING}{name}}}`, or remove it"));
+            composer.error(
+                Code::UnknownReference,
+                *span,
+                format!("the variable {} is never used", quote(name)),
+                &hint,
+            );
+        } else if inputs.arguments.iter().any(|(argument, _)| argument == name) {
+            let message =
+                format!("`--var {name}` has no effect, because no reference to the variable remains");
+            composer.error(
+                Code::Conflict,
+                *span,
+                message,
+                "omit it, or remove the value that replaces the reference in the overlay",
+            );
+        }
+    }
 }
 
 /// Whether any text in `node` has the form of a reference.
@@ -139,7 +179,7 @@ fn read_inputs(
     for (name, text) in inputs.environment.iter().filter(|(name, _)| find(name).is_some()) {
         given.push(read_text(composer, &format!("{ENV_PREFIX}{name}"), name, text, find(name)));
     }
-    for (file, bytes) in &inputs.files {
+    for (file, bytes) in inputs.files.iter().filter(|(_, bytes)| has_content(bytes)) {
         match composer.append(file, bytes, tree::build) {
             Some(Node { kind: Kind::Map(entries, _), .. }) => given.extend(entries.into_iter().map(Some)),
             Some(Node { span, .. }) => {
@@ -160,6 +200,13 @@ fn read_inputs(
         values.insert(key.into_string(), value);
     }
     values
+}
+
+/// Whether a YAML file has more than blank lines and comments.
+fn has_content(bytes: &[u8]) -> bool {
+    bytes
+        .split(|byte| *byte == b'\n')
+        .any(|line| line.trim_ascii().first().is_some_and(|first| *first != b'#'))
 }
 
 /// Reads a value from an argument or the environment: as text if the variable's default is text, and otherwise as YAML.
@@ -200,6 +247,8 @@ fn report_undeclared<'a>(
 struct Expander<'a> {
     composer: &'a mut Composer,
     values: &'a BTreeMap<String, Node>,
+    /// The names of the variables that were referred to.
+    used: BTreeSet<String>,
     /// The bytes that references may still add. `None` once the limit has been reported.
     budget: Option<usize>,
 }
@@ -274,6 +323,7 @@ impl<'a> Expander<'a> {
             report_undeclared(self.composer, name, span, self.values.keys().map(String::as_str));
             return None;
         };
+        self.used.insert(name.to_owned());
         self.budget = self.budget?.checked_sub(size(value));
         if self.budget.is_none() {
             let message = format!("the variables expand to more than {} KiB", BYTES_LIMIT / 1024);

@@ -46,7 +46,7 @@ pub fn run(blueprint: &Path, args: &args::Watch, global: &Global) -> Result<u8, 
     while !frontend.cancel.is_set() {
         let pass = async { Ok(watch.pass(&Context::load(blueprint)?, &frontend).await) };
         let pass = in_new_runtime(blueprint, pass).unwrap_or_else(|error| WatchPass {
-            alerts: [(WatchAlert::CheckFailed, error.lines().join(": "))].into(),
+            alerts: [(WatchAlert::CheckFailed, error.summary())].into(),
             ..WatchPass::default()
         });
         runtime.block_on(async {

@@ -21,7 +21,8 @@ impl Context {
             let former = lock.pins.former_sites(&self.blueprint).map(|(name, site)| (name, &site.bastion));
             let bastions = declared.chain(former).filter_map(|(site, host)| {
                 let host = host.as_ref()?;
-                let route = SshOptions::from_environment().and_then(|options| options.route(host));
+                let route = SshOptions::from_environment(self.base_dir.clone())
+                    .and_then(|options| options.route(host));
                 Some((site.clone(), Arc::new(Bastion::new(host.address.clone(), route))))
             });
             bastions.collect()

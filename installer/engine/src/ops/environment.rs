@@ -114,7 +114,7 @@ fn fleet_options(context: &Context, lock: &Lock, trust: &Arc<Trust>) -> Result<F
         trust: Arc::clone(trust),
         blobs: cache()?,
         snapshots: Snapshots::default(),
-        ssh: ssh_options()?,
+        ssh: ssh_options(context.base_dir.clone())?,
         bastions: context.bastions(lock).clone(),
         tls,
         manifest_sync_scope: ManifestSyncScope::Nothing,

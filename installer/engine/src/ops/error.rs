@@ -111,6 +111,14 @@ impl Error {
         self
     }
 
+    /// The message, its causes and the first error in the blueprint, as one line.
+    pub fn summary(&self) -> String {
+        let mut findings = self.findings.iter().flat_map(|findings| &findings.list);
+        let first =
+            findings.find(|finding| !finding.code.is_warning()).map(|finding| finding.message.as_str());
+        self.lines().into_iter().chain(first).collect::<Vec<_>>().join(": ")
+    }
+
     /// The message followed by its causes.
     pub fn lines(&self) -> Vec<&str> {
         std::iter::once(&self.message).chain(&self.causes).map(String::as_str).collect()

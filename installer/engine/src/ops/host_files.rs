@@ -5,6 +5,9 @@ use std::path::Path;
 use castrum_config::blueprint::Blueprint;
 use castrum_config::document::Document;
 use castrum_config::host::HostConfig;
+use castrum_model::trust::Validity;
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject as _;
 
 use super::context::unknown_reference;
 use super::error::Error;
@@ -45,6 +48,9 @@ fn read_files(host: &mut HostConfig, dir: &Path) -> Result<(), String> {
         if found.is_empty() {
             return Err(format!("`{path}` contains no PEM certificate"));
         }
+        if !found.iter().all(|pem| is_certificate(pem)) {
+            return Err(format!("`{path}` contains a damaged certificate"));
+        }
         host.ca_certificates.extend(found);
     }
     let contents = host.files.iter().filter_map(|file| file.content.as_ref()).chain(&host.ca_certificates);
@@ -64,7 +70,12 @@ fn read_text(dir: &Path, name: &str) -> Result<String, String> {
     if !metadata.is_file() || metadata.len() > SIZE_LIMIT as u64 {
         return Err(format!("`{name}` must be a regular file of at most {} KiB", SIZE_LIMIT >> 10));
     }
-    std::fs::read_to_string(path).map_err(read_error)
+    let text = String::from_utf8(std::fs::read(path).map_err(read_error)?);
+    text.map_err(|_| format!("`{name}` is not a text file; certificates must have the PEM format"))
+}
+
+fn is_certificate(pem: &str) -> bool {
+    CertificateDer::from_pem_slice(pem.as_bytes()).is_ok_and(|der| Validity::from_der(&der).is_some())
 }
 
 /// Returns each certificate of a PEM file. Anything else in the file, such as a private key, is left out.
@@ -84,5 +95,12 @@ mod tests {
             certificates(&format!("{}a key\n{}", block("AA"), block("BB"))),
             [block("AA"), block("BB")]
         );
+    }
+
+    #[test]
+    fn truncated_certificate_is_detected() {
+        let pem = rcgen::generate_simple_self_signed([]).expect("a certificate").cert.pem();
+        let truncated: Vec<_> = pem.lines().take(3).chain([PEM_END]).collect();
+        assert!(is_certificate(&pem) && !is_certificate(&truncated.join("\n")));
     }
 }

@@ -75,7 +75,8 @@ pub(super) async fn open(
             Ok(ProviderInstance::in_process(LocalProvider::new(cluster, site, LocalOptions::default())))
         }
         "ssh" => {
-            let options = SshOptions { bastion, ..ssh_options().map_err(OpenError::Other)? };
+            let options = ssh_options(hello.base_dir.unwrap_or_default()).map_err(OpenError::Other)?;
+            let options = SshOptions { bastion, ..options };
             Ok(ProviderInstance::in_process(SshProvider { cluster, hosts, options }))
         }
         SIM => {
@@ -101,7 +102,7 @@ pub(super) async fn open(
     }
 }
 
-/// The user's SSH configuration and identities.
-pub(super) fn ssh_options() -> Result<SshOptions, Error> {
-    SshOptions::from_environment().with_class(ErrorClass::Other)
+/// The user's SSH configuration and identities, for the blueprint in `base_dir`.
+pub(super) fn ssh_options(base_dir: PathBuf) -> Result<SshOptions, Error> {
+    SshOptions::from_environment(base_dir).with_class(ErrorClass::Other)
 }

@@ -99,7 +99,7 @@ impl<'a> Discovery<'a> {
         let mut discovery = Self {
             responses: ProbeResults { answers: BTreeMap::new(), authority },
             identified: IdentifyResults::default(),
-            login: (!is_simulated(context)).then(ssh_options).transpose()?,
+            login: (!is_simulated(context)).then(|| ssh_options(context.base_dir.clone())).transpose()?,
             context,
             lock,
             preview,

@@ -114,7 +114,7 @@ impl Backoff {
     }
 
     fn record_failure(&mut self, error: &Error) {
-        self.failure = Some(error.lines().join(": "));
+        self.failure = Some(error.summary());
         self.passes_to_skip = (1 << self.count.min(MAX_BACKOFF_EXPONENT)) - 1;
         self.count += 1;
     }
@@ -150,7 +150,7 @@ impl Watch {
         match Box::pin(self.check_and_repair(context, frontend, &down_since, &mut pass)).await {
             Ok(()) => pass.is_complete = true,
             Err(error) if matches!(error.class, ErrorClass::Locked | ErrorClass::Interrupted) => return pass,
-            Err(error) => drop(pass.alerts.insert(WatchAlert::CheckFailed, error.lines().join(": "))),
+            Err(error) => drop(pass.alerts.insert(WatchAlert::CheckFailed, error.summary())),
         }
         let cancel = frontend.cancellation();
         let backup = tokio::select! {
@@ -291,7 +291,7 @@ impl Watch {
         let Some(class) = result.run.failure else { return Ok(action) };
         let platform = result.run.outcome.plan.failures.iter();
         let platform = platform.map(|failure| format!("{}: {}", failure.subject, failure.reason));
-        let software = result.software.failures.iter().map(|error| error.lines().join(": "));
+        let software = result.software.failures.iter().map(Error::summary);
         let causes = platform.chain(software).take(1).collect();
         Err(Error { causes, ..Error::new(class, "the repair did not complete") })
     }

@@ -52,6 +52,14 @@ fn overlay_merges_maps_replaces_lists_and_deletes_with_null() {
 }
 
 #[test]
+fn overlay_may_replace_the_only_reference_and_a_variable_file_may_be_empty() {
+    let files = vec![("a.yaml".to_owned(), b"env: a".to_vec()), ("b.yaml".to_owned(), b"# none\n".to_vec())];
+    let document = overlay("name: fixed", BASE, &VariableInputs { files, ..VariableInputs::default() });
+    assert_eq!(document.findings().list, []);
+    assert_eq!(document.variables.keys().collect::<Vec<_>>(), ["agents"]);
+}
+
+#[test]
 fn argument_overrides_file_which_overrides_environment() {
     let count = |inputs: &VariableInputs| {
         overlay("", BASE, inputs).data().expect("YAML")["groups"]["agents"]["count"].clone()
@@ -88,6 +96,21 @@ fn errors_name_the_file_and_line_of_the_value() {
             edited("count: ${var.agents}", "count: ${var.size}"),
             "envs/base.yaml:12:",
             "`size` is not declared",
+        ),
+        (
+            overlay("variables: { agent: { default: 9 } }", BASE, &none),
+            "envs/prod.yaml:2:",
+            "did you mean `agents`?",
+        ),
+        (
+            overlay("name: fixed", BASE, &argument("env", "a")),
+            "envs/base.yaml:4:",
+            "`--var env` has no effect",
+        ),
+        (
+            edited("count: ${var.agents}", "size: { cpus: ${var.agents} }"),
+            "envs/base.yaml:12:",
+            "quote a reference",
         ),
         (edited("-${var.env}", "-${var.env"), "envs/base.yaml:2:", "closing `}`"),
         (edited("-${var.env}", ""), "envs/prod.yaml:1:", "needs its own `name`"),

@@ -169,6 +169,10 @@ fn invalid_host_settings_are_refused() {
     for (host, expected) in [
         (r#"proxy: { http: "http://me:hunter2@p" }"#, "must not contain credentials"),
         ("dns: { servers: [] }", "needs 1 to 3 servers"),
+        ("dns: { servers: [127.0.0.53] }", "cannot reach"),
+        (r#"proxy: { http: "http://p:99999" }"#, "a proxy URL"),
+        (r#"proxy: { http: "http://p:1", noProxy: [10.0.0.0/33] }"#, "a host, domain or range"),
+        ("sysctls: { swappiness: 1 }", "full name"),
         ("files: [{ path: /etc/a }]", "exactly one of"),
         ("files: [{ path: /etc/castrum/a, content: a }]", "reserved"),
         (r#"sysctls: { a.b: "1\nfile" }"#, "one line of text"),
