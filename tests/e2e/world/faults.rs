@@ -40,7 +40,7 @@ small() {
     mount --rbind $new $dir
 }
 set -e
-small /opt/castrum store bin
+small /opt/castrum store bin runtime
 small /var/lib/castrum artifacts docker containerd etcd prometheus router
 ";
 
