@@ -13,8 +13,9 @@ use crate::Azure;
 use crate::json::ids_of;
 use crate::types::{CHILD, Type};
 
-/// The types of Castrum's objects that refer to objects of other resources.
-const USER_TYPES: [Type; 3] = [Type::Interface, Type::LoadBalancer, Type::Machine];
+/// The types of Castrum's objects that use other objects.
+const USER_TYPES: [Type; 5] =
+    [Type::Interface, Type::LoadBalancer, Type::Machine, Type::NatGateway, Type::Network];
 
 impl Azure {
     pub(crate) async fn check_dependents(
@@ -35,9 +36,10 @@ impl Azure {
             let collection = self.collection_path(object_type).to_lowercase();
             if ids.keys().any(|id| id.starts_with(&collection)) {
                 let mut listed = self.list_group(object_type).await?;
-                // A dependent that is no longer listed has just been deleted.
+                // A dependent that is no longer listed has just been deleted. Subnets and peerings are never listed.
                 ids.retain(|id, _| {
                     !id.starts_with(&collection)
+                        || top_level_id(id) != *id
                         || listed.iter().any(|object| object.id.eq_ignore_ascii_case(id))
                 });
                 listed.retain(|object| self.site.owner(&object.name, &object.labels).is_some());
