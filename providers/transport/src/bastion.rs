@@ -11,6 +11,7 @@ use tokio::time::{Instant, timeout};
 use crate::error::SshError;
 use crate::route::Route;
 use crate::session::Session;
+use crate::session::connect::LastHop;
 use crate::session::tunnel::Tunnel;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
@@ -53,7 +54,8 @@ impl Bastion {
             }
             _ => {}
         }
-        let opened = Session::open_after(None, route, CONNECT_TIMEOUT).await.map_err(Arc::new);
+        let opened =
+            Session::open_after(None, route, LastHop::JumpHost, CONNECT_TIMEOUT).await.map_err(Arc::new);
         *state = match &opened {
             Ok(session) => State::Connected(session.clone()),
             Err(error) => State::Failed { error: Arc::clone(error), at: Instant::now() },

@@ -141,6 +141,10 @@ impl SshError {
             Self::Handshake { source: russh::Error::NoCommonAlgo { .. }, .. } => {
                 "the server offers no supported algorithm; give it an `ed25519` host key".into()
             }
+            Self::Handshake { source: russh::Error::IO(_) | russh::Error::Disconnect, .. } => {
+                "check that an SSH server listens on that port, and that it is not dropping connections because of \
+                 `MaxStartups` or a ban of this machine's address".into()
+            }
             Self::Handshake { .. } => "check that an SSH server listens on that port".into(),
             Self::ProxyCommand { .. } => "check that `ssh` can log in to this host without a prompt".into(),
             Self::AuthRefused { tried, .. } if tried.iter().any(|attempt| attempt.ends_with(TOO_MANY_IDENTITIES)) => {

@@ -5,7 +5,7 @@ pub(crate) mod exec;
 pub(crate) mod shell;
 pub(crate) mod tunnel;
 
-mod connect;
+pub(crate) mod connect;
 mod launch;
 mod proxy;
 mod stream;

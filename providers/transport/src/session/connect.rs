@@ -10,7 +10,7 @@ use russh::keys::{PublicKey, PublicKeyOrCertificate};
 use russh::{Channel, Preferred, cipher, compression};
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, watch};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::auth::authenticate;
 use crate::error::{SshError, fingerprint};
@@ -42,6 +42,8 @@ const PROOF_BYTES: usize = 64 * 1024;
 /// Limits concurrent logins to jump hosts, which many routes share. By default, `sshd` drops connections at random once
 /// 10 are unauthenticated (`MaxStartups`).
 static JUMP_LOGINS: Semaphore = Semaphore::const_new(8);
+/// The delay before the second attempt to log in to a jump host. It doubles with each attempt.
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Connection state that the `russh` handler shares with the session.
 #[derive(Default)]
@@ -175,6 +177,13 @@ impl client::Handler for Client {
     }
 }
 
+/// What the last host of a route is used for.
+#[derive(Clone, Copy)]
+pub(crate) enum LastHop {
+    Destination,
+    JumpHost,
+}
+
 impl Session {
     /// Connects and authenticates to each hop of `route`. `time_limit` covers all hops together, except for the proof
     /// of the last hop's host key: the first command on a booting machine waits long for its login session. While too many
@@ -185,13 +194,14 @@ impl Session {
             Some(bastion) => Some(bastion.tunnel(address, *port, time_limit).boxed().await?),
             None => None,
         };
-        Self::open_after(tunnel, route, time_limit).await
+        Self::open_after(tunnel, route, LastHop::Destination, time_limit).await
     }
 
     /// Like [`Self::open`], but ignores the route's bastion. `tunnel`, if given, is connected to the first hop.
     pub(crate) async fn open_after(
         tunnel: Option<Tunnel>,
         route: &Route,
+        last_hop: LastHop,
         time_limit: Duration,
     ) -> Result<Self, SshError> {
         // After the time limit, the login starts without a permit, so that its own error is reported.
@@ -206,24 +216,54 @@ impl Session {
             }
             (None, None) => (None, None),
         };
-        let mut phase = String::new();
+        let (mut phase, deadline) = (String::new(), Instant::now() + time_limit);
         let work = async {
             let mut via = None;
             for hop in &route.jumps {
-                let jump = open_hop(hop, stream.take(), via, &mut phase).await?;
+                let jump = match stream.take() {
+                    Some(stream) => open_hop(hop, Some(stream), via, &mut phase).await?,
+                    None => open_jump_host(hop, via, deadline, &mut phase).await?,
+                };
                 via = Some(prove_host_key(jump, &hop.policy).await?);
             }
             // The logins to jump hosts are done, except for one that a `ProxyCommand` may make by itself.
             let _permit = permit.filter(|_| route.jumps.is_empty());
-            open_hop(&route.last, stream.take(), via, &mut phase).await
+            match (stream, last_hop) {
+                (None, LastHop::JumpHost) => open_jump_host(&route.last, via, deadline, &mut phase).await,
+                (stream, _) => open_hop(&route.last, stream, via, &mut phase).await,
+            }
         };
         // Box the large handshake future so that it does not bloat every caller's future.
-        let result = timeout(time_limit, work.boxed()).await;
+        let result = timeout_at(deadline, work.boxed()).await;
         let result = result.unwrap_or(Err(SshError::TimedOut { operation: phase, after: time_limit }));
         match (result, proxy_log) {
             (Ok(session), _) => prove_host_key(session, &route.last.policy).await,
             (Err(error), Some(log)) => Err(log.explain(error).await),
             (Err(error), None) => Err(error),
+        }
+    }
+}
+
+/// Like [`open_hop`], but reconnects until shortly before `deadline` while the host drops the connection in the handshake.
+///
+/// [`JUMP_LOGINS`] cannot prevent such drops: `sshd` also counts the connections of other clients, and it counts a login
+/// for a moment after it has told the client of its success.
+async fn open_jump_host(
+    hop: &Hop,
+    via: Option<Session>,
+    deadline: Instant,
+    phase: &mut String,
+) -> Result<Session, SshError> {
+    let mut delay = FIRST_RETRY_DELAY;
+    loop {
+        match open_hop(hop, None, via.clone(), phase).await {
+            Err(SshError::Handshake { source: russh::Error::IO(_) | russh::Error::Disconnect, .. })
+                if Instant::now() + 2 * delay < deadline =>
+            {
+                sleep(delay).await;
+                delay *= 2;
+            }
+            result => return result,
         }
     }
 }

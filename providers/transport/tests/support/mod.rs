@@ -7,6 +7,7 @@
 
 use std::io::Read as _;
 use std::net::{TcpListener, TcpStream};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -166,13 +167,14 @@ impl Server {
         name
     }
 
-    pub fn wait_for_banner(&self) {
+    /// Returns the connection on which the banner arrived.
+    pub fn wait_for_banner(&self) -> TcpStream {
         let until = Instant::now() + TIMEOUT;
         while Instant::now() < until {
             if let Ok(mut stream) = TcpStream::connect((self.address.as_str(), self.port)) {
                 let mut banner = [0; 4];
                 if stream.read_exact(&mut banner).is_ok() && &banner == b"SSH-" {
-                    return;
+                    return stream;
                 }
             }
             std::thread::sleep(Duration::from_millis(20));
@@ -254,8 +256,13 @@ fn write_files(dir: &Path, setup: &Setup, port: u16) {
     std::fs::write(dir.join("sshd_config"), text).unwrap();
 }
 
+/// An unused port below the ephemeral range, so that no outgoing connection takes it before sshd binds it.
 fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
+    static NEXT: AtomicU32 = AtomicU32::new(0);
+    let first = 10_000 + std::process::id() % 200 * 100;
+    std::iter::repeat_with(|| u16::try_from(first + NEXT.fetch_add(1, Ordering::Relaxed)).unwrap())
+        .find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
+        .unwrap()
 }
 
 /// Two addresses in a /30 range that no other test process uses.
@@ -290,7 +297,7 @@ impl Agent {
         let process = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
         let agent = Self { process, dir };
         let until = Instant::now() + TIMEOUT;
-        while !socket.exists() {
+        while UnixStream::connect(&socket).is_err() {
             assert!(Instant::now() < until, "no agent");
             std::thread::sleep(Duration::from_millis(10));
         }
@@ -303,8 +310,10 @@ impl Agent {
     /// The passphrase of an encrypted key is always `secret`.
     fn add(&self, key: &KeyPair) {
         let ask = self.dir.path().join("ask");
-        std::fs::write(&ask, "#!/bin/sh\necho secret\n").unwrap();
-        run(&["chmod", "700", ask.to_str().unwrap()]);
+        // A child process writes the script. If this process did, a concurrent fork could inherit the open
+        // file, and running the script would fail with ETXTBSY.
+        let write = r#"printf '#!/bin/sh\necho secret\n' > "$0" && chmod 700 "$0""#;
+        run(&["sh", "-c", write, ask.to_str().unwrap()]);
         let mut command = Command::new("ssh-add");
         command.arg(&key.0).env("SSH_AUTH_SOCK", self.socket());
         command.env("SSH_ASKPASS", &ask).env("SSH_ASKPASS_REQUIRE", "force");

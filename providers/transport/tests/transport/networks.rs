@@ -1,5 +1,6 @@
 //! Tests with hosts in separate network namespaces: jump hosts and link failure.
 
+use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -80,6 +81,9 @@ async fn many_sessions_share_a_jump_host_with_the_default_connection_limit() {
         Server::with(&Setup { own_network: true, config: "MaxStartups 100\n".into(), ..Setup::default() });
     inner.link_from(&jump_host);
     let route = config(&jump_host, &inner).route(&request()).unwrap();
+    // With these unauthenticated connections of other clients, the jump host drops about a third of the logins.
+    let _others: Vec<_> =
+        (0..7).map(|_| TcpStream::connect((jump_host.address.as_str(), jump_host.port)).unwrap()).collect();
     let logins = (0..32).map(|_| Session::open(&route, Duration::from_mins(2)));
     futures_util::future::try_join_all(logins).await.unwrap();
 }
@@ -145,6 +149,19 @@ async fn dead_link_is_detected_before_the_command_timeout() {
 
 fn bastion(server: &Server, policy: HostKeyPolicy) -> Arc<Bastion> {
     Arc::new(Bastion::new("gate".to_owned(), Ok(Route::direct(server.target(), server.auth(), policy))))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bastion_that_drops_connections_for_a_moment_is_reached() {
+    let server = Server::with(&Setup { config: "MaxStartups 1\n".into(), ..Setup::default() });
+    // The server drops all other connections while this one is open.
+    let other = server.wait_for_banner();
+    let bastion = bastion(&server, server.pinned());
+    let close = async {
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        drop(other);
+    };
+    tokio::join!(bastion.session(), close).0.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
