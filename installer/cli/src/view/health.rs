@@ -101,6 +101,11 @@ impl NodeSummary<'_> {
         }
     }
 
+    /// Whether the node may run components that it has not reported.
+    pub(crate) fn is_status_unknown(&self) -> bool {
+        self.status.is_none() && !matches!(self.power, "absent" | "creating")
+    }
+
     pub(crate) fn is_healthy(&self) -> bool {
         self.agent == AgentReachability::Reachable
             && self.healthy == self.components.len()
@@ -320,12 +325,14 @@ pub(crate) fn phase_tone(phase: Phase, in_progress: Tone) -> Tone {
     }
 }
 
-/// On how many of its nodes one component is in each phase. `missing` nodes have not reported it.
+/// On how many of its nodes one component is in each phase. `missing` nodes have not reported it, and `unknown` nodes
+/// have a machine but no status.
 #[derive(Debug, Default)]
 pub(crate) struct ComponentCounts {
     pub(crate) total: usize,
     pub(crate) healthy: usize,
     pub(crate) missing: usize,
+    pub(crate) unknown: usize,
     pub(crate) others: BTreeMap<Phase, usize>,
 }
 
@@ -335,6 +342,7 @@ impl ComponentCounts {
         for summary in nodes.iter().filter(|summary| summary.components.contains(name)) {
             counts.total += 1;
             match summary.component(name).map(|component| component.phase) {
+                None if summary.is_status_unknown() => counts.unknown += 1,
                 None => counts.missing += 1,
                 Some(Phase::Healthy) => counts.healthy += 1,
                 Some(phase) => *counts.others.entry(phase).or_default() += 1,
@@ -342,11 +350,13 @@ impl ComponentCounts {
         }
         counts
     }
+
     /// Formats the node count of each unhealthy phase, such as `1 failing, 2 not installed yet`.
     pub(crate) fn unhealthy_summary(&self) -> String {
         let others = self.others.iter().rev().map(|(phase, count)| format!("{count} {phase}"));
         let missing = (self.missing > 0).then(|| format!("{} not installed yet", self.missing));
-        comma_list(others.chain(missing))
+        let unknown = (self.unknown > 0).then(|| format!("{} unknown", self.unknown));
+        comma_list(others.chain(missing).chain(unknown))
     }
 }
 

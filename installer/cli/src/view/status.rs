@@ -345,7 +345,13 @@ pub(super) fn components_json(cluster: &ClusterView<'_>, all: &[NodeSummary<'_>]
             "category": category(cluster, name),
             "wave": wave(cluster, name),
             "version": version(name, cluster.stack, cluster.lock),
-            "nodes": { "total": counts.total, "healthy": counts.healthy, "missing": counts.missing, "others": phases },
+            "nodes": {
+                "total": counts.total,
+                "healthy": counts.healthy,
+                "missing": counts.missing,
+                "unknown": counts.unknown,
+                "others": phases,
+            },
         })
     };
     in_order(cluster).iter().map(fields).collect()

@@ -84,7 +84,8 @@ fn components(node: &NodeSummary<'_>, opts: &Opts) -> String {
     let mut table = Table::new(&["COMPONENT", "PHASE", "SINCE", "RESTARTS", "NOTE"]);
     for name in all_components(node) {
         let Some(status) = node.component(name) else {
-            let phase = toned(Tone::Dim, "not installed yet");
+            let phase =
+                toned(Tone::Dim, if node.is_status_unknown() { "unknown" } else { "not installed yet" });
             table.row([cell(name.as_str()), phase, cell(""), cell(""), cell("")]);
             continue;
         };

@@ -26,6 +26,7 @@ function component({ name, version, nodes }, { description, requires, roles }) {
     { key: name },
     h("div", h("a", { href: link(["logs"], { component: name }), title: "Show its logs" }, name), h("small.mono", version)),
     h("div", prose(description), h("small", `On ${roles.join(", ")}`, requires.length > 0 && ` · after ${requires.join(", ")}`)),
-    h("div", nodes.total > 0 ? readiness(nodes.healthy, nodes.total) : muted("no nodes"), others, nodes.missing > 0 && badge("dim", `${nodes.missing} not installed`)),
+    h("div", nodes.total > 0 ? readiness(nodes.healthy, nodes.total) : muted("no nodes"), others,
+      nodes.missing > 0 && badge("dim", `${nodes.missing} not installed`), nodes.unknown > 0 && badge("dim", `${nodes.unknown} unknown`)),
   );
 }
