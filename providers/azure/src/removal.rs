@@ -33,7 +33,7 @@ impl Azure {
         }
         let mut owned = BTreeSet::new();
         for object_type in USER_TYPES {
-            let collection = self.collection_path(object_type).to_lowercase();
+            let collection = self.collection_path(object_type).to_lowercase() + "/";
             if ids.keys().any(|id| id.starts_with(&collection)) {
                 let mut listed = self.list_group(object_type).await?;
                 // A dependent that is no longer listed has just been deleted. Subnets and peerings are never listed.
@@ -73,9 +73,7 @@ fn dependents(object: &Object<Type>) -> Vec<String> {
         Type::PublicIp => vec![&properties["ipConfiguration"], &properties["natGateway"]],
         Type::NatGateway => items(&properties["subnets"]).iter().collect(),
         Type::Network => nested("subnets", "ipConfigurations").collect(),
-        Type::SecurityGroup => {
-            items(&properties["networkInterfaces"]).iter().chain(items(&properties["subnets"])).collect()
-        }
+        Type::SecurityGroup => items(&properties["networkInterfaces"]).iter().collect(),
         Type::LoadBalancer => nested("backendAddressPools", "backendIPConfigurations").collect(),
         Type::Interface => vec![&properties["virtualMachine"]],
         Type::RoleGroup | Type::Disk | Type::Machine => Vec::new(),
@@ -86,6 +84,10 @@ fn dependents(object: &Object<Type>) -> Vec<String> {
         let subnets = items(&properties["subnets"]).iter().filter(|subnet| subnet["name"] != CHILD);
         let children = subnets.chain(items(&properties["virtualNetworkPeerings"]));
         ids.extend(children.map(|child| text(&child["id"]).to_owned()));
+    }
+    if object.object_type == Type::SecurityGroup {
+        // Castrum attaches security groups only to interfaces, so another owner made this attachment, even in Castrum's network.
+        ids.extend(items(&properties["subnets"]).iter().map(|subnet| text(&subnet["id"]).to_owned()));
     }
     ids
 }
