@@ -42,7 +42,7 @@ fn moved_agent_is_diagnosed_and_reinstalled_and_moved_master_is_refused() {
 }
 
 #[test]
-fn dead_host_that_is_listed_by_name_is_diagnosed() {
+fn dead_host_that_is_listed_by_name_is_diagnosed_and_keeps_its_address() {
     let groups = [("masters", "master", 1), ("agents", "agent", 1)];
     let (mut world, hosts) = TestCluster::on_existing_hosts("named", &groups);
     let (home, address) = (world.dir().to_owned(), hosts.address(2));
@@ -60,6 +60,8 @@ fn dead_host_that_is_listed_by_name_is_diagnosed() {
     let diagnosis = await_diagnosis(&world, "ssh-failed");
     assert!(diagnosis.contains("edit its `address`"), "{diagnosis}");
     assert_watch_only_alerts(&world, "node-down");
+    let nodes = world.start(&["get", "nodes"]).wait(TIMEOUT);
+    assert!(nodes.stdout.contains(&address.to_string()), "{}", nodes.tail());
 }
 
 #[test]

@@ -43,6 +43,8 @@ pub struct ExistingHosts {
     pub former: BTreeMap<ResourcePath, ExistingMachine>,
     /// Hosts that are already nodes. `preflight` reports no error if it cannot log in to one of them.
     pub enrolled: BTreeSet<ResourcePath>,
+    /// The node addresses in the lock file. `observe` reports them for unreachable hosts.
+    pub last_addresses: BTreeMap<ResourcePath, IpAddr>,
     /// The ports that components will listen on, which must be free.
     pub listening: BTreeMap<ResourcePath, BTreeSet<Port>>,
     /// The software that must not already be installed on each host.
@@ -176,15 +178,17 @@ impl Provider for SshProvider {
         let taken_at = now();
         let mut resources = BTreeMap::new();
         for (path, machine, output) in self.read_owners().await {
+            let last_address = self.hosts.last_addresses.get(path).copied();
+            let unreachable = |failure| unreachable_host(path, machine, last_address, failure, taken_at);
             let found = match output {
                 Ok(output) => match self.own_claim(&output) {
                     Some(owner) => claimed(machine, owner, output.own_address),
                     None => continue,
                 },
                 Err(failure) if self.hosts.former.contains_key(path) => {
-                    ObservedResource { machine: None, ..unreachable_host(path, machine, &failure, taken_at) }
+                    ObservedResource { machine: None, ..unreachable(failure) }
                 }
-                Err(failure) => unreachable_host(path, machine, &failure, taken_at),
+                Err(failure) => unreachable(failure),
             };
             merge(&mut resources, found);
         }
@@ -348,9 +352,16 @@ fn merge(resources: &mut BTreeMap<ResourcePath, ObservedResource>, found: Observ
     }
 }
 
-fn claimed(machine: &ExistingMachine, owner: Owner, own_address: Option<IpAddr>) -> ObservedResource {
+/// A host's node address, and the IP address that the blueprint lists if it differs. `own_address` is the host's end of
+/// the SSH connection.
+fn addresses(machine: &ExistingMachine, own_address: Option<IpAddr>) -> (Option<IpAddr>, Option<IpAddr>) {
     let declared_address = machine.address.parse().ok();
     let address = machine.private_address.or(own_address).or(declared_address);
+    (address, declared_address.filter(|declared_address| Some(*declared_address) != address))
+}
+
+fn claimed(machine: &ExistingMachine, owner: Owner, own_address: Option<IpAddr>) -> ObservedResource {
+    let (address, public_address) = addresses(machine, own_address);
     let incarnation = Digest::of(format!("{}\0{}", machine.address, owner.claimed_at.0).as_bytes());
     ObservedResource {
         path: owner.resource,
@@ -360,7 +371,7 @@ fn claimed(machine: &ExistingMachine, owner: Owner, own_address: Option<IpAddr>)
         note: None,
         machine: Some(ObservedMachine {
             address,
-            public_address: declared_address.filter(|declared_address| Some(*declared_address) != address),
+            public_address,
             power: PowerState::On,
             created_at: owner.claimed_at,
             incarnation: incarnation.short().to_owned(),
@@ -374,19 +385,20 @@ fn claimed(machine: &ExistingMachine, owner: Owner, own_address: Option<IpAddr>)
 fn unreachable_host(
     path: &ResourcePath,
     machine: &ExistingMachine,
-    failure: &Failure,
+    last_address: Option<IpAddr>,
+    failure: Failure,
     taken_at: Timestamp,
 ) -> ObservedResource {
-    let declared_address = machine.address.parse().ok();
+    let (address, public_address) = addresses(machine, last_address);
     ObservedResource {
         path: path.clone(),
         id: machine.id(),
         spec: None,
         ready: false,
-        note: Some(failure.message.clone()),
+        note: Some(failure.message),
         machine: Some(ObservedMachine {
-            address: machine.private_address.or(declared_address),
-            public_address: declared_address.filter(|_| machine.private_address.is_some()),
+            address,
+            public_address,
             power: PowerState::Unknown,
             created_at: taken_at,
             incarnation: String::new(),

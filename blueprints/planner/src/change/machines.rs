@@ -478,13 +478,7 @@ mod tests {
         let mut lock = Lock::new("0123456789ab".parse().expect("an id"), "demo".parse().expect("a name"));
         let machine: ListedHost = serde_json::from_value(serde_json::json!({ "address": "x" })).expect("one");
         let hosts = ["agents-2", "agents-4"].map(|node| (node.parse().expect("a name"), machine.clone()));
-        let site = LockedSite {
-            provider: "ssh".to_owned(),
-            identity: None,
-            bastion: None,
-            settings: BTreeMap::new(),
-            hosts: hosts.into(),
-        };
+        let site = LockedSite { provider: "ssh".to_owned(), hosts: hosts.into(), ..LockedSite::default() };
         lock.pins.sites = [("here".parse().expect("a name"), site)].into();
         let two = || MachineConfig { count: 2, ..agents().for_existing_hosts() };
         lock.state.apply(StateChange::SetAppliedMachines([(group("agents"), two())].into()));

@@ -1,9 +1,9 @@
 //! Updates the pinned sites from the blueprint and the observed resources, at the start and at the end of a run.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use castrum_config::blueprint::Blueprint;
-use castrum_model::names::SiteName;
+use castrum_model::names::{NodeName, ResourcePath, SiteName};
 
 use crate::lock::{LockedSite, Pins, declared_hosts, undeclared_hosts};
 use crate::observed::Observed;
@@ -14,20 +14,35 @@ impl Pins {
         for (name, site) in &blueprint.sites {
             let machines = declared_hosts(blueprint, &self.sites, name);
             let (provider, settings) = (site.provider.clone(), site.settings.clone());
-            let mut next =
-                LockedSite { provider, identity: None, settings, bastion: None, hosts: BTreeMap::new() };
-            if let Some(pinned) = self.sites.remove(name) {
-                next = if observed.is_unobserved(name) {
-                    pinned
-                } else {
-                    LockedSite { identity: pinned.identity, hosts: pinned.hosts, ..next }
-                };
-            }
+            let mut next = match self.sites.remove(name) {
+                Some(pinned) if observed.is_unobserved(name) => pinned,
+                pinned => LockedSite { provider, settings, ..pinned.unwrap_or_default() },
+            };
             let hosts =
                 machines.into_iter().filter_map(|(path, hosts)| Some((path.name.parse().ok()?, hosts)));
             next.hosts.extend(hosts);
             next.bastion.clone_from(&site.bastion);
             self.sites.insert(name.clone(), next);
+        }
+    }
+
+    /// Updates [`LockedSite::node_addresses`] for the SSH hosts that answered. A recorded address changes only if the node
+    /// is among the `replaced` ones, because a node's certificates contain the address that it was installed with.
+    pub fn record_node_addresses(&mut self, observed: &Observed, replaced: &BTreeSet<&NodeName>) {
+        for (name, site) in &mut self.sites {
+            for (node, host) in site.hosts.iter().filter_map(|(node, host)| Some((node, host.ssh()?))) {
+                let resource = observed.resources.get(&ResourcePath::machine(name, node));
+                let resource = resource.filter(|resource| resource.ready && resource.id == host.id());
+                let Some(address) = resource.and_then(|resource| resource.machine.as_ref()?.address) else {
+                    continue;
+                };
+                if replaced.contains(node) || host.private_address.is_some() {
+                    site.node_addresses.remove(node);
+                }
+                if host.private_address.or(host.address.parse().ok()) != Some(address) {
+                    site.node_addresses.entry(node.clone()).or_insert(address);
+                }
+            }
         }
     }
 
@@ -47,7 +62,7 @@ impl Pins {
             let former = undeclared_hosts(blueprint, &self.sites, &name);
             for path in former.keys().filter(|path| !observed.resources.contains_key(*path)) {
                 let site = self.sites.get_mut(&name);
-                forgot |= site.is_some_and(|site| site.hosts.remove(path.name.as_str()).is_some());
+                forgot |= site.is_some_and(|site| site.forget_host(&path.name));
             }
             let is_used = observed.resources.keys().any(|path| path.site == name);
             if !is_used && !blueprint.sites.contains_key(&name) {
@@ -55,5 +70,47 @@ impl Pins {
             }
         }
         forgot
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use castrum_model::names::{ClusterId, Timestamp};
+    use castrum_model::resource::{ListedHost, ObservedMachine, ObservedResource, PowerState};
+
+    use super::*;
+    use crate::lock::Lock;
+
+    #[test]
+    fn recorded_address_changes_only_when_the_node_is_replaced() {
+        let node: NodeName = "agents-1".parse().unwrap();
+        let host: ListedHost = serde_json::from_value(serde_json::json!({ "address": "worker" })).unwrap();
+        let id = host.ssh().unwrap().id();
+        let mut pins = Lock::new(ClusterId::from_bytes([0; 6]), "demo".parse().unwrap()).pins;
+        let site = LockedSite { hosts: [(node.clone(), host)].into(), ..LockedSite::default() };
+        pins.sites.insert("rack".parse().unwrap(), site);
+        for (current, is_replaced, recorded) in
+            [("10.0.0.1", false, "10.0.0.1"), ("10.0.0.2", false, "10.0.0.1"), ("10.0.0.2", true, "10.0.0.2")]
+        {
+            let resource = ObservedResource {
+                path: "rack/machine/agents-1".parse().unwrap(),
+                id: id.clone(),
+                spec: None,
+                ready: true,
+                note: None,
+                machine: Some(ObservedMachine {
+                    address: current.parse().ok(),
+                    public_address: None,
+                    power: PowerState::On,
+                    created_at: Timestamp(0),
+                    incarnation: String::new(),
+                }),
+                address: None,
+            };
+            let observed =
+                Observed { resources: [(resource.path.clone(), resource)].into(), ..Observed::default() };
+            pins.record_node_addresses(&observed, &is_replaced.then_some(&node).into_iter().collect());
+            assert_eq!(pins.sites["rack"].node_addresses[&node].to_string(), recorded);
+        }
     }
 }

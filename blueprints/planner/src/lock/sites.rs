@@ -2,6 +2,7 @@
 //! observed until it holds no resources of the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use castrum_config::blueprint::{Blueprint, Site};
 use castrum_model::names::{NodeName, SiteName};
@@ -12,7 +13,7 @@ use serde_json::Value;
 use super::{Lock, Pins, StateChange, undeclared_hosts};
 
 /// A site in use.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LockedSite {
     pub provider: String,
@@ -28,12 +29,21 @@ pub struct LockedSite {
     /// The site's listed hosts by node name, until they are released.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub hosts: BTreeMap<NodeName, ListedHost>,
+    /// The node address that each SSH host was installed with, unless its entry states it. A host name, for example, does not.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub node_addresses: BTreeMap<NodeName, IpAddr>,
 }
 
 impl LockedSite {
     /// Whether a blueprint declares the site as it was applied.
     pub fn matches(&self, site: &Site) -> bool {
         self.provider == site.provider && self.settings == site.settings
+    }
+
+    /// Forgets the host of a node, and returns whether it was pinned.
+    pub(crate) fn forget_host(&mut self, node: &str) -> bool {
+        self.node_addresses.remove(node);
+        self.hosts.remove(node).is_some()
     }
 }
 
@@ -65,7 +75,7 @@ impl Lock {
         let hosts = sites.keys().flat_map(|site| undeclared_hosts(blueprint, sites, site).into_keys());
         for path in hosts.filter(|path| path.name == name).collect::<Vec<_>>() {
             if let Some(site) = self.pins.sites.get_mut(&path.site) {
-                site.hosts.remove(name);
+                site.forget_host(name);
             }
         }
         self.pins.sites.remove(name);

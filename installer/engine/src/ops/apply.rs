@@ -366,8 +366,8 @@ async fn back_up_before(
     Ok(Some(next))
 }
 
-/// Updates the lock file after a run: drops the state of deleted nodes, and ends the rollout if the cluster
-/// converged.
+/// Updates the lock file after a run: drops the state of deleted nodes, records the addresses of SSH hosts, and ends the
+/// rollout if the cluster converged.
 fn record_outcome(
     context: &Context,
     desired: &Desired,
@@ -379,6 +379,7 @@ fn record_outcome(
     let components = context.component_configs(&lock_with_placeholders(context, Some(lock.clone())));
     let before = lock.clone();
     forget_deleted_nodes(&mut lock.state, desired, &outcome.observed);
+    lock.pins.record_node_addresses(&outcome.observed, &desired.state.replaced_nodes());
     if outcome.progress == Some(Progress::Converged) {
         let machines = machine_configs(&context.blueprint, &sites.capabilities());
         lock.state.apply(StateChange::EndRollout { components, machines });

@@ -17,7 +17,7 @@ use serde::Serialize;
 
 use super::context::Context;
 use super::environment::{is_simulated, real_fleet};
-use super::moved_hosts::member_address;
+use super::moved_hosts::{member_address, recorded_address};
 use crate::fleet::RealFleet;
 use crate::reconcile::{endpoints, reach};
 use crate::text::{chain, clean};
@@ -115,7 +115,9 @@ pub async fn diagnose_nodes(
             }
             Some(power) if is_failing || power == PowerState::Unknown => {
                 if let Some(endpoint) = reach(name, node, desired, observed) {
-                    let address = member_address(lock, name).unwrap_or(endpoint.peer.address);
+                    let address = member_address(lock, name)
+                        .or_else(|| recorded_address(lock, &endpoint.site, name))
+                        .unwrap_or(endpoint.peer.address);
                     suspects.push(Suspect { endpoint, address, is_reporting: heartbeat.is_some() });
                 } else if let Some(note) = unreachable_host_note(node, desired, observed) {
                     let hint = "check that `ssh` logs in to the host and that `sudo` needs no password; if the host has a \
@@ -170,7 +172,7 @@ fn ssh_failed(error: &str, is_reporting: bool) -> String {
     format!("{prefix}SSH failed: {error}")
 }
 
-/// The provider's error for an SSH host. A host that is listed by name has no IP address to probe while it is unreachable.
+/// The provider's error for an SSH host. A host that is listed by name has no IP address to probe until one is recorded.
 fn unreachable_host_note<'a>(
     node: &DesiredNode,
     desired: &Desired,

@@ -33,6 +33,7 @@ impl MovedHost {
     pub(super) fn record(&self, lock: &mut Lock) {
         if let Some(site) = lock.pins.sites.get_mut(&self.site) {
             site.hosts.insert(self.node.clone(), ListedHost::Ssh(self.host.clone()));
+            site.node_addresses.remove(&self.node);
         }
         if self.from != self.to && !self.is_master {
             lock.state.apply(StateChange::MarkForReplacement { node: self.node.clone(), requested: true });
@@ -63,6 +64,11 @@ impl MovedHost {
 /// The address that the member lists record for a master.
 pub(super) fn member_address(lock: &Lock, node: &NodeName) -> Option<IpAddr> {
     lock.state.members().values().find_map(|list| Some(list.members.get(node)?.address))
+}
+
+/// The address that an SSH host was installed with, if its entry in the blueprint does not state it.
+pub(super) fn recorded_address(lock: &Lock, site: &SiteName, node: &NodeName) -> Option<IpAddr> {
+    lock.pins.sites.get(site)?.node_addresses.get(node).copied()
 }
 
 /// Finds the moved hosts, and returns a warning for each new address that could not be checked. Contacts hosts only if
@@ -136,14 +142,15 @@ fn moved_host(
     let node = resource.path.node()?;
     let machine = resource.machine.as_ref()?;
     let to = machine.address?;
-    // A host name or an address behind NAT does not reveal the former cluster address. A reinstallation deletes data, so an
-    // unknown address counts as unchanged.
+    let recorded = recorded_address(lock, &path.site, &node);
+    // Without a record, a host name or an address behind NAT does not reveal the former cluster address. A reinstallation
+    // deletes data, so an unknown address counts as unchanged.
     let is_behind_nat = host.private_address.is_none() && machine.public_address.is_some();
     // A public or loopback address that gives way to a private one was most likely forwarded to it.
     let is_private = |address: IpAddr| matches!(address, IpAddr::V4(address) if address.is_private());
     let was_forwarded = |listed: IpAddr| listed.is_loopback() || (is_private(to) && !is_private(listed));
     let listed = former.address.parse().ok().filter(|listed| !is_behind_nat && !was_forwarded(*listed));
-    let from = member_address(lock, &node).or(former.private_address).or(listed).unwrap_or(to);
+    let from = member_address(lock, &node).or(former.private_address).or(recorded).or(listed).unwrap_or(to);
     Some(MovedHost {
         site: path.site.clone(),
         host: host.clone(),
@@ -197,7 +204,7 @@ mod tests {
 
     fn lock() -> Lock {
         let mut lock = Lock::new(ClusterId::from_bytes([0; 6]), "demo".parse().unwrap());
-        let site: LockedSite = serde_json::from_value(json!({ "provider": "ssh" })).unwrap();
+        let site = LockedSite { provider: "ssh".to_owned(), ..LockedSite::default() };
         lock.pins.sites.insert("rack".parse().unwrap(), site);
         lock
     }
@@ -238,6 +245,18 @@ mod tests {
             assert_eq!(lock.state.is_replaced(&node), is_replaced);
         }
         assert!(find(&lock(), "other-1", "192.0.2.9", "192.0.2.9").is_none());
+    }
+
+    #[test]
+    fn agent_behind_nat_is_replaced_if_its_recorded_address_changed() {
+        let node: NodeName = "rack-1".parse().unwrap();
+        for (cluster_address, is_replaced) in [("10.0.0.1", false), ("10.0.0.2", true)] {
+            let mut lock = lock();
+            let site = lock.pins.sites.get_mut("rack").unwrap();
+            site.node_addresses.insert(node.clone(), "10.0.0.1".parse().unwrap());
+            find(&lock, "rack-2", "192.0.2.9", cluster_address).unwrap().record(&mut lock);
+            assert_eq!(lock.state.is_replaced(&node), is_replaced);
+        }
     }
 
     #[test]

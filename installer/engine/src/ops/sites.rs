@@ -84,11 +84,13 @@ impl Context {
             settings.entry("state".to_owned()).or_insert_with(|| state_file.into());
         }
         let pinned_hosts = lock.pins.sites.get(name).into_iter().flat_map(|pinned| pinned.hosts.keys());
+        let addresses = lock.pins.sites.get(name).into_iter().flat_map(|pinned| &pinned.node_addresses);
         let former = undeclared_hosts(&self.blueprint, &lock.pins.sites, name).into_iter();
         let hosts = ExistingHosts {
             machines: existing_machines(&self.blueprint, &lock.pins.sites, name),
             former: former.filter_map(|(path, host)| Some((path, host.ssh()?.clone()))).collect(),
             enrolled: pinned_hosts.map(|node| ResourcePath::machine(name, node)).collect(),
+            last_addresses: addresses.map(|(node, ip)| (ResourcePath::machine(name, node), *ip)).collect(),
             listening: listening_ports(&self.blueprint, &self.stack, &lock.pins, name),
             conflicts: conflicting_software(&self.blueprint, &self.stack, &lock.pins, name),
             platforms: required_platforms(&self.blueprint, &self.stack, &lock.pins, name),

@@ -355,17 +355,9 @@ fn has_possible_steps(preview: &Preview, plan: &PlanReport, nodes: &[NodeHealth]
             && preview.observed.resources.get(&node.machine).is_some_and(|host| !host.ready)
     };
     let unreachable: Vec<_> = nodes.iter().filter(is_unreachable_host).collect();
-    // A host that is listed by name has no address while it is unreachable, so the manifests of other nodes would omit it.
-    let lacks_address = unreachable.iter().any(|host| {
-        let machine = preview.observed.machine(&preview.desired.nodes[&host.name].machine);
-        machine.is_none_or(|machine| machine.address.is_none())
-    });
     // Later rounds assume that the steps of the first one succeeded.
     let first_round = plan.forecast.rounds.iter().find(|round| !round.steps.is_empty());
     first_round.into_iter().flat_map(|round| &round.steps).any(|step| {
-        if lacks_address && matches!(step.action, Action::Publish { .. }) {
-            return false;
-        }
         let name = step.action.node();
         // A node agent that still reports can receive a new certificate or manifest without SSH.
         let host = unreachable.iter().find(|host| Some(&host.name) == name.as_ref());
