@@ -127,14 +127,20 @@ class Store:
         return self.operations[own]
 
     def finish(self, link):
-        if link in self.pending:
-            _, _, effect = self.pending.pop(link)
-            self.operations[link]["status"] = "DONE"
+        """Finishes an operation, after the earlier operations on the same object.
+
+        Otherwise the operation of a killed client could undo later ones, such as the addition of a group member.
+        """
+        target = self.operations[link]["targetLink"]
+        while link in self.pending:
+            oldest = next(other for other in self.pending if self.operations[other]["targetLink"] == target)
+            _, _, effect = self.pending.pop(oldest)
+            self.operations[oldest]["status"] = "DONE"
             try:
                 if effect:
                     effect()
             except ApiError as error:
-                self.operations[link].update(error.operation_fields())
+                self.operations[oldest].update(error.operation_fields())
         return self.operations[link]
 
     def finish_due(self, now=float("inf")):
