@@ -163,6 +163,13 @@ impl BundleJob {
                 let mode = if file.executable { 0o755 } else { 0o644 };
                 single_file_tree(&file.path, &file.target, mode, content.as_bytes(), spool)?
             }
+            ResolvedSource::Program(name) => {
+                let pinned =
+                    self.packages.first().ok_or_else(|| ArtifactError::NotFetched { name: name.clone() })?;
+                let path = self.cached_path(name, &pinned.sha256)?;
+                let content = std::fs::read(&path).map_err(ArtifactError::file("read", &path))?;
+                single_file_tree(name, &format!("bin/{name}"), 0o755, &content, spool)?
+            }
         })
     }
 

@@ -43,6 +43,8 @@ pub enum ResolvedSource {
     Archive(Archive),
     /// A file of the stack, with its content.
     File(FileSource, String),
+    /// A local program, by name. The caller adds it to the cache, and pins it as the only package.
+    Program(String),
 }
 
 /// A tar archive or a conda package, and the files to take from it.
@@ -102,6 +104,12 @@ impl ArtifactSpec {
         Some(LockedPackage { name, version, architecture, sha256, size: 0, path: None })
     }
 
+    /// The name of the local program that the bundle holds, if it holds one.
+    pub fn program(&self) -> Option<&str> {
+        let ResolvedSource::Program(name) = &self.source else { return None };
+        Some(name)
+    }
+
     /// The spec with the packages that `also` lists for its release.
     pub(crate) fn with_release_packages(&self) -> Self {
         let mut spec = self.clone();
@@ -134,6 +142,7 @@ pub fn artifact_specs(
                 let TarballSource { url, sha256, strip, keep, files } = tarball.clone();
                 ResolvedSource::Archive(Archive { strip, keep, files, ..Archive::new(url, sha256) })
             }
+            (None, Source::Program(program)) => ResolvedSource::Program(program.clone()),
             (None, Source::File(file)) => {
                 let missing = || ArtifactError::NoFile { component: name.clone(), path: file.path.clone() };
                 ResolvedSource::File(file.clone(), files.get(&file.path).ok_or_else(missing)?.clone())
@@ -181,6 +190,7 @@ fn override_archive(name: &ComponentName, component: &Component, archive: &Sourc
             (tarball.keep.into_iter().chain(tarball.files.into_keys()).collect(), BTreeMap::new())
         }
         Some(Source::File(file)) => ([file.target].into(), BTreeMap::new()),
+        Some(Source::Program(program)) => ([format!("bin/{program}")].into(), BTreeMap::new()),
         None => Default::default(),
     };
     let package = version.map(|version| (component.main_package(name).to_owned(), version));

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use castrum_artifacts::{
     ArtifactError, ArtifactSpec, Cache, ListFreshness, PackageSource, Progress, bundle_all, digest_of,
@@ -10,6 +10,7 @@ use castrum_artifacts::{
 use castrum_model::manifest::Blob;
 use castrum_model::names::{ComponentName, Digest, SiteName};
 use castrum_model::os::Architecture;
+use castrum_model::package::LockedPackage;
 use castrum_planner::event::EventKind;
 use castrum_planner::lock::{ImageKey, LockedComponent, LockedImage, Pins};
 use castrum_planner::plan::{StepId, StepReason};
@@ -25,6 +26,8 @@ pub enum PinError {
     Artifact(#[from] ArtifactError),
     #[error("the node agent `castrum-agent` was not found next to `castrum` or at `CASTRUM_AGENT`")]
     NoAgent,
+    #[error("the stack needs the program `{name}`, which was not found next to `castrum`")]
+    NoProgram { name: String },
     #[error("the node agent `{path}` is not built for {architecture}")]
     AgentArchitecture { path: String, architecture: Architecture },
     #[error("site `{}`: failed to find an image for {}", .key.site, .key.release)]
@@ -45,6 +48,7 @@ pub async fn pin(
     events: &Events,
 ) -> Result<(), PinError> {
     pin_agent(pins, cache)?;
+    pin_programs(sources, pins, Some(cache))?;
     pins.components.retain(|name, _| sources.contains_key(name));
     let new = unpinned(sources, pins);
     if !new.is_empty() {
@@ -161,8 +165,11 @@ pub async fn pin_newest_images(
 
 /// The digest and size of the local node agent binary, which `apply` would pin; `None` if unreadable.
 pub fn local_agent() -> Option<Blob> {
-    let mut file = File::open(agent_binary().ok()?).ok()?;
-    let (digest, size) = digest_of(&mut file).ok()?;
+    blob_of(&agent_binary().ok()?)
+}
+
+fn blob_of(path: &Path) -> Option<Blob> {
+    let (digest, size) = digest_of(&mut File::open(path).ok()?).ok()?;
     Some(Blob { digest, size })
 }
 
@@ -175,6 +182,39 @@ pub fn pin_agent(pins: &mut Pins, cache: &Cache) -> Result<(), PinError> {
         return Err(PinError::AgentArchitecture { path: path.display().to_string(), architecture });
     }
     pins.agent = Some(cache.import_file(&path)?);
+    Ok(())
+}
+
+/// Pins the local file of each component whose source is a program, and adds it to the `cache`, if there is one. Like the
+/// node agent, these programs always come from the installation of Castrum that runs.
+pub fn pin_programs(
+    sources: &BTreeMap<ComponentName, ArtifactSpec>,
+    pins: &mut Pins,
+    cache: Option<&Cache>,
+) -> Result<(), PinError> {
+    for (component, spec) in sources {
+        let Some(name) = spec.program() else { continue };
+        let missing = || PinError::NoProgram { name: name.to_owned() };
+        let path = next_to_castrum(name).filter(|path| path.is_file()).ok_or_else(missing)?;
+        let blob = match cache {
+            Some(cache) => cache.import_file(&path)?,
+            None => blob_of(&path).ok_or_else(missing)?,
+        };
+
+        let source = Some(spec.digest());
+        let packages = vec![LockedPackage {
+            name: name.to_owned(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            architecture: pins.architecture.to_string(),
+            sha256: blob.digest,
+            size: blob.size,
+            path: None,
+        }];
+        let locked = pins.components.entry(component.clone()).or_default();
+        if locked.source != source || locked.packages != packages {
+            *locked = LockedComponent { source, packages, ..LockedComponent::default() };
+        }
+    }
     Ok(())
 }
 
@@ -270,8 +310,11 @@ pub(crate) fn pin_bundle(locked: &mut LockedComponent, bundle: Blob, cache: &Cac
 /// The path in `CASTRUM_AGENT`, or else `castrum-agent` next to this executable.
 fn agent_binary() -> Result<PathBuf, PinError> {
     let named = std::env::var_os("CASTRUM_AGENT").map(PathBuf::from);
-    let beside = || std::env::current_exe().ok().and_then(|exe| Some(exe.parent()?.join("castrum-agent")));
-    named.or_else(beside).filter(|path| path.is_file()).ok_or(PinError::NoAgent)
+    named.or_else(|| next_to_castrum("castrum-agent")).filter(|path| path.is_file()).ok_or(PinError::NoAgent)
+}
+
+fn next_to_castrum(name: &str) -> Option<PathBuf> {
+    Some(std::env::current_exe().ok()?.with_file_name(name))
 }
 
 #[cfg(test)]
@@ -280,7 +323,6 @@ mod tests {
     use castrum_config::blueprint::StackConfig;
     use castrum_config::stack::Stack;
     use castrum_config::stacks;
-    use castrum_model::package::LockedPackage;
     use castrum_planner::lock::Lock;
 
     use super::*;

@@ -21,6 +21,7 @@ pub(super) fn constants(
 ) -> Value {
     let store = |name: &ComponentName| format!("{ACTIVE_DIR}/{name}/store");
     let live_config = |name: &ComponentName| format!("{LIVE_CONFIG_DIR}/{name}");
+    let bundle = |name: &ComponentName| inputs.components.get(name)?.bundle.as_ref();
     let mut components = Map::new();
     for (other, _) in stack.declared_components() {
         if read.contains(&format!("components.{other}")) {
@@ -28,6 +29,7 @@ pub(super) fn constants(
                 "enabled": stack.components.contains_key(other),
                 "settings": stack.settings(other.as_str(), config),
                 "store": store(other),
+                "bundle": bundle(other).map(|bundle| bundle.digest.to_string()).unwrap_or_default(),
                 "liveConfig": live_config(other),
             });
             components.insert(other.to_string(), variables);

@@ -20,6 +20,8 @@ pub enum Source {
     Tarball(TarballSource),
     /// A file in the stack directory.
     File(FileSource),
+    /// The name of a program that is installed next to `castrum`. The bundle has it as `bin/NAME`.
+    Program(String),
 }
 
 /// Debian packages, extracted side by side.
@@ -141,6 +143,7 @@ impl Component {
                 named.or_else(|| deb.package_names().next())
             }
             Some(Source::Conda(conda)) => Some(conda.package.as_str()),
+            Some(Source::Program(program)) => Some(program.as_str()),
             Some(Source::Tarball(_) | Source::File(_)) | None => None,
         };
         self.changes.versions.as_ref().map(|rule| rule.package.as_str()).or(listed).unwrap_or(name.as_str())
@@ -254,7 +257,10 @@ pub(super) fn check(component: &Component, document: &StackDocument, report: &mu
             }
         }
         None if component.image.is_some() => report("has an `image`, but no `source`"),
-        Some(Source::File(_)) | None => {}
+        Some(Source::Program(program)) if !is_label(program) => {
+            report("`program` must be a file name of lowercase letters, digits and `-`");
+        }
+        Some(Source::File(_) | Source::Program(_)) | None => {}
     }
     if let Some(rule) = &component.changes.versions
         && !listed.contains(&rule.package.as_str())

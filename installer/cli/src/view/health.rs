@@ -368,7 +368,7 @@ pub(crate) fn version(name: &ComponentName, stack: &Stack, lock: &Lock) -> Optio
         return Some(clean(&package.version));
     }
     match component.source.as_ref()? {
-        Source::Deb(_) | Source::Conda(_) => None,
+        Source::Deb(_) | Source::Conda(_) | Source::Program(_) => None,
         Source::Tarball(_) | Source::File(_) => {
             locked.bundle.as_ref().map(|bundle| format!("sha256:{}", bundle.digest.short()))
         }

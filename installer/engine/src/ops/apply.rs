@@ -19,7 +19,7 @@ use super::boot::report_failed_boots;
 use super::bundle::OfflineBundle;
 use super::context::{Context, lock_with_placeholders};
 use super::diagnose::{Diagnosis, diagnose_nodes};
-use super::environment::{is_simulated, lock_with_local_agent, pin_artifacts, run_fleet};
+use super::environment::{is_simulated, lock_with_local_programs, pin_artifacts, run_fleet};
 use super::error::{Error, ErrorClass};
 use super::files::{read_blueprint, write_blueprint};
 use super::frontend::{Confirmation, Frontend, Report};
@@ -80,7 +80,7 @@ pub async fn plan(
 ) -> Result<PlanReport, Error> {
     let mut lock = match &options.bundle {
         Some(path) => Some(OfflineBundle::load(context, path).await?.next_lock(context, frontend)?),
-        None => lock_with_local_agent(context)?,
+        None => lock_with_local_programs(context)?,
     };
     follow_moved_hosts(context, frontend, lock.as_mut()).await?;
     let software = Software::load(context, software_pins(lock.as_ref())).await?;
@@ -172,7 +172,7 @@ async fn planned_locks(
     frontend: &dyn Frontend,
     mut next: Option<Lock>,
 ) -> Result<(Option<Lock>, Option<Lock>), Error> {
-    let mut lock = if next.is_some() { next.clone() } else { lock_with_local_agent(context)? };
+    let mut lock = if next.is_some() { next.clone() } else { lock_with_local_programs(context)? };
     for host in follow_moved_hosts(context, frontend, lock.as_mut()).await? {
         let mut changed = next.map_or_else(|| context.existing_lock(), Ok)?;
         host.record(&mut changed);

@@ -21,7 +21,7 @@ use crate::clock::SystemClock;
 use crate::events::Events;
 use crate::fleet::{FleetOptions, ManifestSyncScope, RealFleet};
 use crate::keyring::trust::Trust;
-use crate::pin::{changed_archives, local_agent, pin};
+use crate::pin::{changed_archives, local_agent, pin, pin_programs};
 use crate::reconcile::{Noop, Sites};
 use crate::state::{is_stream, read_blueprint};
 
@@ -121,16 +121,17 @@ fn fleet_options(context: &Context, lock: &Lock, trust: &Arc<Trust>) -> Result<F
     })
 }
 
-/// The lock file, with its node agent pin replaced in memory by the local binary that `apply` would pin.
-pub(super) fn lock_with_local_agent(context: &Context) -> Result<Option<Lock>, Error> {
-    let mut lock = context.lock()?;
+/// The lock file, with the pins of Castrum's own programs replaced in memory by the local ones that `apply` would pin.
+pub(super) fn lock_with_local_programs(context: &Context) -> Result<Option<Lock>, Error> {
+    let Some(mut lock) = context.lock()? else { return Ok(None) };
     if !is_simulated(context)
-        && let Some(agent) = lock.as_mut().and_then(|lock| lock.pins.agent.as_mut())
+        && let Some(agent) = &mut lock.pins.agent
         && let Some(installed) = local_agent()
     {
         *agent = installed;
+        pin_programs(&context.bundle_sources(&lock.pins).unwrap_or_default(), &mut lock.pins, None)?;
     }
-    Ok(lock)
+    Ok(Some(lock))
 }
 
 /// Pins and caches the node agent binary and all bundles. A simulation pins placeholders.

@@ -222,6 +222,9 @@ impl From<PinError> for Error {
             PinError::AgentArchitecture { architecture, .. } => {
                 Some(format!("set `CASTRUM_AGENT` to a `castrum-agent` for {architecture}"))
             }
+            PinError::NoProgram { .. } => {
+                Some("install all programs of Castrum, or build them with `make build`".to_owned())
+            }
             PinError::NoAgent => {
                 Some("build it with `make build`, or set `CASTRUM_AGENT` to its path".to_owned())
             }

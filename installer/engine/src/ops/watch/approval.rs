@@ -7,7 +7,7 @@ use castrum_model::names::Digest;
 use castrum_planner::lock::Lock;
 
 use crate::ops::context::Context;
-use crate::ops::environment::lock_with_local_agent;
+use crate::ops::environment::lock_with_local_programs;
 use crate::ops::error::Error;
 use crate::ops::stack_secrets::pin_secrets;
 use crate::ops::variables::refuse_omitted_variables;
@@ -40,8 +40,10 @@ pub(super) fn unapplied_input(context: &Context, lock: &Lock) -> Result<Option<&
     if applied != fingerprint(context, lock) {
         return Ok(Some("the blueprint, its stack or the lock file has changed"));
     }
-    if lock_with_local_agent(context)?.is_some_and(|local| local.pins.agent != lock.pins.agent) {
-        return Ok(Some("the node agent binary has changed"));
+    if lock_with_local_programs(context)?.is_some_and(|local| {
+        local.pins.agent != lock.pins.agent || local.pins.components != lock.pins.components
+    }) {
+        return Ok(Some("the node agent or another program of Castrum has changed"));
     }
     let mut pins = lock.pins.clone();
     pin_secrets(context, &mut pins)?;
