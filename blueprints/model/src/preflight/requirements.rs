@@ -29,7 +29,8 @@ pub struct ComponentRequirements {
     pub recommended: Vec<Recommendation>,
     /// Name lookups that must succeed on the node.
     pub names: BTreeSet<Lookup>,
-    /// The packet size in bytes that must pass between nodes without fragmentation; 0 for no requirement.
+    /// The packet size in bytes that must pass between nodes without fragmentation; 0 for no requirement. A node whose
+    /// interface has a lower MTU tests that size instead.
     pub mtu: u32,
     /// Software that must not be on the machine before the component is installed.
     pub conflicts: Vec<Conflict>,

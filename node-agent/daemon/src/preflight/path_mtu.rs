@@ -56,7 +56,7 @@ pub(super) async fn path_mtu(peer: SocketAddr) -> io::Result<Option<PathMtu>> {
 
 /// The MTU of the interface that leads to `peer`, found as the largest datagram that the kernel accepts.
 /// `IP_MTU` cannot be used, because it returns the cached path MTU.
-fn interface_mtu(peer: SocketAddr) -> io::Result<u16> {
+pub(super) fn interface_mtu(peer: SocketAddr) -> io::Result<u16> {
     let (mut low, mut high) = (MIN_MTU, u16::MAX);
     while low < high {
         let size = high - (high - low) / 2;

@@ -167,9 +167,8 @@ mod tests {
             [(tcp, Reachability::Open), (udp, Reachability::Open), (closed, Reachability::Closed)].into()
         );
         assert_eq!(mtu_ok, Some(true));
-        // Use an MTU larger than any packet, so that the MTU probe fails.
         let (_, mtu_ok) = probe_ports(here, &[(udp, true)], 100_000).await;
-        assert_eq!(mtu_ok, Some(false));
+        assert_eq!(mtu_ok, Some(true), "the interface's own MTU is enough");
 
         listeners.close(&component());
         tokio::time::sleep(Duration::from_millis(100)).await;

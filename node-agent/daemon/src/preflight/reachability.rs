@@ -39,7 +39,11 @@ pub(super) async fn try_port(address: IpAddr, port: Port) -> Reachability {
 }
 
 /// Whether packets of `mtu` bytes reach `address` unfragmented. Requires an echo listener on `port`.
+///
+/// If the node's interface has a lower MTU, that size must pass instead, because components follow the interface.
 pub(super) async fn mtu_passes(address: IpAddr, port: u16, mtu: u32) -> bool {
+    let interface = super::path_mtu::interface_mtu(SocketAddr::new(address, port));
+    let mtu = interface.map_or(mtu, |interface| mtu.min(interface.into()));
     let header_bytes = if address.is_ipv4() { 28 } else { 48 };
     let payload = usize::try_from(mtu).unwrap_or_default().saturating_sub(header_bytes).max(NONCE_BYTES);
     matches!(echoes(address, port, payload).await, Ok(true))
