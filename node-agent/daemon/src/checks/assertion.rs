@@ -26,7 +26,7 @@ use crate::sync::process_group;
 
 const MAX_RESPONSE_BYTES: usize = 256 * 1024;
 const MAX_OUTPUT_BYTES: usize = 4096;
-const MAX_SUMMARY_CHARS: usize = 200;
+const MAX_SUMMARY_CHARS: usize = 600;
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// The result of evaluating an assertion.
