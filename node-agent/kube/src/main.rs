@@ -1,3 +1,90 @@
-//! Placeholder.
+//! The controllers of the Kubernetes stack. Each subcommand is one role, which runs with its own credential.
+//!
+//! A role has a pure function from API objects to the desired state, and a thin part that applies this state after every
+//! change and on a timer. `blueprints/stacks/kubernetes` has the units and the RBAC rules.
 
-fn main() {}
+mod api;
+mod apply;
+mod controller;
+mod drain;
+mod etcd;
+mod network;
+mod nodes;
+mod probe;
+mod registration;
+mod registry;
+mod status;
+mod tls;
+mod volumes;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::Parser;
+
+/// The node agent treats this exit code of a check as critical.
+const FAILURE: u8 = 2;
+
+/// The controllers of Castrum's Kubernetes stack. Roles that use the API read the file in $KUBECONFIG.
+#[derive(Parser)]
+#[command(version)]
+enum Role {
+    /// Apply the objects in a file, and delete those that the file no longer has
+    Apply(apply::Args),
+    /// Print a controller's status file, and fail if it reports a problem
+    Check { file: PathBuf },
+    /// Change the members of etcd, or maintain its database
+    Etcd(etcd::Args),
+    /// Create, mount and delete the local volumes of this node
+    LocalVolumes(volumes::node::Args),
+    /// Maintain the routes and rules of the pod network on this node
+    Network(network::Args),
+    /// Maintain the labels and taints of all Nodes
+    NodeMetadata(nodes::Args),
+    /// Verify that new pods start and communicate on this node
+    Probe(probe::Args),
+    /// Create a local volume for each pending claim
+    ProvisionVolumes,
+    /// Restart the kubelet if its Node was deleted
+    Registration(registration::Args),
+    /// Serve, store and replicate container images
+    Registry(registry::Args),
+    /// Delete a Node
+    RemoveNode { node: String },
+    /// Cordon, drain or uncordon a Node
+    SetAvailability { node: String, availability: drain::Availability },
+}
+
+async fn run(role: Role) -> Result<()> {
+    match role {
+        Role::Apply(args) => apply::run(args).await,
+        Role::Check { file } => status::check(&file),
+        Role::Etcd(args) => etcd::run(args).await,
+        Role::LocalVolumes(args) => volumes::node::run(args).await,
+        Role::Network(args) => network::run(args).await,
+        Role::NodeMetadata(args) => nodes::run(args).await,
+        Role::Probe(args) => probe::run(args).await,
+        Role::ProvisionVolumes => volumes::provisioner::run().await,
+        Role::Registration(args) => registration::run(args).await,
+        Role::Registry(args) => registry::run(args).await,
+        Role::RemoveNode { node } => drain::remove(&node).await,
+        Role::SetAvailability { node, availability } => drain::set(&node, availability).await,
+    }
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> ExitCode {
+    // The journal adds the time. Libraries log errors that the controllers also report.
+    let log = tracing_subscriber::fmt().with_env_filter("castrum_kube=info").with_writer(std::io::stderr);
+    log.without_time().with_ansi(false).with_target(false).init();
+    tls::install_crypto_provider();
+
+    match Box::pin(run(Role::parse())).await {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("{}", status::describe(&error));
+            ExitCode::from(FAILURE)
+        }
+    }
+}

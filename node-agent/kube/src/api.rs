@@ -1,0 +1,100 @@
+//! The connection to the Kubernetes API, and helpers that several roles share.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use k8s_openapi::api::core::v1::{Node, NodeCondition, Taint};
+use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
+use kube::config::KubeConfigOptions;
+use kube::{Api, Client, Config, ResourceExt};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+/// The label with Castrum's name for a node, which may differ from the name of its Node. The kubelet sets the label when
+/// it registers, and an admission policy verifies it. On a volume, it names the node that has the data.
+pub const NODE_LABEL: &str = "castrum.internal/node";
+
+/// Creates a client from the file in `$KUBECONFIG`. Sends no request.
+pub async fn client() -> Result<Client> {
+    let config = Config::from_kubeconfig(&KubeConfigOptions::default()).await;
+    let mut config = config.context("failed to read the file in $KUBECONFIG")?;
+    config.proxy_url = None;
+    config.connect_timeout = Some(Duration::from_secs(10));
+    // Callers retry. The client would also retry status 429, which is how a disruption budget refuses an eviction.
+    config.default_retry = false;
+    Ok(Client::try_from(config)?)
+}
+
+/// The label selector for the objects of the node that Castrum calls `node`.
+pub fn node_selector(node: &str) -> String {
+    format!("{NODE_LABEL}={node}")
+}
+
+pub fn conditions(node: &Node) -> impl Iterator<Item = &NodeCondition> {
+    node.status.iter().flat_map(|status| status.conditions.iter().flatten())
+}
+
+pub fn is_cordoned(node: &Node) -> bool {
+    node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true))
+}
+
+/// Treats a write as done if the object was deleted, created or changed in the meantime. The next pass sees that change.
+pub fn ignore_race<T>(result: kube::Result<T>) -> kube::Result<()> {
+    match result {
+        Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),
+        result => result.map(drop),
+    }
+}
+
+/// Limits a deletion to `object`, so that it spares a later object with the same name.
+pub fn only(object: &impl ResourceExt) -> DeleteParams {
+    DeleteParams::background().preconditions(Preconditions { uid: object.uid(), resource_version: None })
+}
+
+/// A JSON merge patch (RFC 7386) for the fields that the controllers change.
+#[derive(Debug, Default, PartialEq, Serialize)]
+pub struct MergePatch {
+    pub metadata: MetadataPatch,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub spec: Option<NodeSpecPatch>,
+}
+
+/// `None` removes a label or an annotation.
+#[derive(Debug, Default, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct MetadataPatch {
+    pub labels: BTreeMap<String, Option<String>>,
+    pub annotations: BTreeMap<String, Option<String>>,
+    /// The patch fails with a conflict if the object has another version.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub resource_version: Option<String>,
+}
+
+#[derive(Debug, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub enum NodeSpecPatch {
+    Taints(Vec<Taint>),
+    Unschedulable(bool),
+}
+
+impl MergePatch {
+    /// Sets or removes one annotation.
+    pub fn annotation(key: &str, value: Option<&str>) -> Self {
+        let mut patch = Self::default();
+        patch.metadata.annotations.insert(key.to_owned(), value.map(str::to_owned));
+        patch
+    }
+
+    pub async fn send<K>(&self, api: &Api<K>, name: &str) -> kube::Result<K>
+    where
+        K: Clone + DeserializeOwned + std::fmt::Debug,
+    {
+        api.patch(name, &PatchParams::default(), &Patch::Merge(self)).await
+    }
+}
+
+#[cfg(test)]
+pub fn from_yaml<T: DeserializeOwned>(text: &str) -> T {
+    serde_json::from_value(serde_saphyr::from_str(text).unwrap()).unwrap()
+}

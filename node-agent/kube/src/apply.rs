@@ -1,0 +1,310 @@
+//! Applies a component's API objects, and deletes those that the component no longer has.
+//!
+//! This role runs at every boot, when an admission webhook may refuse all writes because its own pod has not started.
+//! So it reads first, and an unchanged file needs no write.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use base64::Engine as _;
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams, ObjectMeta, Patch, PatchParams};
+use kube::core::GroupVersion;
+use kube::{Api, Client, ResourceExt as _};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::time::{sleep, timeout};
+
+use crate::api::{self, ignore_race, only};
+use crate::status::describe;
+
+/// The number of failed attempts after which the command fails. Attempts while the API is not ready do not count.
+const MAX_FAILURES: u32 = 5;
+const ATTEMPT_TIMEOUT: Duration = Duration::from_mins(2);
+
+#[derive(clap::Args)]
+pub struct Args {
+    /// The component that owns the objects
+    #[arg(long)]
+    owner: String,
+    /// A YAML file with the objects, in the order in which to apply them
+    file: PathBuf,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Kind {
+    api_version: String,
+    kind: String,
+}
+
+#[derive(Debug)]
+struct Object {
+    kind: Kind,
+    body: DynamicObject,
+}
+
+impl Object {
+    /// Ignores the version, because the API serves one object in all versions of its group.
+    fn is_same(&self, other: &Self) -> bool {
+        let group =
+            |object: &Self| object.kind.api_version.split_once('/').map(|(group, _)| group.to_owned());
+        self.kind.kind == other.kind.kind
+            && self.body.metadata.name == other.body.metadata.name
+            && self.body.metadata.namespace == other.body.metadata.namespace
+            && group(self) == group(other)
+    }
+}
+
+impl std::fmt::Display for Object {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let namespace = self.body.namespace().map(|namespace| namespace + "/").unwrap_or_default();
+        write!(f, "{} {namespace}{}", self.kind.kind, self.body.name_any())
+    }
+}
+
+#[derive(Debug, PartialEq)]
+enum Action {
+    /// The object is missing, or its definition has changed.
+    Apply,
+    /// Someone has edited the object. This may have been a mutating webhook, so a failure is only a warning.
+    Revert,
+    Delete,
+}
+
+/// The key of the label that marks the owner's objects, and of the annotation with the digest of their definition.
+fn owner_key(owner: &str) -> String {
+    format!("castrum.internal/applied-by-{owner}")
+}
+
+fn parse(text: &str, owner_key: &str) -> Result<Vec<Object>> {
+    let documents: Vec<Value> = serde_saphyr::from_str_multiple(text)?;
+    let objects = documents.iter().filter(|document| !document.is_null()).map(|document| {
+        let digest = ring::digest::digest(&ring::digest::SHA256, document.to_string().as_bytes());
+        let mut body = DynamicObject::deserialize(document)?;
+        body.labels_mut().insert(owner_key.to_owned(), "true".to_owned());
+        body.annotations_mut().insert(owner_key.to_owned(), base64::prelude::BASE64_STANDARD.encode(digest));
+        Ok(Object { kind: Kind::deserialize(document)?, body })
+    });
+    objects.collect()
+}
+
+/// The writes that turn the owner's `live` objects into the `desired` ones.
+fn plan<'a>(desired: &'a [Object], live: &'a [Object], owner_key: &str) -> Vec<(Action, &'a Object)> {
+    let digest = |object: &'a Object| object.body.annotations().get(owner_key);
+    let mut actions = Vec::new();
+
+    for object in desired {
+        match live.iter().find(|live| live.is_same(object)) {
+            Some(live) if digest(live) == digest(object) => {
+                let has_labels = object
+                    .body
+                    .labels()
+                    .iter()
+                    .all(|(key, value)| live.body.labels().get(key) == Some(value));
+                if !has_labels || !contains(&live.body.data, &object.body.data) {
+                    actions.push((Action::Revert, object));
+                }
+            }
+            _ => actions.push((Action::Apply, object)),
+        }
+    }
+
+    for object in live {
+        // Controllers copy labels to the objects that they create. A namespace may hold the objects of others.
+        let is_owned = digest(object).is_some() && object.body.owner_references().is_empty();
+        if is_owned
+            && object.kind.kind != "Namespace"
+            && !desired.iter().any(|desired| desired.is_same(object))
+        {
+            actions.push((Action::Delete, object));
+        }
+    }
+    actions
+}
+
+/// Whether `live` has every field of `desired`. The API server adds defaults.
+fn contains(live: &Value, desired: &Value) -> bool {
+    match (live, desired) {
+        (Value::Object(live), Value::Object(desired)) => {
+            desired.iter().all(|(key, value)| live.get(key).is_some_and(|live| contains(live, value)))
+        }
+        (Value::Array(live), Value::Array(desired)) => {
+            live.len() == desired.len() && live.iter().zip(desired).all(|(live, value)| contains(live, value))
+        }
+        _ => live == desired,
+    }
+}
+
+struct Applier {
+    client: Client,
+    owner: String,
+}
+
+impl Applier {
+    async fn reconcile(&self, desired: &[Object]) -> Result<()> {
+        let owner_key = owner_key(&self.owner);
+        let kinds = self.record_kinds(desired).await.context("failed to record the applied kinds")?;
+
+        let mut resources = BTreeMap::new();
+        let mut live = Vec::new();
+        for kind in kinds {
+            let Some(resource) = self.discover(&kind).await? else { continue };
+            let api = Api::<DynamicObject>::all_with(self.client.clone(), &resource);
+            let listed = api.list(&ListParams::default().labels(&owner_key)).await;
+            let listed = listed.with_context(|| format!("failed to list {}", resource.plural))?;
+            live.extend(listed.into_iter().map(|body| Object { kind: kind.clone(), body }));
+            resources.insert(kind, resource);
+        }
+
+        // One refused object must not keep the other components from getting theirs.
+        let mut outcome = Ok(());
+        for (action, object) in plan(desired, &live, &owner_key) {
+            tracing::info!("{action:?} {object}");
+            let resource = resources
+                .get(&object.kind)
+                .with_context(|| format!("the API does not serve the {object}"))?;
+            match self
+                .execute(&action, object, resource)
+                .await
+                .with_context(|| format!("failed to write the {object}"))
+            {
+                Err(error) if action == Action::Revert => tracing::warn!("{}", describe(&error)),
+                result => outcome = outcome.and(result),
+            }
+        }
+        outcome
+    }
+
+    /// Returns all kinds that the owner has ever applied. A `ConfigMap` remembers them, because listing every kind of the
+    /// cluster would depend on aggregated APIs and conversion webhooks.
+    async fn record_kinds(&self, desired: &[Object]) -> Result<BTreeSet<Kind>> {
+        let api = Api::<ConfigMap>::namespaced(self.client.clone(), "kube-system");
+        let name = format!("castrum-{}", self.owner);
+        let recorded = api.get_opt(&name).await?.and_then(|record| record.data?.remove("kinds"));
+        let recorded: BTreeSet<Kind> =
+            recorded.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
+
+        let kinds: BTreeSet<Kind> =
+            desired.iter().map(|object| &object.kind).chain(&recorded).cloned().collect();
+        if kinds != recorded {
+            let record = ConfigMap {
+                metadata: ObjectMeta { name: Some(name.clone()), ..ObjectMeta::default() },
+                data: Some([("kinds".to_owned(), serde_json::to_string(&kinds)?)].into()),
+                ..ConfigMap::default()
+            };
+            api.patch(&name, &self.apply_params(), &Patch::Apply(record)).await?;
+        }
+        Ok(kinds)
+    }
+
+    /// Returns `None` if the API does not serve the kind.
+    async fn discover(&self, kind: &Kind) -> Result<Option<ApiResource>> {
+        let gvk: GroupVersionKind = kind.api_version.parse::<GroupVersion>()?.with_kind(&kind.kind);
+        match kube::discovery::pinned_kind(&self.client, &gvk).await {
+            Ok((resource, _)) => Ok(Some(resource)),
+            Err(kube::Error::Discovery(_)) => Ok(None),
+            Err(kube::Error::Api(status)) if status.code == 404 => Ok(None),
+            Err(error) => Err(error).with_context(|| format!("failed to discover the kind {}", kind.kind)),
+        }
+    }
+
+    async fn execute(&self, action: &Action, object: &Object, resource: &ApiResource) -> kube::Result<()> {
+        let name = object.body.name_any();
+        let api: Api<DynamicObject> = match object.body.namespace() {
+            Some(namespace) => Api::namespaced_with(self.client.clone(), &namespace, resource),
+            None => Api::all_with(self.client.clone(), resource),
+        };
+        if *action == Action::Delete {
+            return ignore_race(api.delete(&name, &only(&object.body)).await);
+        }
+
+        let apply =
+            async || api.patch(&name, &self.apply_params(), &Patch::Apply(&object.body)).await.map(drop);
+        match apply().await {
+            // Most fields of a StorageClass are immutable, and deleting a class does not affect its volumes.
+            Err(kube::Error::Api(status)) if status.is_invalid() && object.kind.kind == "StorageClass" => {
+                let live = api.get_opt(&name).await?;
+                let owned = live.filter(|live| live.labels().contains_key(&owner_key(&self.owner)));
+                api.delete(&name, &only(&owned.ok_or(kube::Error::Api(status))?)).await?;
+                apply().await
+            }
+            result => result,
+        }
+    }
+
+    fn apply_params(&self) -> PatchParams {
+        PatchParams::apply(&format!("castrum-{}", self.owner)).force().validation_strict()
+    }
+
+    async fn api_is_ready(&self) -> bool {
+        let request = http::Request::get("/readyz").body(Vec::new()).expect("a valid request");
+        matches!(timeout(Duration::from_secs(10), self.client.request_text(request)).await, Ok(Ok(_)))
+    }
+}
+
+pub async fn run(args: Args) -> Result<()> {
+    let read = || parse(&std::fs::read_to_string(&args.file)?, &owner_key(&args.owner));
+    let desired = read().with_context(|| format!("failed to read {}", args.file.display()))?;
+    let applier = Applier { client: api::client().await?, owner: args.owner };
+
+    let mut failures = 0;
+    loop {
+        let outcome = timeout(ATTEMPT_TIMEOUT, applier.reconcile(&desired)).await;
+        let Err(error) = outcome.context("the API did not respond").flatten() else { return Ok(()) };
+
+        if applier.api_is_ready().await {
+            failures += 1;
+        }
+        if failures == MAX_FAILURES {
+            return Err(error);
+        }
+        tracing::warn!("{}", describe(&error));
+        sleep(Duration::from_secs(2)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KEY: &str = "owner";
+    const FILE: &str = "
+# A comment.
+---
+{apiVersion: v1, kind: Namespace, metadata: {name: shop}}
+---
+{apiVersion: apps/v1, kind: Deployment, metadata: {name: web, namespace: shop}, spec: {replicas: 2}}
+";
+
+    /// The actions for `file`, after `FILE` was applied and `edit` has changed the Deployment.
+    fn actions(file: &str, edit: fn(&mut DynamicObject)) -> Vec<String> {
+        let mut live = parse(FILE, KEY).unwrap();
+        edit(&mut live[1].body);
+        let desired = parse(file, KEY).unwrap();
+        plan(&desired, &live, KEY).iter().map(|(action, object)| format!("{action:?} {object}")).collect()
+    }
+
+    #[test]
+    fn unchanged_file_needs_no_write_despite_defaults() {
+        assert!(actions(FILE, |live| live.data["spec"]["revisionHistoryLimit"] = 10.into()).is_empty());
+    }
+
+    #[test]
+    fn removed_field_is_applied_and_manual_edit_is_reverted() {
+        assert_eq!(actions(&FILE.replace("replicas: 2", ""), |_| ()), ["Apply Deployment shop/web"]);
+        assert_eq!(
+            actions(FILE, |live| live.data["spec"]["replicas"] = 0.into()),
+            ["Revert Deployment shop/web"]
+        );
+    }
+
+    #[test]
+    fn pruning_spares_namespaces_copied_labels_and_other_versions() {
+        assert_eq!(actions("", |_| ()), ["Delete Deployment shop/web"]);
+        assert!(actions("", |live| live.annotations_mut().clear()).is_empty());
+        assert_eq!(actions(&FILE.replace("apps/v1", "apps/v2"), |_| ()), ["Apply Deployment shop/web"]);
+    }
+}

@@ -1,0 +1,202 @@
+//! The loop that all controllers run, and their caches of API objects.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow};
+use futures_util::StreamExt as _;
+use kube::runtime::watcher::{self, Event, watcher};
+use kube::{Api, Resource, ResourceExt as _};
+use serde::de::DeserializeOwned;
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
+
+use crate::status::{StatusFile, describe};
+
+/// The longest time between two passes, and so the longest time that drift goes unrepaired.
+pub const RESYNC: Duration = Duration::from_secs(10);
+/// The first delay after a failure. It doubles up to [`RESYNC`].
+const FIRST_RETRY: Duration = Duration::from_millis(250);
+/// The shortest time between two passes, which turns a burst of events into one pass.
+const DEBOUNCE: Duration = Duration::from_millis(100);
+const PASS_TIMEOUT: Duration = Duration::from_mins(2);
+/// Objects per page of a list. Small pages bound the memory that a large cluster needs.
+const PAGE_SIZE: u32 = 100;
+
+/// Runs a reconcile function whenever one of its caches changes, and on a timer.
+#[derive(Default)]
+pub struct Controller {
+    changed: Arc<Notify>,
+}
+
+impl Controller {
+    /// Watches the objects that match the label `selector`, and caches what `summarize` returns for each. Only a changed
+    /// summary starts a pass.
+    pub fn watch<K, T>(&self, api: Api<K>, selector: &str, summarize: fn(&K) -> Option<T>) -> Cache<T>
+    where
+        K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug + Send + 'static,
+        T: Clone + PartialEq + Send + Sync + 'static,
+    {
+        let (sender, receiver) =
+            watch::channel(Store::new(format!("the API has not listed the {} yet", K::plural(&()))));
+        let mut events =
+            watcher(api, watcher::Config::default().labels(selector).page_size(PAGE_SIZE)).boxed();
+        let changed = Arc::clone(&self.changed);
+
+        tokio::spawn(async move {
+            let mut delay = FIRST_RETRY;
+            while let Some(event) = events.next().await {
+                match event {
+                    Ok(event) => {
+                        // `Init` also precedes a list that fails.
+                        if !matches!(event, Event::Init) {
+                            delay = FIRST_RETRY;
+                        }
+                        if sender.send_if_modified(|store| store.update(&event, summarize)) {
+                            changed.notify_one();
+                        }
+                    }
+                    Err(error) => {
+                        let problem =
+                            format!("failed to watch {}: {}", K::plural(&()), describe_watch_error(error));
+                        sender.send_modify(|store| store.fail(problem));
+                        sleep(delay).await;
+                        delay = (delay * 2).min(RESYNC / 2);
+                    }
+                }
+            }
+        });
+        Cache(receiver)
+    }
+
+    /// Calls `reconcile` for ever, and reports each outcome. Returns only if the status file cannot be written.
+    pub async fn run(&self, mut reconcile: impl AsyncFnMut() -> Result<()>) -> Result<()> {
+        let mut status = StatusFile::new()?;
+        let mut retry = FIRST_RETRY;
+        loop {
+            let outcome = timeout(PASS_TIMEOUT, reconcile()).await;
+            let outcome = outcome.unwrap_or_else(|_| Err(anyhow!("reconciling took over {PASS_TIMEOUT:?}")));
+            status.report(&outcome)?;
+
+            let delay = if outcome.is_ok() { RESYNC } else { retry };
+            retry = if outcome.is_ok() { FIRST_RETRY } else { (retry * 2).min(RESYNC) };
+            sleep(DEBOUNCE).await;
+            tokio::select! {
+                () = self.changed.notified() => {}
+                () = sleep(delay) => {}
+            }
+        }
+    }
+}
+
+fn describe_watch_error(error: watcher::Error) -> String {
+    match error {
+        watcher::Error::InitialListFailed(cause)
+        | watcher::Error::WatchStartFailed(cause)
+        | watcher::Error::WatchFailed(cause) => describe(&cause.into()),
+        error => error.to_string(),
+    }
+}
+
+/// The last known summaries of the watched objects. They stay available while the API is down.
+pub struct Cache<T>(watch::Receiver<Store<T>>);
+
+impl<T: Clone> Cache<T> {
+    /// The summaries, sorted by namespace and name. Fails until the first list is complete, so that no controller
+    /// mistakes an unobserved object for an absent one.
+    pub fn list(&self) -> Result<Vec<T>> {
+        let store = self.0.borrow();
+        let current = store.current.as_ref().ok_or_else(|| anyhow!("{}", store.last_problem))?;
+        Ok(current.values().cloned().collect())
+    }
+}
+
+/// Summaries by namespace and name.
+type Summaries<T> = BTreeMap<(Option<String>, String), T>;
+
+struct Store<T> {
+    current: Option<Summaries<T>>,
+    /// The pages of a list that is not complete yet.
+    listed: Summaries<T>,
+    last_problem: String,
+}
+
+impl<T: Clone + PartialEq> Store<T> {
+    fn new(last_problem: String) -> Self {
+        Self { current: None, listed: BTreeMap::new(), last_problem }
+    }
+
+    /// Returns whether the current summaries changed.
+    fn update<K: Resource>(&mut self, event: &Event<K>, summarize: fn(&K) -> Option<T>) -> bool {
+        let key = |object: &K| (object.namespace(), object.name_any());
+        let (object, summary) = match event {
+            Event::Init => {
+                self.listed.clear();
+                return false;
+            }
+            Event::InitApply(object) => {
+                self.listed.extend(summarize(object).map(|summary| (key(object), summary)));
+                return false;
+            }
+            Event::InitDone => {
+                self.current = Some(std::mem::take(&mut self.listed));
+                return true;
+            }
+            Event::Apply(object) => (object, summarize(object)),
+            Event::Delete(object) => (object, None),
+        };
+
+        let Some(current) = &mut self.current else { return false };
+        let previous = match summary.clone() {
+            Some(summary) => current.insert(key(object), summary),
+            None => current.remove(&key(object)),
+        };
+        previous != summary
+    }
+
+    fn fail(&mut self, problem: String) {
+        if problem != self.last_problem {
+            tracing::warn!("{problem}");
+            self.last_problem = problem;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::api::core::v1::Node;
+
+    use super::*;
+    use crate::api::from_yaml;
+
+    fn node(name: &str, range: &str) -> Node {
+        from_yaml(&format!("{{metadata: {{name: {name}}}, spec: {{podCIDR: {range}}}}}"))
+    }
+
+    #[test]
+    fn cache_shows_only_complete_lists_and_reports_only_real_changes() {
+        let (sender, receiver) = watch::channel(Store::new("not listed".to_owned()));
+        let cache = Cache(receiver);
+        let update = |event: Event<Node>| {
+            sender.send_if_modified(|store| store.update(&event, |node| node.spec.clone()?.pod_cidr))
+        };
+
+        update(Event::Init);
+        update(Event::InitApply(node("a", "first")));
+        assert!(cache.list().is_err());
+        assert!(update(Event::InitDone));
+        assert!(!update(Event::Apply(node("a", "first"))));
+        assert!(update(Event::Apply(node("a", "second"))));
+
+        update(Event::Init);
+        update(Event::InitApply(node("b", "third")));
+        assert_eq!(cache.list().unwrap(), ["second"]);
+        update(Event::InitDone);
+        assert_eq!(cache.list().unwrap(), ["third"]);
+
+        assert!(update(Event::Delete(node("b", "third"))));
+        assert!(cache.list().unwrap().is_empty());
+    }
+}

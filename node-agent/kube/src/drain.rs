@@ -1,0 +1,221 @@
+//! Cordons, drains and removes Nodes for the node agent of a master. The output is the protocol of a stack's
+//! `availability.set` script. The node agent repeats a drain until no workload is left.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use futures_util::{StreamExt as _, stream};
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::policy::v1::Eviction;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{DeleteOptions, ObjectMeta, Preconditions};
+use kube::api::{ListParams, PostParams};
+use kube::core::Status;
+use kube::{Api, Client, ResourceExt as _};
+use tokio::time::{sleep, timeout};
+
+use crate::api::{
+    self, MergePatch, NodeSpecPatch, conditions, ignore_race, is_cordoned, node_selector, only,
+};
+use crate::status::describe;
+
+/// Marks Castrum's cordons, so that Castrum never undoes an operator's `kubectl cordon`.
+const CORDON_ANNOTATION: &str = "castrum.internal/cordoned";
+const CONCURRENT_EVICTIONS: usize = 16;
+/// Longer than the default timeout of an admission webhook, so that the error names the webhook.
+const EVICTION_TIMEOUT: Duration = Duration::from_secs(15);
+/// The node agent kills the command after 45 seconds.
+const ALL_EVICTIONS_TIMEOUT: Duration = Duration::from_secs(25);
+
+#[derive(Debug, Clone, Copy, PartialEq, clap::ValueEnum)]
+pub enum Availability {
+    Active,
+    Cordoned,
+    Drained,
+}
+
+fn cordon_patch(node: &Node, availability: Availability) -> Option<MergePatch> {
+    let cordon = availability != Availability::Active;
+    let is_needed =
+        if cordon { !is_cordoned(node) } else { node.annotations().contains_key(CORDON_ANNOTATION) };
+    is_needed.then(|| MergePatch {
+        spec: Some(NodeSpecPatch::Unschedulable(cordon)),
+        ..MergePatch::annotation(CORDON_ANNOTATION, cordon.then_some("true"))
+    })
+}
+
+/// Whether a drain must remove the pod. Static pods and those of a `DaemonSet` would come straight back.
+fn is_workload(pod: &Pod) -> bool {
+    let is_daemon = pod
+        .owner_references()
+        .iter()
+        .any(|owner| owner.controller == Some(true) && owner.kind == "DaemonSet");
+    !is_daemon && !pod.annotations().contains_key("kubernetes.io/config.mirror")
+}
+
+/// Explains a failed eviction (<https://kubernetes.io/docs/concepts/scheduling-eviction/api-eviction/>).
+fn describe_refusal(namespace: &str, pod: &str, error: kube::Error) -> String {
+    if let kube::Error::Api(status) = &error
+        && let Some(details) = &status.details
+        && let Some(cause) = details.causes.iter().find(|cause| cause.reason == "DisruptionBudget")
+    {
+        return format!("a PodDisruptionBudget blocks the eviction of {namespace}/{pod}: {}", cause.message);
+    }
+    format!("the eviction of {namespace}/{pod} failed: {}", describe(&error.into()))
+}
+
+/// Finds the Node of the node that Castrum calls `name`, and cordons or uncordons it.
+async fn set_cordon(nodes: &Api<Node>, name: &str, availability: Availability) -> Result<Option<Node>> {
+    let found = nodes.list(&ListParams::default().labels(&node_selector(name))).await;
+    let mut found = found.with_context(|| format!("failed to read the Node of {name}"))?;
+    let Some(node) = found.items.pop() else { return Ok(None) };
+
+    if let Some(patch) = cordon_patch(&node, availability) {
+        patch
+            .send(nodes, &node.name_any())
+            .await
+            .with_context(|| format!("failed to update the Node of {name}"))?;
+    }
+    Ok(Some(node))
+}
+
+pub async fn set(name: &str, availability: Availability) -> Result<()> {
+    let client = api::client().await?;
+    let Some(node) = set_cordon(&Api::all(client.clone()), name, availability).await? else {
+        println!("absent");
+        return Ok(());
+    };
+    if availability != Availability::Drained {
+        return Ok(());
+    }
+
+    let unfinished =
+        format!("spec.nodeName={},status.phase!=Succeeded,status.phase!=Failed", node.name_any());
+    let pods = Api::<Pod>::all(client.clone()).list(&ListParams::default().fields(&unfinished)).await;
+    let mut pods = pods.with_context(|| format!("failed to list the pods of {name}"))?.items;
+    pods.retain(is_workload);
+    println!("workloads {}", pods.len());
+    if !conditions(&node).any(|condition| condition.type_ == "Ready" && condition.status == "True") {
+        println!("down");
+    }
+
+    pods.retain(|pod| pod.metadata.deletion_timestamp.is_none());
+    if let Some(blocker) = evict_all(&client, &pods).await? {
+        println!("blocker {}", blocker.replace(char::is_control, " "));
+    }
+    Ok(())
+}
+
+/// Requests each eviction once, and describes one that was refused.
+async fn evict_all(client: &Client, pods: &[Pod]) -> Result<Option<String>> {
+    if pods.is_empty() {
+        return Ok(None);
+    }
+    if !controller_manager_has_leader(client)
+        .await
+        .context("failed to read the controller manager's Lease")?
+    {
+        let cause = "the Lease kube-system/kube-controller-manager is not being renewed";
+        return Ok(Some(format!("the controller manager has no leader: {cause}")));
+    }
+
+    let evictions = stream::iter(pods).map(|pod| evict(client, pod)).buffer_unordered(CONCURRENT_EVICTIONS);
+    let outcomes: Vec<_> = evictions.take_until(sleep(ALL_EVICTIONS_TIMEOUT)).collect().await;
+    Ok(outcomes.into_iter().filter_map(Result::err).min())
+}
+
+async fn evict(client: &Client, pod: &Pod) -> Result<(), String> {
+    let name = pod.name_any();
+    let namespace = pod.namespace().unwrap_or_default();
+    // `Api::evict` misspells `deleteOptions`, so it could evict a StatefulSet's replacement pod on another node.
+    let preconditions = Some(Preconditions { uid: pod.uid(), resource_version: None });
+    let eviction = Eviction {
+        metadata: ObjectMeta { name: Some(name.clone()), ..ObjectMeta::default() },
+        delete_options: Some(DeleteOptions { preconditions, ..DeleteOptions::default() }),
+    };
+
+    let pods = Api::<Pod>::namespaced(client.clone(), &namespace);
+    let params = PostParams::default();
+    let response = timeout(
+        EVICTION_TIMEOUT,
+        pods.create_subresource::<_, Status>("eviction", &name, &params, &eviction),
+    )
+    .await;
+    let response = response.map_err(|_| format!("the eviction of {namespace}/{name} timed out"))?;
+    ignore_race(response).map_err(|error| describe_refusal(&namespace, &name, error))
+}
+
+/// After a master restarts, the controller manager has no leader for about 15 seconds. A pod evicted in that time would
+/// stay in its Services and get no replacement. A leader renews its Lease every 2 seconds.
+async fn controller_manager_has_leader(client: &Client) -> Result<bool> {
+    let leases = Api::<Lease>::namespaced(client.clone(), "kube-system");
+    let renewal = async || {
+        let lease = leases.get_opt("kube-controller-manager").await;
+        lease.map(|lease| lease?.spec?.renew_time)
+    };
+
+    // Without leader election, there is no Lease.
+    let Some(first) = renewal().await? else { return Ok(true) };
+    for _ in 0..10 {
+        sleep(Duration::from_millis(500)).await;
+        if renewal().await?.as_ref() != Some(&first) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Deletes the Node. The controller manager then deletes the pods that are still bound to it.
+pub async fn remove(name: &str) -> Result<()> {
+    let nodes = Api::all(api::client().await?);
+    // The cordon tells the role `registration` that the deletion is planned.
+    let Some(node) = set_cordon(&nodes, name, Availability::Cordoned).await? else { return Ok(()) };
+    let deleted = nodes.delete(&node.name_any(), &only(&node)).await;
+    ignore_race(deleted).with_context(|| format!("failed to delete the Node of {name}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::from_yaml;
+
+    #[test]
+    fn operators_cordon_is_neither_marked_nor_undone() {
+        let change = |node: &str, availability| cordon_patch(&from_yaml(node), availability)?.spec;
+        let by_operator = "{spec: {unschedulable: true}}";
+        let by_castrum =
+            "{metadata: {annotations: {castrum.internal/cordoned: 'true'}}, spec: {unschedulable: true}}";
+
+        assert_eq!(change(by_operator, Availability::Drained), None);
+        assert_eq!(change(by_operator, Availability::Active), None);
+        assert_eq!(change(by_castrum, Availability::Active), Some(NodeSpecPatch::Unschedulable(false)));
+        assert_eq!(change("{}", Availability::Cordoned), Some(NodeSpecPatch::Unschedulable(true)));
+        assert_eq!(change("{}", Availability::Active), None);
+    }
+
+    #[test]
+    fn daemon_and_static_pods_stay() {
+        for (metadata, expected) in [
+            ("{}", true),
+            ("{ownerReferences: [{kind: ReplicaSet, controller: true}]}", true),
+            ("{ownerReferences: [{kind: DaemonSet}]}", true),
+            ("{ownerReferences: [{kind: DaemonSet, controller: true}]}", false),
+            ("{annotations: {kubernetes.io/config.mirror: x}}", false),
+        ] {
+            assert_eq!(is_workload(&from_yaml(&format!("metadata: {metadata}"))), expected, "{metadata}");
+        }
+    }
+
+    #[test]
+    fn throttling_is_not_blamed_on_a_budget() {
+        let refusal = |status| describe_refusal("shop", "web-0", kube::Error::Api(from_yaml(status)));
+        assert_eq!(
+            refusal("{code: 429, message: slow down}"),
+            "the eviction of shop/web-0 failed: slow down"
+        );
+        assert_eq!(
+            refusal("{code: 429, details: {causes: [{reason: DisruptionBudget, message: web needs 2}]}}"),
+            "a PodDisruptionBudget blocks the eviction of shop/web-0: web needs 2"
+        );
+    }
+}

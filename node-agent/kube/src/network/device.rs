@@ -1,0 +1,115 @@
+//! Creates and repairs the VXLAN device and the node's addresses in the pod network.
+
+use std::net::Ipv4Addr;
+
+use anyhow::{Context as _, Result};
+use futures_util::TryStreamExt as _;
+use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage, AddressScope};
+use rtnetlink::packet_route::link::{InfoData, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
+use rtnetlink::{Handle, LinkUnspec, LinkVxlan};
+use rustix::io::Errno;
+
+use super::{DNS_ADDRESS, Network, VXLAN_PORT, mac_address};
+
+const NAME: &str = "castrum-vxlan";
+/// The VXLAN network identifier. Flannel uses 1, and Calico 4096.
+const VNI: u32 = 0xca57;
+const LOOPBACK_INDEX: u32 = 1;
+
+/// The MTU in bytes of the interface that has `address`.
+pub async fn interface_mtu(netlink: &Handle, address: Ipv4Addr) -> Result<u32> {
+    let assigned = addresses(netlink).await?.into_iter().find(|assigned| is_address(assigned, address));
+    let assigned = assigned.with_context(|| format!("no interface has the node address {address}"))?;
+
+    let link = netlink.link().get().match_index(assigned.header.index).execute().try_next().await?;
+    let mtu = link.iter().flat_map(|link| &link.attributes).find_map(|attribute| match attribute {
+        LinkAttribute::Mtu(mtu) => Some(*mtu),
+        _ => None,
+    });
+    mtu.with_context(|| format!("the interface with the node address {address} has no MTU"))
+}
+
+/// Brings the device and the addresses to their desired state, and returns the device's index.
+pub async fn ensure(netlink: &Handle, local: Ipv4Addr, network: &Network) -> Result<u32> {
+    let index = ensure_link(netlink, local, network.mtu).await;
+    let index =
+        index.with_context(|| format!("failed to set up the device {NAME} on UDP port {VXLAN_PORT}"))?;
+
+    let assigned = ensure_addresses(netlink, index, network.own_range.network()).await;
+    assigned.context("failed to assign the node's addresses in the pod network")?;
+    Ok(index)
+}
+
+async fn ensure_link(netlink: &Handle, local: Ipv4Addr, mtu: u32) -> Result<u32> {
+    let link = match find(netlink).await? {
+        Some(link) if has_tunnel_source(&link, local) => link,
+        outdated => {
+            if let Some(link) = outdated {
+                netlink.link().del(link.header.index).execute().await?;
+            }
+            tracing::info!("creating the device {NAME}");
+            let link = LinkVxlan::new(NAME, VNI).local(local).port(VXLAN_PORT).learning(false);
+            netlink.link().add(link.address(mac_address(local)).build()).execute().await?;
+            find(netlink).await?.context("another program deleted the device")?
+        }
+    };
+
+    let is_current = link.header.flags.contains(LinkFlags::Up)
+        && link.attributes.contains(&LinkAttribute::Mtu(mtu))
+        && link.attributes.contains(&LinkAttribute::Address(mac_address(local)));
+    if !is_current {
+        let settings = LinkUnspec::new_with_index(link.header.index).mtu(mtu).address(mac_address(local));
+        netlink.link().set(settings.up().build()).execute().await?;
+    }
+    Ok(link.header.index)
+}
+
+async fn find(netlink: &Handle) -> Result<Option<LinkMessage>> {
+    match netlink.link().get().match_name(NAME).execute().try_next().await {
+        Err(rtnetlink::Error::NetlinkError(error))
+            if Errno::from_io_error(&error.to_io()) == Some(Errno::NODEV) =>
+        {
+            Ok(None)
+        }
+        found => Ok(found?),
+    }
+}
+
+fn has_tunnel_source(link: &LinkMessage, local: Ipv4Addr) -> bool {
+    let has_source = |info: &LinkInfo| matches!(info, LinkInfo::Data(InfoData::Vxlan(options)) if options.contains(&InfoVxlan::Local(local)));
+    link.attributes
+        .iter()
+        .any(|attribute| matches!(attribute, LinkAttribute::LinkInfo(infos) if infos.iter().any(has_source)))
+}
+
+async fn ensure_addresses(netlink: &Handle, device: u32, own: Ipv4Addr) -> Result<()> {
+    let assigned = addresses(netlink).await?;
+    for stale in assigned.iter().filter(|message| message.header.index == device && !is_address(message, own))
+    {
+        netlink.address().del(stale.clone()).execute().await?;
+    }
+
+    let desired = [(device, own, AddressScope::Universe), (LOOPBACK_INDEX, DNS_ADDRESS, AddressScope::Host)];
+    for (index, address, scope) in desired {
+        if !assigned.iter().any(|message| message.header.index == index && is_address(message, address)) {
+            let mut request = netlink.address().add(index, address.into(), 32).replace();
+            let message = request.message_mut();
+            message.header.scope = scope;
+            // The library would also make the address a broadcast address.
+            message.attributes.retain(|attribute| !matches!(attribute, AddressAttribute::Broadcast(_)));
+            request.execute().await?;
+        }
+    }
+    Ok(())
+}
+
+async fn addresses(netlink: &Handle) -> Result<Vec<AddressMessage>> {
+    let mut request = netlink.address().get();
+    request.message_mut().header.family = AddressFamily::Inet;
+    request.execute().try_collect().await.context("failed to list the node's addresses")
+}
+
+fn is_address(message: &AddressMessage, address: Ipv4Addr) -> bool {
+    message.attributes.contains(&AddressAttribute::Local(address.into()))
+}

@@ -1,0 +1,208 @@
+//! Keeps the blueprint's labels and taints on the Nodes. A kubelet may not set role labels, and sets taints only when it
+//! registers.
+//!
+//! An annotation on each Node records what Castrum has set there. Everything else belongs to others, and stays.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Node, Taint};
+use kube::api::ListParams;
+use kube::{Api, ResourceExt as _};
+use serde::{Deserialize, Serialize};
+
+use crate::api::{self, MergePatch, NODE_LABEL, NodeSpecPatch, ignore_race};
+use crate::controller::Controller;
+use crate::status::describe;
+
+const RECORD_ANNOTATION: &str = "castrum.internal/metadata";
+
+#[derive(clap::Args)]
+pub struct Args {
+    /// A JSON object with the `labels` and `taints` of each node, by Castrum's name for it
+    file: PathBuf,
+    /// Apply the file once and exit; failures are left to the running controller
+    #[arg(long)]
+    once: bool,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+struct Metadata {
+    labels: BTreeMap<String, String>,
+    /// Each is `KEY[=VALUE]:EFFECT`.
+    taints: Vec<String>,
+}
+
+/// The metadata of one node, and the time at which a master received it.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+struct Record {
+    #[serde(flatten)]
+    metadata: Metadata,
+    received: Timestamp,
+}
+
+fn parse_taint(text: &str) -> Option<Taint> {
+    let (rest, effect) = text.rsplit_once(':')?;
+    let (key, value) = rest.split_once('=').unwrap_or((rest, ""));
+    let value = (!value.is_empty()).then(|| value.to_owned());
+    Some(Taint { key: key.to_owned(), value, effect: effect.to_owned(), time_added: None })
+}
+
+/// The patch that gives `node` the `declared` metadata, or `None` if the Node already has it.
+fn plan(node: &Node, declared: &Record, now: Timestamp) -> Option<MergePatch> {
+    let recorded = node.annotations().get(RECORD_ANNOTATION).and_then(|text| serde_json::from_str(text).ok());
+    let recorded: Record = recorded.unwrap_or_default();
+    // Every master runs this controller. One with an older blueprint must not undo the work of the others.
+    let is_outdated = declared.received < recorded.received && recorded.received <= now;
+    let desired = if is_outdated { &recorded } else { declared };
+
+    let mut patch = MergePatch::default();
+    if desired.metadata != recorded.metadata {
+        patch = MergePatch::annotation(RECORD_ANNOTATION, Some(&serde_json::to_string(desired).ok()?));
+    }
+
+    for key in recorded.metadata.labels.keys().chain(desired.metadata.labels.keys()) {
+        let value = desired.metadata.labels.get(key);
+        if node.labels().get(key) != value {
+            patch.metadata.labels.insert(key.clone(), value.cloned());
+        }
+    }
+
+    let current = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
+    let taints = merge_taints(current, &recorded.metadata, &desired.metadata);
+    if taints != current {
+        // The patch replaces the whole list, which other controllers change too.
+        patch.metadata.resource_version = node.resource_version();
+        patch.spec = Some(NodeSpecPatch::Taints(taints));
+    }
+
+    (patch != MergePatch::default()).then_some(patch)
+}
+
+fn merge_taints(current: &[Taint], recorded: &Metadata, desired: &Metadata) -> Vec<Taint> {
+    let parse =
+        |metadata: &Metadata| metadata.taints.iter().filter_map(|text| parse_taint(text)).collect::<Vec<_>>();
+    let recorded = parse(recorded);
+    let desired = parse(desired);
+    // A Node has at most one taint for each key and effect.
+    let is_same = |a: &Taint, b: &Taint| a.key == b.key && a.effect == b.effect;
+    let is_in = |list: &[Taint], taint: &Taint| list.iter().any(|listed| is_same(listed, taint));
+
+    let mut taints = current.to_vec();
+    taints.retain(|taint| is_in(&desired, taint) || !is_in(&recorded, taint));
+    for wanted in desired {
+        match taints.iter_mut().find(|taint| is_same(taint, &wanted)) {
+            Some(taint) => taint.value = wanted.value,
+            None => taints.push(wanted),
+        }
+    }
+    taints
+}
+
+fn read_declared(file: &Path) -> Result<BTreeMap<String, Record>> {
+    let received = std::fs::metadata(file)?.modified()?.try_into()?;
+    let nodes: BTreeMap<String, Metadata> = serde_json::from_slice(&std::fs::read(file)?)?;
+    Ok(nodes.into_iter().map(|(name, metadata)| (name, Record { metadata, received })).collect())
+}
+
+async fn reconcile(api: &Api<Node>, nodes: &[Node], file: &Path) -> Result<()> {
+    let declared = read_declared(file).with_context(|| format!("failed to read {}", file.display()))?;
+
+    let mut outcome = Ok(());
+    for node in nodes {
+        let Some(declared) = node.labels().get(NODE_LABEL).and_then(|name| declared.get(name)) else {
+            continue;
+        };
+        let Some(patch) = plan(node, declared, Timestamp::now()) else { continue };
+
+        let name = node.name_any();
+        tracing::info!("updating the labels and taints of {name}");
+        let patched = ignore_race(patch.send(api, &name).await);
+        outcome =
+            outcome.and(patched.with_context(|| format!("failed to set the labels and taints of {name}")));
+    }
+    outcome
+}
+
+pub async fn run(args: Args) -> Result<()> {
+    let api = Api::<Node>::all(api::client().await?);
+    if args.once {
+        let pass =
+            async { reconcile(&api, &api.list(&ListParams::default()).await?.items, &args.file).await };
+        if let Err(error) = pass.await {
+            tracing::warn!("{}", describe(&error));
+        }
+        return Ok(());
+    }
+
+    let controller = Controller::default();
+    let nodes = controller.watch(api.clone(), NODE_LABEL, |node| {
+        let mut summary = Node { metadata: node.metadata.clone(), spec: node.spec.clone(), status: None };
+        summary.metadata.managed_fields = None;
+        Some(summary)
+    });
+    controller.run(async || reconcile(&api, &nodes.list()?, &args.file).await).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::from_yaml;
+
+    const APPLIED: &str = "{labels: {tier: gold}, taints: ['gpu=a100:NoSchedule']}";
+    const NOTHING: &str = "{labels: {}, taints: []}";
+
+    fn at(second: i64) -> Timestamp {
+        Timestamp::from_second(second).unwrap()
+    }
+
+    fn record(metadata: &str, second: i64) -> Record {
+        Record { metadata: from_yaml(metadata), received: at(second) }
+    }
+
+    /// A Node that got `APPLIED` at second 10, and a label and a taint from an operator.
+    fn node() -> Node {
+        let mut node: Node = from_yaml(
+            "metadata: {resourceVersion: '7', labels: {tier: gold, own: x}}\n\
+             spec: {taints: [{key: gpu, value: a100, effect: NoSchedule}, {key: own, effect: NoExecute}]}",
+        );
+        let annotation = serde_json::to_string(&record(APPLIED, 10)).unwrap();
+        node.annotations_mut().insert(RECORD_ANNOTATION.to_owned(), annotation);
+        node
+    }
+
+    #[test]
+    fn current_node_needs_no_write() {
+        assert_eq!(plan(&node(), &record(APPLIED, 20), at(30)), None);
+    }
+
+    #[test]
+    fn only_recorded_labels_and_taints_are_removed() {
+        let patch = plan(&node(), &record(NOTHING, 20), at(30)).unwrap();
+        assert_eq!(patch.metadata.labels, [("tier".to_owned(), None)].into());
+        assert_eq!(patch.spec, Some(NodeSpecPatch::Taints(from_yaml("[{key: own, effect: NoExecute}]"))));
+        assert_eq!(patch.metadata.resource_version.as_deref(), Some("7"));
+    }
+
+    #[test]
+    fn manual_changes_are_reverted() {
+        let mut node = node();
+        node.labels_mut().clear();
+        node.spec = from_yaml("{taints: [{key: gpu, value: other, effect: NoSchedule}]}");
+
+        let patch = plan(&node, &record(APPLIED, 10), at(30)).unwrap();
+        assert_eq!(patch.metadata.labels, [("tier".to_owned(), Some("gold".to_owned()))].into());
+        assert_eq!(
+            patch.spec,
+            Some(NodeSpecPatch::Taints(from_yaml("[{key: gpu, value: a100, effect: NoSchedule}]")))
+        );
+    }
+
+    #[test]
+    fn newer_record_wins_unless_it_is_dated_in_the_future() {
+        assert_eq!(plan(&node(), &record(NOTHING, 5), at(30)), None);
+        assert!(plan(&node(), &record(NOTHING, 5), at(6)).is_some());
+    }
+}

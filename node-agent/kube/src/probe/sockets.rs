@@ -1,0 +1,88 @@
+//! TCP connections and DNS queries from the node's network namespace, or from a pod's.
+
+use std::fs::File;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
+use std::os::fd::AsFd as _;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use simple_dns::rdata::RData;
+use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, TYPE};
+
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// containerd mounts the network namespace of each pod here.
+const NAMESPACES: &str = "/run/netns";
+
+/// The network namespace from which packets are sent.
+#[derive(Clone, Copy)]
+pub enum Origin {
+    Node,
+    /// The pod with this address.
+    Pod(Ipv4Addr),
+}
+
+impl Origin {
+    pub async fn connect(self, address: Ipv4Addr, port: u16) -> Result<()> {
+        self.run(move || {
+            Ok(TcpStream::connect_timeout(&SocketAddr::from((address, port)), TIMEOUT).map(drop)?)
+        })
+        .await
+    }
+
+    /// Asks `server` for an A record. Returns `None` if the response has none, and fails if there is no response.
+    pub async fn resolve(self, server: IpAddr, name: &str) -> Result<Option<Ipv4Addr>> {
+        let mut query = Packet::new_query(1);
+        query.set_flags(PacketFlag::RECURSION_DESIRED);
+        query.questions.push(Question::new(Name::new(name)?, TYPE::A.into(), CLASS::IN.into(), false));
+        let query = query.build_bytes_vec()?;
+
+        let exchange = move || {
+            let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+            socket.set_read_timeout(Some(TIMEOUT))?;
+            socket.connect((server, 53))?;
+            socket.send(&query)?;
+
+            let mut response = [0; 512];
+            let length = match socket.recv(&mut response) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => bail!("no response"),
+                received => received?,
+            };
+            let answers = Packet::parse(&response[..length])?.answers;
+            Ok(answers.iter().find_map(|answer| match &answer.rdata {
+                RData::A(record) => Some(record.address.into()),
+                _ => None,
+            }))
+        };
+        self.run(exchange).await
+    }
+
+    /// Uses a new thread, because a thread of Tokio's pool would stay in the pod's namespace.
+    async fn run<T: Send + 'static>(self, work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        std::thread::spawn(move || sender.send(self.enter().and_then(|()| work())).is_ok());
+        receiver.await?
+    }
+
+    fn enter(self) -> Result<()> {
+        let Self::Pod(address) = self else { return Ok(()) };
+        for entry in std::fs::read_dir(NAMESPACES).with_context(|| format!("failed to read {NAMESPACES}"))? {
+            // Other pods come and go meanwhile.
+            let Ok(namespace) = File::open(entry?.path()) else { continue };
+            if move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).is_ok()
+                && is_local(address)
+            {
+                return Ok(());
+            }
+        }
+        bail!("no network namespace in {NAMESPACES} has the pod's address {address}")
+    }
+}
+
+/// Whether this thread's namespace has the address. Only then does the kernel use it as the source of packets to it.
+fn is_local(address: Ipv4Addr) -> bool {
+    let source = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))
+        .and_then(|socket| socket.connect((address, 9)).and_then(|()| socket.local_addr()));
+    source.is_ok_and(|source| source.ip() == address)
+}

@@ -1,0 +1,155 @@
+//! Runs a master's image registry, stores pushed images in it, and copies images from the other masters.
+//!
+//! Every push also creates the immutable tag `_TIME_TAG`. These tags are what masters copy from each other. `TAG` always
+//! points to the newest of them, so the order in which pushes and copies arrive does not matter.
+
+mod client;
+mod gateway;
+mod replication;
+mod writer;
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use tokio::process::Command as Process;
+
+use self::writer::Storage;
+use crate::tls::TlsFiles;
+
+#[derive(clap::Args)]
+pub struct Args {
+    #[command(flatten)]
+    storage: Storage,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(clap::Subcommand)]
+enum Command {
+    /// Run the read-only registry, and copy missing images from the other masters
+    Serve {
+        /// The registry's configuration file
+        #[arg(long)]
+        config: PathBuf,
+        /// This master's address
+        #[arg(long)]
+        address: IpAddr,
+        /// A file with the address of each other master
+        #[arg(long)]
+        peers: PathBuf,
+        #[command(flatten)]
+        tls: TlsFiles,
+    },
+    /// Store an image, and print its digest
+    Push {
+        /// The program crane, which reads both image formats
+        #[arg(long)]
+        crane: PathBuf,
+        /// The output of `docker save`, or a directory with an OCI image layout
+        image: PathBuf,
+        #[command(flatten)]
+        push: Push,
+    },
+}
+
+/// One push of a tag. The pushes of a tag sort by time.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, clap::Args)]
+#[group(skip)]
+struct Push {
+    repository: String,
+    tag: String,
+    /// The time of the push in Unix milliseconds
+    time: u64,
+}
+
+impl Push {
+    fn from_immutable_tag(repository: &str, immutable_tag: &str) -> Option<Self> {
+        let (time, tag) = immutable_tag.strip_prefix('_')?.split_once('_')?;
+        let push = Self { repository: repository.to_owned(), tag: tag.to_owned(), time: time.parse().ok()? };
+        (push.immutable_tag() == immutable_tag).then_some(push)
+    }
+
+    fn immutable_tag(&self) -> String {
+        format!("_{:013}_{}", self.time, self.tag)
+    }
+
+    fn is_superseded_by(&self, stored: &BTreeSet<Self>) -> bool {
+        stored.iter().any(|other| {
+            other.repository == self.repository && other.tag == self.tag && other.time > self.time
+        })
+    }
+
+    /// The tags to write, in order. The immutable tag comes last, so that an interrupted copy is repeated.
+    fn tags(&self, stored: &BTreeSet<Self>) -> Vec<String> {
+        if self.is_superseded_by(stored) {
+            vec![self.immutable_tag()]
+        } else {
+            vec![self.tag.clone(), self.immutable_tag()]
+        }
+    }
+}
+
+async fn store(storage: &Storage, crane: &Path, image: &Path, push: &Push) -> Result<String> {
+    let Push { repository, tag, .. } = push;
+    let writer = storage.open(&std::env::current_dir()?).await?;
+    let registry = &writer.registry;
+    let stored = registry.pushes_of(repository).await?;
+    ensure!(
+        !push.is_superseded_by(&stored),
+        "{repository}:{tag} has a push with a later time; check your clock"
+    );
+
+    std::fs::write(writer.directory.path().join("config.json"), registry.gateway.docker_config()?)?;
+    let mut command = Process::new(crane);
+    command.arg("push").arg(image).arg(format!("{}/{repository}:{tag}", registry.gateway.address));
+    command.env("DOCKER_CONFIG", writer.directory.path()).stdin(Stdio::null());
+    let output = command.output().await.context("failed to run crane")?;
+    ensure!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr).lines().last().unwrap_or("crane failed")
+    );
+
+    registry.copy_from(registry, repository, tag, &[push.immutable_tag()]).await
+}
+
+pub async fn run(args: Args) -> Result<()> {
+    match args.command {
+        Command::Serve { config, address, peers, tls } => {
+            let mut server = args.storage.serve(&config).spawn().context("failed to start the registry")?;
+            tokio::select! {
+                status = server.wait() => bail!("the registry ended with {}", status?),
+                result = replication::run(&args.storage, tls.client()?, address, &peers) => result,
+            }
+        }
+        Command::Push { crane, image, push } => {
+            println!("{}", store(&args.storage, &crane, &image, &push).await?);
+            Ok(())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn push(tag: &str) -> Option<Push> {
+        Push::from_immutable_tag("shop", tag)
+    }
+
+    #[test]
+    fn ordinary_tags_are_not_pushes() {
+        assert_eq!(push("_1700000000000_v1_rc").unwrap().tag, "v1_rc");
+        assert_eq!(["latest", "_1_latest", "_x_y"].map(push), [None, None, None]);
+    }
+
+    #[test]
+    fn older_push_does_not_move_its_tag() {
+        let stored = ["_1700000000005_v1", "_1700000000009_v2"].into_iter().filter_map(push).collect();
+        assert_eq!(push("_1700000000004_v1").unwrap().tags(&stored), ["_1700000000004_v1"]);
+        assert_eq!(push("_1700000000006_v1").unwrap().tags(&stored), ["v1", "_1700000000006_v1"]);
+    }
+}

@@ -1,0 +1,190 @@
+//! Copies missing images from the other masters. Images are not in backups, so the status is an upgrade gate: no master
+//! is replaced while another one lacks its images.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, anyhow};
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+
+use super::Push;
+use super::client::Registry;
+use super::writer::Storage;
+use crate::status::{StatusFile, runtime_directory};
+
+const PORT: u16 = 5000;
+/// The time between two comparisons with a peer, after a successful one.
+const INTERVAL: Duration = Duration::from_mins(2);
+const RETRY: Duration = Duration::from_secs(5);
+const PING_TIMEOUT: Duration = Duration::from_secs(10);
+const LIST_TIMEOUT: Duration = Duration::from_mins(5);
+
+struct Replicator<'a> {
+    storage: &'a Storage,
+    http: reqwest::Client,
+    own: Registry,
+    status: StatusFile,
+    /// When this master last had all images of each peer.
+    synced: BTreeMap<IpAddr, Instant>,
+}
+
+impl Replicator<'_> {
+    async fn sync(&mut self, address: IpAddr) -> Result<()> {
+        let is_recent = self.synced.get(&address).is_some_and(|at| at.elapsed() < INTERVAL);
+        // A dead master must not block its own replacement.
+        if is_recent || !is_listening(address).await {
+            return Ok(());
+        }
+        if let Err(error) = self.http.get(format!("{}/v2/", url(address))).timeout(PING_TIMEOUT).send().await
+        {
+            // The same holds for a master that hangs, but only if its images were copied before.
+            return if self.synced.contains_key(&address) { Ok(()) } else { Err(error.into()) };
+        }
+
+        self.synced.remove(&address);
+        let peer = Registry::open(self.http.clone(), url(address)).await?;
+        let missing = missing_pushes(&peer, &self.own).await?;
+        if !missing.is_empty() {
+            self.status.report(&Err(anyhow!("copying {} images from {address}", missing.len())))?;
+            let writer = self.storage.open(&runtime_directory()?).await?;
+            copy_pushes(&peer, &writer.registry, &missing).await?;
+        }
+        self.synced.insert(address, Instant::now());
+        Ok(())
+    }
+}
+
+fn url(address: IpAddr) -> String {
+    format!("https://{}", SocketAddr::new(address, PORT))
+}
+
+async fn is_listening(address: IpAddr) -> bool {
+    matches!(timeout(PING_TIMEOUT, TcpStream::connect((address, PORT))).await, Ok(Ok(_)))
+}
+
+async fn missing_pushes(source: &Registry, target: &Registry) -> Result<BTreeSet<Push>> {
+    let difference = async { Ok(&source.pushes().await? - &target.pushes().await?) };
+    timeout(LIST_TIMEOUT, difference).await.context("listing the images timed out")?
+}
+
+/// Copies the newest pushes first, so that no tag points to an older image meanwhile. A damaged image does not hold up
+/// the others.
+async fn copy_pushes(source: &Registry, target: &Registry, pushes: &BTreeSet<Push>) -> Result<()> {
+    let mut outcome = Ok(());
+    for push in pushes.iter().rev() {
+        let Push { repository, tag, .. } = push;
+        tracing::info!("copying {repository}:{tag}");
+        let tags = push.tags(&target.pushes_of(repository).await?);
+        let copied = target.copy_from(source, repository, &push.immutable_tag(), &tags).await;
+        outcome = outcome.and(copied.map(drop).with_context(|| format!("failed to copy {repository}:{tag}")));
+    }
+    outcome
+}
+
+pub async fn run(storage: &Storage, http: reqwest::Client, address: IpAddr, peers: &Path) -> Result<()> {
+    while !is_listening(address).await {
+        sleep(Duration::from_millis(100)).await;
+    }
+    let own = Registry::open(http.clone(), url(address)).await?;
+    let mut replicator =
+        Replicator { storage, http, own, status: StatusFile::new()?, synced: BTreeMap::new() };
+
+    loop {
+        let peers =
+            std::fs::read_to_string(peers).with_context(|| format!("failed to read {}", peers.display()))?;
+        let mut outcome = Ok(());
+        for peer in peers.split_whitespace() {
+            let synced = replicator.sync(peer.parse()?).await;
+            outcome = outcome
+                .and(synced.with_context(|| format!("failed to copy the images of the master {peer}")));
+        }
+        replicator.status.report(&outcome)?;
+        sleep(RETRY).await;
+    }
+}
+
+/// These tests run the real registry, from the Debian package `docker-registry`.
+#[cfg(test)]
+mod tests {
+    use oci_client::client::{Config, ImageLayer};
+    use oci_client::manifest::{OCI_IMAGE_INDEX_MEDIA_TYPE, OCI_IMAGE_MEDIA_TYPE};
+    use serde_json::json;
+    use tempfile::TempDir;
+
+    use super::*;
+    use crate::registry::writer::Writer;
+    use crate::tls::{direct_client, install_crypto_provider};
+
+    async fn start() -> (TempDir, Writer) {
+        install_crypto_provider();
+        let root = tempfile::tempdir().unwrap();
+        let storage = Storage { program: "docker-registry".into(), root: root.path().to_owned() };
+        let writer = storage.open(root.path()).await.expect("`make setup-test` installs the registry");
+        (root, writer)
+    }
+
+    /// Pushes an index with one image as `shop:v1`, and returns its digest.
+    async fn push(registry: &Registry, time: u64) -> String {
+        let Registry { client, gateway } = registry;
+        let auth = gateway.credentials();
+        let reference = registry.reference("shop", "v1");
+        let layer = ImageLayer::oci_v1(time.to_string().repeat(1 << 20).into_bytes(), None);
+        client.push(&reference, &[layer], Config::oci_v1(b"{}".to_vec(), None), &auth, None).await.unwrap();
+
+        let (image, digest) =
+            client.pull_manifest_raw(&reference, &auth, &[OCI_IMAGE_MEDIA_TYPE]).await.unwrap();
+        let entry = json!({ "mediaType": OCI_IMAGE_MEDIA_TYPE, "digest": digest, "size": image.len() });
+        let index = json!({ "schemaVersion": 2, "manifests": [entry] }).to_string();
+        client
+            .push_manifest_raw(&reference, index, OCI_IMAGE_INDEX_MEDIA_TYPE.parse().unwrap())
+            .await
+            .unwrap();
+
+        let push = Push { repository: "shop".to_owned(), tag: "v1".to_owned(), time };
+        registry.copy_from(registry, "shop", "v1", &[push.immutable_tag()]).await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn both_masters_end_with_all_pushes_and_the_newest_tag() {
+        let (_first_root, first) = start().await;
+        let (_second_root, second) = start().await;
+        push(&first.registry, 1).await;
+        let newest = push(&second.registry, 2).await;
+
+        for (source, target) in [(&first.registry, &second.registry), (&second.registry, &first.registry)] {
+            copy_pushes(source, target, &missing_pushes(source, target).await.unwrap()).await.unwrap();
+            assert_eq!(target.pushes().await.unwrap().len(), 2);
+            let tag = target.reference("shop", "v1");
+            assert_eq!(
+                target.client.fetch_manifest_digest(&tag, &target.gateway.credentials()).await.unwrap(),
+                newest
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn failed_listing_is_an_error_but_an_unfinished_push_is_not() {
+        let (root, source) = start().await;
+        let (_target_root, target) = start().await;
+        push(&source.registry, 1).await;
+        let tags = root.path().join("docker/registry/v2/repositories/shop/_manifests/tags");
+
+        std::fs::remove_dir_all(&tags).unwrap();
+        assert!(missing_pushes(&source.registry, &target.registry).await.unwrap().is_empty());
+
+        std::fs::write(&tags, "not a directory").unwrap();
+        let error = missing_pushes(&source.registry, &target.registry).await.unwrap_err();
+        assert_eq!(error.to_string(), "failed to list the tags of shop");
+    }
+
+    #[tokio::test]
+    async fn gateway_refuses_a_wrong_password() {
+        let (_root, writer) = start().await;
+        let request =
+            direct_client().build().unwrap().get(format!("http://{}/v2/", writer.registry.gateway.address));
+        assert_eq!(request.basic_auth("castrum", Some("guess")).send().await.unwrap().status(), 401);
+    }
+}

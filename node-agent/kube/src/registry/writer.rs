@@ -1,0 +1,78 @@
+//! Write access to a master's images. The registry on the network is read-only, so a write starts a second one on a
+//! private Unix socket.
+
+use std::fs::{File, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use tempfile::TempDir;
+use tokio::net::UnixStream;
+use tokio::process::{Child, Command};
+
+use super::client::Registry;
+use crate::tls::direct_client;
+
+#[derive(clap::Args)]
+pub struct Storage {
+    /// The registry program of the CNCF Distribution project
+    #[arg(long)]
+    pub program: PathBuf,
+    /// The directory with the images
+    #[arg(long)]
+    pub root: PathBuf,
+}
+
+/// A writable registry. There is at most one at a time, and it stops when it is dropped.
+pub struct Writer {
+    pub registry: Registry,
+    _server: Child,
+    /// A temporary directory that only this user can read.
+    pub directory: TempDir,
+    _lock: File,
+}
+
+impl Storage {
+    pub fn serve(&self, config: &Path) -> Command {
+        let mut command = Command::new(&self.program);
+        command.arg("serve").arg(config).stdin(Stdio::null()).kill_on_drop(true);
+        command
+    }
+
+    /// Waits for other writers, and starts one whose temporary files are under `scratch`.
+    pub async fn open(&self, scratch: &Path) -> Result<Writer> {
+        let lock =
+            File::open(&self.root).with_context(|| format!("failed to open {}", self.root.display()))?;
+        let lock = tokio::task::spawn_blocking(move || lock.lock().map(|()| lock)).await??;
+
+        let directory =
+            tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir_in(scratch)?;
+        let [config, socket, log] =
+            ["registry.yaml", "socket", "log"].map(|name| directory.path().join(name));
+        let text = format!(
+            "version: 0.1\n\
+             log: {{level: error, accesslog: {{disabled: true}}}}\n\
+             storage: {{filesystem: {{rootdirectory: '{}'}}}}\n\
+             http: {{net: unix, addr: '{}', relativeurls: true}}\n",
+            self.root.display(),
+            socket.display()
+        );
+        std::fs::write(&config, text)?;
+
+        let server = self.serve(&config).stdout(Stdio::null()).stderr(File::create(&log)?).spawn();
+        let mut server = server.with_context(|| format!("failed to run {}", self.program.display()))?;
+        while UnixStream::connect(&socket).await.is_err() {
+            if server.try_wait()?.is_some() {
+                bail!("failed to open the registry for writing: {}", std::fs::read_to_string(&log)?.trim());
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+
+        let registry =
+            Registry::open(direct_client().unix_socket(socket).build()?, "http://registry".to_owned())
+                .await?;
+        Ok(Writer { registry, _server: server, directory, _lock: lock })
+    }
+}

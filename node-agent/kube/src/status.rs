@@ -1,0 +1,97 @@
+//! The status file through which a controller answers the node agent's health check.
+
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use rustix::fs::{Mode, OFlags};
+
+/// The content of the file while there is no problem. Any other content describes the problem.
+const OK: &str = "ok";
+
+/// The file `status` in the unit's runtime directory, which systemd deletes when the controller exits.
+pub struct StatusFile {
+    path: PathBuf,
+    written: String,
+}
+
+impl StatusFile {
+    pub fn new() -> Result<Self> {
+        Ok(Self { path: runtime_directory()?.join("status"), written: String::new() })
+    }
+
+    /// Writes and logs the outcome of a pass, unless it equals the previous one.
+    pub fn report(&mut self, outcome: &Result<()>) -> Result<()> {
+        let text = outcome.as_ref().map_or_else(describe, |()| OK.to_owned());
+        if text != self.written {
+            tracing::info!("status: {text}");
+            replace_file(&self.path, &text)?;
+            self.written = text;
+        }
+        Ok(())
+    }
+}
+
+pub fn runtime_directory() -> Result<PathBuf> {
+    let directory = std::env::var_os("RUNTIME_DIRECTORY");
+    directory.map(PathBuf::from).context("$RUNTIME_DIRECTORY is not set: run this role from its systemd unit")
+}
+
+/// Replaces a file atomically.
+pub fn replace_file(path: &Path, text: &str) -> Result<()> {
+    let staged = path.with_extension("new");
+    let written = std::fs::write(&staged, text).and_then(|()| std::fs::rename(&staged, path));
+    written.with_context(|| format!("failed to write {}", path.display()))
+}
+
+/// Fails with the problem that the status file at `path` reports.
+pub fn check(path: &Path) -> Result<()> {
+    // Checks run as root, and the directory belongs to the controller's account.
+    let file = rustix::fs::open(path, OFlags::RDONLY | OFlags::NOFOLLOW, Mode::empty());
+    let file = file.map_err(|_| anyhow!("the controller has not reported its status yet"))?;
+
+    let mut text = String::new();
+    std::fs::File::from(file).read_to_string(&mut text)?;
+    ensure!(text == OK, text);
+    println!("{text}");
+    Ok(())
+}
+
+/// An error and its causes in one line.
+pub fn describe(error: &anyhow::Error) -> String {
+    let mut parts: Vec<String> = Vec::new();
+    for cause in error.chain() {
+        if let Some(kube::Error::Api(status)) = cause.downcast_ref() {
+            parts.push(status.message.clone());
+            break;
+        }
+        // Some libraries repeat the cause in their own message.
+        let text = cause.to_string();
+        if !parts.iter().any(|part| part.contains(&text)) {
+            parts.push(text);
+        }
+    }
+    parts.join(": ").replace(char::is_control, " ")
+}
+
+#[cfg(test)]
+mod tests {
+    use kube::core::Status;
+
+    use super::*;
+
+    #[test]
+    fn check_passes_only_while_the_last_report_is_a_success() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("status");
+        let mut status = StatusFile { path: path.clone(), written: String::new() };
+        assert!(check(&path).is_err());
+
+        status.report(&Ok(())).unwrap();
+        check(&path).unwrap();
+
+        let refusal = kube::Error::Api(Status::failure("denied by\na webhook", "Forbidden").boxed());
+        status.report(&Err(refusal).context("failed to create a pod")).unwrap();
+        assert_eq!(check(&path).unwrap_err().to_string(), "failed to create a pod: denied by a webhook");
+    }
+}
