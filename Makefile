@@ -22,7 +22,7 @@ EMULATED := $(filter-out openstack,$(CLOUDS))
 PROVIDERS ?= local libvirt metal $(EMULATED)
 
 .PHONY: demo demo-libvirt demo-metal clean-demo clean-demo-libvirt clean-demo-metal \
-	build build-quick build-quick-vm agent imager install uninstall dist pins bench bench-clouds setup setup-test setup-oidc setup-browser setup-vm format deny lint list-providers \
+	build build-quick build-quick-vm agent kube imager install uninstall dist pins bench bench-clouds setup setup-test setup-oidc setup-browser setup-vm format deny lint list-providers \
 	test test-providers test-openstack test-clouds-boot test-e2e test-kubernetes test-distributions test-software test-catalog test-vm test-soak test-all \
 	test-unit test-sim test-smoke test-provider-local test-provider-libvirt test-provider-metal test-aws-faults \
 	test-scenarios test-scenarios-kubernetes test-scenarios-distributions test-scenarios-software test-scenarios-catalog test-scenarios-vm test-soak-sim test-soak-mutants test-soak-aws test-soak-clouds test-azurite \
@@ -57,26 +57,26 @@ clean-demo-libvirt clean-demo-metal: clean-%:
 setup:
 	@tests/packages.sh build demo
 
-# Lightly optimized, and the two binaries share their compiled dependencies.
+# Lightly optimized, and the binaries share their compiled dependencies.
 build-quick:
-	cargo build --profile quick --package castrum --package castrum-agent
-	install -D --strip -t $(DIST) $(TARGET)/quick/castrum $(TARGET)/quick/castrum-agent
+	cargo build --profile quick --package castrum --package castrum-agent --package castrum-kube
+	install -D --strip -t $(DIST) $(addprefix $(TARGET)/quick/,castrum castrum-agent castrum-kube)
 
 # With the providers `libvirt` and `metal`. Emulated machines need the optimized agent and imager.
-build-quick-vm: agent imager
+build-quick-vm: agent kube imager
 	cargo build --profile quick --package castrum $(VM_PROVIDERS:%=--package %)
 	install -D --strip -t $(DIST) $(addprefix $(TARGET)/quick/,castrum $(VM_PROVIDERS))
 
 # Fully optimized, for production use.
-build: agent imager
+build: agent kube imager
 	$(if $(DEBIAN_MIRROR),,@echo 'warning: no Debian mirror was found, so the CLI gets no default one; set DEBIAN_MIRROR=URL' >&2)
 	cargo build --release --package castrum $(VM_PROVIDERS:%=--package %)
 	install -D -t $(DIST) $(addprefix $(TARGET)/release/,castrum $(VM_PROVIDERS))
 
-# One small static file that runs on any distribution.
-agent:
-	RUSTFLAGS="-C target-feature=+crt-static" cargo build --package castrum-agent --profile agent --target $(TRIPLE)
-	install -D $(TARGET)/$(TRIPLE)/agent/castrum-agent $(DIST)/castrum-agent
+# Small static files that run on any distribution. Each is built alone, so that it gets no dependency feature of the other.
+agent kube:
+	RUSTFLAGS="-C target-feature=+crt-static" cargo build --package castrum-$@ --profile agent --target $(TRIPLE)
+	install -D -t $(DIST) $(TARGET)/$(TRIPLE)/agent/castrum-$@
 
 imager:
 	cargo build --release --package castrum-imager
@@ -141,7 +141,7 @@ test-catalog:
 	$(SUITE) setup-test lint test-scenarios-catalog
 
 test-vm:
-	$(SUITE) setup-test setup-vm lint agent imager test-scenarios-vm
+	$(SUITE) setup-test setup-vm lint agent kube imager test-scenarios-vm
 
 test-soak:
 	$(SUITE) setup-test lint $(EMULATED:%=lint-%) test-soak-sim test-soak-mutants test-soak-aws test-soak-clouds test-azurite
@@ -190,8 +190,8 @@ test-%: export CASTRUM_BIN := $(TESTED)/castrum
 # integration tests. Naming a test makes `cargo build` use the same dependency features.
 lint: format
 	$(CARGO_TEST) --no-run --lib --bins --test '*'
-	$(CARGO) build $(VM_PROVIDERS:%=--bin %) --test testbed
-	install -D --strip -t $(TESTED) $(addprefix $(TARGET)/debug/,castrum castrum-agent castrum-imager $(VM_PROVIDERS))
+	$(CARGO) build --bin castrum-kube $(VM_PROVIDERS:%=--bin %) --test testbed
+	install -D --strip -t $(TESTED) $(addprefix $(TARGET)/debug/,castrum castrum-agent castrum-kube castrum-imager $(VM_PROVIDERS))
 
 $(CLOUDS:%=lint-%): lint-%:
 	$(CARGO) build --package castrum-provider-$* --all-targets
@@ -235,12 +235,12 @@ test-aws-faults: lint lint-aws
 
 # With the release agent, whose size and memory use these tests check. ONLY=backup:: selects tests by name.
 test-scenarios: lint agent
-	install -D -t $(TESTED)/release $(TESTED)/castrum $(DIST)/castrum-agent
+	install -D -t $(TESTED)/release $(TESTED)/castrum $(TESTED)/castrum-kube $(DIST)/castrum-agent
 	CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- --skip distributions:: --skip kubernetes:: --skip software:: $(ONLY)
 
 # One cluster at a time, because each needs all CPUs. ONLY=upgrade selects a test by name.
 test-scenarios-kubernetes: lint agent
-	install -D -t $(TESTED)/release $(TESTED)/castrum $(DIST)/castrum-agent
+	install -D -t $(TESTED)/release $(TESTED)/castrum $(TESTED)/castrum-kube $(DIST)/castrum-agent
 	CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- --test-threads 1 --skip $(SMOKE) kubernetes::$(ONLY)
 
 # ONLY=swarm selects tests by name.
@@ -256,8 +256,8 @@ test-scenarios-catalog: lint
 	$(CARGO_TEST) --test e2e -- software::catalog::
 
 # Emulated machines need the optimized agent and imager, and all CPUs. ONLY=mixed selects a test by name.
-test-scenarios-vm: lint agent imager
-	install -D -t $(TESTED)/release $(addprefix $(TESTED)/,castrum $(VM_PROVIDERS)) $(DIST)/castrum-agent $(DIST)/castrum-imager
+test-scenarios-vm: lint agent kube imager
+	install -D -t $(TESTED)/release $(addprefix $(TESTED)/,castrum $(VM_PROVIDERS)) $(addprefix $(DIST)/castrum-,agent kube imager)
 	CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- --ignored --nocapture --test-threads 1 vm::$(ONLY)
 
 test-soak-sim: lint

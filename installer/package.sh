@@ -13,7 +13,7 @@ export LC_ALL=C
 
 repository=$(dirname "$(readlink -f "$0")")/..
 destination=${DESTDIR:-}${PREFIX:-/usr/local}
-programs=(castrum castrum-{agent,imager} castrum-provider-{aws,azure,gcp,libvirt,metal,openstack})
+programs=(castrum castrum-{agent,imager,kube} castrum-provider-{aws,azure,gcp,libvirt,metal,openstack})
 declare -A completions=(
     [bash]=share/bash-completion/completions/castrum
     [fish]=share/fish/vendor_completions.d/castrum.fish
@@ -26,7 +26,7 @@ fail() {
 }
 
 require_binaries() {
-    for program in castrum castrum-agent; do
+    for program in castrum castrum-agent castrum-kube; do
         [ -x "$1/$program" ] || fail "\`$1/$program\` does not exist" 'run `make build` first'
     done
 }

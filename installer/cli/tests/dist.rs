@@ -37,7 +37,7 @@ fn small_binaries() -> TempDir {
     run(
         &dir,
         r#"printf '#!/bin/sh\nexec "$CLI" "$@"\n' >forward
-        for program in castrum{,-agent,-imager,-provider-metal}; do install -D forward built/$program; done"#,
+        for program in castrum{,-agent,-imager,-kube,-provider-metal}; do install -D forward built/$program; done"#,
     );
     dir
 }
@@ -85,6 +85,7 @@ fn packages_are_reproducible_and_complete() {
             "bin/castrum -> ../libexec/castrum/castrum",
             "libexec/castrum/castrum-agent",
             "libexec/castrum/castrum-imager",
+            "libexec/castrum/castrum-kube",
             "man1/castrum.1",
             "man1/castrum-node-ssh.1",
             "bash-completion/completions/castrum",
