@@ -24,6 +24,7 @@ const UPSTREAM_ANSWER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 53);
 const STEPS: &[Step] = &[
     ("apply", apply),
     ("deploy app", workloads::deploy_app),
+    ("webhook for Ingresses", |world| workloads::add_failing_webhook(world, &["ingresses"])),
     ("deploy StatefulSet", workloads::deploy_store),
     ("write to volume", workloads::write_to_volume),
     ("scale up and down", removed_node_is_gone_but_its_logs_remain),

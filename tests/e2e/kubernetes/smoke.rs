@@ -1,7 +1,6 @@
 //! The smoke test of `make test`: every platform category works on one small cluster.
 
 use std::collections::BTreeSet;
-use std::process::Command;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -107,9 +106,7 @@ fn nodes_are_ready_with_labels_and_taints(world: &TestCluster) {
 }
 
 fn pushed_image_runs(world: &TestCluster) {
-    let built = Command::new("sh").args(["-euc", include_str!("image.sh")]).current_dir(world.dir()).status();
-    assert!(built.expect("sh starts").success(), "the image was not built");
-    world.run_ok(&["image", "push", "image.tar", "team/test:1"]);
+    workloads::push_image(world);
     let job = workloads::job("pushed", "registry.castrum.internal/team/test:1", "busybox cat /origin");
     assert_eq!(workloads::run_job(world, &job).trim(), PUSHED_LINE);
 }
@@ -197,6 +194,7 @@ fn drain_names_the_blocking_budget(world: &TestCluster) {
     let pods = || world.kubectl(&["get", "pods", "--selector=app=hello", "--output=name"]);
     let before = pods();
     let ran = world.start(&["node", "drain", "agents-1", "--timeout", "20", "--yes"]).wait(APPLY_TIMEOUT);
-    assert!(ran.code != 0 && printed(&ran, "PodDisruptionBudget default/hello-budget"), "{}", ran.tail());
+    let texts = ["PodDisruptionBudget blocks the eviction of default/hello-", "budget hello-budget needs 2"];
+    assert!(ran.code != 0 && texts.iter().all(|text| printed(&ran, text)), "{}", ran.tail());
     assert_eq!(pods(), before, "a protected pod was evicted");
 }

@@ -36,16 +36,19 @@ const STEPS: &[Step] = &[
     ("apply", apply),
     ("deploy StatefulSet", workloads::deploy_store),
     ("write to volume", workloads::write_to_volume),
+    ("push image", workloads::push_image),
     ("skipped minor version", |world| assert_version_is_refused(world, NEWEST)),
     ("upgrade with one master", |world| upgrade(world, PREVIOUS, world.nodes().len())),
     ("downgrade", |world| assert_version_is_refused(world, OLDEST)),
     ("three masters", grow_to_three_masters_with_a_virtual_address),
     ("deploy app", workloads::deploy_app),
+    ("webhook for Ingresses", |world| workloads::add_failing_webhook(world, &["ingresses"])),
     ("disruption budget", |world| workloads::add_disruption_budget(world, 1)),
     ("Ingress", workloads::await_ingress),
     ("upgrade under load", upgrade_follows_the_version_skew_policy),
     ("replace a master under load", replace_the_master_with_the_virtual_address),
     ("volume", workloads::assert_volume_has_data),
+    ("replicated image", every_master_has_the_image),
     ("second apply", second_apply_changes_nothing),
     ("destroy", TestCluster::destroy_ok),
 ];
@@ -55,6 +58,18 @@ fn service_stays_available_during_an_upgrade_and_a_master_replacement() {
     let world = TestCluster::kubernetes("upgrade", GROUPS);
     world.set("stack.version", json!(OLDEST));
     run_steps("upgrade", &world, STEPS);
+}
+
+fn every_master_has_the_image(world: &TestCluster) {
+    let tag =
+        "/var/lib/castrum/registry/docker/registry/v2/repositories/team/test/_manifests/tags/1/current/link";
+    let digests: BTreeSet<_> =
+        MASTERS.iter().map(|master| world.exec(master, &format!("cat {tag}"))).collect();
+    assert_eq!(digests.len(), 1, "{digests:?}");
+    workloads::run_job(
+        world,
+        &workloads::job("pushed", "registry.castrum.internal/team/test:1", "busybox cat /origin"),
+    );
 }
 
 fn assert_version_is_refused(world: &TestCluster, version: &str) {

@@ -1,6 +1,7 @@
 //! The workloads that the tests deploy, and checks that they work.
 
 use std::collections::BTreeSet;
+use std::process::Command;
 
 use serde_json::{Value, json};
 
@@ -11,6 +12,7 @@ pub const SYSTEM_IMAGE: &str = "castrum.internal/system:1";
 /// The Secret that `store` uses, and its value.
 pub const SECRET: &str = "store-password";
 pub const SECRET_VALUE: &str = "correct-horse-battery";
+pub const WEBHOOK: &str = "unreachable.example.org";
 const APP: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../blueprints/examples/apps/hello.yaml");
 
 /// A Job whose only container, `main`, runs a shell script once.
@@ -41,6 +43,13 @@ pub fn run_job(world: &TestCluster, job: &Value) -> String {
     log
 }
 
+/// Builds an image with the file `/origin`, and pushes it as `team/test:1`.
+pub fn push_image(world: &TestCluster) {
+    let built = Command::new("sh").args(["-euc", include_str!("image.sh")]).current_dir(world.dir()).status();
+    assert!(built.expect("sh starts").success(), "the image was not built");
+    world.run_ok(&["image", "push", "image.tar", "team/test:1"]);
+}
+
 /// Deploys the example app: the Deployment, Service and Ingress `hello`.
 pub fn deploy_app(world: &TestCluster) {
     world.kubectl(&["apply", "--filename", APP]);
@@ -51,6 +60,28 @@ pub fn add_disruption_budget(world: &TestCluster, min_available: u32) {
     let min_available = format!("--min-available={min_available}");
     world.kubectl(&["create", "poddisruptionbudget", "hello-budget", "--selector=app=hello", &min_available]);
     world.await_field("poddisruptionbudget/hello-budget", "{.status.currentHealthy}", "2");
+}
+
+/// Adds an admission webhook whose pod never runs, so that the API refuses to create or update the `resources`.
+pub fn add_failing_webhook(world: &TestCluster, resources: &[&str]) {
+    let rule = json!({ "apiGroups": ["*"], "apiVersions": ["*"], "operations": ["CREATE", "UPDATE"], "resources": resources });
+    world.apply_object(&json!({
+        "apiVersion": "admissionregistration.k8s.io/v1",
+        "kind": "ValidatingWebhookConfiguration",
+        "metadata": { "name": WEBHOOK },
+        "webhooks": [{
+            "name": WEBHOOK,
+            "rules": [rule],
+            "clientConfig": { "service": { "namespace": "default", "name": "webhook" } },
+            "failurePolicy": "Fail",
+            "sideEffects": "None",
+            "admissionReviewVersions": ["v1"],
+        }],
+    }));
+}
+
+pub fn remove_failing_webhook(world: &TestCluster) {
+    world.kubectl(&["delete", "validatingwebhookconfiguration", WEBHOOK]);
 }
 
 /// Runs a new Job with this name, which resolves the app's Service and requests it.

@@ -1,7 +1,9 @@
+# No component that pods need may require this one. An admission webhook can refuse its writes until the webhook's own pod
+# runs. Those components retry until their RBAC objects exist.
 category: cluster-management
 description: Applies the API objects that the other components need.
 roles: [master]
-requires: [api-proxy, kube-apiserver, kubectl]
+requires: [api-proxy, castrum-kube, kube-apiserver]
 credentials:
   trust: [api]
   certificates:

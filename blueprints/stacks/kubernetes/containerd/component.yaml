@@ -17,6 +17,7 @@ source:
       - usr/lib/cni/host-local
       - usr/lib/cni/loopback
       - usr/lib/cni/portmap
+      - usr/lib/cni/ptp
 directories:
   - {path: /var/lib/castrum/containerd, mode: "0711"}
 modules: [overlay]

@@ -1,7 +1,7 @@
 category: networking
 description: Resolves the names of Services for the node's pods, and forwards all other names.
 roles: [master, agent, public-agent]
-requires: [addons, api-proxy]
+requires: [api-proxy, kube-apiserver]
 source:
   conda: {package: coredns, keep: [bin/coredns]}
 account: castrum-coredns

@@ -1,6 +1,7 @@
 category: cluster-management
 description: Stores the cluster's state, with one member on each master.
 roles: [master]
+requires: [castrum-kube]
 quorum: true
 source:
   deb:

@@ -2,7 +2,7 @@ category: iam-and-security
 description: Lets the ingress read the objects that it needs, and of all Secrets only those labeled for it.
 roles: [master]
 enabledBy: ingress.enabled
-requires: [addons]
+requires: [api-proxy, kube-apiserver]
 source:
   deb:
     packages: [haproxy]

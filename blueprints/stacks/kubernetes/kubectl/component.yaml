@@ -1,5 +1,5 @@
 category: container-orchestration
 description: The Kubernetes client, for the stack's scripts and for `castrum kubectl`.
-roles: [master, agent, public-agent]
+roles: [master]
 source:
   conda: {package: kubernetes-client, keep: [bin/kubectl]}

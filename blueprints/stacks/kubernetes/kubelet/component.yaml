@@ -1,7 +1,7 @@
 category: container-orchestration
 description: Registers the node and runs its pods.
 roles: [master, agent, public-agent]
-requires: [api-proxy, containerd, kube-apiserver, kubectl, system-image]
+requires: [api-proxy, castrum-kube, containerd, kube-apiserver, system-image]
 upgradeAfter: [kube-apiserver]
 source:
   conda: {package: kubernetes-node, keep: [bin/kubelet]}
@@ -48,15 +48,25 @@ settings:
           userNamespaces, volumePluginDir, volumeStatsAggPeriod
           ]
     default: {}
+  nodeNameSuffix:
+    description: Text that follows Castrum's name for a node in the name of its Node, such as `.example.org`.
+    schema: {type: string, pattern: "^([.-][a-z0-9]+)*$", maxLength: 40}
+    default: ""
   extraArgs: {description: Additional flags., type: flags, default: {}}
 credentials:
   trust: [api]
   certificates:
-    client: {authority: api, commonName: "system:node:{{node.name}}", organizations: ["system:nodes"], usages: [client]}
+    client:
+      authority: api
+      commonName: "system:node:{{node.name}}{{settings.nodeNameSuffix}}"
+      # An admission policy compares the second group with the Node's label `castrum.internal/node`.
+      organizations: ["system:nodes", "castrum:node:{{node.name}}"]
+      usages: [client]
     server: {authority: api, commonName: "{{node.name}}", usages: [server], names: ["{{node.address}}"]}
     drain: {authority: api, commonName: "castrum:drain", usages: [client], roles: [master]}
 config:
   kubeconfig: common/kubeconfig.hbs
+  drain-kubeconfig: kubelet/drain-kubeconfig.hbs
   kubelet.yaml: kubelet/kubelet.yaml.hbs
   overrides.yaml: kubelet/overrides.yaml.hbs
   prepare.sh: kubelet/prepare.sh.hbs
@@ -78,7 +88,7 @@ checks:
     every: 30
     assert:
       http:
-        url: "https://127.0.0.1:6444/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/{{node.name}}"
+        url: "https://127.0.0.1:6444/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/{{node.name}}{{settings.nodeNameSuffix}}"
         tls: {ca: "{{secrets}}/api-ca.crt", certificate: "{{secrets}}/client.crt", key: "{{secrets}}/client.key"}
 changes:
   versions:
@@ -86,3 +96,5 @@ changes:
     forward: minor
     back: patch
     reason: Kubernetes upgrades one minor version at a time, and does not support downgrades to an older one.
+  settings:
+    nodeNameSuffix: {class: forbidden, reason: a Node cannot be renamed}

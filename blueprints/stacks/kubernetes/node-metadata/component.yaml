@@ -1,16 +1,20 @@
 category: container-orchestration
 description: Sets the labels and taints of the blueprint on the Node objects.
 roles: [master]
-requires: [addons, api-proxy, kubectl]
+requires: [api-proxy, castrum-kube, kube-apiserver]
 account: castrum-node-metadata
-requirements: {memoryMiB: 48}
+requirements: {memoryMiB: 16}
 credentials:
   trust: [api]
   certificates:
     client: {authority: api, commonName: "castrum:node-metadata", usages: [client]}
 config:
   kubeconfig: common/kubeconfig.hbs
-  nodes.sh: node-metadata/nodes.sh.hbs
 liveConfig:
-  nodes: node-metadata/nodes.hbs
+  nodes.json: node-metadata/nodes.json.hbs
 unit: node-metadata/unit.service.hbs
+checks:
+  - name: applied
+    description: Every Node has its labels and taints.
+    assert:
+      exec: ["{{components.castrum-kube.store}}/bin/castrum-kube", check, "/run/castrum-{{component}}/status"]

@@ -1,19 +1,17 @@
 category: networking
-description: Connects the pods of all nodes, with the CNI plugins `bridge` and `host-local` over VXLAN.
+description: Connects the pods of all nodes, with the CNI plugins `ptp` and `host-local` over VXLAN.
 roles: [master, agent, public-agent]
-requires: [addons, api-proxy, kubectl, netfilter]
+requires: [api-proxy, castrum-kube, kube-apiserver, netfilter]
 enabledBy: backend
 ports:
   - {number: 8472, protocol: udp, from: cluster, purpose: traffic between pods}
-modules: [br_netfilter, vxlan]
+modules: [vxlan]
 sysctls:
-  net.bridge.bridge-nf-call-iptables: 1
   net.ipv4.ip_forward: 1
 requirements:
-  programs: [ip, bridge]
-  memoryMiB: 48
-  kernel: ["module:bridge", "module:br_netfilter", "module:veth", "module:vxlan"]
-  # Pods use an MTU of 1450 bytes, and VXLAN adds 50.
+  memoryMiB: 16
+  kernel: ["module:veth", "module:vxlan"]
+  # Pods use an MTU of at most 1450 bytes, and VXLAN adds 50.
   mtu: 1500
 settings:
   backend:
@@ -32,21 +30,12 @@ credentials:
     client: {authority: api, commonName: "castrum:pod-network", usages: [client]}
 config:
   kubeconfig: common/kubeconfig.hbs
-  nodes.tmpl: pod-network/nodes.tmpl.hbs
-  routes.sh: pod-network/routes.sh.hbs
-  rules.nft: pod-network/rules.nft.hbs
 unit: pod-network/unit.service.hbs
 checks:
-  - name: node-ready
-    description: The Node is Ready.
+  - name: programmed
+    description: The node's routes, rules and CNI configuration match the Nodes.
     assert:
-      http:
-        url: "https://127.0.0.1:6444/api/v1/nodes/{{node.name}}"
-        tls: {ca: "{{secrets}}/api-ca.crt", certificate: "{{secrets}}/client.crt", key: "{{secrets}}/client.key"}
-        pointer: /status/conditions
-        where: {at: /type, equals: Ready}
-        each: /status
-        equals: "True"
+      exec: ["{{components.castrum-kube.store}}/bin/castrum-kube", check, "/run/castrum-{{component}}/status"]
 changes:
   settings:
     backend: {class: forbidden, reason: running pods would lose their network}

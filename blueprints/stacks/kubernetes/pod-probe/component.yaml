@@ -1,16 +1,24 @@
 category: networking
 description: Verifies with a pod on each node that workloads can run and communicate.
 roles: [master, agent, public-agent]
-requires: [coredns, kube-controller-manager, kube-proxy, kube-scheduler, kubelet, pod-network]
+requires: [castrum-kube, coredns, kube-controller-manager, kube-proxy, kube-scheduler, kubelet, pod-network]
 enabledBy: pod-network.backend
+requirements: {memoryMiB: 8}
+credentials:
+  trust: [api]
+  certificates:
+    client:
+      authority: api
+      commonName: "castrum:pod-probe:{{node.name}}{{components.kubelet.settings.nodeNameSuffix}}"
+      organizations: ["castrum:pod-probe", "castrum:pod-probes-of:{{node.role}}"]
+      usages: [client]
+config:
+  kubeconfig: common/kubeconfig.hbs
+unit: pod-probe/unit.service.hbs
 checks:
   - name: pod
-    description: A pod on this node resolves and reaches a Service and, on a worker, reaches a pod on another node.
-    every: 30
-    timeout: 15
+    description: >-
+      The Node is Ready, and a new pod starts on it and reaches a Service by name. On a worker, the pod also reaches other
+      nodes, their pods and the resolver. On a master, the API accepts writes.
     assert:
-      # The Service at this address forwards to the node's own pod. An agent always has a master as its peer.
-      http:
-        url: >-
-          http://{{cidrhost components.kube-apiserver.settings.serviceCidr 9}}/cgi-bin/check?peers={{#if (ne node.role
-          "master")}}required{{else}}{{#if node.schedulable}}optional{{else}}ignored{{/if}}{{/if}}
+      exec: ["{{components.castrum-kube.store}}/bin/castrum-kube", check, "/run/castrum-{{component}}/status"]

@@ -1,7 +1,7 @@
 category: iam-and-security
 description: Grants the blueprint's users and groups their roles.
 roles: [master]
-requires: [api-proxy, kube-apiserver, kubectl]
+requires: [api-proxy, castrum-kube, kube-apiserver]
 settings:
   users:
     description: >-

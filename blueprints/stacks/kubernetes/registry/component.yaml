@@ -2,7 +2,7 @@ category: package-management
 description: Serves the images of `castrum image push` to the nodes. Each master keeps its own copy.
 roles: [master]
 enabledBy: enabled
-requires: [api-proxy, crane]
+requires: [castrum-kube, crane]
 source:
   deb:
     release: trixie
@@ -13,7 +13,7 @@ directories:
   - {path: /var/lib/castrum/registry, mode: "0700"}
 ports:
   - {number: 5000, protocol: tcp, from: cluster, purpose: image pulls}
-requirements: {programs: [flock, setpriv, ss, tar], cpus: 0.05, memoryMiB: 48, diskMiB: 512}
+requirements: {programs: [setpriv, tar], cpus: 0.05, memoryMiB: 48, diskMiB: 512}
 settings:
   enabled: {description: Whether masters run a registry., type: boolean, default: true}
 credentials:
@@ -23,7 +23,6 @@ credentials:
 config:
   registry.yaml: registry/registry.yaml.hbs
   store.sh: registry/store.sh.hbs
-  sync.sh: registry/sync.sh.hbs
 liveConfig:
   peers: registry/peers.hbs
 unit: registry/unit.service.hbs
@@ -43,4 +42,4 @@ checks:
     description: The registry has copied the images of the other reachable masters.
     upgradeGate: true
     assert:
-      exec: [test, -e, /run/castrum-registry/synced]
+      exec: ["{{components.castrum-kube.store}}/bin/castrum-kube", check, /run/castrum-registry/status]

@@ -1,7 +1,7 @@
 category: iam-and-security
 description: Encrypts all Secrets with the new key after a key rotation.
 roles: [master]
-requires: [addons, kube-apiserver]
+requires: [addons, kube-apiserver, kubectl]
 credentials:
   trust: [api]
   secrets: [encryption]

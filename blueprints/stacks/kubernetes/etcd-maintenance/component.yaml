@@ -1,0 +1,16 @@
+category: cluster-management
+description: Defragments etcd's database when needed, and disarms a NOSPACE alarm once the database fits its quota.
+roles: [master]
+requires: [castrum-kube, etcd]
+account: castrum-etcd-maintenance
+requirements: {memoryMiB: 8}
+credentials:
+  trust: [etcd]
+  certificates:
+    client: {authority: etcd, commonName: "castrum:etcd-maintenance", usages: [client]}
+unit: etcd-maintenance/unit.service.hbs
+checks:
+  - name: space
+    description: This member's database fits its quota.
+    assert:
+      exec: ["{{components.castrum-kube.store}}/bin/castrum-kube", check, "/run/castrum-{{component}}/status"]

@@ -1,0 +1,17 @@
+category: container-orchestration
+description: Restarts the kubelet if its Node was deleted, so that it registers again.
+roles: [master, agent, public-agent]
+requires: [api-proxy, castrum-kube, kube-apiserver]
+requirements: {memoryMiB: 8}
+credentials:
+  trust: [api]
+  certificates:
+    client: {authority: api, commonName: "castrum:node-registration", usages: [client]}
+config:
+  kubeconfig: common/kubeconfig.hbs
+unit: node-registration/unit.service.hbs
+checks:
+  - name: exists
+    description: The Node exists.
+    assert:
+      exec: ["{{components.castrum-kube.store}}/bin/castrum-kube", check, "/run/castrum-{{component}}/status"]
