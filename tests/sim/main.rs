@@ -38,6 +38,7 @@ mod rollout_failures;
 mod safety;
 mod scale_out;
 mod scripts;
+mod shellcheck;
 mod small_groups;
 mod upgrade_order;
 mod waits;

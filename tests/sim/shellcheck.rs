@@ -1,0 +1,76 @@
+//! Runs `shellcheck` on the scripts of the built-in stack, as a master receives them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::Command;
+
+use castrum_config::render::{
+    ClusterContext, ComponentInputs, MembershipRole, NodeContext, RenderInputs, Renderer,
+};
+use castrum_config::stack::Stack;
+use castrum_config::{check, document, stacks};
+use castrum_model::names::{ClusterId, Role};
+
+const BLUEPRINT: &str = "
+apiVersion: castrum/v1
+name: lint
+sites: {here: {provider: sim}}
+groups: {masters: {role: master}}
+stack: {settings: {keepalived: {address: 192.0.2.9}}}
+";
+
+/// The text of each script, by a file name that shows its component and its template.
+fn rendered_scripts(mut stack: Stack) -> BTreeMap<String, String> {
+    // A manifest has only some kinds of scripts, so all of them become config files.
+    for (name, component) in &mut stack.components {
+        let scripts = component.template_paths().filter(|path| path.ends_with(".sh.hbs"));
+        component.config =
+            scripts.map(|path| (format!("{name}:{}", path.replace('/', ":")), path.clone())).collect();
+    }
+
+    let blueprint =
+        check::check(&document::read("lint.yaml", BLUEPRINT.as_bytes())).expect("valid").blueprint;
+    let unpinned = ComponentInputs { epoch: 0, bundle: None, retired_bundles: BTreeSet::new() };
+    let inputs = RenderInputs {
+        cluster: ClusterId::from_bytes([0; 6]),
+        name: blueprint.name.clone(),
+        components: stack.components.keys().map(|name| (name.clone(), unpinned.clone())).collect(),
+        secrets: BTreeMap::new(),
+    };
+    let nodes = [NodeContext {
+        name: &"masters-1".parse().expect("a name"),
+        role: Role::Master,
+        address: [192, 0, 2, 1].into(),
+        group: "masters",
+        site: "here",
+        zone: None,
+        labels: &BTreeMap::new(),
+        taints: &[],
+        schedulable: true,
+        disks: &[],
+    }];
+
+    let renderer = Renderer::new(&blueprint, &stack, &inputs).expect("the templates parse");
+    let cluster = ClusterContext::new(&nodes);
+    let mut session = renderer.session(&cluster);
+    let render = |name| {
+        session.render(name, &nodes[0], MembershipRole::None).expect("renders").manifest.config.clone()
+    };
+    stack.components.keys().flat_map(render).collect()
+}
+
+#[test]
+fn stack_scripts_pass_shellcheck() {
+    let scripts =
+        rendered_scripts(Stack::read(&stacks::files("kubernetes").expect("built in")).expect("valid"));
+    assert!(scripts.contains_key("etcd:etcd:restore.sh.hbs"), "{:?}", scripts.keys());
+    let directory = tempfile::tempdir().expect("a directory");
+    for (name, text) in &scripts {
+        // The node agent runs scripts with these options.
+        std::fs::write(directory.path().join(name), format!("set -eu\n{text}")).expect("the file is written");
+    }
+
+    let output =
+        Command::new("shellcheck").arg("--shell=sh").args(scripts.keys()).current_dir(&directory).output();
+    let output = output.expect("`make setup-test` installs shellcheck");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+}
