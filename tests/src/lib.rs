@@ -4,6 +4,7 @@ pub mod assertions;
 pub mod cloud;
 pub mod clouds;
 pub mod cluster;
+pub mod controllers;
 pub mod fixture;
 pub mod fleet;
 pub mod footprint;

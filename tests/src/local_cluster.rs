@@ -13,7 +13,7 @@ use castrum_planner::lock::Lock;
 
 use crate::process::children_cpu;
 
-type Outcome<T> = Result<T, Box<dyn Error>>;
+pub(crate) type Outcome<T> = Result<T, Box<dyn Error>>;
 
 const BLUEPRINT: &str = "\
 apiVersion: castrum/v1
@@ -27,7 +27,7 @@ stack: { name: kubernetes }
 const NODES: usize = 3;
 const APP_VALUES: &str =
     "{image: 'castrum.internal/system:1', port: 8080, command: [busybox, httpd, -f, -p, '8080']}";
-const REPEATS: usize = 5;
+pub(crate) const REPEATS: usize = 5;
 const RELEASES: usize = 20;
 
 /// The cost of one `apply`, in seconds.
@@ -63,7 +63,10 @@ pub fn software_cost(castrum: &Path) -> Outcome<SoftwareCost> {
     Ok(with_cluster(castrum, |dir| measure_software(castrum, dir))?.1)
 }
 
-fn with_cluster<T>(castrum: &Path, measure: impl FnOnce(&Path) -> Outcome<T>) -> Outcome<(CreationCost, T)> {
+pub(crate) fn with_cluster<T>(
+    castrum: &Path,
+    measure: impl FnOnce(&Path) -> Outcome<T>,
+) -> Outcome<(CreationCost, T)> {
     let dir = tempfile::tempdir()?;
     fs::write(dir.path().join("cluster.yaml"), BLUEPRINT)?;
     let result = create(castrum, dir.path()).and_then(|cost| Ok((cost, measure(dir.path())?)));
@@ -131,13 +134,20 @@ fn create(castrum: &Path, dir: &Path) -> Outcome<CreationCost> {
 
 /// Runs a program in `dir`, and returns its wall time in seconds.
 pub(crate) fn run(program: &Path, dir: &Path, args: &[&str]) -> Outcome<f64> {
-    let (started, mut command) = (Instant::now(), Command::new(std::path::absolute(program)?));
+    let started = Instant::now();
+    output_of(program, dir, args)?;
+    Ok(started.elapsed().as_secs_f64())
+}
+
+/// Runs a program in `dir`, and returns its standard output.
+pub(crate) fn output_of(program: &Path, dir: &Path, args: &[&str]) -> Outcome<String> {
+    let mut command = Command::new(std::path::absolute(program)?);
     command.args(args).current_dir(dir).env("XDG_CONFIG_HOME", dir.join("config"));
     let output = command.stdin(Stdio::null()).output()?;
     if !output.status.success() {
         return Err(format!("`{}` failed:\n{}", args[0], String::from_utf8_lossy(&output.stderr)).into());
     }
-    Ok(started.elapsed().as_secs_f64())
+    Ok(String::from_utf8(output.stdout)?)
 }
 
 /// The cgroup v2 mount point, on unified and on hybrid hosts.

@@ -1,7 +1,7 @@
 //! `make bench`: measures the cost of planning and applying, and compares boot time with its critical path.
 //!
 //! Goals are printed next to the measurements. With `--check`, a missed goal gives exit code 1. Other arguments select
-//! entries of `BENCHMARKS`; `imaging`, `kubernetes`, `software` and `fleet` need root. `clouds CLOUD..` counts the API calls
+//! entries of `BENCHMARKS`; `imaging`, `kubernetes`, `controllers`, `software` and `fleet` need root. `clouds CLOUD..` counts the API calls
 //! of these providers instead.
 
 use std::collections::BTreeMap;
@@ -14,7 +14,9 @@ use castrum_tests::cluster::{Cluster, small};
 use castrum_tests::harness::{Harness, on_sim};
 use castrum_tests::process::Usage;
 use castrum_tests::scale::{self, Project};
-use castrum_tests::{clouds, fleet, footprint, imaging, local_cluster, makespan, scale_out, stack};
+use castrum_tests::{
+    clouds, controllers, fleet, footprint, imaging, local_cluster, makespan, scale_out, stack,
+};
 
 type Error = Box<dyn std::error::Error>;
 
@@ -30,6 +32,7 @@ const BENCHMARKS: &[Benchmark] = &[
     ("footprint", report_footprint),
     ("imaging", report_imaging),
     ("kubernetes", report_kubernetes),
+    ("controllers", report_controllers),
     ("software", report_software),
     ("fleet", report_fleet),
 ];
@@ -97,6 +100,15 @@ fn report_kubernetes(table: &mut Table) -> Result<(), Error> {
     table.print_row("Kubernetes on 3 local nodes, apply to healthy", cost.elapsed, "s", 90.0);
     let label = format!("  Castrum's share: {:.1} / {:.1} CPU-s", cost.castrum_cpu, cost.total_cpu);
     table.print_row(&label, 100.0 * cost.castrum_cpu / cost.total_cpu, "%", 15.0);
+    Ok(())
+}
+
+fn report_controllers(table: &mut Table) -> Result<(), Error> {
+    let cost = controllers::cost(&footprint::binary_path("castrum"))?;
+    let nodes = controllers::NODES;
+    table.print_row("idle memory of the controllers on an agent (PSS)", cost.idle_memory, "MiB", 25.0);
+    table.print_row(&format!("  with {nodes} Nodes"), cost.large_cluster_memory, "MiB", f64::INFINITY);
+    table.print_row(&format!("start, list {nodes} Nodes and program their routes"), cost.routes, "s", 2.0);
     Ok(())
 }
 
