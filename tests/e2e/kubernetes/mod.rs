@@ -2,6 +2,7 @@
 //!
 //! `make test` runs `smoke`, and `make test-kubernetes` runs the others.
 
+mod controllers;
 pub(crate) mod http;
 mod isolation;
 mod operations;
