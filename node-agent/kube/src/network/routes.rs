@@ -140,7 +140,10 @@ fn route_entry(message: &RouteMessage, device: u32) -> Option<Entry> {
 }
 
 fn neighbour_entry(message: &NeighbourMessage, device: u32) -> Option<Entry> {
-    if message.header.ifindex != device || message.header.state != NeighbourState::Permanent {
+    // The kernel adds and removes such entries itself.
+    let is_arp_cache =
+        message.header.family == AddressFamily::Inet && message.header.state != NeighbourState::Permanent;
+    if message.header.ifindex != device || is_arp_cache {
         return None;
     }
 
