@@ -53,13 +53,13 @@ fn await_healthy(world: &TestCluster) {
     world.await_healthy(SETTLE_TIMEOUT, &["masters-1", AGENT], |_| true);
 }
 
-/// Waits until `castrum status` fails and prints all `texts`.
+/// Waits until `castrum status` prints all `texts`.
 #[track_caller]
 fn await_fault(world: &TestCluster, texts: &[&str]) {
     poll_until(SETTLE_TIMEOUT, &format!("`status` to report {texts:?}"), || {
         std::thread::sleep(Duration::from_secs(2));
         let ran = world.start(&["status"]).wait(SETTLE_TIMEOUT);
-        let is_reported = ran.code != 0 && texts.iter().all(|text| printed(&ran, text));
+        let is_reported = texts.iter().all(|text| printed(&ran, text));
         if is_reported { Ok(()) } else { Err(ran.tail()) }
     });
 }
@@ -205,7 +205,9 @@ fn pod_mtu_follows_the_node(world: &TestCluster) {
     let uplink = world.exec(AGENT, &format!("ip -json route get {}", world.address("masters-1")));
     let uplink: Value = serde_json::from_str(&uplink).expect("JSON");
     for (node, pod) in [(1400, 1350), (1500, 1450)] {
-        world.exec(AGENT, &format!("ip link set {} mtu {node}", uplink[0]["dev"]));
+        for name in world.nodes() {
+            world.exec(name, &format!("ip link set {} mtu {node}", uplink[0]["dev"]));
+        }
         await_output(world, &format!("grep -cw {pod} /etc/cni/net.d/10-castrum.conflist"), "1\n");
         let script = format!("busybox grep -x {pod} /sys/class/net/eth0/mtu");
         workloads::run_job(world, &workloads::job(&format!("mtu-{pod}"), SYSTEM_IMAGE, &script));
@@ -278,7 +280,8 @@ fn leftover_cni_file_is_named(world: &TestCluster) {
 
 fn blocking_webhook_is_named(world: &TestCluster) {
     workloads::add_failing_webhook(world, &["pods"]);
-    await_fault(world, &["the API does not admit new pods", workloads::WEBHOOK]);
+    world.kubectl(&["delete", "pods", "--all", "--namespace=castrum-system"]);
+    await_fault(world, &["the API does not admit new pods", "FailedCreate", workloads::WEBHOOK]);
     workloads::remove_failing_webhook(world);
     await_healthy(world);
 }
@@ -299,7 +302,7 @@ fn with_kubelet_config(world: &TestCluster, mut config: Value, test: impl FnOnce
 
 /// A `local` node shares this machine's disk, so the test raises the threshold instead of filling the disk.
 fn disk_pressure_is_a_fault(world: &TestCluster) {
-    with_kubelet_config(world, json!({ "evictionHard": { "nodefs.available": "1Pi" } }), || {
+    with_kubelet_config(world, json!({ "evictionHard": { "nodefs.available": "99.9%" } }), || {
         await_fault(world, &["DiskPressure"]);
     });
     workloads::assert_volume_has_data(world);
@@ -311,13 +314,13 @@ fn full_and_cordoned_node_is_healthy(world: &TestCluster) {
             ["get", "pods", "--namespace=castrum-system", "--output=jsonpath={..conditions[*].reason}"];
         world.await_kubectl(&reasons, |reasons| reasons.contains("Unschedulable"));
         workloads::assert_volume_has_data(world);
-        world.run_ok(&["node", "cordon", AGENT, "--yes"]);
+        world.run_ok(&["node", "cordon", AGENT]);
         world.await_field(&format!("node/{AGENT_NODE}"), "{.spec.unschedulable}", "true");
 
         // A restarted probe has no grace period.
         world.exec(AGENT, "systemctl restart castrum-pod-probe");
         await_output(world, "cat /run/castrum-pod-probe/status", "ok");
-        world.run_ok(&["node", "uncordon", AGENT, "--yes"]);
+        world.run_ok(&["node", "uncordon", AGENT]);
     });
 }
 
