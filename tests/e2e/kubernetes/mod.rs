@@ -23,7 +23,13 @@ pub(crate) type Step = (&'static str, fn(&TestCluster));
 
 /// Runs the steps in order and prints their durations. After a failure, prints the state of the cluster.
 pub(crate) fn run_steps(test: &str, world: &TestCluster, steps: &[Step]) {
+    let skipped = std::env::var("CASTRUM_SKIP_STEPS").unwrap_or_default();
     for (name, step) in steps {
+        if skipped.split(',').any(|skipped| skipped == *name) {
+            print_uncaptured(format!("{test}: {name} SKIPPED"));
+            continue;
+        }
+
         let started = Instant::now();
         let result = catch_unwind(AssertUnwindSafe(|| step(world)));
         let outcome = if result.is_ok() { "took" } else { "FAILED after" };
