@@ -33,7 +33,12 @@ enum Role {
     /// Apply the objects in a file, and delete those that the file no longer has
     Apply(apply::Args),
     /// Print a controller's status file, and fail if it reports a problem
-    Check { file: PathBuf },
+    Check {
+        file: PathBuf,
+        /// Accept a success only once the controller has confirmed it after the last change of these paths
+        #[arg(long, num_args = 1..)]
+        after: Vec<PathBuf>,
+    },
     /// Change the members of etcd, or maintain its database
     Etcd(etcd::Args),
     /// Create, mount and delete the local volumes of this node
@@ -59,7 +64,7 @@ enum Role {
 async fn run(role: Role) -> Result<()> {
     match role {
         Role::Apply(args) => apply::run(args).await,
-        Role::Check { file } => status::check(&file),
+        Role::Check { file, after } => status::check(&file, &after).await,
         Role::Etcd(args) => etcd::run(args).await,
         Role::LocalVolumes(args) => volumes::node::run(args).await,
         Role::Network(args) => network::run(args).await,

@@ -9,7 +9,7 @@ mod pods;
 mod sockets;
 
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, Result, anyhow};
 use jiff::Timestamp;
@@ -138,6 +138,7 @@ async fn probe(args: &Args, client: &Client, nodes: &Cache<OwnNode>) -> Result<(
     if args.api_writes {
         renew_lease(client).await?;
         pods.check_admission().await?;
+        pods.request_missing_pods().await?;
     }
 
     let Some(address) = pods.running_pod(&node.name).await? else { return Ok(()) };
@@ -158,9 +159,13 @@ pub async fn run(args: Args) -> Result<()> {
     let mut verdict = Verdict::default();
 
     loop {
+        let started = SystemTime::now();
         let outcome = timeout(PASS_TIMEOUT, probe(&args, &client, &nodes)).await;
         let outcome = outcome.unwrap_or_else(|_| Err(anyhow!("the API does not respond").into()));
         status.report(&verdict.update(outcome, Instant::now()))?;
+        if verdict.failing_since.is_none() {
+            status.confirm(started)?;
+        }
 
         // `apply` waits for the first success, so a new failure is probed more often.
         let retry = verdict

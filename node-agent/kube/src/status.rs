@@ -1,7 +1,8 @@
 //! The status file through which a controller answers the node agent's health check.
 
-use std::io::Read as _;
+use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use rustix::fs::{Mode, OFlags};
@@ -30,6 +31,17 @@ impl StatusFile {
         }
         Ok(())
     }
+
+    /// Records that a pass which began at `started` has verified the status.
+    pub fn confirm(&self, started: SystemTime) -> Result<()> {
+        Ok(File::open(&self.path)?.set_modified(started)?)
+    }
+}
+
+/// The latest modification of any of the paths. Ignores times from before the clock was set back.
+pub fn last_change(paths: &[impl AsRef<Path>]) -> Option<SystemTime> {
+    let times = paths.iter().filter_map(|path| std::fs::metadata(path).ok()?.modified().ok());
+    times.filter(|time| *time <= SystemTime::now()).max()
 }
 
 pub fn runtime_directory() -> Result<PathBuf> {
@@ -44,17 +56,21 @@ pub fn replace_file(path: &Path, text: &str) -> Result<()> {
     written.with_context(|| format!("failed to write {}", path.display()))
 }
 
-/// Fails with the problem that the status file at `path` reports.
-pub fn check(path: &Path) -> Result<()> {
-    // Checks run as root, and the directory belongs to the controller's account.
-    let file = rustix::fs::open(path, OFlags::RDONLY | OFlags::NOFOLLOW, Mode::empty());
-    let file = file.map_err(|_| anyhow!("the controller has not reported its status yet"))?;
+/// Fails with the problem that the status file at `path` reports. Waits while a success is older than a path in `after`.
+pub async fn check(path: &Path, after: &[PathBuf]) -> Result<()> {
+    loop {
+        // Checks run as root, and the directory belongs to the controller's account.
+        let file = rustix::fs::open(path, OFlags::RDONLY | OFlags::NOFOLLOW, Mode::empty());
+        let file = File::from(file.map_err(|_| anyhow!("the controller has not reported its status yet"))?);
+        let text = std::io::read_to_string(&file)?;
+        ensure!(text == OK, text);
 
-    let mut text = String::new();
-    std::fs::File::from(file).read_to_string(&mut text)?;
-    ensure!(text == OK, text);
-    println!("{text}");
-    Ok(())
+        if last_change(after) <= Some(file.metadata()?.modified()?) {
+            println!("{text}");
+            return Ok(());
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
 }
 
 /// An error and its causes in one line.
@@ -76,22 +92,40 @@ pub fn describe(error: &anyhow::Error) -> String {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
     use kube::core::Status;
 
     use super::*;
 
-    #[test]
-    fn check_passes_only_while_the_last_report_is_a_success() {
+    #[tokio::test]
+    async fn success_from_before_a_restart_does_not_count() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut status = StatusFile { path: directory.path().join("status"), written: String::new() };
+        let after = [directory.path().to_owned()];
+
+        status.report(&Ok(())).unwrap();
+        status.confirm(SystemTime::UNIX_EPOCH).unwrap();
+        assert!(check(&status.path, &after).now_or_never().is_none());
+
+        status.confirm(SystemTime::now()).unwrap();
+        check(&status.path, &after).now_or_never().unwrap().unwrap();
+    }
+
+    #[tokio::test]
+    async fn check_passes_only_while_the_last_report_is_a_success() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("status");
         let mut status = StatusFile { path: path.clone(), written: String::new() };
-        assert!(check(&path).is_err());
+        assert!(check(&path, &[]).await.is_err());
 
         status.report(&Ok(())).unwrap();
-        check(&path).unwrap();
+        check(&path, &[]).await.unwrap();
 
         let refusal = kube::Error::Api(Status::failure("denied by\na webhook", "Forbidden").boxed());
         status.report(&Err(refusal).context("failed to create a pod")).unwrap();
-        assert_eq!(check(&path).unwrap_err().to_string(), "failed to create a pod: denied by a webhook");
+        assert_eq!(
+            check(&path, &[]).await.unwrap_err().to_string(),
+            "failed to create a pod: denied by a webhook"
+        );
     }
 }

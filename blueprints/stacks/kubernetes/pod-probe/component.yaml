@@ -20,5 +20,10 @@ checks:
     description: >-
       The Node is Ready, and a new pod starts on it and reaches a Service by name. On a worker, the pod also reaches other
       nodes, their pods and the resolver. On a master, the API accepts writes.
+    # systemd recreates a unit's runtime directory at each start. After a restart, the check waits for a new result.
+    timeout: 120
     assert:
-      exec: ["{{components.castrum-kube.store}}/bin/castrum-kube", check, "/run/castrum-{{component}}/status"]
+      exec: [
+        "{{components.castrum-kube.store}}/bin/castrum-kube", check, /run/castrum-pod-probe/status, --after,
+        /run/castrum-containerd, /run/castrum-coredns, /run/castrum-kube-proxy, /run/castrum-kubelet, /run/castrum-pod-network
+        ]

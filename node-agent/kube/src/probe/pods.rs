@@ -12,16 +12,20 @@ use kube::{Api, Client, ResourceExt};
 use super::{Failure, NAME, NAMESPACE};
 use crate::api::{ignore_race, only};
 use crate::network::cni;
+use crate::status::last_change;
 
 const SELECTOR: &str = "app.kubernetes.io/name=pod-probe";
 /// No pod is replaced at a lower age.
-const MIN_AGE: SignedDuration = SignedDuration::from_secs(30);
+const MIN_AGE: SignedDuration = SignedDuration::from_secs(15);
 /// The age at which a pod is replaced in a small cluster.
 const MAX_AGE: SignedDuration = SignedDuration::from_mins(5);
 /// The average time between two replacements in a large cluster. Every node's kube-proxy has to follow each one.
 const CLUSTER_INTERVAL: SignedDuration = SignedDuration::from_secs(10);
 /// A pod that is older than one of these paths does not show that a new pod would start.
-const RUNTIME_PATHS: [&str; 3] = [cni::CONFIG_DIRECTORY, "/opt/cni/bin", "/run/containerd/containerd.sock"];
+const RUNTIME_PATHS: [&str; 4] =
+    [cni::CONFIG_DIRECTORY, "/opt/cni/bin", "/run/castrum-containerd", "/run/castrum-kubelet"];
+/// A pod on another node that is younger than this is probably still starting.
+const START_TIME: SignedDuration = SignedDuration::from_mins(1);
 const MAX_PEERS: u32 = 5;
 
 /// The probe pod of another node.
@@ -83,29 +87,29 @@ fn runtime_has_changed(pod: &Pod) -> bool {
         return false;
     };
 
-    let modified = |path| Timestamp::try_from(std::fs::metadata(path).ok()?.modified().ok()?).ok();
-    RUNTIME_PATHS
-        .iter()
-        .filter_map(modified)
-        .any(|at| at.as_second() > started.0.as_second() && at <= Timestamp::now())
+    // The API has the start time in whole seconds.
+    last_change(&RUNTIME_PATHS) >= Some((started.0 + SignedDuration::from_secs(1)).into())
 }
 
-fn max_age(nodes: i32, runtime_has_changed: bool) -> SignedDuration {
-    if runtime_has_changed { MIN_AGE } else { MAX_AGE.max(CLUSTER_INTERVAL * nodes) }
+fn max_age(nodes: i32) -> SignedDuration {
+    MAX_AGE.max(CLUSTER_INTERVAL * nodes)
 }
 
 pub struct ProbePods {
     pods: Api<Pod>,
     events: Api<Event>,
+    daemon_sets: Api<DaemonSet>,
     daemon_set: DaemonSet,
 }
 
 impl ProbePods {
     pub async fn read(client: &Client) -> Result<Self> {
-        let daemon_set = Api::namespaced(client.clone(), NAMESPACE).get(NAME).await;
+        let daemon_sets = Api::namespaced(client.clone(), NAMESPACE);
+        let daemon_set = daemon_sets.get(NAME).await;
         Ok(Self {
             pods: Api::namespaced(client.clone(), NAMESPACE),
             events: Api::namespaced(client.clone(), NAMESPACE),
+            daemon_sets,
             daemon_set: daemon_set
                 .with_context(|| format!("failed to read the DaemonSet {NAMESPACE}/{NAME}"))?,
         })
@@ -119,6 +123,20 @@ impl ProbePods {
         let pod = Pod { metadata, spec: template.spec, status: None };
         let created = self.pods.create(&PostParams { dry_run: true, field_manager: None }, &pod).await;
         created.map(drop).context("the API does not admit new pods")
+    }
+
+    /// Makes the controller manager create missing pods now. After a webhook has refused them, it would wait for up to
+    /// 17 minutes, unless the `DaemonSet` changes.
+    pub async fn request_missing_pods(&self) -> Result<()> {
+        let mut daemon_set = self.daemon_set.clone();
+        if let Some(status) = &mut daemon_set.status
+            && status.current_number_scheduled < status.desired_number_scheduled
+            && status.observed_generation.take().is_some()
+        {
+            let updated = self.daemon_sets.replace_status(NAME, &PostParams::default(), &daemon_set).await;
+            ignore_race(updated).context("failed to request the missing probe pods")?;
+        }
+        Ok(())
     }
 
     /// The address of the node's pod, or `None` if the node has no room for a pod. Deletes a pod that is too old.
@@ -137,15 +155,18 @@ impl ProbePods {
             return Err(self.explain(&pod, format!("the old pod {NAMESPACE}/{name} has not stopped")).await);
         }
         let Some(address) = ready_address(&pod) else {
+            // The controller manager waits up to 15 minutes before it replaces a pod that was evicted repeatedly.
+            if pod.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Failed")) {
+                self.replace(&pod).await?;
+            }
             let is_scheduled = pod.spec.as_ref().is_some_and(|spec| spec.node_name.is_some());
             let state = if is_scheduled { "has not started" } else { "waits for the scheduler" };
             return Err(self.explain(&pod, format!("the new pod {NAMESPACE}/{name} {state}")).await);
         };
 
         let nodes = self.daemon_set.status.as_ref().map_or(0, |status| status.desired_number_scheduled);
-        if age(&pod) >= max_age(nodes, runtime_has_changed(&pod)) {
-            ignore_race(self.pods.delete(&name, &only(&pod)).await)
-                .context("failed to replace the probe pod")?;
+        if age(&pod) >= max_age(nodes) || runtime_has_changed(&pod) {
+            self.replace(&pod).await?;
             return Err(Failure::waiting(format!("the pod {NAMESPACE}/{name} is being replaced")));
         }
         Ok(Some(address))
@@ -157,10 +178,18 @@ impl ProbePods {
         let pods = self.list(elsewhere.limit(MAX_PEERS)).await?;
         let peers: Vec<_> = pods.iter().filter_map(Peer::from_pod).collect();
 
-        if peers.is_empty() && pods.iter().any(|pod| age(pod) < MIN_AGE * 2) {
+        if peers.is_empty() && pods.iter().any(|pod| age(pod) < START_TIME) {
             return Err(Failure::waiting("no probe pod has started on another node yet".to_owned()));
         }
         Ok(peers)
+    }
+
+    async fn replace(&self, pod: &Pod) -> Result<()> {
+        if age(pod) < MIN_AGE {
+            return Ok(());
+        }
+        ignore_race(self.pods.delete(&pod.name_any(), &only(pod)).await)
+            .context("failed to replace the probe pod")
     }
 
     async fn find(&self, node: &str) -> Result<Option<Pod>> {
@@ -206,9 +235,8 @@ mod tests {
 
     #[test]
     fn large_cluster_replaces_one_pod_every_ten_seconds() {
-        assert_eq!(max_age(3, false).as_secs(), 300);
-        assert_eq!(max_age(1000, false).as_secs(), 10_000);
-        assert_eq!(max_age(1000, true).as_secs(), 30);
+        assert_eq!(max_age(3).as_secs(), 300);
+        assert_eq!(max_age(1000).as_secs(), 10_000);
     }
 
     #[test]
