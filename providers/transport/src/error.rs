@@ -48,6 +48,8 @@ pub enum SshError {
         /// The key as `TYPE BASE64`, for a `known_hosts` file or a blueprint.
         line: String,
     },
+    #[error("the host certificate of `{address}` is refused: {reason}")]
+    HostCertificate { address: String, reason: String },
     /// The host key proof file cannot be read; the machine may still be booting. See [`crate::HostKeyProof`].
     #[error("`{address}` has not yet written the file that authenticates its host key {found}")]
     HostKeyProofMissing { address: String, found: String },
@@ -118,9 +120,10 @@ impl SshError {
             Self::AuthRefused { .. } | Self::Refused { .. } | Self::TunnelRefused { .. } => {
                 SshErrorKind::Refused
             }
-            Self::HostKeyMismatch { .. } | Self::HostKeyUnknown { .. } | Self::HostKeyUnproven { .. } => {
-                SshErrorKind::HostKey
-            }
+            Self::HostKeyMismatch { .. }
+            | Self::HostKeyUnknown { .. }
+            | Self::HostCertificate { .. }
+            | Self::HostKeyUnproven { .. } => SshErrorKind::HostKey,
             Self::CommandFailed { .. } => SshErrorKind::Command,
             Self::TimedOut { .. } => SshErrorKind::TimedOut,
             Self::Lost { .. } => SshErrorKind::Lost,
@@ -161,6 +164,10 @@ impl SshError {
             }
             Self::HostKeyUnknown { line, .. } => {
                 format!("compare the fingerprint with the one on the machine's console, then declare the host key `{line}`")
+            }
+            Self::HostCertificate { .. } => {
+                "compare `ssh-keygen -L` of the certificate with the `@cert-authority` line in `known_hosts`; \
+                 `HostKeyAlias` sets the name that the certificate must list".into()
             }
             Self::Key { .. } => "load it into ssh-agent (`ssh-add`)".into(),
             Self::TunnelRefused { .. } => {

@@ -1,4 +1,4 @@
-//! `known_hosts` files, read as OpenSSH reads them: patterns, ports, hashed names, revoked keys.
+//! `known_hosts` files, read as OpenSSH reads them: patterns, ports, hashed names, authorities, revoked keys.
 
 use std::path::{Path, PathBuf};
 
@@ -12,6 +12,8 @@ use crate::pattern;
 #[derive(Debug, Default)]
 pub(crate) struct RecordedKeys {
     pub(crate) trusted: Vec<PublicKey>,
+    /// The keys that may sign the host's certificate (`@cert-authority`).
+    pub(crate) authorities: Vec<PublicKey>,
     pub(crate) revoked: Vec<PublicKey>,
 }
 
@@ -41,8 +43,7 @@ fn read_into(path: &Path, name: &str, known: &mut RecordedKeys) -> Result<(), Ss
         match entry.marker() {
             None => known.trusted.push(entry.public_key().clone()),
             Some(Marker::Revoked) => known.revoked.push(entry.public_key().clone()),
-            // Host certificates are not supported, so ignore certificate authorities.
-            Some(Marker::CertAuthority) => {}
+            Some(Marker::CertAuthority) => known.authorities.push(entry.public_key().clone()),
         }
     }
     Ok(())

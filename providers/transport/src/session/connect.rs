@@ -67,12 +67,12 @@ pub(crate) struct Client {
 impl client::Handler for Client {
     type Error = russh::Error;
 
-    async fn check_server_key(&mut self, key: &PublicKeyOrCertificate) -> Result<bool, russh::Error> {
-        let key = key.public_key();
+    async fn check_server_key(&mut self, presented: &PublicKeyOrCertificate) -> Result<bool, russh::Error> {
+        let key = presented.public_key();
         if let Some(accepted) = self.info.host_key.get() {
             return Ok(accepted.key_data() == key.key_data());
         }
-        match self.check.check(&key) {
+        match self.check.check(presented) {
             Ok(()) => Ok(self.info.host_key.set(key).is_ok()),
             Err(refusal) => {
                 *self.info.refusal.lock().unwrap_or_else(PoisonError::into_inner) = Some(refusal);
@@ -316,6 +316,7 @@ fn protocol_config(check: &HostKeyCheck) -> client::Config {
     client::Config {
         preferred: Preferred {
             key: check.algorithms().into(),
+            host_key_certificates: check.certificate_algorithms().into(),
             // Disable compression, because large payloads are already compressed.
             compression: (&[compression::NONE]).into(),
             cipher: CIPHERS.into(),

@@ -206,3 +206,43 @@ async fn user_names_may_contain_dots_capitals_and_a_domain() {
         assert_eq!(String::from_utf8_lossy(&output.stdout).trim(), user);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn host_certificate_must_be_current_for_this_host_and_from_a_trusted_authority() {
+    let dir = tempfile::tempdir().unwrap();
+    let [ca, other, host] =
+        ["ca", "other", "host"].map(|name| KeyPair::new(dir.path().join(name), "ecdsa", ""));
+    let trusted = format!("@cert-authority * {}\n", ca.public_line());
+    let revoked = |key: &KeyPair| format!("{trusted}@revoked * {}", key.public_line());
+    let elsewhere =
+        format!("@cert-authority db {}\n@cert-authority * {}", ca.public_line(), other.public_line());
+
+    for (options, known, config, refusal) in [
+        ("-h -n 127.0.0.1", &trusted, "", None),
+        ("-h -n web", &trusted, "HostKeyAlias web", None),
+        ("-h -n web", &format!("{trusted}* {}", host.public_line()), "", None),
+        ("-h -n web", &trusted, "", Some("valid for `web`, but not for `127.0.0.1`")),
+        ("-h -n 127.0.0.1 -V -2d:-1d", &trusted, "", Some("has expired")),
+        ("-h -n 127.0.0.1 -V +1d:+2d", &trusted, "", Some("not valid yet")),
+        ("-h -n 127.0.0.1 -O critical:unknown", &trusted, "", Some("critical options")),
+        ("-n 127.0.0.1", &trusted, "", Some("user certificate")),
+        ("-h -n 127.0.0.1", &elsewhere, "", Some("not trusted")),
+        ("-h -n 127.0.0.1", &revoked(&ca), "", Some("is revoked")),
+        ("-h -n 127.0.0.1", &revoked(&host), "", Some("is revoked")),
+    ] {
+        let key = host.0.display();
+        run(&["sh", "-c", &format!("ssh-keygen -q -s {} -I host {options} {key}.pub", ca.0.display())]);
+        let sshd_config = format!("HostKey {key}\nHostCertificate {key}-cert.pub\n");
+        let server = Server::with(&Setup { config: sshd_config, ..Setup::default() });
+        std::fs::write(server.path("authorities"), known).unwrap();
+
+        let config = format!("UserKnownHostsFile ~/authorities\n{config}");
+        match (login(&server, &config, server.auth()).await, refusal) {
+            (Ok(_), None) => {}
+            (Err(error), Some(reason)) if error.to_string().contains(reason) => {
+                assert_eq!(error.kind(), SshErrorKind::HostKey);
+            }
+            (result, _) => panic!("`{options}`: expected the refusal {refusal:?}, but got {result:?}"),
+        }
+    }
+}
