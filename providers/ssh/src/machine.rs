@@ -122,10 +122,5 @@ fn failure(machine: &str, error: &SshError) -> Failure {
         message = format!("{message}: {cause}");
         source = cause.source();
     }
-    let hint = if sudo_failed {
-        Some("log in as root, or let the user run `sudo` without a password".to_owned())
-    } else {
-        error.hint()
-    };
-    Failure { hint, ..Failure::new(class, message) }
+    Failure { hint: error.hint(), ..Failure::new(class, message) }
 }

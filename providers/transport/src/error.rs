@@ -71,6 +71,8 @@ pub enum SshError {
     Refused { address: String, request: String, reason: String },
     #[error("`{address}` refused a tunnel to `{destination}`: {reason:?}")]
     TunnelRefused { address: String, destination: String, reason: ChannelOpenFailure },
+    #[error("the SSH server `{address}` prohibits TCP forwarding to `{destination}` (`AllowTcpForwarding`)")]
+    ForwardingProhibited { address: String, destination: String },
     /// The bastion itself is at fault, and not the machine behind it.
     #[error("the connection through the bastion `{name}` failed")]
     Bastion { name: String, source: Arc<SshError> },
@@ -117,9 +119,10 @@ impl SshError {
             | Self::Handshake { .. }
             | Self::ProxyCommand { .. }
             | Self::HostKeyProofMissing { .. } => SshErrorKind::Unreachable,
-            Self::AuthRefused { .. } | Self::Refused { .. } | Self::TunnelRefused { .. } => {
-                SshErrorKind::Refused
-            }
+            Self::AuthRefused { .. }
+            | Self::Refused { .. }
+            | Self::TunnelRefused { .. }
+            | Self::ForwardingProhibited { .. } => SshErrorKind::Refused,
             Self::HostKeyMismatch { .. }
             | Self::HostKeyUnknown { .. }
             | Self::HostCertificate { .. }
@@ -170,8 +173,18 @@ impl SshError {
                  `HostKeyAlias` sets the name that the certificate must list".into()
             }
             Self::Key { .. } => "load it into ssh-agent (`ssh-add`)".into(),
-            Self::TunnelRefused { .. } => {
-                "check the server's `AllowTcpForwarding` setting, and that something listens on the destination port".into()
+            Self::TunnelRefused { .. } => "check that something listens on the destination port".into(),
+            Self::ForwardingProhibited { .. } => {
+                "set `AllowTcpForwarding local` in that server's `sshd_config` and reload sshd; `DisableForwarding`, \
+                 `PermitOpen` and `restrict` in `authorized_keys` also prohibit forwarding".into()
+            }
+            // sudo exits with status 1 for every error, so only its message shows the cause.
+            Self::CommandFailed { stderr, .. } if stderr.contains("must have a tty") => {
+                "sudo has the option `requiretty`, but Castrum uses no terminal; add `Defaults:USER !requiretty` for the \
+                 SSH user with `visudo`, or log in as root".into()
+            }
+            Self::CommandFailed { stderr, .. } if stderr.contains("sudo:") => {
+                "log in as root, or let the user run `sudo` without a password".into()
             }
             _ => return None,
         };

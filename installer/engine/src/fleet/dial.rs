@@ -70,12 +70,37 @@ pub(super) struct FallbackDialer {
     agent: AgentDialer,
     /// Set once a peer has failed the TLS handshake, so that later connections do not wait for that peer again.
     prefers_tunnel: AtomicBool,
+    has_warned: AtomicBool,
 }
 
 impl FallbackDialer {
     pub(super) fn new(shared: Arc<FleetShared>, endpoint: NodeEndpoint) -> Self {
         let agent = AgentDialer::new(&shared, &endpoint);
-        Self { shared, endpoint, agent, prefers_tunnel: AtomicBool::new(false) }
+        Self {
+            shared,
+            endpoint,
+            agent,
+            prefers_tunnel: AtomicBool::new(false),
+            has_warned: AtomicBool::new(false),
+        }
+    }
+
+    /// Warns once if the SSH server prohibits the tunnel, because the caller retries silently.
+    fn warn_if_prohibited(&self, direct: &io::Error, tunnel: &SshError) {
+        // A refusal at the node's own address means only that the node agent is not listening yet.
+        let needs_tunnel = direct.kind() != ErrorKind::ConnectionRefused
+            || self.endpoint.address != self.endpoint.peer.address;
+        if needs_tunnel
+            && matches!(tunnel, SshError::ForwardingProhibited { .. })
+            && !self.has_warned.swap(true, Ordering::Relaxed)
+        {
+            tracing::warn!(
+                "the node agent of {} does not answer at {} ({direct}), and {tunnel}; open that port, or {}",
+                self.endpoint.peer.name,
+                self.agent.address,
+                tunnel.hint().unwrap_or_default()
+            );
+        }
     }
 
     /// Opens a tunnel to the node agent. Returns `None` if the SSH login fails.
@@ -105,6 +130,7 @@ impl Dial for FallbackDialer {
         match self.tunnel().await {
             Some(Ok(tunnel)) => Ok(Box::new(tunnel)),
             Some(Err(refusal)) => {
+                self.warn_if_prohibited(&error, &refusal);
                 Err(io::Error::new(error.kind(), format!("{}; {}", chain(&error), chain(&refusal))))
             }
             None => Err(error),

@@ -5,8 +5,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use russh::ChannelStream;
 use russh::client::Msg;
+use russh::{ChannelOpenFailure, ChannelStream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::error::SshError;
@@ -32,6 +32,12 @@ impl Session {
     pub(crate) async fn open_tunnel(&self, host: &str, port: u16) -> Result<Tunnel, SshError> {
         let opened = self.0.handle.channel_open_direct_tcpip(host, port.into(), "127.0.0.1", 0).await;
         let channel = opened.map_err(|error| match error {
+            russh::Error::ChannelOpenFailure(ChannelOpenFailure::AdministrativelyProhibited) => {
+                SshError::ForwardingProhibited {
+                    address: self.address().to_owned(),
+                    destination: format!("{host}:{port}"),
+                }
+            }
             russh::Error::ChannelOpenFailure(reason) => SshError::TunnelRefused {
                 address: self.address().to_owned(),
                 destination: format!("{host}:{port}"),

@@ -259,7 +259,20 @@ async fn tunnel_forwards_data_in_both_directions() {
     let session = connect(&server).await;
     let closed = session.tunnel("127.0.0.1", 1, TIMEOUT).await.err().unwrap();
     assert_eq!(closed.kind(), SshErrorKind::Refused);
-    assert!(closed.hint().unwrap().contains("AllowTcpForwarding"));
+    assert!(closed.hint().unwrap().contains("something listens"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn prohibited_forwarding_is_named_with_a_setting_that_allows_it() {
+    let tunnel = async |setting: &str| {
+        let server = Server::with(&Setup { config: format!("{setting}\n"), ..Setup::default() });
+        connect(&server).await.tunnel("127.0.0.1", server.port, TIMEOUT).await.map(drop)
+    };
+    let error = tunnel("AllowTcpForwarding no").await.unwrap_err();
+    assert!(error.to_string().contains("prohibits TCP forwarding"), "{error}");
+
+    let hint = error.hint().unwrap();
+    tunnel(hint.split('`').nth(1).unwrap()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use castrum_transport::Session;
+use castrum_transport::{Session, SshError};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, lookup_host};
 use tokio::sync::OnceCell;
@@ -39,11 +39,15 @@ pub(in crate::ops) async fn kubernetes(context: &Context) -> Result<Kubernetes, 
     if issued.unreachable.is_some() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.with_class(ErrorClass::Other)?;
         let server = format!("https://{}", listener.local_addr().with_class(ErrorClass::Other)?);
-        tunnel.spawn(forward(
-            listener,
-            NodeAccess::observe(context).await?.master_session().await?,
-            spec.port,
-        ));
+        let session = NodeAccess::observe(context).await?.master_session().await?;
+        // `forward` can only close a connection, which would hide this cause.
+        if let Err(error @ SshError::ForwardingProhibited { .. }) =
+            session.tunnel("127.0.0.1", spec.port, TUNNEL_TIMEOUT).await
+        {
+            let message = format!("the Kubernetes API does not answer at {}, and {error}", issued.server);
+            return Err(Error::new(ErrorClass::Platform, message).with_hints(error.hint()));
+        }
+        tunnel.spawn(forward(listener, session, spec.port));
         issued = issue_kubeconfig(context, KubeconfigOptions { server: Some(&server), ..options }).await?;
     }
     let host = issued.server.trim_start_matches("https://");
