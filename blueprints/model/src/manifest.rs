@@ -43,6 +43,9 @@ pub const BUNDLE_RUNTIME_DIR: &str = ".runtime";
 pub const ACTIVE_DIR: &str = "/opt/castrum/active";
 /// The node agent's state directory: state file, keys and artifact store.
 pub const STATE_DIR: &str = "/var/lib/castrum";
+/// While a unit needs a kernel parameter, the file `UNIT/PARAMETER` in this directory holds the value. The node agent
+/// restores a parameter that differs from its file.
+pub const SYSCTL_DIR: &str = "/run/castrum-sysctls";
 /// The directory for bootstrap config, which a process reads only at its first start. It has one subdirectory
 /// per component.
 pub const BOOTSTRAP_CONFIG_DIR: &str = "/var/lib/castrum/first";

@@ -1,6 +1,7 @@
-//! The operating system interfaces that the agent uses: files, sockets, accounts and systemd.
+//! The operating system interfaces that the agent uses: files, sockets, accounts, sysctls and systemd.
 
 pub(crate) mod accounts;
 pub mod files;
 pub(crate) mod net;
+pub(crate) mod sysctls;
 pub mod systemd;

@@ -17,6 +17,7 @@ use crate::converge::{Converger, PeerHandler, first_status};
 use crate::error::chain;
 use crate::host::files::FileError;
 use crate::host::net::bind_any;
+use crate::host::sysctls;
 use crate::host::systemd::Systemd;
 use crate::identity::join::wait_for_certificate;
 use crate::identity::{Identity, IdentityError};
@@ -72,6 +73,7 @@ async fn serve(paths: &Paths) -> Result<(), ServiceError> {
     if !self_update.is_on_trial() {
         notify_ready();
     }
+    tokio::spawn(sysctls::enforce(paths.clone()));
     let tls = tokio::select! {
         tls = wait_for_certificate(&identity) => tls?,
         () = &mut stop => return Ok(()),

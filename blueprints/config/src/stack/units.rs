@@ -1,5 +1,6 @@
 //! The parts of a systemd unit that Castrum generates: the unit of a task, and commands that prepare the kernel.
 
+use castrum_model::manifest::SYSCTL_DIR;
 use serde_json::Value;
 
 use super::Component;
@@ -9,6 +10,8 @@ use crate::host::sysctl_text;
 pub(super) const TASK_UNIT_PATH: &str = "//task.service";
 /// The path of a task's script in the component's config tree.
 const TASK_SCRIPT: &str = "task.sh";
+/// Holds the former value of each parameter that a unit changed. The `ssh` provider restores them when it releases a host.
+const ORIGINAL_SYSCTL_DIR: &str = "/var/lib/castrum/original-sysctls";
 
 pub(super) const TASK_UNIT: &str = "\
 [Unit]
@@ -68,15 +71,27 @@ impl Component {
     /// (systemd.service(5), "Command lines").
     pub fn kernel_setup(&self) -> String {
         let modules = self.modules.iter().map(|module| format!("ExecStartPre=-+modprobe -q {module}\n"));
-        let commands: String =
-            modules.chain(self.sysctls.iter().map(|(key, value)| sysctl(key, value))).collect();
+        let mut commands: String = modules.collect();
+        if !self.sysctls.is_empty() {
+            commands.extend([
+                format!("ExecStartPre=+mkdir -p {SYSCTL_DIR}/%N {ORIGINAL_SYSCTL_DIR}\n"),
+                format!("ExecStopPost=+rm -rf {SYSCTL_DIR}/%N\n"),
+            ]);
+            commands.extend(self.sysctls.iter().map(|(key, value)| sysctl(key, value)));
+        }
         if commands.is_empty() { commands } else { format!("[Service]\n{commands}\n") }
     }
 }
 
-/// Writes only a value that differs, because many parameters are read-only in a container.
+/// Sets a parameter, and registers it for repair by the node agent. Writes only a value that differs, because many
+/// parameters are read-only in a container.
 fn sysctl(key: &str, value: &Value) -> String {
     let path = format!("/proc/sys/{}", key.replace('.', "/"));
+    let original = format!("{ORIGINAL_SYSCTL_DIR}/{key}");
     let value = sysctl_text(value);
-    format!("ExecStartPre=+/bin/sh -c 'grep -qxF -e \"{value}\" {path} || echo \"{value}\" > {path}'\n")
+    format!(
+        "ExecStartPre=+/bin/sh -ec 'if ! grep -qxF -e \"{value}\" {path}; then \
+         [ -s {original} ] || cat {path} > {original}; echo \"{value}\" > {path}; fi; \
+         echo \"{value}\" > {SYSCTL_DIR}/%N/{key}'\n"
+    )
 }

@@ -6,6 +6,8 @@ set -uf
 umask 022
 export LC_ALL=C PATH=/usr/sbin:/usr/bin:/sbin:/bin
 state=/var/lib/castrum/host
+# The node agent restores the sysctls in this directory within seconds.
+enforced=/run/castrum-sysctls/castrum-host
 settings=$(dirname "$0")/settings
 [ "$1" = stop ] || [ -r "$settings" ] || { echo "cannot read $settings"; exit 2; }
 resolved_conf=/etc/systemd/resolved.conf.d/castrum.conf
@@ -113,6 +115,8 @@ apply_files() {
 
 apply_kernel() {
     shares_kernel || values module | xargs -r modprobe -a
+    rm -rf $enforced
+    mkdir -p $enforced
     for key in $(ls $state/sysctls); do
         values sysctl | cut -d ' ' -f 1 | grep -qxF "$key" ||
             { cat "$state/sysctls/$key" >"$(sysctl_path "$key")"; rm "$state/sysctls/$key"; }
@@ -128,7 +132,7 @@ apply_kernel() {
         esac
         current=$(cat "$(sysctl_path "$key")") || continue
         [ -e "$state/sysctls/$key" ] || printf '%s\n' "$current" >"$state/sysctls/$key"
-        printf '%s\n' "$value" >"$(sysctl_path "$key")"
+        printf '%s\n' "$value" >"$(sysctl_path "$key")" && printf '%s\n' "$value" >"$enforced/$key"
     done
     set -- $(values mtu)
     if [ $# = 2 ]; then
