@@ -64,7 +64,7 @@ fn unusable_virtual_address_is_rejected() {
         (local, "", "10.2.0.250", "not a host address in the range 10.1.0.0/24"),
         (local, "", "10.1.0.255", "not a host address in the range 10.1.0.0/24"),
         ("ssh", ", machines: [{ address: 10.1.0.7 }]", "10.1.0.7", "a host of the group `agents`"),
-        ("ssh", SECOND_HOST, "100.96.0.7", "100.96.0.0/11"),
+        ("ssh", SECOND_HOST, "172.24.0.7", "172.24.0.0/14"),
     ] {
         assert_rejected(&with_address(site, agents, address), 7, part);
     }

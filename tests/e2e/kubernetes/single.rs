@@ -122,7 +122,7 @@ fn node_waits_for_a_network_provider(world: &TestCluster) {
 }
 
 fn pod_uses_the_installed_network(world: &TestCluster) {
-    let ipam = json!({ "type": "host-local", "subnet": "100.96.7.0/24" });
+    let ipam = json!({ "type": "host-local", "subnet": "172.24.7.0/24" });
     let network =
         json!({ "cniVersion": "1.0.0", "name": "own", "plugins": [{ "type": "bridge", "ipam": ipam }] });
     world.exec(
@@ -131,5 +131,5 @@ fn pod_uses_the_installed_network(world: &TestCluster) {
     );
     await_ready_nodes(world, 1);
     let addresses = workloads::run_job(world, &workloads::job("address", SYSTEM_IMAGE, "busybox ip address"));
-    assert!(addresses.contains("inet 100.96.7."), "{addresses}");
+    assert!(addresses.contains("inet 172.24.7."), "{addresses}");
 }

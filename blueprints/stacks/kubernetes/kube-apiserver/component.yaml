@@ -15,7 +15,7 @@ settings:
     type: cidr
     maxPrefix: 24
     containerRange: true
-    default: 100.64.0.0/16
+    default: 172.28.0.0/16
   extraNames:
     description: Additional DNS names and IP addresses for the API server's certificate.
     schema: {type: array, items: {type: string, pattern: "^[A-Za-z0-9*][A-Za-z0-9.:-]*$"}}

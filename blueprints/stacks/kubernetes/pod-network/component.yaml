@@ -23,7 +23,7 @@ settings:
     type: cidr
     maxPrefix: 22
     containerRange: true
-    default: 100.96.0.0/11
+    default: 172.24.0.0/14
 credentials:
   trust: [api]
   certificates:

@@ -119,7 +119,7 @@ fn proxy_and_certificates_change_only_the_runtime_units_of_their_group() {
     let agents = r#"proxy: { https: "http://p:3128", noProxy: [.corp] }, caCertificates: [a]"#;
     let (with, without) = (blueprint("", agents).unwrap(), blueprint("", "").unwrap());
     for (stack, runtime, range) in
-        [("swarm", "docker", "172.27.0.0/16"), ("kubernetes", "containerd", "100.96.0.0/11")]
+        [("swarm", "docker", "172.27.0.0/16"), ("kubernetes", "containerd", "172.24.0.0/14")]
     {
         let unit = |blueprint, group| render(stack, blueprint, group, runtime).unit.clone().unwrap();
         let changed = unit(&with, "agents");
