@@ -23,8 +23,8 @@ use crate::owner::Owner;
 const OBSERVE: &str = include_str!("scripts/read-owner.sh");
 static CHECK: LazyLock<String> =
     LazyLock::new(|| [CONFLICTS_SCRIPT, PLATFORM_SCRIPT, include_str!("scripts/check.sh")].concat());
-const CLAIM: &str = include_str!("scripts/claim.sh");
-const RELEASE: &str = include_str!("scripts/release.sh");
+const CLAIM: &str = concat!(include_str!("scripts/layout.sh"), include_str!("scripts/claim.sh"));
+const RELEASE: &str = concat!(include_str!("scripts/layout.sh"), include_str!("scripts/release.sh"));
 
 /// The provider for the existing hosts of one site.
 #[derive(Debug)]

@@ -10,15 +10,31 @@ label() {
 }
 has() { grep -qxF "$1" "$owner"; }
 
-# Record the host's original state, so that release.sh can preserve or restore it.
+# Prints the host's state as `KIND VALUE` lines, so that release.sh can preserve or restore it.
+original_state() {
+    for directory in $OWN_DIRECTORIES $KUBERNETES_DIRECTORIES $CNI_DIRECTORIES /opt/cni/bin /opt/cni /run/containerd /run/netns; do
+        real=$(readlink -m "$directory")
+        [ -n "$(find "$real" ! -type d -print -quit)" ] || echo "unused $real"
+        find "$real" -type d -printf 'path %p\n'
+        find "$real" -maxdepth 0 -printf 'mode %m %p\n'
+    done
+    find /run/castrum-* /run/netns/* -maxdepth 0 -printf 'path %p\n'
+    mount_points | sed 's/^/mount /'
+
+    # The parameters that the CNI plugins, kube-proxy and the kubelet set. A write to `ip_forward` resets the two after it.
+    cd /proc/sys
+    for name in net/ipv4/ip_forward net/ipv4/conf/*/forwarding net/ipv4/conf/all/accept_redirects \
+        net/ipv4/conf/*/route_localnet net/netfilter/nf_conntrack_max net/netfilter/nf_conntrack_tcp_be_liberal \
+        net/netfilter/nf_conntrack_tcp_timeout_established net/netfilter/nf_conntrack_tcp_timeout_close_wait \
+        vm/overcommit_memory vm/panic_on_oom kernel/panic kernel/panic_on_oops kernel/keys/root_maxkeys \
+        kernel/keys/root_maxbytes; do
+        [ ! -e "$name" ] || echo "sysctl $name $(cat "$name")"
+    done
+}
+
 if [ ! -e "$owner" ]; then
-    {
-        echo "forward=$(cat /proc/sys/net/ipv4/ip_forward)"
-        echo "links=$(ls /sys/class/net | tr '\n' ' ')"
-        echo "folders=$(ls -d /etc/docker /var/lib/docker /run/docker /run/containerd /var/lib/kubelet /var/lib/cni \
-            /etc/cni /opt/cni /var/log/pods /var/log/containers /var/log/kubernetes /run/netns/cni-* 2>/dev/null | tr '\n' ' ')"
-        echo "mode=$(stat -c %a /var/lib/castrum 2>/dev/null || true)"
-    } >"$draft"
+    # Most of the paths do not exist.
+    (set +e && original_state 2>/dev/null) >"$draft"
     ln -T "$draft" /etc/castrum/before 2>/dev/null || true
     rm -f "$draft"
 fi

@@ -2,7 +2,7 @@
 # release can be resumed. Prints the outcome, and after a refusal also the label.
 set -u
 owner=/etc/castrum/owner
-ours='^/(opt|var/lib|run|var/log)/castrum(/|$)'
+PATH=$PATH:/usr/sbin:/sbin
 
 if [ ! -e "$owner" ]; then
     echo absent
@@ -14,173 +14,197 @@ if ! grep -qxF "castrum-cluster=$1" "$owner" || ! grep -qxF "castrum-resource=$2
     exit 0
 fi
 
-if [ -d /run/systemd/system ]; then
-    units=$(systemctl list-units --all --plain --no-legend --full 'castrum-*' | awk '{print $1}')
-    # Word splitting is intended: unit names have no spaces.
-    [ -z "$units" ] || systemctl stop $units </dev/null
-fi
-rm -rf /etc/systemd/system/castrum-* /etc/systemd/system/*.wants/castrum-* /run/systemd/system/castrum-*
-if [ -d /run/systemd/system ]; then
-    systemctl daemon-reload </dev/null
-    systemctl reset-failed 'castrum-*' </dev/null 2>/dev/null
-fi
+# before KIND, was KIND VALUE: read the state that claim.sh recorded.
+before() { sed -n "s/^$1 //p" /etc/castrum/before 2>/dev/null; }
+was() { grep -qsxF "$1 $2" /etc/castrum/before; }
+runs() { grep -qsxE "$1" /proc/[0-9]*/comm; }
 
-# Kill processes that outlived their units: executables in Castrum's directories, and containers whose root is mounted
-# from those directories. Processes that share the host's root are never treated as containers.
-root=$(stat -Lc %d:%i /)
-is_container() {
-    [ "$(stat -Lc %d:%i "$1/root" 2>/dev/null || echo "$root")" != "$root" ] &&
-        awk '$5 == "/"' "$1/mountinfo" 2>/dev/null | grep -qE '[=: ]/(opt|var/lib|run)/castrum/'
+remove_units() {
+    if [ -d /run/systemd/system ]; then
+        systemctl list-units --all --plain --no-legend --full 'castrum-*' | awk '{print $1}' | xargs -r systemctl stop
+    fi
+    rm -rf /etc/systemd/system/castrum-* /etc/systemd/system/*.wants/castrum-* /run/systemd/system/castrum-*
+    if [ -d /run/systemd/system ]; then
+        systemctl daemon-reload
+        systemctl reset-failed 'castrum-*' 2>/dev/null
+    fi
 }
-left_over() {
+
+# Prints the processes that outlived their units: executables in Castrum's directories, and containers whose root is
+# mounted from its data directory. A process that shares the host's root is never a container.
+own_processes() {
+    root=$(stat -Lc %d:%i /)
+    programs=$(readlink -m /opt/castrum)
+    data=$(readlink -m /var/lib/castrum)
     for process in /proc/[0-9]*; do
-        if readlink "$process/exe" 2>/dev/null | grep -qE "$ours" || is_container "$process"; then
-            echo "${process#/proc/}"
-        fi
-    done
+        case $(readlink "$process/exe") in
+        "$programs"/* | "$data"/*) ;;
+        *)
+            [ "$(stat -Lc %d:%i "$process/root" || echo "$root")" != "$root" ] || continue
+            awk '$5 == "/"' "$process/mountinfo" | grep -qF -e =/var/lib/castrum/ -e "=$data/" -e " $data/" || continue
+            ;;
+        esac
+        echo "${process#/proc/}"
+    done 2>/dev/null
 }
-for attempt in 1 2 3 4 5 6 7 8 9 10; do
-    pids=$(left_over)
-    [ -n "$pids" ] || break
-    kill -9 $pids 2>/dev/null
-    sleep 0.2
-done
 
-# Clean up after Docker: bridges, iptables rules, IP forwarding, and its key, state and sockets outside Castrum's
-# directories. Anything that existed before the claim is preserved.
-before() { sed -n "s/^$1=//p" /etc/castrum/before 2>/dev/null; }
-is_new() { [ -n "$(before links)" ] && ! before "$1" | tr ' ' '\n' | grep -qxF "$2"; }
-new_links() {
-    ls /sys/class/net | grep -E '^(docker0|docker_gwbridge|br-[0-9a-f]{12})$' | while read -r link; do
-        ! is_new links "$link" || echo "$link"
+kill_processes() {
+    for _ in 1 2 3 4 5 6 7 8 9 10; do
+        pids=$(own_processes)
+        [ -n "$pids" ] || break
+        for pid in $pids; do kill -9 "$pid" 2>/dev/null; done
+        sleep 0.2
     done
 }
-# bundled COMPONENT PROGRAM ARGUMENT...: runs a packet filter program from a component's bundle, if it is installed.
-bundled() {
-    store=/opt/castrum/active/$1/store program=/opt/castrum/active/$1/store/usr/sbin/$2
-    shift 2
-    [ -x "$program" ] || return 0
-    LD_LIBRARY_PATH=$store/usr/lib/x86_64-linux-gnu XTABLES_LIBDIR=$store/usr/lib/x86_64-linux-gnu/xtables "$program" "$@"
-}
-tables() { bundled docker xtables-nft-multi "$@"; }
-bridges='DOCKER|docker0|docker_gwbridge|br-[0-9a-f]{12}'
-# The rule that lets a container reach its own published port.
-hairpin='-s ([0-9./]+) -d \2 .*-j MASQUERADE'
-# The host's owner may have installed Docker since the claim. Castrum's Docker has stopped, so a bound socket is theirs.
-other_engine_runs() { grep -qE ' (/var)?/run/docker\.sock$' /proc/net/unix; }
-if [ -e /opt/castrum/active/docker ] && ! other_engine_runs && new_links | grep -qxF docker0; then
-    for table in filter nat; do
-        rules=$(tables iptables-save -t "$table" </dev/null)
-        {
-            echo "*$table"
-            echo "$rules" | grep -E "^-A .*($bridges|$hairpin)" | sed 's/^-A/-D/'
-            echo "$rules" | sed -n 's/^:\(DOCKER[^ ]*\) .*/-X \1/p'
-            echo COMMIT
-        } | tables iptables-restore --noflush
-    done
-    if [ "$(before forward)" = 0 ]; then
-        echo 0 >/proc/sys/net/ipv4/ip_forward
-        # Docker sets the FORWARD policy to DROP when it enables forwarding.
-        tables iptables -P FORWARD ACCEPT </dev/null
-    fi
-    for link in $(new_links); do
-        ip link delete "$link" </dev/null
-    done
-fi
-other_engine_installed() { other_engine_runs || command -v dockerd >/dev/null || command -v containerd >/dev/null; }
 
-# Clean up after Kubernetes: the mounts, logs and network namespaces of pods, links, and packet filter rules.
-mounts_below() { awk -v prefix="$1/" 'index($2, prefix) == 1 {print $2}' /proc/self/mounts | sort -r; }
-# A volume may be a bind mount from the same file system, which `rm --one-file-system` would enter. So the release
-# stops before it deletes anything if a mount remains.
+new_mounts_below() {
+    mount_points | LC_ALL=C sort -r | while IFS= read -r mount; do
+        case $mount in "$1"/*) was mount "$mount" || printf '%s\n' "$mount" ;; esac
+    done
+}
+
+# A volume may be a bind mount from the same file system, which `rm --one-file-system` would enter. So the release stops
+# if a mount remains. Private mounts keep an unmount from reaching the volume's source.
 unmount_below() {
-    # The kernel escapes a space in a path as `\040`. Private mounts keep an unmount from reaching the volume's source.
-    for command in 'mount --make-private' 'umount -l'; do
-        mounts_below "$1" | sed 's/\\/\\0/g' | while read -r mount; do
-            $command "$(printf %b "$mount")" 2>/dev/null
-        done
+    real=$(readlink -m "$1")
+    # One mount may hide others.
+    for _ in 1 2 3; do
+        new_mounts_below "$real" | xargs -r -d '\n' -n 1 mount --make-private 2>/dev/null
+        new_mounts_below "$real" | xargs -r -d '\n' -n 1 umount -l 2>/dev/null
+        [ -n "$(new_mounts_below "$real")" ] || return 0
     done
-    if [ -n "$(mounts_below "$1")" ]; then
-        echo "failed to unmount $(mounts_below "$1" | head -n 1); unmount it and try again" >&2
-        exit 1
-    fi
+    echo "failed to unmount $(new_mounts_below "$real" | head -n 1); unmount it and try again" >&2
+    exit 1
 }
-# Castrum's kubelet has stopped, so one that runs belongs to the host's owner.
-if [ -e /opt/castrum/active/kubelet ] && ! grep -qsx kubelet /proc/[0-9]*/comm; then
-    [ ! -d /run/systemd/system ] || systemctl stop kubepods.slice </dev/null 2>/dev/null
-    for directory in /var/lib/kubelet/pods /var/lib/kubelet/plugins /run/containerd/io.containerd.grpc.v1.cri \
-        /run/containerd/io.containerd.runtime.v2.task/k8s.io; do
-        unmount_below "$directory"
-    done
-    for directory in /var/lib/kubelet /var/log/pods /var/log/containers /var/log/kubernetes; do
-        if is_new folders "$directory"; then
-            unmount_below "$directory"
-            rm -rf --one-file-system "$directory"
+
+# Empties a directory, except for the subdirectories that existed before the claim, such as `lost+found`.
+delete_contents() {
+    for entry in "$1"/* "$1"/.[!.]* "$1"/..?*; do
+        if [ -d "$entry" ] && [ ! -L "$entry" ] && was path "$entry"; then
+            delete_contents "$entry"
+        elif [ -e "$entry" ] || [ -L "$entry" ]; then
+            rm -rf --one-file-system "$entry" || failed=yes
         fi
     done
-    for link in cni0 vxlan0; do
-        if [ -e "/sys/class/net/$link" ] && is_new links "$link"; then ip link delete "$link" </dev/null; fi
-    done
-    # The address of the node's DNS server.
-    ip -o address show to 169.254.20.10 | while read -r _ link _ address _; do
-        ip address delete "$address" dev "$link"
-    done
-    chains=KUBE
-    # Podman and nerdctl use the same CNI plugins, and so the same names.
-    if ! command -v podman >/dev/null && ! command -v nerdctl >/dev/null; then
-        chains='KUBE|CNI'
-        for namespace in /run/netns/cni-*; do
-            if [ -e "$namespace" ] && is_new folders "$namespace"; then ip netns delete "${namespace##*/}"; fi
-        done
-        for directory in /etc/cni /opt/cni /var/lib/cni; do
-            ! is_new folders "$directory" || rm -rf --one-file-system "$directory"
-        done
+}
+
+# Empties a directory, and deletes it if it is new. The operator's symbolic links and disks stay in place.
+clear_directory() {
+    real=$(readlink -e "$1") || return 0
+    unmount_below "$real"
+    delete_contents "$real"
+
+    # The kubelet mounts its directory on itself, unless the parent mount is shared.
+    if ! was mount "$real" && [ "$(stat -c %d "$real")" = "$(stat -c %d "$real/..")" ]; then
+        umount "$real" 2>/dev/null
     fi
-    rm -rf /etc/cni/net.d/10-castrum.* /run/castrum-ipam /run/castrum-kubectl
+    if was path "$real"; then
+        before mode | while read -r mode path; do [ "$path" != "$real" ] || chmod "$mode" "$real"; done
+    elif ! mount_points | grep -qxF "$real"; then
+        rmdir "$real" || failed=yes
+    fi
+}
+
+# Other software uses the same directories, so their files are the node's only if there were none before the claim.
+clear_if_unused() { ! was unused "$(readlink -m "$1")" || clear_directory "$1"; }
+remove_if_new_and_empty() { was path "$(readlink -m "$1")" || rmdir "$1" 2>/dev/null; }
+
+# restore_sysctl PATH VALUE
+restore_sysctl() {
+    # The host's owner may have started a container engine or virtual machines since the claim.
+    case $1 in */ip_forward | */forwarding) ! runs 'dockerd|containerd|conmon|libvirtd' || return 0 ;; esac
+    [ ! -e "/proc/sys/$1" ] || [ "$(cat "/proc/sys/$1")" = "$2" ] || echo "$2" >"/proc/sys/$1"
+}
+
+# netfilter PROGRAM ARGUMENT...: runs a packet filter program from Castrum's bundle.
+netfilter() {
+    store=/opt/castrum/active/netfilter/store
+    program=$store/usr/sbin/$1
+    shift
+    XTABLES_LIBDIR=$store/usr/lib/x86_64-linux-gnu/xtables "$program" "$@"
+}
+
+# remove_rules PREFIXES: deletes Castrum's nftables tables, and the iptables chains with these prefixes.
+remove_rules() {
     for family in iptables ip6tables; do
         # Keep the table headers, delete each jump to one of the chains from another chain, and flush and delete the chains.
-        bundled netfilter xtables-nft-multi "$family-save" </dev/null | awk -v ours="($chains)-" '
+        netfilter xtables-nft-multi "$family-save" | awk -v ours="($1)-" '
             /^\*/ { print; deleted = "" }
             $1 ~ "^:" ours { print $1, "- [0:0]"; deleted = deleted "-X " substr($1, 2) "\n" }
             $1 == "-A" && $2 !~ "^" ours && $0 ~ " -[jg] " ours { sub(/^-A/, "-D"); print }
             $1 == "COMMIT" { print deleted "COMMIT" }
-        ' | bundled netfilter xtables-nft-multi "$family-restore" --noflush
+        ' | netfilter xtables-nft-multi "$family-restore" --noflush
     done
-    bundled netfilter nft list tables </dev/null | grep -E ' (castrum|kube-proxy)$' | sed 's/^/delete /' |
-        bundled netfilter nft -f -
-    if [ "$(before forward)" = 0 ] && ! other_engine_installed; then
-        echo 0 >/proc/sys/net/ipv4/ip_forward
-    fi
-fi
+    netfilter nft list tables | grep -E ' (castrum|kube-proxy)$' | sed 's/^/delete /' | netfilter nft -f -
+}
 
-if [ -e /opt/castrum/active/containerd ] && ! other_engine_installed; then
-    for directory in /etc/docker /var/lib/docker /run/docker /run/containerd; do
-        if is_new folders "$directory"; then
-            unmount_below "$directory"
-            rm -rf --one-file-system "$directory"
+remove_pods() {
+    [ ! -d /run/systemd/system ] || systemctl stop kubepods.slice 2>/dev/null
+    for directory in /var/lib/kubelet /run/containerd/io.containerd.grpc.v1.cri \
+        /run/containerd/io.containerd.runtime.v2.task/k8s.io; do
+        unmount_below "$directory"
+    done
+    for directory in $KUBERNETES_DIRECTORIES; do clear_if_unused "$directory"; done
+    runs containerd || clear_if_unused /run/containerd
+
+    # A pod's veth pair and route go with its namespace. A namespace that still has processes is another engine's.
+    for namespace in /run/netns/cni-*; do
+        if [ -e "$namespace" ] && ! was path "$namespace" && [ -z "$(ip netns pids "${namespace##*/}")" ]; then
+            ip netns delete "${namespace##*/}"
         fi
     done
-fi
+    remove_if_new_and_empty /run/netns
+}
 
-# Unmount the deepest mounts first, and repeat for stacked mounts. A disk that the operator mounted on one of Castrum's
-# top-level directories is emptied but stays mounted.
-directories='/opt/castrum /var/lib/castrum /var/log/castrum /run/castrum'
-for attempt in 1 2 3; do
-    awk '{print $2}' /proc/self/mounts | grep -E "$ours" | sort -r | while read -r mount; do
-        case " $directories " in *" $mount "*) continue ;; esac
-        umount "$mount" 2>/dev/null || umount -l "$mount"
+remove_pod_network() {
+    ip link delete castrum-vxlan 2>/dev/null
+    # The address of the node's DNS server.
+    ip address delete 169.254.20.10/32 dev lo 2>/dev/null
+
+    # A plugin under its standard name is Castrum's only if it is a hard link to Castrum's copy.
+    for plugin in /opt/cni/bin/castrum-*; do
+        [ ! -f "$plugin" ] || find /opt/cni/bin/ -maxdepth 1 -samefile "$plugin" ! -name 'castrum-*' -delete
     done
-done
+    rm -f /opt/cni/bin/castrum-* /etc/cni/net.d/10-castrum.* /var/lib/cni/results/castrum-*
+    for directory in /opt/cni/bin /opt/cni; do remove_if_new_and_empty "$directory"; done
+
+    # Podman and nerdctl use the same CNI plugins, and so the same chains and directories.
+    if command -v podman >/dev/null || command -v nerdctl >/dev/null; then
+        remove_rules KUBE
+        for directory in $CNI_DIRECTORIES; do remove_if_new_and_empty "$directory"; done
+    else
+        remove_rules 'KUBE|CNI'
+        for directory in $CNI_DIRECTORIES; do clear_if_unused "$directory"; done
+    fi
+}
 
 failed=
-for directory in $directories; do
-    if awk '{print $2}' /proc/self/mounts | grep -qxF "$directory"; then
-        find "$directory" -xdev -mindepth 1 -delete || failed=yes
-        [ "$directory" != /var/lib/castrum ] || [ -z "$(before mode)" ] || chmod "$(before mode)" "$directory"
-    else
-        rm -rf --one-file-system "$directory" || failed=yes
+# The shell reads this script from its standard input, which no command may consume.
+{
+    remove_units
+    kill_processes
+    for original in /var/lib/castrum/original-sysctls/*; do
+        [ ! -s "$original" ] || restore_sysctl "$(basename "$original" | tr . /)" "$(cat "$original")"
+    done
+
+    # Castrum's kubelet has stopped, so one that runs belongs to the host's owner.
+    if [ -e /opt/castrum/active/netfilter ] && ! runs 'kubelet|k3s.*|kubelite'; then
+        # This comes before the rules, one of which guards the loopback services while `route_localnet` is 1 (CVE-2020-8558).
+        before sysctl | while read -r name value; do restore_sysctl "$name" "$value" || exit 1; done || exit 1
+        remove_pods
+        remove_pod_network
     fi
-done
+
+    for path in /run/castrum /run/castrum-*; do
+        was path "$path" && continue
+        if [ -d "$path" ] && [ ! -L "$path" ]; then clear_directory "$path"; else rm -f "$path"; fi
+    done
+    for directory in $OWN_DIRECTORIES; do
+        # Preflight refuses a link here, so its target is a directory that Castrum has never inspected.
+        if [ -L "$directory" ]; then rm "$directory"; else clear_directory "$directory"; fi
+    done
+} </dev/null
+
 # The node agent gives this full name to the accounts that it creates.
 for account in $(awk -F: '$5 == "castrum component" {print $1}' /etc/passwd); do
     userdel "$account" </dev/null || failed=yes
