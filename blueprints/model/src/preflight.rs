@@ -55,10 +55,14 @@ pub enum PreflightCategory {
     Conflicts,
     /// The CPU architecture, systemd, the C library and installed programs.
     Os,
+    /// Routes of an existing host that overlap a container range.
+    Routes,
+    /// The rules of ufw or firewalld on an existing host.
+    Firewall,
 }
 
 impl PreflightCategory {
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 14] = [
         Self::Cpus,
         Self::Memory,
         Self::Disk,
@@ -71,6 +75,8 @@ impl PreflightCategory {
         Self::Clock,
         Self::Conflicts,
         Self::Os,
+        Self::Routes,
+        Self::Firewall,
     ];
 
     pub fn as_str(self) -> &'static str {
@@ -87,6 +93,8 @@ impl PreflightCategory {
             Self::Clock => "clock",
             Self::Conflicts => "conflicts",
             Self::Os => "os",
+            Self::Routes => "routes",
+            Self::Firewall => "firewall",
         }
     }
 }

@@ -22,7 +22,7 @@ use castrum_model::names::{
 };
 use castrum_model::network::{ContainerRange, Port};
 use castrum_model::preflight::{Conflict, Platform, Preflight, PreflightCategory};
-use castrum_model::resource::{Capabilities, Disk, ListedHost, MachineWarnings, ResourceSpec};
+use castrum_model::resource::{Capabilities, Disk, FirewallRule, ListedHost, MachineWarnings, ResourceSpec};
 use castrum_model::settings::Settings;
 
 use crate::lock::{
@@ -383,6 +383,19 @@ pub fn listening_ports(
 ) -> BTreeMap<ResourcePath, BTreeSet<Port>> {
     let ports = |role| stack.ports(role).filter_map(ServicePort::port).chain([AGENT]).collect();
     site_machines(blueprint, &pins.sites, site).map(|(path, group, _)| (path, ports(group.role))).collect()
+}
+
+/// The inbound traffic that each listed host of a site must allow, by resource path.
+pub fn host_firewall_rules(
+    blueprint: &Blueprint,
+    stack: &Stack,
+    pins: &Pins,
+    site: &SiteName,
+) -> BTreeMap<ResourcePath, Vec<FirewallRule>> {
+    site_machines(blueprint, &pins.sites, site)
+        .filter(|(_, group, _)| !group.machines.is_empty())
+        .map(|(path, group, _)| (path, infrastructure::host_rules(blueprint, stack, group)))
+        .collect()
 }
 
 /// The software that must not be on each machine of a site, by resource path. Empty if the blueprint ignores conflicts.

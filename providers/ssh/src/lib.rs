@@ -2,8 +2,10 @@
 //!
 //! [`SshProvider`] implements the provider contract. The SSH client is in `castrum-transport`.
 
+mod firewall;
 mod machine;
 mod owner;
+mod preflight;
 mod provider;
 
 pub use machine::SshOptions;

@@ -76,10 +76,18 @@ impl SshOptions {
     }
 }
 
-/// A script's standard output, and the host's own address for this connection (from `SSH_CONNECTION`).
+/// A script's standard output, and both ends of the connection as the host sees them (from `SSH_CONNECTION`).
 pub(crate) struct ScriptOutput {
     pub(crate) own_address: Option<IpAddr>,
+    pub(crate) client_address: Option<IpAddr>,
     pub(crate) text: String,
+}
+
+impl ScriptOutput {
+    /// The values of the `KEY VALUE` lines with this key.
+    pub(crate) fn values(&self, key: &'static str) -> impl Iterator<Item = &str> {
+        self.text.lines().filter_map(move |line| line.strip_prefix(key)?.strip_prefix(' '))
+    }
 }
 
 /// Runs `script` as root on the machine, with `arguments`. The script itself goes in on standard input.
@@ -101,8 +109,8 @@ pub(crate) async fn run_script(
     let output = work.await.map_err(|error| failure(&machine.address, &error))?;
     let text = String::from_utf8_lossy(&output.stdout);
     let (connection, rest) = text.split_once('\n').unwrap_or((&text, ""));
-    let own_address = connection.split(' ').nth(2).and_then(|address| address.parse().ok());
-    Ok(ScriptOutput { own_address, text: rest.to_owned() })
+    let address = |field| connection.split(' ').nth(field).and_then(|address| address.parse().ok());
+    Ok(ScriptOutput { own_address: address(2), client_address: address(0), text: rest.to_owned() })
 }
 
 /// Converts and classifies an SSH error.

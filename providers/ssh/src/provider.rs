@@ -2,13 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::LazyLock;
 
 use async_trait::async_trait;
 use castrum_model::names::{ClusterId, Digest, ResourceKind, ResourcePath, Timestamp};
-use castrum_model::network::{ContainerRange, Port};
-use castrum_model::preflight::{CONFLICTS_SCRIPT, Conflict, PLATFORM_SCRIPT, Platform};
-use castrum_model::resource::ExistingMachine;
+use castrum_model::network::{ContainerRange, Ipv4Net, Port};
+use castrum_model::preflight::{Conflict, Platform, PreflightCategory};
+use castrum_model::resource::{ExistingMachine, FirewallRule};
 use castrum_provider::{
     Capabilities, Change, EnsureRequest, EnsureResponse, Failure, FailureClass, MachineSpec, Observation,
     ObservedMachine, ObservedResource, PowerState, Provider, RemoveOutcome, ResourceSpec, SettingsSchema,
@@ -21,8 +20,6 @@ use crate::machine::{ScriptOutput, SshOptions, run_script};
 use crate::owner::Owner;
 
 const OBSERVE: &str = include_str!("scripts/read-owner.sh");
-static CHECK: LazyLock<String> =
-    LazyLock::new(|| [CONFLICTS_SCRIPT, PLATFORM_SCRIPT, include_str!("scripts/check.sh")].concat());
 const CLAIM: &str = concat!(include_str!("scripts/layout.sh"), include_str!("scripts/claim.sh"));
 const RELEASE: &str = concat!(include_str!("scripts/layout.sh"), include_str!("scripts/release.sh"));
 
@@ -51,8 +48,14 @@ pub struct ExistingHosts {
     pub conflicts: BTreeMap<ResourcePath, Vec<Conflict>>,
     /// The requirements on the CPU and the operating system of each host.
     pub platforms: BTreeMap<ResourcePath, Platform>,
-    /// The IP ranges that containers use, which must not contain a host's address.
+    /// The IP ranges that containers use, which must not overlap a host's addresses or routes.
     pub container_ranges: Vec<ContainerRange>,
+    /// The networks of the nodes of all sites, as far as the blueprint determines them.
+    pub node_ranges: Vec<Ipv4Net>,
+    /// The inbound traffic that each host's firewall must allow.
+    pub firewall_rules: BTreeMap<ResourcePath, Vec<FirewallRule>>,
+    /// The blueprint's `preflight.ignore`.
+    pub ignored: BTreeSet<PreflightCategory>,
 }
 
 /// Returns the schema of an `ssh` site, which allows no settings.
@@ -69,41 +72,13 @@ pub fn validate(_: &ValidationRequest) -> Validation {
 }
 
 impl SshProvider {
-    /// Turns the output of the preflight script on one machine into failures.
-    fn findings(&self, path: &ResourcePath, machine: &ExistingMachine, output: &str) -> Vec<Failure> {
-        let conflicts = self.hosts.conflicts.get(path).into_iter().flatten().filter_map(|conflict| {
-            let message = format!("on machine `{}`, {}", machine.address, conflict.found_in(output)?);
-            Some(Failure::new(FailureClass::Unsupported, message).with_hint(&conflict.hint))
-        });
-        // The script describes only a host that no cluster has claimed.
-        let is_described = output.lines().any(|line| line.starts_with("platform "));
-        let platform = self.hosts.platforms.get(path).filter(|_| is_described);
-        let unmet =
-            platform.into_iter().flat_map(|platform| platform.unmet(output)).map(|(message, hint)| {
-                let message = format!("on machine `{}`, {message}", machine.address);
-                Failure::new(FailureClass::Unsupported, message).with_hint(hint)
-            });
-        let others =
-            output.lines().filter(|line| !line.starts_with("conflict ") && !line.starts_with("platform "));
-        unmet.chain(conflicts).chain(others.map(|line| preflight_failure(machine, line))).collect()
-    }
-
-    /// Reports a host whose address is in a container range. Blueprint validation cannot do this for a host
-    /// that is listed by name.
-    fn address_conflict(&self, machine: &ExistingMachine, output: &ScriptOutput) -> Option<Failure> {
-        let address = output.own_address?;
-        let range = self.hosts.container_ranges.iter().find(|range| range.contains(address))?;
-        let message = format!("the address {address} of machine `{}` is in {range}", machine.address);
-        Some(Failure::new(FailureClass::Unsupported, message).with_hint(range.hint()))
-    }
-
     /// Reads the owner file of every host, including those removed from the blueprint.
     async fn read_owners(&self) -> Vec<(&ResourcePath, &ExistingMachine, Result<ScriptOutput, Failure>)> {
         self.run_on_all(self.hosts.machines.iter().chain(&self.hosts.former), OBSERVE, |_| Vec::new()).await
     }
 
     /// Runs a script on several hosts, with at most `SshOptions::parallel` sessions at once.
-    async fn run_on_all<'m>(
+    pub(crate) async fn run_on_all<'m>(
         &'m self,
         machines: impl Iterator<Item = (&'m ResourcePath, &'m ExistingMachine)> + Send,
         script: &'static str,
@@ -137,7 +112,12 @@ impl SshProvider {
     }
 
     /// The failure for a host that is already claimed. `owner` is `None` if its owner file is invalid.
-    fn not_owned(&self, path: &ResourcePath, machine: &ExistingMachine, owner: Option<Owner>) -> Failure {
+    pub(crate) fn not_owned(
+        &self,
+        path: &ResourcePath,
+        machine: &ExistingMachine,
+        owner: Option<Owner>,
+    ) -> Failure {
         let (reason, hint) = match owner {
             Some(owner) if owner.cluster == self.cluster => (
                 format!("is already claimed by this cluster as `{}`", owner.resource),
@@ -145,7 +125,7 @@ impl SshProvider {
             ),
             Some(owner) => (
                 format!("belongs to the cluster {}, as `{}`", owner.cluster, owner.resource),
-                "destroy that cluster first",
+                "use another machine, or release this one: remove it from that cluster's blueprint and run `castrum apply` there",
             ),
             None => (
                 "has an owner file that cannot be parsed".to_owned(),
@@ -157,7 +137,7 @@ impl SshProvider {
     }
 
     /// Parses the output of the read-owner script. Returns `None` unless this cluster owns the host.
-    fn own_claim(&self, output: &ScriptOutput) -> Option<Owner> {
+    pub(crate) fn own_claim(&self, output: &ScriptOutput) -> Option<Owner> {
         Owner::parse(&output.text).filter(|owner| owner.cluster == self.cluster)
     }
 }
@@ -249,81 +229,8 @@ impl Provider for SshProvider {
     }
 
     async fn preflight(&self, _machines: &[MachineSpec]) -> Vec<Failure> {
-        let arguments = |path: &ResourcePath| {
-            let ports = self.hosts.listening.get(path).into_iter().flatten();
-            let ports = ports.map(|port| format!("{}:{}", port.protocol.as_str(), port.number));
-            let signs =
-                self.hosts.conflicts.get(path).into_iter().flatten().flat_map(|conflict| &conflict.signs);
-            let programs = self.hosts.platforms.get(path).into_iter().flat_map(|platform| &platform.programs);
-            std::iter::once(self.cluster.to_string())
-                .chain(programs.map(|program| format!("program:{program}")))
-                .chain(ports)
-                .chain(signs.map(ToString::to_string))
-                .collect()
-        };
-        let checked = self.run_on_all(self.hosts.machines.iter(), &CHECK, arguments).await;
-        let addresses: Vec<_> = checked
-            .iter()
-            .filter_map(|(_, machine, output)| machine.private_address.or(output.as_ref().ok()?.own_address))
-            .collect();
-        checked
-            .into_iter()
-            .flat_map(|(path, machine, output)| match output {
-                Err(_) if self.hosts.enrolled.contains(path) => Vec::new(),
-                Err(failure) => vec![failure],
-                Ok(output) => {
-                    let findings = self.findings(path, machine, &output.text).into_iter();
-                    let conflict = self.address_conflict(machine, &output);
-                    findings
-                        .chain(conflict.or_else(|| unusable_address(machine, &output, &addresses)))
-                        .collect()
-                }
-            })
-            .collect()
+        self.check_hosts().await
     }
-}
-
-/// Reports a host whose end of the SSH connection cannot be its node address, as behind a tunnel or NAT. `addresses`
-/// has the node address of every host.
-fn unusable_address(
-    machine: &ExistingMachine,
-    output: &ScriptOutput,
-    addresses: &[IpAddr],
-) -> Option<Failure> {
-    let address = output.own_address.filter(|_| machine.private_address.is_none())?;
-    let problem = if addresses.iter().filter(|other| **other == address).count() > 1 {
-        "another machine would use the same one"
-    } else if address.is_loopback() && (addresses.len() > 1 || machine.address.parse() != Ok(address)) {
-        "other nodes cannot reach a loopback address"
-    } else {
-        return None;
-    };
-    let message = format!("machine `{}` would use the node address {address}, but {problem}", machine.id());
-    let hint = "set the machine's `privateAddress` to the address at which the other nodes reach it";
-    Some(Failure::new(FailureClass::Unsupported, message).with_hint(hint))
-}
-
-fn preflight_failure(machine: &ExistingMachine, line: &str) -> Failure {
-    if let Some((protocol, number)) = line.strip_prefix("port ").and_then(|port| port.split_once(':')) {
-        let message = format!(
-            "on machine `{}`, another process already listens on port {number}/{protocol}, which the node needs",
-            machine.address
-        );
-        return Failure::new(FailureClass::Unsupported, message).with_hint(format!(
-            "find the process with `ss -lnp 'sport = :{number}'` and stop it, or use another machine"
-        ));
-    }
-    if let Some(path) = line.strip_prefix("file ") {
-        let message = format!(
-            "on machine `{}`, `{path}` exists although no cluster has claimed the machine; Castrum would overwrite or delete it",
-            machine.address
-        );
-        return Failure::new(FailureClass::Unsupported, message).with_hint(
-            "use another machine, or empty `/opt/castrum`, `/var/lib/castrum` and `/var/log/castrum` and remove all `castrum-*` units",
-        );
-    }
-    let message = format!("machine `{}` lacks {line}, which nodes need", machine.address);
-    Failure::new(FailureClass::Unsupported, message).with_hint("use a Linux machine with systemd")
 }
 
 fn unexpected(machine: &ExistingMachine, text: &str) -> Failure {
@@ -354,7 +261,10 @@ fn merge(resources: &mut BTreeMap<ResourcePath, ObservedResource>, found: Observ
 
 /// A host's node address, and the IP address that the blueprint lists if it differs. `own_address` is the host's end of
 /// the SSH connection.
-fn addresses(machine: &ExistingMachine, own_address: Option<IpAddr>) -> (Option<IpAddr>, Option<IpAddr>) {
+pub(crate) fn addresses(
+    machine: &ExistingMachine,
+    own_address: Option<IpAddr>,
+) -> (Option<IpAddr>, Option<IpAddr>) {
     let declared_address = machine.address.parse().ok();
     let address = machine.private_address.or(own_address).or(declared_address);
     (address, declared_address.filter(|declared_address| Some(*declared_address) != address))

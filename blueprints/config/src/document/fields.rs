@@ -778,6 +778,8 @@ static PREFLIGHT: Record = Record {
             "clock",
             "conflicts",
             "os",
+            "routes",
+            "firewall",
         ])),
         presence: Presence::Default("[]"),
         description: "The preflight checks whose failures are only warnings. The cluster may not work on a machine \

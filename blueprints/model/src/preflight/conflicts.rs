@@ -31,6 +31,12 @@ pub enum Sign {
     Interface(String),
     /// A user account that Castrum did not create.
     Account(String),
+    /// A file that is not empty, or a directory that contains one.
+    Data(String),
+    /// An iptables chain, in the nftables or the legacy backend.
+    Chain(String),
+    /// A TCP or UDP port that a process has bound on all addresses.
+    WildcardPort(u16),
 }
 
 impl Conflict {
@@ -59,6 +65,9 @@ impl Sign {
             Self::Socket(path) => format!("socket `{path}` is in use"),
             Self::Interface(name) => format!("network interface `{name}` exists"),
             Self::Account(name) => format!("account `{name}` exists"),
+            Self::Data(path) => format!("`{path}` is not empty"),
+            Self::Chain(name) => format!("iptables chain `{name}` exists"),
+            Self::WildcardPort(port) => format!("a process listens on port {port} of all addresses"),
         }
     }
 }
@@ -70,6 +79,9 @@ impl fmt::Display for Sign {
             Self::Socket(path) => write!(f, "socket:{path}"),
             Self::Interface(name) => write!(f, "interface:{name}"),
             Self::Account(name) => write!(f, "account:{name}"),
+            Self::Data(path) => write!(f, "data:{path}"),
+            Self::Chain(name) => write!(f, "chain:{name}"),
+            Self::WildcardPort(port) => write!(f, "wildcard-port:{port}"),
         }
     }
 }

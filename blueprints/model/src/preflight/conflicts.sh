@@ -8,6 +8,10 @@ has_sign() {
     interface) grep -q "^ *$2:" /proc/net/dev ;;
     # The node agent gives this full name to the accounts that it creates.
     account) getent passwd "$2" | cut -d: -f5 | grep -qvxF 'castrum component' ;;
+    data) find -H "$2" ! -type d ! -empty -print -quit | grep -q . ;;
+    chain) (PATH=$PATH:/usr/sbin:/sbin; iptables-nft-save; iptables-legacy-save) | grep -q "^:$2 " ;;
+    # The columns are the local address, the remote address, and the state: 0A for a TCP listener, 07 for UDP.
+    wildcard-port) grep -qE ": 0+:$(printf %04X "$2") 0+:0000 0[7A] " /proc/net/tcp /proc/net/udp /proc/net/tcp6 /proc/net/udp6 ;;
     *) false ;;
     esac
 }

@@ -283,6 +283,22 @@ impl<'a> Infrastructure<'a> {
     }
 }
 
+/// The firewall rules for the hosts of a group, in a site without load balancers.
+pub(super) fn host_rules(blueprint: &Blueprint, stack: &Stack, group: &Group) -> Vec<FirewallRule> {
+    let site = Infrastructure { blueprint, stack, site: &group.site, capabilities: &Capabilities::default() };
+    let open_ports = site.open_ports(group);
+    let is_wanted = |rule: &FirewallRule| match rule.from {
+        // The host's owner has already allowed SSH, perhaps on another port.
+        TrafficSource::Admin => rule.ports != SSH.into(),
+        // `rules` includes the open ports of all groups with the same role.
+        TrafficSource::Anywhere => {
+            rule.ports.first != rule.ports.last || open_ports.iter().any(|port| rule.ports == (*port).into())
+        }
+        _ => true,
+    };
+    merge_ranges(site.rules(group.role).into_iter().filter(is_wanted).collect())
+}
+
 fn balancer_name(role: Role) -> Option<&'static str> {
     match role {
         Role::Master => Some("masters"),

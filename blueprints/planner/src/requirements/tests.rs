@@ -236,6 +236,9 @@ fn unmeasurable_requirements_fail() {
         PreflightCategory::Reach,
         PreflightCategory::Mtu,
         PreflightCategory::Clock,
+        // The `ssh` provider checks these.
+        PreflightCategory::Routes,
+        PreflightCategory::Firewall,
     ];
     let all = PreflightCategory::ALL.into_iter().filter(|category| !skipped.contains(category));
     assert_eq!(categories, all.collect());

@@ -7,7 +7,15 @@ source:
 account: castrum-coredns
 ports:
   - {number: 8181, protocol: tcp, from: node, purpose: CoreDNS health}
-requirements: {programs: [ip], cpus: 0.05, memoryMiB: 48}
+requirements:
+  programs: [ip]
+  cpus: 0.05
+  memoryMiB: 48
+  conflicts:
+    # CoreDNS binds only 169.254.20.10, so a server on other addresses, such as systemd-resolved, is no conflict.
+    - software: another DNS server
+      signs: [{wildcardPort: 53}]
+      hint: find it with `ss -lnp 'sport = :53'`, and bind it to specific addresses; for dnsmasq, set `bind-interfaces` and `listen-address`
 settings:
   upstreams:
     description: The DNS servers for names outside the cluster. If the list is empty, the node's resolvers are used.

@@ -13,8 +13,31 @@ requirements:
   memoryMiB: 128
   conflicts:
     - software: Kubernetes
-      signs: [{unit: kubelet.service}, {unit: k3s.service}, {unit: k3s-agent.service}]
+      signs:
+        - unit: kubelet.service
+        - unit: k3s.service
+        - unit: k3s-agent.service
+        - unit: rke2-server.service
+        - unit: rke2-agent.service
+        - unit: k0scontroller.service
+        - unit: k0sworker.service
+        - unit: snap.microk8s.daemon-kubelite.service
       hint: use another machine, or remove it from its cluster and uninstall that Kubernetes
+    - software: the remains of another Kubernetes installation
+      signs:
+        - data: /etc/kubernetes/kubelet.conf
+        - data: /etc/kubernetes/manifests
+        - data: /var/lib/kubelet
+        - chain: KUBE-SERVICES
+        - interface: cni0
+        - interface: flannel.1
+        - interface: vxlan.calico
+        - interface: cilium_host
+        - interface: kube-bridge
+        - interface: kube-ipvs0
+        - interface: nodelocaldns
+        - interface: weave
+      hint: run that installation's cleanup, such as `kubeadm reset`, and reboot to clear its mounts, interfaces and rules; then move any remaining files away
 settings:
   config:
     description: Fields of the KubeletConfiguration, such as `maxPods`, that override the built-in ones.

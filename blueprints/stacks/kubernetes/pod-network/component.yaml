@@ -13,6 +13,11 @@ requirements:
   kernel: ["module:veth", "module:vxlan"]
   # Pods use an MTU of at most 1450 bytes, and VXLAN adds 50.
   mtu: 1500
+  conflicts:
+    # containerd uses the first file in the directory, even before Castrum has written its own.
+    - software: another CNI network
+      signs: [{data: /etc/cni/net.d}]
+      hint: move the files out of `/etc/cni/net.d`, or set `stack.settings.pod-network.backend` to `none` to keep that network
 settings:
   backend:
     description: "`vxlan`, or `none` to install a network provider such as Cilium or Calico yourself."

@@ -6,7 +6,10 @@ use std::sync::Arc;
 use castrum_config::blueprint::Site;
 use castrum_config::overlaps::container_ranges;
 use castrum_model::names::{ResourcePath, SiteName};
-use castrum_planner::desired::{conflicting_software, listening_ports, required_platforms};
+use castrum_model::network::parse_cidr;
+use castrum_planner::desired::{
+    conflicting_software, host_firewall_rules, listening_ports, required_platforms,
+};
 use castrum_planner::lock::{Lock, LockedSite, existing_machines, inventory, undeclared_hosts};
 use castrum_provider::{Hello, Provider};
 use castrum_provider_sim::World;
@@ -86,6 +89,7 @@ impl Context {
         let pinned_hosts = lock.pins.sites.get(name).into_iter().flat_map(|pinned| pinned.hosts.keys());
         let addresses = lock.pins.sites.get(name).into_iter().flat_map(|pinned| &pinned.node_addresses);
         let former = undeclared_hosts(&self.blueprint, &lock.pins.sites, name).into_iter();
+        let node_ranges = self.blueprint.sites.values().flat_map(|site| &site.node_ranges);
         let hosts = ExistingHosts {
             machines: existing_machines(&self.blueprint, &lock.pins.sites, name),
             former: former.filter_map(|(path, host)| Some((path, host.ssh()?.clone()))).collect(),
@@ -95,6 +99,9 @@ impl Context {
             conflicts: conflicting_software(&self.blueprint, &self.stack, &lock.pins, name),
             platforms: required_platforms(&self.blueprint, &self.stack, &lock.pins, name),
             container_ranges: container_ranges(&self.blueprint, &self.stack),
+            node_ranges: node_ranges.filter_map(|range| parse_cidr(range)).collect(),
+            firewall_rules: host_firewall_rules(&self.blueprint, &self.stack, &lock.pins, name),
+            ignored: self.blueprint.preflight.ignored.clone(),
         };
         let hello = Hello {
             hosts: inventory(&self.blueprint, &lock.pins.sites, name),

@@ -1,23 +1,43 @@
-# Prints one preflight failure per line. Arguments: the cluster, then programs such as `program:ip`, ports such as
-# `tcp:2379` and conflict signs such as `unit:x.service`.
-[ -d /run/systemd/system ] || echo systemd
-[ "$(uname -s)" = Linux ] || echo linux
-cluster=$1
-shift
-# On a machine that this cluster already owns, its own components use the ports.
-if grep -qs "^castrum-cluster=$cluster\$" /etc/castrum/owner; then exit 0; fi
-# The claim refuses a machine of another cluster, with a better message than these.
-if [ ! -e /etc/castrum/owner ]; then
-    describe_platform $(printf '%s\n' "$@" | sed -n 's/^program://p')
-    find_conflicts "$@"
-    # Releasing the host deletes these paths, so they must not contain existing files.
-    find /opt/castrum /var/lib/castrum /var/log/castrum /etc/systemd/system/castrum-* ! -type d -printf 'file %p\n' -quit 2>/dev/null
+# Prints `KEY VALUE` lines about the host, and changes nothing. The arguments are programs such as `program:ip`, ports
+# such as `tcp:2379` and conflict signs such as `unit:x.service`.
+export LC_ALL=C PATH="$PATH:/usr/sbin:/sbin"
+[ -d /run/systemd/system ] || echo 'lacks systemd'
+[ "$(uname -s)" = Linux ] || echo 'lacks Linux'
+
+# An active firewall, and the sources from which it allows everything.
+if grep -qisE '^ENABLED="?yes' /etc/ufw/ufw.conf && command -v ufw >/dev/null; then
+    echo 'ufw active'
+    ! grep -qE '^DEFAULT_INPUT_POLICY="?ACCEPT' /etc/default/ufw || echo 'ufw-input 0.0.0.0/0'
+    ! grep -qE '^DEFAULT_FORWARD_POLICY="?ACCEPT' /etc/default/ufw || echo 'ufw-forward 0.0.0.0/0'
+    # ufw stores a rule as ACTION PROTOCOL PORT DESTINATION SOURCE-PORT SOURCE DIRECTION.
+    everything='allow any any 0.0.0.0/0 any ([0-9./]+) in( .*)?$'
+    sed -nE "s,^### tuple ### $everything,ufw-input \1,p; s,^### tuple ### route:$everything,ufw-forward \1,p" /etc/ufw/user.rules
 fi
+if systemctl is-active --quiet firewalld.service 2>/dev/null; then
+    link=$(awk '$2 == "00000000" {print $1; exit}' /proc/net/route)
+    echo "firewalld-zone $(firewall-cmd --get-zone-of-interface="${link:-lo}" 2>/dev/null || firewall-cmd --get-default-zone)"
+    firewall-cmd --zone=trusted --list-sources | xargs -r -n 1 echo firewalld-trusted
+fi </dev/null
+
+# On a claimed host, the remaining checks would find the cluster's own components.
+if [ -e /etc/castrum/owner ]; then
+    echo 'claimed by'
+    cat /etc/castrum/owner
+    exit 0
+fi
+
+# shellcheck disable=SC2046 # Each program is one word.
+describe_platform $(printf '%s\n' "$@" | sed -n 's/^program://p')
+find_conflicts "$@"
+# Releasing the host deletes these paths, so they must not contain existing files.
+find /opt/castrum /var/lib/castrum /var/log/castrum /etc/systemd/system/castrum-* ! -type d -printf 'file %p\n' -quit 2>/dev/null
+# VPNs such as Tailscale and WireGuard keep their routes in tables of their own.
+ip -4 -oneline route show table all 2>/dev/null | sed 's/^/route /'
 for port; do
     case $port in tcp:*) listens=0A ;; udp:*) listens=07 ;; *) continue ;; esac
     hex=$(printf ':%04X' "${port#*:}")
     cat "/proc/net/${port%:*}" "/proc/net/${port%:*}6" 2>/dev/null |
         awk -v port="$hex\$" -v listens="$listens" '$2 ~ port && $4 == listens { found = 1 } END { exit !found }' &&
-        echo "port $port"
+        echo "port ${port#*:}/${port%:*}"
 done
 exit 0

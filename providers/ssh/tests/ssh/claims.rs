@@ -93,7 +93,7 @@ async fn shell(session: &Session, script: &str) -> String {
 async fn claimed_host_cannot_be_seen_claimed_or_released_by_another_cluster() {
     let server = Server::start();
     let (ours, requests) = site(OURS, &[machine(&server)]);
-    let (theirs, others) = site(THEIRS, &[machine(&server)]);
+    let (mut theirs, others) = site(THEIRS, &[machine(&server)]);
     assert!(ours.observe().await.resources.is_empty(), "an unclaimed host is not listed");
 
     let created = ours.ensure(&requests[0]).await.unwrap();
@@ -105,6 +105,14 @@ async fn claimed_host_cannot_be_seen_claimed_or_released_by_another_cluster() {
     assert_eq!(again.change, Change::Unchanged);
     assert_eq!(again.resource, created.resource);
     assert_eq!(ours.observe().await.resources, BTreeMap::from([(path(1), created.resource.clone())]));
+
+    let ssh_port = Port { number: server.port, protocol: Protocol::Tcp };
+    theirs.hosts.listening = [(path(1), [ssh_port].into())].into();
+    let errors = preflight_errors(&theirs).await;
+    assert!(
+        matches!(&errors[..], [only] if only.contains("belongs to the cluster 010101010101")),
+        "{errors:?}"
+    );
 
     let stolen = theirs.ensure(&others[0]).await.unwrap_err();
     assert_eq!(stolen.class, FailureClass::NotOwned);

@@ -1,0 +1,185 @@
+//! Checks existing hosts before they are claimed.
+
+use std::net::IpAddr;
+use std::sync::LazyLock;
+
+use castrum_model::names::ResourcePath;
+use castrum_model::network::{Ipv4Net, overlap};
+use castrum_model::preflight::{CONFLICTS_SCRIPT, PLATFORM_SCRIPT, PreflightCategory};
+use castrum_model::resource::ExistingMachine;
+use castrum_provider::{Failure, FailureClass};
+
+use crate::firewall::{self, host_range, parse_range};
+use crate::machine::ScriptOutput;
+use crate::owner::Owner;
+use crate::provider::{SshProvider, addresses};
+
+static CHECK: LazyLock<String> =
+    LazyLock::new(|| [CONFLICTS_SCRIPT, PLATFORM_SCRIPT, include_str!("scripts/check.sh")].concat());
+
+/// A route with a shorter prefix stands for the default route, like the `0.0.0.0/1` and `128.0.0.0/1` of a VPN.
+const MIN_ROUTE_PREFIX: u8 = 8;
+
+impl SshProvider {
+    pub(crate) async fn check_hosts(&self) -> Vec<Failure> {
+        let checked =
+            self.run_on_all(self.hosts.machines.iter(), &CHECK, |path| self.check_arguments(path)).await;
+        let node_addresses: Vec<_> = checked
+            .iter()
+            .filter_map(|(_, machine, output)| machine.private_address.or(output.as_ref().ok()?.own_address))
+            .collect();
+        let sources = self.traffic_sources(&node_addresses);
+
+        // The firewalls of the nodes must admit a new host. Without a new host, they must not block a repair.
+        let has_new_host =
+            checked.iter().any(|(.., output)| output.as_ref().is_ok_and(|output| !is_claimed(output)));
+        let checks_firewalls = has_new_host && !self.hosts.ignored.contains(&PreflightCategory::Firewall);
+
+        let mut failures = Vec::new();
+        for (path, machine, output) in checked {
+            match output {
+                Err(_) if self.hosts.enrolled.contains(path) => {}
+                Err(failure) => failures.push(failure),
+                Ok(output) if is_claimed(&output) && self.own_claim(&output).is_none() => {
+                    failures.push(self.not_owned(path, machine, Owner::parse(&output.text)));
+                }
+                Ok(output) => {
+                    failures.extend(self.unmet_requirements(path, machine, &output));
+                    failures.extend(self.range_conflicts(machine, &output));
+                    failures.extend(unusable_address(machine, &output, &node_addresses));
+                    if checks_firewalls {
+                        // The owner of a claimed host may have narrowed the rules for its external ports.
+                        let rules = match self.hosts.firewall_rules.get(path) {
+                            Some(rules) if !is_claimed(&output) => rules.as_slice(),
+                            _ => &[],
+                        };
+                        failures.extend(firewall::check(&machine.id(), &output, &sources, rules));
+                    }
+                }
+            }
+        }
+        failures
+    }
+
+    fn check_arguments(&self, path: &ResourcePath) -> Vec<String> {
+        let programs = self.hosts.platforms.get(path).into_iter().flat_map(|platform| &platform.programs);
+        let ports = self.hosts.listening.get(path).into_iter().flatten();
+        let signs = self.hosts.conflicts.get(path).into_iter().flatten().flat_map(|conflict| &conflict.signs);
+        programs
+            .map(|program| format!("program:{program}"))
+            .chain(ports.map(|port| format!("{}:{}", port.protocol.as_str(), port.number)))
+            .chain(signs.map(ToString::to_string))
+            .collect()
+    }
+
+    /// The ranges of all nodes and containers. `observed` has the node addresses of the hosts that answered.
+    fn traffic_sources(&self, observed: &[IpAddr]) -> Vec<Ipv4Net> {
+        let enrolled = self.hosts.machines.iter().filter(|(path, _)| self.hosts.enrolled.contains(path));
+        let recorded = enrolled
+            .filter_map(|(path, machine)| addresses(machine, self.hosts.last_addresses.get(path).copied()).0);
+
+        let mut sources: Vec<_> = observed.iter().copied().chain(recorded).filter_map(host_range).collect();
+        sources.retain(|host| !self.hosts.node_ranges.iter().any(|range| range.contains(host)));
+        sources.extend(&self.hosts.node_ranges);
+        sources.extend(self.hosts.container_ranges.iter().map(|range| range.range.trunc()));
+        sources.sort();
+        sources.dedup();
+        sources
+    }
+
+    fn unmet_requirements(
+        &self,
+        path: &ResourcePath,
+        machine: &ExistingMachine,
+        output: &ScriptOutput,
+    ) -> Vec<Failure> {
+        let mut failures = Vec::new();
+        let mut add = |problem: &str, hint: &str| {
+            let message = format!("on machine `{}`, {problem}", machine.address);
+            failures.push(Failure::new(FailureClass::Unsupported, message).with_hint(hint));
+        };
+
+        for missing in output.values("lacks") {
+            add(&format!("the operating system lacks {missing}"), "use a Linux machine with systemd");
+        }
+        if !is_claimed(output)
+            && let Some(platform) = self.hosts.platforms.get(path)
+        {
+            for (problem, hint) in platform.unmet(&output.text) {
+                add(&problem, &hint);
+            }
+        }
+        for conflict in self.hosts.conflicts.get(path).into_iter().flatten() {
+            if let Some(problem) = conflict.found_in(&output.text) {
+                add(&problem, &conflict.hint);
+            }
+        }
+        for file in output.values("file") {
+            add(
+                &format!(
+                    "`{file}` exists although no cluster has claimed the machine; Castrum would overwrite or delete it"
+                ),
+                "use another machine, or empty `/opt/castrum`, `/var/lib/castrum` and `/var/log/castrum` and remove all `castrum-*` units",
+            );
+        }
+        for (number, protocol) in output.values("port").filter_map(|port| port.split_once('/')) {
+            add(
+                &format!("another process already listens on port {number}/{protocol}, which the node needs"),
+                &format!(
+                    "find the process with `ss -lnp 'sport = :{number}'` and stop it, or use another machine"
+                ),
+            );
+        }
+        failures
+    }
+
+    /// Reports each container range that contains the host's address, or overlaps one of its routes.
+    fn range_conflicts(&self, machine: &ExistingMachine, output: &ScriptOutput) -> Vec<Failure> {
+        let conflicts = self.hosts.container_ranges.iter().filter_map(|range| {
+            let message = match output.own_address {
+                Some(address) if range.contains(address) => {
+                    format!("the address {address} of machine `{}` is in {range}", machine.address)
+                }
+                _ if self.hosts.ignored.contains(&PreflightCategory::Routes) => return None,
+                _ => {
+                    let route = output.values("route").find(|route| route_overlaps(route, range.range))?;
+                    format!("the route `{}` of machine `{}` overlaps {range}", route.trim(), machine.address)
+                }
+            };
+            Some(Failure::new(FailureClass::Unsupported, message).with_hint(range.hint()))
+        });
+        conflicts.collect()
+    }
+}
+
+fn is_claimed(output: &ScriptOutput) -> bool {
+    output.values("claimed").next().is_some()
+}
+
+/// `route` starts with `[TYPE] DESTINATION`, as in ip-route(8).
+fn route_overlaps(route: &str, range: Ipv4Net) -> bool {
+    let destination = route.split(' ').take(2).find_map(parse_range);
+    destination.is_some_and(|destination| {
+        destination.prefix_len() >= MIN_ROUTE_PREFIX && overlap(destination, range)
+    })
+}
+
+/// Reports a host whose end of the SSH connection cannot be its node address, as behind a tunnel or NAT. `addresses`
+/// has the node address of every host.
+fn unusable_address(
+    machine: &ExistingMachine,
+    output: &ScriptOutput,
+    addresses: &[IpAddr],
+) -> Option<Failure> {
+    let address = output.own_address.filter(|_| machine.private_address.is_none())?;
+    let problem = if addresses.iter().filter(|other| **other == address).count() > 1 {
+        "another machine would use the same one"
+    } else if address.is_loopback() && (addresses.len() > 1 || machine.address.parse() != Ok(address)) {
+        "other nodes cannot reach a loopback address"
+    } else {
+        return None;
+    };
+    let message = format!("machine `{}` would use the node address {address}, but {problem}", machine.id());
+    let hint = "set the machine's `privateAddress` to the address at which the other nodes reach it";
+    Some(Failure::new(FailureClass::Unsupported, message).with_hint(hint))
+}
