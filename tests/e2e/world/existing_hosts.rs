@@ -143,6 +143,28 @@ impl ExistingHosts {
         format!("/proc/{}/root", init_pid(&self.machine_dir(number)).expect("a running host")).into()
     }
 
+    /// Installs Debian packages on a host. This machine downloads them, because the host has no route to a mirror.
+    pub fn install_packages(&self, number: usize, packages: &[&str]) {
+        // apt would resolve the path of the host's status file to that of this machine's.
+        let script = r#"mkdir -p "$ROOT/var/tmp/packages/partial"
+            cp "$ROOT/var/lib/dpkg/status" dpkg-status
+            apt-get install --download-only --no-install-recommends --yes -o Debug::NoLocking=1 -o Dir::Cache::pkgcache= \
+                -o Dir::State::status="$PWD/dpkg-status" -o Dir::Cache::archives="$ROOT/var/tmp/packages" "$@""#;
+        let mut command = Command::new("sh");
+        command
+            .args(["-ec", script, "sh"])
+            .args(packages)
+            .env("ROOT", self.root(number))
+            .current_dir(&self.dir);
+        let output = command.output().expect("`sh` starts");
+        assert!(output.status.success(), "{output:?}");
+
+        self.exec(
+            number,
+            "DEBIAN_FRONTEND=noninteractive dpkg --force-unsafe-io --install /var/tmp/packages/*.deb",
+        );
+    }
+
     /// Copies this machine's `/usr/bin/fish` to a host, with the libraries that the host lacks.
     pub fn install_fish(&self, number: usize) {
         let init = init_pid(&self.machine_dir(number)).expect("a running host");
@@ -209,7 +231,8 @@ const NETWORK: &[(&str, &[&str])] = &[
     ("port ", &["sh", "-c", "ss -Hlntu | awk '{print $1, $5}'"]),
     ("link ", &["sh", "-c", "ip -o link | awk '{print $2}'"]),
     ("address ", &["sh", "-c", "ip -o address | awk '{print $2, $4}'"]),
-    ("route ", &["ip", "route"]),
+    ("route ", &["ip", "route", "show", "table", "all"]),
+    ("routing rule ", &["ip", "rule"]),
 ];
 
 const SAVE_IPTABLES: &str = r#"

@@ -468,3 +468,27 @@ async fn release_keeps_a_docker_engine_that_the_user_installed_after_the_claim()
         assert_eq!(shell(&admin, "cat /var/lib/docker/volume").await, "data\n");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn release_keeps_the_hosts_disks_and_the_sources_of_volumes_and_restores_sysctls() {
+    let mut server = Server::with(&Setup { own_network: true, ..Setup::default() });
+    server.link_from_here();
+    let (ssh, requests) = site(OURS, &[machine(&server)]);
+    let admin = session(&server).await;
+    let layout = "set -e; mkdir -p '/var/lib/castrum/a disk' /var/lib/source; touch /var/lib/source/kept; \
+        cd /var/lib/castrum; mount -t tmpfs tmpfs 'a disk'; mkdir 'a disk/lost+found'";
+    shell(&admin, layout).await;
+    let state =
+        "find /var/lib/castrum /var/lib/source; cat /proc/mounts /proc/sys/net/ipv4/tcp_keepalive_time";
+    let before = shell(&admin, state).await;
+
+    ssh.ensure(&requests[0]).await.unwrap();
+    let install = "set -e; cd /var/lib/castrum; mkdir 'a volume' original-sysctls; touch 'a disk/.data'; \
+        mount --bind /var/lib/source 'a volume'; ln -s /var/lib/source link; \
+        cat /proc/sys/net/ipv4/tcp_keepalive_time >original-sysctls/net.ipv4.tcp_keepalive_time; \
+        echo 77 >/proc/sys/net/ipv4/tcp_keepalive_time";
+    shell(&admin, install).await;
+    ssh.remove(&path(1)).await.unwrap();
+
+    assert_eq!(shell(&admin, state).await, before);
+}
