@@ -135,7 +135,10 @@ async fn diagnose(symptom: &str, hooks: &[NfHook], advice: &str) -> anyhow::Erro
     if chains.is_empty() {
         anyhow!("{symptom}: {advice}")
     } else {
-        anyhow!("{symptom}: {}; `castrum get firewall` shows what to allow", chains.join(", and "))
+        anyhow!(
+            "{symptom}: {}; let the firewall accept and forward the traffic of pods and nodes",
+            chains.join(", and ")
+        )
     }
 }
 
