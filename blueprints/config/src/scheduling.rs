@@ -4,9 +4,10 @@ use castrum_model::names::Role;
 
 use crate::blueprint::{Blueprint, Group};
 use crate::document::{Code, Problem};
+use crate::overlaps::container_ranges;
 use crate::stack::Stack;
 
-/// An error for each field that the stack would ignore, and a warning if no node is schedulable.
+/// An error for each field that the stack would ignore, and warnings about nodes that could run no workloads.
 pub fn check_scheduling(blueprint: &Blueprint, stack: &Stack) -> Vec<Problem> {
     let variables: Vec<_> = stack.components.values().map(|component| stack.variables(component)).collect();
     let is_read = |field: &str| variables.iter().any(|read| read.contains_node_field(field));
@@ -35,7 +36,23 @@ pub fn check_scheduling(blueprint: &Blueprint, stack: &Stack) -> Vec<Problem> {
             hint: Some("add a group with `role: agent`, or set `schedulable: true` on a group".to_owned()),
         });
     }
+    problems.extend(small_ranges(blueprint, stack));
     problems
+}
+
+/// A warning for each container range that has no room for some nodes. A flag may still give nodes smaller parts.
+fn small_ranges(blueprint: &Blueprint, stack: &Stack) -> impl Iterator<Item = Problem> {
+    let nodes: u32 = blueprint.groups.values().map(|group| group.count).sum();
+    container_ranges(blueprint, stack).into_iter().filter_map(move |range| {
+        let prefix = stack.declared_component(&range.component)?.settings[&range.setting].node_prefix?;
+        let capacity = 1_u32 << prefix.saturating_sub(range.range.prefix_len());
+        (nodes > capacity).then(|| Problem {
+            keys: vec!["groups".to_owned()],
+            code: Code::Advice,
+            message: format!("only {capacity} of the {nodes} nodes get a /{prefix} from {range}"),
+            hint: Some("choose a larger range before you create the cluster".to_owned()),
+        })
+    })
 }
 
 #[cfg(test)]
@@ -52,6 +69,13 @@ mod tests {
         let stack = Stack::read(&crate::stacks::files(stack).unwrap()).unwrap();
         let problems = check_scheduling(&blueprint, &stack);
         problems.into_iter().map(|problem| (problem.code, problem.keys.join("."))).collect()
+    }
+
+    #[test]
+    fn pod_range_must_have_room_for_every_node() {
+        assert_eq!(problems("kubernetes", "count: 1000}, more: {role: agent, count: 23"), []);
+        let warning = (Code::Advice, "groups".to_owned());
+        assert_eq!(problems("kubernetes", "count: 1000}, more: {role: agent, count: 24"), [warning]);
     }
 
     #[test]

@@ -35,6 +35,9 @@ pub struct Setting {
     /// container range nor any node address.
     #[serde(default)]
     pub container_range: bool,
+    /// The prefix length of the part of a container range that each node gets. It limits the number of nodes.
+    #[serde(default)]
+    pub node_prefix: Option<u8>,
 }
 
 /// The type of a stack setting.
@@ -85,6 +88,10 @@ impl Setting {
         if self.schema.as_ref().is_some_and(|schema| self.kind.is_some() || !schema.is_object()) {
             errors.push("`schema` must be a map, and cannot be combined with `type`".to_owned());
         }
+        if self.node_prefix.is_some_and(|prefix| prefix > 30 || !self.container_range) {
+            errors.push("`nodePrefix` needs `containerRange`, and must be at most 30".to_owned());
+        }
+
         let is_range = matches!(self.kind, Some(SettingType::Cidr | SettingType::HostCidr));
         if (self.max_prefix.is_some() || self.container_range) && !is_range {
             errors.push("`maxPrefix` and `containerRange` need `type: cidr` or `type: hostCidr`".to_owned());

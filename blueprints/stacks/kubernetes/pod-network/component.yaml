@@ -27,6 +27,7 @@ settings:
     description: The range of pod addresses. Each node gets a /24 from it.
     type: cidr
     maxPrefix: 22
+    nodePrefix: 24
     containerRange: true
     default: 172.24.0.0/14
 credentials:
