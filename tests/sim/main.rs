@@ -20,6 +20,7 @@ mod images;
 mod infrastructure;
 mod keys;
 mod kills;
+mod known_failures;
 mod leftovers;
 mod live_config;
 mod markdown;

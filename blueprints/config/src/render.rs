@@ -332,6 +332,18 @@ impl Renderer {
         gates.map(|check| (check.name.as_str(), check.description.as_str()))
     }
 
+    /// The setting that an upgrade gate of `name` lists in `repairedBy`, with its desired value.
+    pub fn repair_setting(&self, name: &ComponentName, gate: &str) -> Option<(&str, &Value)> {
+        let setting = self.checks(name).find(|check| check.name == gate)?.repaired_by.as_deref()?;
+        Some((setting, self.components[name].constants.get("settings")?.get(setting)?))
+    }
+
+    /// Whether the instances of `name` on the masters hold shared state, so that each one's health matters to the others.
+    pub fn is_replicated(&self, name: &ComponentName) -> bool {
+        self.component(name).is_some_and(|component| component.quorum || component.members.is_some())
+            || self.upgrade_gates(name).next().is_some()
+    }
+
     /// Whether `check` counts towards the health of `name`: true unless it only gates master changes.
     pub fn is_health_check(&self, name: &ComponentName, check: &str) -> bool {
         !self.checks(name).any(|declared| declared.upgrade_gate && declared.name == check)

@@ -376,6 +376,10 @@ pub struct CheckTemplate {
     /// that interrupts the component. A failing gate does not make a node unhealthy.
     #[serde(default)]
     pub upgrade_gate: bool,
+    /// The setting of this component that can repair a failure of this upgrade gate. A change of that setting does
+    /// not wait for the gate.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repaired_by: Option<String>,
 }
 
 fn default_every() -> u32 {
@@ -567,7 +571,17 @@ fn check_component(
         report(&format!("`requirements.cpus` is {cpus}, but must be from 0 to 1024"));
     }
     let mut seen = BTreeSet::new();
-    for CheckTemplate { name, every, timeout, roles, assert, .. } in &component.checks {
+    for CheckTemplate { name, every, timeout, roles, assert, upgrade_gate, repaired_by, .. } in
+        &component.checks
+    {
+        if repaired_by
+            .as_ref()
+            .is_some_and(|setting| !upgrade_gate || !component.settings.contains_key(setting))
+        {
+            report(&format!(
+                "check `{name}`: `repairedBy` needs `upgradeGate`, and a setting of this component"
+            ));
+        }
         if !seen.insert(name) || name == UNIT_CHECK {
             report(&format!("two checks are named `{name}`"));
         }

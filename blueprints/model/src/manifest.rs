@@ -141,6 +141,9 @@ pub struct BakePolicy {
     /// upgrade has begun.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub irreversible: BTreeSet<ComponentName>,
+    /// Components that were failing before the rollout began. The node keeps the change even if they still fail.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub known_failures: BTreeSet<ComponentName>,
     /// The batch of nodes that receive the change together and roll it back together.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub batch: Option<Batch>,
@@ -208,6 +211,11 @@ impl Manifest {
     pub fn into_placeholder(self) -> Self {
         let incarnation = Some(NO_MACHINE.to_owned());
         Self { incarnation, member_operations: BTreeMap::new(), components: Vec::new(), ..self }.with_digest()
+    }
+
+    /// Whether the component is one of [`BakePolicy::known_failures`].
+    pub fn is_known_failure(&self, component: &ComponentName) -> bool {
+        self.bake.as_ref().is_some_and(|policy| policy.known_failures.contains(component))
     }
 
     pub fn is_placeholder(&self) -> bool {

@@ -235,6 +235,9 @@ pub struct ComponentStatus {
     /// Whether the component's unit keeps crashing soon after each start.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub crash_loop: bool,
+    /// When the component's failure began. `None` if it is healthy or starting, or began to fail while a change bakes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure_onset: Option<FailureOnset>,
     /// The last journal lines of the component's unit, kept from a crash or a slow start until the component is healthy again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub log: Vec<String>,
@@ -248,6 +251,16 @@ pub struct ComponentStatus {
     /// node is not a member.
     #[serde(default, skip_serializing_if = "crate::manifest::is_first_epoch")]
     pub epoch: u64,
+}
+
+/// When a component began to fail, relative to the last change of its node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum FailureOnset {
+    /// The manifest lists the component as a known failure.
+    BeforeChange,
+    /// The node has kept its last change, which may or may not be the cause.
+    AfterChange,
 }
 
 /// The lifecycle phase of a component on a node.

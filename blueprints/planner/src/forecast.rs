@@ -281,6 +281,7 @@ fn healthy(component: &ComponentManifest, manifest: &Manifest, since: Timestamp)
         checks: checks.map(|check| (check.name.clone(), ok())).collect(),
         restarts: 0,
         crash_loop: false,
+        failure_onset: None,
         log: Vec::new(),
         restored: component.restore.as_ref().map(|restore| restore.id.clone()),
         last_member_operation: operation.map(|operation| operation.serial),

@@ -13,7 +13,7 @@ use castrum_model::names::{
     ComponentName, Digest, NodeName, ResourceKind, ResourcePath, Role, SiteName, Timestamp,
 };
 use castrum_model::resource::{ObservedMachine, ObservedResource, PowerState, UnobservedSite};
-use castrum_model::status::{NodeStatus, Phase};
+use castrum_model::status::{FailureOnset, NodeStatus, Phase};
 use castrum_model::wire::ManifestVersion;
 
 use crate::plan::StepId;
@@ -69,8 +69,10 @@ pub struct ObservedNode {
     pub uploaded: BTreeSet<Digest>,
     /// The phase of each component, and when the CLI first observed that phase.
     pub since: BTreeMap<ComponentName, (Phase, Timestamp)>,
-    /// The manifest content with which the node has been fully healthy, and since when. `None` while it is
-    /// unhealthy.
+    /// The components that were failing in the first status that the CLI received from the node.
+    pub initial_failures: BTreeSet<ComponentName>,
+    /// The manifest content with which the node has been healthy, and since when. `None` while it is unhealthy.
+    /// Failures that began before the node's last change do not count.
     pub healthy_period: Option<HealthyPeriod>,
     /// The furthest phase that each unhealthy component has reached, and when. Returning to an earlier phase
     /// does not restart the timeout.
@@ -90,7 +92,7 @@ pub enum DecommissionStage {
     Removed,
 }
 
-/// A period in which a node has been fully healthy with the manifest whose content digest is `content`.
+/// A period in which a node has been healthy with the manifest whose content digest is `content`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HealthyPeriod {
     pub content: Digest,
@@ -207,8 +209,15 @@ impl Observed {
         }
         entry.since.retain(|name, _| status.components.contains_key(name));
         entry.furthest_phase.retain(|name, _| status.components.contains_key(name));
+        if entry.heartbeat.is_none() {
+            let failing = status.components.iter().filter(|(_, component)| component.failure_onset.is_some());
+            entry.initial_failures = failing.map(|(name, _)| name.clone()).collect();
+        }
         let is_healthy = status.failed_agent_update.is_none()
-            && status.components.values().all(|component| component.phase == Phase::Healthy);
+            && status.components.values().all(|component| {
+                component.phase == Phase::Healthy
+                    || component.failure_onset == Some(FailureOnset::BeforeChange)
+            });
         entry.healthy_period = status.content.clone().filter(|_| is_healthy).map(|content| {
             let ongoing = entry.healthy_period.take().filter(|period| period.content == content);
             // On a first report, backdate the period by the node's own timestamps: the CLI was not watching.

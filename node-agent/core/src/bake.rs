@@ -11,6 +11,8 @@
 //!                                   or still B, if the cluster no longer accepts A's version
 //! ```
 //!
+//! Only new failures count: the manifest lists the components that were failing before the rollout began.
+//!
 //! Time in which the agent did not run (the machine was paused, for example) does not count, because no check
 //! ran either.
 //!
@@ -88,6 +90,24 @@ pub fn should_bake(before: &Manifest, next: &Manifest) -> bool {
         component.restore.is_some() || previous.is_some_and(|previous| epoch(previous) != epoch(component))
     });
     next.bake.is_some() && !irreversible && !changed_components(before, next).is_empty()
+}
+
+/// Whether `component` is unhealthy because of a failure that began before the rollout. That does not cover the time
+/// in which it waits for its new files or for a drain.
+pub(crate) fn has_known_failure(
+    manifest: &Manifest,
+    decision: &Decision,
+    component: &ComponentManifest,
+) -> bool {
+    manifest.is_known_failure(&component.name)
+        && match decision.phase(&component.name) {
+            None | Some(Phase::Fetching | Phase::Preparing | Phase::Healthy) => false,
+            Some(Phase::Waiting) => {
+                let mut required = component.requires.iter().filter_map(|name| manifest.component(name));
+                required.any(|other| has_known_failure(manifest, decision, other))
+            }
+            Some(_) => true,
+        }
 }
 
 impl Bake {
@@ -176,7 +196,14 @@ impl Bake {
         }
         let existed = |component: &&ComponentManifest| before.component(&component.name).is_some();
         let watched = || next.components.iter().map(AsRef::as_ref).filter(existed);
-        let unhealthy = |component: &&ComponentManifest| !decision.is_healthy(&component.name);
+        let changed = changed_components(before, next);
+        let unhealthy = |component: &&ComponentManifest| {
+            // A known failure does not excuse a new version that cannot even run.
+            let is_worse =
+                changed.contains_key(&component.name) && is_broken(&self.restarts, component, facts);
+            !decision.is_healthy(&component.name)
+                && (is_worse || !has_known_failure(next, decision, component))
+        };
         let Some(first) = watched().find(unhealthy) else {
             let since = *self.healthy_since.get_or_insert(now);
             let end = since.plus(u64::from(policy.min_healthy) * 1000);
@@ -185,7 +212,9 @@ impl Bake {
         if self.healthy_since.take().is_some() {
             self.relapsed = Some(now);
         }
-        if let Some(broken) = watched().filter(unhealthy).find(|component| self.is_broken(component, facts)) {
+        if let Some(broken) =
+            watched().filter(unhealthy).find(|component| is_broken(&self.restarts, component, facts))
+        {
             return failed(broken, decision);
         }
         let end = self.deadline(policy);
@@ -203,14 +232,6 @@ impl Bake {
         ready_by.max(self.relapsed.map_or(ready_by, |at| at.plus(RECHECK_MS).min(last)))
     }
 
-    fn is_broken(&self, component: &ComponentManifest, facts: &NodeFacts) -> bool {
-        let name = &component.name;
-        let start_failed = facts.has_failed_repeatedly(name, Action::starts, MAX_START_ATTEMPTS);
-        let before = self.restarts.get(name).copied().unwrap_or_default();
-        let keeps_crashing = |restarts: u32| restarts.saturating_sub(before) >= MAX_RESTARTS;
-        start_failed || facts.components.get(name).is_some_and(|state| keeps_crashing(state.unit.restarts))
-    }
-
     /// The outcome while restarts wait for the node to drain: pending, or failed after `seconds`.
     fn await_drain(&mut self, seconds: u32, decision: &Decision, now: Timestamp) -> BakeOutcome {
         (self.drained, self.healthy_since) = (Some(now), None);
@@ -223,6 +244,19 @@ impl Bake {
             .map_or((None, None), |availability| (availability.workload, availability.note.clone()));
         BakeOutcome::Failed(RollbackReason::DrainTimeout { seconds, workloads, note })
     }
+}
+
+/// Whether the process fails to start or keeps crashing. `baseline` has the restart counts from before the change.
+fn is_broken(
+    baseline: &BTreeMap<ComponentName, u32>,
+    component: &ComponentManifest,
+    facts: &NodeFacts,
+) -> bool {
+    let name = &component.name;
+    let start_failed = facts.has_failed_repeatedly(name, Action::starts, MAX_START_ATTEMPTS);
+    let before = baseline.get(name).copied().unwrap_or_default();
+    let keeps_crashing = |restarts: u32| restarts.saturating_sub(before) >= MAX_RESTARTS;
+    start_failed || facts.components.get(name).is_some_and(|state| keeps_crashing(state.unit.restarts))
 }
 
 /// Whether an upgrade that the policy lists as irreversible has begun: the component's bundle changes, and

@@ -1,6 +1,6 @@
 //! Adds a blueprint's custom health checks to the stack as components.
 //!
-//! Like any other component, a check then starts in dependency order and blocks rollouts while it fails.
+//! Like any other component, a check then starts in dependency order and stops a rollout that makes it fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -60,6 +60,7 @@ impl Stack {
             checks: vec![CheckTemplate {
                 roles: BTreeSet::new(),
                 upgrade_gate: false,
+                repaired_by: None,
                 name: name.to_owned(),
                 description: check.description.clone(),
                 assert: Assertion::Exec(vec![format!("{{{{store}}}}/{SCRIPT_NAME}")]),

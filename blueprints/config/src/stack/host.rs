@@ -137,6 +137,7 @@ impl Stack {
                 timeout: 20,
                 roles: BTreeSet::new(),
                 upgrade_gate: false,
+                repaired_by: None,
             }],
             requirements: ComponentRequirements {
                 programs: ["cmp", "flock", "ip", "xargs"].map(str::to_owned).into(),

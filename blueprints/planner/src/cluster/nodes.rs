@@ -11,6 +11,7 @@ use castrum_model::status::{
 };
 use castrum_model::wire::ManifestVersion;
 
+use super::known_failures::has_no_new_failure;
 use super::members;
 use crate::desired::{Desired, DesiredNode};
 use crate::draft::Draft;
@@ -138,10 +139,12 @@ pub(crate) fn is_updating(node_state: &NodeState<'_>) -> bool {
     node_state.publishing || node_state.heartbeat.is_some_and(changes)
 }
 
-/// Whether the node is reachable and healthy, has applied its manifest, and has no failed node agent update.
+/// Whether the node is reachable, has applied its manifest, and has no new failure and no failed node agent update.
 pub(crate) fn is_ready(desired: &Desired, node_state: &NodeState<'_>) -> bool {
     let agent_ok = |heartbeat: &Heartbeat| failed_agent_update(desired, heartbeat).is_none();
-    has_applied_manifest(node_state) && all_healthy(node_state) && node_state.heartbeat.is_some_and(agent_ok)
+    has_applied_manifest(node_state)
+        && has_no_new_failure(desired, node_state)
+        && node_state.heartbeat.is_some_and(agent_ok)
 }
 
 /// Whether the node is reachable and all components that it reports are healthy, even if outdated.

@@ -3,7 +3,7 @@
 //! A component starts once its dependencies are healthy: on the same node if they run there, else on the
 //! nodes that run them. A quorum store also needs a majority. A later failure stops no dependent.
 
-use castrum_model::names::ComponentName;
+use castrum_model::names::{ComponentName, Timestamp};
 use castrum_model::status::Phase;
 
 use crate::cluster::nodes::{self, ReachableNode};
@@ -85,11 +85,15 @@ pub(super) fn await_health(
         if status.is_some_and(|status| status.phase == Phase::Healthy) {
             continue;
         }
-        let since = nodes::waiting_since(live.node_state, name, draft.now);
         let last_seen = match status {
             Some(status) => nodes::describe(&draft.desired.renderer, name, status),
             None => format!("the agent has not started {name} yet"),
         };
+
+        let mut since = nodes::waiting_since(live.node_state, name, draft.now);
+        if live.node_state.observed.is_some_and(|observed| observed.initial_failures.contains(name)) {
+            since = since.max(last_possible_repair(draft, live));
+        }
         let subject = Subject::Component { component: name.clone(), node: live.name.clone() };
         let wait =
             Wait::new(subject, WaitReason::Checks { component: name.clone() }, last_seen.clone(), since);
@@ -104,6 +108,12 @@ pub(super) fn await_health(
             draft.wait(wait);
         }
     }
+}
+
+/// When this run last changed the node or a master. A failure that the run found gets the ready timeout from then on.
+fn last_possible_repair(draft: &Draft<'_>, live: &ReachableNode<'_>) -> Timestamp {
+    let nodes = draft.masters().map(|(name, _)| name).chain([live.name]);
+    nodes.filter_map(|name| draft.observed.nodes.get(name)?.republished_at).max().unwrap_or_default()
 }
 
 /// Waits for the node to apply its published manifest, since its status describes an older one until then.

@@ -275,6 +275,7 @@ fn bake_policy(limits: &Limits) -> BakePolicy {
         min_healthy: limits.min_ready_seconds,
         drain_timeout: limits.drain_seconds - limits.drain_seconds / 10,
         irreversible: BTreeSet::new(),
+        known_failures: BTreeSet::new(),
         batch: None,
     }
 }

@@ -14,6 +14,7 @@ use super::manifests::RenderedNode;
 use super::schedule::masters::with_irreversible_components;
 use super::schedule::{Schedule, ScheduleHold};
 use super::{availability, keys};
+use crate::cluster::known_failures;
 use crate::cluster::nodes::{self, AgentChange, NodeState, NodeUpdate, ReachableNode};
 use crate::cluster::readiness::ClusterReadiness;
 use crate::desired::Desired;
@@ -122,9 +123,14 @@ fn reason(
 fn add_publish_step(
     draft: &mut Draft<'_>,
     node_state: &NodeState<'_>,
-    manifest: Manifest,
+    mut manifest: Manifest,
     reason: StepReason,
 ) {
+    let known_failures = known_failures::for_manifest(draft.desired, node_state, &manifest);
+    if let Some(policy) = &mut manifest.bake {
+        policy.known_failures = known_failures;
+    }
+
     let generation = nodes::next_generation(node_state);
     let content = manifest.content.clone();
     let manifest = Arc::new(Manifest { generation, ..manifest });

@@ -11,8 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::manifest::Batch;
 use castrum_model::names::{ComponentName, NodeName, ResourcePath, Role, Timestamp};
+use castrum_model::status::FailureOnset;
 
 use super::replacement::is_replacement_stalled;
+use crate::cluster::known_failures::has_failure;
 use crate::cluster::nodes::{self, NodeState, NodeStates, NodeUpdate, NodeUpdates, describe_health};
 use crate::desired::Desired;
 use crate::draft::Draft;
@@ -167,8 +169,24 @@ impl<'a> ScheduleContext<'a> {
         if self.desired.state.is_replaced(node) {
             !self.stalled_replacements.contains(node)
         } else {
-            !self.progress.is_stuck(node)
+            !self.progress.is_stuck(node) && !self.stays_degraded(node)
         }
+    }
+
+    /// Whether the node has a known failure, and no change is left that could repair it.
+    fn stays_degraded(&self, node: &NodeName) -> bool {
+        let state = &self.node_states[node];
+        !nodes::all_healthy(state) && nodes::is_ready(self.desired, state) && !self.is_behind(node)
+    }
+
+    /// Whether the node is up to date, and began to fail after its last change. An earlier run of this rollout may
+    /// have caused that.
+    fn fails_with_change(&self, node: &NodeName) -> bool {
+        has_failure(&self.node_states[node], FailureOnset::AfterChange) && !self.is_behind(node)
+    }
+
+    fn is_behind(&self, node: &NodeName) -> bool {
+        self.updates.get(node).is_some_and(NodeUpdate::is_behind)
     }
 
     /// The updates of the nodes with a matching role, in order of name.

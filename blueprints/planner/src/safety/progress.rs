@@ -9,6 +9,7 @@ use castrum_model::membership::MemberList;
 use castrum_model::names::{ComponentName, NodeName, Timestamp};
 
 use super::crash_loop;
+use crate::cluster::known_failures::failed_before_change;
 use crate::cluster::nodes::{
     NodeState, NodeStates, active_rollback, all_healthy, failed_agent_update, has_publish_failed, is_enabled,
     masters, ready_timeout_seconds, waiting_since,
@@ -22,7 +23,7 @@ use crate::draft::Draft;
 pub(crate) struct ProgressAnalysis<'a> {
     stalled_components: BTreeMap<&'a ComponentName, BTreeSet<&'a NodeName>>,
     /// The nodes that are marked as failed, had a failed agent update or a rollback, did not get or apply
-    /// their manifest in time, or have a component that timed out.
+    /// their manifest in time, or have a component that timed out and was not failing before their last change.
     stuck: BTreeSet<&'a NodeName>,
     /// Whether membership can no longer change in this run.
     members_stuck: bool,
@@ -41,7 +42,9 @@ impl<'a> ProgressAnalysis<'a> {
                 .is_some_and(|heartbeat| failed_agent_update(draft.desired, heartbeat).is_some());
             let overdue = || {
                 !all_enabled_healthy(node_state)
-                    && components.iter().any(|c| is_overdue(draft, node_state, c))
+                    && components
+                        .iter()
+                        .any(|c| is_overdue(draft, node_state, c) && !failed_before_change(node_state, c))
             };
             let rolled_back = || active_rollback(draft.desired, name, node_state).is_some();
             let late =

@@ -63,6 +63,7 @@ checks:
   - name: alarms
     description: No member has raised an alarm.
     upgradeGate: true
+    repairedBy: quotaBytes
     every: 5
     assert:
       http: {url: "https://127.0.0.1:2379/v3/maintenance/alarm", tls: *member, body: {action: GET}, pointer: /alarms, absent: true}

@@ -193,7 +193,7 @@ impl<B: Backend> NodeMachine<B> {
         let accepted = self
             .accepted
             .as_ref()
-            .filter(|current| self.state.rolled_back.is_none() && self.was_healthy(current));
+            .filter(|current| self.state.rolled_back.is_none() && self.was_healthy(current, next));
         let accepted = accepted.and_then(|current| {
             let stored =
                 if current.batch_rollback.is_empty() { &self.state.manifest } else { &self.state.pre_batch };
@@ -204,11 +204,14 @@ impl<B: Backend> NodeMachine<B> {
         Some((stored.clone(), Arc::clone(candidate)))
     }
 
-    /// Whether every component of `manifest` has been healthy with its configuration in that manifest.
-    fn was_healthy(&self, manifest: &Manifest) -> bool {
-        manifest.components.iter().all(|component| {
-            let state = self.state.components.get(&component.name);
-            state.is_some_and(|state| state.healthy_with.as_ref() == Some(&component.process_digest()))
-        })
+    /// Whether every component of `manifest` has been healthy with its configuration in that manifest, apart from
+    /// the known failures of `next`.
+    fn was_healthy(&self, manifest: &Manifest, next: &Manifest) -> bool {
+        manifest.components.iter().filter(|component| !next.is_known_failure(&component.name)).all(
+            |component| {
+                let state = self.state.components.get(&component.name);
+                state.is_some_and(|state| state.healthy_with.as_ref() == Some(&component.process_digest()))
+            },
+        )
     }
 }

@@ -3,9 +3,12 @@
 use castrum_model::manifest::ComponentManifest;
 use castrum_model::names::{ComponentName, Digest, Timestamp};
 use castrum_model::preflight::PreflightReport;
-use castrum_model::status::{CheckResult, ComponentStatus, NodeStatus, UNIT_CHECK, Verdict};
+use castrum_model::status::{
+    CheckResult, ComponentStatus, FailureOnset, NodeStatus, Phase, UNIT_CHECK, Verdict,
+};
 
 use super::{Backend, NodeMachine, Round};
+use crate::bake::has_known_failure;
 use crate::decide::{ComponentProgress, preflight_blocks_install};
 use crate::facts::{UnitSnapshot, UnitState};
 
@@ -40,6 +43,32 @@ impl<B: Backend> NodeMachine<B> {
         status.availability.clone_from(&decision.availability);
     }
 
+    /// `phase_ms` is how long the component has been in its current phase.
+    fn failure_onset(
+        &self,
+        round: &Round,
+        component: &ComponentManifest,
+        phase_ms: u64,
+    ) -> Option<FailureOnset> {
+        let Round { manifest, decision, .. } = round;
+        if has_known_failure(manifest, decision, component) {
+            return Some(FailureOnset::BeforeChange);
+        }
+
+        let has_failed = match decision.phase(&component.name)? {
+            Phase::Failing => true,
+            Phase::Waiting => {
+                let dependencies = manifest.with_dependencies(&component.name);
+                dependencies.iter().any(|name| decision.phase(name) == Some(Phase::Failing))
+            }
+            Phase::Starting | Phase::Settling => {
+                phase_ms >= u64::from(manifest.bake.as_ref()?.ready_timeout) * 1000
+            }
+            _ => false,
+        };
+        (has_failed && self.bake.is_none()).then_some(FailureOnset::AfterChange)
+    }
+
     fn component_status(
         &self,
         round: &Round,
@@ -69,6 +98,8 @@ impl<B: Backend> NodeMachine<B> {
             checks,
             restarts: unit.map_or(0, |unit| unit.restarts),
             crash_loop: self.crashes.is_looping(name),
+            failure_onset: component
+                .and_then(|component| self.failure_onset(round, component, now.since(since))),
             log: self.crashes.log(name),
             restored: state.and_then(|state| state.restored.as_ref()).map(|restored| restored.id.clone()),
             last_member_operation: state.and_then(|state| state.last_member_operation),

@@ -96,6 +96,28 @@ fn component_that_turns_unhealthy_late_in_the_bake_may_recover_past_the_ready_ti
 }
 
 #[test]
+fn known_failure_excuses_only_its_own_component_and_no_new_version_that_crashes() {
+    let is_kept = |known: &str, failing: &str, crashes| {
+        let (before, mut next, mut facts) = change_fixture();
+        next.bake.as_mut().expect("a bake policy").known_failures.insert(name(known));
+        converge(&next, &mut facts);
+        let mut bake = Bake::new(NOW);
+        evaluate(&mut bake, &before, &next, &facts, 0);
+
+        let state = facts.components.get_mut(&name(failing)).expect("installed");
+        state.checks.clear();
+        state.unit.restarts = crashes;
+        let mut outcomes = (1..200).map(|second| evaluate(&mut bake, &before, &next, &facts, second * 1000));
+        outcomes.find(|outcome| !matches!(outcome, BakeOutcome::Pending(_))).expect("an end")
+            == BakeOutcome::Passed
+    };
+    assert!(is_kept("top", "top", 5));
+    assert!(is_kept("base", "base", 0));
+    assert!(!is_kept("top", "base", 0));
+    assert!(!is_kept("base", "base", 5));
+}
+
+#[test]
 fn crashes_before_a_change_do_not_count_against_it() {
     let (before, next, mut facts) = change_fixture();
     let mut bake = Bake::new(NOW);

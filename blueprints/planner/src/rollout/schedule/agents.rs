@@ -10,9 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::availability::Availability;
 use castrum_model::names::{ComponentName, GroupName, NodeName, Role, Timestamp};
-use castrum_model::status::Phase;
+use castrum_model::status::{FailureOnset, Phase};
 
 use super::{Admission, Holds, Schedule, ScheduleContext, ScheduleHold};
+use crate::cluster::known_failures::{failed_before_change, has_failure};
 use crate::cluster::nodes::{
     AgentChange, NodeState, NodeUpdate, all_healthy, component_status, is_healthy, is_ready, is_updating,
 };
@@ -96,7 +97,7 @@ struct Capacity<'a> {
 
 struct AgentScheduler<'n, 'a> {
     context: &'n ScheduleContext<'a>,
-    /// The agent nodes that are updating or unhealthy. Failed ones are excluded, unless newly replaced.
+    /// The agent nodes that are updating or have a new failure. Failed ones are excluded, unless newly replaced.
     busy: BTreeSet<&'a NodeName>,
     /// The busy nodes that already have their change and can still become healthy in this run.
     trying: BTreeSet<&'a NodeName>,
@@ -112,8 +113,14 @@ struct AgentScheduler<'n, 'a> {
 
 impl<'n, 'a> AgentScheduler<'n, 'a> {
     fn for_updates(context: &'n ScheduleContext<'a>, holds: &Holds<'a>) -> Self {
-        let busy = context.agent_names(|_, state| {
-            state.heartbeat.is_some() && !state.failed && !is_ready(context.desired, state)
+        let fails_with_due_change = |name: &NodeName| {
+            let mut due = context.updates(|role| role != Role::Master).filter(|(_, update)| update.is_due());
+            context.fails_with_change(name) && due.any(|(_, update)| shares_change(context, name, update))
+        };
+        let busy = context.agent_names(|name, state| {
+            state.heartbeat.is_some()
+                && !state.failed
+                && (!is_ready(context.desired, state) || fails_with_due_change(name))
         });
         let serving = context.agent_names(|name, state| {
             serves(context, name, state) && !is_starting_components(context, name)
@@ -138,7 +145,8 @@ impl<'n, 'a> AgentScheduler<'n, 'a> {
         let serving =
             context.agent_names(|name, state| serves(context, name, state) && is_fully_ready(context, state));
         let busy = context.agent_names(|name, state| {
-            !serving.contains(name) && (!state.failed || replaced.newer.contains(name))
+            let is_excused = state.failed || (context.stays_degraded(name) && !replaced.due.contains(name));
+            !serving.contains(name) && (!is_excused || replaced.newer.contains(name))
         });
         // Also wait for the new machine of a node that was already deleted.
         let returning =
@@ -219,7 +227,28 @@ impl<'n, 'a> AgentScheduler<'n, 'a> {
         if trying && !self.busy.contains(node) {
             return Err(self.wait_for_others());
         }
+        self.check_last_worker(node, update)?;
         self.check_disruption(node)
+    }
+
+    /// Holds a change that drains the last serving node of a group while another has a known failure, because the
+    /// workloads may have nowhere to go.
+    fn check_last_worker(&self, node: &NodeName, update: &NodeUpdate<'_>) -> Admission {
+        let context = self.context;
+        let declared = context.node_states[node].node;
+        if !self.serving.contains(node) || self.capacities[&(&declared.group, None)].serving > 1 {
+            return Ok(());
+        }
+
+        let mut drainable = context.desired.drainable_components(declared);
+        let drains =
+            drainable.any(|name| update.differing.iter().any(|changed| context.depends_on(name, changed)));
+        let mut group = context.agents().filter(|(_, state)| state.node.group == declared.group);
+        if drains && group.any(|(name, _)| context.stays_degraded(name)) {
+            let waits_for = WaitReason::GroupCapacity { group: declared.group.clone(), minimum: 1 };
+            return Err(ScheduleHold::new(waits_for, false));
+        }
+        Ok(())
     }
 
     fn check_disruption(&self, node: &NodeName) -> Admission {
@@ -255,7 +284,9 @@ impl<'n, 'a> AgentScheduler<'n, 'a> {
             |name: &ComponentName| self.context.desired.role_components[&Role::Master].contains(name);
         let reachable = self.context.masters().filter(|(_, state)| state.heartbeat.is_some());
         let unhealthy = reachable.filter(|(_, state)| {
-            differing.iter().any(|name| runs_on_masters(name) && !is_healthy(state, name))
+            differing.iter().any(|name| {
+                runs_on_masters(name) && !is_healthy(state, name) && !failed_before_change(state, name)
+            })
         });
         self.context.wait_for(unhealthy, |nodes| WaitReason::MasterRolloutHealth { nodes })
     }
@@ -410,6 +441,10 @@ fn canary_state_of<'a>(context: &ScheduleContext<'a>, name: &'a NodeName) -> Can
     let last_seen = node_state.last_heartbeat().map(|heartbeat| heartbeat.at).unwrap_or_default();
     let until = if node_state.heartbeat.is_some() { context.now } else { last_seen };
     match passes_at {
+        // A known failure may hide one that the change caused, so the next node is a canary too.
+        Some(at) if at <= until && has_failure(node_state, FailureOnset::BeforeChange) => {
+            CanaryState::Untried
+        }
         Some(at) if at <= until => CanaryState::Passed,
         at => CanaryState::Baking(name, at.filter(|_| node_state.heartbeat.is_some())),
     }

@@ -19,8 +19,9 @@ pub(super) fn schedule<'a>(context: &ScheduleContext<'a>, members_change: bool, 
     let mut masters = MasterScheduler::new(context, members_change);
     let mut due: Vec<_> =
         context.updates(|role| role == Role::Master).filter(|(_, update)| update.is_due()).collect();
-    // Update the leader last, because every leader change briefly leaves the cluster without a leader.
-    due.sort_by_key(|(node, _)| (is_leader(context, node), *node));
+    // Update the leader last, because every leader change briefly leaves the cluster without a leader. A master
+    // with a failure goes first, because the change may repair it.
+    due.sort_by_key(|(node, _)| (all_healthy(&context.node_states[*node]), is_leader(context, node), *node));
     due.retain(|(node, _)| !members::is_non_member(context.desired, node));
     for (node, update) in due {
         match masters.check_update(node, &update.differing) {
@@ -39,7 +40,7 @@ fn is_leader(context: &ScheduleContext<'_>, node: &NodeName) -> bool {
 
 struct MasterScheduler<'n, 'a> {
     context: &'n ScheduleContext<'a>,
-    /// The masters that are unhealthy or have not applied their manifest. Failed masters count too, because
+    /// The masters that have a new failure or have not applied their manifest. Failed masters count too, because
     /// the quorum lacks them.
     unhealthy: BTreeSet<&'a NodeName>,
     /// The masters that are being updated.
@@ -51,8 +52,9 @@ struct MasterScheduler<'n, 'a> {
 impl<'n, 'a> MasterScheduler<'n, 'a> {
     fn new(context: &'n ScheduleContext<'a>, members_change: bool) -> Self {
         let members = || context.masters().filter(|(name, _)| !members::is_non_member(context.desired, name));
-        let unhealthy =
-            members().filter(|(_, state)| !is_ready(context.desired, state)).map(|(name, _)| name);
+        let unhealthy = members()
+            .filter(|(name, state)| !is_ready(context.desired, state) || context.fails_with_change(name))
+            .map(|(name, _)| name);
         let changing =
             members().filter(|(_, state)| !has_applied_manifest(state) && state.heartbeat.is_some());
         let changing = changing.map(|(name, _)| name).collect();
@@ -74,14 +76,36 @@ impl<'n, 'a> MasterScheduler<'n, 'a> {
         // A healthy master that has not applied its manifest yet is still serving.
         let node_state = &self.context.node_states[node];
         let serves = || all_healthy(node_state) && !has_applied_manifest(node_state);
-        let harmless =
-            || self.unhealthy.contains(node) && !serves() && !self.is_needed_by_others(node, differing);
+        let harmless = || self.is_degraded(node) && !serves() && !self.is_needed_by_others(node, differing);
         if other_changes || !(others.is_empty() || harmless()) {
             return Err(ScheduleHold::new(WaitReason::OtherNodes, self.context.any_can_progress(others)));
         }
+        self.check_last_instance(node, differing)?;
         self.check_membership_first(node, differing)?;
         self.check_final_bake(node, differing)?;
         self.check_upgrade_gates(differing)
+    }
+
+    /// Whether the master has any failure, known or new, or has not applied its manifest.
+    fn is_degraded(&self, node: &NodeName) -> bool {
+        self.unhealthy.contains(node) || !all_healthy(&self.context.node_states[node])
+    }
+
+    /// Holds the change of a control plane component that works on this master, but fails on all others.
+    fn check_last_instance(&self, node: &NodeName, differing: &[&ComponentName]) -> Admission {
+        let context = self.context;
+        let others = || context.masters().filter(|(name, _)| *name != node);
+        let is_last = |name: &&ComponentName| {
+            let statuses = || others().filter_map(|(_, state)| component_status(state.heartbeat, name));
+            context.desired.renderer.roles(name).iter().eq([&Role::Master])
+                && is_healthy(&context.node_states[node], name)
+                && statuses().next().is_some()
+                && statuses().all(|status| status.failure_onset.is_some())
+        };
+        if differing.iter().any(is_last) {
+            return context.wait_for(others(), |nodes| WaitReason::HealthyMasters { nodes });
+        }
+        Ok(())
     }
 
     /// Makes the last master to get an irreversible upgrade wait until the others have stayed healthy with it
@@ -113,7 +137,7 @@ impl<'n, 'a> MasterScheduler<'n, 'a> {
         let mut interrupted = context.interrupted(differing).into_iter();
         let is_joining = !members::is_listed_to_peers(desired, node, context.node_states[node].node);
         if is_joining
-            || self.unhealthy.contains(node)
+            || self.is_degraded(node)
             || !interrupted.any(|name| desired.renderer.has_member_list(name))
         {
             return Ok(());
@@ -180,7 +204,7 @@ impl<'n, 'a> MasterScheduler<'n, 'a> {
     }
 
     /// Requires the pre-change checks (upgrade gates) of every interrupted component to pass on each master
-    /// where it is healthy. A result from before the last master update does not count.
+    /// where it is healthy. A result from before the last master update does not count. A repair does not wait for its gate.
     fn check_upgrade_gates(&self, differing: &[&ComponentName]) -> Admission {
         let context = self.context;
         let healthy_since =
@@ -188,6 +212,9 @@ impl<'n, 'a> MasterScheduler<'n, 'a> {
         let last_change = healthy_since.max().unwrap_or_default();
         for name in context.interrupted(differing) {
             for (check, description) in context.desired.renderer.upgrade_gates(name) {
+                if differing.contains(&name) && changes_repair_setting(context.desired, name, check) {
+                    continue;
+                }
                 let unmet = context.masters().filter(|(_, state)| is_healthy(state, name)).find_map(
                     |(node, state)| {
                         let result = state.heartbeat?.status.components.get(name)?.checks.get(check);
@@ -213,6 +240,13 @@ impl<'n, 'a> MasterScheduler<'n, 'a> {
         }
         Ok(())
     }
+}
+
+/// Whether the rollout changes the setting that the upgrade gate `check` names in `repairedBy`.
+fn changes_repair_setting(desired: &Desired, component: &ComponentName, check: &str) -> bool {
+    let Some((setting, value)) = desired.renderer.repair_setting(component, check) else { return false };
+    let mut applied = desired.state.applied_components().get(component).into_iter().flatten();
+    applied.any(|config| config.settings.get(setting) != Some(value))
 }
 
 /// Marks the components that this master must not roll back, because no other master runs their previous

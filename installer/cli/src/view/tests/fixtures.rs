@@ -244,6 +244,7 @@ pub(super) fn healthy() -> ComponentStatus {
         checks: BTreeMap::from([("answers".to_owned(), result)]),
         restarts: 0,
         crash_loop: false,
+        failure_onset: None,
         log: Vec::new(),
         restored: None,
         last_member_operation: None,

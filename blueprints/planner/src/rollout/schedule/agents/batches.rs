@@ -9,7 +9,8 @@ use castrum_model::names::{ComponentName, Digest, NodeName, Role};
 use castrum_model::status::{RollbackTarget, RolledBack};
 
 use super::AgentScheduler;
-use crate::cluster::nodes::{NodeUpdate, all_healthy, is_ready, next_generation};
+use crate::cluster::known_failures::has_no_new_failure;
+use crate::cluster::nodes::{NodeUpdate, is_ready, next_generation};
 use crate::rollout::schedule::{Holds, ScheduleContext};
 
 /// An instruction for a node to roll back with its batch.
@@ -98,7 +99,8 @@ fn failures_by_batch<'a>(
     let mut failures: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for (node, update) in context.updates(|role| role != Role::Master) {
         let rollback = update.failed.filter(|rollback| {
-            rollback.reason.component().is_some() && all_healthy(&context.node_states[node])
+            rollback.reason.component().is_some()
+                && has_no_new_failure(context.desired, &context.node_states[node])
         });
         if let Some((rollback, target)) = rollback.zip(rollback_target(context, node)) {
             failures.entry(&target.batch.name).or_default().push((node, rollback));
