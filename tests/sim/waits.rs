@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_trait::async_trait;
-use castrum::view::condition::WaitCondition as Awaited;
 use castrum::view::get::ListKind;
 use castrum_model::availability::{DecommissionProgress, DecommissionStep};
 use castrum_model::manifest::Blob;
@@ -16,6 +15,7 @@ use castrum_model::resource::{PowerState, UnobservedSite};
 use castrum_model::status::{CheckResult, NodeStatus, Phase, Verdict};
 use castrum_model::wire::ManifestVersion;
 use castrum_planner::explain::WaitExplanation;
+use castrum_planner::health::{ClusterHealth, ObservedApi};
 use castrum_planner::history::WaitTracker;
 use castrum_planner::observed::{FailedAttempt, Observed};
 use castrum_planner::plan::{Blocked, Condition, Progress, StepId, WaitReason};
@@ -323,8 +323,9 @@ fn wait_notices_masters_created_by_another_run() {
         let (mut engine, _, _canceller) = harness.engine();
         engine.fleet = Arc::new(RelayedFleet { nodes: engine.fleet, reached: AtomicBool::new(false) });
         let desired = harness.desired();
-        let healthy =
-            |observed: &Observed, now: Timestamp| Awaited::Healthy.evaluate(&desired, observed, now).met;
+        let healthy = async |observed: &Observed, now: Timestamp| {
+            ClusterHealth::new(&desired, observed, &ObservedApi::Skipped, now).report().healthy
+        };
         let within = |minutes: u64| harness.world.now().plus(minutes * 60_000);
         let stop_times = std::collections::BTreeMap::new();
         assert!(!engine.watch(&desired, &stop_times, within(1), healthy).await, "no run creates the cluster");

@@ -16,6 +16,7 @@ mod draft;
 pub mod event;
 pub mod explain;
 pub mod forecast;
+pub mod health;
 pub mod history;
 mod infra;
 pub mod lock;

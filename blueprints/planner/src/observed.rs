@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use castrum_config::blueprint::Limits;
 use castrum_model::manifest::Manifest;
 use castrum_model::names::{
     ComponentName, Digest, NodeName, ResourceKind, ResourcePath, Role, SiteName, Timestamp,
@@ -146,6 +147,12 @@ impl Observed {
     /// The node's last heartbeat, however old.
     pub fn heartbeat(&self, node: &NodeName) -> Option<&Heartbeat> {
         self.nodes.get(node)?.heartbeat.as_ref()
+    }
+
+    /// The node's last heartbeat, if it is within `timeouts.heartbeat`.
+    pub fn recent_heartbeat(&self, node: &NodeName, limits: &Limits, now: Timestamp) -> Option<&Heartbeat> {
+        self.heartbeat(node)
+            .filter(|heartbeat| now.since(heartbeat.at) < u64::from(limits.heartbeat_seconds) * 1000)
     }
 
     pub fn machine(&self, path: &ResourcePath) -> Option<&ObservedMachine> {

@@ -98,17 +98,55 @@ pub struct ObservedRelease {
     pub workloads: Vec<Workload>,
     /// The objects that belong to the release but do not exist, as `KIND/NAME`.
     pub missing: Vec<String>,
+    pub scaled_down: Vec<ScaledDown>,
+    pub faults: Vec<WorkloadFault>,
+    /// Why some objects could not be looked up, for example because their conversion webhook is down.
+    pub unreadable: Option<String>,
     pub volumes: Vec<Volume>,
     /// The URLs of the release's Ingress rules. The host is `*` if a rule has none.
     pub urls: Vec<String>,
 }
 
-impl ObservedRelease {
-    pub fn is_healthy(&self) -> bool {
-        self.status == ReleaseStatus::Deployed
-            && self.missing.is_empty()
-            && self.workloads.iter().all(Workload::is_ready)
+/// A release of the blueprint, or one that Castrum installed earlier.
+#[derive(Debug, Clone, Serialize)]
+pub struct ReleaseInfo {
+    pub name: String,
+    /// The chart or file as the blueprint names it; `None` if the blueprint no longer declares the release.
+    pub source: Option<String>,
+    /// `None` if the release is not installed.
+    pub observed: Option<ObservedRelease>,
+}
+
+/// Identifies a workload in the cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct WorkloadId {
+    pub kind: String,
+    pub namespace: String,
+    pub name: String,
+}
+
+impl std::fmt::Display for WorkloadId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}/{}", self.kind, self.name)
     }
+}
+
+/// A workload without an autoscaler that has fewer replicas than its release declares.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct ScaledDown {
+    pub workload: WorkloadId,
+    pub replicas: u64,
+    pub declared: u64,
+}
+
+/// A workload that lacks ready pods, or has one that keeps crashing.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct WorkloadFault {
+    pub workload: WorkloadId,
+    /// The state of its newest failing pod, or else its number of ready pods.
+    pub state: String,
+    /// The last warning events of that pod, or else those of the workload.
+    pub events: Vec<String>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
@@ -155,7 +193,7 @@ pub struct Volume {
 pub enum ReleaseAction {
     Install,
     Upgrade,
-    /// Deploys an unchanged release again, because objects are missing or its last operation did not succeed.
+    /// Deploys an unchanged release again, because objects or replicas are missing or its last operation did not succeed.
     Repair,
     Uninstall,
 }
@@ -188,6 +226,8 @@ pub struct ReleaseChange {
     pub values: BTreeSet<String>,
     /// The objects that are created again.
     pub missing: Vec<String>,
+    /// The workloads that get their declared replicas back.
+    pub scaled_down: Vec<ScaledDown>,
     pub needs: BTreeSet<ReleaseName>,
     /// Whether the data format changes, so that a verified backup comes first.
     pub backup: bool,
@@ -339,6 +379,7 @@ fn deploy(
         status: current.map(|current| current.status),
         values: BTreeSet::new(),
         missing: Vec::new(),
+        scaled_down: Vec::new(),
         needs,
         backup: false,
         volumes: Vec::new(),
@@ -346,11 +387,15 @@ fn deploy(
     let Some(current) = current else { return Some(change) };
     change.values = desired.values.changed_paths(&current.values);
     change.missing.clone_from(&current.missing);
+    change.scaled_down.clone_from(&current.scaled_down);
     change.backup = current.data_format.is_some() && current.data_format != desired.data_format;
     change.action = if current.digest.as_deref() != Some(desired.digest.short()) || !change.values.is_empty()
     {
         ReleaseAction::Upgrade
-    } else if current.status != ReleaseStatus::Deployed || !current.missing.is_empty() {
+    } else if current.status != ReleaseStatus::Deployed
+        || !current.missing.is_empty()
+        || !current.scaled_down.is_empty()
+    {
         ReleaseAction::Repair
     } else {
         return None;
@@ -370,6 +415,7 @@ fn uninstall(release: &ObservedRelease) -> Option<ReleaseChange> {
         status: Some(release.status),
         values: BTreeSet::new(),
         missing: Vec::new(),
+        scaled_down: Vec::new(),
         needs: BTreeSet::new(),
         backup: false,
         volumes: release.volumes.clone(),
@@ -433,6 +479,8 @@ mod tests {
         assert!(plan(observed("db")).is_empty());
         let missing = ObservedRelease { missing: vec!["Service/db".into()], ..observed("db") };
         assert_eq!(steps(&plan(missing)), ["repair db"]);
+        let scaled = ObservedRelease { scaled_down: vec![ScaledDown::default()], ..observed("db") };
+        assert_eq!(steps(&plan(scaled)), ["repair db"]);
         assert_eq!(
             steps(&plan(ObservedRelease { status: ReleaseStatus::Pending, ..observed("db") })),
             ["repair db"]

@@ -377,7 +377,8 @@ pub struct Preflight {
 /// Arguments of `castrum wait-for`.
 #[derive(Debug, Args)]
 pub struct WaitFor {
-    /// Condition to wait for: `healthy`, `quorum`, `node/NAME[/healthy]`, `component/NAME` or `role/ROLE`
+    /// Condition to wait for: `healthy`, `platform`, `quorum`, `node/NAME[/healthy]`, `component/NAME`,
+    /// `release/NAME` or `role/ROLE`
     pub condition: String,
     #[command(flatten)]
     pub blueprint: BlueprintOption,

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::http::{create_server_certificate, curl, host_address};
 use super::workloads::{self, SYSTEM_IMAGE};
-use super::{Step, apply, await_ready_nodes, run_steps};
+use super::{Step, apply, await_ready_nodes, printed, run_steps};
 use crate::world::{RunningProcess, SETTLE_TIMEOUT, TestCluster, poll_until};
 
 const ISSUER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/e2e/kubernetes/issuer.mjs");
@@ -35,9 +35,10 @@ fn one_machine_is_a_cluster_with_oidc_login() {
 #[test]
 fn backend_none_leaves_the_pod_network_to_the_user() {
     const STEPS: &[Step] = &[
-        ("apply", apply),
+        ("apply", apply_reports_the_unready_node),
         ("no network", node_waits_for_a_network_provider),
         ("own network", pod_uses_the_installed_network),
+        ("healthy", apply),
         ("destroy", TestCluster::destroy_ok),
     ];
     let world = single_master("no-network");
@@ -108,6 +109,13 @@ fn log_in(world: &TestCluster, issuer: &str, client: &str) -> String {
     );
     let tokens: Value = serde_json::from_str(&response.into_result().expect("tokens")).expect("JSON");
     tokens["id_token"].as_str().expect("an ID token").to_owned()
+}
+
+fn apply_reports_the_unready_node(world: &TestCluster) {
+    let ran = world.apply();
+    assert_eq!(ran.code, 23, "{}", ran.tail());
+    assert!(printed(&ran, "masters-1: its Node reports NotReady"), "{}", ran.tail());
+    assert!(printed(&world.run_ok(&["status"]), "nodes: not healthy"));
 }
 
 /// Network providers install themselves with pods on the host's network, so these must run already.

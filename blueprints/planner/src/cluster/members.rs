@@ -185,8 +185,7 @@ pub(crate) fn recent_heartbeat<'a>(
     if let Some(node_state) = node_states.get(node) {
         return node_state.heartbeat;
     }
-    let timeout_ms = u64::from(draft.desired.limits.heartbeat_seconds) * 1000;
-    draft.observed.heartbeat(node).filter(|heartbeat| draft.now.since(heartbeat.at) < timeout_ms)
+    draft.observed.recent_heartbeat(node, &draft.desired.limits, draft.now)
 }
 
 fn machine<'a>(desired: &Desired, observed: &'a Observed, node: &NodeName) -> Option<&'a ObservedMachine> {

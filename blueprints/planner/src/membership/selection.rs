@@ -269,8 +269,7 @@ impl<'a> ChangeSelector<'_, 'a> {
         let is_declared = |node_state: &NodeState<'_>| declared.contains_key(&node_state.node.machine);
         let timeout_ms = u64::from(self.draft.desired.limits.heartbeat_seconds) * 1000;
         let listens = observed.listening_since.is_none_or(|since| self.draft.now.since(since) < timeout_ms);
-        let heartbeat = observed.heartbeat(node);
-        let recent = heartbeat.is_some_and(|heartbeat| self.draft.now.since(heartbeat.at) < timeout_ms);
+        let recent = observed.recent_heartbeat(node, &self.draft.desired.limits, self.draft.now).is_some();
         self.node_states.get(node).is_some_and(is_declared) || listens || recent
     }
 

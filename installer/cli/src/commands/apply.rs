@@ -116,20 +116,20 @@ pub async fn destroy(args: &args::Destroy, global: &Global) -> Result<u8, Error>
 
 /// Returns the run's exit code. With table output, first prints the run's summary on standard error.
 pub fn summarize(context: &Context, result: &ApplyResult, global: &Global) -> u8 {
-    let ApplyResult { run, software, observed_at, is_software_only, desired, lock, events, diagnoses } =
+    let ApplyResult { run, api, errors, observed_at, is_software_only, desired, lock, events, diagnoses } =
         result;
     let opts = note_opts(global, *observed_at);
     if global.output == Format::Table {
         let (observed, plan) = (&run.outcome.observed, &run.outcome.plan);
-        let cluster = ClusterView { desired, observed, plan, lock, stack: &context.stack };
+        let cluster = ClusterView { desired, observed, api, plan, lock, stack: &context.stack };
         let blueprint = context.project.blueprint_path().display().to_string();
-        let finish = RunSummary { cluster, software, events, blueprint: &blueprint, code: run.code() };
+        let finish = RunSummary { cluster, errors, events, blueprint: &blueprint, code: run.code() };
         let render = if *is_software_only { software_finish_text } else { finish_text };
         note(&render(&finish, &opts));
         note(&diagnosis_text(diagnoses, &opts));
     } else {
-        note(&failures_text(&software.failures, &opts));
-        for failure in &software.failures {
+        note(&failures_text(errors, &opts));
+        for failure in errors {
             exit::note_json(failure, run.code(), global);
         }
     }

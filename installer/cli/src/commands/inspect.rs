@@ -5,8 +5,8 @@ use std::time::Duration;
 use castrum_engine::ops::{self, Context, Error, ErrorClass, Inspection, Watcher};
 use castrum_engine::text::clean;
 use castrum_model::names::NodeName;
+use castrum_planner::health::ClusterHealth;
 use castrum_planner::lock::Lock;
-use castrum_planner::observed::Observed;
 use castrum_planner::plan::Plan;
 use serde_json::json;
 
@@ -23,13 +23,15 @@ use crate::view::explain_wait::{WaitQuery, is_about, waits_json, waits_text};
 use crate::view::get::{Filter, ListKind, get_json, get_text};
 use crate::view::graph::{GraphFormat, graph_text};
 use crate::view::preflight::{Preflight, preflight_json, preflight_text};
-use crate::view::software::is_healthy;
 use crate::view::status::{node_json, node_text, status_json, status_text};
 
 pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
     let context = Context::load(&args.blueprint.file)?;
-    let inspection = inspect_existing(&context, global).await?;
-    let (cluster, now) = (view(&context, &inspection), inspection.preview.clock.now());
+    let mut inspection = inspect_existing(&context, global).await?;
+    // A slow API must not make the heartbeats look old.
+    let now = inspection.preview.clock.now();
+    inspection.observe_api(&context).await;
+    let cluster = view(&context, &inspection);
     let only: Option<NodeName> = args.node.as_deref().map(parse).transpose()?;
     // During a run, nodes are expected to boot and restart.
     let diagnoses = if inspection.is_running {
@@ -40,18 +42,12 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
     };
     match (only, global.output) {
         (None, format) => {
-            let releases = ops::list_releases(&context).await.inspect_err(|error| {
-                note(&format!("warning: failed to read the releases: {}\n", clean(&error.message)));
-            });
-            let releases = releases.as_deref().ok();
             if format == Format::Table {
-                print(&status_text(&cluster, releases, &opts(global, now)));
+                print(&status_text(&cluster, &opts(global, now)));
                 print(&diagnosis_text(&diagnoses, &opts(global, now)));
             } else {
                 let mut document = status_json(&cluster, now);
                 document["diagnoses"] = json!(diagnoses);
-                document["software"] = json!(releases.unwrap_or_default());
-                document["software_healthy"] = json!(releases.map(|all| all.iter().all(is_healthy)));
                 print_json(&document, format);
             }
         }
@@ -108,8 +104,12 @@ pub async fn get(args: &args::Get, global: &Global) -> Result<u8, Error> {
     let context = Context::load(&args.blueprint.file)?;
     let lock = context.lock()?;
     check_filter(&filter, &context, lock.as_ref())?;
-    let inspection = ops::inspect(&context, &Terminal::new(global), lock).await?;
-    let (cluster, now) = (view(&context, &inspection), inspection.preview.clock.now());
+    let mut inspection = ops::inspect(&context, &Terminal::new(global), lock).await?;
+    let now = inspection.preview.clock.now();
+    if matches!(kind, ListKind::Nodes) {
+        inspection.observe_api(&context).await;
+    }
+    let cluster = view(&context, &inspection);
     match global.output {
         Format::Table => print(&get_text(kind, &cluster, &filter, &opts(global, now))),
         format => print_json(&get_json(kind, &cluster, &filter, now), format),
@@ -192,10 +192,11 @@ pub async fn wait_for(args: &args::WaitFor, global: &Global) -> Result<u8, Error
     let context = Context::load(&args.blueprint.file)?;
     let watcher = Watcher::open(&context, &Terminal::new(global), Duration::from_secs(args.timeout)).await?;
     let desired = &watcher.desired;
-    condition.check(desired).map_err(|error| Error::from_error(ErrorClass::Usage, &error))?;
+    let releases: Vec<_> = context.blueprint.software.keys().collect();
+    condition.check(desired, &releases).map_err(|error| Error::from_error(ErrorClass::Usage, &error))?;
     let (mut last_message, mut awaited) = (String::new(), "the first observation of the cluster".to_owned());
-    let is_met = |observed: &Observed, now| {
-        let WaitOutcome { met, awaited: pending, last_seen } = condition.evaluate(desired, observed, now);
+    let is_met = |health: &ClusterHealth| {
+        let WaitOutcome { met, awaited: pending, last_seen } = condition.evaluate(desired, health);
         let text = format!("{condition}: waiting for {pending}; last observed: {last_seen}\n");
         if !met && text != last_message {
             note(&text);
@@ -203,7 +204,7 @@ pub async fn wait_for(args: &args::WaitFor, global: &Global) -> Result<u8, Error
         }
         met
     };
-    if !watcher.until(is_met).await {
+    if !watcher.until(condition.needs_api().then_some(&context), is_met).await {
         let text = format!("condition `{condition}` was not met within {} s", args.timeout);
         return Err(Error::new(ErrorClass::TimedOut, text).hint(format!("still waiting for {awaited}")));
     }
@@ -214,6 +215,13 @@ pub async fn wait_for(args: &args::WaitFor, global: &Global) -> Result<u8, Error
 }
 
 fn view<'a>(context: &'a Context, inspection: &'a Inspection) -> ClusterView<'a> {
-    let Inspection { preview, plan, lock, .. } = inspection;
-    ClusterView { desired: &preview.desired, observed: &preview.observed, plan, lock, stack: &context.stack }
+    let Inspection { preview, plan, lock, api, .. } = inspection;
+    ClusterView {
+        desired: &preview.desired,
+        observed: &preview.observed,
+        api,
+        plan,
+        lock,
+        stack: &context.stack,
+    }
 }

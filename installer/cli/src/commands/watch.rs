@@ -88,13 +88,20 @@ impl Reporter<'_> {
         let is_resolved = |alert: &WatchAlert, _: &mut String| {
             let is_unknown = match alert {
                 WatchAlert::RepairFailed => is_held,
-                WatchAlert::NodeDown(_) => !pass.has_checked_nodes,
+                WatchAlert::NodeDown(_) | WatchAlert::ApiUnavailable => !pass.has_checked_nodes,
+                WatchAlert::ReleaseUnhealthy(_) => !pass.has_checked_api,
+                WatchAlert::NodeUnhealthy(node) => {
+                    !pass.has_checked_api || pass.alerts.contains_key(&WatchAlert::NodeDown(node.clone()))
+                }
                 WatchAlert::ComponentUnhealthy(node, _) => {
                     !pass.has_checked_nodes || pass.alerts.contains_key(&WatchAlert::NodeDown(node.clone()))
                 }
                 _ => false,
             };
-            pass.is_complete && !is_unknown && !pass.alerts.contains_key(alert)
+            pass.is_complete
+                && !is_unknown
+                && !pass.alerts.contains_key(alert)
+                && !pass.problems.contains(alert)
         };
         let resolved: Vec<_> = self.firing.extract_if(.., is_resolved).collect();
         for (alert, message) in resolved {

@@ -1,14 +1,16 @@
 //! Extends the JSON views of the CLI with what only the dashboard shows.
 
 use castrum_config::stack::Stack;
-use castrum_engine::ops::{self, Context, Error, ErrorClass, Frontend, Inspection, ReleaseInfo};
+use castrum_engine::ops::{self, Context, Error, ErrorClass, Frontend, Inspection};
 use castrum_engine::state::runs;
 use castrum_model::names::{NodeName, Timestamp};
 use castrum_planner::desired::Desired;
 use castrum_planner::event::{Event, EventKind};
+use castrum_planner::health::ObservedApi;
 use castrum_planner::lock::Lock;
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::Plan;
+use castrum_planner::software::ReleaseInfo;
 use serde_json::{Value, json};
 
 use crate::view::ClusterView;
@@ -27,6 +29,7 @@ const MAX_LANES: usize = 25;
 pub struct Snapshot {
     desired: Desired,
     observed: Observed,
+    api: ObservedApi,
     plan: Plan,
     lock: Lock,
     stack: Stack,
@@ -36,16 +39,28 @@ pub struct Snapshot {
 
 impl Snapshot {
     pub async fn take(context: &Context, frontend: &dyn Frontend) -> Result<Self, Error> {
-        let Inspection { preview, plan, lock, is_running } =
-            ops::inspect(context, frontend, context.lock()?).await?;
+        let mut inspection = ops::inspect(context, frontend, context.lock()?).await?;
+        let now = inspection.preview.clock.now();
+        inspection.observe_api(context).await;
+
+        let Inspection { preview, plan, lock, is_running, api } = inspection;
         ops::warn_without_keyring(context, frontend, &preview.observed)?;
-        let (stack, now) = (context.stack.clone(), preview.clock.now());
-        Ok(Self { desired: preview.desired, observed: preview.observed, plan, lock, stack, now, is_running })
+        let stack = context.stack.clone();
+        Ok(Self {
+            desired: preview.desired,
+            observed: preview.observed,
+            api,
+            plan,
+            lock,
+            stack,
+            now,
+            is_running,
+        })
     }
 
     fn view(&self) -> ClusterView<'_> {
-        let Self { desired, observed, plan, lock, stack, .. } = self;
-        ClusterView { desired, observed, plan, lock, stack }
+        let Self { desired, observed, api, plan, lock, stack, .. } = self;
+        ClusterView { desired, observed, api, plan, lock, stack }
     }
 
     pub fn status(&self) -> Value {

@@ -5,27 +5,29 @@ use std::fmt;
 use std::str::FromStr;
 
 use castrum_engine::text::clean;
-use castrum_model::names::{ComponentName, NameError, NodeName, Role, Timestamp};
-use castrum_model::status::Phase;
-use castrum_planner::desired::{Desired, DesiredNode};
-use castrum_planner::observed::{Heartbeat, Observed};
+use castrum_model::names::{ComponentName, NameError, NodeName, ReleaseName, Role};
+use castrum_planner::desired::Desired;
+use castrum_planner::health::{ClusterHealth, NodeHealth};
 
-use super::health::worst_check;
 use super::names::ranges;
-use super::style::{age, comma_list};
+use super::style::comma_list;
 
 /// A condition that `castrum wait-for` accepts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WaitCondition {
-    /// Every node is reachable, has applied its latest manifest, and has only healthy components.
+    /// The nodes, the platform and the releases are healthy.
     Healthy,
+    /// The nodes and the platform are healthy.
+    Platform,
+    /// One release is healthy.
+    Release(ReleaseName),
     /// The node agent has sent a heartbeat within the heartbeat timeout.
     Node(NodeName),
-    /// Like `Healthy`, for one node.
+    /// Like `Platform`, for one node.
     NodeHealthy(NodeName),
     /// The component is healthy on every node that runs it, and those have applied their latest manifest.
     Component(ComponentName),
-    /// Like `Healthy`, for the nodes of one role.
+    /// Like `Platform`, for the nodes of one role.
     Role(Role),
     /// Every quorum component, such as etcd, is healthy on a majority of the declared masters.
     Quorum,
@@ -35,8 +37,8 @@ pub enum WaitCondition {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WaitConditionError {
     #[error(
-        "unknown condition `{text}`; expected `healthy`, `quorum`, `node/NAME`, `node/NAME/healthy`, \
-         `component/NAME` or `role/ROLE`"
+        "unknown condition `{text}`; expected `healthy`, `platform`, `quorum`, `node/NAME`, `node/NAME/healthy`, \
+         `component/NAME`, `release/NAME` or `role/ROLE`"
     )]
     Syntax { text: String },
     #[error("the condition contains an invalid name")]
@@ -54,6 +56,8 @@ impl FromStr for WaitCondition {
         let parts: Vec<&str> = text.split('/').collect();
         match parts[..] {
             ["healthy"] => Ok(Self::Healthy),
+            ["platform"] => Ok(Self::Platform),
+            ["release", name] => Ok(Self::Release(name.parse()?)),
             ["quorum"] => Ok(Self::Quorum),
             ["node", name] => Ok(Self::Node(name.parse()?)),
             ["node", name, "healthy"] => Ok(Self::NodeHealthy(name.parse()?)),
@@ -80,6 +84,8 @@ impl fmt::Display for WaitCondition {
             Self::NodeHealthy(node) => write!(f, "node/{node}/healthy"),
             Self::Component(name) => write!(f, "component/{name}"),
             Self::Role(role) => write!(f, "role/{role}"),
+            Self::Platform => f.write_str("platform"),
+            Self::Release(name) => write!(f, "release/{name}"),
             Self::Quorum => f.write_str("quorum"),
         }
     }
@@ -96,8 +102,8 @@ pub struct WaitOutcome {
 }
 
 impl WaitCondition {
-    /// Checks that the node, component or role in the condition exists.
-    pub fn check(&self, desired: &Desired) -> Result<(), WaitConditionError> {
+    /// Checks that the node, component, role or release in the condition exists.
+    pub fn check(&self, desired: &Desired, releases: &[&ReleaseName]) -> Result<(), WaitConditionError> {
         let absent = |kind, name: &str, available: String| {
             Err(WaitConditionError::Absent { kind, name: name.to_owned(), available })
         };
@@ -111,30 +117,49 @@ impl WaitCondition {
             Self::Role(role) if !roles(desired).contains(role) => {
                 absent("node of role", role.as_str(), comma_list(roles(desired)))
             }
+            Self::Release(name) if !releases.contains(&name) => {
+                let available = if releases.is_empty() { "none".to_owned() } else { comma_list(releases) };
+                absent("release", name.as_str(), available)
+            }
             _ => Ok(()),
         }
     }
 
-    /// Evaluates the condition against the observed state.
-    pub fn evaluate(&self, desired: &Desired, observed: &Observed, now: Timestamp) -> WaitOutcome {
-        let evaluator = Evaluator { desired, observed, now };
-        let nodes = || desired.nodes.iter();
-        let node_problem = |(name, node)| (name, evaluator.node_problem(name, node));
-        match self {
-            Self::Healthy => outcome(nodes().map(node_problem), "every node to be healthy"),
+    /// Whether the condition depends on Node objects or releases, which only the Kubernetes API knows.
+    pub fn needs_api(&self) -> bool {
+        !matches!(self, Self::Node(_) | Self::Component(_) | Self::Quorum)
+    }
+
+    pub fn evaluate(&self, desired: &Desired, health: &ClusterHealth) -> WaitOutcome {
+        let nodes = |is_chosen: &dyn Fn(&NodeName) -> bool, awaited: &str| {
+            let chosen = health.nodes.iter().filter(|(name, _)| is_chosen(name));
+            outcome(chosen.map(|(name, node)| (name, node.main_problem())), awaited)
+        };
+        let result = match self {
+            Self::Healthy => {
+                let all = nodes(&|_| true, "every node to be healthy");
+                if all.met { releases(health, None) } else { all }
+            }
+            Self::Platform => nodes(&|_| true, "every node to be healthy"),
             Self::Role(role) => {
-                let nodes = nodes().filter(|(_, node)| node.role == *role);
-                outcome(nodes.map(node_problem), &format!("every {role} to be healthy"))
+                nodes(&|name| desired.nodes[name].role == *role, &format!("every {role} to be healthy"))
             }
-            Self::NodeHealthy(name) => {
-                outcome(desired.nodes.get_key_value(name).map(node_problem), &format!("{name} to be healthy"))
-            }
+            Self::NodeHealthy(name) => nodes(&|other| other == name, &format!("{name} to be healthy")),
             Self::Node(name) => outcome(
-                [(name, evaluator.unreachable_reason(name))],
+                health.nodes.get(name).map(|node| (name, down_reason(node))),
                 &format!("the agent of {name} to report"),
             ),
-            Self::Component(name) => evaluator.component(name),
-            Self::Quorum => evaluator.quorum(),
+            Self::Component(name) => component(desired, health, name),
+            Self::Quorum => quorum(desired, health),
+            Self::Release(name) => releases(health, Some(name)),
+        };
+        match &health.api_error {
+            Some(error) if result.met && self.needs_api() => WaitOutcome {
+                met: false,
+                awaited: "the Kubernetes API to answer".to_owned(),
+                last_seen: clean(error),
+            },
+            _ => result,
         }
     }
 }
@@ -148,102 +173,62 @@ fn deployed_components(desired: &Desired) -> BTreeSet<&ComponentName> {
     roles(desired).iter().filter_map(|role| desired.role_components.get(role)).flatten().collect()
 }
 
-/// Evaluates conditions against one observation of the cluster.
-struct Evaluator<'a> {
-    desired: &'a Desired,
-    observed: &'a Observed,
-    now: Timestamp,
+fn down_reason(node: &NodeHealth) -> Option<String> {
+    if node.is_down() { node.main_problem() } else { None }
 }
 
-impl Evaluator<'_> {
-    fn recent_heartbeat(&self, name: &NodeName) -> Option<&Heartbeat> {
-        let heartbeat = self.observed.heartbeat(name)?;
-        let timeout_ms = u64::from(self.desired.limits.heartbeat_seconds) * 1000;
-        (self.now.since(heartbeat.at) < timeout_ms).then_some(heartbeat)
-    }
+fn component_problem(node: &NodeHealth, component: &ComponentName) -> Option<String> {
+    let problem = node.components.iter().find(|problem| problem.component == *component);
+    down_reason(node).or(problem.map(ToString::to_string))
+}
 
-    /// Says when the node last reported, or `None` if its last heartbeat is within the heartbeat timeout.
-    fn unreachable_reason(&self, name: &NodeName) -> Option<String> {
-        if self.recent_heartbeat(name).is_some() {
-            return None;
+fn component(desired: &Desired, health: &ClusterHealth, component: &ComponentName) -> WaitOutcome {
+    let problem = |node: &NodeHealth| {
+        let outdated = node.problems.iter().find(|problem| problem.is_outdated());
+        component_problem(node, component).or(outdated.map(ToString::to_string))
+    };
+    let hosts =
+        desired.nodes.iter().filter(|(_, node)| desired.role_components[&node.role].contains(component));
+    let awaited = format!("{component} to be healthy on every node that runs it");
+    outcome(hosts.map(|(name, _)| (name, problem(&health.nodes[name]))), &awaited)
+}
+
+fn quorum(desired: &Desired, health: &ClusterHealth) -> WaitOutcome {
+    let total = desired.masters().count();
+    let needed = total / 2 + 1;
+    for component in desired.renderer.names().filter(|name| desired.renderer.is_quorum(name)) {
+        let reasons = desired.masters().filter_map(|(name, _)| {
+            Some(format!("{name}: {}", component_problem(&health.nodes[name], component)?))
+        });
+        let reasons: Vec<_> = reasons.collect();
+        let healthy = total - reasons.len();
+        if healthy < needed {
+            let awaited = format!(
+                "{component} to be healthy on {needed} of {total} masters; it is healthy on {healthy}"
+            );
+            let last_seen = clean(reasons.first().map_or("", String::as_str));
+            return WaitOutcome { met: false, awaited, last_seen };
         }
-        let last = self.observed.heartbeat(name);
-        Some(match last.and_then(|heartbeat| age(heartbeat.at, self.now)) {
-            Some(age) => format!("{name} last reported {age} ago"),
-            None if self.observed.nodes.get(name).is_some_and(|node| node.powered_on_at.is_some()) => {
-                format!("{name} has not reported since it was shut down")
-            }
-            None => format!("{name} has never reported"),
-        })
     }
+    let awaited = "a majority of the masters".to_owned();
+    WaitOutcome { met: total > 0, awaited, last_seen: format!("{total} declared") }
+}
 
-    /// Why the node does not run its latest manifest. `None` if it does, or if the node is unreachable.
-    fn outdated_reason(&self, name: &NodeName) -> Option<String> {
-        self.observed.nodes.get(name)?.pending_manifest()?;
-        Some(match &self.recent_heartbeat(name)?.status.rolled_back {
-            Some(rollback) => format!("{name} rolled back its update: {}", rollback.reason),
-            None => format!("{name} has not applied its latest manifest"),
-        })
-    }
-
-    /// Why a component on a node is not known to be healthy. `None` if it is healthy.
-    fn unhealthy(&self, name: &NodeName, component: &ComponentName) -> Option<String> {
-        let Some(heartbeat) = self.recent_heartbeat(name) else { return self.unreachable_reason(name) };
-        let Some(status) = heartbeat.status.components.get(component) else {
-            return Some(format!("{component} on {name} is not installed yet"));
-        };
-        if status.phase == Phase::Healthy {
-            return None;
-        }
-        let why = match (worst_check(status), &status.note) {
-            (Some((check, result)), _) => format!(": check {check} is {}: {}", result.verdict, result.output),
-            (None, Some(note)) => format!(": {note}"),
-            (None, None) => String::new(),
-        };
-        Some(format!("{component} on {name} is {}{why}", status.phase))
-    }
-
-    fn node_problem(&self, name: &NodeName, node: &DesiredNode) -> Option<String> {
-        let problem = self.recent_heartbeat(name).and_then(|heartbeat| heartbeat.status.problem.as_ref());
-        self.unreachable_reason(name)
-            .or_else(|| {
-                self.components(node.role).iter().find_map(|component| self.unhealthy(name, component))
-            })
-            .or_else(|| self.outdated_reason(name))
-            .or_else(|| problem.map(|problem| format!("{name}: {problem}")))
-    }
-
-    fn components(&self, role: Role) -> &[ComponentName] {
-        self.desired.role_components.get(&role).map_or(&[], Vec::as_slice)
-    }
-
-    fn component(&self, component: &ComponentName) -> WaitOutcome {
-        let hosts =
-            self.desired.nodes.iter().filter(|(_, node)| self.components(node.role).contains(component));
-        let problem = |name| self.unhealthy(name, component).or_else(|| self.outdated_reason(name));
-        let awaited = format!("{component} to be healthy on every node that runs it");
-        outcome(hosts.map(|(name, _)| (name, problem(name))), &awaited)
-    }
-
-    fn quorum(&self) -> WaitOutcome {
-        let masters: Vec<_> = self.desired.masters().map(|(name, _)| name).collect();
-        let total = masters.len();
-        let needed = total / 2 + 1;
-        for component in
-            self.components(Role::Master).iter().filter(|name| self.desired.renderer.is_quorum(name))
-        {
-            let reasons: Vec<_> = masters.iter().filter_map(|name| self.unhealthy(name, component)).collect();
-            let healthy = total - reasons.len();
-            if healthy < needed {
-                let awaited = format!(
-                    "{component} to be healthy on {needed} of {total} masters; it is healthy on {healthy}"
-                );
-                let last_seen = clean(reasons.first().map_or("", String::as_str));
-                return WaitOutcome { met: false, awaited, last_seen };
-            }
-        }
-        let awaited = "a majority of the masters".to_owned();
-        WaitOutcome { met: total > 0, awaited, last_seen: format!("{total} declared") }
+/// The condition that all releases, or only one, have no problem.
+fn releases(health: &ClusterHealth, only: Option<&ReleaseName>) -> WaitOutcome {
+    let mut chosen =
+        health.releases.iter().filter(|(name, _)| only.is_none_or(|only| only.as_str() == *name));
+    match chosen.find_map(|(name, problems)| Some((name, problems.first()?))) {
+        Some((name, problem)) => WaitOutcome {
+            met: false,
+            awaited: clean(&format!("the release `{name}` to be healthy")),
+            last_seen: clean(&problem.to_string()),
+        },
+        None => WaitOutcome {
+            met: true,
+            awaited: "healthy releases".to_owned(),
+            last_seen: "no problem".to_owned(),
+        },
     }
 }
 
@@ -255,11 +240,11 @@ fn outcome<'a>(
     let nodes: Vec<_> = nodes.into_iter().collect();
     let total = nodes.len();
     let pending: Vec<_> = nodes.into_iter().filter_map(|(name, reason)| Some((name, reason?))).collect();
-    let Some((_, first_reason)) = pending.first() else {
+    let Some((first, first_reason)) = pending.first() else {
         let last_seen = if total > 0 { format!("{total} of {total}") } else { "no matching node".to_owned() };
         return WaitOutcome { met: total > 0, awaited: awaited.to_owned(), last_seen };
     };
     let (ready, names) = (total - pending.len(), ranges(pending.iter().map(|(name, _)| *name), 4));
     let awaited = format!("{awaited}; {ready} of {total} ready, pending: {names}");
-    WaitOutcome { met: false, awaited, last_seen: clean(first_reason) }
+    WaitOutcome { met: false, awaited, last_seen: clean(&format!("{first}: {first_reason}")) }
 }

@@ -1,6 +1,5 @@
-//! Collects the health of each node and component for the other views.
+//! Presents the planner's `ClusterHealth`, and collects the details of each node and component for the other views.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
@@ -8,17 +7,21 @@ use castrum_config::stack::{Source, Stack};
 use castrum_engine::text::clean;
 use castrum_model::availability::{Availability, AvailabilityStatus, PinnedAvailability};
 use castrum_model::names::{ComponentName, NodeName, Role, Timestamp};
-use castrum_model::resource::{ObservedMachine, PowerState};
-use castrum_model::status::{CertificateUse, CheckResult, ComponentStatus, NodeStatus, Phase, Verdict};
+use castrum_model::resource::ObservedMachine;
+use castrum_model::status::{CertificateUse, ComponentStatus, NodeStatus, Phase};
 use castrum_model::trust::Validity;
 use castrum_planner::desired::DesiredNode;
+use castrum_planner::health::{HealthReport, HealthState, MachineState, NodeHealth, NodeProblem};
 use castrum_planner::lock::Lock;
 use castrum_planner::plan::{Blocked, PlanFailure};
 use serde_json::{Value, json};
 
 use super::ClusterView;
-use super::names::natural;
-use super::style::{Tone, age, comma_list};
+use super::names::{natural, ranges};
+use super::style::{Text, Tone, age, comma_list};
+
+/// How many problems of one layer a terminal shows.
+const MAX_PROBLEMS: usize = 5;
 
 /// The desired and observed state of one node, as the views need it.
 #[derive(Debug)]
@@ -26,11 +29,7 @@ pub(crate) struct NodeSummary<'a> {
     pub(crate) name: &'a NodeName,
     pub(crate) desired: &'a DesiredNode,
     pub(crate) machine: Option<&'a ObservedMachine>,
-    /// The machine's state as one word, such as `on`, `off`, `paused` or `absent`.
-    pub(crate) power: &'static str,
-    /// The provider's reason why the machine is not ready.
-    machine_note: Option<&'a str>,
-    pub(crate) agent: AgentReachability,
+    pub(crate) health: NodeHealth,
     pub(crate) heartbeat_at: Option<Timestamp>,
     pub(crate) status: Option<&'a NodeStatus>,
     /// The latest manifest generation that a master has published for the node.
@@ -43,29 +42,6 @@ pub(crate) struct NodeSummary<'a> {
     pub(crate) pinned: Option<&'a PinnedAvailability>,
     /// The validity period of each of the node's certificates.
     pub(crate) certificates: BTreeMap<CertificateUse, Validity>,
-}
-
-/// Whether a node agent is reachable, judged by the age of its last heartbeat.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum AgentReachability {
-    Reachable,
-    /// The last heartbeat is older than the heartbeat timeout.
-    Unreachable,
-    /// No master has a heartbeat from the node agent.
-    Never,
-    /// The machine may exist, but no master reports any heartbeat.
-    Unknown,
-}
-
-impl AgentReachability {
-    pub(crate) fn as_str(self) -> &'static str {
-        match self {
-            Self::Reachable => "reachable",
-            Self::Unreachable => "unreachable",
-            Self::Never => "never",
-            Self::Unknown => "unknown",
-        }
-    }
 }
 
 /// A node's most severe problem.
@@ -92,24 +68,13 @@ impl NodeSummary<'_> {
         age(now, now.plus(self.age_ms(at, now)?))
     }
 
-    /// Describes a machine that is not running, with the provider's reason if the state is unknown.
-    pub(crate) fn machine_problem(&self) -> String {
-        match (self.power, self.machine_note) {
-            ("unknown", Some(note)) => note.to_owned(),
-            ("unknown", None) => "the provider does not know the state of its machine".to_owned(),
-            (power, _) => format!("its machine is {power}"),
-        }
-    }
-
     /// Whether the node may run components that it has not reported.
     pub(crate) fn is_status_unknown(&self) -> bool {
-        self.status.is_none() && !matches!(self.power, "absent" | "creating")
+        self.status.is_none() && !matches!(self.health.machine, MachineState::Absent | MachineState::Creating)
     }
 
     pub(crate) fn is_healthy(&self) -> bool {
-        self.agent == AgentReachability::Reachable
-            && self.healthy == self.components.len()
-            && self.problem.is_none()
+        self.health.is_healthy()
     }
 
     /// Returns the node's certificate that expires first, with its purpose.
@@ -187,8 +152,8 @@ impl<'a> ByNode<'a> {
 /// Returns every declared node, sorted by role and then naturally (`x-2` before `x-10`).
 pub(crate) fn nodes<'a>(cluster: &ClusterView<'a>, now: Timestamp) -> Vec<NodeSummary<'a>> {
     let by_node = ByNode::new(cluster);
-    let nodes =
-        cluster.desired.nodes.iter().map(|(name, node)| summarize(cluster, &by_node, name, node, now));
+    let nodes = cluster.desired.nodes.iter().zip(cluster.health(now).nodes.into_values());
+    let nodes = nodes.map(|((name, node), health)| summarize(cluster, &by_node, name, node, health));
     let mut nodes: Vec<_> = nodes.collect();
     nodes.sort_by_key(|summary| (summary.desired.role, natural(summary.name.as_str())));
     nodes
@@ -199,20 +164,11 @@ fn summarize<'a>(
     by_node: &ByNode<'a>,
     name: &'a NodeName,
     node: &'a DesiredNode,
-    now: Timestamp,
+    health: NodeHealth,
 ) -> NodeSummary<'a> {
     let observed = cluster.observed.nodes.get(name);
     let heartbeat = observed.and_then(|observed| observed.heartbeat.as_ref());
-    let timeout_ms = u64::from(cluster.desired.limits.heartbeat_seconds) * 1000;
     let heartbeat_at = heartbeat.map(|heartbeat| heartbeat.at);
-    let power = power(cluster, node);
-    let has_heartbeats = || cluster.observed.nodes.values().any(|node| node.heartbeat.is_some());
-    let agent = match heartbeat_at {
-        Some(at) if now.since(at) >= timeout_ms => AgentReachability::Unreachable,
-        Some(_) => AgentReachability::Reachable,
-        None if power == "absent" || has_heartbeats() => AgentReachability::Never,
-        None => AgentReachability::Unknown,
-    };
     let published = observed.and_then(|observed| observed.published.as_ref());
     let status = heartbeat.map(|heartbeat| &*heartbeat.status);
     let components = cluster.desired.role_components.get(&node.role).map_or(&[][..], Vec::as_slice);
@@ -223,9 +179,7 @@ fn summarize<'a>(
         name,
         desired: node,
         machine,
-        power,
-        machine_note: cluster.observed.resources.get(&node.machine).and_then(|seen| seen.note.as_deref()),
-        agent,
+        health,
         heartbeat_at,
         status,
         published: published.map(|published| published.generation),
@@ -249,71 +203,52 @@ fn issued_certificate(cluster: &ClusterView<'_>, name: &NodeName) -> Option<(Cer
     Some((CertificateUse::Agent, Validity { from: keys.issued, until: keys.expires }))
 }
 
-fn power(cluster: &ClusterView<'_>, node: &DesiredNode) -> &'static str {
-    let path = &node.machine;
-    let Some(observed) = cluster.observed.resources.get(path) else {
-        return if cluster.observed.observation_failure(path).is_some() { "unobserved" } else { "absent" };
-    };
-    match observed.machine.as_ref().map(|machine| machine.power) {
-        Some(PowerState::On) if observed.ready => "on",
-        Some(PowerState::On) => "creating",
-        Some(PowerState::Off) => "off",
-        Some(PowerState::Paused) => "paused",
-        Some(PowerState::Unknown) | None => "unknown",
-    }
-}
-
-/// Returns the first problem in this order: plan failure, node agent error or failed update, machine not
-/// running, unhealthy component, unreachable node agent, wait (only while some component is not healthy).
+/// The text for a node's row: a failure of the plan, or else the node's main problem. A wait explains best why a node
+/// has not reported or lacks a component.
 fn problem(summary: &NodeSummary<'_>, by_node: &ByNode<'_>) -> Option<Problem> {
-    let error = |text: String| Some(Problem { text: clean(&text), is_error: true });
     if let Some(failure) = by_node.failures.get(summary.name) {
-        return error(failure.reason.to_string());
+        return Some(Problem { text: clean(&failure.reason.to_string()), is_error: true });
     }
-    if let Some(problem) = summary.status.and_then(|status| status.problem.as_ref()) {
-        return error(problem.clone());
+
+    let health = &summary.health;
+    let mut text = health.main_problem()?;
+    let is_error = health.has_failing_component() || !health.problems.iter().all(NodeProblem::is_progress);
+    if !is_error
+        && health.components.iter().all(|problem| problem.phase.is_none())
+        && let Some(wait) = by_node.waits.get(summary.name.as_str())
+    {
+        text = format!("{} waits for {}", wait.subject, wait.waits_for);
     }
-    if let Some(update) = summary.status.and_then(|status| status.failed_agent_update.as_ref()) {
-        return error(format!("the update to agent {} failed: {}", update.agent.short(), update.reason));
-    }
-    if !matches!(summary.power, "on" | "creating") {
-        return error(summary.machine_problem());
-    }
-    if let Some(text) = worst_component(summary) {
-        return Some(text);
-    }
-    if summary.agent == AgentReachability::Unreachable {
-        return error("its agent is unreachable".to_owned());
-    }
-    let wait =
-        by_node.waits.get(summary.name.as_str()).filter(|_| summary.healthy < summary.components.len())?;
-    Some(Problem { text: clean(&format!("{} waits for {}", wait.subject, wait.waits_for)), is_error: false })
+    Some(Problem { text: clean(&text), is_error })
 }
 
-fn worst_component(summary: &NodeSummary<'_>) -> Option<Problem> {
-    let status = summary.status?;
-    let unhealthy = status.components.iter().filter(|(_, component)| component.phase != Phase::Healthy);
-    let (name, component) = unhealthy.max_by_key(|(name, component)| {
-        (component.phase == Phase::Failing, component.phase, Reverse(*name))
-    })?;
-    let detail = match (worst_check(component), &component.note) {
-        // The check output comes first, because the end of the text may be truncated.
-        (Some((check, result)), _) if !result.output.is_empty() => {
-            format!(": {} (check {check} is {})", result.output, result.verdict)
+/// The section `Health`: the state of each layer, and its problems. Nodes with the same problem share a line.
+pub(crate) fn health_section(text: &mut Text, report: &HealthReport<'_>) {
+    text.heading("Health");
+    for (name, layer) in
+        [("nodes", &report.nodes), ("platform", &report.platform), ("releases", &report.releases)]
+    {
+        let (tone, state) = match layer.state {
+            HealthState::Healthy => (Tone::Good, "healthy"),
+            HealthState::Unhealthy => (Tone::Bad, "not healthy"),
+            HealthState::Unknown => (Tone::Warn, "unknown"),
+        };
+        text.styled(tone, 4, &format!("  {name}: {state}"));
+
+        let mut subjects: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        for finding in &layer.problems {
+            subjects.entry(&finding.text).or_default().push(finding.subject);
         }
-        (Some((check, result)), _) => format!(": check {check} is {}", result.verdict),
-        (None, Some(note)) => format!(": {note}"),
-        (None, None) => String::new(),
-    };
-    let text = clean(&format!("{name} {}{detail}", component.phase));
-    Some(Problem { text, is_error: component.phase == Phase::Failing })
-}
-
-/// Returns the component's most severe check that is not ok.
-pub(crate) fn worst_check(component: &ComponentStatus) -> Option<(&String, &CheckResult)> {
-    let unhealthy = component.checks.iter().filter(|(_, result)| result.verdict != Verdict::Ok);
-    unhealthy
-        .max_by_key(|(name, result)| (result.verdict == Verdict::Critical, result.verdict, Reverse(*name)))
+        let lines = layer.problems.iter().filter_map(|finding| {
+            Some(format!("{}: {}", ranges(subjects.remove(finding.text.as_str())?, 4), finding.text))
+        });
+        for line in lines.take(text.opts.limit(MAX_PROBLEMS)) {
+            text.wrapped(6, &format!("    ! {}", clean(&line)));
+        }
+        if !subjects.is_empty() {
+            text.line(&format!("    and {} more", subjects.len()));
+        }
+    }
 }
 
 /// Returns the tone of a phase, or `in_progress` if the component is neither healthy nor failing.

@@ -41,6 +41,7 @@ pub mod timeline;
 use castrum_config::stack::Stack;
 use castrum_model::names::Timestamp;
 use castrum_planner::desired::Desired;
+use castrum_planner::health::{ClusterHealth, ObservedApi};
 use castrum_planner::lock::Lock;
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::Plan;
@@ -61,10 +62,17 @@ pub(crate) fn document(kind: &str, mut fields: Value) -> Value {
 pub struct ClusterView<'a> {
     pub desired: &'a Desired,
     pub observed: &'a Observed,
+    pub api: &'a ObservedApi,
     /// The steps that are due now, and what is waiting or has failed.
     pub plan: &'a Plan,
     pub lock: &'a Lock,
     pub stack: &'a Stack,
+}
+
+impl ClusterView<'_> {
+    pub(crate) fn health(&self, now: Timestamp) -> ClusterHealth {
+        ClusterHealth::new(self.desired, self.observed, self.api, now)
+    }
 }
 
 /// Options for text rendering.

@@ -6,9 +6,10 @@ use castrum_model::diagnostic::Severity;
 use castrum_model::names::{NodeName, Timestamp};
 use castrum_model::preflight::{PreflightCategory, PreflightFailure, PreflightReport, ROUTE_HINT};
 use castrum_planner::clocks::check_clock_skew;
+use castrum_planner::health::{AgentReachability, MachineState};
 use serde_json::{Value, json};
 
-use super::health::{AgentReachability, NodeSummary, nodes};
+use super::health::{NodeSummary, nodes};
 use super::names::ranges;
 use super::site_paths::SitePaths;
 use super::style::{Text, Tone, comma_list, counted};
@@ -70,25 +71,25 @@ fn unmeasured(cluster: &ClusterView<'_>, node: &NodeSummary<'_>) -> Option<(Stri
     }
     let site = &node.desired.machine.site;
     let is_remote = || cluster.desired.masters().all(|(_, master)| master.machine.site != *site);
-    let why = match (node.power, node.agent) {
-        ("absent", _) => {
+    let why = match (node.health.machine, node.health.agent) {
+        (MachineState::Absent, _) => {
             let hint = "`castrum apply` creates the machine".to_owned();
             return Some(("it has no machine yet".to_owned(), hint));
         }
-        ("on", AgentReachability::Never) if is_remote() => {
+        (MachineState::On, AgentReachability::Never) if is_remote() => {
             let why = format!(
                 "its agent has never reported; it is still booting, or site {site} cannot reach the masters (port 7443/tcp)"
             );
             return Some((why, ROUTE_HINT.to_owned()));
         }
-        ("on", AgentReachability::Never) => {
+        (MachineState::On, AgentReachability::Never) => {
             "its agent has never reported and may be unable to reach the masters (port 7443/tcp)"
         }
-        ("on", AgentReachability::Unknown) => "no master reports the state of its agent",
-        ("on", AgentReachability::Unreachable) => "its agent is unreachable",
-        ("on", AgentReachability::Reachable) => "its agent has not measured the machine yet",
-        ("creating", _) => "its machine is being created",
-        _ => &node.machine_problem(),
+        (MachineState::On, AgentReachability::Unknown) => "no master reports the state of its agent",
+        (MachineState::On, AgentReachability::Unreachable) => "its agent is unreachable",
+        (MachineState::On, AgentReachability::Reachable) => "its agent has not measured the machine yet",
+        (MachineState::Creating, _) => "its machine is being created",
+        _ => &node.health.main_problem()?,
     };
     Some((why.to_owned(), format!("run `castrum explain wait {}` for details", node.name)))
 }

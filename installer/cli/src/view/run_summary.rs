@@ -8,7 +8,7 @@ use castrum_planner::plan::{FailureArea, FailureReason, Plan, PlanFailure, StepI
 use super::blocked::{failure_section, wait_section};
 use super::boot::failed_boot_sections;
 use super::endpoints::endpoint_section;
-use super::health::{NodeSummary, nodes};
+use super::health::{NodeSummary, health_section, nodes};
 use super::logs::log_sections;
 use super::names::ranges;
 use super::preflight::warning_section;
@@ -21,7 +21,8 @@ use super::{ClusterView, Opts};
 pub struct RunSummary<'a> {
     /// The last observed state of the cluster.
     pub cluster: ClusterView<'a>,
-    pub software: &'a castrum_engine::ops::SoftwareOutcome,
+    /// The failures of the software steps and of the final health check.
+    pub errors: &'a [castrum_engine::ops::Error],
     pub events: &'a [Event],
     /// The blueprint path as the user typed it.
     pub blueprint: &'a str,
@@ -51,7 +52,7 @@ pub fn finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
         text.line("");
         text.out.push_str(&critical_lines(&timeline, opts));
     }
-    text.out.push_str(&super::software::releases_section(&finish.software.releases, opts));
+    text.out.push_str(&super::software::releases_section(finish.cluster.api.releases(), opts));
     endpoint_section(&mut text, cluster);
     warning_section(&mut text, cluster, &all);
     let hint = |failure: &PlanFailure| {
@@ -63,7 +64,7 @@ pub fn finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
     wait_section(&mut text, "Still waiting", &waiting, MAX_SHOWN);
     log_sections(&mut text, cluster, &cluster.plan.blocked);
     failed_boot_sections(&mut text, finish.events, MAX_BOOTS_SHOWN);
-    text.out.push_str(&super::software::failures_text(&finish.software.failures, opts));
+    text.out.push_str(&super::software::failures_text(finish.errors, opts));
     text.heading("Next steps");
     let next = next_commands(finish, &all);
     let longest = next.iter().map(|(command, _)| command.len()).max().unwrap_or(0);
@@ -81,9 +82,9 @@ pub fn software_finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
         return finish_text(finish, opts);
     }
     let mut text = Text::new(opts);
-    text.out.push_str(&super::software::releases_section(&finish.software.releases, opts));
+    text.out.push_str(&super::software::releases_section(finish.cluster.api.releases(), opts));
     warning_section(&mut text, &finish.cluster, &all);
-    text.out.push_str(&super::software::failures_text(&finish.software.failures, opts));
+    text.out.push_str(&super::software::failures_text(finish.errors, opts));
     verdict(&mut text, finish);
     if finish.code != 0 {
         let command = format!("castrum apply{}", argument(finish.blueprint));
@@ -94,20 +95,18 @@ pub fn software_finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
 
 fn verdict(text: &mut Text, finish: &RunSummary<'_>) {
     let (desired, code) = (finish.cluster.desired, finish.code);
-    let tone = if code == 0 { Tone::Good } else { Tone::Bad };
-    let ended = format!("Cluster {} ({}): {}.", desired.name, desired.cluster, exit_meaning(code));
-    let ended = if code == 0 { ended } else { format!("{ended} Exit code {code}.") };
-    text.line("");
-    text.styled(tone, 2, &ended);
-    for release in finish.software.releases.iter().filter(|_| finish.code == 0) {
-        if release.observed.as_ref().is_some_and(|found| !found.is_healthy()) {
-            let line = format!(
-                "But the unchanged release `{}` is not ready; see its pods and `castrum logs`.",
-                clean(&release.name)
-            );
-            text.styled(Tone::Warn, 2, &line);
+    let health = finish.cluster.health(text.opts.now);
+    let report = health.report();
+    let (tone, result) = match code {
+        0 if report.healthy => (Tone::Good, format!("{}.", exit_meaning(code))),
+        0 => {
+            health_section(text, &report);
+            (Tone::Warn, "done, but not everything is healthy.".to_owned())
         }
-    }
+        _ => (Tone::Bad, format!("{}. Exit code {code}.", exit_meaning(code))),
+    };
+    text.line("");
+    text.styled(tone, 2, &format!("Cluster {} ({}): {result}", desired.name, desired.cluster));
 }
 
 /// Lists the healthy nodes that were rolled back because another node of their rollout batch failed.

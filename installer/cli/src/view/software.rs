@@ -1,8 +1,9 @@
 //! The software layer: planned changes to releases, their state, and their failures.
 
-use castrum_engine::ops::{Error, ReleaseInfo};
+use castrum_engine::ops::Error;
 use castrum_engine::text::clean;
-use castrum_planner::software::{ObservedRelease, ReleaseAction, ReleaseChange, ReleaseStatus, SoftwarePlan};
+use castrum_planner::health::ReleaseProblem;
+use castrum_planner::software::{ReleaseAction, ReleaseChange, ReleaseInfo, ReleaseStatus, SoftwarePlan};
 
 use super::Opts;
 use super::style::{Text, Tone, comma_list, counted};
@@ -52,6 +53,7 @@ fn change_lines(text: &mut Text, change: &ReleaseChange, delete_volumes: bool) {
         ("after", comma_list(&change.needs)),
         ("changed values", comma_list(&change.values)),
         ("missing objects", comma_list(&change.missing)),
+        ("scaled down", comma_list(change.scaled_down.iter().map(|scaled| &scaled.workload))),
         ("last operation", status.to_owned()),
         (
             "first",
@@ -115,20 +117,21 @@ pub fn releases_table(releases: &[ReleaseInfo], opts: &Opts) -> String {
     table.render_or("The blueprint declares no software.", opts)
 }
 
-/// Whether the release is installed and healthy.
-pub fn is_healthy(release: &ReleaseInfo) -> bool {
-    release.observed.as_ref().is_some_and(ObservedRelease::is_healthy)
-}
-
 pub(crate) fn release_status(release: &ReleaseInfo) -> (Tone, String) {
-    match &release.observed {
-        None => (Tone::Warn, "not installed".to_owned()),
-        Some(found) if found.is_healthy() => (Tone::Good, "healthy".to_owned()),
-        Some(ObservedRelease { status: ReleaseStatus::Failed, .. }) => (Tone::Bad, "failed".to_owned()),
-        Some(ObservedRelease { status: ReleaseStatus::Pending, .. }) => (Tone::Warn, "pending".to_owned()),
-        Some(found) if found.missing.is_empty() => (Tone::Bad, "not ready".to_owned()),
-        Some(found) => (Tone::Bad, format!("{} missing", counted(found.missing.len(), "object"))),
-    }
+    let problems = release.problems();
+    let (tone, status) = match problems.first() {
+        None => (Tone::Good, "healthy"),
+        Some(ReleaseProblem::NotInstalled) => (Tone::Warn, "not installed"),
+        Some(ReleaseProblem::Failed) => (Tone::Bad, "failed"),
+        Some(ReleaseProblem::Pending) => (Tone::Warn, "pending"),
+        Some(ReleaseProblem::Missing { objects }) => {
+            return (Tone::Bad, format!("{} missing", counted(objects.len(), "object")));
+        }
+        Some(ReleaseProblem::ScaledDown(_)) => (Tone::Bad, "scaled down"),
+        Some(ReleaseProblem::NotReady(_)) => (Tone::Bad, "not ready"),
+        Some(ReleaseProblem::Unreadable { .. }) => (Tone::Bad, "unreadable"),
+    };
+    (tone, status.to_owned())
 }
 
 /// Each failure with its events, log lines and hints. Empty without failures.
@@ -136,7 +139,7 @@ pub fn failures_text(failures: &[Error], opts: &Opts) -> String {
     let mut text = Text::new(opts);
     if !failures.is_empty() {
         text.out.push('\n');
-        text.styled(Tone::Bold, 0, "Software failures");
+        text.styled(Tone::Bold, 0, "Errors");
     }
     for failure in failures {
         text.styled(Tone::Bad, 4, &format!("  ! {}", clean(&failure.message)));

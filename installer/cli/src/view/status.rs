@@ -4,20 +4,20 @@ mod node;
 
 use std::fmt::Write as _;
 
-use castrum_engine::ops::ReleaseInfo;
 use castrum_model::names::{ComponentName, Timestamp};
 use castrum_model::status::CertificateUse;
 use castrum_model::trust::{Expiry, Validity};
+use castrum_planner::health::{AgentReachability, ClusterHealth, HealthState, MachineState};
 use castrum_planner::plan::Progress;
 use serde_json::{Value, json};
 
 use super::blocked::{failure_section, group_waits, wait_section};
 use super::endpoints::{endpoint_section, endpoints_json};
-use super::health::{AgentReachability, ComponentCounts, NodeSummary, nodes, version};
+use super::health::{ComponentCounts, NodeSummary, health_section, nodes, version};
 use super::logs::{log_sections, logs};
 use super::names::ranges;
 use super::preflight::{warning_section, warnings_json};
-use super::software::{is_healthy, releases_section};
+use super::software::releases_section;
 use super::style::{Text, Tone, age, counted, duration, paint};
 use super::table::{Cell, Table, cell, toned};
 use super::{ClusterView, Opts, document};
@@ -31,11 +31,12 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// The maximum number of wait groups and failures shown.
 const MAX_SHOWN: usize = 12;
 
-/// `releases` is `None` if they could not be read.
-pub fn status_text(cluster: &ClusterView<'_>, releases: Option<&[ReleaseInfo]>, opts: &Opts) -> String {
+pub fn status_text(cluster: &ClusterView<'_>, opts: &Opts) -> String {
     let all = nodes(cluster, opts.now);
     let mut text = Text::new(opts);
-    text.line(&headline(cluster, &all, releases, opts));
+    let health = cluster.health(opts.now);
+    text.line(&headline(cluster, &health, opts));
+    health_section(&mut text, &health.report());
     text.heading("Nodes");
     text.out.push_str(&nodes_table(&all, opts));
     text.heading("Components");
@@ -54,24 +55,17 @@ pub fn status_text(cluster: &ClusterView<'_>, releases: Option<&[ReleaseInfo]>, 
     failure_section(&mut text, &cluster.plan.failures, MAX_SHOWN, |_| None);
     wait_section(&mut text, "Waiting", &cluster.plan.blocked, MAX_SHOWN);
     log_sections(&mut text, cluster, &cluster.plan.blocked);
-    text.out + &releases_section(releases.unwrap_or_default(), opts)
+    text.out + &releases_section(cluster.api.releases(), opts)
 }
 
-fn headline(
-    cluster: &ClusterView<'_>,
-    all: &[NodeSummary<'_>],
-    releases: Option<&[ReleaseInfo]>,
-    opts: &Opts,
-) -> String {
-    let known = releases.unwrap_or_default();
-    let healthy_releases = known.iter().filter(|release| is_healthy(release)).count();
-    let healthy = all.iter().filter(|node| node.is_healthy()).count();
+fn headline(cluster: &ClusterView<'_>, health: &ClusterHealth, opts: &Opts) -> String {
+    let report = health.report();
+    let known = cluster.api.releases();
+    let healthy_releases = health.releases.values().filter(|problems| problems.is_empty()).count();
+    let healthy = health.nodes.values().filter(|node| node.problems.is_empty()).count();
     let is_absent = cluster.observed.resources.is_empty() && cluster.observed.unobserved.is_empty();
     let (tone, progress) = match cluster.plan.progress() {
-        Progress::Converged if releases.is_none() => (Tone::Warn, "the state of the software is unknown"),
-        Progress::Converged if healthy_releases < known.len() => {
-            (Tone::Bad, "some software is missing or unhealthy")
-        }
+        Progress::Converged if !report.healthy => (Tone::Bad, "not healthy"),
         Progress::Converged if known.iter().any(|release| release.source.is_none()) => {
             (Tone::Warn, "software changes pending")
         }
@@ -80,7 +74,9 @@ fn headline(
         Progress::Pending if is_absent => (Tone::Warn, "destroyed or not created yet"),
         Progress::Pending => (Tone::Warn, "changes pending"),
     };
-    let nodes = format!("{healthy} of {} healthy", counted(all.len(), "node"));
+    let nodes = format!("{healthy} of {} healthy", counted(health.nodes.len(), "node"));
+    let platform =
+        if report.platform.state == HealthState::Unhealthy { "; platform not healthy" } else { "" };
     let software = match known.len() {
         0 => String::new(),
         count => format!("; {healthy_releases} of {} healthy", counted(count, "release")),
@@ -93,7 +89,7 @@ fn headline(
     };
     let progress = paint(opts.color, tone, progress);
     let (name, id) = (&cluster.desired.name, &cluster.desired.cluster);
-    format!("Cluster {name} ({id}): {progress}; {nodes}{software}{steps}{observed_ago}")
+    format!("Cluster {name} ({id}): {progress}; {nodes}{platform}{software}{steps}{observed_ago}")
 }
 
 pub(super) fn nodes_table(all: &[NodeSummary<'_>], opts: &Opts) -> String {
@@ -125,7 +121,7 @@ pub(super) fn nodes_table(all: &[NodeSummary<'_>], opts: &Opts) -> String {
 fn row(node: &NodeSummary<'_>, opts: &Opts) -> Vec<Cell> {
     let site = &node.desired.machine.site;
     let location = node.address().map_or_else(|| site.to_string(), |address| format!("{site}/{address}"));
-    let power = if matches!(node.power, "on") { Tone::Plain } else { Tone::Warn };
+    let power = if node.health.machine == MachineState::On { Tone::Plain } else { Tone::Warn };
     let tone = if node.is_healthy() { Tone::Good } else { Tone::Warn };
     let problem = match &node.problem {
         None => node.availability_text().map_or_else(|| cell("-"), |text| toned(Tone::Warn, text)),
@@ -135,7 +131,7 @@ fn row(node: &NodeSummary<'_>, opts: &Opts) -> Vec<Cell> {
         cell(node.name.as_str()),
         cell(node.desired.role.as_str()),
         cell(location),
-        toned(power, node.power),
+        toned(power, node.health.machine.as_str()),
         agent_cell(node, opts),
         cell(generation(node)),
         validity_cell(node.first_to_expire().map(|(_, validity)| validity), opts.now),
@@ -219,10 +215,10 @@ fn certificates(text: &mut Text, all: &[NodeSummary<'_>]) {
 }
 
 fn agent_cell(node: &NodeSummary<'_>, opts: &Opts) -> Cell {
-    let tone = if node.agent == AgentReachability::Reachable { Tone::Plain } else { Tone::Warn };
+    let tone = if node.health.agent == AgentReachability::Reachable { Tone::Plain } else { Tone::Warn };
     let age =
         node.heartbeat_at.and_then(|at| age(at, opts.now)).map_or(String::new(), |age| format!(" {age}"));
-    toned(tone, format!("{}{age}", node.agent.as_str()))
+    toned(tone, format!("{}{age}", node.health.agent.as_str()))
 }
 
 fn healthy_group_row(group: &[&NodeSummary<'_>]) -> Vec<Cell> {
@@ -288,6 +284,8 @@ pub fn status_json(cluster: &ClusterView<'_>, now: Timestamp) -> Value {
     let fields = json!({
         "cluster": { "id": cluster.desired.cluster, "name": cluster.desired.name },
         "progress": cluster.plan.progress(),
+        "health": cluster.health(now).report(),
+        "software": cluster.api.releases(),
         "now": now,
         "taken_at": cluster.observed.taken_at,
         "nodes": all.iter().map(|node| node_fields(node, now)).collect::<Vec<_>>(),
@@ -312,8 +310,8 @@ pub(super) fn node_fields(node: &NodeSummary<'_>, now: Timestamp) -> Value {
         "group": node.desired.group,
         "site": node.desired.machine.site,
         "address": node.address(),
-        "machine": node.power,
-        "agent": { "state": node.agent.as_str(), "heartbeat_at": at, "age_ms": at.map(|at| now.since(at)) },
+        "machine": node.health.machine.as_str(),
+        "agent": { "state": node.health.agent.as_str(), "heartbeat_at": at, "age_ms": at.map(|at| now.since(at)) },
         "generation": node.status.map(|status| status.generation),
         "published": node.published,
         "components": { "healthy": node.healthy, "total": node.components.len() },

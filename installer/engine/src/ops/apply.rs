@@ -2,6 +2,7 @@
 //! and the reconcile loop.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use castrum_model::names::Timestamp;
 use castrum_planner::change::{
@@ -9,6 +10,7 @@ use castrum_planner::change::{
 };
 use castrum_planner::desired::Desired;
 use castrum_planner::event::Event;
+use castrum_planner::health::ObservedApi;
 use castrum_planner::lock::{ImageKey, Lock, SoftwarePins, StateChange, machine_configs};
 use castrum_planner::plan::Progress;
 use ring::rand::SystemRandom;
@@ -23,6 +25,7 @@ use super::environment::{is_simulated, lock_with_local_programs, pin_artifacts, 
 use super::error::{Error, ErrorClass};
 use super::files::{read_blueprint, write_blueprint};
 use super::frontend::{Confirmation, Frontend, Report};
+use super::health::{await_health, observe_api};
 use super::moved_hosts::follow_moved_hosts;
 use super::operation::{Operation, RunResult, classify};
 use super::preview::{PlanReport, Preview, preview};
@@ -32,7 +35,7 @@ use super::safeguards::{
 };
 use super::saved_plan::{SavedPlan, plan_digest};
 use super::site_preflight::{NewImages, is_cloud, preflight};
-use super::software::{Software, SoftwareOutcome};
+use super::software::Software;
 use super::stack_secrets::pin_secrets;
 use super::watch::record_applied;
 use crate::backup::BackupStore;
@@ -42,6 +45,10 @@ use crate::pin::pin_images;
 use crate::reconcile::{Engine, Outcome, Sites};
 use crate::state::{read_journal, runs};
 use crate::text::difference_sentence;
+
+/// How long `apply` waits at least for Nodes and releases to become healthy, after a change and without one.
+const PATIENCE_AFTER_CHANGE: Duration = Duration::from_mins(1);
+const PATIENCE_WITHOUT_CHANGE: Duration = Duration::from_secs(15);
 
 #[derive(Default)]
 pub struct ApplyOptions {
@@ -58,7 +65,10 @@ pub struct ApplyOptions {
 /// The result of applying a blueprint.
 pub struct ApplyResult {
     pub run: RunResult,
-    pub software: SoftwareOutcome,
+    /// The Nodes and releases after the run.
+    pub api: ObservedApi,
+    /// The failures of the software steps, or else the reason why a converged cluster is not healthy.
+    pub errors: Vec<Error>,
     /// When the run stopped observing the nodes, which is before the software steps.
     pub observed_at: Timestamp,
     /// Whether the cluster has software, and its platform needed no step.
@@ -244,53 +254,109 @@ async fn plan_and_reconcile(operation: &Operation<'_>, request: Request<'_>) -> 
     let (engine, desired, lock) =
         start(operation, preview, &plan.deployed_versions, next, images, software.as_mut(), bundle.is_some())
             .await?;
-    let outcome = operation.run(&engine, engine.converge(desired.clone())).await??;
-    record_outcome(context, &desired, &engine.sites, &outcome)?;
-    operation.run(&engine, report_failed_boots(&engine, &desired, &outcome)).await?;
-    let (mut failure, observed_at) = (classify(&outcome, &desired), engine.clock.now());
-    let is_platform_unchanged =
-        failure.is_none() && !plan.has_steps() && plan.forecast.progress == Progress::Converged;
-    let mut installed = SoftwareOutcome::default();
-    if let Some(software) = software.filter(|_| matches!(failure, None | Some(ErrorClass::Partial))) {
-        let install = async {
-            if let Some(bundle) = bundle
-                && let Err(error) = bundle.push_images(context, frontend, &engine.events).await
-            {
-                return SoftwareOutcome { failures: vec![error], ..SoftwareOutcome::default() };
-            }
-            software.apply(operation, &engine, &plan.software).await
-        };
-        installed = operation.run(&engine, Box::pin(install)).await?;
-        if engine.cancel.is_set() && !plan.software.is_empty() {
-            failure = Some(ErrorClass::Interrupted);
-        } else if !installed.failures.is_empty() {
+    // The other operations have a narrower goal, which an unhealthy release does not defeat.
+    let requires_health = !skip_software && unattended.is_none();
+    let execution = Execution { operation, engine, plan: &plan, software, bundle, requires_health };
+    let result = Box::pin(execution.run(desired, lock)).await?;
+
+    // `--watch` must not resume a change that a person has interrupted.
+    if unattended.is_some() || result.run.failure != Some(ErrorClass::Interrupted) {
+        record_applied(context, &result.lock);
+    }
+    Ok(result)
+}
+
+/// An approved plan, with everything that is needed to run it.
+struct Execution<'a> {
+    operation: &'a Operation<'a>,
+    engine: Engine,
+    plan: &'a PlanReport,
+    software: Option<Software>,
+    bundle: Option<&'a OfflineBundle>,
+    /// Whether the run fails unless all Nodes and releases become healthy.
+    requires_health: bool,
+}
+
+impl Execution<'_> {
+    async fn run(&self, desired: Desired, lock: Lock) -> Result<ApplyResult, Error> {
+        let Self { operation, engine, plan, .. } = self;
+        let context = operation.context;
+
+        let outcome = operation.run(engine, engine.converge(desired.clone())).await??;
+        record_outcome(context, &desired, &engine.sites, &outcome)?;
+        operation.run(engine, report_failed_boots(engine, &desired, &outcome)).await?;
+        let observed_at = engine.clock.now();
+        let mut failure = classify(&outcome, &desired);
+        let is_platform_unchanged =
+            failure.is_none() && !plan.has_steps() && plan.forecast.progress == Progress::Converged;
+
+        let mut errors = Vec::new();
+        if matches!(failure, None | Some(ErrorClass::Partial)) {
+            errors = operation.run(engine, self.change_releases()).await?;
+        }
+        if !errors.is_empty() {
             failure.get_or_insert(ErrorClass::Software);
         }
+
+        let observed = &outcome.observed;
+        let mut api = ObservedApi::Skipped;
+        if failure.is_none() && self.requires_health {
+            let wait = await_health(context, engine, &desired, observed, observed_at, self.patience());
+            let (last, error) = operation.run(engine, wait).await?;
+            api = last;
+            failure = error.as_ref().map(|error| error.class);
+            errors.extend(error);
+        } else if !engine.cancel.is_set() {
+            api = operation.run(engine, observe_api(context, &desired, observed, observed_at)).await?;
+        }
+
+        let mut diagnoses = Vec::new();
+        if engine.cancel.is_set() && (failure.is_some() || !plan.software.is_empty()) {
+            failure = Some(ErrorClass::Interrupted);
+        } else if failure.is_some() {
+            diagnoses = diagnose_nodes(context, &lock, &desired, observed, observed_at, None).await;
+        }
+
+        let run = RunResult::finish_with_software(engine, outcome, failure, &errors);
+        let (events, _) = read_journal(&context.project.journal_path()).unwrap_or_default();
+        Ok(ApplyResult {
+            run,
+            observed_at,
+            is_software_only: is_platform_unchanged
+                && !(plan.software.is_empty() && api.releases().is_empty()),
+            api,
+            errors,
+            desired,
+            // The run may have changed the lock file.
+            lock: context.lock().ok().flatten().unwrap_or(lock),
+            events: runs(events).pop().unwrap_or_default(),
+            diagnoses,
+        })
     }
-    let diagnoses = if failure.is_some() && !engine.cancel.is_set() {
-        diagnose_nodes(context, &lock, &desired, &outcome.observed, observed_at, None).await
-    } else {
-        Vec::new()
-    };
-    let run = RunResult::finish_with_software(&engine, outcome, failure, &installed.failures);
-    let (events, _) = read_journal(&context.project.journal_path()).unwrap_or_default();
-    // The run may have changed the lock file.
-    let lock = context.lock().ok().flatten().unwrap_or(lock);
-    // `--watch` must not resume a change that a person has interrupted.
-    if unattended.is_some() || run.failure != Some(ErrorClass::Interrupted) {
-        record_applied(context, &lock);
+
+    /// Runs the software steps, and returns their failures.
+    async fn change_releases(&self) -> Vec<Error> {
+        let Self { operation, engine, plan, .. } = self;
+        let Some(software) = &self.software else { return Vec::new() };
+        if let Some(bundle) = self.bundle
+            && let Err(error) =
+                bundle.push_images(operation.context, operation.frontend, &engine.events).await
+        {
+            return vec![error];
+        }
+        Box::pin(software.apply(operation, engine, &plan.software)).await
     }
-    Ok(ApplyResult {
-        run,
-        observed_at,
-        is_software_only: is_platform_unchanged
-            && !(plan.software.is_empty() && installed.releases.is_empty()),
-        software: installed,
-        desired,
-        lock,
-        events: runs(events).pop().unwrap_or_default(),
-        diagnoses,
-    })
+
+    /// How long to wait for health. A change may have moved the pods of any release, so each gets its `timeout`.
+    fn patience(&self) -> Duration {
+        if !self.plan.has_differences() {
+            return PATIENCE_WITHOUT_CHANGE;
+        }
+        let releases = self.operation.context.blueprint.software.values();
+        releases
+            .map(|release| Duration::from_secs(release.timeout_seconds.into()))
+            .fold(PATIENCE_AFTER_CHANGE, Ord::max)
+    }
 }
 
 /// Starts the run: creates the keyring if it is missing, pins what is unpinned, and builds the engine.

@@ -6,8 +6,8 @@ use std::time::Duration;
 use castrum_model::names::{NodeName, Role, Timestamp};
 use castrum_model::network::AGENT_PORT;
 use castrum_model::resource::PowerState;
-use castrum_model::status::Phase;
 use castrum_planner::desired::{Desired, DesiredNode};
+use castrum_planner::health::{ClusterHealth, ObservedApi};
 use castrum_planner::lock::Lock;
 use castrum_planner::observed::Observed;
 use castrum_provider::{Failure, FailureClass, NodeEndpoint};
@@ -90,12 +90,10 @@ pub async fn diagnose_nodes(
     only: Option<&NodeName>,
 ) -> Vec<Diagnosis> {
     let (mut found, mut suspects) = (Vec::new(), Vec::new());
-    let timeout_ms = u64::from(desired.limits.heartbeat_seconds) * 1000;
+    let health = ClusterHealth::new(desired, observed, &ObservedApi::Skipped, now);
     for (name, node) in desired.nodes.iter().filter(|(name, _)| only.is_none_or(|only| only == *name)) {
-        let heartbeat = observed.heartbeat(name).filter(|heartbeat| now.since(heartbeat.at) < timeout_ms);
-        let is_failing = heartbeat.is_none_or(|heartbeat| {
-            heartbeat.status.components.values().any(|component| component.phase == Phase::Failing)
-        });
+        let is_reporting = !health.nodes[name].is_down();
+        let is_failing = !is_reporting || health.nodes[name].has_failing_component();
         let has_joined = observed.heartbeat(name).is_some() || member_address(lock, name).is_some();
         let mut add = |cause, message: &str, hint| found.push(Diagnosis::new(name, cause, message, hint));
         match observed.machine(&node.machine).map(|machine| machine.power) {
@@ -118,11 +116,11 @@ pub async fn diagnose_nodes(
                     let address = member_address(lock, name)
                         .or_else(|| recorded_address(lock, &endpoint.site, name))
                         .unwrap_or(endpoint.peer.address);
-                    suspects.push(Suspect { endpoint, address, is_reporting: heartbeat.is_some() });
+                    suspects.push(Suspect { endpoint, address, is_reporting });
                 } else if let Some(note) = unreachable_host_note(node, desired, observed) {
                     let hint = "check that `ssh` logs in to the host and that `sudo` needs no password; if the host has a \
                                 new name or address, edit its `address` in the blueprint";
-                    add(Cause::SshFailed, &ssh_failed(note, heartbeat.is_some()), hint);
+                    add(Cause::SshFailed, &ssh_failed(note, is_reporting), hint);
                 }
             }
             _ => {}

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use castrum_model::names::{NodeName, Timestamp};
 use castrum_planner::desired::Desired;
+use castrum_planner::health::{ClusterHealth, ObservedApi};
 use castrum_planner::history::{WaitTracker, failures_from_journal};
 use castrum_planner::lock::Lock;
 use castrum_planner::observed::Observed;
@@ -17,6 +18,7 @@ use super::context::{Context, lock_with_placeholders};
 use super::environment::{clock, observer_fleet};
 use super::error::{Error, ErrorClass, WithClass as _};
 use super::frontend::Frontend;
+use super::health::{API_POLL_INTERVAL, observe_api};
 use super::moved_hosts::find_moved_hosts;
 use super::power::stop_times;
 use super::preview::{Preview, preview};
@@ -30,6 +32,16 @@ pub struct Inspection {
     /// The lock file, with placeholders for anything that is not pinned yet.
     pub lock: Lock,
     pub is_running: bool,
+    /// Skipped until [`Self::observe_api`] is called.
+    pub api: ObservedApi,
+}
+
+impl Inspection {
+    /// Adds the Nodes and releases, without which the cluster's health is incomplete.
+    pub async fn observe_api(&mut self, context: &Context) {
+        let Preview { desired, observed, clock, .. } = &self.preview;
+        self.api = observe_api(context, desired, observed, clock.now()).await;
+    }
 }
 
 /// Observes the cluster that `lock` describes. Without a lock file, the cluster has no resources.
@@ -52,7 +64,7 @@ pub async fn inspect(
     let plan = plan(&preview.desired, &preview.observed, preview.clock.now());
     let mut plan = plan.with_class(ErrorClass::InvalidBlueprint)?;
     WaitTracker::from_journal(&events).track(&mut plan);
-    Ok(Inspection { preview, plan, lock, is_running })
+    Ok(Inspection { preview, plan, lock, is_running, api: ObservedApi::Skipped })
 }
 
 /// Watches a cluster for a limited time.
@@ -78,8 +90,25 @@ impl Watcher {
         Ok(Self { desired, engine, stop_times: stop_times(context), started, timeout })
     }
 
-    /// Evaluates `condition` on every new observation. Returns whether the condition became true before the timeout.
-    pub async fn until(&self, condition: impl FnMut(&Observed, Timestamp) -> bool) -> bool {
+    /// Evaluates `is_met` on every new observation. Returns whether the condition became true before the timeout.
+    ///
+    /// With `api`, a condition that holds for the nodes' reports must then also hold with the answers of that
+    /// project's Kubernetes API.
+    pub async fn until(&self, api: Option<&Context>, mut is_met: impl FnMut(&ClusterHealth) -> bool) -> bool {
+        let condition = async |observed: &Observed, now| {
+            let mut holds =
+                |api: &ObservedApi| is_met(&ClusterHealth::new(&self.desired, observed, api, now));
+            if !holds(&ObservedApi::Skipped) {
+                return false;
+            }
+            let Some(context) = api else { return true };
+            let is_confirmed = holds(&observe_api(context, &self.desired, observed, now).await);
+            if !is_confirmed {
+                sleep(API_POLL_INTERVAL).await;
+            }
+            is_confirmed
+        };
+
         let remaining = self.timeout.saturating_sub(self.started.elapsed());
         let deadline = self.engine.clock.now().plus(remaining.as_millis().try_into().unwrap_or(u64::MAX));
         self.engine.watch(&self.desired, &self.stop_times, deadline, condition).await

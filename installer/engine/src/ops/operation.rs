@@ -66,7 +66,7 @@ impl RunResult {
         // The outcome describes only the platform.
         let progress = match self.failure {
             Some(ErrorClass::Interrupted) => None,
-            Some(ErrorClass::Software) => Some(Progress::Partial),
+            Some(ErrorClass::Software | ErrorClass::Health) => Some(Progress::Partial),
             _ => self.outcome.progress,
         };
         let software = software_errors.iter().filter(|error| error.class != ErrorClass::Interrupted);

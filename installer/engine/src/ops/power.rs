@@ -149,9 +149,7 @@ fn is_serving(current: &Preview, node: &NodeName, store: &ComponentName) -> bool
     let machine = desired.nodes.get(node).and_then(|declared| observed.machine(&declared.machine));
     let is_stopped =
         machine.is_some_and(|machine| matches!(machine.power, PowerState::Off | PowerState::Paused));
-    let timeout_ms = u64::from(desired.limits.heartbeat_seconds) * 1000;
-    let heartbeat =
-        observed.heartbeat(node).filter(|heartbeat| clock.now().since(heartbeat.at) <= timeout_ms);
+    let heartbeat = observed.recent_heartbeat(node, &desired.limits, clock.now());
     let status = heartbeat.and_then(|heartbeat| heartbeat.status.components.get(store));
     !is_stopped && status.is_some_and(|status| status.phase == Phase::Healthy)
 }

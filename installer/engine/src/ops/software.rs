@@ -11,7 +11,8 @@ use castrum_config::software::{Release, SecretSource};
 use castrum_model::names::{Digest, ReleaseName};
 use castrum_planner::lock::{Lock, Pins, SoftwarePins};
 use castrum_planner::software::{
-    DesiredRelease, ObservedRelease, ReleaseAction, ReleaseChange, SoftwarePlan, ValueDigests, plan_software,
+    DesiredRelease, ObservedRelease, ReleaseAction, ReleaseChange, ReleaseInfo, SoftwarePlan, ValueDigests,
+    plan_software,
 };
 use castrum_provider::SecretRef;
 use futures_util::future::try_join_all;
@@ -30,7 +31,6 @@ use crate::software::chart::{Chart, set_value, value_at};
 use crate::software::images::{ImageBuilder, ImageRecipe};
 use crate::software::sources::{self, Charts, Location};
 pub(super) use connect::{installer, kubernetes};
-pub use run::SoftwareOutcome;
 
 /// The charts of a blueprint's releases, with their pins.
 pub(super) struct Software {
@@ -209,16 +209,6 @@ fn skip_unapproved(plan: &mut SoftwarePlan, approved: &SoftwarePlan) -> Vec<Erro
 /// Stands for a value that is only known once the cluster's keyring or an image exists.
 const PLACEHOLDER: &str = "known-after-apply";
 
-/// A release of the blueprint, or one that Castrum installed earlier.
-#[derive(Debug, Clone, serde::Serialize)]
-pub struct ReleaseInfo {
-    pub name: String,
-    /// The chart or file as the blueprint names it; `None` if the blueprint no longer declares the release.
-    pub source: Option<String>,
-    /// `None` if the release is not installed.
-    pub observed: Option<ObservedRelease>,
-}
-
 /// Lists the releases with their state in the cluster. Reads no chart and no secret.
 pub async fn list_releases(context: &Context) -> Result<Vec<ReleaseInfo>, Error> {
     let is_installed = !is_simulated(context) && context.lock()?.is_some_and(|lock| has_software(&lock));
@@ -230,7 +220,7 @@ pub(super) fn generated_password(context: &Context, name: &str) -> Result<String
     Ok(context.keyring(&context.existing_lock()?.pins.cluster_id)?.open()?.seeds().password(name))
 }
 
-fn has_software(lock: &Lock) -> bool {
+pub(super) fn has_software(lock: &Lock) -> bool {
     !lock.pins.software.charts.is_empty() && !lock.state.applied_components().is_empty()
 }
 
@@ -238,7 +228,7 @@ async fn observe(context: &Context) -> Result<Vec<ObservedRelease>, Error> {
     installer(context).await?.observe().await
 }
 
-fn release_infos(context: &Context, observed: Vec<ObservedRelease>) -> Vec<ReleaseInfo> {
+pub(super) fn release_infos(context: &Context, observed: Vec<ObservedRelease>) -> Vec<ReleaseInfo> {
     let mut all = BTreeMap::new();
     for (name, release) in &context.blueprint.software {
         all.insert(

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use castrum_model::names::{ComponentName, NodeName};
-use castrum_model::status::Phase;
+use castrum_planner::health::{ClusterHealth, ObservedApi};
 use castrum_planner::lock::{Lock, NodeLifecycle, StateChange};
 use castrum_planner::plan::Action;
 use castrum_planner::software::{ReleaseAction, SoftwarePlan};
@@ -19,6 +19,7 @@ use super::backup::{BackupOptions, newest, require_data, take_backups};
 use super::context::Context;
 use super::error::{Error, ErrorClass};
 use super::frontend::Frontend;
+use super::health::observe_api;
 use super::operation::Operation;
 use super::preview::{PlanReport, Preview, preview};
 use super::software::Software;
@@ -27,7 +28,7 @@ use crate::backup::BackupStore;
 use crate::clock::SystemClock;
 pub(super) use approval::record_applied;
 pub use policy::MaxUnhealthy;
-use policy::NodeHealth;
+use policy::WatchedNode;
 
 /// After repeated failures, a repair or a backup is retried every 2 to the power of this many passes.
 const MAX_BACKOFF_EXPONENT: u32 = 6;
@@ -51,7 +52,10 @@ pub enum WatchAlert {
     Paused,
     Waiting,
     NodeDown(NodeName),
+    NodeUnhealthy(NodeName),
     ComponentUnhealthy(NodeName, ComponentName),
+    ApiUnavailable,
+    ReleaseUnhealthy(String),
     RepairFailed,
     BackupFailed,
     CheckFailed,
@@ -65,6 +69,9 @@ impl WatchAlert {
             Self::Waiting => "waiting",
             Self::NodeDown(_) => "node-down",
             Self::ComponentUnhealthy(..) => "component-unhealthy",
+            Self::NodeUnhealthy(_) => "node-unhealthy",
+            Self::ApiUnavailable => "api-unavailable",
+            Self::ReleaseUnhealthy(_) => "release-unhealthy",
             Self::RepairFailed => "repair-failed",
             Self::BackupFailed => "backup-failed",
             Self::CheckFailed => "check-failed",
@@ -83,6 +90,10 @@ pub struct WatchPass {
     pub is_complete: bool,
     /// Whether the health of the nodes and their components was checked.
     pub has_checked_nodes: bool,
+    /// Whether the health of the Node objects and the releases was checked.
+    pub has_checked_api: bool,
+    /// The health problems that this pass saw, including those that need a second pass to become alerts.
+    pub problems: BTreeSet<WatchAlert>,
 }
 
 /// The state that `apply --watch` keeps between passes.
@@ -90,8 +101,8 @@ pub struct Watch {
     options: WatchOptions,
     /// The incarnation of each unreachable machine, and when a pass first found it unreachable.
     down_since: BTreeMap<NodeName, (String, Instant)>,
-    /// The components that were unhealthy in the last pass that checked the nodes.
-    unhealthy: BTreeSet<(NodeName, ComponentName)>,
+    /// The health problems in the last pass that checked the nodes.
+    unhealthy: BTreeSet<WatchAlert>,
     repairs: Backoff,
     backups: Backoff,
 }
@@ -183,15 +194,18 @@ impl Watch {
             return Ok(());
         }
         let preview = preview(context, frontend, Some(lock.clone())).await?;
-        let (nodes, plan) = (node_health(&preview), preview.plan(context, Some(&lock))?);
+        let (nodes, plan) = (watched_nodes(&preview), preview.plan(context, Some(&lock))?);
         pass.alerts.extend(hold(&preview, &plan, &nodes, self.options.max_unhealthy));
         if pass.alerts.contains_key(&WatchAlert::Paused) {
             return Ok(());
         }
-        for (node, component) in policy::still_unhealthy(&nodes, &mut self.unhealthy) {
-            let message = format!("{component} on {node} is not healthy");
-            pass.alerts.insert(WatchAlert::ComponentUnhealthy(node, component), message);
-        }
+
+        let api = observe_api(context, &preview.desired, &preview.observed, plan.now).await;
+        let health = ClusterHealth::new(&preview.desired, &preview.observed, &api, plan.now);
+        pass.alerts.extend(policy::health_alerts(&health, &mut self.unhealthy));
+        pass.has_checked_api = health.api_error.is_none();
+        pass.problems.clone_from(&self.unhealthy);
+
         let dead_agent = self.dead_agent(&preview, &nodes, down_since, pass);
         pass.has_checked_nodes = true;
         if pass.alerts.contains_key(&WatchAlert::Waiting) {
@@ -234,7 +248,7 @@ impl Watch {
     fn dead_agent(
         &mut self,
         preview: &Preview,
-        nodes: &[NodeHealth],
+        nodes: &[WatchedNode],
         down_since: &BTreeMap<NodeName, (String, Instant)>,
         pass: &mut WatchPass,
     ) -> Option<NodeName> {
@@ -273,7 +287,7 @@ impl Watch {
         // The run observes the cluster again, so the same rules must hold for its own plan.
         let limit = self.options.max_unhealthy;
         let guard = |preview: &Preview, plan: &PlanReport| {
-            let nodes = node_health(preview);
+            let nodes = watched_nodes(preview);
             if let Some(node) = nodes.iter().find(|node| Some(&node.name) == replaced && !node.is_down) {
                 return Err(Error::refused(format!("{} is reachable again and was not replaced", node.name)));
             }
@@ -291,7 +305,7 @@ impl Watch {
         let Some(class) = result.run.failure else { return Ok(action) };
         let platform = result.run.outcome.plan.failures.iter();
         let platform = platform.map(|failure| format!("{}: {}", failure.subject, failure.reason));
-        let software = result.software.failures.iter().map(Error::summary);
+        let software = result.errors.iter().map(Error::summary);
         let causes = platform.chain(software).take(1).collect();
         Err(Error { causes, ..Error::new(class, "the repair did not complete") })
     }
@@ -325,31 +339,25 @@ impl Watch {
     }
 }
 
-fn node_health(preview: &Preview) -> Vec<NodeHealth> {
-    let Preview { desired, observed, .. } = preview;
-    let (now, timeout_ms) = (preview.clock.now(), u64::from(desired.limits.heartbeat_seconds) * 1000);
-    let nodes = desired.nodes.iter().map(|(name, node)| {
-        let is_reachable = observed.heartbeat(name).is_some_and(|last| now.since(last.at) <= timeout_ms);
-        let components = observed.heartbeat(name).into_iter().flat_map(|last| &last.status.components);
-        let unhealthy = components.filter(|(_, component)| component.phase != Phase::Healthy);
-        NodeHealth {
-            name: name.clone(),
-            role: node.role,
-            is_down: !is_reachable || observed.machine(&node.machine).is_none(),
-            unhealthy: unhealthy.map(|(component, _)| component.clone()).collect(),
-            is_cordoned: desired.state.cordons().contains_key(name),
-            is_being_replaced: desired.state.lifecycles().get(name).is_some_and(NodeLifecycle::is_requested),
-            is_replaceable: !desired.is_existing_host(node) && !desired.warnings.contains_key(&node.machine),
-            data_loss: desired.data_loss(&node.machine),
-        }
+fn watched_nodes(preview: &Preview) -> Vec<WatchedNode> {
+    let Preview { desired, observed, clock, .. } = preview;
+    let health = ClusterHealth::new(desired, observed, &ObservedApi::Skipped, clock.now());
+    let nodes = desired.nodes.iter().map(|(name, node)| WatchedNode {
+        name: name.clone(),
+        role: node.role,
+        is_down: health.nodes[name].is_down(),
+        is_cordoned: desired.state.cordons().contains_key(name),
+        is_being_replaced: desired.state.lifecycles().get(name).is_some_and(NodeLifecycle::is_requested),
+        is_replaceable: !desired.is_existing_host(node) && !desired.warnings.contains_key(&node.machine),
+        data_loss: desired.data_loss(&node.machine),
     });
     nodes.collect()
 }
 
 /// Whether `plan` has steps other than those for SSH hosts that do not answer. A run for those would fail in every
 /// pass, and its backoff would delay later repairs.
-fn has_possible_steps(preview: &Preview, plan: &PlanReport, nodes: &[NodeHealth]) -> bool {
-    let is_unreachable_host = |health: &&NodeHealth| {
+fn has_possible_steps(preview: &Preview, plan: &PlanReport, nodes: &[WatchedNode]) -> bool {
+    let is_unreachable_host = |health: &&WatchedNode| {
         let node = &preview.desired.nodes[&health.name];
         preview.desired.is_existing_host(node)
             && preview.observed.resources.get(&node.machine).is_some_and(|host| !host.ready)
@@ -373,7 +381,7 @@ fn waiting(reason: &str) -> (WatchAlert, String) {
 fn hold(
     preview: &Preview,
     plan: &PlanReport,
-    nodes: &[NodeHealth],
+    nodes: &[WatchedNode],
     limit: MaxUnhealthy,
 ) -> Option<(WatchAlert, String)> {
     let site = preview.observed.unobserved.first();

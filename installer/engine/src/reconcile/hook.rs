@@ -18,8 +18,7 @@ pub(super) fn removal_hook(
 ) -> Option<(NodeEndpoint, HookRun)> {
     let (group, _ordinal) = node.as_str().rsplit_once('-')?;
     let hooks = desired.hooks.get(group)?;
-    let timeout_ms = u64::from(desired.limits.heartbeat_seconds) * 1000;
-    let heartbeat = observed.heartbeat(node).filter(|heartbeat| now.since(heartbeat.at) < timeout_ms)?;
+    let heartbeat = observed.recent_heartbeat(node, &desired.limits, now)?;
     let (change, endpoint) = if let Some(declared) = desired.nodes.get(node) {
         ("replace", reach(node, declared, desired, observed)?)
     } else {

@@ -22,7 +22,7 @@ impl Engine {
         desired: &Desired,
         stop_times: &BTreeMap<NodeName, Timestamp>,
         deadline: Timestamp,
-        mut condition: impl FnMut(&Observed, Timestamp) -> bool,
+        mut condition: impl AsyncFnMut(&Observed, Timestamp) -> bool,
     ) -> bool {
         // Allow a short first observation even with a zero timeout.
         let first = deadline.max(self.clock.now().plus(REFRESH_MS));
@@ -39,7 +39,7 @@ impl Engine {
         let mut refresh_at = self.clock.now().plus(REFRESH_MS);
         loop {
             let now = self.clock.now();
-            if condition(&observed, now) {
+            if condition(&observed, now).await {
                 return true;
             }
             if now >= deadline {

@@ -49,8 +49,9 @@ fn properties(node: &NodeSummary<'_>, opts: &Opts) -> Vec<(&'static str, String)
     let ago = |at, separator| age(at, opts.now).map_or(String::new(), |age| format!("{separator}{age} ago"));
     let created =
         node.machine.map_or(String::new(), |machine| format!(", created{}", ago(machine.created_at, " ")));
-    let machine = format!("{} ({}){created}", node.power, node.desired.machine);
-    let agent = node.agent.as_str().to_owned() + &node.heartbeat_at.map_or(String::new(), |at| ago(at, ", "));
+    let machine = format!("{} ({}){created}", node.health.machine.as_str(), node.desired.machine);
+    let agent =
+        node.health.agent.as_str().to_owned() + &node.heartbeat_at.map_or(String::new(), |at| ago(at, ", "));
     let version = node.status.map_or(String::new(), |status| format!(", version {}", status.agent_version));
     let labels = node.desired.labels.iter().map(|(key, value)| format!("{key}={value}"));
     let blobs = node.status.map_or(String::new(), |status| counted(status.blobs.len(), "blob"));

@@ -13,9 +13,16 @@ fn condition(text: &str) -> WaitCondition {
 
 #[test]
 fn parsed_conditions_print_as_they_were_written() {
-    for text in
-        ["healthy", "quorum", "node/agents-1", "node/agents-1/healthy", "component/etcd", "role/public-agent"]
-    {
+    for text in [
+        "healthy",
+        "platform",
+        "release/db",
+        "quorum",
+        "node/agents-1",
+        "node/agents-1/healthy",
+        "component/etcd",
+        "role/public-agent",
+    ] {
         assert_eq!(condition(text).to_string(), text);
     }
 }
@@ -33,23 +40,23 @@ fn malformed_conditions_are_rejected() {
 fn condition_on_an_undeclared_object_is_rejected() {
     let case = small();
     for valid in ["healthy", "quorum", "node/agents-1", "component/edge", "role/agent"] {
-        assert_eq!(condition(valid).check(&case.desired), Ok(()));
+        assert_eq!(condition(valid).check(&case.desired, &[]), Ok(()));
     }
-    for bad in ["node/agents-3", "node/agents-3/healthy", "component/etcd"] {
+    for bad in ["node/agents-3", "node/agents-3/healthy", "component/etcd", "release/db"] {
         assert!(
-            matches!(condition(bad).check(&case.desired), Err(WaitConditionError::Absent { .. })),
+            matches!(condition(bad).check(&case.desired, &[]), Err(WaitConditionError::Absent { .. })),
             "{bad}"
         );
     }
     let only_masters = blank(&[("masters", "master", 1)]);
-    let error = condition("role/agent").check(&only_masters.desired).unwrap_err();
+    let error = condition("role/agent").check(&only_masters.desired, &[]).unwrap_err();
     assert_eq!(error.to_string(), "this cluster has no node of role `agent`; it has master");
 }
 
 #[test]
 fn unmet_conditions_report_the_pending_nodes() {
     let case = small();
-    let evaluate = |text: &str| condition(text).evaluate(&case.desired, &case.observed, NOW);
+    let evaluate = |text: &str| condition(text).evaluate(&case.desired, &case.cluster().health(NOW));
     for open in [
         "quorum",
         "node/masters-1",
@@ -72,9 +79,9 @@ fn unmet_conditions_report_the_pending_nodes() {
     }
     let healthy = evaluate("healthy");
     assert_eq!(healthy.awaited, "every node to be healthy; 4 of 6 ready, pending: agents-2, public-1");
-    assert_eq!(healthy.last_seen, "agents-2 last reported 1m 40s ago");
+    assert_eq!(healthy.last_seen, "agents-2: its agent is unreachable");
     let edge = evaluate("component/edge");
-    assert_eq!(edge.last_seen, "edge on public-1 is failing: check answers is critical: connection refused");
+    assert_eq!(edge.last_seen, "public-1: edge failing: connection refused (check answers is critical)");
 }
 
 #[test]
@@ -84,7 +91,7 @@ fn quorum_condition_needs_the_store_healthy_on_a_majority_of_masters() {
         let known = case.observed.nodes.get_mut(&node(&format!("masters-{count}"))).unwrap();
         let status = Arc::make_mut(&mut known.heartbeat.as_mut().unwrap().status);
         status.components.insert(component("store"), failing("no leader"));
-        let awaited = WaitCondition::Quorum.evaluate(&case.desired, &case.observed, NOW);
+        let awaited = WaitCondition::Quorum.evaluate(&case.desired, &case.cluster().health(NOW));
         assert_eq!(awaited.met, open, "{awaited:?}");
     }
 }
@@ -94,6 +101,6 @@ fn stale_heartbeats_do_not_satisfy_conditions() {
     let mut case = small();
     make_healthy(&mut case);
     let late = Timestamp(NOW.0 + 3_600_000);
-    assert!(!WaitCondition::Healthy.evaluate(&case.desired, &case.observed, late).met);
-    assert!(!WaitCondition::Quorum.evaluate(&case.desired, &case.observed, late).met);
+    assert!(!WaitCondition::Healthy.evaluate(&case.desired, &case.cluster().health(late)).met);
+    assert!(!WaitCondition::Quorum.evaluate(&case.desired, &case.cluster().health(late)).met);
 }

@@ -15,6 +15,7 @@ use castrum_model::status::{CertificateUse, CheckResult, ComponentStatus, NodeSt
 use castrum_model::trust::Validity;
 use castrum_model::wire::ManifestVersion;
 use castrum_planner::desired::{Desired, resolve};
+use castrum_planner::health::ObservedApi;
 use castrum_planner::lock::{Lock, StateChange};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Blocked, FailureArea, FailureReason, Plan, PlanFailure, Subject, WaitReason};
@@ -108,7 +109,7 @@ pub(super) struct Case {
 impl Case {
     pub(super) fn cluster(&self) -> ClusterView<'_> {
         let Self { desired, observed, plan, lock, stack } = self;
-        ClusterView { desired, observed, plan, lock, stack }
+        ClusterView { desired, observed, api: &ObservedApi::Skipped, plan, lock, stack }
     }
 }
 

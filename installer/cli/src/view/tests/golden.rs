@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use castrum_engine::ops::{ReleaseInfo, SiteFailure, SoftwareOutcome};
+use castrum_engine::ops::SiteFailure;
 use castrum_model::diagnostic::Severity;
 use castrum_model::keys::{NodeCertificate, PublicKeys};
 use castrum_model::names::Timestamp;
@@ -52,8 +52,8 @@ fn plan_lists_failures_and_remaining_waits() {
 #[test]
 fn status_shows_nodes_components_and_problems() {
     let case = small();
-    assert_snapshot!(status_text(&case.cluster(), Some(&[]), &opts(110)));
-    assert_snapshot!("status_narrow", status_text(&case.cluster(), Some(&[]), &opts(40)));
+    assert_snapshot!(status_text(&case.cluster(), &opts(110)));
+    assert_snapshot!("status_narrow", status_text(&case.cluster(), &opts(40)));
     assert_snapshot!("status_json", json_text(&status_json(&case.cluster(), NOW)));
 }
 
@@ -67,7 +67,7 @@ fn status_lists_the_public_addresses_of_nodes_without_a_load_balancer() {
     let endpoints = status["endpoints"].as_array().unwrap();
     let roles: Vec<_> = endpoints.iter().map(|endpoint| endpoint["role"].as_str().unwrap()).collect();
     assert_eq!(roles, ["master", "master", "master", "public-agent"]);
-    let text = status_text(&case.cluster(), Some(&[]), &opts(60));
+    let text = status_text(&case.cluster(), &opts(60));
     assert!(text.contains("203.0.113.7  80/tcp, 8080/tcp"), "{text}");
 }
 
@@ -76,7 +76,7 @@ fn status_of_a_cluster_without_resources_says_that_it_does_not_exist() {
     let mut case = blank(GROUPS);
     case.observed = castrum_planner::observed::Observed::default();
     case.plan = castrum_planner::planner::plan(&case.desired, &case.observed, NOW).unwrap();
-    let text = status_text(&case.cluster(), Some(&[]), &opts(110));
+    let text = status_text(&case.cluster(), &opts(110));
     assert!(text.contains("destroyed or not created yet"), "{text}");
 }
 
@@ -187,7 +187,7 @@ fn apply_summary_shows_failures_and_next_commands() {
     });
     let events = apply_events();
     let finish = RunSummary {
-        software: Box::leak(Box::default()),
+        errors: &[],
         cluster: case.cluster(),
         events: &events,
         blueprint: "my clusters/demo.yaml",
@@ -196,38 +196,19 @@ fn apply_summary_shows_failures_and_next_commands() {
     assert_snapshot!(finish_text(&finish, &opts(110)));
     case = blank(GROUPS);
     make_healthy(&mut case);
-    let finish = RunSummary {
-        software: Box::leak(Box::default()),
-        cluster: case.cluster(),
-        events: &[],
-        blueprint: "cluster.yaml",
-        code: 0,
-    };
+    let finish =
+        RunSummary { errors: &[], cluster: case.cluster(), events: &[], blueprint: "cluster.yaml", code: 0 };
     assert_snapshot!("successful_apply_summary", finish_text(&finish, &opts(110)));
-}
-
-fn missing_release() -> Vec<ReleaseInfo> {
-    vec![ReleaseInfo { name: "db".to_owned(), source: Some("castrum/postgresql".to_owned()), observed: None }]
-}
-
-#[test]
-fn status_headline_reports_missing_and_unknown_software() {
-    let mut case = blank(GROUPS);
-    make_healthy(&mut case);
-    case.plan = Plan::default();
-    let text = status_text(&case.cluster(), Some(&missing_release()), &opts(0));
-    assert!(text.contains("missing or unhealthy; 6 of 6 nodes healthy; 0 of 1 release healthy"), "{text}");
-    assert!(status_text(&case.cluster(), None, &opts(0)).contains("the state of the software is unknown"));
 }
 
 #[test]
 fn software_summary_omits_only_a_healthy_platform() {
     let mut case = blank(GROUPS);
     make_healthy(&mut case);
-    let software = SoftwareOutcome { releases: missing_release(), failures: Vec::new() };
     let [healthy, unhealthy] = [case, small()].map(|case| {
-        let cluster = case.cluster();
-        let finish = RunSummary { cluster, software: &software, events: &[], blueprint: "c.yaml", code: 25 };
+        let api = super::health::answers(&case, None, |_| {});
+        let cluster = crate::view::ClusterView { api: &api, ..case.cluster() };
+        let finish = RunSummary { cluster, errors: &[], events: &[], blueprint: "c.yaml", code: 25 };
         software_finish_text(&finish, &opts(0))
     });
     assert!(healthy.contains("not installed") && healthy.contains("`castrum apply c.yaml`"), "{healthy}");
@@ -257,8 +238,8 @@ fn destroy_summary_lists_what_was_not_deleted() {
 #[test]
 fn colour_only_adds_escape_codes() {
     let case = small();
-    let plain = status_text(&case.cluster(), Some(&[]), &opts(110));
-    let coloured = status_text(&case.cluster(), Some(&[]), &crate::view::Opts { color: true, ..opts(110) });
+    let plain = status_text(&case.cluster(), &opts(110));
+    let coloured = status_text(&case.cluster(), &crate::view::Opts { color: true, ..opts(110) });
     assert!(coloured.contains("\u{1b}[31m"));
     let mut stripped = coloured;
     for code in ["0", "1", "2", "31", "32", "33", "36"] {
@@ -276,19 +257,13 @@ fn views_render_an_empty_cluster() {
     case.lock.pins.components.clear();
     case.observed = castrum_planner::observed::Observed::default();
     let cluster = case.cluster();
-    let mut text = status_text(&cluster, Some(&[]), &opts(100));
+    let mut text = status_text(&cluster, &opts(100));
     for subject in ListKind::value_variants().iter().copied() {
         text += &get_text(subject, &cluster, &Filter::default(), &opts(100));
         assert!(get_json(subject, &cluster, &Filter::default(), NOW)["items"].is_array());
     }
     text += &finish_text(
-        &RunSummary {
-            software: Box::leak(Box::default()),
-            cluster,
-            events: &[],
-            blueprint: "cluster.yaml",
-            code: 0,
-        },
+        &RunSummary { errors: &[], cluster, events: &[], blueprint: "cluster.yaml", code: 0 },
         &opts(100),
     );
     text += &graph_text(&case.desired, &case.stack, GraphFormat::Dot);
@@ -303,7 +278,7 @@ fn status_warns_about_expiring_certificates() {
     let year = 365 * 86_400_000;
     for (days, expected) in [(31, ""), (29, "expires in 29d"), (1, "expires in 1d 0h"), (0, "has expired")] {
         let now = Timestamp(NOW.0 - 600_000 + year - days * 86_400_000);
-        let text = status_text(&case.cluster(), Some(&[]), &Opts { now, ..opts(110) });
+        let text = status_text(&case.cluster(), &Opts { now, ..opts(110) });
         assert_eq!(text.contains("Certificates"), !expected.is_empty(), "{text}");
         assert!(text.contains(expected), "{text}");
         let json = status_json(&case.cluster(), now);
@@ -320,7 +295,7 @@ fn status_warns_about_expiring_certificates() {
         );
     }
     case.observed.nodes.clear();
-    assert!(!status_text(&case.cluster(), Some(&[]), &opts(110)).contains("Certificates"));
+    assert!(!status_text(&case.cluster(), &opts(110)).contains("Certificates"));
     // An agent with an expired certificate cannot connect, so the expiry comes from the keyring.
     let (certificate, until) = (None, Timestamp(NOW.0 - 1));
     let ended = NodeCertificate {
@@ -333,10 +308,7 @@ fn status_warns_about_expiring_certificates() {
     };
     let keys = PublicKeys { nodes: [(node("agents-1"), ended)].into(), ..PublicKeys::default() };
     case.desired = case.desired.with_keys(keys);
-    assert_snapshot!(
-        "status_with_an_expired_certificate",
-        status_text(&case.cluster(), Some(&[]), &opts(110))
-    );
+    assert_snapshot!("status_with_an_expired_certificate", status_text(&case.cluster(), &opts(110)));
 }
 
 #[test]
@@ -476,6 +448,6 @@ fn status_shows_why_the_state_of_a_machine_is_unknown() {
     let resource = case.observed.resources.get_mut(&case.desired.nodes[&node("agents-1")].machine).unwrap();
     resource.machine.as_mut().unwrap().power = castrum_model::resource::PowerState::Unknown;
     resource.note = Some("cannot connect to 192.0.2.1".to_owned());
-    let text = status_text(&case.cluster(), Some(&[]), &opts(200));
+    let text = status_text(&case.cluster(), &opts(200));
     assert!(text.contains("cannot connect to 192.0.2.1"), "{text}");
 }

@@ -42,17 +42,11 @@ fn assert_sanitized(view: &str, text: &str) {
 fn texts(case: &Case) -> Vec<(String, String)> {
     let (cluster, opts) = (case.cluster(), opts(90));
     let forecast = Forecast { rounds: vec![case.plan.clone()], progress: Progress::Partial };
-    let finish = RunSummary {
-        software: Box::leak(Box::default()),
-        cluster,
-        events: &events(),
-        blueprint: EVIL,
-        code: 30,
-    };
+    let finish = RunSummary { errors: &[], cluster, events: &events(), blueprint: EVIL, code: 30 };
     let mut texts = vec![
         ("plan".to_owned(), plan_text(&forecast, no_changes(), &case.observed, &opts)),
         ("destroyed".to_owned(), destroyed_text(&case.plan, &case.desired.name, 30, &opts)),
-        ("status".to_owned(), status_text(&cluster, Some(&[]), &opts)),
+        ("status".to_owned(), status_text(&cluster, &opts)),
         ("finish".to_owned(), finish_text(&finish, &opts)),
         ("events".to_owned(), events_text(&events(), &EventFilter::default(), &opts)),
         ("ndjson".to_owned(), events_ndjson(&events(), &EventFilter::default())),
@@ -135,7 +129,7 @@ fn all_views_sanitize_untrusted_text() {
         assert_sanitized(&view, &text);
         assert!(!view.contains("svg") || !text.contains("<script"), "{view}");
     }
-    let status = status_text(&case.cluster(), Some(&[]), &opts(0));
+    let status = status_text(&case.cluster(), &opts(0));
     assert!(status.contains("evil"), "the printable text is still shown:\n{status}");
 }
 

@@ -101,14 +101,14 @@ fn plan_for_ten_thousand_nodes_fits_in_few_lines() {
 fn status_of_ten_thousand_nodes_fits_in_few_lines() {
     let mut case = large();
     make_healthy(&mut case);
-    let healthy = status_text(&case.cluster(), Some(&[]), &opts(120));
+    let healthy = status_text(&case.cluster(), &opts(120));
     assert!(healthy.lines().count() < 20, "{healthy}");
     assert!(healthy.contains("9990 nodes healthy"), "{healthy}");
     for number in 1..=500 {
         case.observed.nodes.remove(&node(&format!("agents-{number}")));
     }
     case.plan.blocked = waits();
-    let unhealthy = status_text(&case.cluster(), Some(&[]), &opts(120));
+    let unhealthy = status_text(&case.cluster(), &opts(120));
     assert!(
         unhealthy.lines().count() < 70 && unhealthy.contains("460 more that are not healthy"),
         "{unhealthy}"
@@ -116,13 +116,8 @@ fn status_of_ten_thousand_nodes_fits_in_few_lines() {
     let each =
         waits_text(&case.cluster(), WaitQuery { about: None, blueprint: "c.yaml", run: true }, &opts(100));
     assert!(each.lines().count() < 250 && each.contains("more waits; `castrum explain wait NODE`"), "{each}");
-    let finish = RunSummary {
-        software: Box::leak(Box::default()),
-        cluster: case.cluster(),
-        events: &[],
-        blueprint: "cluster.yaml",
-        code: 30,
-    };
+    let finish =
+        RunSummary { errors: &[], cluster: case.cluster(), events: &[], blueprint: "cluster.yaml", code: 30 };
     let end = finish_text(&finish, &opts(120));
     assert!(end.lines().count() < 90, "{end}");
     status_json(&case.cluster(), NOW);

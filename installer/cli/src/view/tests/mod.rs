@@ -4,6 +4,7 @@ mod conditions;
 mod fixtures;
 mod formatting;
 mod golden;
+mod health;
 mod hostile;
 mod large;
 mod progress;

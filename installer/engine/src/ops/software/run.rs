@@ -12,7 +12,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use rustix::io::{FdFlags, fcntl_setfd};
 
-use super::{ReleaseInfo, Software, installer, plan_deployments, release_infos, skip_unapproved};
+use super::{Software, installer, plan_deployments, release_infos, skip_unapproved};
 use crate::ops::context::Context;
 use crate::ops::environment::is_simulated;
 use crate::ops::error::{Error, ErrorClass};
@@ -30,28 +30,20 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Shorter secrets are not searched for in errors, because they would match ordinary text.
 const MIN_REDACTED_BYTES: usize = 4;
 
-/// The result of a run for the software layer.
-#[derive(Debug, Default)]
-pub struct SoftwareOutcome {
-    /// The releases after the run.
-    pub releases: Vec<ReleaseInfo>,
-    pub failures: Vec<Error>,
-}
-
 impl Software {
     /// Plans again with the final pins and secrets, and executes that plan. It uninstalls a release or changes a data
-    /// format only if `approved` lists that.
+    /// format only if `approved` lists that. Returns the failures.
     pub(in crate::ops) async fn apply(
         &self,
         operation: &Operation<'_>,
         engine: &Engine,
         approved: &SoftwarePlan,
-    ) -> SoftwareOutcome {
+    ) -> Vec<Error> {
         if self.pins.charts.is_empty() || is_simulated(operation.context) {
-            return SoftwareOutcome::default();
+            return Vec::new();
         }
         let outcome = self.try_apply(operation, engine, approved).await;
-        outcome.unwrap_or_else(|error| SoftwareOutcome { releases: Vec::new(), failures: vec![error] })
+        outcome.unwrap_or_else(|error| vec![error])
     }
 
     async fn try_apply(
@@ -59,7 +51,7 @@ impl Software {
         operation: &Operation<'_>,
         engine: &Engine,
         approved: &SoftwarePlan,
-    ) -> Result<SoftwareOutcome, Error> {
+    ) -> Result<Vec<Error>, Error> {
         let context = operation.context;
         let _helm_lock = lock_for_helm(context, engine).await?;
         let keyring = context.keyring(&context.existing_lock()?.pins.cluster_id)?.open()?;
@@ -94,7 +86,7 @@ impl Software {
         {
             context.project.write_lock(&lock)?;
         }
-        Ok(SoftwareOutcome { releases, failures })
+        Ok(failures)
     }
 }
 

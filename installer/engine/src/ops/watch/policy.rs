@@ -1,10 +1,13 @@
 //! Decides what `apply --watch` may do without a person. These functions perform no I/O.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
-use castrum_model::names::{ComponentName, NodeName, Role};
+use castrum_model::names::{NodeName, Role};
+use castrum_planner::health::ClusterHealth;
 use castrum_planner::plan::{Action, Step};
+
+use super::WatchAlert;
 
 /// How many nodes may be down before all repairs pause.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,13 +32,11 @@ impl FromStr for MaxUnhealthy {
 /// The facts about one declared node.
 #[derive(Debug, Clone)]
 #[expect(clippy::struct_excessive_bools, reason = "the facts are independent of each other")]
-pub(super) struct NodeHealth {
+pub(super) struct WatchedNode {
     pub(super) name: NodeName,
     pub(super) role: Role,
     /// Whether the node has no machine, or no heartbeat within `timeouts.heartbeat`.
     pub(super) is_down: bool,
-    /// The components that the last heartbeat does not report as healthy.
-    pub(super) unhealthy: Vec<ComponentName>,
     pub(super) is_cordoned: bool,
     /// Whether `node replace` or an earlier pass has requested a replacement that is not finished.
     pub(super) is_being_replaced: bool,
@@ -47,7 +48,7 @@ pub(super) struct NodeHealth {
 
 /// Why no repair may run, if too much of the cluster is down. Such failures usually have a cause that new machines
 /// do not fix, such as a network partition.
-pub(super) fn pause_reason(nodes: &[NodeHealth], limit: MaxUnhealthy) -> Option<String> {
+pub(super) fn pause_reason(nodes: &[WatchedNode], limit: MaxUnhealthy) -> Option<String> {
     let masters = || nodes.iter().filter(|node| node.role == Role::Master);
     let (up, all) = (masters().filter(|node| !node.is_down).count(), masters().count());
     if up <= all / 2 {
@@ -62,21 +63,44 @@ pub(super) fn pause_reason(nodes: &[NodeHealth], limit: MaxUnhealthy) -> Option<
         .then(|| format!("{down} of {} nodes are down, and `--max-unhealthy` allows {allowed}", nodes.len()))
 }
 
-/// The unhealthy components of reachable nodes that are also in `previous`. Updates `previous` for the next pass.
-pub(super) fn still_unhealthy(
-    nodes: &[NodeHealth],
-    previous: &mut BTreeSet<(NodeName, ComponentName)>,
-) -> Vec<(NodeName, ComponentName)> {
-    let reachable = nodes.iter().filter(|node| !node.is_down);
-    let current =
-        reachable.flat_map(|node| node.unhealthy.iter().map(|name| (node.name.clone(), name.clone())));
-    std::mem::replace(previous, current.collect()).intersection(previous).cloned().collect()
+/// The alerts for the problems of reachable nodes, of the API and of releases. A problem that may pass by itself must
+/// also be in `previous`, which this function updates for the next pass.
+pub(super) fn health_alerts(
+    health: &ClusterHealth,
+    previous: &mut BTreeSet<WatchAlert>,
+) -> BTreeMap<WatchAlert, String> {
+    let mut alerts = BTreeMap::new();
+    for (name, node) in health.nodes.iter().filter(|(_, node)| !node.is_down()) {
+        if let Some(problem) = node.problems.first() {
+            alerts
+                .insert(WatchAlert::NodeUnhealthy(name.clone()), format!("{name} is not healthy: {problem}"));
+        }
+        for problem in &node.components {
+            let message = format!("{} on {name} is not healthy: {problem}", problem.component);
+            alerts.insert(WatchAlert::ComponentUnhealthy(name.clone(), problem.component.clone()), message);
+        }
+    }
+    if let Some(error) = &health.api_error {
+        alerts.insert(WatchAlert::ApiUnavailable, format!("the Kubernetes API cannot be read: {error}"));
+    }
+    for (name, problems) in &health.releases {
+        let Some(problem) = problems.first() else { continue };
+        let alert = WatchAlert::ReleaseUnhealthy(name.clone());
+        if !problem.may_pass() {
+            previous.insert(alert.clone());
+        }
+        alerts.insert(alert, format!("the release `{name}` is not healthy: {problem}"));
+    }
+
+    let confirmed = std::mem::replace(previous, alerts.keys().cloned().collect());
+    alerts.retain(|alert, _| confirmed.contains(alert));
+    alerts
 }
 
 /// Why the machine of `node`, which is down, must not be replaced now.
 pub(super) fn replacement_obstacle(
-    node: &NodeHealth,
-    nodes: &[NodeHealth],
+    node: &WatchedNode,
+    nodes: &[WatchedNode],
     allow_data_loss: bool,
 ) -> Option<String> {
     if node.role == Role::Master {
@@ -94,12 +118,12 @@ pub(super) fn replacement_obstacle(
 }
 
 /// Whether `node` is an agent whose replacement was already approved.
-pub(super) fn may_delete(node: Option<NodeName>, nodes: &[NodeHealth]) -> bool {
+pub(super) fn may_delete(node: Option<NodeName>, nodes: &[WatchedNode]) -> bool {
     find(node, nodes).is_some_and(|node| node.is_being_replaced && node.role != Role::Master)
 }
 
 /// Whether `step` needs a person's approval even though the blueprint is unchanged.
-pub(super) fn needs_approval(step: &Step, nodes: &[NodeHealth]) -> bool {
+pub(super) fn needs_approval(step: &Step, nodes: &[WatchedNode]) -> bool {
     let node = step.action.node();
     match &step.action {
         Action::Remove { .. } => !may_delete(node, nodes),
@@ -120,24 +144,26 @@ pub(super) fn needs_approval(step: &Step, nodes: &[NodeHealth]) -> bool {
     }
 }
 
-fn find(name: Option<NodeName>, nodes: &[NodeHealth]) -> Option<&NodeHealth> {
+fn find(name: Option<NodeName>, nodes: &[WatchedNode]) -> Option<&WatchedNode> {
     name.and_then(|name| nodes.iter().find(|node| node.name == name))
 }
 
 #[cfg(test)]
 mod tests {
     use castrum_model::names::ResourcePath;
+    use castrum_planner::health::{
+        AgentReachability, ComponentProblem, MachineState, NodeHealth, NodeProblem, ReleaseProblem,
+    };
     use castrum_planner::plan::StepReason;
 
     use super::*;
 
     /// Three masters, then `agents` agents. The nodes at the indices in `down` are down.
-    fn cluster(agents: usize, down: &[usize]) -> Vec<NodeHealth> {
-        let node = |index: usize| NodeHealth {
+    fn cluster(agents: usize, down: &[usize]) -> Vec<WatchedNode> {
+        let node = |index: usize| WatchedNode {
             name: format!("nodes-{}", index + 1).parse().unwrap(),
             role: if index < 3 { Role::Master } else { Role::Agent },
             is_down: down.contains(&index),
-            unhealthy: Vec::new(),
             is_cordoned: false,
             is_being_replaced: false,
             is_replaceable: true,
@@ -163,19 +189,38 @@ mod tests {
     }
 
     #[test]
-    fn component_of_a_reachable_node_is_reported_from_its_second_unhealthy_pass_until_it_recovers() {
-        let (mut nodes, mut previous) = (cluster(2, &[4]), BTreeSet::new());
-        for node in &mut nodes[3..] {
-            node.unhealthy.push("engine".parse().unwrap());
-        }
-        assert_eq!([(); 3].map(|()| still_unhealthy(&nodes, &mut previous).len()), [0, 1, 1]);
-        nodes[3].unhealthy.clear();
-        assert_eq!(still_unhealthy(&nodes, &mut previous), []);
+    fn problem_that_may_pass_is_reported_from_its_second_pass_until_it_ends() {
+        let node = NodeHealth {
+            machine: MachineState::On,
+            agent: AgentReachability::Reachable,
+            problems: vec![NodeProblem::NotRegistered],
+            components: vec![ComponentProblem {
+                component: "engine".parse().unwrap(),
+                phase: None,
+                cause: None,
+            }],
+        };
+        let down = NodeHealth { agent: AgentReachability::Unreachable, ..node.clone() };
+        let mut health = ClusterHealth {
+            nodes: [("nodes-1".parse().unwrap(), node), ("nodes-2".parse().unwrap(), down)].into(),
+            api_error: None,
+            releases: [("db".to_owned(), vec![ReleaseProblem::Failed]), ("shop".to_owned(), Vec::new())]
+                .into(),
+        };
+        let mut previous = BTreeSet::new();
+        let mut pass = |health: &ClusterHealth| -> Vec<_> {
+            health_alerts(health, &mut previous).keys().map(WatchAlert::name).collect()
+        };
+
+        assert_eq!(pass(&health), ["release-unhealthy"]);
+        assert_eq!(pass(&health), ["node-unhealthy", "component-unhealthy", "release-unhealthy"]);
+        health.nodes.clear();
+        assert_eq!(pass(&health), ["release-unhealthy"]);
     }
 
     #[test]
     fn only_one_uncordoned_replaceable_agent_without_data_is_replaced() {
-        let is_replaced = |allow_data_loss, change: fn(&mut [NodeHealth])| {
+        let is_replaced = |allow_data_loss, change: fn(&mut [WatchedNode])| {
             let mut nodes = cluster(2, &[3]);
             change(&mut nodes);
             replacement_obstacle(&nodes[3], &nodes, allow_data_loss).is_none()

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use reqwest::header::{ACCEPT, CONTENT_TYPE};
 use reqwest::{Certificate, Client, Identity, Method, RequestBuilder, StatusCode};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::ops::{Error, ErrorClass, Kubeconfig};
@@ -52,6 +53,15 @@ impl Api {
         Ok(items(json(self.request(Method::GET, path, query).header(ACCEPT, METADATA_ONLY)).await?))
     }
 
+    /// Like [`Self::list`], with typed objects.
+    pub async fn list_as<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        query: &[(&str, &str)],
+    ) -> Result<Vec<T>, Error> {
+        self.list(path, query).await?.iter().map(parse).collect()
+    }
+
     pub async fn text(&self, path: &str, query: &[(&str, &str)]) -> Result<String, Error> {
         Ok(send(self.request(Method::GET, path, query)).await?.unwrap_or_default())
     }
@@ -81,6 +91,11 @@ impl Api {
             Err(_) => self.client.request(method, url),
         }
     }
+}
+
+/// Converts an object to a type that has some of its fields.
+pub fn parse<T: DeserializeOwned>(object: &Value) -> Result<T, Error> {
+    T::deserialize(object).map_err(|error| failure(&format!("an object has an unexpected form: {error}")))
 }
 
 /// The string at a JSON pointer, or an empty one.

@@ -2,6 +2,8 @@
 
 pub mod api;
 mod diagnosis;
+pub mod health;
+mod objects;
 mod releases;
 
 use std::fs::File;
@@ -10,7 +12,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use castrum_artifacts::Cache;
-use castrum_planner::software::{ObservedRelease, ReleaseChange, ReleaseStatus};
+use castrum_planner::software::{ObservedRelease, ReleaseAction, ReleaseChange, ReleaseStatus, ScaledDown};
 use futures_util::future::try_join;
 use serde_json::Value;
 use tokio::process::Command;
@@ -83,6 +85,18 @@ impl Kubernetes {
             };
             let late = |_| Error::other(format!("the API did not start serving the CRD `{name}`"));
             timeout(CRD_TIMEOUT, establish).await.map_err(late)??;
+        }
+        Ok(())
+    }
+
+    /// Helm restores the replicas only of a workload whose manifest states them.
+    async fn restore_replicas(&self, workloads: &[ScaledDown]) -> Result<(), Error> {
+        for ScaledDown { workload, declared, .. } in workloads {
+            let kind = workload.kind.to_lowercase();
+            let path =
+                format!("/apis/apps/v1/namespaces/{}/{kind}s/{}/scale", workload.namespace, workload.name);
+            let spec = Value::from_iter([("replicas", *declared)]);
+            self.api.patch(&path, &Value::from_iter([("spec", spec)])).await?;
         }
         Ok(())
     }
@@ -229,7 +243,19 @@ impl Installer for Kubernetes {
         let claims = self.api.list_metadata("/api/v1/persistentvolumeclaims", &[]);
         let (revisions, claims) = try_join(Revision::latest(&self.api, None), claims).await?;
         let live = LiveObjects::of(&self.api, &revisions).await?;
-        Ok(revisions.iter().map(|revision| revision.observed(&live, &claims)).collect())
+        let workloads: Vec<_> =
+            revisions.iter().map(|revision| revision.workloads(&live)).collect::<Result<_, _>>()?;
+        let namespaces = health::Namespaces::of(&self.api, &workloads).await?;
+
+        let mut releases = Vec::new();
+        for (revision, workloads) in revisions.iter().zip(workloads) {
+            let mut release = revision.observed(&live, &claims);
+            for workload in workloads {
+                namespaces.inspect(&self.api, workload, &mut release).await?;
+            }
+            releases.push(release);
+        }
+        Ok(releases)
     }
 
     async fn deploy(
@@ -239,6 +265,9 @@ impl Installer for Kubernetes {
         report: Reporter<'_>,
     ) -> Result<(), Error> {
         let before = self.fail_pending_revision(change).await?;
+        if change.action == ReleaseAction::Repair {
+            self.restore_replicas(&change.scaled_down).await?;
+        }
         let Err(mut error) = self.upgrade(change, deployment, report).await else { return Ok(()) };
         let failed = format!("failed to {} `{}`", change.action.as_str(), change.name);
         error.causes.extend(error.causes.is_empty().then(|| error.message.clone()));

@@ -12,10 +12,11 @@ use castrum_planner::software::{ObservedRelease, ReleaseStatus, ValueDigests, Vo
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use serde_json::{Value, json};
 
-use super::api::{Api, list, string};
+use super::api::{Api, list, parse, string};
+use super::health::LiveWorkload;
 use crate::ops::Error;
 use crate::software::chart::{documents, parse_document};
 
@@ -36,9 +37,14 @@ pub struct Revision {
     pub objects: Vec<Value>,
 }
 
-/// The objects in the cluster that Helm manages, by kind, namespace and name.
+/// The objects in the cluster that Helm manages.
 #[derive(Default)]
-pub struct LiveObjects(BTreeMap<(String, String, String), Value>);
+pub struct LiveObjects {
+    /// By kind, namespace and name.
+    objects: BTreeMap<(String, String, String), Value>,
+    /// The error of each API version that could not be listed.
+    errors: BTreeMap<String, String>,
+}
 
 impl Revision {
     /// The latest revision of every release, or only of the release with this namespace and name.
@@ -134,7 +140,7 @@ impl Revision {
         // An object without a namespace may also be cluster-scoped.
         [self.namespace_of(object), ""]
             .iter()
-            .find_map(|namespace| live.0.get(&(kind.into(), (*namespace).into(), name.into())))
+            .find_map(|namespace| live.objects.get(&(kind.into(), (*namespace).into(), name.into())))
     }
 
     /// Whether one of `objects` is being deleted.
@@ -149,7 +155,19 @@ impl Revision {
         Some(string(object, "/metadata/namespace")).filter(|own| !own.is_empty()).unwrap_or(self.namespace())
     }
 
-    /// `claims` are all `PersistentVolumeClaim`s of the cluster.
+    /// The release's workloads that exist. Other API groups may have kinds with the same names.
+    pub fn workloads(&self, live: &LiveObjects) -> Result<Vec<LiveWorkload>, Error> {
+        let mut workloads = Vec::new();
+        for declared in self.objects.iter().filter(|object| !is_extension(string(object, "/apiVersion"))) {
+            let Some(found) = self.find(declared, live) else { continue };
+            let Some(counts) = workload(string(declared, "/kind"), found) else { continue };
+            let declared = declared.pointer("/spec/replicas").and_then(Value::as_u64).unwrap_or(1);
+            workloads.push(LiveWorkload { counts, object: parse(found)?, declared });
+        }
+        Ok(workloads)
+    }
+
+    /// The release without its workloads. `claims` are all `PersistentVolumeClaim`s of the cluster.
     pub fn observed(&self, live: &LiveObjects, claims: &[Value]) -> ObservedRelease {
         let (namespace, name) = self.key();
         let mut release = ObservedRelease {
@@ -168,11 +186,12 @@ impl Revision {
         };
         for object in &self.objects {
             let (kind, name) = (string(object, "/kind"), string(object, "/metadata/name"));
-            match self.find(object, live) {
-                Some(found) => release.workloads.extend(workload(kind, found)),
-                // Kubernetes itself deletes such a Job.
-                None if object.pointer("/spec/ttlSecondsAfterFinished").is_some() || name.is_empty() => {}
-                None => release.missing.push(format!("{kind}/{name}")),
+            // Kubernetes itself deletes such a Job.
+            let may_be_gone = object.pointer("/spec/ttlSecondsAfterFinished").is_some() || name.is_empty();
+            if let Some(error) = live.errors.get(string(object, "/apiVersion")) {
+                release.unreadable = Some(error.clone());
+            } else if !may_be_gone && self.find(object, live).is_none() {
+                release.missing.push(format!("{kind}/{name}"));
             }
             let namespace = self.namespace_of(object);
             let names = claims.iter().filter(|claim| string(claim, "/metadata/namespace") == namespace);
@@ -196,18 +215,35 @@ impl LiveObjects {
         for object in revisions.iter().flat_map(|revision| &revision.objects) {
             kinds.entry(string(object, "/apiVersion")).or_default().insert(string(object, "/kind"));
         }
-        let found =
-            try_join_all(kinds.iter().map(|(version, kinds)| list_kinds(api, version, kinds))).await?;
+        let lists = join_all(kinds.iter().map(|(version, kinds)| list_kinds(api, version, kinds))).await;
+
         let mut live = Self::default();
-        for (kind, objects) in found.into_iter().flatten() {
+        let mut found = Vec::new();
+        for (version, list) in kinds.into_keys().zip(lists) {
+            match list {
+                Ok(list) => found.extend(list),
+                // A broken release must not hide all releases, or nothing could repair or uninstall it.
+                Err(error) if is_extension(version) => {
+                    drop(live.errors.insert(version.to_owned(), error.message))
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        for (kind, objects) in found {
             for object in objects {
                 let [namespace, name] =
                     ["/metadata/namespace", "/metadata/name"].map(|at| string(&object, at).to_owned());
-                live.0.insert((kind.clone(), namespace, name), object);
+                live.objects.insert((kind.clone(), namespace, name), object);
             }
         }
         Ok(live)
     }
+}
+
+/// Whether a pod may serve this API version, as an aggregated API or through a conversion webhook. The names of such
+/// groups have a dot.
+fn is_extension(version: &str) -> bool {
+    version.contains('.')
 }
 
 async fn list_kinds(
@@ -238,7 +274,12 @@ async fn list_kinds(
 /// The status of a live object; `None` if it is not a workload.
 pub fn workload(kind: &str, object: &Value) -> Option<Workload> {
     let count = |pointer: &str| object.pointer(pointer).and_then(Value::as_u64);
-    let ready = |ready: &str, updated: &str| count(ready).min(count(updated)).unwrap_or(0);
+    // With these strategies, pods of an older revision stay on purpose.
+    let keeps_old_pods = string(object, "/spec/updateStrategy/type") == "OnDelete"
+        || count("/spec/updateStrategy/rollingUpdate/partition") > Some(0);
+    let ready = |ready: &str, updated: &str| {
+        if keeps_old_pods { count(ready) } else { count(ready).min(count(updated)) }.unwrap_or(0)
+    };
     let (ready, desired) = match kind {
         "Deployment" | "StatefulSet" => {
             (ready("/status/readyReplicas", "/status/updatedReplicas"), count("/spec/replicas"))

@@ -25,11 +25,11 @@ export default function overview() {
   };
 }
 
-export function clusterState({ running, progress, nodes }) {
+export function clusterState({ running, progress, nodes, health }) {
   if (running) return badge("change", "Run in progress");
   if (progress === "partial") return badge("bad", "Partially applied");
   if (nodes.every((node) => node.machine === "absent")) return badge("warn", "Not created");
-  if (!nodes.every((node) => node.healthy)) return badge("warn", "Degraded");
+  if (!health.healthy) return badge("warn", "Degraded");
   return progress === "converged" ? badge("good", "Platform up to date") : badge("warn", "Changes pending");
 }
 
@@ -62,9 +62,13 @@ function alertsTile(result) {
 }
 
 function problems(cluster) {
+  const findings = (label, layer) => layer.problems.map(({ subject, text }) => [badge("bad", label), `${subject}: ${text}`]);
+  const { nodes, platform, releases } = cluster.health;
   const all = [
     ...cluster.failures.map(({ subject, reason }) => [badge("bad", "Failed"), `${subject.text}: ${reason.text}`]),
     ...cluster.unobserved.map(({ site, reason }) => [badge("bad", "Unknown"), `site ${site} was not observed: ${reason}`]),
+    // During a run, nodes are expected to boot and restart.
+    ...(cluster.running ? [] : [...findings("Node", nodes), ...findings("Platform", platform), ...findings("Release", releases)]),
     ...cluster.waits.map(({ subject, waits_for, since }) => [
       badge("warn", "Waiting"),
       `${subject} has waited ${duration(cluster.now - since)} for ${waits_for}`,

@@ -1,0 +1,291 @@
+//! The health of one node and of its components, from its provider and its last heartbeat.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::fmt;
+
+use castrum_config::render::Renderer;
+use castrum_model::names::{ComponentName, Digest, NodeName, ResourcePath, Timestamp};
+use castrum_model::resource::PowerState;
+use castrum_model::status::{ComponentStatus, Phase, Verdict};
+use serde::Serialize;
+
+use crate::cluster::nodes::failed_agent_update;
+use crate::desired::{Desired, DesiredNode};
+use crate::observed::{Heartbeat, Observed, ObservedNode};
+
+/// The health of one declared node.
+#[derive(Debug, Clone)]
+pub struct NodeHealth {
+    pub machine: MachineState,
+    pub agent: AgentReachability,
+    /// The problems of the node itself.
+    pub problems: Vec<NodeProblem>,
+    /// The problems of the platform on this node, the most severe first. Empty if the node is down.
+    pub components: Vec<ComponentProblem>,
+}
+
+impl NodeHealth {
+    /// Whether neither the node nor the platform on it has a problem.
+    pub fn is_healthy(&self) -> bool {
+        self.problems.is_empty() && self.components.is_empty()
+    }
+
+    /// Whether the node has no machine, or no heartbeat within `timeouts.heartbeat`.
+    pub fn is_down(&self) -> bool {
+        self.machine == MachineState::Absent || self.agent != AgentReachability::Reachable
+    }
+
+    pub fn has_failing_component(&self) -> bool {
+        self.components.iter().any(|problem| problem.phase == Some(Phase::Failing))
+    }
+
+    /// Describes the problem that most likely causes the others.
+    pub fn main_problem(&self) -> Option<String> {
+        let fundamental = self.problems.iter().find(|problem| !problem.may_follow_from_component());
+        let component = || self.components.first().map(ToString::to_string);
+        fundamental
+            .map(ToString::to_string)
+            .or_else(component)
+            .or_else(|| self.problems.first().map(ToString::to_string))
+    }
+}
+
+/// The state of a node's machine at its provider.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum MachineState {
+    On,
+    Creating,
+    Off,
+    Paused,
+    Absent,
+    /// The provider lists the machine, but does not know its state.
+    Unknown,
+    /// The provider could not list its machines.
+    Unobserved,
+}
+
+impl MachineState {
+    fn of(observed: &Observed, path: &ResourcePath) -> Self {
+        let Some(resource) = observed.resources.get(path) else {
+            return if observed.observation_failure(path).is_some() {
+                Self::Unobserved
+            } else {
+                Self::Absent
+            };
+        };
+        match resource.machine.as_ref().map(|machine| machine.power) {
+            Some(PowerState::On) if resource.ready => Self::On,
+            Some(PowerState::On) => Self::Creating,
+            Some(PowerState::Off) => Self::Off,
+            Some(PowerState::Paused) => Self::Paused,
+            Some(PowerState::Unknown) | None => Self::Unknown,
+        }
+    }
+
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::On => "on",
+            Self::Creating => "creating",
+            Self::Off => "off",
+            Self::Paused => "paused",
+            Self::Absent => "absent",
+            Self::Unknown => "unknown",
+            Self::Unobserved => "unobserved",
+        }
+    }
+}
+
+/// Whether a node agent is reachable, judged by the age of its last heartbeat.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AgentReachability {
+    Reachable,
+    /// The last heartbeat is older than the heartbeat timeout.
+    Unreachable,
+    /// No master has a heartbeat from the node agent.
+    Never,
+    /// The machine may exist, but no master reports any heartbeat.
+    Unknown,
+}
+
+impl AgentReachability {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Reachable => "reachable",
+            Self::Unreachable => "unreachable",
+            Self::Never => "never",
+            Self::Unknown => "unknown",
+        }
+    }
+}
+
+/// A problem of a machine, its node agent or its Node object.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(tag = "kind", rename_all = "kebab-case")]
+pub enum NodeProblem {
+    /// The machine is not known to run. `note` is the provider's reason.
+    Machine {
+        state: MachineState,
+        note: Option<String>,
+    },
+    Unreachable,
+    /// The node agent has sent no heartbeat since the machine was created or shut down.
+    NotReported,
+    AgentError {
+        message: String,
+    },
+    AgentUpdateFailed {
+        agent: Digest,
+        reason: String,
+    },
+    RolledBack {
+        reason: String,
+    },
+    ManifestPending,
+    NotRegistered,
+    /// A condition of the Node object, such as `NotReady`.
+    Condition {
+        condition: String,
+        message: String,
+    },
+}
+
+impl NodeProblem {
+    /// Whether the problem is normal while a node boots or changes.
+    pub fn is_progress(&self) -> bool {
+        matches!(self, Self::NotReported | Self::ManifestPending | Self::NotRegistered)
+    }
+
+    /// Whether the node's components run with an older manifest than its latest.
+    pub fn is_outdated(&self) -> bool {
+        matches!(self, Self::RolledBack { .. } | Self::ManifestPending)
+    }
+
+    fn may_follow_from_component(&self) -> bool {
+        matches!(self, Self::ManifestPending | Self::NotRegistered | Self::Condition { .. })
+    }
+}
+
+impl fmt::Display for NodeProblem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Machine { state: MachineState::Unknown, note } => {
+                f.write_str(note.as_deref().unwrap_or("the provider does not know the state of its machine"))
+            }
+            Self::Machine { state, .. } => write!(f, "its machine is {}", state.as_str()),
+            Self::Unreachable => f.write_str("its agent is unreachable"),
+            Self::NotReported => f.write_str("its agent has not reported"),
+            Self::AgentError { message } => f.write_str(message),
+            Self::AgentUpdateFailed { agent, reason } => {
+                write!(f, "the update to agent {} failed: {reason}", agent.short())
+            }
+            Self::RolledBack { reason } => write!(f, "it rolled back its update: {reason}"),
+            Self::ManifestPending => f.write_str("it has not applied its latest manifest"),
+            Self::NotRegistered => f.write_str("Kubernetes has no Node object for it"),
+            Self::Condition { condition, message } => write!(f, "its Node reports {condition}: {message}"),
+        }
+    }
+}
+
+/// A component that is not healthy on a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct ComponentProblem {
+    pub component: ComponentName,
+    /// `None` if the node has not installed the component.
+    pub phase: Option<Phase>,
+    /// The output of the most severe check, or else the node agent's note.
+    pub cause: Option<String>,
+}
+
+impl fmt::Display for ComponentProblem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let state = self.phase.map_or("is not installed yet", Phase::as_str);
+        write!(f, "{} {state}", self.component)?;
+        self.cause.as_ref().map_or(Ok(()), |cause| write!(f, ": {cause}"))
+    }
+}
+
+/// The health of every declared node.
+pub(super) fn of_all(
+    desired: &Desired,
+    observed: &Observed,
+    now: Timestamp,
+) -> BTreeMap<NodeName, NodeHealth> {
+    let has_heartbeats = observed.nodes.values().any(|node| node.heartbeat.is_some());
+    let nodes = desired.nodes.iter().map(|(name, node)| {
+        let machine = MachineState::of(observed, &node.machine);
+        let heartbeat = observed.recent_heartbeat(name, &desired.limits, now);
+        let agent = match heartbeat {
+            Some(_) => AgentReachability::Reachable,
+            None if observed.heartbeat(name).is_some() => AgentReachability::Unreachable,
+            None if machine == MachineState::Absent || has_heartbeats => AgentReachability::Never,
+            None => AgentReachability::Unknown,
+        };
+
+        let mut health = NodeHealth { machine, agent, problems: Vec::new(), components: Vec::new() };
+        if !matches!(machine, MachineState::On | MachineState::Creating) {
+            let note = observed.resources.get(&node.machine).and_then(|resource| resource.note.clone());
+            health.problems.push(NodeProblem::Machine { state: machine, note });
+        } else if agent == AgentReachability::Unreachable {
+            health.problems.push(NodeProblem::Unreachable);
+        } else if heartbeat.is_none() {
+            health.problems.push(NodeProblem::NotReported);
+        }
+        if let Some(heartbeat) = heartbeat
+            && !health.is_down()
+        {
+            health.problems.extend(agent_problems(desired, &observed.nodes[name], heartbeat));
+            health.components = component_problems(desired, node, heartbeat);
+        }
+        (name.clone(), health)
+    });
+    nodes.collect()
+}
+
+fn agent_problems(desired: &Desired, node: &ObservedNode, heartbeat: &Heartbeat) -> Vec<NodeProblem> {
+    let error = heartbeat.status.problem.clone().map(|message| NodeProblem::AgentError { message });
+    let update = failed_agent_update(desired, heartbeat).map(|update| NodeProblem::AgentUpdateFailed {
+        agent: update.agent.clone(),
+        reason: update.reason.clone(),
+    });
+    let manifest = node.pending_manifest().map(|_| match &heartbeat.status.rolled_back {
+        Some(rollback) => NodeProblem::RolledBack { reason: rollback.reason.to_string() },
+        None => NodeProblem::ManifestPending,
+    });
+    [error, update, manifest].into_iter().flatten().collect()
+}
+
+fn component_problems(desired: &Desired, node: &DesiredNode, heartbeat: &Heartbeat) -> Vec<ComponentProblem> {
+    let reported = &heartbeat.status.components;
+    let unhealthy = reported.iter().filter(|(_, status)| status.phase != Phase::Healthy);
+    let unhealthy = unhealthy.map(|(name, status)| ComponentProblem {
+        component: name.clone(),
+        phase: Some(status.phase),
+        cause: cause(&desired.renderer, name, status),
+    });
+    let expected = desired.role_components.get(&node.role).into_iter().flatten();
+    let missing = expected.filter(|name| !reported.contains_key(*name));
+    let missing = missing.map(|name| ComponentProblem { component: name.clone(), phase: None, cause: None });
+
+    let mut problems: Vec<_> = unhealthy.chain(missing).collect();
+    problems.sort_by_key(|problem| Reverse(problem.phase));
+    problems
+}
+
+fn cause(renderer: &Renderer, name: &ComponentName, status: &ComponentStatus) -> Option<String> {
+    let failed = status
+        .checks
+        .iter()
+        .filter(|(check, result)| result.verdict != Verdict::Ok && renderer.is_health_check(name, check));
+    let worst = failed
+        .max_by_key(|(check, result)| (result.verdict == Verdict::Critical, result.verdict, Reverse(*check)));
+    match worst {
+        Some((check, result)) if result.output.is_empty() => {
+            Some(format!("check {check} is {}", result.verdict))
+        }
+        // The output comes first, because a table may truncate the text.
+        Some((check, result)) => Some(format!("{} (check {check} is {})", result.output, result.verdict)),
+        None => status.note.clone(),
+    }
+}

@@ -1,0 +1,65 @@
+//! The health of one release.
+
+use std::fmt;
+
+use serde::Serialize;
+
+use crate::software::{ReleaseInfo, ReleaseStatus, ScaledDown, WorkloadFault};
+
+/// One reason why a release is not healthy.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(tag = "kind", rename_all = "kebab-case")]
+pub enum ReleaseProblem {
+    NotInstalled,
+    Failed,
+    Pending,
+    Missing { objects: Vec<String> },
+    ScaledDown(ScaledDown),
+    NotReady(WorkloadFault),
+    Unreadable { error: String },
+}
+
+impl ReleaseProblem {
+    /// Whether Kubernetes may end the problem by itself. The others need `castrum apply`.
+    pub fn may_pass(&self) -> bool {
+        matches!(self, Self::NotReady(_) | Self::Unreadable { .. })
+    }
+}
+
+impl fmt::Display for ReleaseProblem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NotInstalled => f.write_str("it is not installed"),
+            Self::Failed => f.write_str("its last operation failed"),
+            Self::Pending => f.write_str("its last operation has not finished"),
+            Self::Missing { objects } => write!(f, "missing objects: {}", objects.join(", ")),
+            Self::ScaledDown(ScaledDown { workload, replicas, declared }) => {
+                write!(f, "{workload} was scaled to {replicas}, but the release declares {declared}")
+            }
+            Self::NotReady(WorkloadFault { workload, state, events }) => {
+                write!(f, "{workload} is not ready: {state}")?;
+                events.iter().try_for_each(|event| write!(f, "; {event}"))
+            }
+            Self::Unreadable { error } => write!(f, "some of its objects cannot be read: {error}"),
+        }
+    }
+}
+
+impl ReleaseInfo {
+    /// Empty if the release is healthy.
+    pub fn problems(&self) -> Vec<ReleaseProblem> {
+        let Some(release) = &self.observed else { return vec![ReleaseProblem::NotInstalled] };
+        let mut problems = match release.status {
+            ReleaseStatus::Deployed => Vec::new(),
+            ReleaseStatus::Failed => vec![ReleaseProblem::Failed],
+            ReleaseStatus::Pending => vec![ReleaseProblem::Pending],
+        };
+        if !release.missing.is_empty() {
+            problems.push(ReleaseProblem::Missing { objects: release.missing.clone() });
+        }
+        problems.extend(release.scaled_down.iter().cloned().map(ReleaseProblem::ScaledDown));
+        problems.extend(release.faults.iter().cloned().map(ReleaseProblem::NotReady));
+        problems.extend(release.unreadable.clone().map(|error| ReleaseProblem::Unreadable { error }));
+        problems
+    }
+}
