@@ -116,7 +116,7 @@ pub(crate) static BLUEPRINT: Record = Record {
             key: "software",
             shape: Shape::map("NAME", StringFormat::Name, &Shape::Record(&RELEASE)),
             presence: Presence::Default("{}"),
-            description: "The releases to install once the platform is healthy, by name. Each has exactly one of \
+            description: "The releases to install on the platform, by name. Each has exactly one of \
                  `chart`, `manifests` and `compose`. Removing an entry uninstalls the release and keeps its volumes.",
             example: "{ db: { chart: castrum/postgresql } }",
         },

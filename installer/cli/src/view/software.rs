@@ -21,10 +21,8 @@ pub(crate) fn plan_lines(text: &mut Text, plan: &SoftwarePlan) {
         text.styled(Tone::Bad, 4, &format!("  ! {conflict}"));
     }
     if let Some(reason) = &plan.unobserved {
-        let line = format!(
-            "  ? the releases are unknown, and are planned once the platform is healthy: {}",
-            clean(reason)
-        );
+        let line =
+            format!("  ? the releases are unknown, and are planned once the API answers: {}", clean(reason));
         text.styled(Tone::Bad, 4, &line);
     }
 }

@@ -10,7 +10,7 @@ use castrum_planner::change::{
 };
 use castrum_planner::desired::Desired;
 use castrum_planner::event::Event;
-use castrum_planner::health::ObservedApi;
+use castrum_planner::health::{ClusterHealth, ObservedApi};
 use castrum_planner::lock::{ImageKey, Lock, SoftwarePins, StateChange, machine_configs};
 use castrum_planner::plan::Progress;
 use ring::rand::SystemRandom;
@@ -35,7 +35,7 @@ use super::safeguards::{
 };
 use super::saved_plan::{SavedPlan, plan_digest};
 use super::site_preflight::{NewImages, is_cloud, preflight};
-use super::software::Software;
+use super::software::{ReleaseScope, Software};
 use super::stack_secrets::pin_secrets;
 use super::watch::record_applied;
 use crate::backup::BackupStore;
@@ -282,6 +282,12 @@ impl Execution<'_> {
         let Self { operation, engine, plan, .. } = self;
         let context = operation.context;
 
+        let early = self.early_scope(&desired);
+        let mut errors = Vec::new();
+        if let Some(scope) = early {
+            errors = operation.run(engine, self.change_releases(scope)).await?;
+        }
+
         let outcome = operation.run(engine, engine.converge(desired.clone())).await??;
         record_outcome(context, &desired, &engine.sites, &outcome)?;
         operation.run(engine, report_failed_boots(engine, &desired, &outcome)).await?;
@@ -290,9 +296,10 @@ impl Execution<'_> {
         let is_platform_unchanged =
             failure.is_none() && !plan.has_steps() && plan.forecast.progress == Progress::Converged;
 
-        let mut errors = Vec::new();
-        if matches!(failure, None | Some(ErrorClass::Partial)) {
-            errors = operation.run(engine, self.change_releases()).await?;
+        // A second attempt can only do better on a platform that has recovered.
+        let is_due = failure.is_none() || (early != Some(ReleaseScope::All) && !plan.software.is_empty());
+        if is_due && !engine.cancel.is_set() {
+            errors = operation.run(engine, self.change_releases(ReleaseScope::All)).await?;
         }
         if !errors.is_empty() {
             failure.get_or_insert(ErrorClass::Software);
@@ -334,17 +341,36 @@ impl Execution<'_> {
         })
     }
 
+    /// The releases to change before the platform. A release can be the reason why the platform is unhealthy, for example
+    /// through a webhook. Steps of the platform still precede installs and upgrades, which may need them.
+    fn early_scope(&self, desired: &Desired) -> Option<ReleaseScope> {
+        let plan = self.plan;
+        if plan.software.changes.is_empty() {
+            return None;
+        }
+        let health = ClusterHealth::new(desired, &plan.observed, &ObservedApi::Skipped, plan.now);
+        if health.nodes.values().all(|node| node.components.is_empty()) {
+            return None;
+        }
+        Some(if plan.has_steps() { ReleaseScope::Uninstalls } else { ReleaseScope::All })
+    }
+
     /// Runs the software steps, and returns their failures.
-    async fn change_releases(&self) -> Vec<Error> {
+    async fn change_releases(&self, scope: ReleaseScope) -> Vec<Error> {
         let Self { operation, engine, plan, .. } = self;
         let Some(software) = &self.software else { return Vec::new() };
+        let mut errors = Vec::new();
         if let Some(bundle) = self.bundle
-            && let Err(error) =
-                bundle.push_images(operation.context, operation.frontend, &engine.events).await
+            && scope == ReleaseScope::All
         {
-            return vec![error];
+            errors.extend(
+                bundle.push_images(operation.context, operation.frontend, &engine.events).await.err(),
+            );
         }
-        Box::pin(software.apply(operation, engine, &plan.software)).await
+
+        let scope = if errors.is_empty() { scope } else { ReleaseScope::Uninstalls };
+        errors.extend(Box::pin(software.apply(operation, engine, &plan.software, scope)).await);
+        errors
     }
 
     /// How long to wait for health. A change may have moved the pods of any release, so each gets its `timeout`.

@@ -1,4 +1,4 @@
-//! Plans and applies the blueprint's `software`. Releases change after the platform has converged, in the same run.
+//! Plans and applies the blueprint's `software`. Releases change in the same run as the platform, normally after it.
 
 mod connect;
 mod run;
@@ -31,6 +31,7 @@ use crate::software::chart::{Chart, set_value, value_at};
 use crate::software::images::{ImageBuilder, ImageRecipe};
 use crate::software::sources::{self, Charts, Location};
 pub(super) use connect::{installer, kubernetes};
+pub(super) use run::ReleaseScope;
 
 /// The charts of a blueprint's releases, with their pins.
 pub(super) struct Software {

@@ -12,7 +12,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use rustix::io::{FdFlags, fcntl_setfd};
 
-use super::{Software, installer, plan_deployments, release_infos, skip_unapproved};
+use super::{Software, installer, plan_deployments, recipes_of, release_infos, skip_unapproved};
 use crate::ops::context::Context;
 use crate::ops::environment::is_simulated;
 use crate::ops::error::{Error, ErrorClass};
@@ -30,6 +30,13 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Shorter secrets are not searched for in errors, because they would match ordinary text.
 const MIN_REDACTED_BYTES: usize = 4;
 
+/// The changes of a software plan to execute.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::ops) enum ReleaseScope {
+    All,
+    Uninstalls,
+}
+
 impl Software {
     /// Plans again with the final pins and secrets, and executes that plan. It uninstalls a release or changes a data
     /// format only if `approved` lists that. Returns the failures.
@@ -38,11 +45,12 @@ impl Software {
         operation: &Operation<'_>,
         engine: &Engine,
         approved: &SoftwarePlan,
+        scope: ReleaseScope,
     ) -> Vec<Error> {
         if self.pins.charts.is_empty() || is_simulated(operation.context) {
             return Vec::new();
         }
-        let outcome = self.try_apply(operation, engine, approved).await;
+        let outcome = self.try_apply(operation, engine, approved, scope).await;
         outcome.unwrap_or_else(|error| vec![error])
     }
 
@@ -51,6 +59,7 @@ impl Software {
         operation: &Operation<'_>,
         engine: &Engine,
         approved: &SoftwarePlan,
+        scope: ReleaseScope,
     ) -> Result<Vec<Error>, Error> {
         let context = operation.context;
         let _helm_lock = lock_for_helm(context, engine).await?;
@@ -61,7 +70,16 @@ impl Software {
         let mut plan = plan_deployments(&deployments, &observed);
         refuse_conflicts(&plan)?;
         let mut failures = skip_unapproved(&mut plan, approved);
-        registry::push_package_images(context, operation.frontend, &self.pins.images, &engine.events).await?;
+        let mut has_images = true;
+        if scope == ReleaseScope::Uninstalls {
+            plan.changes.retain(|change| change.action == ReleaseAction::Uninstall);
+        } else if let Err(error) =
+            registry::push_package_images(context, operation.frontend, &self.pins.images, &engine.events)
+                .await
+        {
+            has_images = false;
+            failures.push(error);
+        }
 
         let run = Run {
             operation,
@@ -69,6 +87,7 @@ impl Software {
             installer: installer.as_ref(),
             deployments: &deployments,
             delete_volumes: approved.delete_volumes,
+            has_images,
         };
         failures.extend(run.execute(&plan.changes).await);
         if !plan.changes.is_empty() {
@@ -116,6 +135,8 @@ struct Run<'a> {
     installer: &'a dyn Installer,
     deployments: &'a BTreeMap<ReleaseName, Deployment>,
     delete_volumes: bool,
+    /// Whether the cluster's registry has the images that Castrum builds. Only some releases need them.
+    has_images: bool,
 }
 
 impl Run<'_> {
@@ -166,6 +187,10 @@ impl Run<'_> {
             let Some(deployment) = self.deployments.get(&change.name) else {
                 return self.installer.uninstall(change, self.delete_volumes).await.map(|()| "removed");
             };
+            if !self.has_images && !recipes_of(&deployment.release, &deployment.chart)?.is_empty() {
+                let text = format!("skipped `{}`, because its images could not be pushed", change.name);
+                return Err(Error::new(ErrorClass::Software, text));
+            }
             if change.backup {
                 report("taking a backup, because the data format changes".to_owned());
                 software_backup::back_up_before_upgrade(self.operation, &change.name, deployment).await?;

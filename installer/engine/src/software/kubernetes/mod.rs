@@ -25,6 +25,7 @@ use super::helm::{self, StagedChart};
 use super::{Deployment, Installer, Reporter};
 use crate::ops::{Error, ErrorClass};
 use api::{Api, has_condition, string};
+use objects::AnyObject;
 use releases::{DATA_FORMAT_LABEL, DIGEST_LABEL, LiveObjects, Revision};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -85,6 +86,29 @@ impl Kubernetes {
             };
             let late = |_| Error::other(format!("the API did not start serving the CRD `{name}`"));
             timeout(CRD_TIMEOUT, establish).await.map_err(late)??;
+        }
+        Ok(())
+    }
+
+    /// Deletes a release's admission webhooks if one of its workloads is gone or has no ready pod. A webhook without a
+    /// server can reject the uninstall. A working one stays, because it may protect data.
+    async fn delete_dead_webhooks(&self, change: &ReleaseChange, revision: &Revision) -> Result<(), Error> {
+        let live = LiveObjects::of(&self.api, std::slice::from_ref(revision)).await?;
+        if !revision.has_stopped_workload(&live) {
+            return Ok(());
+        }
+
+        for kind in ["mutating", "validating"] {
+            let path = format!("/apis/admissionregistration.k8s.io/v1/{kind}webhookconfigurations");
+            for AnyObject { metadata } in self.api.list_as(&path, &[]).await? {
+                let annotation = |key: &str| metadata.annotations.get(key).map(String::as_str);
+                if annotation("meta.helm.sh/release-name") == Some(change.name.as_str())
+                    && annotation("meta.helm.sh/release-namespace") == Some(change.namespace.as_str())
+                    && annotation("helm.sh/resource-policy") != Some("keep")
+                {
+                    self.api.delete(&format!("{path}/{}", metadata.name)).await?;
+                }
+            }
         }
         Ok(())
     }
@@ -307,6 +331,9 @@ impl Installer for Kubernetes {
 
     async fn uninstall(&self, change: &ReleaseChange, delete_volumes: bool) -> Result<(), Error> {
         let revisions = Revision::latest(&self.api, Some((&change.namespace, change.name.as_str()))).await?;
+        if let Some(revision) = revisions.first() {
+            self.delete_dead_webhooks(change, revision).await?;
+        }
         let mut command = self.helm(&change.namespace).await?;
         command.args(["uninstall", change.name.as_str(), "--ignore-not-found", "--cascade=foreground"]);
         helm::run(command, &[])

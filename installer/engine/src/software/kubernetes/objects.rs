@@ -11,6 +11,7 @@ pub struct Metadata {
     pub namespace: String,
     pub uid: String,
     pub labels: BTreeMap<String, String>,
+    pub annotations: BTreeMap<String, String>,
     pub creation_timestamp: Option<jiff::Timestamp>,
     pub deletion_timestamp: Option<jiff::Timestamp>,
 }
@@ -143,4 +144,10 @@ pub struct Event {
     pub reason: String,
     pub message: String,
     pub last_timestamp: Option<jiff::Timestamp>,
+}
+
+/// An object of any kind.
+#[derive(Deserialize)]
+pub struct AnyObject {
+    pub metadata: Metadata,
 }

@@ -143,6 +143,16 @@ impl Revision {
             .find_map(|namespace| live.objects.get(&(kind.into(), (*namespace).into(), name.into())))
     }
 
+    /// Whether a workload that should keep running is gone or has no ready pod.
+    pub fn has_stopped_workload(&self, live: &LiveObjects) -> bool {
+        self.objects.iter().any(|object| {
+            let kind = string(object, "/kind");
+            let counts = self.find(object, live).and_then(|found| workload(kind, found));
+            matches!(kind, "Deployment" | "StatefulSet" | "DaemonSet")
+                && counts.is_none_or(|counts| counts.ready == 0)
+        })
+    }
+
     /// Whether one of `objects` is being deleted.
     pub fn is_terminating(&self, live: &LiveObjects) -> bool {
         self.objects
