@@ -3,6 +3,7 @@
 //! `make test` runs `smoke`, and `make test-kubernetes` runs the others.
 
 mod controllers;
+mod health;
 mod hosts;
 pub(crate) mod http;
 mod isolation;

@@ -1,0 +1,208 @@
+//! Faults that every command must report, and that must not block their own repair.
+
+use std::fs;
+
+use serde_json::{Value, json};
+
+use super::workloads::SYSTEM_IMAGE;
+use super::{Step, apply, printed, run_steps};
+use crate::world::{RunningProcess, SETTLE_TIMEOUT, TestCluster, poll_until};
+
+const QUOTA: &str = "stack.settings.etcd.quotaBytes";
+
+#[test]
+fn faults_are_reported_and_do_not_block_their_repair() {
+    const STEPS: &[Step] = &[
+        ("apply", apply),
+        ("cordon", cordoned_node_is_healthy),
+        ("scaled to 0", scaled_down_deployment_is_reported_and_repaired),
+        ("deleted", watch_reports_and_repairs_a_deleted_deployment),
+        ("crash loop", crash_loop_is_reported_with_its_events),
+        ("webhook", releases_change_while_a_webhook_breaks_the_platform),
+        ("NOSPACE", larger_quota_repairs_a_full_etcd),
+        ("destroy", TestCluster::destroy_ok),
+    ];
+    let world = TestCluster::kubernetes("true-health", &[("masters", "master", 1)]);
+    world.set("groups.masters.schedulable", json!(true));
+    world.set(QUOTA, json!(24 << 20));
+
+    // The Deployment states no replicas and has no readiness probe. It crashes while a file exists on the node.
+    let labels = json!({ "app": "shop" });
+    let container = json!({
+        "name": "shop",
+        "image": SYSTEM_IMAGE,
+        "command": ["sh", "-c", "trap exit TERM; until [ -e /host/crash ]; do busybox sleep 1; done; exit 7"],
+        "volumeMounts": [{ "name": "host", "mountPath": "/host" }],
+    });
+    let volume =
+        json!({ "name": "host", "hostPath": { "path": "/var/lib/shop", "type": "DirectoryOrCreate" } });
+    let template = json!({ "metadata": { "labels": labels }, "spec": { "containers": [container], "volumes": [volume] } });
+    let spec = json!({ "selector": { "matchLabels": labels }, "template": template });
+    declare(
+        &world,
+        "shop",
+        &[
+            json!({ "apiVersion": "apps/v1", "kind": "Deployment", "metadata": { "name": "shop" }, "spec": spec }),
+        ],
+    );
+    run_steps("health", &world, STEPS);
+}
+
+/// Adds a release of plain manifests to the blueprint, or changes its objects.
+fn declare(world: &TestCluster, name: &str, objects: &[Value]) {
+    let dir = world.dir().join(name);
+    let documents: Vec<_> = objects.iter().map(|object| format!("---\n# An object.\n{object}\n")).collect();
+    fs::create_dir_all(&dir).expect("the directory is created");
+    fs::write(dir.join("all.yaml"), documents.concat()).expect("the file is written");
+    world.set(
+        &format!("software.{name}"),
+        json!({ "manifests": format!("./{name}"), "namespace": "default" }),
+    );
+}
+
+fn health(world: &TestCluster) -> Value {
+    let mut status: Value =
+        serde_json::from_str(&world.run_ok(&["status", "-o", "json"]).stdout).expect("JSON");
+    status["health"].take()
+}
+
+/// Waits until `status` reports `text` for a layer.
+#[track_caller]
+fn await_problem(world: &TestCluster, layer: &str, text: &str) {
+    poll_until(SETTLE_TIMEOUT, text, || {
+        let health = health(world);
+        let is_reported = health["healthy"] == false && health[layer]["problems"].to_string().contains(text);
+        if is_reported { Ok(()) } else { Err(health.to_string()) }
+    });
+}
+
+fn wait_for(world: &TestCluster, condition: &str) -> i32 {
+    world.start(&["wait-for", condition, "--timeout", "5"]).wait(SETTLE_TIMEOUT).code
+}
+
+#[track_caller]
+fn await_alert(watch: &RunningProcess, text: &str) {
+    poll_until(SETTLE_TIMEOUT, text, || {
+        let output = watch.output(0);
+        if printed(&output, text) { Ok(()) } else { Err(output.tail()) }
+    });
+}
+
+fn cordoned_node_is_healthy(world: &TestCluster) {
+    world.kubectl(&["cordon", "masters-1"]);
+    let health = health(world);
+    assert_eq!(health["healthy"], true, "{health}");
+    world.kubectl(&["uncordon", "masters-1"]);
+}
+
+fn scaled_down_deployment_is_reported_and_repaired(world: &TestCluster) {
+    world.kubectl(&["scale", "deployment/shop", "--replicas=0"]);
+    await_problem(world, "releases", "Deployment/shop was scaled to 0");
+    assert_eq!(["healthy", "release/shop"].map(|condition| wait_for(world, condition)), [40, 40]);
+    world.run_ok(&["wait-for", "platform"]);
+
+    apply(world);
+    assert_eq!(world.kubectl(&["get", "deployment/shop", "--output=jsonpath={.status.readyReplicas}"]), "1");
+    world.run_ok(&["wait-for", "healthy"]);
+}
+
+fn watch_reports_and_repairs_a_deleted_deployment(world: &TestCluster) {
+    world.kubectl(&["delete", "deployment/shop"]);
+    let watch = world.start(&["apply", "--watch", "--interval", "2s"]);
+    await_alert(&watch, "release-unhealthy firing: the release `shop` is not healthy: missing objects");
+    await_alert(&watch, "release-unhealthy resolved");
+    watch.kill();
+}
+
+fn crash_loop_is_reported_with_its_events(world: &TestCluster) {
+    world.exec("masters-1", "touch /var/lib/shop/crash");
+    await_problem(
+        world,
+        "releases",
+        "exited with code 7 (Error); BackOff: Back-off restarting failed container",
+    );
+
+    let watch = world.start(&["apply", "--watch", "--interval", "2s"]);
+    await_alert(
+        &watch,
+        "release-unhealthy firing: the release `shop` is not healthy: Deployment/shop is not ready",
+    );
+    watch.kill();
+
+    let ran = world.apply();
+    assert!(ran.code == 25 && printed(&ran, "Back-off restarting failed container"), "{}", ran.tail());
+
+    world.exec("masters-1", "rm /var/lib/shop/crash");
+    world.kubectl(&["delete", "pods", "--selector=app=shop"]);
+    world.run_ok(&["wait-for", "release/shop"]);
+}
+
+fn releases_change_while_a_webhook_breaks_the_platform(world: &TestCluster) {
+    // The webhook has no server. It rejects the writes of `addons`, and the deletion of its own Deployment.
+    let rules = json!([
+        { "apiGroups": ["rbac.authorization.k8s.io"], "apiVersions": ["*"], "resources": ["*"], "operations": ["*"] },
+        { "apiGroups": ["apps"], "apiVersions": ["*"], "resources": ["deployments"], "operations": ["DELETE"] },
+    ]);
+    let webhook = json!({
+        "apiVersion": "admissionregistration.k8s.io/v1",
+        "kind": "ValidatingWebhookConfiguration",
+        "metadata": { "name": "guard" },
+        "webhooks": [{
+            "name": "guard.example.org",
+            "admissionReviewVersions": ["v1"],
+            "sideEffects": "None",
+            "failurePolicy": "Fail",
+            "clientConfig": { "service": { "namespace": "default", "name": "guard" } },
+            "rules": rules,
+        }],
+    });
+    let labels = json!({ "app": "guard" });
+    let template = json!({ "metadata": { "labels": labels }, "spec": { "containers": [{ "name": "guard", "image": SYSTEM_IMAGE }] } });
+    let spec = json!({ "replicas": 0, "selector": { "matchLabels": labels }, "template": template });
+    let server = json!({ "apiVersion": "apps/v1", "kind": "Deployment", "metadata": { "name": "guard" }, "spec": spec });
+    declare(world, "guard", &[webhook, server]);
+    apply(world);
+    world.exec("masters-1", "systemctl restart --no-block castrum-addons");
+    await_problem(world, "platform", "addons");
+
+    world.set("timeouts.ready", json!("15s"));
+    for version in ["installed", "upgraded"] {
+        let data = json!({ "version": version });
+        declare(
+            world,
+            "note",
+            &[
+                json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": "note" }, "data": data }),
+            ],
+        );
+        let ran = world.apply();
+        assert_eq!(ran.code, 22, "{}", ran.tail());
+        assert_eq!(world.kubectl(&["get", "configmap/note", "--output=jsonpath={.data.version}"]), version);
+    }
+
+    world.set("timeouts.ready", json!("8m"));
+    world.set("software", json!({}));
+    apply(world);
+    assert_eq!(world.kubectl(&["get", "deployments,validatingwebhookconfigurations", "--output=name"]), "");
+}
+
+fn larger_quota_repairs_a_full_etcd(world: &TestCluster) {
+    fs::write(world.dir().join("ballast"), "x".repeat(900_000)).expect("the file is written");
+    let mut count = 0;
+    // The first alarms end by themselves, as long as a compaction frees enough space.
+    poll_until(SETTLE_TIMEOUT, "etcd to stay full", || {
+        count += 1;
+        while world
+            .try_kubectl(&["create", "configmap", &format!("ballast-{count}"), "--from-file=ballast"])
+            .is_ok()
+        {
+            count += 1;
+        }
+        let platform = health(world)["platform"].to_string();
+        if platform.contains("NOSPACE") && platform.contains("pod-probe") { Ok(()) } else { Err(platform) }
+    });
+
+    world.set(QUOTA, json!(256 << 20));
+    apply(world);
+    world.kubectl(&["create", "configmap", "after-repair"]);
+}
