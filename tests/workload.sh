@@ -1,5 +1,5 @@
 #!/bin/bash
-# workload.sh CASTRUM BLUEPRINT: checks that a healthy cluster runs workloads, with the script for its built-in stack.
+# workload.sh CASTRUM BLUEPRINT: checks that a healthy cluster runs workloads, with the script for its stack.
 set -euo pipefail
 [[ $# == 2 ]] || { echo "usage: $0 CASTRUM BLUEPRINT" >&2; exit 64; }
 castrum=$1 blueprint=$2 here=$(dirname "$0")
@@ -35,5 +35,6 @@ components=$("$castrum" get waves -f "$blueprint" -o json </dev/null)
 case $components in
 *'"kubelet"'*) source "$here/workload/kubernetes.sh" ;;
 *'"swarm"'*) source "$here/workload/swarm.sh" ;;
-*) fail "$blueprint uses neither Kubernetes nor Docker Swarm" ;;
+*'"web"'*) source "$here/workload/example.sh" ;;
+*) fail "there is no test workload for the stack of $blueprint" ;;
 esac

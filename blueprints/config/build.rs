@@ -1,4 +1,4 @@
-//! Lists the files of the built-in stacks, so that `src/stacks.rs` can embed them.
+//! Lists the files of the built-in stack and of the example stack, so that `src/stacks.rs` can embed them.
 
 #![expect(
     clippy::disallowed_methods,
@@ -11,12 +11,15 @@ use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 fn main() -> Result<(), Box<dyn Error>> {
-    println!("cargo::rerun-if-changed=../stacks");
-    let mut entries = Vec::new();
-    list_files(Path::new("../stacks"), "", &mut entries)?;
-    entries.sort();
-    let out = PathBuf::from(env::var("OUT_DIR")?).join("stack_files.rs");
-    Ok(fs::write(out, format!("&[\n{}]\n", entries.concat()))?)
+    let out = PathBuf::from(env::var("OUT_DIR")?);
+    for (dir, list) in [("../stacks", "stack_files.rs"), ("../examples/stack", "example_files.rs")] {
+        println!("cargo::rerun-if-changed={dir}");
+        let mut entries = Vec::new();
+        list_files(Path::new(dir), "", &mut entries)?;
+        entries.sort();
+        fs::write(out.join(list), format!("&[\n{}]\n", entries.concat()))?;
+    }
+    Ok(())
 }
 
 /// Adds a `(path, content)` expression for each file below `dir`, except hidden files.
@@ -31,7 +34,8 @@ fn list_files(dir: &Path, prefix: &str, entries: &mut Vec<String>) -> std::io::R
         if entry.file_type()?.is_dir() {
             list_files(&entry.path(), &format!("{path}/"), entries)?;
         } else {
-            let file = format!("concat!(env!(\"CARGO_MANIFEST_DIR\"), \"/../stacks/\", {path:?})");
+            let source = entry.path().display().to_string();
+            let file = format!("concat!(env!(\"CARGO_MANIFEST_DIR\"), \"/\", {source:?})");
             entries.push(format!("({path:?}, include_str!({file})),\n"));
         }
     }

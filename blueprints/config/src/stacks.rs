@@ -16,6 +16,12 @@ pub fn files(name: &str) -> Option<StackFiles> {
     NAMES.contains(&name).then(|| FILES.iter().filter_map(file).collect())
 }
 
+/// Returns the files of `blueprints/examples/stack`. That stack is not built in: a blueprint selects it by its path.
+pub fn example() -> StackFiles {
+    let files: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/example_files.rs"));
+    files.iter().map(|(path, text)| ((*path).to_owned(), (*text).to_owned())).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
