@@ -36,7 +36,7 @@ impl ExampleProject {
         // The emulator has no stale reads, and its machines never boot, so both waits are shortened.
         let ours = text.replace("boot: 10m", "boot: 30s").replace("region:", "stale: 0\n      region:");
         assert_eq!(ours.matches("boot: 30s").count() + ours.matches("stale: 0").count(), 2, "{ours}");
-        std::fs::write(dir.path().join("aws.yaml"), castrum_tests::cloud::with_swarm(&ours)).unwrap();
+        std::fs::write(dir.path().join("aws.yaml"), castrum_tests::cloud::with_example_stack(&ours)).unwrap();
         Self { emulator, dir }
     }
 

@@ -5,15 +5,15 @@ use std::path::Path;
 use std::process::Command;
 
 use castrum_artifacts::Cache;
-use castrum_tests::cloud::{Account, Cloud, castrum, with_swarm};
+use castrum_tests::cloud::{Account, Cloud, castrum, with_example_stack};
 use serde_json::json;
 
 use crate::support::mutations;
 
 /// Splits a cloud's example into the text before its `sites` and the text after them. Drops the header comment,
-/// and selects the stack `swarm`.
+/// and selects the example stack.
 fn example_without_sites(cloud: Cloud) -> (String, String) {
-    let text = with_swarm(&fs::read_to_string(cloud.example()).unwrap());
+    let text = with_example_stack(&fs::read_to_string(cloud.example()).unwrap());
     let (head, rest) = text[text.find("apiVersion:").unwrap()..].split_once("\nsites:\n").unwrap();
     let tail = rest.split_inclusive('\n').skip_while(|line| line.starts_with(' ')).collect();
     (head.to_owned(), tail)

@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 
 use castrum_config::stack::Stack;
-use castrum_config::stacks;
 use castrum_model::names::{ComponentName, NodeName, Role, Timestamp};
 use castrum_model::resource::PowerState;
 use castrum_model::status::Phase;
@@ -21,10 +20,6 @@ use castrum_tests::stack;
 use castrum_tests::state::{DesiredFixture as _, StateFixture as _};
 use proptest::prelude::*;
 use serde_json::json;
-
-fn swarm() -> Stack {
-    Stack::read(&stacks::files("swarm").expect("a built-in stack")).expect("the stack is valid")
-}
 
 fn cluster_of(stack: Stack, masters: u32, agents: u32, edges: u32) -> Cluster {
     Cluster::new(stack).group("masters", Role::Master, masters).group("agents", Role::Agent, agents).group(
@@ -72,7 +67,7 @@ fn preview_lists_exactly_the_steps_of_the_run() {
     // Stay within the number of machines that a run creates at once. Machines that are created later
     // would make the run publish manifests that the preview does not list.
     let sizes = [(1, 0, 0), (1, 2, 1), (3, 0, 0), (3, 4, 2), (5, 8, 3)];
-    for (stack, sizes) in [(stack::stack(), &sizes[..]), (swarm(), &sizes[..])] {
+    for (stack, sizes) in [(stack::stack(), &sizes[..]), (stack::example(), &sizes[..])] {
         for size in sizes {
             let (masters, agents, edges) = *size;
             let cluster = cluster_of(stack.clone(), masters, agents, edges);
@@ -112,7 +107,7 @@ fn preview_of_a_change_lists_exactly_the_steps_of_the_run() {
 
 #[test]
 fn same_input_gives_a_byte_identical_plan_and_preview() {
-    for cluster in [cluster_of(stack::stack(), 3, 20, 2), cluster_of(swarm(), 3, 20, 2)] {
+    for cluster in [cluster_of(stack::stack(), 3, 20, 2), cluster_of(stack::example(), 3, 20, 2)] {
         let converged = PlanFixture::converged(&cluster);
         for observed in [Observed::default(), converged.observed] {
             let bytes = || {

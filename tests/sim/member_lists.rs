@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use castrum_config::stack::Stack;
 use castrum_model::manifest::MemberOperation;
 use castrum_model::membership::{MemberChange, PendingMemberChange};
 use castrum_model::names::{ComponentName, Role, Timestamp};
@@ -317,8 +316,7 @@ fn existing_host_cannot_become_a_master_under_another_name() {
 /// Removed masters no longer count towards quorum.
 #[test]
 fn renaming_the_master_group_passes_the_disruption_check() {
-    let stack =
-        Stack::read(&castrum_config::stacks::files("swarm").expect("a stack")).expect("the stack is valid");
+    let stack = castrum_tests::stack::example();
     let cluster = |masters| Cluster::new(stack.clone()).group(masters, Role::Master, 3);
     let converged = PlanFixture::converged(&cluster("masters"));
     let mut other = cluster("heads");
@@ -330,21 +328,15 @@ fn renaming_the_master_group_passes_the_disruption_check() {
     assert!(report.is_safe(), "{:#?}", report.violations);
 }
 
-/// Renders the membership scripts of the `swarm` stack for a cluster of three masters.
+/// Renders the membership scripts of the example stack for a cluster of three masters.
 #[test]
 fn membership_scripts_are_rendered_for_the_executing_member() {
-    let stack =
-        Stack::read(&castrum_config::stacks::files("swarm").expect("a stack")).expect("the stack is valid");
+    let stack = castrum_tests::stack::example();
     let cluster = Cluster::new(stack).group("masters", Role::Master, 3);
     let mut fixture = PlanFixture::converged(&cluster);
     let address = fixture.desired.state.members()[&component("etcd")].members[&name("masters-3")].address;
-    for (component, kind) in [
-        ("etcd", MemberChange::Add),
-        ("etcd", MemberChange::Promote),
-        ("etcd", MemberChange::Remove),
-        ("swarm", MemberChange::Remove),
-    ] {
-        let component = self::component(component);
+    for kind in [MemberChange::Add, MemberChange::Promote, MemberChange::Remove] {
+        let component = component("etcd");
         let pending =
             PendingMemberChange { executor: name("masters-1"), kind, node: name("masters-3"), address };
         let member_list = fixture.desired.state.members()[&component].begin_change(pending);

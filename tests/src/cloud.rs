@@ -67,9 +67,9 @@ fn target_dir() -> PathBuf {
     profile.and_then(Path::parent).expect("this program is inside Cargo's target directory").to_owned()
 }
 
-/// Switches an example blueprint to the stack `swarm`, so that `apply` does not download Kubernetes.
-pub fn with_swarm(example: &str) -> String {
+/// Switches an example blueprint to the example stack, so that `apply` does not download Kubernetes.
+pub fn with_example_stack(example: &str) -> String {
     let default = "stack: { name: kubernetes }";
     assert!(example.contains(default), "the example lacks `{default}`\n{example}");
-    example.replace(default, "stack: { name: swarm }")
+    example.replace(default, &format!("stack: {{ name: {} }}", crate::stack::EXAMPLE_DIR))
 }

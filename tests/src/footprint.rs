@@ -112,9 +112,11 @@ pub fn cold_plan(binary: &Path) -> Outcome<f64> {
     let blueprint = dir.path().join("cluster.yaml");
     fs::write(
         &blueprint,
-        "apiVersion: castrum/v1\nname: three\nsites:\n  here: { provider: sim }\ngroups:\n  \
+        crate::cloud::with_example_stack(
+            "apiVersion: castrum/v1\nname: three\nsites:\n  here: { provider: sim }\ngroups:\n  \
          masters: { role: master, count: 1 }\n  agents: { role: agent, count: 1 }\n  \
-         public: { role: public-agent, count: 1 }\nstack: { name: swarm }\n",
+         public: { role: public-agent, count: 1 }\nstack: { name: kubernetes }\n",
+        ),
     )?;
     let mut shortest = f64::INFINITY;
     for _ in 0..10 {

@@ -3,6 +3,9 @@
 
 use castrum_config::stack::{Stack, StackFiles};
 
+/// The directory of the example stack, for a blueprint's `stack.name`.
+pub const EXAMPLE_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../blueprints/examples/stack");
+
 const STACK: &str = r#"
 apiVersion: castrum.stack/v2
 name: sample
@@ -129,4 +132,9 @@ pub fn stack_with_certificates() -> Stack {
 /// The parsed test stack.
 pub fn stack() -> Stack {
     Stack::read(&files()).expect("the test stack is valid")
+}
+
+/// The parsed example stack.
+pub fn example() -> Stack {
+    Stack::read(&castrum_config::stacks::example()).expect("the example stack is valid")
 }

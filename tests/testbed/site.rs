@@ -102,7 +102,7 @@ impl Site {
             "name": "testbed",
             "sites": { SITE: { "provider": self.provider, "image": image, "settings": self.settings } },
             "groups": { "nodes": group },
-            "stack": { "name": "swarm" },
+            "stack": { "name": castrum_tests::stack::EXAMPLE_DIR },
         })
     }
 

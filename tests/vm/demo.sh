@@ -14,6 +14,7 @@ if [[ -z ${TESTBED:-} ]]; then
 fi
 
 blueprint=$TESTBED/cluster.yaml
+cp -r "$here/../../blueprints/examples/stack" "$TESTBED/"
 [[ -e $blueprint ]] ||
     sed "s|@TESTBED@|$TESTBED|; s|@CERTIFICATE@|${BMC_CERTIFICATE_SHA256:-}|" "$here/$provider.yaml" >"$blueprint"
 "$castrum" apply "$blueprint" --yes

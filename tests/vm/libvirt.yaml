@@ -11,4 +11,4 @@ groups:
 
 # Emulated machines are slow.
 timeouts: { boot: 20m, ready: 20m, heartbeat: 5m, check: 3m }
-stack: { name: swarm, settings: { prometheus: { scrapeSeconds: 60 } } }
+stack: { name: ./stack }

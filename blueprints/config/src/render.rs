@@ -761,9 +761,10 @@ mod tests {
     fn check_timeout_of_the_blueprint_raises_only_shorter_timeouts() {
         let mut blueprint = blueprint();
         blueprint.limits.check_seconds = Some(30);
-        let renderer = renderer(&blueprint, &crate::stacks::files("swarm").unwrap()).unwrap();
-        let timeouts: Vec<_> =
-            renderer.checks(&"docker".parse().unwrap()).map(|check| check.timeout).collect();
+        let checks = "checks: [{name: a, description: A., assert: {tcp: a}}, \
+            {name: b, description: B., assert: {tcp: b}, timeout: 60}]";
+        let renderer = renderer(&blueprint, &small_stack(checks, &[])).unwrap();
+        let timeouts: Vec<_> = renderer.checks(&"web".parse().unwrap()).map(|check| check.timeout).collect();
         assert_eq!(timeouts, [30, 60]);
     }
 
@@ -911,7 +912,7 @@ mod tests {
 
     #[test]
     fn undefined_variable_is_reported_with_its_template_and_line() {
-        let mut files = crate::stacks::files("swarm").expect("a built-in stack");
+        let mut files = crate::stacks::example();
         assert_eq!(check_templates(&files), Ok(()));
         files.insert("etcd/etcd.env.hbs".to_owned(), "A=1\nB={{settings.typo}}\n".to_owned());
         assert_eq!(

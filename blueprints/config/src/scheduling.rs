@@ -41,26 +41,29 @@ pub fn check_scheduling(blueprint: &Blueprint, stack: &Stack) -> Vec<Problem> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::stack::StackFiles;
+    use crate::stacks;
 
-    fn problems(stack: &str, agents: &str) -> Vec<(Code, String)> {
+    fn problems(files: &StackFiles, agents: &str) -> Vec<(Code, String)> {
         let text = format!(
             "apiVersion: castrum/v1\nname: a\nsites: {{a: {{provider: sim}}}}\n\
              groups: {{masters: {{role: master}}, agents: {{role: agent, {agents}}}}}\n"
         );
         let blueprint =
             crate::check::check(&crate::document::read("a.yaml", text.as_bytes())).unwrap().blueprint;
-        let stack = Stack::read(&crate::stacks::files(stack).unwrap()).unwrap();
+        let stack = Stack::read(files).unwrap();
         let problems = check_scheduling(&blueprint, &stack);
         problems.into_iter().map(|problem| (problem.code, problem.keys.join("."))).collect()
     }
 
     #[test]
     fn scheduling_fields_need_a_stack_that_reads_them() {
+        let kubernetes = stacks::files("kubernetes").unwrap();
         let both = "taints: [\"a:NoSchedule\"], schedulable: true";
-        assert_eq!(problems("kubernetes", both), []);
+        assert_eq!(problems(&kubernetes, both), []);
         let errors =
             ["taints", "schedulable"].map(|field| (Code::Conflict, format!("groups.agents.{field}")));
-        assert_eq!(problems("swarm", both), errors);
-        assert_eq!(problems("kubernetes", "schedulable: false"), [(Code::Advice, "groups".to_owned())]);
+        assert_eq!(problems(&stacks::example(), both), errors);
+        assert_eq!(problems(&kubernetes, "schedulable: false"), [(Code::Advice, "groups".to_owned())]);
     }
 }

@@ -16,7 +16,7 @@ name: small
 sites: { here: { provider: sim } }
 groups:
   masters: { role: master, count: 1 }
-stack: { name: swarm }
+stack: { name: kubernetes }
 ";
 
 #[test]

@@ -11,15 +11,19 @@ use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 
 use program::castrum;
 
-const SMALL: &str = "\
+const SMALL: &str = concat!(
+    "\
 apiVersion: castrum/v1
 name: small
 sites: { here: { provider: sim, settings: { newestImage: image-1 } } }
 groups:
   masters: { role: master, count: 3 }
   agents: { role: agent, count: 2 }
-stack: { name: swarm }
-";
+stack: { name: ",
+    env!("CARGO_MANIFEST_DIR"),
+    "/../../blueprints/examples/stack }
+"
+);
 
 struct TestDir(tempfile::TempDir);
 
@@ -174,6 +178,7 @@ components:
     fs::write(cluster.path("stack/stack.yaml"), stack).expect("written");
     fs::write(cluster.path("stack/unit"), "[Service]\nExecStart={{store}}/bin/p\n").expect("written");
     let lock = || fs::read_to_string(cluster.path("castrum.lock")).unwrap_or_default();
+    let (head, _) = SMALL.split_once("stack:").expect("a stack");
     for (field, command, code, pinned, message) in [
         ("version: '1.1'", "apply", 0, "1.1.0", ""),
         ("", "apply", 0, "1.1.0", ""),
@@ -186,7 +191,7 @@ components:
         ("", "upgrade", 0, "1.3.1", ""),
         ("", "rollback", 0, "1.3.0", ""),
     ] {
-        cluster.write_blueprint(&SMALL.replace("name: swarm", &format!("name: ./stack, {field}")));
+        cluster.write_blueprint(&format!("{head}stack: {{ name: ./stack, {field} }}\n"));
         let before = lock();
         let output = cluster.run(&[command, "--yes"], code).1;
         assert!(output.contains(message), "{command} with `{field}`: {output}");
@@ -267,13 +272,13 @@ fn redeclaring_a_half_decommissioned_agent_uncordons_it() {
 fn log_of_a_crashing_unit_is_shown_by_apply_status_and_explain_wait() {
     let cluster = TestDir(tempfile::tempdir().expect("a directory"));
     let broken =
-        SMALL.replace("newestImage: image-1", "components: { docker: { start: 0, failingStarts: 1000 } }");
+        SMALL.replace("newestImage: image-1", "components: { web: { start: 0, failingStarts: 1000 } }");
     cluster.write_blueprint(&format!("{broken}timeouts: {{ ready: 1h }}\n"));
     let log = "\n  | simulated: the unit did not start\n";
     let (stdout, stderr) = cluster.run(&["apply", "--yes"], 22);
     let output = stdout + &stderr;
-    assert!(output.contains("docker keeps crashing") && output.contains(log), "{output}");
-    for command in [&["status"][..], &["status", "--node", "agents-2"], &["explain", "wait", "docker"]] {
+    assert!(output.contains("web keeps crashing") && output.contains(log), "{output}");
+    for command in [&["status"][..], &["status", "--node", "agents-2"], &["explain", "wait", "web"]] {
         let output = String::from_utf8(castrum(cluster.0.path(), command).stdout).expect("text");
         assert_eq!(output.matches(log).count(), 1, "{command:?}: {output}");
     }

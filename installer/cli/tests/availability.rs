@@ -11,7 +11,7 @@ sites: { here: { provider: sim, settings: { component: { tasks: 2, end: 3000 } }
 groups:
   masters: { role: master, count: 1 }
   agents: { role: agent, count: 2 }
-stack: { name: swarm }
+stack: { name: kubernetes }
 ";
 
 #[test]
@@ -76,8 +76,8 @@ fn drain_neither_waits_for_nor_applies_changes_on_other_nodes() {
     };
     let read = |name: &str| std::fs::read_to_string(path(name)).expect("it exists");
     let declare = |settings: &str| {
-        let stack = format!("{{ name: swarm, settings: {{ {settings} }} }}");
-        let text = SMALL.replace("{ name: swarm }", &stack).replace("count: 2", "count: 3");
+        let stack = format!("{{ name: kubernetes, settings: {{ {settings} }} }}");
+        let text = SMALL.replace("{ name: kubernetes }", &stack).replace("count: 2", "count: 3");
         std::fs::write(path("cluster.yaml"), text).expect("written");
     };
     declare("");
@@ -89,18 +89,18 @@ fn drain_neither_waits_for_nor_applies_changes_on_other_nodes() {
     world["resources"]["by_path"]["here/machine/agents-3"][0]["machine"]["power"] = "paused".into();
     world["nodes"]["agents-3"]["paused"] = true.into();
     std::fs::write(path(".castrum/world.json"), format!("{world}\n{agents}")).expect("written");
-    declare("docker: { bridge: 172.26.1.1/24 }");
+    declare("containerd: { extraArgs: { log-level: warn } }");
     run(&["apply", "--yes"], 30);
     run(&["node", "drain", "agents-1", "--yes"], 0);
     run(&["node", "uncordon", "agents-1"], 0);
 
-    declare("docker: { bridge: 172.26.1.1/24 }, prometheus: { scrapeSeconds: 7 }");
+    declare("containerd: { extraArgs: { log-level: warn } }, prometheus: { scrapeSeconds: 7 }");
     let (drained, lock) = (["node", "drain", "agents-1", "--yes"], || read("castrum.lock"));
     run(&drained, 0);
     assert!(lock().contains("drained") && !lock().contains("\"scrapeSeconds\": 7"), "{}", lock());
-    declare("docker: { bridge: 172.26.2.1/24 }");
+    declare("containerd: { extraArgs: { log-level: error } }");
     let output = run(&["node", "uncordon", "agents-1"], 24);
-    assert!(output.contains("`docker` has an unapplied change on agents-1"), "{output}");
+    assert!(output.contains("`containerd` has an unapplied change on agents-1"), "{output}");
     assert!(lock().contains("drained"), "{}", lock());
 }
 
@@ -124,8 +124,7 @@ fn drain_timeout_reports_remaining_workloads_and_force_overrides_it() {
 #[test]
 fn schedulable_master_is_drained_and_uncordoned() {
     let dir = tempfile::tempdir().expect("a directory");
-    let blueprint =
-        SMALL.replace("role: master", "role: master, schedulable: true").replace("swarm", "kubernetes");
+    let blueprint = SMALL.replace("role: master", "role: master, schedulable: true");
     std::fs::write(dir.path().join("cluster.yaml"), blueprint).expect("written");
     assert!(castrum(dir.path(), &["apply", "--yes"]).status.success());
     for (args, expected) in [

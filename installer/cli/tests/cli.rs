@@ -9,20 +9,29 @@ use tempfile::TempDir;
 
 use program::castrum;
 
-const SMALL: &str = "\
+const SMALL: &str = concat!(
+    "\
 apiVersion: castrum/v1
 name: small
 sites: { here: { provider: sim } }
 groups:
   masters: { role: master, count: 1 }
   agents: { role: agent, count: 2 }
-stack: { name: swarm }
-";
+stack: { name: ",
+    env!("CARGO_MANIFEST_DIR"),
+    "/../../blueprints/examples/stack }
+"
+);
 
 fn new_project(blueprint: &str) -> TempDir {
     let dir = tempfile::tempdir().expect("a directory");
     std::fs::write(dir.path().join("cluster.yaml"), blueprint).expect("written");
     dir
+}
+
+/// Adds stack settings to a blueprint that ends with its `stack`.
+fn with_settings(blueprint: &str, settings: &str) -> String {
+    format!("{}, settings: {{ {settings} }} }}\n", blueprint.strip_suffix(" }\n").expect("a stack"))
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -185,12 +194,11 @@ fn init_selects_kubernetes_unless_another_built_in_stack_is_named() {
 
 #[test]
 fn plan_rejects_unknown_stack_settings() {
-    let wrong =
-        SMALL.replace("{ name: swarm }", "{ name: swarm, settings: { prometheus: { retantion: 7d } } }");
+    let wrong = with_settings(SMALL, "web: { greting: hi }");
     let dir = new_project(&wrong);
     let output = castrum(dir.path(), &["plan"]);
     assert_eq!(code(&output), 10);
-    assert!(text(&output.stderr).contains("did you mean `retention`"), "{}", text(&output.stderr));
+    assert!(text(&output.stderr).contains("did you mean `greeting`"), "{}", text(&output.stderr));
 }
 
 #[test]
@@ -350,28 +358,27 @@ fn forbidden_setting_change_blocks_the_whole_apply_until_it_is_reverted() {
     let small = SMALL.replace("provider: sim", &site);
     let dir = new_project(&small);
     let run = |args: &[&str]| castrum(dir.path(), args);
+    let (head, _) = small.split_once("stack:").expect("a stack");
     let declare = |settings: &str| {
-        let stack = format!("{{ name: swarm, settings: {{ {settings} }} }}");
-        std::fs::write(dir.path().join("cluster.yaml"), small.replace("{ name: swarm }", &stack))
+        let stack = format!("{{ settings: {{ {settings} }} }}");
+        std::fs::write(dir.path().join("cluster.yaml"), format!("{head}stack: {stack}\n"))
     };
     let lock = || std::fs::read_to_string(dir.path().join("castrum.lock")).expect("it exists");
     // Before the cluster exists, no setting is forbidden.
-    declare("overlay: { subnet: 10.7.0.0/16 }").expect("written");
+    declare("pod-network: { podCidr: 10.7.0.0/16 }").expect("written");
     assert_eq!(code(&run(&["apply", "--yes"])), 0);
     let original_lock = lock();
 
-    declare("overlay: { subnet: 10.9.0.0/16 }, etcd: { quotaBytes: 4294967296 }").expect("written");
+    declare("pod-network: { podCidr: 10.9.0.0/16 }, etcd: { quotaBytes: 4294967296 }").expect("written");
     let plan = run(&["plan"]);
     assert_eq!(code(&plan), 24);
     insta::assert_snapshot!("forbidden", format!("{}== stderr\n{}", text(&plan.stdout), text(&plan.stderr)));
     let json: serde_json::Value = serde_json::from_slice(&run(&["plan", "-o", "json"]).stdout).expect("JSON");
     let changes: Vec<_> = json["changes"].as_array().expect("changes").iter().collect();
-    assert_eq!(changes.len(), 2, "{changes:?}");
-    assert_eq!((&changes[0]["component"], &changes[0]["class"]), (&"etcd".into(), &"restart".into()));
-    assert_eq!(
-        (&changes[1]["class"], &changes[1]["nodes"]["masters"][0]),
-        (&"forbidden".into(), &"masters-1".into())
-    );
+    let change = |name: &str| changes.iter().find(|change| change["component"] == name).expect(name);
+    assert_eq!(change("etcd")["class"], "restart");
+    assert_eq!(change("pod-network")["class"], "forbidden");
+    assert_eq!(change("pod-network")["nodes"]["masters"][0], "masters-1");
     let refused = run(&["apply", "--yes"]);
     assert!(code(&refused) == 24 && lock() == original_lock, "nothing was done\n{}", text(&refused.stderr));
     let moved = std::fs::rename(dir.path().join(".castrum"), dir.path().join("away"));
@@ -382,7 +389,7 @@ fn forbidden_setting_change_blocks_the_whole_apply_until_it_is_reverted() {
     std::fs::rename(dir.path().join("away"), dir.path().join(".castrum"))
         .expect("the directory is moved back");
 
-    declare("overlay: { subnet: 10.7.0.0/16 }, etcd: { quotaBytes: 4294967296 }").expect("written");
+    declare("pod-network: { podCidr: 10.7.0.0/16 }, etcd: { quotaBytes: 4294967296 }").expect("written");
     let applied = run(&["apply", "--yes"]);
     assert_eq!(code(&applied), 0, "{}", text(&applied.stderr));
     assert!(lock().contains("4294967296") && !lock().contains("2147483648"), "{}", lock());
@@ -391,7 +398,7 @@ fn forbidden_setting_change_blocks_the_whole_apply_until_it_is_reverted() {
 
 #[test]
 fn first_and_last_host_setting_restart_no_other_component() {
-    for stack in ["swarm", "kubernetes"] {
+    for stack in [concat!(env!("CARGO_MANIFEST_DIR"), "/../../blueprints/examples/stack"), "kubernetes"] {
         let blueprint = |host: &str| {
             format!(
                 "apiVersion: castrum/v1\nname: a\nstack: {{ name: {stack} }}\nsites:\n  here: {{ provider: sim }}\n\
@@ -415,8 +422,8 @@ fn first_and_last_host_setting_restart_no_other_component() {
 
 #[test]
 fn saved_retry_plan_retries_the_failed_change() {
-    let quota = "{ name: swarm, settings: { etcd: { quotaBytes: 4294967296 } } }";
-    let changed = SMALL.replace("{ name: swarm }", quota);
+    let quota = "etcd: { quotaBytes: 4294967296 }";
+    let changed = with_settings(SMALL, quota);
     let breaks = "provider: sim, settings: { components: { etcd: { breaksWith: [\"4294967296\"] } } }";
     let dir = new_project(SMALL);
     let run = |args: &[&str], expected_code: i32| {
@@ -434,15 +441,19 @@ fn saved_retry_plan_retries_the_failed_change() {
     run(&["plan", "--detailed-exitcode"], 0);
 }
 
-const THREE_MASTERS: &str = "\
+const THREE_MASTERS: &str = concat!(
+    "\
 apiVersion: castrum/v1
 name: three
 sites: { here: { provider: sim, settings: { state: WORLD } } }
 groups:
   masters: { role: master, count: 3 }
   edges: { role: public-agent, count: 2 }
-stack: { name: swarm }
-";
+stack: { name: ",
+    env!("CARGO_MANIFEST_DIR"),
+    "/../../blueprints/examples/stack }
+"
+);
 
 #[test]
 fn plan_that_would_lose_quorum_is_refused_and_changes_nothing() {
@@ -471,9 +482,8 @@ fn plan_that_would_lose_quorum_is_refused_and_changes_nothing() {
     );
 
     let original_lock = lock();
-    let settings = "{ name: swarm, settings: { etcd: { quotaBytes: 4294967296 } } }";
-    std::fs::write(dir.path().join("cluster.yaml"), three.replace("{ name: swarm }", settings))
-        .expect("written");
+    let settings = "etcd: { quotaBytes: 4294967296 }";
+    std::fs::write(dir.path().join("cluster.yaml"), with_settings(&three, settings)).expect("written");
     let plan = run(&["plan"]);
     assert_eq!(code(&plan), 24, "{}", text(&plan.stderr));
     insta::assert_snapshot!("refused", format!("{}== stderr\n{}", text(&plan.stdout), text(&plan.stderr)));

@@ -5,7 +5,8 @@ mod program;
 use std::fs;
 use std::path::Path;
 
-const BASE: &str = "\
+const BASE: &str = concat!(
+    "\
 apiVersion: castrum/v1
 name: shop-${var.env}
 variables:
@@ -15,8 +16,11 @@ sites: { here: { provider: sim } }
 groups:
   masters: { role: master, count: 1 }
   agents: { role: agent, count: \"${var.agents}\" }
-stack: { name: swarm }
-";
+stack: { name: ",
+    env!("CARGO_MANIFEST_DIR"),
+    "/../../blueprints/examples/stack }
+"
+);
 
 fn project() -> tempfile::TempDir {
     let dir = tempfile::tempdir().expect("a directory");

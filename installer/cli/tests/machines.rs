@@ -17,7 +17,7 @@ impl Project {
         let blueprint = format!(
             "apiVersion: castrum/v1\nname: small\nsites: {{ here: {{ provider: sim, settings: {settings} }} }}\n\
              groups:\n  masters: {{ role: master, count: {masters} }}\n  agents: {{ role: agent, count: 2 }}\n\
-             stack: {{ name: swarm }}\n"
+             stack: {{ name: kubernetes }}\n"
         );
         let dir = tempfile::tempdir().expect("a directory");
         std::fs::write(dir.path().join("cluster.yaml"), blueprint).expect("written");

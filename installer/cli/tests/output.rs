@@ -12,7 +12,7 @@ name: small
 sites: { here: { provider: sim } }
 groups:
   masters: { role: master, count: 1 }
-stack: { name: swarm }
+stack: { name: kubernetes }
 ";
 
 fn castrum(dir: &Path, args: &[&str]) -> Command {
@@ -105,7 +105,7 @@ fn events_reports_skipped_journal_lines_even_with_a_corrupt_lock_file() {
 #[test]
 fn unknown_stack_is_reported_with_its_position() {
     for stack in ["nosuch", "./nosuch"] {
-        let dir = new_project(&SMALL.replace("swarm", stack));
+        let dir = new_project(&SMALL.replace("kubernetes", stack));
         let output = castrum(dir.path(), &["plan"]).output().expect("castrum runs");
         assert_eq!(output.status.code(), Some(10));
         let prefix = "cluster.yaml:6:16: error: ";

@@ -11,7 +11,8 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 /// A blueprint whose site uses an external provider.
-const EXTERNAL_PROVIDER_BLUEPRINT: &str = "\
+const EXTERNAL_PROVIDER_BLUEPRINT: &str = concat!(
+    "\
 apiVersion: castrum/v1
 name: small
 sites:
@@ -21,8 +22,11 @@ sites:
 groups:
   masters: { role: master, count: 1 }
   agents: { role: agent, count: 1 }
-stack: { name: swarm }
-";
+stack: { name: ",
+    env!("CARGO_MANIFEST_DIR"),
+    "/../../blueprints/examples/stack }
+"
+);
 
 /// Creates a directory with a blueprint and with the example provider in `bin`.
 fn new_project(blueprint: &str) -> TempDir {

@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 
 use program::castrum;
 
-const SMALL: &str = "\
+const SMALL: &str = concat!(
+    "\
 apiVersion: castrum/v1
 name: small
 sites: { here: { provider: sim, settings: { component: { tasks: 2, end: 3000 } } } }
@@ -15,8 +16,11 @@ groups:
   agents:
     role: agent
     count: 3  # sized for the workload
-stack: { name: swarm }
-";
+stack: { name: ",
+    env!("CARGO_MANIFEST_DIR"),
+    "/../../blueprints/examples/stack }
+"
+);
 
 struct TestDir(tempfile::TempDir);
 
@@ -137,15 +141,19 @@ fn node_replace_recreates_the_machine() {
     cluster.run(&["plan", "--detailed-exitcode"], 0);
 }
 
-const REPLACEMENT_BLUEPRINT: &str = "\
+const REPLACEMENT_BLUEPRINT: &str = concat!(
+    "\
 apiVersion: castrum/v1
 name: small
 sites: { here: { provider: sim, settings: { fixed: [memory], newestImage: image-1 } } }
 groups:
   masters: { role: master, count: 3 }
   agents: { role: agent, count: 2, size: { cpus: 2, memory: 4GiB } }
-stack: { name: swarm }
-";
+stack: { name: ",
+    env!("CARGO_MANIFEST_DIR"),
+    "/../../blueprints/examples/stack }
+"
+);
 
 /// The names of the machines whose ID changed.
 fn replaced(before: &BTreeMap<String, String>, after: &BTreeMap<String, String>) -> Vec<String> {

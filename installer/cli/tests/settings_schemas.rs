@@ -57,7 +57,7 @@ impl Project {
     fn write(&self, site: &str, group: &str) {
         let text = format!(
             "apiVersion: castrum/v1\nname: small\nsites: {{ here: {{ provider: {site} }} }}\ngroups:\n  \
-             masters: {{ role: master, {group} }}\nstack: {{ name: swarm }}\n"
+             masters: {{ role: master, {group} }}\nstack: {{ name: kubernetes }}\n"
         );
         std::fs::write(self.0.path().join("cluster.yaml"), text).expect("written");
     }

@@ -7,26 +7,34 @@ use serde_json::Value;
 
 use program::castrum;
 
-const THREE_MASTERS: &str = "\
+const THREE_MASTERS: &str = concat!(
+    "\
 apiVersion: castrum/v1
 name: small
 sites: { here: { provider: sim } }
 groups:
   masters: { role: master, count: 3 }
   agents: { role: agent, count: 2 }
-stack: { name: swarm }
-";
+stack: { name: ",
+    env!("CARGO_MANIFEST_DIR"),
+    "/../../blueprints/examples/stack }
+"
+);
 
 /// Masters in one site, and agents in another.
-const TWO_SITES: &str = "\
+const TWO_SITES: &str = concat!(
+    "\
 apiVersion: castrum/v1
 name: small
 sites: { here: { provider: sim }, there: { provider: sim } }
 groups:
   masters: { role: master, count: 1, site: here }
   agents: { role: agent, count: 2, site: there }
-stack: { name: swarm }
-";
+stack: { name: ",
+    env!("CARGO_MANIFEST_DIR"),
+    "/../../blueprints/examples/stack }
+"
+);
 
 struct TestDir(tempfile::TempDir);
 
@@ -251,7 +259,7 @@ fn ssh_site_with_different_hosts_is_not_treated_as_a_rename() {
     std::fs::write(cluster.0.path().join("castrum.lock"), lock.to_string()).expect("written");
     let listed = |port: u16| {
         let machines = format!("machines: [{{ address: 127.0.0.1, port: {port} }}]");
-        "apiVersion: castrum/v1\nname: small\nsites: { rack2: { provider: ssh } }\nstack: { name: swarm }\n"
+        "apiVersion: castrum/v1\nname: small\nsites: { rack2: { provider: ssh } }\nstack: { name: kubernetes }\n"
             .to_owned()
             + &format!("groups: {{ masters: {{ role: master, {machines} }} }}\n")
     };

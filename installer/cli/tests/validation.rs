@@ -6,6 +6,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Command, Output};
 
+use castrum_config::stack::Stack;
+use castrum_config::stacks;
 use tempfile::TempDir;
 
 use program::castrum;
@@ -16,7 +18,7 @@ fn blueprint(site: &str, agents: &str, settings: &str) -> String {
     format!(
         "apiVersion: castrum/v1\nname: small\nsites: {{ here: {{ provider: {site} }} }}\ngroups:\n  \
          masters: {{ role: master{machines} }}\n  agents: {{ role: agent{agents} }}\n\
-         stack: {{ name: swarm, settings: {{ {settings} }} }}\n"
+         stack: {{ settings: {{ {settings} }} }}\n"
     )
 }
 
@@ -56,7 +58,6 @@ const SECOND_HOST: &str = ", machines: [{ address: two }]";
 fn unusable_virtual_address_is_rejected() {
     let with_address = |site: &str, agents: &str, address: &str| {
         blueprint(site, agents, &format!("keepalived: {{ address: {address} }}"))
-            .replace("swarm", "kubernetes")
     };
     let local = "local, settings: { cidr: 10.1.0.0/24 }";
     for (site, agents, address, part) in [
@@ -128,8 +129,8 @@ fn fields_that_the_provider_cannot_apply_are_rejected() {
 
 #[test]
 fn every_invalid_stack_setting_is_reported_at_once() {
-    let settings = "docker: { bridge: banana, addressPool: 10.5.0.0/25 }, edge: { servicePort: 70000 }, etcd: { quotaBytes: -1 }, \
-                    overlay: { subnet: 7 }, prometheus: { retention: forever, scrapeSeconds: 0 }, swarm: { addressPool: x }, dokcer: {}";
+    let settings = "pod-network: { podCidr: 10.5.0.0/25 }, etcd: { quotaBytes: -1, extraArgs: 7 }, coredns: { upstreams: x }, \
+                    kube-apiserver: { serviceCidr: banana }, prometheus: { retention: forever, scrapeSeconds: 0, enabled: 2 }, kublet: {}";
     let project_dir = project(&blueprint("sim", "", settings));
     let output = castrum(project_dir.path(), &["validate", "-o", "json"]);
     assert_exit(&output, 10, &[]);
@@ -142,20 +143,24 @@ fn every_invalid_stack_setting_is_reported_at_once() {
 
 #[test]
 fn overlapping_address_ranges_are_reported_with_the_setting_to_change() {
-    let listed = ", machines: [{ address: 172.26.0.5 }]";
-    assert_rejected(&blueprint("ssh", listed, ""), 6, "set `stack.settings.docker.bridge`");
-    let private = ", machines: [{ address: two, privateAddress: 172.29.3.4 }]";
-    assert_rejected(&blueprint("ssh", private, ""), 6, "set `stack.settings.overlay.subnet`");
-    let wide = blueprint("absent, settings: { cidr: 172.28.0.0/15 }", "", "");
-    assert_rejected(&wide, 3, "change `sites.here.settings.cidr`, or set `stack.settings.swarm.addressPool`");
-    let both = blueprint("sim", "", "docker: { addressPool: 172.29.8.0/21 }");
-    assert_rejected(&both, 7, "the default of `stack.settings.overlay.subnet`");
-    let in_pool = "overlay: { subnet: 10.7.0.0/16 }";
+    let stack = Stack::read(&stacks::files("kubernetes").expect("a built-in stack")).expect("valid");
+    let pods = stack.components["pod-network"].settings["podCidr"].default.as_str().expect("a range");
+    let (network, _) = pods.rsplit_once('.').expect("an IPv4 range");
+    let hint = "set `stack.settings.pod-network.podCidr`";
+
+    let listed = format!(", machines: [{{ address: {network}.5 }}]");
+    assert_rejected(&blueprint("ssh", &listed, ""), 6, hint);
+    let private = format!(", machines: [{{ address: two, privateAddress: {network}.4 }}]");
+    assert_rejected(&blueprint("ssh", &private, ""), 6, hint);
+    let wide = blueprint(&format!("absent, settings: {{ cidr: {pods} }}"), "", "");
+    assert_rejected(&wide, 3, &format!("change `sites.here.settings.cidr`, or {hint}"));
+    let both = blueprint("sim", "", &format!("kube-apiserver: {{ serviceCidr: {network}.0/20 }}"));
+    assert_rejected(&both, 7, "the default of `stack.settings.pod-network.podCidr`");
+    let in_pool = "pod-network: { podCidr: 10.7.0.0/16 }";
     assert_rejected(&blueprint("local", "", in_pool), 7, "set `sites.here.settings.cidr`");
-    for fixed in [
-        blueprint("local, settings: { cidr: 10.8.0.0/16 }", "", in_pool),
-        blueprint("ssh", listed, "docker: { bridge: 172.26.1.1/24 }"),
-    ] {
+    for fixed in
+        [blueprint("local, settings: { cidr: 10.8.0.0/16 }", "", in_pool), blueprint("ssh", &listed, in_pool)]
+    {
         assert_exit(&castrum(project(&fixed).path(), &["validate"]), 0, &[]);
     }
 }
@@ -163,10 +168,16 @@ fn overlapping_address_ranges_are_reported_with_the_setting_to_change() {
 #[test]
 fn apply_stops_if_a_machine_address_is_in_a_container_network_range() {
     // Without `cidr`, simulated machines get addresses from 10.0.0.16 on.
-    let overlapping = blueprint("sim", "", "docker: { bridge: 10.0.0.1/24 }");
+    let overlapping = blueprint("sim", "", "pod-network: { podCidr: 10.0.0.0/16 }");
     let project_dir = project(&overlapping);
     let apply = || castrum(project_dir.path(), &["apply", "--yes"]);
-    assert_exit(&apply(), 11, &["is in the container range 10.0.0.0/24", "stack.settings.docker.bridge"]);
+    assert_exit(
+        &apply(),
+        11,
+        &["is in the container range 10.0.0.0/16", "stack.settings.pod-network.podCidr"],
+    );
+    // The pod range cannot change while machines exist that have not reported what they run.
+    assert_exit(&castrum(project_dir.path(), &["destroy", "--yes"]), 0, &[]);
     write(project_dir.path(), &blueprint("sim", "", ""));
     assert_exit(&apply(), 0, &[]);
     write(project_dir.path(), &overlapping);
@@ -174,7 +185,7 @@ fn apply_stops_if_a_machine_address_is_in_a_container_network_range() {
     assert_exit(&castrum(project_dir.path(), &["destroy", "--yes"]), 0, &[]);
 
     let elsewhere =
-        blueprint("sim, settings: { cidr: 192.168.0.0/24 }", "", "docker: { bridge: 10.0.0.1/24 }");
+        blueprint("sim, settings: { cidr: 192.168.0.0/24 }", "", "pod-network: { podCidr: 10.0.0.0/16 }");
     assert_exit(&castrum(project(&elsewhere).path(), &["apply", "--yes"]), 0, &[]);
 }
 

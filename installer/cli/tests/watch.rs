@@ -9,15 +9,19 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-const BLUEPRINT: &str = "\
+const BLUEPRINT: &str = concat!(
+    "\
 apiVersion: castrum/v1
 name: small
 sites: { here: { provider: sim } }
 groups:
   masters: { role: master, count: 1 }
   agents: { role: agent, count: 2 }
-stack: { name: swarm }
-";
+stack: { name: ",
+    env!("CARGO_MANIFEST_DIR"),
+    "/../../blueprints/examples/stack }
+"
+);
 
 struct Project(tempfile::TempDir);
 
@@ -93,12 +97,16 @@ fn watch_reports_an_edited_blueprint_once_and_does_not_apply_it() {
 }
 
 #[test]
-fn removing_a_swarm_agent_counts_as_data_loss() {
-    let project = Project::applied();
-    fs::write(project.0.path().join("cluster.yaml"), BLUEPRINT.replace("count: 2", "count: 1"))
-        .expect("written");
+fn removing_a_kubernetes_agent_counts_as_data_loss() {
+    let project = Project(tempfile::tempdir().expect("a directory"));
+    let path = project.0.path().join("cluster.yaml");
+    let (kubernetes, _) = BLUEPRINT.split_once("stack:").expect("a stack");
+    fs::write(&path, kubernetes).expect("written");
+    project.run("apply --yes", 0);
+
+    fs::write(&path, kubernetes.replace("count: 2", "count: 1")).expect("written");
     let plan = String::from_utf8(program::castrum(project.0.path(), &["plan"]).stdout).expect("text");
-    assert!(plan.contains("loses the data in Docker volumes"), "{plan}");
+    assert!(plan.contains("loses the data in local PersistentVolumes"), "{plan}");
 }
 
 #[test]

@@ -25,9 +25,11 @@ impl Operator {
         let blueprint = format!(
             "apiVersion: castrum/v1\nname: small\nsites: {{ here: {{ provider: ssh }} }}\n\
              groups: {{ masters: {{ role: master, machines: [{{ address: 192.0.2.1 }}] }} }}\n\
-             stack: {{ name: swarm, debianMirror: \"{mirror}\" }}\nbundle: {{ signers: [\"{signer}\"] }}\n"
+             stack: {{ name: ./stack, debianMirror: \"{mirror}\" }}\nbundle: {{ signers: [\"{signer}\"] }}\n"
         );
         fs::write(at("cluster.yaml"), blueprint).expect("a blueprint");
+        let stack = concat!(env!("CARGO_MANIFEST_DIR"), "/../../blueprints/examples/stack");
+        assert!(Command::new("cp").args(["-r", stack]).arg(dir.path()).status().expect("cp runs").success());
         fs::write(at("castrum-agent"), "agent").expect("an agent");
         // The build directory may be private.
         let program = env!("CARGO_BIN_EXE_castrum");

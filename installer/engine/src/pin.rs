@@ -328,12 +328,12 @@ mod tests {
     use super::*;
     use crate::software::chart::Chart;
 
-    /// The sources of the built-in stacks and of the catalog's images, with their names.
+    /// The sources of the built-in stack, the example stack and the catalog's images, with their names.
     fn built_in_sources() -> Vec<(String, ArtifactSpec)> {
         let mut sources = Vec::new();
-        for name in stacks::NAMES {
-            let files = stacks::files(name).expect("the stack is built in");
+        for files in [stacks::files("kubernetes").expect("the stack is built in"), stacks::example()] {
             let stack = Stack::read(&files).expect("valid");
+            let name = &stack.name;
             let specs =
                 artifact_specs(&stack, &files, &StackConfig::default(), &stack.version).expect("specs");
             sources.extend(specs.into_iter().map(|(component, spec)| (format!("{name}/{component}"), spec)));
@@ -368,8 +368,8 @@ mod tests {
     #[test]
     fn pinned_component_keeps_its_release_when_its_source_is_edited() {
         let files = |paths: &str| {
-            let mut files = stacks::files("swarm").expect("the stack is built in");
-            let text = files.get_mut("stack.yaml").expect("the stack");
+            let mut files = stacks::example();
+            let text = files.get_mut("etcd/component.yaml").expect("the stack");
             *text = text.replace("usr/bin/etcd, usr/bin/etcdctl", paths);
             files
         };

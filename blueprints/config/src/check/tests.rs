@@ -25,7 +25,7 @@ fn blueprint_with_groups(groups: &str) -> String {
 #[test]
 fn examples_are_valid() {
     let examples = [
-        include_str!("../../../examples/swarm.yaml"),
+        include_str!("../../../examples/custom-stack.yaml"),
         include_str!("../../../examples/aws.yaml"),
         include_str!("../../../examples/sim.yaml"),
         include_str!("../../../examples/ssh.yaml"),

@@ -88,28 +88,28 @@ mod tests {
         }
     }
 
-    fn swarm() -> Stack {
-        Stack::read(&crate::stacks::files("swarm").expect("a built-in stack")).expect("valid")
+    fn example() -> Stack {
+        Stack::read(&crate::stacks::example()).expect("valid")
     }
 
     #[test]
     fn custom_check_depends_on_the_components_common_to_its_roles() {
         let checks =
             [("all".to_owned(), check(&Role::ALL)), ("top".to_owned(), check(&[Role::Master]))].into();
-        let stack = swarm().with_checks(&checks).expect("valid");
+        let stack = example().with_checks(&checks).expect("valid");
         let requires = |name: &str| -> BTreeSet<String> {
             let name: ComponentName = name.parse().expect("a name");
             stack.components[&name].requires.iter().map(ToString::to_string).collect()
         };
-        assert!(requires("check-all").contains("swarm") && !requires("check-all").contains("etcd"));
+        assert!(requires("check-all").contains("web") && !requires("check-all").contains("etcd"));
         assert!(requires("check-top").contains("etcd") && !requires("check-top").contains("check-all"));
         let wave = |name: &str| stack.waves[&name.parse::<ComponentName>().expect("a name")];
-        assert_eq!((wave("check-all"), wave("check-top")), (wave("swarm") + 1, wave("overlay") + 1));
+        assert_eq!((wave("check-all"), wave("check-top")), (wave("web") + 1, wave("web") + 1));
     }
 
     #[test]
     fn check_name_that_collides_with_a_component_is_rejected() {
-        let once = swarm().with_checks(&[("a".to_owned(), check(&Role::ALL))].into()).expect("valid");
+        let once = example().with_checks(&[("a".to_owned(), check(&Role::ALL))].into()).expect("valid");
         let error = once.with_checks(&[("a".to_owned(), check(&Role::ALL))].into()).expect_err("twice");
         assert_eq!(error.findings, ["checks.a: the stack already has a component `check-a`"]);
     }

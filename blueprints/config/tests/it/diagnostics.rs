@@ -51,10 +51,10 @@ fn every_span_lies_within_its_line() {
 }
 
 #[test]
-fn http_check_that_sets_the_having_field_without_the_each_field_is_rejected() {
-    let mut files = castrum_config::stacks::files("swarm").expect("a stack");
-    let text = files.get_mut("stack.yaml").expect("its file");
-    *text = text.replace("each: /ManagerStatus/Reachability", "");
+fn http_check_that_sets_the_where_field_without_the_each_field_is_rejected() {
+    let mut files = castrum_config::stacks::example();
+    let text = files.get_mut("etcd/component.yaml").expect("its file");
+    *text = text.replace("each: /name", "where: {at: /name, equals: a}");
     let refused = castrum_config::stack::Stack::read(&files).expect_err("it is refused").to_string();
-    assert!(refused.contains("`having` filters the elements of a list and needs `each`"), "{refused}");
+    assert!(refused.contains("`where` filters the elements of a list and needs `each`"), "{refused}");
 }

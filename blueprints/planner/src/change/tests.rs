@@ -1,4 +1,4 @@
-//! Tests how changes to the `swarm` stack are classified and explained.
+//! Tests how changes to a stack are classified and explained.
 
 use std::fmt::Write as _;
 
@@ -10,6 +10,44 @@ use castrum_model::package::LockedPackage;
 
 use super::*;
 use crate::lock::{Lock, LockedComponent, component_configs};
+
+/// Components that extend the example stack with the other kinds of change rules.
+const COMPONENTS: &str = r"
+components:
+  runtime:
+    category: container-runtimes
+    description: Migrates its local data.
+    roles: [master, agent]
+    source: {deb: {packages: [runtime]}}
+    config: {runtime.conf: runtime.hbs}
+    unit: unit.hbs
+    changes:
+      versions: {package: runtime, forward: any, back: patch, reason: An older version cannot read newer data.}
+  metrics:
+    category: logging-and-metrics
+    description: Lists all nodes.
+    roles: [master]
+    settings:
+      scrapeSeconds: {description: The interval., default: 5}
+      retention: {description: How long metrics are kept., default: 7d}
+    config: {targets: targets.hbs, retention: retention.hbs}
+    reload: [targets]
+    unit: unit.hbs
+    changes:
+      settings:
+        retention: {undo: irreversible, reason: older metrics are deleted}
+  probe:
+    category: networking
+    description: Has no process.
+    roles: [public-agent]
+    checks: [{name: answers, description: It answers., assert: {tcp: localhost}}]
+";
+const TEMPLATES: [(&str, &str); 4] = [
+    ("runtime.hbs", "warn {{json node.labels}}"),
+    ("targets.hbs", "every {{settings.scrapeSeconds}}: {{#each nodes}}{{address}} {{/each}}"),
+    ("retention.hbs", "{{settings.retention}}"),
+    ("unit.hbs", "[Service]\nExecStart=/run\nExecReload=/reload\n"),
+];
 
 /// A stack with its settings and pins.
 #[derive(Clone)]
@@ -25,17 +63,18 @@ fn name(text: &str) -> ComponentName {
 }
 
 impl Platform {
-    /// The built-in stack with Debian 12 packages.
-    fn swarm() -> Self {
-        let files = castrum_config::stacks::files("swarm").expect("a built-in stack");
-        let stack_config = StackConfig { name: "swarm".to_owned(), ..StackConfig::default() };
+    /// The extended example stack with Debian 12 packages.
+    fn base() -> Self {
+        let mut files = castrum_config::stacks::example();
+        files.get_mut("stack.yaml").expect("the stack").push_str(COMPONENTS);
+        files.extend(TEMPLATES.map(|(path, text)| (path.to_owned(), text.to_owned())));
+        let stack_config = StackConfig::default();
         let lock = Lock::new("0123456789ab".parse().expect("an id"), "demo".parse().expect("a name"));
         let mut platform = Self { files, stack_config, groups: BTreeMap::new(), lock };
         for (component, package, version) in [
             ("etcd", "etcd-server", "3.4.23-4+b4"),
-            ("containerd", "containerd", "1.6.20~ds1-1+b1"),
-            ("docker", "docker.io", "20.10.24+dfsg1-1+b3"),
-            ("node-exporter", "prometheus-node-exporter", "1.5.0-1+b6"),
+            ("runtime", "runtime", "20.10.24+dfsg1-1+b3"),
+            ("web", "nginx", "1.5.0-1+b6"),
         ] {
             platform = platform.version(component, package, version);
         }
@@ -101,7 +140,7 @@ fn all_differ() -> DeployedVersions {
     let node = || BTreeSet::from(["masters-1".parse().expect("a name")]);
     let differing = || BTreeMap::from([("masters".parse().expect("a name"), node())]);
     let deployment = || ComponentDeployment { differing: differing(), ..ComponentDeployment::default() };
-    let components = Platform::swarm().stack().components;
+    let components = Platform::base().stack().components;
     DeployedVersions {
         components: components.into_keys().map(|name| (name, deployment())).collect(),
         ..DeployedVersions::default()
@@ -137,66 +176,59 @@ fn lines(applied: &AppliedConfigs, after: &Platform, deployed: &DeployedVersions
 }
 
 fn describe_changes(after: &Platform) -> Vec<String> {
-    lines(&Platform::swarm().applied(), after, &all_same())
+    lines(&Platform::base().applied(), after, &all_same())
 }
 
 #[test]
 fn each_change_has_a_class_and_a_reason() {
-    let swarm = Platform::swarm;
+    let base = Platform::base;
     let cases = vec![
-        ("no change", swarm()),
-        ("a setting that a process reads", swarm().set("etcd", "quotaBytes", 4_294_967_296_u64)),
-        ("an irreversible setting that a unit uses", swarm().set("prometheus", "retention", "1d")),
-        (
-            "an overlay setting that is only read at bootstrap",
-            swarm().set("overlay", "subnet", "10.9.0.0/16"),
-        ),
-        (
-            "a swarm setting that is only read at bootstrap",
-            swarm().set("swarm", "addressPool", "10.8.0.0/16"),
-        ),
-        ("a setting in a reloadable file", swarm().set("prometheus", "scrapeSeconds", 10)),
-        (
-            "the template of a reloadable file",
-            swarm().replace("prometheus/prometheus.yaml.hbs", "job_name: etcd", "job_name: store"),
-        ),
+        ("no change", base()),
+        ("a setting that a process reads", base().set("etcd", "quotaBytes", 4_294_967_296_u64)),
+        ("an irreversible setting that a unit uses", base().set("metrics", "retention", "1d")),
+        ("a setting in a reloadable file", base().set("metrics", "scrapeSeconds", 10)),
+        ("the template of a reloadable file", base().replace("targets.hbs", "every", "each")),
         (
             "a setting in a file that is no longer reloadable",
-            swarm().replace("stack.yaml", "reload: [prometheus.yaml]", "reload: []").set(
-                "prometheus",
+            base().replace("stack.yaml", "reload: [targets]", "reload: []").set(
+                "metrics",
                 "scrapeSeconds",
                 10,
             ),
         ),
-        ("a template", swarm().replace("docker/daemon.json.hbs", "warn", "info")),
-        ("a unit", swarm().replace("router/unit.service.hbs", "RestartSec=1", "RestartSec=2")),
-        ("a check", swarm().replace("stack.yaml", "9100/metrics", "9100/")),
+        ("a template", base().replace("runtime.hbs", "warn", "info")),
+        ("a unit", base().replace("web/unit.service.hbs", "RestartSec=1", "RestartSec=2")),
+        ("a check", base().replace("web/component.yaml", "status: 200", "status: 204")),
         (
             "the description of a check",
-            swarm().replace("stack.yaml", "        description: ", "        description: Reworded "),
+            base().replace("web/component.yaml", "    description: ", "    description: Reworded "),
         ),
-        ("a bootstrap call", swarm().replace("stack.yaml", "SubnetSize: 24", "SubnetSize: 26")),
-        ("another bootstrap call", swarm().replace("stack.yaml", "Attachable: true", "Attachable: false")),
         (
             "a directory that moves",
-            swarm().replace("stack.yaml", "path: /var/lib/castrum/etcd,", "path: /data/etcd,"),
+            base().replace("etcd/component.yaml", "path: /var/lib/castrum/etcd,", "path: /data/etcd,"),
         ),
-        ("a directory's mode", swarm().replace("stack.yaml", "etcd, mode: \"0700\"", "etcd, mode: \"0750\"")),
-        ("an account with data", swarm().replace("stack.yaml", "account: castrum-etcd", "account: other")),
+        (
+            "a directory's mode",
+            base().replace("etcd/component.yaml", "etcd, mode: \"0700\"", "etcd, mode: \"0750\""),
+        ),
+        (
+            "an account with data",
+            base().replace("etcd/component.yaml", "account: castrum-etcd", "account: other"),
+        ),
         (
             "an account without data",
-            swarm().replace("stack.yaml", "account: castrum-node-exporter", "account: other"),
+            base().replace("web/component.yaml", "account: castrum-web", "account: other"),
         ),
-        ("a removed account", swarm().replace("stack.yaml", "    account: castrum-router\n", "")),
+        ("a removed account", base().replace("etcd/component.yaml", "account: castrum-etcd\n", "")),
         (
             "the roles of a quorum store",
-            swarm().replace(
-                "stack.yaml",
-                "roles: [master]\n    quorum",
-                "roles: [master, agent]\n    quorum",
+            base().replace(
+                "etcd/component.yaml",
+                "roles: [master]\nquorum",
+                "roles: [master, agent]\nquorum",
             ),
         ),
-        ("roles", swarm().replace("stack.yaml", "roles: [public-agent]", "roles: [master]")),
+        ("roles", base().replace("stack.yaml", "roles: [public-agent]", "roles: [master]")),
     ];
     let mut text = String::new();
     for (case, after) in cases {
@@ -207,18 +239,17 @@ fn each_change_has_a_class_and_a_reason() {
 
 #[test]
 fn version_changes_are_classified_with_their_reversibility() {
-    let swarm = Platform::swarm;
+    let base = Platform::base;
     let mut text = String::new();
     for (component, package, version) in [
         ("etcd", "etcd-server", "3.5.16-4+b4"),
         ("etcd", "etcd-server", "3.4.27-1"),
         ("etcd", "etcd-server", "3.6.1-1"),
         ("etcd", "etcd-server", "3.3.25-1"),
-        ("docker", "docker.io", "26.1.5+dfsg1-9"),
-        ("containerd", "containerd", "1.7.24~ds1-6"),
-        ("node-exporter", "prometheus-node-exporter", "1.9.0-1"),
+        ("runtime", "runtime", "26.1.5+dfsg1-9"),
+        ("web", "nginx", "1.9.0-1"),
     ] {
-        text += &describe_changes(&swarm().version(component, package, version)).join("\n");
+        text += &describe_changes(&base().version(component, package, version)).join("\n");
         text += "\n";
     }
     insta::assert_snapshot!(text);
@@ -226,7 +257,7 @@ fn version_changes_are_classified_with_their_reversibility() {
 
 #[test]
 fn quorum_store_can_be_downgraded_while_a_member_runs_the_old_version() {
-    let (old, new) = (Platform::swarm(), Platform::swarm().version("etcd", "etcd-server", "3.5.16-4"));
+    let (old, new) = (Platform::base(), Platform::base().version("etcd", "etcd-server", "3.5.16-4"));
     let mut applied = old.applied();
     applied = rolled_out(&applied, &new, &all_same());
     assert_eq!(applied[&name("etcd")].len(), 2, "a node may still run the previous configuration");
@@ -242,84 +273,90 @@ fn quorum_store_can_be_downgraded_while_a_member_runs_the_old_version() {
 
 #[test]
 fn downgrade_is_forbidden_once_any_node_has_migrated_its_local_data() {
-    let (old, new) = (Platform::swarm(), Platform::swarm().version("docker", "docker.io", "26.1.5+dfsg1-9"));
+    let (old, new) = (Platform::base(), Platform::base().version("runtime", "runtime", "26.1.5+dfsg1-9"));
     let mut applied = old.applied();
     applied = rolled_out(&applied, &new, &all_same());
     let mut deployed = all_differ();
     let downgrade_class = |deployed: &DeployedVersions| {
         let reported = changes(&applied, &old.stack(), &old.configs(), deployed);
-        reported.iter().find(|change| change.component == name("docker")).expect("it differs").class
+        reported.iter().find(|change| change.component == name("runtime")).expect("it differs").class
     };
-    deployed.components.get_mut(&name("docker")).expect("deployed").up_to_date = 1;
+    deployed.components.get_mut(&name("runtime")).expect("deployed").up_to_date = 1;
     assert_eq!(
         downgrade_class(&deployed),
         ChangeClass::Forbidden,
         "one node on the old version does not make the downgrade safe for another"
     );
     let all_rolled_back = ComponentDeployment { up_to_date: 2, ..ComponentDeployment::default() };
-    deployed.components.insert(name("docker"), all_rolled_back);
+    deployed.components.insert(name("runtime"), all_rolled_back);
     assert_eq!(downgrade_class(&deployed), ChangeClass::Restart);
 }
 
 #[test]
 fn irreversible_changes_that_affect_data_are_backed_up_once() {
-    let swarm = Platform::swarm;
+    let base = || {
+        Platform::base().replace("etcd/component.yaml", "quorum: true", "quorum: true\nrequires: [runtime]")
+    };
     let begun = || {
         let mut deployed = all_differ();
         deployed.components.values_mut().for_each(|deployment| deployment.up_to_date = 1);
         deployed
     };
     let needs_backup = |after: &Platform, state: &ClusterState| {
-        let reported = changes(&swarm().applied(), &after.stack(), &after.configs(), &all_same());
+        let reported = changes(&base().applied(), &after.stack(), &after.configs(), &all_same());
         to_back_up(&after.stack(), &reported, &begun(), state)
             .into_keys()
             .map(|name| name.to_string())
             .collect::<Vec<_>>()
     };
     let mut state = ClusterState::default();
-    let docker = |version| swarm().version("docker", "docker.io", version);
-    assert_eq!(needs_backup(&docker("26.1.5+dfsg1-9"), &state), ["docker"], "docker writes the swarm's data");
-    assert_eq!(needs_backup(&swarm().version("etcd", "etcd-server", "3.5.16-4"), &state), ["etcd"]);
-    let mut stack = swarm().stack();
-    stack.components.get_mut("swarm").expect("a component").backup = None;
-    stack.components.get_mut("docker").expect("a component").requires.insert("etcd".parse().expect("a name"));
-    let reported = changes(&swarm().applied(), &stack, &docker("26.1.5+dfsg1-9").configs(), &all_same());
-    assert_eq!(to_back_up(&stack, &reported, &begun(), &state).len(), 1, "docker may store data in etcd");
+    let runtime = |version| base().version("runtime", "runtime", version);
+    assert_eq!(needs_backup(&runtime("26.1.5+dfsg1-9"), &state), ["runtime"], "etcd depends on the runtime");
+    assert_eq!(needs_backup(&base().version("etcd", "etcd-server", "3.5.16-4"), &state), ["etcd"]);
+    let mut stack = Platform::base().stack();
+    stack
+        .components
+        .get_mut("runtime")
+        .expect("a component")
+        .requires
+        .insert("etcd".parse().expect("a name"));
+    let reported = changes(&base().applied(), &stack, &runtime("26.1.5+dfsg1-9").configs(), &all_same());
+    assert_eq!(to_back_up(&stack, &reported, &begun(), &state).len(), 1, "runtime may store data in etcd");
     assert_eq!(
-        needs_backup(&swarm().version("etcd", "etcd-server", "3.4.27-1"), &state),
+        needs_backup(&base().version("etcd", "etcd-server", "3.4.27-1"), &state),
         [""; 0],
         "the change is reversible"
     );
     assert_eq!(
-        needs_backup(&swarm().set("prometheus", "retention", "1d"), &state),
+        needs_backup(&base().set("metrics", "retention", "1d"), &state),
         [""; 0],
-        "prometheus has no backups"
+        "metrics has no backups"
     );
     let reported =
-        changes(&swarm().applied(), &swarm().stack(), &docker("26.1.5+dfsg1-9").configs(), &all_same());
-    state.apply(StateChange::RecordBackup(to_back_up(&swarm().stack(), &reported, &begun(), &state)));
-    let again = to_back_up(&swarm().stack(), &reported, &all_differ(), &state);
+        changes(&base().applied(), &base().stack(), &runtime("26.1.5+dfsg1-9").configs(), &all_same());
+    state.apply(StateChange::RecordBackup(to_back_up(&base().stack(), &reported, &begun(), &state)));
+    let again = to_back_up(&base().stack(), &reported, &all_differ(), &state);
     assert_eq!(&again, state.backed_up_changes(), "no node has begun, and data was written since");
     assert_eq!(
-        needs_backup(&docker("26.1.5+dfsg1-9"), &state),
+        needs_backup(&runtime("26.1.5+dfsg1-9"), &state),
         [""; 0],
         "a resumed change is not backed up again"
     );
     assert_eq!(
-        needs_backup(&docker("28.0.1-1"), &state),
-        ["docker"],
+        needs_backup(&runtime("28.0.1-1"), &state),
+        ["runtime"],
         "a different change needs its own backup"
     );
     let snapshot = Blob { digest: Digest::of(b"snapshot"), size: 1 };
     let restore = crate::lock::PendingRestore { id: "1".to_owned(), backup: "etcd-1".to_owned(), snapshot };
     let (component, lost) = (name("etcd"), BTreeSet::new());
     state.apply(StateChange::BeginRestore { component, restore, bootstrap: false, lost });
-    assert_eq!(needs_backup(&docker("28.0.1-1"), &state), [""; 0], "no backup is taken during a restore");
+    assert_eq!(needs_backup(&runtime("28.0.1-1"), &state), [""; 0], "no backup is taken during a restore");
 }
 
 #[test]
 fn version_and_setting_changes_of_one_component_are_both_reported() {
-    let reported = describe_changes(&Platform::swarm().version("etcd", "etcd-server", "3.5.16-4").set(
+    let reported = describe_changes(&Platform::base().version("etcd", "etcd-server", "3.5.16-4").set(
         "etcd",
         "quotaBytes",
         5,
@@ -335,11 +372,11 @@ fn version_and_setting_changes_of_one_component_are_both_reported() {
 
 #[test]
 fn old_configurations_stay_recorded_until_the_rollout_ends() {
-    let (first, second) = (Platform::swarm(), Platform::swarm().set("etcd", "quotaBytes", 5_u64));
+    let (first, second) = (Platform::base(), Platform::base().set("etcd", "quotaBytes", 5_u64));
     let (mut applied, etcd) = (first.applied(), name("etcd"));
     applied = rolled_out(&applied, &second, &all_same());
     // The second apply did not finish either, so nodes may run either configuration.
-    assert_eq!(lines(&applied, &second, &all_differ()).len(), Platform::swarm().stack().components.len());
+    assert_eq!(lines(&applied, &second, &all_differ()).len(), Platform::base().stack().components.len());
     assert!(lines(&applied, &second, &all_differ()).iter().any(|line| line.contains("2147483648 -> 5")));
     applied = rolled_out(&applied, &first, &all_same());
     assert_eq!(applied[&etcd], [second.configs()[&etcd].clone(), first.configs()[&etcd].clone()]);
@@ -354,8 +391,8 @@ fn old_configurations_stay_recorded_until_the_rollout_ends() {
 
 #[test]
 fn no_change_is_reported_for_components_that_no_node_runs() {
-    let after = Platform::swarm().set("overlay", "subnet", "10.9.0.0/16");
-    let applied = Platform::swarm().applied();
+    let after = Platform::base().set("web", "greeting", "hi");
+    let applied = Platform::base().applied();
     assert_eq!(lines(&applied, &after, &DeployedVersions::default()), Vec::<String>::new());
     let unobserved = DeployedVersions {
         others: ComponentDeployment { unknown: 1, ..ComponentDeployment::default() },
@@ -369,8 +406,8 @@ fn no_change_is_reported_for_components_that_no_node_runs() {
 
 #[test]
 fn unrecorded_configuration_forbids_changes_to_stateful_components() {
-    let swarm = Platform::swarm();
-    let reported = lines(&AppliedConfigs::new(), &swarm, &all_differ());
+    let base = Platform::base();
+    let reported = lines(&AppliedConfigs::new(), &base, &all_differ());
     let class = |component: &str| {
         let line = reported
             .iter()
@@ -378,70 +415,67 @@ fn unrecorded_configuration_forbids_changes_to_stateful_components() {
             .expect("the change is reported");
         line.split(' ').nth(1).expect("a class").to_owned()
     };
-    assert_eq!((class("etcd"), class("overlay")), ("forbidden".to_owned(), "forbidden".to_owned()));
-    assert_eq!(class("node-exporter"), "restart");
-    assert_eq!(lines(&AppliedConfigs::new(), &swarm, &all_same()), Vec::<String>::new());
+    assert_eq!(class("etcd"), "forbidden");
+    assert_eq!(class("web"), "restart");
+    assert_eq!(lines(&AppliedConfigs::new(), &base, &all_same()), Vec::<String>::new());
 }
 
 #[test]
 fn node_changes_affect_only_components_whose_files_list_nodes() {
-    let swarm = Platform::swarm();
-    let reported = lines(&swarm.applied(), &swarm, &all_differ());
+    let base = Platform::base();
+    let reported = lines(&base.applied(), &base, &all_differ());
     let lines_for = |component: &str| {
         reported.iter().filter(|line| line.starts_with(component)).cloned().collect::<Vec<_>>()
     };
     assert_eq!(
-        lines_for("prometheus"),
+        lines_for("metrics"),
         [
-            "prometheus reload reversible: nodes of the cluster -- its files list the cluster's nodes, which have \
+            "metrics reload reversible: nodes of the cluster -- its files list the cluster's nodes, which have \
              changed"
         ]
     );
-    assert_eq!(
-        lines_for("overlay"),
-        ["overlay live reversible: nodes of the cluster -- no process reads it"]
-    );
+    assert_eq!(lines_for("probe"), ["probe live reversible: nodes of the cluster -- no process reads it"]);
 }
 
 #[test]
 fn new_keys_are_reported_and_restart_even_reloadable_components() {
-    let swarm = Platform::swarm();
+    let base = Platform::base();
     let mut deployed = all_differ();
-    let prometheus = deployed.components.get_mut(&name("prometheus")).expect("deployed");
-    prometheus.rekeyed = 1;
+    let metrics = deployed.components.get_mut(&name("metrics")).expect("deployed");
+    metrics.rekeyed = 1;
     let reported = |deployed: &DeployedVersions, after: &Platform| {
-        let reported = lines(&swarm.applied(), after, deployed).into_iter();
-        reported.filter(|line| line.starts_with("prometheus")).collect::<Vec<_>>()
+        let reported = lines(&base.applied(), after, deployed).into_iter();
+        reported.filter(|line| line.starts_with("metrics")).collect::<Vec<_>>()
     };
-    let keys = "prometheus restart reversible: certificates and keys -- the process reads the node's certificates \
+    let keys = "metrics restart reversible: certificates and keys -- the process reads the node's certificates \
          and keys, which change";
-    assert_eq!(reported(&deployed, &swarm), [keys], "the only differing node differs because of its keys");
-    let both = reported(&deployed, &Platform::swarm().set("prometheus", "scrapeSeconds", 10));
+    assert_eq!(reported(&deployed, &base), [keys], "the only differing node differs because of its keys");
+    let both = reported(&deployed, &Platform::base().set("metrics", "scrapeSeconds", 10));
     assert_eq!((both[0].as_str(), both.len()), (keys, 2), "{both:?}");
-    let prometheus = deployed.components.get_mut(&name("prometheus")).expect("deployed");
-    prometheus.differing.values_mut().next().expect("a group").insert("masters-2".parse().expect("a name"));
-    let both = reported(&deployed, &swarm);
+    let metrics = deployed.components.get_mut(&name("metrics")).expect("deployed");
+    metrics.differing.values_mut().next().expect("a group").insert("masters-2".parse().expect("a name"));
+    let both = reported(&deployed, &base);
     assert!(both.len() == 2 && both[1].contains("nodes of the cluster"), "{both:?}");
 }
 
 #[test]
 fn removed_component_is_stopped_unless_it_is_a_quorum_store() {
-    let swarm = Platform::swarm();
-    let mut applied = swarm.applied();
-    let mut gone = applied[&name("router")].clone();
-    applied.insert(name("old-router"), gone.clone());
+    let base = Platform::base();
+    let mut applied = base.applied();
+    let mut gone = applied[&name("web")].clone();
+    applied.insert(name("old-web"), gone.clone());
     gone[0].quorum = true;
     applied.insert(name("old-store"), gone);
     let deployed = DeployedVersions {
         others: ComponentDeployment { unknown: 1, ..ComponentDeployment::default() },
         ..DeployedVersions::default()
     };
-    insta::assert_snapshot!(lines(&applied, &swarm, &deployed).join("\n"));
+    insta::assert_snapshot!(lines(&applied, &base, &deployed).join("\n"));
 }
 
-/// `swarm` with an optional component `network`, whose range Docker reads in a partial.
+/// The stack with an optional component `network`, whose range `runtime` reads in a partial.
 fn with_optional_network() -> Platform {
-    let mut platform = Platform::swarm().replace("docker/daemon.json.hbs", "warn", "{{> network/range.hbs}}");
+    let mut platform = Platform::base().replace("runtime.hbs", "warn", "{{> network/range.hbs}}");
     let component = "category: networking\ndescription: A.\nroles: [master]\ntask: network/task\nenabledBy: enabled\n\
         settings: {enabled: {description: A., default: true}, range: {description: A., default: a}}\n\
         changes: {settings: {range: {class: forbidden, reason: It is in use.}}}\nsysctls: {vm.swappiness: 1}\n";
@@ -465,21 +499,21 @@ fn optional_component_and_its_readers_report_their_causes() {
     let cases = [
         (on(), off(), vec!["network restart reversible: the component is disabled".to_owned()]),
         (off(), on(), vec!["network live reversible: the component is added".to_owned()]),
-        (off(), off().set("network", "range", "b"), vec![format!("docker forbidden reversible: {range}")]),
+        (off(), off().set("network", "range", "b"), vec![format!("runtime forbidden reversible: {range}")]),
         (
             on(),
             on().set("network", "range", "b"),
             vec![
-                format!("docker restart reversible: {range}"),
                 "network forbidden reversible: setting range: a -> b".to_owned(),
+                format!("runtime restart reversible: {range}"),
             ],
         ),
         (
             on(),
             on().replace("network/range.hbs", "}}", "}}!").replace("network/component.yaml", ": 1}", ": 2}"),
             vec![
-                "docker restart reversible: config file daemon.json".to_owned(),
                 "network restart reversible: kernel modules and parameters".to_owned(),
+                "runtime restart reversible: config file runtime.conf".to_owned(),
             ],
         ),
     ];
@@ -501,9 +535,9 @@ fn changed_label_is_reported_for_the_components_that_read_it() {
         );
         let document = castrum_config::document::read("a.yaml", text.as_bytes());
         let groups = castrum_config::check::check(&document).expect("a valid blueprint").blueprint.groups;
-        Platform { groups, ..Platform::swarm() }
+        Platform { groups, ..Platform::base() }
     };
     let reported = lines(&labelled("a").applied(), &labelled("b"), &all_same());
-    let expected = r#"docker restart reversible: groups.masters.labels: {"tier":"a"} -> {"tier":"b"}"#;
+    let expected = r#"runtime restart reversible: groups.masters.labels: {"tier":"a"} -> {"tier":"b"}"#;
     assert!(reported.len() == 1 && reported[0].starts_with(expected), "{reported:?}");
 }

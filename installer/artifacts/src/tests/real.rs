@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use castrum_config::blueprint::StackConfig;
-use castrum_config::stack::{Stack, StackFiles};
+use castrum_config::stack::Stack;
 
 use super::super::package_source::{Locked, Specs};
 use super::super::{Apt, ListFreshness, artifact_specs, bundle, bundle_all, fetch, resolve};
@@ -81,21 +81,8 @@ async fn real_packages_become_bundles() {
     assert_eq!(build_all(&other, &specs).await.unwrap().1, build_all(&fixture, &specs).await.unwrap().1);
 }
 
-/// The artifact specs of the built-in `swarm` stack.
-fn swarm_stack_specs() -> Specs {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../blueprints/stacks/swarm");
-    let mut files = StackFiles::new();
-    let mut folders = vec![root.clone()];
-    while let Some(dir) = folders.pop() {
-        for path in entries(&dir) {
-            if path.is_dir() {
-                folders.push(path);
-            } else {
-                let name = path.strip_prefix(&root).unwrap().display().to_string();
-                files.insert(name, fs::read_to_string(path).unwrap());
-            }
-        }
-    }
+fn example_stack_specs() -> Specs {
+    let files = castrum_config::stacks::example();
     let stack = Stack::read(&files).unwrap();
     artifact_specs(&stack, &files, &StackConfig::default(), &stack.version).unwrap()
 }
@@ -114,7 +101,7 @@ async fn benchmark_resolve_fetch_and_bundle() {
     ];
     let unfiltered =
         components.iter().map(|(name, packages)| (component(name), deb_spec(packages, &BASE))).collect();
-    for (label, specs) in [("whole packages", unfiltered), ("the shipped stack", swarm_stack_specs())] {
+    for (label, specs) in [("whole packages", unfiltered), ("the example stack", example_stack_specs())] {
         eprintln!("{label}:");
         measure(&specs).await;
     }

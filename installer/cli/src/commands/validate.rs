@@ -86,7 +86,7 @@ pub(super) mod tests {
         }
     }
 
-    const GOOD: &str = include_str!("../../../../blueprints/examples/swarm.yaml");
+    const GOOD: &str = include_str!("../../../../blueprints/examples/custom-stack.yaml");
 
     #[test]
     fn valid_blueprint_is_summarized_with_its_node_counts() {

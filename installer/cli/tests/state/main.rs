@@ -42,7 +42,7 @@ fn checkouts_share_one_lock_file_keyring_and_journal() {
     assert!(!ben.path("castrum.lock").exists(), "a plan writes nothing");
     ben.run(&APPLY).assert(0, &["everything is healthy"]);
     assert_eq!(ada.lock(), ben.lock());
-    assert!(ada.lock().contains("\"bootstrap_nodes\": {\n      \"overlay\""), "{}", ada.lock());
+    assert!(ada.lock().contains("\"members\": {\n      \"etcd\""), "{}", ada.lock());
     let events = ben.run(&["events", "--all", "-o", "json"]).assert(0, &[]).out;
     assert_eq!(events.matches("run-started").count(), 2, "{events}");
     assert!(ben.run(&["timeline"]).assert(0, &[]).out.contains("masters-1"));
@@ -234,7 +234,7 @@ fn diverged_lock_file_is_refused_and_outdated_one_is_updated() {
 
     // Test two conflicts: a lock file that was never uploaded, and a lock file of another cluster.
     let mut other: serde_json::Value = serde_json::from_str(&newest).expect("JSON");
-    other["state"]["bootstrap_nodes"]["swarm"] = "masters-9".into();
+    other["state"]["members"]["etcd"]["serial"] = 99.into();
     let cases = [
         (other.to_string(), 13, ["has diverged from the lock file", "move `./castrum.lock` elsewhere"]),
         (oldest.replace("small", "other"), 24, ["belongs to the cluster `other`", "cannot be renamed"]),

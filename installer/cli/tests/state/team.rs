@@ -55,7 +55,8 @@ impl Team {
             "apiVersion: castrum/v1\nname: small\n\
              sites: {{ here: {{ provider: sim, settings: {{ state: ../world.json }} }} }}\n\
              groups:\n  masters: {{ role: master, count: 3 }}\n  agents: {{ role: agent, count: 2 }}\n\
-             stack: {{ name: swarm }}\nstate: {{ {} }}\n",
+             stack: {{ name: {}/../../blueprints/examples/stack }}\nstate: {{ {} }}\n",
+            env!("CARGO_MANIFEST_DIR"),
             self.state
         );
         fs::write(dir.join("cluster.yaml"), blueprint).expect("written");

@@ -103,7 +103,7 @@ mod tests {
 
     #[test]
     fn schema_violation_is_reported_at_its_value_with_a_hint() {
-        let mut files = stacks::files("swarm").unwrap();
+        let mut files = stacks::example();
         let component = "{category: storage, description: A., roles: [master], task: etcd/etcd.env.hbs, settings: {users: \
             {description: Users., default: [], schema: {items: {properties: {name: {}}, additionalProperties: false}}}}}";
         files.insert("iam/component.yaml".to_owned(), component.to_owned());

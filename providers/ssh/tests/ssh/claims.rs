@@ -361,11 +361,11 @@ async fn preflight_rejects_a_named_host_whose_address_is_in_a_container_range() 
     server.link_from_here();
     let blueprint = format!(
         "{{ apiVersion: castrum/v1, name: a, sites: {{ s: {{ provider: sim }} }}, groups: {{ m: {{ role: master }} }}, \
-         stack: {{ name: swarm, settings: {{ docker: {{ bridge: {}/24 }} }} }} }}",
-        server.address
+         stack: {{ settings: {{ pod-network: {{ podCidr: {}.0.0.0/8 }} }} }} }}",
+        server.address.split('.').next().unwrap()
     );
     let blueprint = check::check(&document::read("test", blueprint.as_bytes())).unwrap().blueprint;
-    let stack = Stack::read(&stacks::files("swarm").unwrap()).unwrap();
+    let stack = Stack::read(&stacks::files("kubernetes").unwrap()).unwrap();
     let config = format!("Host named\n HostName {}\n", server.address);
     let config = ClientConfig::parse(&config, Path::new("/nonexistent"), "root").unwrap();
     let named = ExistingMachine { address: "named".to_owned(), ..machine(&server) };
@@ -379,7 +379,7 @@ async fn preflight_rejects_a_named_host_whose_address_is_in_a_container_range() 
     let expected = format!("the address {} of machine `named` is in the container range", server.address);
     let conflict = findings.iter().find(|finding| finding.message.starts_with(&expected));
     assert!(
-        conflict.is_some_and(|found| found.message.contains("stack.settings.docker.bridge")),
+        conflict.is_some_and(|found| found.message.contains("stack.settings.pod-network.podCidr")),
         "{findings:?}"
     );
 }

@@ -17,7 +17,7 @@ fn formatting_leaves_the_example_blueprints_unchanged() {
         include_str!("../../../../examples/aws.yaml"),
         include_str!("../../../../examples/sim.yaml"),
         include_str!("../../../../examples/ssh.yaml"),
-        include_str!("../../../../examples/swarm.yaml"),
+        include_str!("../../../../examples/custom-stack.yaml"),
     ];
     for example in examples {
         assert_eq!(formatted(example), example);

@@ -22,14 +22,14 @@ fn blueprint(site: &str, agents: &str) -> Result<Blueprint, String> {
         .map_err(|findings| findings.render())
 }
 
-fn stack(name: &str, blueprint: &Blueprint) -> Result<Stack, StackError> {
-    let stack = Stack::read(&crate::stacks::files(name).unwrap()).unwrap();
+fn stack(blueprint: &Blueprint) -> Result<Stack, StackError> {
+    let stack = Stack::read(&crate::stacks::files("kubernetes").unwrap()).unwrap();
     stack.without_disabled(&blueprint.stack).with_host_settings(blueprint)
 }
 
 /// Renders a component for a node of `group`.
-fn render(stack_name: &str, blueprint: &Blueprint, group: &str, component: &str) -> Arc<ComponentManifest> {
-    let stack = stack(stack_name, blueprint).unwrap();
+fn render(blueprint: &Blueprint, group: &str, component: &str) -> Arc<ComponentManifest> {
+    let stack = stack(blueprint).unwrap();
     let unpinned = ComponentInputs { epoch: 0, bundle: None, retired_bundles: BTreeSet::new() };
     let inputs = RenderInputs {
         secrets: BTreeMap::new(),
@@ -64,41 +64,36 @@ fn render(stack_name: &str, blueprint: &Blueprint, group: &str, component: &str)
 fn stack_is_unchanged_without_host_settings() {
     let blueprint = blueprint("", "").unwrap();
     let plain =
-        Stack::read(&crate::stacks::files("swarm").unwrap()).unwrap().without_disabled(&blueprint.stack);
-    assert_eq!(stack("swarm", &blueprint), Ok(plain));
+        Stack::read(&crate::stacks::files("kubernetes").unwrap()).unwrap().without_disabled(&blueprint.stack);
+    assert_eq!(stack(&blueprint), Ok(plain));
 }
 
 #[test]
 fn first_setting_changes_only_the_dependencies_of_components_that_have_none() {
     let (with, without) = (blueprint("", "sysctls: { net.a: 1 }").unwrap(), blueprint("", "").unwrap());
-    for (name, root, dependent) in
-        [("swarm", "containerd", "docker"), ("kubernetes", "netfilter", "containerd")]
-    {
-        let both =
-            |component| [&with, &without].map(|blueprint| render(name, blueprint, "agents", component));
-        let [new, old] = both(dependent);
-        assert_eq!(new.digest, old.digest);
-        let [new, old] = both(root);
-        assert!(new.requires.contains("host") && new.process_digest() == old.process_digest());
-    }
+    let both = |component| [&with, &without].map(|blueprint| render(blueprint, "agents", component));
+    let [new, old] = both("containerd");
+    assert_eq!(new.digest, old.digest);
+    let [new, old] = both("netfilter");
+    assert!(new.requires.contains("host") && new.process_digest() == old.process_digest());
 }
 
 #[test]
 fn conflicting_settings_are_refused() {
     let file = |path| format!("files: [{{ path: {path}, content: a }}]");
     let (outer, inner, resolvers) = (file("/etc/x"), file("/etc/x/y"), file("/etc/resolv.conf"));
-    for (name, site, agents, expected) in [
-        ("swarm", outer.as_str(), inner.as_str(), "`/etc/x/y` needs it as a directory"),
-        ("swarm", "dns: { servers: [10.0.0.2] }", resolvers.as_str(), "`host.dns` both manage"),
-        ("swarm", "", "sysctls: { net.ipv4.ip_forward: 0 }", "needs 1"),
-        ("swarm", "", "sysctls: { fs.inotify.max_user_instances: 8 }", "needs at least 128"),
-        ("kubernetes", "", "sysctls: { net.bridge.bridge-nf-call-iptables: 0 }", "`pod-network` needs 1"),
+    for (site, agents, expected) in [
+        (outer.as_str(), inner.as_str(), "`/etc/x/y` needs it as a directory"),
+        ("dns: { servers: [10.0.0.2] }", resolvers.as_str(), "`host.dns` both manage"),
+        ("", "sysctls: { net.ipv4.ip_forward: 0 }", "needs 1"),
+        ("", "sysctls: { fs.inotify.max_user_instances: 8 }", "needs at least 128"),
+        ("", "sysctls: { net.bridge.bridge-nf-call-iptables: 0 }", "`pod-network` needs 1"),
     ] {
-        let findings = stack(name, &blueprint(site, agents).unwrap()).unwrap_err().findings;
+        let findings = stack(&blueprint(site, agents).unwrap()).unwrap_err().findings;
         assert!(findings.len() == 1 && findings[0].contains(expected), "{findings:?}");
     }
     let agents = format!("{}, sysctls: {{ net.ipv4.ip_forward: '1' }}", file("/etc/xy"));
-    stack("kubernetes", &blueprint(&outer, &agents).unwrap()).unwrap();
+    stack(&blueprint(&outer, &agents).unwrap()).unwrap();
 }
 
 #[test]
@@ -106,7 +101,7 @@ fn group_extends_the_site_and_content_is_not_a_template() {
     let site = "ntp: [a], sysctls: { net.a: 1, net.b: 2 }";
     let agents = r#"ntp: [b], sysctls: { net.b: "3 4" }, files: [{ path: /etc/a, content: "{{x}} $y\n" }]"#;
     let blueprint = blueprint(site, agents).unwrap();
-    let settings = |group| render("swarm", &blueprint, group, "host").config["settings"].clone();
+    let settings = |group| render(&blueprint, group, "host").config["settings"].clone();
     assert_eq!(settings("masters"), "ntp a\nsysctl net.a 1\nsysctl net.b 2\n");
     assert_eq!(
         settings("agents"),
@@ -118,26 +113,22 @@ fn group_extends_the_site_and_content_is_not_a_template() {
 fn proxy_and_certificates_change_only_the_runtime_units_of_their_group() {
     let agents = r#"proxy: { https: "http://p:3128", noProxy: [.corp] }, caCertificates: [a]"#;
     let (with, without) = (blueprint("", agents).unwrap(), blueprint("", "").unwrap());
-    for (stack, runtime, range) in
-        [("swarm", "docker", "172.27.0.0/16"), ("kubernetes", "containerd", "100.96.0.0/11")]
+    let unit = |blueprint, group| render(blueprint, group, "containerd").unit.clone().unwrap();
+    let changed = unit(&with, "agents");
+    for part in
+        ["\n[Service]\nEnvironment=HTTP_PROXY= HTTPS_PROXY=http://p:3128\n", "100.96.0.0/11", ",.corp\n# CA"]
     {
-        let unit = |blueprint, group| render(stack, blueprint, group, runtime).unit.clone().unwrap();
-        let changed = unit(&with, "agents");
-        for part in
-            ["\n[Service]\nEnvironment=HTTP_PROXY= HTTPS_PROXY=http://p:3128\n", range, ",.corp\n# CA"]
-        {
-            assert!(changed.contains(part), "{changed}");
-        }
-        assert_eq!(unit(&with, "masters"), unit(&without, "masters"));
+        assert!(changed.contains(part), "{changed}");
     }
+    assert_eq!(unit(&with, "masters"), unit(&without, "masters"));
 }
 
 #[test]
 fn new_resolvers_restart_the_components_that_pass_them_to_workloads() {
     let blueprints =
         ["2", "3"].map(|last| blueprint(&format!("dns: {{ servers: [10.0.0.{last}] }}"), "").unwrap());
-    for (stack, component) in [("swarm", "docker"), ("kubernetes", "kubelet"), ("kubernetes", "coredns")] {
-        let [old, new] = blueprints.each_ref().map(|blueprint| render(stack, blueprint, "agents", component));
+    for component in ["containerd", "kubelet", "coredns"] {
+        let [old, new] = blueprints.each_ref().map(|blueprint| render(blueprint, "agents", component));
         assert_ne!(old.process_digest(), new.process_digest(), "{component}");
     }
 }
@@ -150,18 +141,21 @@ fn only_a_public_node_range_changes_the_proxy_exceptions() {
             .sites
             .values_mut()
             .for_each(|site| site.node_ranges.extend(ranges.iter().map(ToString::to_string)));
-        render("swarm", &blueprint, "agents", "docker").unit.clone().unwrap()
+        render(&blueprint, "agents", "containerd").unit.clone().unwrap()
     };
     assert_eq!(unit(&["10.5.0.0/16"]), unit(&[]));
     assert!(unit(&["203.0.113.0/24"]).contains(",203.0.113.0/24"));
 }
 
 #[test]
-fn pod_network_follows_the_lowest_mtu_and_swarm_refuses_it() {
+fn pod_network_follows_the_lowest_mtu_and_a_component_with_a_fixed_mtu_refuses_it() {
     let blueprint = blueprint("mtu: 9000", "mtu: 1400").unwrap();
-    let network = render("kubernetes", &blueprint, "masters", "pod-network");
+    let network = render(&blueprint, "masters", "pod-network");
     assert!(network.config["routes.sh"].contains("\"mtu\": 1350,"));
-    assert!(stack("swarm", &blueprint).unwrap_err().findings[0].contains("needs at least 1500"));
+
+    let mut fixed = Stack::read(&crate::stacks::example()).unwrap();
+    fixed.components.get_mut("web").unwrap().requirements.mtu = 1500;
+    assert!(fixed.with_host_settings(&blueprint).unwrap_err().findings[0].contains("needs at least 1500"));
 }
 
 #[test]
@@ -201,19 +195,4 @@ fn invalid_cloud_init_and_hooks_are_refused() {
         let error = check(&read("test", text.as_bytes())).map(drop).unwrap_err().render();
         assert!(error.contains(expected), "{error}");
     }
-}
-
-#[test]
-fn docker_gets_registry_mirrors_only_if_there_are_any() {
-    let mut blueprint = blueprint("", "").unwrap();
-    let mirrors = |blueprint: &Blueprint| {
-        let docker = render("swarm", blueprint, "agents", "docker");
-        serde_json::from_str::<serde_json::Value>(&docker.config["daemon.json"]).unwrap()["registry-mirrors"]
-            .take()
-    };
-    assert!(mirrors(&blueprint).is_null());
-    let urls = serde_json::json!(["https://mirror.example.org"]);
-    let settings = [("registryMirrors".to_owned(), urls.clone())].into();
-    blueprint.stack.settings.insert("docker".parse().unwrap(), settings);
-    assert_eq!(mirrors(&blueprint), urls);
 }

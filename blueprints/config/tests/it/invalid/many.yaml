@@ -18,7 +18,7 @@ groups:
     - role: agent
 rollout: { maxUnavailable: 0, minReady: ~ }
 timeouts: { boot: 5 minutes, ready: 25h }
-stack: swarm
+stack: kubernetes
 access:
   authorizedKeys:
     - ssh-dss AAAA

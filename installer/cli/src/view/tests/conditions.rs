@@ -65,7 +65,7 @@ fn unmet_conditions_report_the_pending_nodes() {
         "node/agents-2",
         "node/public-1/healthy",
         "component/edge",
-        "component/swarm",
+        "component/tasks",
         "role/agent",
     ] {
         assert!(!evaluate(closed).met, "{closed}");

@@ -70,7 +70,7 @@ components:
     roles: [master, agent, public-agent]
     source: {deb: {packages: [containerd, engine.io]}}
     checks: *answers
-  swarm:
+  tasks:
     category: container-orchestration
     description: Clusters the engines.
     roles: [master, agent, public-agent]
@@ -91,7 +91,7 @@ components:
     category: networking
     description: The ingress proxy.
     roles: [public-agent]
-    requires: [swarm]
+    requires: [tasks]
     ports: [{number: 80, protocol: tcp, from: outside, purpose: services}]
     checks: *answers
 "#;
@@ -120,7 +120,7 @@ pub(super) fn blank(groups: &[(&str, &str, u32)]) -> Case {
         let ports = if *name == "public" { ", openPorts: [8080/tcp]" } else { "" };
         let _ = writeln!(text, "  {name}: {{role: {role}, count: {count}{ports}}}");
     }
-    text.push_str("stack: {name: swarm}\n");
+    text.push_str("stack: {name: ./stack}\n");
     let document = read("cluster.yaml", text.as_bytes());
     let blueprint = match check::check(&document) {
         Ok(checked) => checked.blueprint,
@@ -163,7 +163,7 @@ fn lock(stack: &Stack) -> Lock {
             Some(Digest::of(&serde_json::to_vec(&stack.components[name].source.as_ref().unwrap()).unwrap()));
         locked.bundle = Some(Blob { digest: Digest::of(name.as_bytes()), size: 31_000_000 });
     }
-    let (component, node) = (component("swarm"), node("masters-1"));
+    let (component, node) = (component("tasks"), node("masters-1"));
     lock.state.apply(StateChange::SetBootstrapNode { component, node, replaces: None });
     lock
 }
@@ -291,7 +291,7 @@ pub(super) fn with_failing_check(output: &str) -> Case {
     let heartbeat = observed.heartbeat.as_mut().unwrap();
     // The heartbeat arrived 100 s ago but carries a later node timestamp, so the node's clock is ahead.
     heartbeat.at = Timestamp(NOW.0 - 100_000);
-    Arc::make_mut(&mut heartbeat.status).components.remove("swarm");
+    Arc::make_mut(&mut heartbeat.status).components.remove("tasks");
     let public = case.observed.nodes.get_mut(&node("public-1")).unwrap();
     let status = Arc::make_mut(&mut public.heartbeat.as_mut().unwrap().status);
     status.components.insert(component("edge"), failing(output));

@@ -95,11 +95,11 @@ pub(super) fn apply_events() -> Vec<Event> {
         events.push(done(10_100, StepId::Publish { node: node(name), generation: 1 }));
         events.extend(component_run(10_200, name, "engine"));
         events.extend(component_run(10_900, name, "store"));
-        events.extend(component_run(14_200, name, "swarm"));
+        events.extend(component_run(14_200, name, "tasks"));
     }
     for name in ["agents-1", "public-1"] {
         events.extend(component_run(12_100, name, "engine"));
-        events.extend(component_run(17_500, name, "swarm"));
+        events.extend(component_run(17_500, name, "tasks"));
     }
     events.extend(component_run(20_800, "public-1", "edge"));
     events.push(waiting(20_000));
@@ -121,11 +121,11 @@ pub(super) fn apply_events() -> Vec<Event> {
 
 pub(super) fn waiting(ms: u64) -> Event {
     let blocked = ["agents-1", "public-1"].map(|name| Blocked {
-        subject: Subject::Component { component: component("swarm"), node: node(name) },
-        waits_for: WaitReason::Checks { component: component("swarm") },
+        subject: Subject::Component { component: component("tasks"), node: node(name) },
+        waits_for: WaitReason::Checks { component: component("tasks") },
         condition: Condition::Agent { reconnect: false },
         since: Timestamp(T + 17_500),
-        last_seen: "swarm starting".to_owned(),
+        last_seen: "tasks starting".to_owned(),
         node: Some(node(name)),
         stalled: false,
     });
@@ -152,8 +152,8 @@ fn critical_path_follows_dependencies() {
     assert!(
         at("machine") < at("upload")
             && at("upload") < at("store")
-            && at("store") < at("swarm")
-            && at("swarm") < at("edge")
+            && at("store") < at("tasks")
+            && at("tasks") < at("edge")
     );
 }
 

@@ -226,7 +226,11 @@ mod tests {
         let (digest, size) = (Digest::of(CONTENT), CONTENT.len() as u64);
         BundleIndex {
             castrum_version: "1.0.0".to_owned(),
-            stack: LockedStack { name: "swarm".to_owned(), version: "1".to_owned(), digest: Digest::of(b"") },
+            stack: LockedStack {
+                name: "example".to_owned(),
+                version: "1".to_owned(),
+                digest: Digest::of(b""),
+            },
             agent: Blob { digest: digest.clone(), size },
             components: BTreeMap::new(),
             software: SoftwarePins::default(),
