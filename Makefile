@@ -7,7 +7,7 @@ TRIPLE := x86_64-unknown-linux-gnu
 DIST := $(TARGET)/dist
 # It would replace the wrapper that links the agent statically (.cargo/config.toml).
 unexport RUSTC_WRAPPER
-# `make demo DEMO=blueprints/examples/swarm.yaml` runs Docker Swarm instead of Kubernetes.
+# `make demo DEMO=blueprints/examples/custom-stack.yaml` runs the example stack instead of Kubernetes.
 DEMO ?= blueprints/examples/demo.yaml
 VM_PROVIDERS := castrum-provider-libvirt castrum-provider-metal
 export CASTRUM_BMC_VENV := $(abspath $(TARGET)/bmc-venv)
@@ -23,9 +23,9 @@ PROVIDERS ?= local libvirt metal $(EMULATED)
 
 .PHONY: demo demo-libvirt demo-metal clean-demo clean-demo-libvirt clean-demo-metal \
 	build build-quick build-quick-vm agent kube imager install uninstall dist pins bench bench-clouds setup setup-test setup-oidc setup-browser setup-vm format deny lint list-providers \
-	test test-providers test-openstack test-clouds-boot test-e2e test-kubernetes test-distributions test-software test-catalog test-vm test-soak test-all \
+	test test-providers test-openstack test-clouds-boot test-e2e test-kubernetes test-resilience test-ssh test-distributions test-software test-catalog test-vm test-soak test-all \
 	test-unit test-sim test-smoke test-provider-local test-provider-libvirt test-provider-metal test-aws-faults \
-	test-scenarios test-scenarios-kubernetes test-scenarios-distributions test-scenarios-software test-scenarios-catalog test-scenarios-vm test-soak-sim test-soak-mutants test-soak-aws test-soak-clouds test-azurite \
+	test-scenarios test-scenarios-kubernetes test-scenarios-resilience test-scenarios-ssh test-scenarios-distributions test-scenarios-software test-scenarios-catalog test-scenarios-vm test-soak-sim test-soak-mutants test-soak-aws test-soak-clouds test-azurite \
 	$(foreach step,build lint test-unit test-provider test-boot,$(CLOUDS:%=$(step)-%))
 # Compiling the AWS SDK takes 8 GiB, and tests on real nodes need all CPUs.
 .NOTPARALLEL:
@@ -131,8 +131,8 @@ test-e2e:
 test-kubernetes:
 	$(SUITE) setup-test setup-oidc lint agent test-scenarios-kubernetes
 
-test-distributions:
-	$(SUITE) setup-test lint test-scenarios-distributions
+test-resilience test-ssh test-distributions: test-%:
+	$(SUITE) setup-test lint test-scenarios-$*
 
 test-software:
 	$(SUITE) setup-test setup-browser lint test-scenarios-software
@@ -147,7 +147,7 @@ test-soak:
 	$(SUITE) setup-test lint $(EMULATED:%=lint-%) test-soak-sim test-soak-mutants test-soak-aws test-soak-clouds test-azurite
 
 test-all:
-	$(SUITE) test test-providers test-openstack test-clouds-boot test-e2e test-kubernetes test-distributions test-software test-catalog test-vm test-soak
+	$(SUITE) test test-providers test-openstack test-clouds-boot test-e2e test-kubernetes test-resilience test-ssh test-distributions test-software test-catalog test-vm test-soak
 
 list-providers:
 	@echo $(PROVIDERS)
@@ -236,16 +236,16 @@ test-aws-faults: lint lint-aws
 # With the release agent, whose size and memory use these tests check. ONLY=backup:: selects tests by name.
 test-scenarios: lint agent
 	install -D -t $(TESTED)/release $(TESTED)/castrum $(TESTED)/castrum-kube $(DIST)/castrum-agent
-	CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- --skip distributions:: --skip kubernetes:: --skip software:: $(ONLY)
+	CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- $(patsubst %,--skip %::,distributions kubernetes resilience software ssh) $(ONLY)
 
 # One cluster at a time, because each needs all CPUs. ONLY=upgrade selects a test by name.
 test-scenarios-kubernetes: lint agent
 	install -D -t $(TESTED)/release $(TESTED)/castrum $(TESTED)/castrum-kube $(DIST)/castrum-agent
 	CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- --test-threads 1 --skip $(SMOKE) kubernetes::$(ONLY)
 
-# ONLY=swarm selects tests by name.
-test-scenarios-distributions: lint
-	$(CARGO_TEST) --test e2e -- --test-threads 1 distributions::$(ONLY)
+# ONLY=bastion selects tests by name.
+test-scenarios-resilience test-scenarios-ssh test-scenarios-distributions: test-scenarios-%: lint
+	$(CARGO_TEST) --test e2e -- --test-threads 1 $*::$(ONLY)
 
 # ONLY=bundle selects a test by name.
 test-scenarios-software: lint

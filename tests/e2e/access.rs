@@ -18,14 +18,10 @@ use crate::world::{RunningProcess, TestCluster, poll_until};
 
 const LIMIT: Duration = Duration::from_mins(3);
 const SSH: u16 = 22;
-const EDGE: u16 = 80;
+const WEB: u16 = 80;
 const ETCD: u16 = 2379;
 const ROUTER: u16 = 8443;
 const EXPORTER: u16 = 9100;
-/// The swarm's manager port. The swarm authenticates members with its own CA and gossip key.
-const SWARM_MANAGER: u16 = 2377;
-const SWARM_GOSSIP: u16 = 7946;
-const VXLAN: u16 = 4789;
 
 /// Tries every listening port of every node, and the node agent's routes, with a public agent's keys from its
 /// network namespace.
@@ -36,13 +32,9 @@ pub fn assert_agent_key_opens_only_its_own_api(world: &TestCluster) {
     let client = agent.client("node.crt", "node.key");
     assert_accepted_only(&client, &ports, |request| request.port == AGENT_PORT);
     let health_checks = agent.client("local.pem", "local.pem");
-    assert_accepted_only(&health_checks, &ports, |request| {
-        request.port == EXPORTER && request.node.name == agent.name
-    });
+    assert_accepted_only(&health_checks, &ports, |_| false);
     // As a control, the same requests succeed with a master's key.
-    assert_accepted_only(&master.client("node.crt", "node.key"), &ports, |request| {
-        request.port != SWARM_MANAGER
-    });
+    assert_accepted_only(&master.client("node.crt", "node.key"), &ports, |_| true);
 
     let statuses = world.statuses();
     let mut forbidden = Vec::new();
@@ -53,24 +45,23 @@ pub fn assert_agent_key_opens_only_its_own_api(world: &TestCluster) {
             "GET /v1/host-keys",
             "PUT /v1/manifests",
             "PUT /v1/joins",
-            "GET /v1/output/swarm/manager-token",
         ];
         forbidden.extend(calls.map(|call| node.request(AGENT_PORT, call)));
         forbidden.push(master.request(AGENT_PORT, &format!("PUT /v1/leave/{}", node.name)));
         if node.name != agent.name {
-            let calls = ["GET /v1/manifest", "PUT /v1/availability/swarm", "PUT /v1/member/swarm"];
+            let calls = ["GET /v1/manifest", "PUT /v1/availability/web"];
             forbidden.extend(calls.map(|call| master.request(AGENT_PORT, &format!("{call}/{}", node.name))));
             let body = serde_json::to_string(&statuses[&node.name].status).expect("JSON");
             forbidden.push(Request { body, ..master.request(AGENT_PORT, "PUT /v1/status") });
         }
     }
     assert_outcome(&client, &forbidden, "403");
-    let own = [format!("GET /v1/manifest/{}", agent.name), "GET /v1/output/swarm/worker-token".to_owned()];
+    let own = [format!("GET /v1/manifest/{}", agent.name)];
     assert_outcome(&client, &own.map(|call| master.request(AGENT_PORT, &call)), "200");
     assert_cannot_serve_as(agent, master);
 }
 
-/// Issues an admin certificate, and uses it on the router and on every other listening port.
+/// Issues an admin certificate, and uses it on a Kubernetes master's router and its other ports with mutual TLS.
 pub fn assert_admin_certificate_opens_the_router(world: &TestCluster) {
     let issue = |args: &[&str]| {
         let ran = world.start(&[&["admin-cert", "--user", "alice"], args].concat()).wait(LIMIT);
@@ -91,10 +82,10 @@ pub fn assert_admin_certificate_opens_the_router(world: &TestCluster) {
 
     let (nodes, admin) = (Node::all(world), client("admin"));
     assert_eq!(fs::metadata(&admin.key).expect("the key").mode() & 0o777, 0o600);
-    assert_accepted_only(&admin, &listening_ports(world, &nodes), |request| request.port == ROUTER);
     let master = first(&nodes, Role::Master);
-    let calls =
-        ["GET /", "GET /docker/services", "GET /etcd/health", "GET /prometheus/api/v1/query?query=up"];
+    let ports = [AGENT_PORT, ETCD, EXPORTER, ROUTER].map(|port| master.request(port, "GET /"));
+    assert_accepted_only(&admin, &ports, |request| request.port == ROUTER);
+    let calls = ["GET /health", "GET /alertmanager/api/v2/alerts", "GET /prometheus/api/v1/query?query=up"];
     assert_outcome(&admin, &calls.map(|call| master.request(ROUTER, call)), "200");
     poll_until(LIMIT, "the router to reject an expired certificate", || {
         let outcomes = client("expired").send(&[master.request(ROUTER, "GET /health")]);
@@ -108,10 +99,9 @@ pub fn assert_admin_certificate_opens_the_router(world: &TestCluster) {
 fn assert_accepted_only(client: &Client, ports: &[Request<'_>], accepts: impl Fn(&Request<'_>) -> bool) {
     let outcomes = client.send(ports);
     let unexpected = ports.iter().zip(&outcomes).filter(|(request, outcome)| {
-        let is_edge = request.port == EDGE && request.node.role == Role::PublicAgent;
         if request.loopback_only {
             *outcome != "closed"
-        } else if is_edge || [SSH, SWARM_GOSSIP].contains(&request.port) {
+        } else if [SSH, WEB].contains(&request.port) {
             *outcome != "plain"
         } else if accepts(request) {
             outcome.parse::<u16>().is_err()
@@ -151,7 +141,7 @@ fn assert_cannot_serve_as(agent: &Node, master: &Node) {
     }
 }
 
-/// One request for each TCP port that a node listens on. No certificate applies to UDP, so only the swarm may
+/// One request for each TCP port that a node listens on. No certificate applies to UDP, so nothing may
 /// listen there.
 fn listening_ports<'a>(world: &TestCluster, nodes: &'a [Node]) -> Vec<Request<'a>> {
     let mut requests = Vec::new();
@@ -163,13 +153,13 @@ fn listening_ports<'a>(world: &TestCluster, nodes: &'a [Node]) -> Vec<Request<'a
             let port: u16 = port.parse().expect("a port");
             let loopback = address.starts_with("127.") || address == "[::1]";
             if fields[0] == "udp" {
-                assert!(loopback || [SWARM_GOSSIP, VXLAN].contains(&port), "{}: {line}", node.name);
+                assert!(loopback, "{}: {line}", node.name);
             } else {
                 all.insert(port);
                 exposed.extend((!loopback).then_some(port));
             }
         }
-        let least: &[u16] = if node.role == Role::Master { &[ETCD, ROUTER] } else { &[AGENT_PORT, EXPORTER] };
+        let least: &[u16] = if node.role == Role::Master { &[AGENT_PORT, ETCD] } else { &[AGENT_PORT] };
         assert!(least.iter().all(|port| exposed.contains(port)), "{} listens on {exposed:?}", node.name);
         let request =
             |port| Request { loopback_only: !exposed.contains(&port), ..node.request(port, "GET /") };

@@ -1,4 +1,4 @@
-//! Tests backups of etcd and the swarm: downloading them, rejecting tampered ones, and restoring them on all
+//! Tests backups of etcd: downloading them, rejecting tampered ones, and restoring them on all
 //! masters.
 
 use std::fs::File;
@@ -11,32 +11,21 @@ use castrum_planner::backup::Backup;
 use castrum_provider::PowerState;
 use serde_json::Value;
 
-use crate::expired_certificates::{expire_swarm_certificates, swarm_note_contains};
 use crate::full::assert_workload_runs;
-use crate::world::{
-    APPLY_TIMEOUT, LARGE, Partition, RunOutput, TestCluster, is_step_event, ok_if, poll_fast_until,
-    poll_until,
-};
+use crate::world::{APPLY_TIMEOUT, LARGE, RunOutput, TestCluster, is_step_event, ok_if, poll_until};
 
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(2);
-/// Time for a restored swarm to reconnect its Docker engines and reschedule its services.
-const RESCHEDULE_TIMEOUT: Duration = Duration::from_mins(3);
 const MASTERS: [&str; 3] = ["masters-1", "masters-2", "masters-3"];
 
 #[test]
-fn etcd_and_swarm_are_backed_up_and_restored() {
+fn etcd_is_backed_up_and_restored() {
     let world = TestCluster::new("backup", LARGE, "timeouts: { heartbeat: 10s }\n");
     world.apply_ok();
     assert_workload_runs(&world);
     put(&world, "legion", "tenth");
-    world.exec("masters-1", SERVICES);
-    world.create_stray_manager_entry();
     let backups = take_backup(&world, &[]);
-    let [item, swarm] = ["etcd", "swarm"].map(|component| backup_for(&backups, component));
-    assert!(swarm["content"]["services"] == 2 && swarm["content"]["configs"] == 20, "{backups}");
-    let snapshot_digest = swarm["sha256"].as_str().expect("a digest").to_owned();
-    let [name, swarm] =
-        [item, swarm].map(|item| item["name"].as_str().expect("the name is a string").to_owned());
+    let item = backup_for(&backups, "etcd");
+    let name = item["name"].as_str().expect("the name is a string").to_owned();
     let path = world.dir().join(format!(".castrum/backups/{name}.castrum-backup"));
     let encrypted = std::fs::read(&path).expect("the backup");
     assert!(!encrypted.windows(6).any(|window| window == b"legion"), "the backup is not encrypted");
@@ -70,54 +59,33 @@ fn etcd_and_swarm_are_backed_up_and_restored() {
     }
     let listed = json(&run(&world, &["backup", "list", "--from", elsewhere, "-o", "json"]));
     let items = listed["items"].as_array().expect("a list");
-    assert!(items.len() == 2 && items[0]["verified"] == false, "{listed}");
+    assert!(items.len() == 1 && items[0]["verified"] == false, "{listed}");
     let revision = |value: &Value| value["content"]["revision"].as_u64().expect("a revision");
     assert!(revision(backup_for(&listed, "etcd")) > revision(item), "{listed}");
-    assert_busy_swarm_is_backed_up_and_locked_swarm_is_refused(&world);
     assert_etcd_restore(&world, &name);
     assert_apply_completes_killed_restore(&world, &name);
-    assert_swarm_restore(&world, &swarm);
-    for master in MASTERS {
-        let find_snapshot = format!("ls /var/lib/castrum/artifacts | grep {snapshot_digest} || true");
-        poll_until(COMMAND_TIMEOUT, "the snapshot of the swarm to be gone", || {
-            ok_if(world.exec(master, &find_snapshot).is_empty())
-        });
-    }
-    assert_restore_after_losing_all_masters(&world, [&name, &swarm]);
+    assert_restore_after_losing_all_masters(&world, &name);
     world.destroy_ok();
 }
 
 #[test]
-fn another_master_bootstraps_the_restored_swarm_if_the_first_is_lost() {
-    let world = TestCluster::new("bootstrap", LARGE, "timeouts: { heartbeat: 10s }\n");
+fn restore_supersedes_a_failed_one_and_needs_only_one_master() {
+    let world = TestCluster::new("restore", LARGE, "timeouts: { heartbeat: 10s }\n");
     world.apply_ok();
-    assert_workload_runs(&world);
-    world.exec("masters-1", SERVICES);
+    put(&world, "legion", "tenth");
     let backups = take_backup(&world, &[]);
-    let [store, swarm] = ["etcd", "swarm"].map(|component| backup_for(&backups, component));
-    let name = |item: &Value| item["name"].as_str().expect("the name is a string").to_owned();
-    let names = [name(store), name(swarm)];
-    expire_swarm_certificates(&world);
-    start_and_kill_invalid_restore(&world, swarm);
-    let [_, swarm] = &names;
-    world.partition("masters-1", Partition::Port(2377));
-    let restore = world.start(&["restore", swarm, "--yes"]);
-    // Wait until Docker is stuck retrying its join, a state that it must leave to join another swarm.
-    poll_until(APPLY_TIMEOUT, "the other masters to be stuck joining", || {
-        let statuses = world.statuses();
-        let is_stuck_joining =
-            |master: &&str| statuses.get(*master).is_some_and(|it| swarm_note_contains(it, "503"));
-        ok_if(MASTERS[1..].iter().all(is_stuck_joining))
-    });
-    world.delete_machines(&["masters-1"]);
-    let restored = restore.wait(APPLY_TIMEOUT);
-    eprintln!("{}\n{}", restored.tail(), world.journal().tail(400));
-    assert_eq!(restored.code, 0, "{}", restored.tail());
-    assert_service_restored(&world);
-    world.assert_no_duplicates();
-    world.apply_ok();
-    assert_eq!(world.journal().last_steps(), Vec::<String>::new(), "a second `apply` changed something");
-    assert_restore_with_one_surviving_master(&world, &names);
+    let backup = backup_for(&backups, "etcd");
+    let name = backup["name"].as_str().expect("the name is a string");
+    put(&world, "cohort", "first");
+
+    start_and_kill_invalid_restore(&world, backup);
+    // The restore must power on the master that took the backup.
+    world.set_power(&["masters-1"], PowerState::Off);
+    world.run_ok(&["restore", name, "--yes"]);
+    assert_etcd_matches_backup(&world);
+    world.assert_converged();
+
+    assert_restore_with_one_surviving_master(&world, name);
     world.destroy_ok();
 }
 
@@ -128,14 +96,11 @@ fn backup_restores_into_a_new_cluster() {
     let world = TestCluster::new("new-cluster", &[("masters", "master", 1), ("agents", "agent", 1)], "");
     world.apply_ok();
     put(&world, "legion", "tenth");
-    world.docker("masters-1", "config create motto /etc/hostname");
     let backup_dir = world.dir().join("kept");
     let backups = take_backup(&world, &["--to", backup_dir.to_str().expect("a path")]);
-    let path = |component| {
-        let name = backup_for(&backups, component)["name"].as_str().expect("the name is a string");
-        backup_dir.join(format!("{name}.castrum-backup")).to_str().expect("a path").to_owned()
-    };
-    let (store, swarm, old_cluster_id) = (path("etcd"), path("swarm"), world.id().to_string());
+    let name = backup_for(&backups, "etcd")["name"].as_str().expect("the name is a string");
+    let store = format!("{}/{name}.castrum-backup", backup_dir.display());
+    let old_cluster_id = world.id().to_string();
     world.destroy_ok();
     std::fs::remove_file(world.dir().join("castrum.lock")).expect("the lock file");
     std::fs::remove_dir_all(world.dir().join(".castrum")).expect("the state directory");
@@ -145,37 +110,20 @@ fn backup_restores_into_a_new_cluster() {
     assert_eq!(refused.code, 24, "{}", refused.tail());
     assert!(refused.stderr.contains(&format!("--from-cluster {old_cluster_id}")), "{}", refused.tail());
     assert_eq!(get(&world, "masters-1", "legion"), "");
-    let restoring = world.start(&["restore", &store, &swarm, "--from-cluster", &old_cluster_id, "--yes"]);
-    leave_bootstrapped_swarm_while_agent_is_stopped(&world);
+    let restoring = world.start(&["restore", &store, "--from-cluster", &old_cluster_id, "--yes"]);
     let restored = restoring.wait(APPLY_TIMEOUT);
     assert_eq!(restored.code, 0, "{}", restored.tail());
     assert_eq!(get(&world, "masters-1", "legion"), "tenth");
-    assert!(world.docker("masters-1", "config ls --format '{{.Name}}'").contains("motto"));
-    world.apply_ok();
-    assert_eq!(world.journal().last_steps(), Vec::<String>::new(), "a second `apply` changed something");
+    world.assert_converged();
     world.destroy_ok();
 }
 
-/// Makes Docker leave the newly bootstrapped swarm while the node agent is stopped. The restarted agent must
-/// bootstrap the swarm again.
-fn leave_bootstrapped_swarm_while_agent_is_stopped(world: &TestCluster) {
-    let exists = |path: &str| {
-        let look = format!("ls -d /var/lib/castrum/docker/{path} 2>/dev/null || true");
-        ok_if(!world.exec("masters-1", &look).is_empty())
-    };
-    poll_fast_until(APPLY_TIMEOUT, "the swarm to be restored", || exists("restoring"));
-    world.exec("masters-1", "systemctl stop castrum-agent.service");
-    poll_until(APPLY_TIMEOUT, "the swarm to be bootstrapped", || exists("replaced-*/bootstrapped"));
-    world.docker("masters-1", "swarm leave --force");
-    world.exec("masters-1", "systemctl start castrum-agent.service");
-}
-
-/// Restores a validly encrypted backup that contains no swarm data, and kills the CLI once the bootstrap node
+/// Restores a validly encrypted backup that contains no etcd data, and kills the CLI once a master
 /// has failed on it.
 fn start_and_kill_invalid_restore(world: &TestCluster, template: &Value) {
-    let bytes = b"nothing of a swarm";
+    let bytes = b"not a snapshot";
     let metadata: Backup = serde_json::from_value(template.clone()).expect("backup metadata");
-    let (name, size) = ("swarm-20200101T000000Z".to_owned(), bytes.len() as u64);
+    let (name, size) = ("etcd-20200101T000000Z".to_owned(), bytes.len() as u64);
     let metadata = Backup { name, size, sha256: Digest::of(bytes), ..metadata };
     let path = world.dir().join(format!(".castrum/backups/{}.castrum-backup", metadata.name));
     let out = File::create_new(&path).expect("a file");
@@ -183,22 +131,24 @@ fn start_and_kill_invalid_restore(world: &TestCluster, template: &Value) {
     writer.write(bytes).expect("encrypted");
     writer.finish().expect("complete");
     let restore = world.start(&["restore", &metadata.name, "--yes"]);
-    poll_until(APPLY_TIMEOUT, "the bootstrap node to fail", || {
-        ok_if(world.statuses().values().any(|heartbeat| swarm_note_contains(heartbeat, "the script failed")))
+    poll_until(APPLY_TIMEOUT, "a master to fail", || {
+        let statuses = world.statuses();
+        let mut notes = statuses.values().filter_map(|it| it.status.components.get("etcd")?.note.as_ref());
+        ok_if(notes.any(|note| note.contains("the script failed")))
     });
     restore.kill();
 }
 
 /// Deletes two of three masters. The third restores the backups and adds the new masters.
-fn assert_restore_with_one_surviving_master(world: &TestCluster, names: &[String; 2]) {
+fn assert_restore_with_one_surviving_master(world: &TestCluster, name: &str) {
     world.delete_machines(&["masters-1", "masters-3"]);
-    let restored = world.start(&["restore", &names[0], &names[1], "--yes"]).wait(APPLY_TIMEOUT);
+    let restored = world.start(&["restore", name, "--yes"]).wait(APPLY_TIMEOUT);
     assert_eq!(restored.code, 0, "{}", restored.tail());
     eprintln!("re-created two of three masters in {:?}", restored.took);
-    assert_service_restored(world);
+    assert_eq!(get(world, "masters-3", "legion"), "tenth");
+    assert_workload_runs(world);
     world.assert_no_duplicates();
-    world.apply_ok();
-    assert_eq!(world.journal().last_steps(), Vec::<String>::new(), "a second `apply` changed something");
+    world.assert_converged();
 }
 
 /// Returns the only backup of `component` in the list.
@@ -210,119 +160,7 @@ pub(crate) fn backup_for<'a>(listed: &'a Value, component: &str) -> &'a Value {
         .unwrap_or_else(|| panic!("expected exactly one backup of {component}: {listed:#}"))
 }
 
-/// A backup succeeds while services change constantly. An autolocked swarm is refused at backup time, not at
-/// restore time.
-fn assert_busy_swarm_is_backed_up_and_locked_swarm_is_refused(world: &TestCluster) {
-    let churn = world.dir().join("churn");
-    let to = ["--to", churn.to_str().expect("a path")];
-    world.exec("masters-2", CHURN_SERVICES);
-    let backups = take_backup(world, &to);
-    world.exec("masters-2", "rm /run/churn");
-    assert_eq!(backup_for(&backups, "swarm")["verified"], true, "{backups}");
-    world.docker("masters-1", "swarm update --autolock=true");
-    let refused = run(world, &[&["backup"], &to[..]].concat());
-    world.docker("masters-1", "swarm update --autolock=false");
-    assert!(refused.code == 1 && refused.stderr.contains("autolocked"), "{}", refused.tail());
-}
-
-/// Creates a global service that would start on a master if it were briefly undrained, and enough configs
-/// that replicating the Raft log takes over 30 s.
-const SERVICES: &str = "
-docker() { /opt/castrum/active/docker/store/usr/bin/docker \"$@\"; }
-docker service create --detach --no-resolve-image --mode global --name idle \
-    --constraint engine.labels.castrum.role==master localhost/nothing
-for each in $(seq 20); do head -c 100000 /dev/urandom | base64 | docker config create config-$each -; done
-";
-const CHURN_SERVICES: &str = "
-touch /run/churn
-setsid sh -c 'while [ -e /run/churn ]; do
-    /opt/castrum/active/docker/store/usr/bin/docker service create --detach --no-resolve-image --name churn localhost/nothing
-    /opt/castrum/active/docker/store/usr/bin/docker service rm churn
-done' </dev/null >/dev/null 2>&1 &
-";
-/// Samples how many swarm bootstrap scripts run concurrently.
-const COUNT_BOOTSTRAP_SCRIPTS: &str = "
-touch /run/counting
-setsid sh -c 'while [ -e /run/counting ]; do
-    ps -eo pgid,args | grep \"[B]ootstraps the swarm\" | cut -c1-9 | sort -u | wc -l
-    sleep 0.1
-done' </dev/null >/run/counted 2>&1 &
-";
-
-/// Kills the bootstrap node's agent while its bootstrap script runs. The restarted agent must wait for that
-/// script instead of starting a second one.
-fn kill_agent_during_bootstrap(world: &TestCluster) -> &'static str {
-    let mut bootstrap_node = None;
-    poll_fast_until(APPLY_TIMEOUT, "a master to bootstrap the swarm", || {
-        let is_bootstrapping = |master: &&&str| {
-            let work = "ls -d /var/lib/castrum/docker/restoring 2>/dev/null || true";
-            !world.exec(master, work).is_empty()
-        };
-        bootstrap_node = MASTERS[1..].iter().find(is_bootstrapping).copied();
-        ok_if(bootstrap_node.is_some())
-    });
-    let bootstrap_node = bootstrap_node.expect("a master");
-    world.exec(bootstrap_node, COUNT_BOOTSTRAP_SCRIPTS);
-    world.exec(bootstrap_node, "kill -9 $(systemctl show --property=MainPID --value castrum-agent.service)");
-    let find_marker = "ls -d /var/lib/castrum/docker/replaced-*/bootstrapped 2>/dev/null || true";
-    poll_until(APPLY_TIMEOUT, "the swarm to be bootstrapped", || {
-        ok_if(!world.exec(bootstrap_node, find_marker).is_empty())
-    });
-    let most = world.exec(bootstrap_node, "rm /run/counting; sort -n /run/counted | tail -n 1");
-    assert_eq!(most.trim(), "1", "concurrent bootstrap scripts on {bootstrap_node}");
-    bootstrap_node
-}
-
-/// Restores the swarm on one master, and all other nodes rejoin. Services run again, and only components that
-/// depend on the swarm restart.
-fn assert_swarm_restore(world: &TestCluster, name: &str) {
-    let before = world.units();
-    let identity =
-        |node: &str| world.docker(node, "info --format '{{.Swarm.NodeID}} {{.Swarm.LocalNodeState}}'");
-    let agent = identity("agents-1");
-    world.docker("masters-2", "service rm hello");
-    // The backup was taken on masters-1. With that node off, another master bootstraps, and masters-1 is
-    // powered on and joins.
-    world.set_power(&["masters-1"], PowerState::Off);
-    let restoring = world.start(&["restore", name, "--yes"]);
-    let bootstrap_node = kill_agent_during_bootstrap(world);
-    let restored = restoring.wait(APPLY_TIMEOUT);
-    assert_eq!(restored.code, 0, "{}", restored.tail());
-    eprintln!("the restore of the swarm took {:?}", restored.took);
-    assert_ne!(identity("agents-1"), agent, "the agent should have a new swarm identity");
-    assert_service_restored(world);
-    // Exempt Docker from the restart check: it restarts if it still gossips with the old swarm.
-    let others = |(node, unit): &(String, String)| {
-        let killed = node == bootstrap_node && unit == "castrum-agent.service";
-        node != "masters-1" && unit != "castrum-docker.service" && !killed
-    };
-    for (unit, start) in world.units().iter().filter(|(unit, _)| others(unit)) {
-        let same = before.get(unit) == Some(start);
-        assert_eq!(same, unit.1 != "castrum-edge.service", "{unit:?}");
-    }
-    world.assert_no_duplicates();
-    let again = world.apply_ok();
-    assert_eq!(world.journal().last_steps(), Vec::<String>::new(), "{}", again.tail());
-    let old_data = world.ssh(bootstrap_node, "sudo sh -c 'ls /var/lib/castrum/docker/replaced-*/swarm/raft'");
-    assert!(old_data.contains("wal"), "the old swarm data was not kept: {old_data}");
-}
-
-/// Asserts that the service created before the backup runs and is reachable.
-fn assert_service_restored(world: &TestCluster) {
-    poll_until(RESCHEDULE_TIMEOUT, "both replicas to run", || {
-        let shown =
-            world.docker("masters-3", "service ls --filter name=hello --format '{{.Name}} {{.Replicas}}'");
-        if shown.trim() == "hello 2/2" { Ok(()) } else { Err(shown) }
-    });
-    assert_workload_runs(world);
-    let idle = world.docker("masters-2", "node ls --filter role=manager --format '{{.Availability}}'");
-    assert!(idle.lines().all(|line| line.trim() == "Drain"), "a master is not drained: {idle}");
-    let tasks_on_masters =
-        world.docker("masters-2", "service ps idle --format '{{.Node}} {{.CurrentState}}'");
-    assert_eq!(tasks_on_masters.trim(), "", "a task was briefly scheduled on a master");
-}
-
-/// Restores etcd on every master. Only etcd and the admin router, which requires it, may restart.
+/// Restores etcd on every master. Only etcd and the masters' web server, which requires it, may restart.
 fn assert_etcd_restore(world: &TestCluster, name: &str) {
     put(world, "cohort", "first");
     let before = world.units();
@@ -339,7 +177,7 @@ fn assert_etcd_restore(world: &TestCluster, name: &str) {
     assert_etcd_matches_backup(world);
     for (unit, start) in &world.units() {
         let same = before.get(unit) == Some(start);
-        let restarts = ["castrum-etcd.service", "castrum-router.service"].contains(&unit.1.as_str());
+        let restarts = unit.0.starts_with("masters-") && unit.1 != "castrum-agent.service";
         assert_eq!(same, !restarts, "{unit:?}");
     }
     put(world, "cohort", "second");
@@ -358,11 +196,11 @@ fn assert_apply_completes_killed_restore(world: &TestCluster, name: &str) {
 
 /// Deletes all master machines and their data. The restore creates new masters, and the other nodes rejoin
 /// them.
-fn assert_restore_after_losing_all_masters(world: &TestCluster, names: [&str; 2]) {
+fn assert_restore_after_losing_all_masters(world: &TestCluster, name: &str) {
     world.delete_machines(&MASTERS);
     let refused = world.apply();
     assert_eq!(refused.code, 24, "`apply` should refuse to bootstrap an empty cluster\n{}", refused.tail());
-    let restored = world.start(&["restore", names[0], names[1], "--yes"]).wait(APPLY_TIMEOUT);
+    let restored = world.start(&["restore", name, "--yes"]).wait(APPLY_TIMEOUT);
     assert_eq!(restored.code, 0, "{}", restored.tail());
     eprintln!("re-created all masters in {:?}", restored.took);
     for master in MASTERS {
@@ -371,9 +209,8 @@ fn assert_restore_after_losing_all_masters(world: &TestCluster, names: [&str; 2]
     let nodes: Vec<&str> = world.nodes().iter().map(String::as_str).collect();
     world.await_healthy(COMMAND_TIMEOUT, &nodes, |_| true);
     world.assert_no_duplicates();
-    assert_service_restored(world);
-    world.apply_ok();
-    assert_eq!(world.journal().last_steps(), Vec::<String>::new(), "a second `apply` changed something");
+    assert_workload_runs(world);
+    world.assert_converged();
 }
 
 /// Asserts that the masters have the backup's data, keep their previous data directory, and have no
@@ -399,7 +236,7 @@ fn assert_etcd_matches_backup(world: &TestCluster) {
 }
 
 pub(crate) fn get(world: &TestCluster, master: &str, key: &str) -> String {
-    world.ssh(master, &format!("sudo {ETCDCTL} get --print-value-only {key}")).trim().to_owned()
+    world.etcdctl(master, &format!("get --print-value-only {key}"))
 }
 
 fn run(world: &TestCluster, args: &[&str]) -> RunOutput {
@@ -418,15 +255,11 @@ pub(crate) fn take_backup(world: &TestCluster, more: &[&str]) -> Value {
 }
 
 pub(crate) fn put(world: &TestCluster, key: &str, value: &str) {
-    world.ssh("masters-1", &format!("sudo {ETCDCTL} put {key} {value}"));
+    world.etcdctl("masters-1", &format!("put {key} {value}"));
 }
 
-const ETCDCTL: &str = "env ETCDCTL_API=3 /opt/castrum/active/etcd/store/usr/bin/etcdctl \
-     --cacert /var/lib/castrum/pki/ca.crt --cert /var/lib/castrum/pki/node.crt --key /var/lib/castrum/pki/node.key \
-     --endpoints https://127.0.0.1:2379";
-
 /// Asserts that backup verification left no scratch directory or scratch etcd process on the master.
-fn assert_no_scratch_left(world: &TestCluster) {
+pub(crate) fn assert_no_scratch_left(world: &TestCluster) {
     let left = world.ssh(
         "masters-1",
         "sudo sh -c 'ls -d /var/lib/castrum/script.scratch-* 2>/dev/null; pgrep -f \"name scratc[h]\"; true'",

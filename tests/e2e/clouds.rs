@@ -52,7 +52,7 @@ fn assert_machines_boot(cloud: Cloud, cidr: &str) {
             "agents": { "role": "agent", "count": 1 },
             "public": { "role": "public-agent", "count": 1 },
         },
-        "stack": { "name": "swarm" },
+        "stack": { "name": "./stack" },
         "access": { "authorizedKeys": [key.public] },
     });
     let mut world = TestCluster::with_blueprint(cloud.name(), &format!("{blueprint:#}"));
@@ -80,8 +80,7 @@ fn assert_machines_boot(cloud: Cloud, cidr: &str) {
     delete_local_state(&world);
     let ran = recover(&world, &key, &["--yes", "--accept-host-keys"]);
     assert_eq!(ran.code, 0, "`recover` failed\n{}", ran.tail());
-    world.apply_ok();
-    assert_eq!(world.journal().last_steps(), Vec::<String>::new(), "a second `apply` changed something");
+    world.assert_converged();
 
     world.destroy_ok();
     runtime.block_on(account.inventory()).assert_eq(&before, "after `destroy`");

@@ -52,6 +52,5 @@ fn assert_converged_without_duplicates(world: &TestCluster) {
     let nodes: Vec<&str> = world.nodes().iter().map(String::as_str).collect();
     world.await_healthy(Duration::from_mins(2), &nodes, |_| true);
     world.assert_no_duplicates();
-    world.apply_ok();
-    assert_eq!(world.journal().last_steps(), Vec::<String>::new(), "a second `apply` changed something");
+    world.assert_converged();
 }

@@ -1,10 +1,9 @@
-//! Runs both stacks on minimal Debian 11 and 13. The other tests use Debian 12.
+//! Runs Kubernetes on minimal Debian 11 and 13. The other tests use Debian 12.
 //!
-//! Each stack has two clusters, so that every role runs on each release. `make test-distributions` runs these tests.
+//! There are two clusters, so that every role runs on each release. `make test-distributions` runs these tests.
 
 use serde_json::json;
 
-use crate::full::assert_workload_runs;
 use crate::kubernetes::{Step, run_steps, workloads};
 use crate::world::{SMALL, TestCluster};
 
@@ -21,16 +20,6 @@ fn kubernetes_with_the_master_on_debian_13_and_agents_on_11() {
     kubernetes("k-13-11", (13, 11));
 }
 
-#[test]
-fn swarm_with_the_master_on_debian_11_and_agents_on_13() {
-    swarm("s-11-13", (11, 13));
-}
-
-#[test]
-fn swarm_with_the_master_on_debian_13_and_agents_on_11() {
-    swarm("s-13-11", (13, 11));
-}
-
 fn kubernetes(name: &str, versions: Versions) {
     const STEPS: &[Step] = &[
         ("deploy app", workloads::deploy_app),
@@ -44,16 +33,6 @@ fn kubernetes(name: &str, versions: Versions) {
     world.set("sites.here.os", json!(format!("debian-{}", versions.1)));
     apply(&world, versions);
     run_steps(name, &world, STEPS);
-}
-
-fn swarm(name: &str, versions: Versions) {
-    let world = TestCluster::new(name, SMALL, "");
-    world.edit("role: master,", &format!("role: master, os: debian-{},", versions.0));
-    world.edit("provider: local", &format!("provider: local, os: debian-{}", versions.1));
-    apply(&world, versions);
-    assert_workload_runs(&world);
-    back_up(&world);
-    world.destroy_ok();
 }
 
 /// Creates the cluster, and asserts that each node runs its release. The first run also builds both images.

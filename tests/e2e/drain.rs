@@ -1,4 +1,4 @@
-//! Sends continuous requests to a service while every Docker engine restarts. Agents must be drained first,
+//! Sends continuous requests to the public agents while every web server restarts. Agents must be drained first,
 //! also during a rollback.
 
 use std::io::{Read as _, Write as _};
@@ -15,9 +15,8 @@ const GROUPS: &[(&str, &str, u32)] =
     &[("masters", "master", 1), ("agents", "agent", 2), ("public", "public-agent", 2)];
 /// Timeout of one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// The longest acceptable outage. DNS points to a stopped task for a second, and a restarted edge proxy needs
-/// several more to discover tasks.
-const MAX_OUTAGE: Duration = Duration::from_secs(20);
+/// The longest acceptable outage. It covers a request to each public agent that times out on a busy machine.
+const MAX_OUTAGE: Duration = Duration::from_secs(10);
 /// Minimum number of successful requests. One second of probing yields this many.
 const MIN_RESPONSES: u32 = 20;
 /// Delay between requests.
@@ -32,12 +31,12 @@ struct ProbeStats {
 }
 
 #[test]
-fn service_stays_available_while_all_docker_engines_restart() {
+fn service_stays_available_while_all_web_servers_restart() {
     let world = TestCluster::new("drain", GROUPS, "rollout: { minReady: 3s }\n");
     eprintln!("created in {:?}", world.apply_ok().took);
     assert_workload_runs(&world);
     let before = world.units();
-    world.edit("{ name: swarm }", "{ name: swarm, settings: { docker: { addressPool: 172.27.0.0/17 } } }");
+    world.configure_stack("settings: { web: { greeting: welcome } }");
 
     let edges = ["public-1", "public-2"].map(|node| address(&world, node));
     let (stop, prober) = start_probing(edges);
@@ -50,31 +49,27 @@ fn service_stays_available_while_all_docker_engines_restart() {
 
     let after = world.units();
     for node in world.nodes() {
-        let unit = (node.clone(), "castrum-docker.service".to_owned());
-        assert_ne!(before[&unit], after[&unit], "the engine of {node} was not restarted");
+        let unit = (node.clone(), "castrum-web.service".to_owned());
+        assert_ne!(before[&unit], after[&unit], "the server of {node} was not restarted");
     }
     for agent in ["agents-1", "agents-2"] {
         let log = world.ssh(agent, "sudo journalctl -u castrum-agent --no-pager -o cat");
         assert!(log.contains("count=0") && log.contains("workload"), "{agent} was not drained\n{log}");
     }
-    let active = world.swarm_members("masters-1", "{{.Hostname}} {{.Availability}}");
-    assert!(
-        !active.iter().any(|line| !line.starts_with("masters-") && !line.ends_with("Active")),
-        "{active:?}"
-    );
+    let states = world.etcdctl("masters-1", "get --prefix availability/ --print-value-only");
+    assert_eq!(states.lines().collect::<Vec<_>>(), ["active"; 4]);
     // The request count depends on how fast the rollout is, so the main criterion is the longest outage.
     assert!(stats.answered > MIN_RESPONSES && stats.longest_outage < MAX_OUTAGE, "{stats:?}");
-    world.apply_ok();
-    assert_eq!(world.journal().last_steps(), Vec::<String>::new(), "a second `apply` changed something");
+    world.assert_converged();
     world.destroy_ok();
 }
 
-/// Makes a new setting break Docker on the first public agent that gets it. The private agent in the same
+/// Makes a new setting break the web server on the first public agent that gets it. The private agent in the same
 /// batch is healthy, but must roll back too.
 fn assert_batch_rolls_back(world: &TestCluster) {
     let (config, drop_in_dir) =
-        ("/opt/castrum/active/docker/config/daemon.json", "/run/systemd/system/castrum-docker.service.d");
-    let refuses = format!("[Service]\\nExecStartPre=grep -q 172.27.0.0/16 {config}\\n");
+        ("/opt/castrum/active/web/config/index.html", "/run/systemd/system/castrum-web.service.d");
+    let refuses = format!("[Service]\\nExecStartPre=grep -q hello {config}\\n");
     world.ssh(
         "public-1",
         &format!("sudo mkdir {drop_in_dir} && printf '{refuses}' | sudo tee {drop_in_dir}/odd.conf"),
@@ -84,14 +79,14 @@ fn assert_batch_rolls_back(world: &TestCluster) {
         ["agents-1", "agents-2", "public-1", "public-2"]
             .map(|node| world.exec(node, "readlink /opt/castrum/active"))
     };
-    let engine = ("agents-1".to_owned(), "castrum-docker.service".to_owned());
-    let (before, started) = (active_releases(), world.units().remove(&engine));
+    let server = ("agents-1".to_owned(), "castrum-web.service".to_owned());
+    let (before, started) = (active_releases(), world.units().remove(&server));
     let ran = world.apply();
     eprintln!("rolled back in {:?}", ran.took);
     let expected = "also rolled back, as part of the same batch: agents-1";
     assert!(ran.code == 23 && ran.stderr.contains(expected), "{}", ran.tail());
     assert_eq!(active_releases(), before, "every node should be back on its previous release");
-    assert_ne!(world.units().remove(&engine), started);
+    assert_ne!(world.units().remove(&server), started);
     world.ssh("public-1", &format!("sudo rm -r {drop_in_dir} && sudo systemctl daemon-reload"));
 }
 
@@ -124,7 +119,7 @@ fn start_probing(edges: [SocketAddr; 2]) -> (Arc<AtomicBool>, JoinHandle<ProbeSt
 }
 
 fn answers(edge: SocketAddr) -> bool {
-    http_get(edge).is_ok_and(|answer| answer.contains(" 200 ") && answer.contains("hello from "))
+    http_get(edge).is_ok_and(|answer| answer.contains(" 200 ") && answer.contains(" from public-"))
 }
 
 fn http_get(edge: SocketAddr) -> std::io::Result<String> {

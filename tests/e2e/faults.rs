@@ -40,7 +40,6 @@ const PARTIAL: i32 = 30;
 fn faults_during_rollouts_stay_within_availability_limits() {
     let world = TestCluster::new("faults", GROUPS, "");
     eprintln!("created in {:?}", world.apply_ok().took);
-    world.create_stray_manager_entry();
     let blueprint = fs::read_to_string(world.blueprint()).expect("a blueprint");
     let faults = FaultTest { blueprint, monitor: AvailabilityMonitor::start(&world), world: &world };
     faults.run_scenario("CLI killed during a rollout", FaultTest::kill_cli_at_each_step);
@@ -49,7 +48,6 @@ fn faults_during_rollouts_stay_within_availability_limits() {
         faults.partition_masters();
         faults.fill_cli_disk();
     });
-    faults.run_scenario("full disk on a canary", FaultTest::fill_canary_disks);
     faults.run_scenario("clock skew", FaultTest::skew_cli_clock);
     let (written, found) = faults.monitor.finish();
     print_uncaptured(format!(
@@ -90,15 +88,14 @@ impl FaultTest<'_> {
         );
     }
 
-    /// Writes a blueprint with a new etcd quota, which restarts etcd, and a new service port, which restarts
-    /// the edge proxies.
-    fn change_settings(&self, quota: u64, port: u16) {
+    /// Writes a blueprint with a new etcd quota, which restarts etcd, and a new greeting, which restarts
+    /// the web servers.
+    fn change_settings(&self, quota: u64, page: u16) {
         let quota = 2_147_483_648 + (quota << 20);
         let settings = format!(
-            "stack: {{ name: swarm, settings: {{ etcd: {{ quotaBytes: {quota} }}, edge: {{ servicePort: {} }} }} }}\n{LIMITS}",
-            8080 + port
+            "stack: {{ name: ./stack, settings: {{ etcd: {{ quotaBytes: {quota} }}, web: {{ greeting: hello-{page} }} }} }}\n{LIMITS}"
         );
-        let text = self.blueprint.replace("stack: { name: swarm }\n", &settings);
+        let text = self.blueprint.replace("stack: { name: ./stack }\n", &settings);
         assert_ne!(text, self.blueprint);
         fs::write(self.world.blueprint(), text).expect("the file is written");
     }
@@ -178,12 +175,12 @@ impl FaultTest<'_> {
         let canary =
             apply.find("a canary's manifest to be published", |event| published_node(event, "public-"));
         eprintln!("  {master} lost power during its update: {}", self.monitor.since(samples));
-        let other = self.invocation_ids("edge", "public-");
+        let other = self.invocation_ids("web", "public-");
         self.world.set_power(&[&canary], PowerState::Paused);
         let ran = apply.run.wait(APPLY_TIMEOUT);
         eprintln!("  {canary} froze during its update: code {} after {:?}", ran.code, ran.took);
         self.world.set_power(&[&canary], PowerState::On);
-        let now = self.invocation_ids("edge", "public-");
+        let now = self.invocation_ids("web", "public-");
         assert!(
             other.iter().all(|(node, start)| *node == canary || now[node] == *start),
             "the rollout continued past the frozen canary"
@@ -257,37 +254,12 @@ impl FaultTest<'_> {
         assert_eq!(read("full.lock"), before);
     }
 
-    /// A canary with a full disk keeps running its current release, and the error names the disk.
-    fn fill_canary_disks(&self) {
-        let node = "public-1";
-        self.change_settings(6, 3);
-        self.world.shrink_disks(node);
-        let disks = [("/var/lib/castrum", PARTIAL), ("/opt/castrum", HEALTH)];
-        for (disk, _) in disks {
-            self.world.fill_disk(node, disk);
-        }
-        let before = self.invocation_ids("edge", "public-");
-        for (disk, code) in disks {
-            let ran = self.world.apply();
-            let message = ran.stderr.split_whitespace().collect::<Vec<_>>().join(" ");
-            eprintln!("  {disk} of {node} is full: code {} after {:?}", ran.code, ran.took);
-            assert_eq!(ran.code, code, "{}", ran.tail());
-            for expected in [node, disk, "No space left on device", "free up space on that disk"] {
-                assert!(message.contains(expected), "the output lacks `{expected}`\n{}", ran.tail());
-            }
-            self.world.free_disk(node, disk);
-        }
-        assert_eq!(self.invocation_ids("edge", "public-"), before, "the edge proxy was restarted");
-        let ran = self.world.start(&["apply", "--yes", "--retry"]).wait(APPLY_TIMEOUT);
-        assert_eq!(ran.code, 0, "{}", ran.tail());
-    }
-
     /// Runs the CLI with its clock ten minutes ahead while a node joins, then ten minutes behind during a
     /// rollout.
     fn skew_cli_clock(&self) {
         let agents = "  agents: { role: agent, count: 1 }\nstack:";
-        for (offset, direction, port) in [("+600s", "ahead of", 4), ("-600s", "behind", 5)] {
-            self.change_settings(6, port);
+        for (offset, direction, page) in [("+600s", "ahead of", 4), ("-600s", "behind", 5)] {
+            self.change_settings(6, page);
             self.world.edit("stack:", agents);
             let preflight = self.run_with_clock_offset(offset, &["preflight"]);
             assert_eq!(preflight.code, PREFLIGHT, "{}", preflight.tail());
@@ -315,7 +287,7 @@ impl FaultTest<'_> {
 }
 
 /// The path of libfaketime, which shifts the clock of a process that preloads it.
-pub(super) const FAKE_TIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
+const FAKE_TIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
 
 /// Runs `apply` in a copy of the project on a small tmpfs. `$0` is the binary, `$1` the project directory,
 /// and `$2` the mount point.
@@ -351,7 +323,7 @@ const KILL_POINTS: &[KillPoint] = &[
     ("a canary's manifest is being published", |event| {
         is_step_event(event, "step-started", "publish public-")
     }),
-    ("the canary is starting", |event| is_component_phase(event, "edge", "starting")),
+    ("the canary is starting", |event| is_component_phase(event, "web", "starting")),
 ];
 
 /// Returns the node's name if `event` reports a published manifest for a node of `group`.

@@ -3,12 +3,10 @@
 
 use std::time::Duration;
 
-use castrum_engine::state::Project;
-use castrum_model::names::NodeName;
 use castrum_planner::event::EventKind;
 use castrum_provider::PowerState;
 
-use crate::world::{APPLY_TIMEOUT, LARGE, RunningProcess, TestCluster, is_step_event};
+use crate::world::{APPLY_TIMEOUT, LARGE, RunningProcess, TestCluster, is_component_phase, is_step_event};
 
 /// The boot timeout. The other nodes must boot within it, which takes 30 s on a busy machine. It also exceeds
 /// systemd's 90 s start timeout.
@@ -37,18 +35,8 @@ fn nodes_frozen_at_boot_are_skipped_and_completed_after_resuming() {
 fn frozen_master_catches_up_on_manifests_after_resuming() {
     let world = TestCluster::new("frozen-half-way", LARGE, HEARTBEAT_TIMEOUT);
     let mut apply = world.follow(&["apply", "--yes"]);
-    apply.wait_for_event("the last component to bootstrap", |event| {
-        is_step_event(event, "step-done", "bootstrap overlay")
-    });
-    let lock = Project::for_blueprint(&world.blueprint())
-        .read_lock()
-        .expect("a lock file")
-        .expect("the lock file exists");
-    let bootstrap_nodes: Vec<&str> = lock.state.bootstrap_nodes().values().map(NodeName::as_str).collect();
-    let mut masters = world.nodes().iter().filter(|node| node.starts_with("masters-"));
-    let frozen = masters
-        .rfind(|node| !bootstrap_nodes.contains(&node.as_str()))
-        .expect("some master is not a bootstrap node");
+    apply.wait_for_event("etcd to become healthy", |event| is_component_phase(event, "etcd", "healthy"));
+    let frozen = "masters-3";
     world.set_power(&[frozen], PowerState::Paused);
     assert_frozen_nodes_are_skipped(&world, apply.run, &[frozen]);
 }

@@ -1,8 +1,8 @@
-//! Tests that host settings are applied, repaired, changed and undone on a real node, and that hooks and `cloudInit` run.
+//! Tests that host settings are applied, repaired, changed and undone on a real node.
 
 use std::time::Duration;
 
-use crate::world::{APPLY_TIMEOUT, TestCluster, ok_if, poll_until};
+use crate::world::{TestCluster, ok_if, poll_until};
 
 const NODE: &str = "masters-1";
 const PLAIN: &str = "provider: local }";
@@ -15,8 +15,10 @@ const WITH_SETTINGS: &str = r#"provider: local, host: {
 #[test]
 fn host_settings_are_applied_changed_and_undone() {
     let world = TestCluster::new("host", &[("masters", "master", 1)], "");
+    // Only container runtimes get the proxy variables.
+    world.edit_stack("web/component.yaml", "category: networking", "category: container-runtimes");
     let keepalive = || world.ssh(NODE, "cat /proc/sys/net/ipv4/tcp_keepalive_time").trim().to_owned();
-    let environment = || world.ssh(NODE, "sudo systemctl show --property Environment castrum-docker");
+    let environment = || world.ssh(NODE, "sudo systemctl show --property Environment castrum-web");
     let is_trusted = || {
         let line = "$(sed -n 3p /var/lib/castrum/pki/ca.crt)";
         let command = format!("sudo sh -c 'grep -qF -e \"{line}\" /etc/ssl/certs/ca-certificates.crt'");
@@ -49,45 +51,5 @@ fn host_settings_are_applied_changed_and_undone() {
     world.ssh(NODE, "test ! -e /etc/site/motd");
     assert!(!["77", "601", "602"].contains(&keepalive().as_str()));
     assert!(!environment().contains("PROXY") && !is_trusted());
-    world.destroy_ok();
-}
-
-#[test]
-fn hooks_and_cloud_init_run_on_real_nodes() {
-    const AGENT: &str = "agents-1";
-    const FIELDS: &str = r#"role: agent, count: 1,
-      cloudInit: { write_files: [{ path: /etc/from-cloud-init, content: hello }] },
-      host: { sysctls: { net.ipv4.tcp_keepalive_time: 601 } },
-      hooks: {
-        before: 'if [ -e /veto ]; then echo "vetoed $CASTRUM_CHANGE"; exit 1; fi; echo "before $CASTRUM_COMPONENTS" >>/hooks',
-        after: 'echo "after $(cat /proc/sys/net/ipv4/tcp_keepalive_time)" >>/hooks' }"#;
-    let world = TestCluster::new("hooks", &[("masters", "master", 1), ("agents", "agent", 1)], "");
-    let fails_with = |expected: &str| {
-        let ran = world.apply();
-        assert!(
-            ran.code != 0 && [&ran.stdout, &ran.stderr].iter().any(|text| text.contains(expected)),
-            "{}",
-            ran.tail()
-        );
-        ran
-    };
-    world.edit("role: agent, count: 1", FIELDS);
-    world.apply_ok();
-    assert_eq!(world.ssh(AGENT, "cat /etc/from-cloud-init").trim(), "hello");
-
-    world.ssh(AGENT, "sudo sh -c 'rm -f /hooks; touch /veto'");
-    world.edit("time: 601", "time: 602");
-    let vetoed = fails_with("vetoed update");
-    assert!(vetoed.stderr.contains("--retry  "), "the next steps lack `--retry`: {}", vetoed.tail());
-    assert_eq!(world.ssh(AGENT, "cat /proc/sys/net/ipv4/tcp_keepalive_time").trim(), "601");
-
-    world.ssh(AGENT, "sudo rm /veto");
-    let retried = world.start(&["apply", "--yes", "--retry"]).wait(APPLY_TIMEOUT);
-    assert_eq!(retried.code, 0, "{}", retried.tail());
-    assert_eq!(world.ssh(AGENT, "cat /hooks").lines().collect::<Vec<_>>(), ["before host", "after 602"]);
-
-    world.ssh(AGENT, "sudo touch /veto");
-    world.edit("role: agent, count: 1", "role: agent, count: 0");
-    fails_with("vetoed remove");
     world.destroy_ok();
 }

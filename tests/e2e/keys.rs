@@ -7,15 +7,14 @@ use castrum_model::names::Role;
 use ring::rand::SystemRandom;
 use serde_json::Value;
 
-use crate::expired_certificates::await_long_lived_swarm_certificates;
 use crate::recover::KeyringCopy;
 use crate::releases::{READER, copy_master_key_to_agent, python, start_writing, stop_writing};
 use crate::world::{APPLY_TIMEOUT, Partition, TestCluster};
 
 const GROUPS: &[(&str, &str, u32)] = &[("masters", "master", 3), ("agents", "agent", 1)];
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(1);
-/// The units that read the node's certificate at startup.
-const CERTIFICATE_READERS: &str = "castrum-etcd castrum-prometheus castrum-router castrum-node-exporter";
+/// The units that read the node's certificate at startup, in the example stack and in Kubernetes.
+const CERTIFICATE_READERS: &str = "castrum-etcd castrum-admin-router";
 
 /// Queries etcd with a master's old certificate and prints whether etcd accepts it.
 const QUERY_WITH_OLD_CERTIFICATE: &str = r#"
@@ -33,7 +32,6 @@ except OSError as error:
 fn keys_rotate_under_writes_and_expired_certificates_are_renewed() {
     let world = TestCluster::new("keys", GROUPS, "rollout: { minReady: 1s }\n");
     eprintln!("created in {:?}", world.apply_ok().took);
-    await_long_lived_swarm_certificates(&world);
     let old = KeyringCopy::capture(&world);
     copy_master_key_to_agent(&world, "/run/old.pem");
     let masters = start_writing(&world);
@@ -47,10 +45,17 @@ fn keys_rotate_under_writes_and_expired_certificates_are_renewed() {
     let response = python(&world, QUERY_WITH_OLD_CERTIFICATE, &masters[0]);
     assert!(response.contains("refused"), "etcd accepts a certificate from the old CA: {response}");
     assert_key_list_shows_new_ca(&world);
-    world.apply_ok();
-    assert_eq!(world.journal().last_steps(), Vec::<String>::new(), "a second `apply` changed something");
+    world.assert_converged();
 
-    expire_node_certificates(&world);
+    assert_expired_certificates_are_renewed(&world);
+    assert_no_write_lost(&world, &masters, written);
+    world.assert_converged();
+    world.destroy_ok();
+}
+
+/// Lets the certificates of all nodes expire. `status` must say so, and `apply` must renew them.
+pub(crate) fn assert_expired_certificates_are_renewed(world: &TestCluster) {
+    expire_node_certificates(world);
     let status = world.start(&["status"]).wait(COMMAND_TIMEOUT);
     assert!(
         status.stdout.contains("agents-1: the certificate for") && status.stdout.contains("has expired"),
@@ -65,10 +70,6 @@ fn keys_rotate_under_writes_and_expired_certificates_are_renewed() {
     assert_eq!((logged_in.code, logged_in.stdout.trim()), (0, "agents-1"), "{}", logged_in.tail());
     world.heal_partitions();
     eprintln!("renewed the expired certificates in {:?}", renewal.took);
-    assert_no_write_lost(&world, &masters, written);
-    world.apply_ok();
-    assert_eq!(world.journal().last_steps(), Vec::<String>::new(), "a second `apply` changed something");
-    world.destroy_ok();
 }
 
 fn assert_no_write_lost(world: &TestCluster, masters: &[String], written: u64) {

@@ -1,4 +1,4 @@
-//! One swarm cluster with three masters goes through every main operation once.
+//! One cluster with three masters goes through every main operation once.
 //!
 //! The other modules examine each operation in depth, on clusters of their own.
 
@@ -9,10 +9,10 @@ use castrum_tests::print_uncaptured;
 use crate::backup::{backup_for, get, put, take_backup};
 use crate::full::assert_workload_runs;
 use crate::killed::kill_when;
-use crate::members::{managers, members};
+use crate::members::{machine_id, members};
 use crate::rollback::assert_first_node_rolls_back;
-use crate::world::{APPLY_TIMEOUT, LARGE, TestCluster, is_component_phase, is_step_event, poll_until};
-use crate::{access, health, user_data};
+use crate::world::{APPLY_TIMEOUT, LARGE, TestCluster, is_component_phase, is_step_event};
+use crate::{access, user_data};
 
 const MASTERS: [&str; 3] = ["masters-1", "masters-2", "masters-3"];
 /// Blueprint timeouts that are long enough for a busy machine. No stage waits for a timeout to expire.
@@ -24,11 +24,8 @@ type Stage = (&'static str, fn(&TestCluster));
 const STAGES: &[Stage] = &[
     ("install", install_survives_kill_9),
     ("user data", user_data::assert_user_data_is_valid),
-    ("container check", health::assert_container_check_passes),
-    ("container DNS", health::assert_containers_use_host_resolvers),
     ("workload", assert_workload_runs),
     ("agent key", access::assert_agent_key_opens_only_its_own_api),
-    ("admin certificate", access::assert_admin_certificate_opens_the_router),
     ("authorized keys", crate::recover::assert_authorized_keys_reach_existing_nodes),
     ("failed change", failed_change_rolls_back),
     ("change", change_survives_kill_9_and_restarts_only_its_component),
@@ -52,21 +49,20 @@ fn install_survives_kill_9(world: &TestCluster) {
         is_step_event(event, "step-started", "ensure here/machine/masters-1")
     });
     let cluster = world.id();
-    kill_when(world, "a node is joining the swarm", |event| is_component_phase(event, "swarm", "joining"));
+    kill_when(world, "etcd is starting", |event| is_component_phase(event, "etcd", "starting"));
     world.apply_ok();
     assert_eq!(world.id(), cluster);
     assert_converged(world);
 }
 
 fn failed_change_rolls_back(world: &TestCluster) {
-    // A valid duration that overflows in Prometheus, which then fails to start.
-    world.edit("{ name: swarm }", "{ name: swarm, settings: { prometheus: { retention: 999y } } }");
-    assert_first_node_rolls_back(world, "duration out of range");
+    world.configure_stack("settings: { web: { directives: broken; } }");
+    assert_first_node_rolls_back(world, "unknown directive");
 }
 
 fn change_survives_kill_9_and_restarts_only_its_component(world: &TestCluster) {
     let before = world.units();
-    world.edit("999y", "14d");
+    world.edit("directives: broken;", "greeting: welcome");
     kill_when(world, "the first master has the change", |event| {
         is_step_event(event, "step-done", "publish masters-")
     });
@@ -74,21 +70,19 @@ fn change_survives_kill_9_and_restarts_only_its_component(world: &TestCluster) {
     let after = world.units();
     let restarted = after.iter().filter(|(unit, start)| before.get(*unit) != Some(start));
     let restarted: Vec<_> = restarted.map(|((node, unit), _)| (node.as_str(), unit.as_str())).collect();
-    assert_eq!(restarted, MASTERS.map(|master| (master, "castrum-prometheus.service")));
-    for master in MASTERS {
-        let command = world.exec(master, "pgrep -a prometheus");
-        assert!(command.contains("retention.time=14d"), "{master}: {command}");
+    assert_eq!(restarted.len(), world.nodes().len(), "{restarted:?}");
+    for (node, unit) in restarted {
+        assert_eq!(unit, "castrum-web.service", "{node}");
+        assert_eq!(world.page(node), format!("welcome from {node}"));
     }
 }
 
 fn replaced_master_rejoins(world: &TestCluster) {
     put(world, "written", "before-replace");
-    let swarm_id = || world.docker("masters-3", "info --format '{{.Swarm.NodeID}}'");
-    let before = swarm_id();
+    let before = machine_id(world, "masters-3");
     succeed(world, &["node", "replace", "masters-3", "--yes"]);
-    assert_ne!(swarm_id(), before, "masters-3 is still the same machine");
+    assert_ne!(machine_id(world, "masters-3"), before, "masters-3 is still the same machine");
     assert_eq!(members(world), MASTERS);
-    assert_eq!(managers(world), MASTERS.len());
     assert_eq!(get(world, "masters-3", "written"), "before-replace");
     assert_converged(world);
 }
@@ -96,19 +90,13 @@ fn replaced_master_rejoins(world: &TestCluster) {
 fn restore_returns_to_the_backup(world: &TestCluster) {
     put(world, "written", "before-backup");
     let backups = take_backup(world, &[]);
-    let [etcd, swarm] = ["etcd", "swarm"]
-        .map(|store| backup_for(&backups, store)["name"].as_str().expect("the name is a string"));
+    let etcd = backup_for(&backups, "etcd")["name"].as_str().expect("the name is a string");
     put(world, "written", "after-backup");
-    world.docker("masters-1", "service rm hello");
 
-    succeed(world, &["restore", etcd, swarm, "--yes"]);
+    succeed(world, &["restore", etcd, "--yes"]);
     for master in MASTERS {
         assert_eq!(get(world, master, "written"), "before-backup", "{master}");
     }
-    poll_until(APPLY_TIMEOUT, "the restored service to run", || {
-        let replicas = world.docker("masters-2", "service ls --filter name=hello --format '{{.Replicas}}'");
-        if replicas.trim() == "2/2" { Ok(()) } else { Err(replicas) }
-    });
     assert_converged(world);
 }
 
@@ -122,6 +110,5 @@ fn assert_converged(world: &TestCluster) {
     let nodes: Vec<&str> = world.nodes().iter().map(String::as_str).collect();
     world.await_healthy(Duration::from_mins(2), &nodes, |_| true);
     world.assert_no_duplicates();
-    world.apply_ok();
-    assert_eq!(world.journal().last_steps(), Vec::<String>::new(), "a second apply changed something");
+    world.assert_converged();
 }

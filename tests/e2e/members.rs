@@ -3,15 +3,13 @@
 
 use std::time::Duration;
 
-use crate::world::{APPLY_TIMEOUT, TestCluster, poll_until};
+use serde_json::Value;
+
+use crate::world::{APPLY_TIMEOUT, ETCDCTL, TestCluster, poll_until};
 
 const GROUPS: &[(&str, &str, u32)] = &[("masters", "master", 1), ("agents", "agent", 1)];
 /// A member whose machine is gone is removed after this heartbeat timeout.
 const LIMITS: &str = "timeouts: { heartbeat: 10s }\n";
-const ETCDCTL: &str = "env ETCDCTL_API=3 /opt/castrum/active/etcd/store/usr/bin/etcdctl \
-     --cacert /var/lib/castrum/pki/ca.crt --cert /var/lib/castrum/pki/node.crt --key /var/lib/castrum/pki/node.key \
-     --endpoints https://127.0.0.1:2379";
-const DOCKER: &str = "/opt/castrum/active/docker/store/usr/bin/docker";
 
 #[test]
 fn master_membership_changes_lose_no_etcd_writes() {
@@ -23,9 +21,7 @@ fn master_membership_changes_lose_no_etcd_writes() {
     set_master_count(&world, 1, 3);
     let grown = world.apply_ok();
     assert_eq!(members(&world), ["masters-1", "masters-2", "masters-3"]);
-    assert_eq!(managers(&world), 3);
-    world.create_stray_manager_entry();
-    assert_swarm_leader_is_reported(&world);
+    assert_etcd_leader_is_reported(&world);
 
     // Provoke address reuse: agent nodes are created before the lost master is removed from etcd, so one of
     // them gets that master's address.
@@ -35,27 +31,24 @@ fn master_membership_changes_lose_no_etcd_writes() {
     let replaced = world.apply_ok();
     assert_ne!(world.address("masters-2"), before, "the new machine is at the address of the old one");
     assert_eq!(members(&world), ["masters-1", "masters-2", "masters-3"]);
-    assert_eq!(managers(&world), 3);
     assert_converged(&world);
 
     // Replaces a healthy master while the writes continue.
-    let identity = || world.docker("masters-3", "info --format '{{.Swarm.NodeID}}'");
+    let identity = || machine_id(&world, "masters-3");
     let before = identity();
     let recreated = world.start(&["node", "replace", "masters-3", "--yes"]).wait(APPLY_TIMEOUT);
     assert_eq!(recreated.code, 0, "{}", recreated.tail());
     assert_ne!(identity(), before, "the machine was not replaced");
     assert_eq!(members(&world), ["masters-1", "masters-2", "masters-3"]);
-    assert_eq!(managers(&world), 3);
     assert_converged(&world);
 
     set_master_count(&world, 3, 5);
     let five = world.apply_ok();
-    assert_eq!((members(&world).len(), managers(&world)), (5, 5));
+    assert_eq!(members(&world).len(), 5);
 
     set_master_count(&world, 5, 3);
     let shrunk = world.apply_ok();
     assert_eq!(members(&world), ["masters-1", "masters-2", "masters-3"]);
-    assert_eq!(managers(&world), 3);
     assert_eq!(world.machines().len(), 5, "three masters and two agents");
     assert_eq!(etcd_invocation_id(&world), store, "etcd was restarted on a master that did not change");
     assert_no_write_lost(&world);
@@ -71,19 +64,18 @@ fn master_membership_changes_lose_no_etcd_writes() {
 }
 
 #[test]
-fn renaming_the_master_group_preserves_etcd_and_the_swarm() {
+fn renaming_the_master_group_preserves_etcd() {
     let world = TestCluster::new("renamed", &[("masters", "master", 3), ("agents", "agent", 1)], "");
     world.apply_ok();
     world.ssh("masters-1", &format!("sudo {ETCDCTL} put kept yes"));
-    let swarm = |node: &str| world.docker(node, "info --format '{{.Swarm.Cluster.ID}}'");
-    let before = swarm("masters-1");
+    let cluster_id = |node: &str| etcd_status(&world, node)["header"]["cluster_id"].as_u64().expect("an ID");
+    let before = cluster_id("masters-1");
     world.edit(" masters:", " heads:");
     let ran = world.apply_ok();
     eprintln!("renamed in {:?}", ran.took);
     let value = world.ssh("heads-2", &format!("sudo {ETCDCTL} get kept --print-value-only"));
-    assert_eq!((value.trim(), swarm("heads-3")), ("yes", before));
+    assert_eq!((value.trim(), cluster_id("heads-3")), ("yes", before));
     assert_eq!(members_listed_by(&world, "heads-1"), ["heads-1", "heads-2", "heads-3"]);
-    assert_eq!(managers_listed_by(&world, "heads-1"), 3);
     assert_eq!(world.machines().len(), 4, "three masters and an agent");
     assert_converged(&world);
     world.destroy_ok();
@@ -142,32 +134,28 @@ fn members_listed_by(world: &TestCluster, master: &str) -> Vec<String> {
     names
 }
 
-/// The number of swarm managers. Asserts that all are reachable.
-pub(crate) fn managers(world: &TestCluster) -> usize {
-    managers_listed_by(world, "masters-1")
+/// An ID that changes when the node's machine is replaced.
+pub(crate) fn machine_id(world: &TestCluster, node: &str) -> String {
+    world.exec(node, "cat /etc/ssh/ssh_host_ed25519_key.pub")
 }
 
-fn managers_listed_by(world: &TestCluster, master: &str) -> usize {
-    let mut list = world.swarm_members(master, "{{.Hostname}} {{.ManagerStatus}}");
-    // Drop the agent nodes, except any that has a manager status because it was promoted.
-    list.retain(|line| {
-        !(line.starts_with("agents-") || line.starts_with("public-")) || line.trim().contains(' ')
-    });
-    assert!(list.iter().all(|line| line.ends_with(" Leader") || line.ends_with(" Reachable")), "{list:?}");
-    list.len()
+fn etcd_status(world: &TestCluster, master: &str) -> Value {
+    let output = world.etcdctl(master, "endpoint status --write-out=json");
+    serde_json::from_str::<Value>(&output).expect("JSON")[0]["Status"].take()
 }
 
-/// Asserts that node statuses identify the swarm leader, which rollouts update last.
-fn assert_swarm_leader_is_reported(world: &TestCluster) {
-    poll_until(Duration::from_mins(2), "the swarm leader to be reported", || {
-        let list = format!("sudo {DOCKER} node ls --format '{{{{.Hostname}}}} {{{{.ManagerStatus}}}}'");
-        let list = world.ssh("masters-1", &list);
-        let leaders: Vec<&str> =
-            list.lines().filter_map(|line| line.trim().strip_suffix(" Leader")).collect();
+/// Asserts that node statuses identify the etcd leader, which rollouts update last.
+fn assert_etcd_leader_is_reported(world: &TestCluster) {
+    poll_until(Duration::from_mins(2), "the etcd leader to be reported", || {
+        let mut leaders = vec!["masters-1", "masters-2", "masters-3"];
+        leaders.retain(|master| {
+            let status = etcd_status(world, master);
+            status["leader"] == status["header"]["member_id"]
+        });
         let statuses = world.statuses();
         let reported = statuses.iter().filter(|(_, heartbeat)| {
-            let swarm = heartbeat.status.components.iter().find(|(name, _)| name.as_str() == "swarm");
-            swarm.is_some_and(|(_, status)| status.checks.values().any(|result| result.is_leader))
+            let etcd = heartbeat.status.components.iter().find(|(name, _)| name.as_str() == "etcd");
+            etcd.is_some_and(|(_, status)| status.checks.values().any(|result| result.is_leader))
         });
         let reported: Vec<&str> = reported.map(|(node, _)| node.as_str()).collect();
         if leaders.len() == 1 && reported == leaders {

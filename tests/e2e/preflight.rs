@@ -17,13 +17,18 @@ const CREATE_TIMEOUT: Duration = Duration::from_mins(2);
 /// Shell expression for the name of a machine's network interface.
 const LINK: &str = "$(ip -o link | awk -F': ' '$2 !~ /^lo/ {print $2}' | cut -d@ -f1 | head -n1)";
 /// The directory on `agents-1` that gets a file system that is too small.
-const SMALL_MOUNT: &str = "/var/lib/castrum/containerd";
-/// An empty file that is mounted over `/etc/hosts` on `agents-1`.
-const EMPTY_HOSTS_FILE: &str = "/var/lib/castrum/hosts";
+const SMALL_MOUNT: &str = "/var/lib/castrum/web";
 
 #[test]
 fn machines_that_fail_preflight_get_no_components_until_they_are_fixed() {
     let world = TestCluster::new("preflight", GROUPS, "");
+    let requirements = format!("diskMiB: 512, mtu: 1500}}\ndirectories: [{{path: {SMALL_MOUNT}}}]");
+    world.edit_stack("web/component.yaml", "memoryMiB: 16}", &requirements);
+    world.edit_stack("web/component.yaml", "from: outside", "from: cluster");
+    // The MTU is probed on a UDP port.
+    let with_udp = "ports:\n  - {number: 443, protocol: udp, from: cluster, purpose: QUIC}";
+    world.edit_stack("web/component.yaml", "ports:", with_udp);
+
     let applying = world.start(&["apply", "--yes"]);
     let machines = Machines::await_created(&world);
     let unreachable = machines.break_requirements(&world);
@@ -52,13 +57,8 @@ fn machines_that_fail_preflight_get_no_components_until_they_are_fixed() {
             failure.unwrap_or_else(|| panic!("{node} has no preflight failure for {subject}: {reports:#?}"));
         assert!(failure["hint"].as_str().is_some_and(|hint| !hint.is_empty()), "{failure:#}");
     };
-    assert_failure("agents-1", PreflightCategory::Ports, &["9100/tcp", "python3", "pid "]);
+    assert_failure("agents-1", PreflightCategory::Ports, &["80/tcp", "python3", "pid "]);
     assert_failure("agents-1", PreflightCategory::Disk, &[SMALL_MOUNT]);
-    assert_failure(
-        "agents-1",
-        PreflightCategory::Names,
-        &["the machine's address", &world.address("agents-1").to_string()],
-    );
     assert_failure(unreachable_peer, PreflightCategory::Reach, &[first]);
     assert_failure("agents-4", PreflightCategory::Mtu, &["1500", "masters-1"]);
 
@@ -119,11 +119,9 @@ impl Machines {
         let unreachable_peer = world.address("agents-3").to_string();
         self.network("agents-2", &format!("ip route replace unreachable {unreachable_peer}"));
         self.network("agents-4", &format!("ip link set dev {LINK} mtu 1300"));
-        let script = format!(
-            "mkdir -p {SMALL_MOUNT}; mount -t tmpfs -o size=64m tmpfs {SMALL_MOUNT}; touch {EMPTY_HOSTS_FILE}; mount --bind {EMPTY_HOSTS_FILE} /etc/hosts"
-        );
+        let script = format!("mkdir -p {SMALL_MOUNT}; mount -t tmpfs -o size=64m tmpfs {SMALL_MOUNT}");
         assert!(self.inside("agents-1", &script).status().expect("`nsenter` starts").success());
-        let mut port_blocker = self.inside("agents-1", "cd /; exec python3 -m http.server 9100");
+        let mut port_blocker = self.inside("agents-1", "cd /; exec python3 -m http.server 80");
         // Restarts the listener if the booting machine kills it early. It ends for real when `fix` kills it
         // or the machine is deleted.
         std::thread::spawn(move || {
@@ -142,7 +140,7 @@ impl Machines {
     fn fix(&self, unreachable_peer: &str) {
         self.network("agents-2", &format!("ip route del unreachable {unreachable_peer}"));
         self.network("agents-4", &format!("ip link set dev {LINK} mtu 1500"));
-        let free = format!("pkill -f 'http.server 910[0]'; umount {SMALL_MOUNT} /etc/hosts");
+        let free = format!("pkill -f 'http.server 8[0]'; umount {SMALL_MOUNT}");
         assert!(self.inside("agents-1", &free).status().expect("`nsenter` starts").success());
     }
 }

@@ -41,8 +41,7 @@ fn recover_replaces_a_lost_keyring_without_restarting_components() {
     eprintln!("recovered after {:?}", ran.took);
     let steps = world.journal().last_steps();
     assert!(steps.iter().all(|step| step.starts_with("re-enroll ")), "{steps:?}");
-    world.apply_ok();
-    assert_eq!(world.journal().last_steps(), Vec::<String>::new(), "a second `apply` changed something");
+    world.assert_converged();
     assert_eq!(self::generations(&world), generations);
     let agents = |unit: &(String, String)| unit.1 == "castrum-agent.service";
     for (unit, start) in world.units() {
@@ -67,8 +66,7 @@ fn recover_uses_the_blueprint_login_on_existing_hosts() {
     let order = ["masters-1", "masters-2", "masters-3", "agents-1"].map(|node| format!("re-enroll {node}"));
     assert_eq!(world.journal().last_steps(), order);
     assert!(steps_were_sequential(&world), "two masters were changed at the same time");
-    world.apply_ok();
-    assert_eq!(world.journal().last_steps(), Vec::<String>::new(), "a second `apply` changed something");
+    world.assert_converged();
     for (unit, start) in world.units() {
         assert_eq!(units[&unit] == start, unit.1 != "castrum-agent.service", "{unit:?}");
     }

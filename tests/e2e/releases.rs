@@ -12,11 +12,9 @@ use crate::world::{
 };
 
 const GROUPS: &[(&str, &str, u32)] = &[("masters", "master", 3), ("agents", "agent", 1)];
-/// The upgraded components. The upgrades of Docker and etcd are irreversible; the other two can be rolled
-/// back.
-const UPGRADED: [&str; 4] = ["containerd", "docker", "etcd", "prometheus"];
-const RELEASES: &str =
-    "componentReleases: { containerd: trixie, docker: trixie, etcd: trixie, prometheus: trixie }";
+/// The upgraded components. The upgrade of etcd is irreversible, and that of the web server can be rolled back.
+const UPGRADED: [&str; 2] = ["etcd", "web"];
+const RELEASES: &str = "componentReleases: { etcd: trixie, web: trixie }";
 /// A setting that restarts etcd.
 const QUOTA: &str = "etcd: { quotaBytes: 1073741824 }";
 /// Exit codes for pending changes (`--detailed-exitcode`) and for a refusal by a safety check.
@@ -76,13 +74,13 @@ urllib.request.urlopen(request, timeout=5, context=context).read()
 fn upgrade_loses_no_writes_and_only_reversible_components_roll_back() {
     let world = TestCluster::new("upgrade", GROUPS, "");
     eprintln!("created in {:?}", world.apply_ok().took);
-    world.edit("{ name: swarm }", &format!("{{ name: swarm, {RELEASES} }}"));
+    world.configure_stack(RELEASES);
 
     let before = world.units();
     assert!(version(&world, "etcd").contains("3.4."), "{}", version(&world, "etcd"));
     assert_upgrade_check_changes_nothing(&world);
     let masters = start_writing(&world);
-    let previous = bundle(&world, "containerd");
+    let previous = bundle(&world, "web");
     let upgrading = world.start(&[&["upgrade", "--yes"][..], &UPGRADED].concat());
     assert_corrupt_bundle_is_rejected(&world, &previous);
     let upgraded = upgrading.wait(APPLY_TIMEOUT);
@@ -93,7 +91,7 @@ fn upgrade_loses_no_writes_and_only_reversible_components_roll_back() {
     let reports_backup = |line: &str| line.contains("created backup ") && line.contains("before the change");
     assert!(upgraded.stderr.lines().any(reports_backup), "{}", upgraded.tail());
     assert_backed_up_first(&world);
-    for (component, next) in [("docker", " 26."), ("etcd", "3.5.")] {
+    for (component, next) in [("web", "1.26."), ("etcd", "3.5.")] {
         assert!(version(&world, component).contains(next), "{}", version(&world, component));
     }
     for master in &masters {
@@ -108,13 +106,12 @@ fn upgrade_loses_no_writes_and_only_reversible_components_roll_back() {
     let message = refused.stderr.split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(message.contains("this downgrade is not supported"), "{}", refused.tail());
     assert_eq!(world.units(), before, "a refused rollback restarted a unit");
-    let back = run(&world, &["rollback", "--yes"], &["containerd", "prometheus"]);
+    let back = run(&world, &["rollback", "--yes"], &["web"]);
     assert_eq!(back.code, 0, "{}", back.tail());
     eprintln!("rolled back in {:?}", back.took);
-    assert_eq!(restarted(&before, &world), names(&["containerd", "prometheus"]));
-    assert!(version(&world, "containerd").contains("1.6."));
-    world.apply_ok();
-    assert_eq!(world.journal().last_steps(), Vec::<String>::new(), "a second `apply` changed something");
+    assert_eq!(restarted(&before, &world), names(&["web"]));
+    assert!(version(&world, "web").contains("1.22."));
+    world.assert_converged();
     assert_etcd_alarm_blocks_rollout(&world, &masters[0]);
     assert_failed_upgrade_stops_at_first_master(&world);
     world.destroy_ok();
@@ -123,16 +120,15 @@ fn upgrade_loses_no_writes_and_only_reversible_components_roll_back() {
 /// Corrupts the masters' copies of a new bundle before the agent downloads it. The agent must reject them and
 /// keep its current version until a valid copy exists.
 fn assert_corrupt_bundle_is_rejected(world: &TestCluster, previous: &Digest) {
-    let start = || {
-        world.exec("agents-1", "systemctl show --property=InvocationID --value castrum-containerd.service")
-    };
+    let start =
+        || world.exec("agents-1", "systemctl show --property=InvocationID --value castrum-web.service");
     let before = start();
     let next = poll_fast_until(APPLY_TIMEOUT, "the next bundle to be pinned", || {
-        let next = bundle(world, "containerd");
+        let next = bundle(world, "web");
         if next == *previous { Err(next.to_string()) } else { Ok(next) }
     });
     let masters = || world.nodes().iter().filter(|node| node.starts_with("masters-"));
-    let is_unpacked = format!("test ! -d /opt/castrum/store/containerd-{} || echo yes", next.short());
+    let is_unpacked = format!("test ! -d /opt/castrum/store/web-{} || echo yes", next.short());
     poll_fast_until(APPLY_TIMEOUT, "every master to unpack the new bundle", || {
         ok_if(masters().all(|master| world.exec(master, &is_unpacked).contains("yes")))
     });
@@ -142,7 +138,7 @@ fn assert_corrupt_bundle_is_rejected(world: &TestCluster, previous: &Digest) {
     poll_until(APPLY_TIMEOUT, "the agent to reject the corrupt bundle", || {
         ok_if(world.exec("agents-1", &refused).trim() != "0")
     });
-    assert_eq!(start(), before, "containerd was restarted");
+    assert_eq!(start(), before, "web was restarted");
     masters().for_each(|master| world.toggle_blob_corruption(master, &next));
 }
 
@@ -170,21 +166,21 @@ fn assert_etcd_alarm_blocks_rollout(world: &TestCluster, master: &str) {
     assert_eq!(restarted(&before, world), names(&["etcd"]));
 }
 
-/// Upgrades Prometheus together with a setting that makes it crash. The first master must roll back both, and
+/// Upgrades the web server together with a setting that makes it crash. The first master must roll back both, and
 /// no other master may get them.
 fn assert_failed_upgrade_stops_at_first_master(world: &TestCluster) {
-    let (before, previous) = (world.units(), versions(world, "prometheus"));
-    world.edit(QUOTA, &format!("{QUOTA}, prometheus: {{ retention: 999y }}"));
-    let failed = run(world, &["upgrade", "--yes"], &["prometheus"]);
+    let (before, previous) = (world.units(), versions(world, "web"));
+    world.edit(QUOTA, &format!("{QUOTA}, web: {{ directives: broken; }}"));
+    let failed = run(world, &["upgrade", "--yes"], &["web"]);
     assert_eq!(failed.code, HEALTH, "{}", failed.tail());
-    assert_eq!(versions(world, "prometheus"), previous, "a master does not run the previous version");
+    assert_eq!(versions(world, "web"), previous, "a master does not run the previous version");
     let after = world.units();
     let touched: Vec<_> = after.keys().filter(|unit| before.get(*unit) != after.get(*unit)).collect();
-    assert!(matches!(touched[..], [(_, unit)] if unit == "castrum-prometheus.service"), "{touched:?}");
-    world.edit("999y", "8d");
+    assert!(matches!(touched[..], [(_, unit)] if unit == "castrum-web.service"), "{touched:?}");
+    world.edit("broken;", "etag off;");
     let fixed = run(world, &["apply", "--yes"], &[]);
     assert_eq!(fixed.code, 0, "{}", fixed.tail());
-    let next = versions(world, "prometheus");
+    let next = versions(world, "web");
     assert!(next.is_disjoint(&previous) && next.len() == 1, "{next:?} after {previous:?}");
 }
 
@@ -223,9 +219,7 @@ fn assert_upgrade_check_changes_nothing(world: &TestCluster) {
     let before = world.units();
     let checked = run(world, &["upgrade", "--check", "--detailed-exitcode"], &UPGRADED);
     assert_eq!(checked.code, DIFFERENCES, "{}", checked.tail());
-    for expected in
-        ["etcd-server 3.4.", "docker.io 20.10.", "restart, irreversible", "containerd 1.6.", "prometheus 2."]
-    {
+    for expected in ["etcd-server 3.4.", "restart, irreversible", "nginx 1.22."] {
         assert!(checked.stdout.contains(expected), "the output lacks `{expected}`\n{}", checked.stdout);
     }
     assert_eq!(world.units(), before);
@@ -278,14 +272,14 @@ fn address(world: &TestCluster, node: &str) -> String {
     shown.split_whitespace().next().expect("an address").to_owned()
 }
 
-/// The `--version` output of a component's binary on `masters-1`.
+/// The version of a component's binary on `masters-1`.
 fn version(world: &TestCluster, component: &str) -> String {
     version_on(world, "masters-1", component)
 }
 
 fn version_on(world: &TestCluster, node: &str, component: &str) -> String {
-    let path = format!("/opt/castrum/active/{component}/store/usr/bin/{component}");
-    world.ssh(node, &format!("sudo {path} --version 2>&1"))
+    let command = if component == "web" { "sbin/nginx -v" } else { "bin/etcd --version" };
+    world.exec(node, &format!("/opt/castrum/active/{component}/store/usr/{command} 2>&1"))
 }
 
 /// The components that restarted on any node since `before`.

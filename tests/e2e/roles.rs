@@ -1,8 +1,6 @@
 //! Changing an agent's role replaces its machine. Key rotation and `apply` must still work afterwards.
 
-use std::time::Duration;
-
-use crate::world::{APPLY_TIMEOUT, SMALL, TestCluster, poll_until};
+use crate::world::{APPLY_TIMEOUT, SMALL, TestCluster};
 
 /// Exit code of a command that a safety check refused.
 const REFUSED: i32 = 24;
@@ -10,8 +8,9 @@ const REFUSED: i32 = 24;
 #[test]
 fn private_and_public_agents_swap_roles() {
     let world = TestCluster::new("roles", SMALL, "rollout: { minReady: 1s }\n");
+    world.edit_stack("web/index.html.hbs", "settings.greeting", "node.role");
     world.apply_ok();
-    assert_eq!(edge_status(&world, "public-1"), "ok");
+    assert_eq!(world.page("public-1"), "public-agent from public-1");
     world.edit("public: { role: public-agent", "public: { role: agent");
     world.edit("agents: { role: agent", "agents: { role: public-agent");
     let ran = world.apply_ok();
@@ -22,16 +21,10 @@ fn private_and_public_agents_swap_roles() {
         at("end replacement of agents-1") < at("cordon public-1"),
         "a public agent should be serving at all times: {steps:#?}"
     );
-    poll_until(Duration::from_mins(2), "the new public agent to answer", || {
-        match edge_status(&world, "agents-1") {
-            message if message == "ok" => Ok(()),
-            message => Err(message),
-        }
-    });
+    assert_eq!(world.page("agents-1"), "public-agent from agents-1");
     // The rotated certificates must carry the nodes' new roles.
     assert_started_rotation_blocks_another_and_apply_finishes_it(&world);
-    world.apply_ok();
-    assert_eq!(world.journal().last_steps(), Vec::<String>::new(), "a second `apply` changed something");
+    world.assert_converged();
     world.destroy_ok();
 }
 
@@ -47,13 +40,4 @@ fn assert_started_rotation_blocks_another_and_apply_finishes_it(world: &TestClus
     world.apply_ok();
     let ended = world.trust().keys().expect("keys");
     assert_eq!((ended.authorities.len(), ended.rotated), (1, true));
-}
-
-/// The status that the edge proxy on `node` reports, queried from a master.
-fn edge_status(world: &TestCluster, node: &str) -> String {
-    let url = format!("http://{}/.castrum/edge", world.address(node));
-    let script = format!(
-        "import json, urllib.request as r; print(json.load(r.urlopen(\"{url}\", timeout=5))[\"status\"])"
-    );
-    world.try_ssh("masters-1", &format!("python3 -c '{script}'")).stdout.trim().to_owned()
 }

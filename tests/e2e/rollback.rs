@@ -13,10 +13,10 @@ const MASTERS: &[(&str, &str, u32)] = &[("masters", "master", 3)];
 const HEALTH: i32 = 23;
 /// A custom check that fails for a setting that the stack's own checks accept.
 const CUSTOM_CHECK: &str = "checks:
-  kept: { description: The retention is not 13 days., run: checks/kept.sh, roles: [master], every: 2s }
+  kept: { description: The greeting is polite., run: checks/kept.sh, roles: [master], every: 2s }
 ";
 const CUSTOM_CHECK_SCRIPT: &str = "#!/bin/sh
-pgrep -f '[r]etention.time=13d' >/dev/null && { echo forbidden retention; exit 2; }
+grep -q rude /opt/castrum/active/web/config/index.html && { echo forbidden greeting; exit 2; }
 exit 0
 ";
 
@@ -26,14 +26,13 @@ fn failing_change_rolls_back_on_the_first_node() {
     fs::create_dir(world.dir().join("checks")).expect("a directory");
     fs::write(world.dir().join("checks/kept.sh"), CUSTOM_CHECK_SCRIPT).expect("a script");
     world.apply_ok();
-    // A valid duration that overflows in Prometheus, which then fails to start.
-    world.edit("{ name: swarm }", "{ name: swarm, settings: { prometheus: { retention: 999y } } }");
-    assert_first_node_rolls_back(&world, "prometheus");
+    world.configure_stack("settings: { web: { directives: broken; } }");
+    assert_first_node_rolls_back(&world, "unknown directive");
     // Only the custom check fails for this value. The process keeps running, so the node waits for the ready
     // timeout before it rolls back.
-    world.edit("999y", "13d");
+    world.edit("directives: broken;", "greeting: rude");
     world.edit("checks:", "timeouts: { ready: 45s }\nchecks:");
-    assert_first_node_rolls_back(&world, "forbidden retention");
+    assert_first_node_rolls_back(&world, "forbidden greeting");
     world.destroy_ok();
 }
 
@@ -42,7 +41,7 @@ pub(crate) fn assert_first_node_rolls_back(world: &TestCluster, why: &str) {
     let ran = world.apply();
     assert_eq!(ran.code, HEALTH, "{}", ran.tail());
     eprintln!("rollback: `apply` failed after {:?}", ran.took);
-    let rollback_message = "the node rolled back the change of prometheus";
+    let rollback_message = "the node rolled back the change of web";
     let output = ran.stderr.split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(output.contains(rollback_message) && output.contains(why), "{}", ran.tail());
     let updated = published_nodes(world);
@@ -52,10 +51,9 @@ pub(crate) fn assert_first_node_rolls_back(world: &TestCluster, why: &str) {
     let after = world.units();
     let other = |unit: &&(String, String)| before.get(*unit) != after.get(*unit);
     let started: Vec<_> = after.keys().filter(other).collect();
-    let prometheus = (first.clone(), "castrum-prometheus.service".to_owned());
-    assert_eq!(started, [&prometheus], "only Prometheus on the first node should restart");
-    let runs = world.ssh(first, "pgrep -a prometheus");
-    assert!(runs.contains("retention.time=7d"), "{runs}");
+    let web = (first.clone(), "castrum-web.service".to_owned());
+    assert_eq!(started, [&web], "only the web server on the first node should restart");
+    assert_eq!(world.page(first), format!("hello from {first}"));
 
     let ran = world.start(&["apply", "--yes"]).wait(APPLY_TIMEOUT);
     assert_eq!(

@@ -68,17 +68,13 @@ impl ClusterSecrets {
                 &world.ssh(node, "sudo cat /var/lib/castrum/pki/node.key"),
             );
         }
-        for role in ["manager", "worker"] {
-            let token = world.docker("masters-1", &format!("swarm join-token --quiet {role}"));
-            collected.secrets.push((format!("{role} token of the swarm"), token.trim().to_owned()));
-        }
         let keyring = world.keyring().open().expect("the keyring opens");
         collected.add_pem_key("SSH key of the CLI", &keyring.ssh_key_openssh().expect("a key"));
         let unlock = world.dir().join("config/castrum/keys").join(world.id().as_str());
         let unlock = fs::read_to_string(unlock).expect("the key beside the keyring");
         collected.secrets.push(("key of the keyring".to_owned(), unlock.trim().to_owned()));
         assert!(
-            collected.secrets.len() >= world.nodes().len() * 2 + 4,
+            collected.secrets.len() >= world.nodes().len() * 2 + 2,
             "{} secrets",
             collected.secrets.len()
         );

@@ -9,14 +9,10 @@ use std::path::PathBuf;
 
 use serde_json::Value;
 
-use crate::world::{APPLY_TIMEOUT, RunOutput, RunningProcess, TestCluster};
+use crate::world::{APPLY_TIMEOUT, ETCDCTL, RunOutput, RunningProcess, TestCluster};
 use s3::S3Emulator;
 
 const PAIR: &[(&str, &str, u32)] = &[("masters", "master", 1), ("agents", "agent", 1)];
-const DOCKER: &str = "/opt/castrum/active/docker/store/usr/bin/docker";
-const ETCDCTL: &str = "ETCDCTL_API=3 /opt/castrum/active/etcd/store/usr/bin/etcdctl \
-     --cacert /var/lib/castrum/pki/ca.crt --cert /var/lib/castrum/pki/node.crt --key /var/lib/castrum/pki/node.key \
-     --endpoints https://127.0.0.1:2379";
 
 /// A user with a separate checkout and configuration directory.
 struct Operator<'a> {
@@ -78,7 +74,6 @@ fn fresh_checkout_restores_a_lost_master_from_s3() {
     let ada = Operator::new(&world, world.dir().to_owned());
     ada.run(0, &["apply", "--yes"]);
     world.exec("masters-1", &format!("{ETCDCTL} put legion tenth"));
-    world.exec("masters-1", &format!("{DOCKER} config create motto /etc/hostname"));
 
     // Kills the backup after its first chunk is uploaded. The partial backup is not listed, and the next
     // backup deletes it.
@@ -90,17 +85,16 @@ fn fresh_checkout_restores_a_lost_master_from_s3() {
     assert_eq!((backup_chunks(&s3), ada.backups()), (1, vec![]));
     ada.run(0, &["backup"]);
     let backups = ada.backups();
-    assert_eq!((backup_chunks(&s3), backups.len()), (2, 2), "{backups:?}");
+    assert_eq!((backup_chunks(&s3), backups.len()), (1, 1), "{backups:?}");
 
     world.delete_machines(&["masters-1"]);
     let ben = Operator::new(&world, world.dir().join("ben"));
     assert_eq!(ben.backups(), backups);
     ben.run(24, &["apply", "--yes"]);
-    let restored = ben.run(0, &["restore", &backups[0], &backups[1], "--yes"]);
+    let restored = ben.run(0, &["restore", &backups[0], "--yes"]);
     eprintln!("restored from the bucket after {:?}", restored.took);
     let legion = world.exec("masters-1", &format!("{ETCDCTL} get --print-value-only legion"));
     assert_eq!(legion.trim(), "tenth");
-    assert!(world.exec("masters-1", &format!("{DOCKER} config ls")).contains("motto"));
     ben.run(0, &["plan", "--detailed-exitcode"]);
     assert!(s3.lease_json()["lease"].is_null(), "the lease should be released");
     ben.run(0, &["destroy", "--yes"]);

@@ -114,7 +114,7 @@ fn a_corrupted_blob_is_not_unpacked(world: &TestCluster) {
         .read_lock()
         .expect("a lock file")
         .expect("the lock file exists");
-    let component: ComponentName = "node-exporter".parse().expect("a valid name");
+    let component: ComponentName = "web".parse().expect("a valid name");
     let bundle = lock.pins.components[&component].bundle.as_ref().expect("a bundle").digest.clone();
     let blob = format!("/var/lib/castrum/artifacts/{bundle}");
     for node in ["masters-1", "public-1"] {

@@ -160,6 +160,5 @@ fn build_image(world: &TestCluster, testbed: &Testbed, release: &str, target: &s
 /// `apply` succeeds only when every node is healthy.
 fn assert_becomes_healthy(world: &TestCluster) {
     run(world, &["apply", "--yes"]);
-    world.apply_ok();
-    assert_eq!(world.journal().last_steps(), Vec::<String>::new(), "a second `apply` changed something");
+    world.assert_converged();
 }

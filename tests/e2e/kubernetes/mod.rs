@@ -38,7 +38,7 @@ pub(crate) fn run_steps(test: &str, world: &TestCluster, steps: &[Step]) {
     }
 }
 
-fn apply(world: &TestCluster) {
+pub(crate) fn apply(world: &TestCluster) {
     world.run_ok(&["apply", "--yes"]);
 }
 
@@ -51,7 +51,7 @@ fn second_apply_changes_nothing(world: &TestCluster) {
 
 /// Waits until there are exactly `count` Nodes, and all are Ready and not cordoned.
 #[track_caller]
-fn await_ready_nodes(world: &TestCluster, count: usize) {
+pub(crate) fn await_ready_nodes(world: &TestCluster, count: usize) {
     world.await_kubectl(&["get", "nodes", "--no-headers"], |table| {
         table.lines().map(|row| row.split_whitespace().nth(1)).eq(vec![Some("Ready"); count])
     });

@@ -2,7 +2,6 @@
 
 mod bundle;
 mod catalog;
-mod compose;
 mod releases;
 mod ui;
 

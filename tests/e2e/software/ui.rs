@@ -22,7 +22,7 @@ sites: { here: { provider: sim } }
 groups:
   masters: { role: master, count: 3 }
   agents: { role: agent, count: 997 }
-stack: { name: swarm }
+stack: { name: ./stack }
 ";
 
 /// Starts the dashboard and opens its link.

@@ -170,7 +170,7 @@ impl ExistingHosts {
         lines("", &self.exec(number, "/tmp/tables iptables-save 2>/dev/null"))
     }
 
-    /// Copies Docker's bundled iptables to `/tmp`, where it survives `destroy`.
+    /// Copies the bundled iptables to `/tmp`, where it survives `destroy`.
     pub fn save_iptables_binary(&self, number: usize) {
         self.exec(number, SAVE_IPTABLES);
     }
@@ -214,9 +214,9 @@ const NETWORK: &[(&str, &[&str])] = &[
 
 const SAVE_IPTABLES: &str = r#"
 set -e
-cp -rL /opt/castrum/active/docker/store/usr/lib/x86_64-linux-gnu /tmp/lib
-cp -L /opt/castrum/active/docker/store/usr/sbin/xtables-nft-multi /tmp/lib/multi
-cp /opt/castrum/active/docker/store/.runtime/*/* /tmp/lib
+cp -rL /opt/castrum/active/netfilter/store/usr/lib/x86_64-linux-gnu /tmp/lib
+cp -L /opt/castrum/active/netfilter/store/usr/sbin/xtables-nft-multi /tmp/lib/multi
+cp /opt/castrum/active/netfilter/store/.runtime/*/* /tmp/lib
 printf '#!/bin/sh\nXTABLES_LIBDIR=/tmp/lib/xtables exec /tmp/lib/ld-linux-* --library-path /tmp/lib /tmp/lib/multi "$@"\n' >/tmp/tables
 chmod 755 /tmp/tables
 "#;

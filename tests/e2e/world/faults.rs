@@ -11,17 +11,11 @@ use castrum_provider::PowerState;
 use super::{TestCluster, ok_if, poll_until};
 
 const TIMEOUT: Duration = Duration::from_mins(2);
-/// Defines the shell function `tables`, which runs Docker's bundled iptables. All test rules are in the chain
-/// `CUT`.
-const TABLES: &str = "
-store=$(ls -d /opt/castrum/active/docker/store/usr /opt/castrum/active/netfilter/store/usr 2>/dev/null || true)
-export XTABLES_LIBDIR=$store/lib/x86_64-linux-gnu/xtables
-tables() { $store/sbin/xtables-nft-multi iptables -w \"$@\"; }
-";
+/// Removes the chain `CUT`, which has all rules of a partition.
 const HEAL: &str = "
-for way in INPUT OUTPUT; do tables -D $way -j CUT; done 2>/dev/null
-tables -F CUT 2>/dev/null && tables -X CUT
-tables -S | grep -q CUT && exit 1 || exit 0
+for way in INPUT OUTPUT; do iptables -D $way -j CUT; done 2>/dev/null
+iptables -F CUT 2>/dev/null && iptables -X CUT
+iptables -S | grep -q CUT && exit 1 || exit 0
 ";
 /// Moves the node agent's directories onto 16 MiB file systems. The named subdirectories stay on the original
 /// disk.
@@ -41,7 +35,7 @@ small() {
 }
 set -e
 small /opt/castrum store bin runtime
-small /var/lib/castrum artifacts docker containerd etcd prometheus router
+small /var/lib/castrum artifacts containerd volumes log-forwarder live
 ";
 
 /// Which packets a network partition drops.
@@ -91,6 +85,11 @@ impl TestCluster {
             .unwrap_or_else(|message| panic!("`{line}` in {node}: {message}"))
     }
 
+    /// Runs a shell command in a node's network namespace, with this machine's programs.
+    fn exec_in_network(&self, node: &str, line: &str) {
+        enter(&self.machine_dir(node), &["--net", "sh", "-c", line]).expect(line);
+    }
+
     /// The host path of a running node's root directory.
     pub fn root(&self, node: &str) -> PathBuf {
         PathBuf::from(format!("/proc/{}/root", init_pid(&self.machine_dir(node)).expect("a PID 1")))
@@ -116,28 +115,30 @@ impl TestCluster {
     /// Drops a node's packets as `cut` specifies.
     pub fn partition(&self, node: &str, cut: Partition) {
         let others: Vec<&String> = self.nodes().iter().filter(|other| *other != node).collect();
-        let drop_from = |from: &str| format!("tables -A CUT -s {} -j DROP\n", self.address(from));
+        let drop_from = |from: &str| format!("iptables -A CUT -s {} -j DROP\n", self.address(from));
         let rules = |node: &str, rules: &str| {
-            let line = format!("{TABLES}\nset -e\ntables -N CUT\n{rules}\ntables -I INPUT -j CUT");
-            self.exec(node, &line);
+            self.exec_in_network(
+                node,
+                &format!("set -e\niptables -N CUT\n{rules}\niptables -I INPUT -j CUT"),
+            );
         };
         match cut {
             Partition::Outside => {
                 let let_in =
-                    |other: &&String| format!("tables -A CUT -s {} -j RETURN\n", self.address(other));
+                    |other: &&String| format!("iptables -A CUT -s {} -j RETURN\n", self.address(other));
                 let let_in: String = others.iter().map(let_in).collect();
-                rules(node, &format!("tables -A CUT -i lo -j RETURN\n{let_in}tables -A CUT -j DROP"));
+                rules(node, &format!("iptables -A CUT -i lo -j RETURN\n{let_in}iptables -A CUT -j DROP"));
             }
             Partition::Inbound => {
                 rules(node, &others.iter().map(|other| drop_from(other)).collect::<String>());
             }
             Partition::Port(port) => {
-                rules(node, &format!("tables -A CUT ! -i lo -p tcp --dport {port} -j DROP"));
+                rules(node, &format!("iptables -A CUT ! -i lo -p tcp --dport {port} -j DROP"));
             }
             Partition::Outbound => others.iter().for_each(|other| rules(other, &drop_from(node))),
             Partition::Full => rules(
                 node,
-                "tables -A CUT -i lo -j RETURN\ntables -A CUT -o lo -j RETURN\ntables -A CUT -j DROP\ntables -I OUTPUT -j CUT",
+                "iptables -A CUT -i lo -j RETURN\niptables -A CUT -o lo -j RETURN\niptables -A CUT -j DROP\niptables -I OUTPUT -j CUT",
             ),
         }
     }
@@ -145,7 +146,7 @@ impl TestCluster {
     /// Removes all network partitions.
     pub fn heal_partitions(&self) {
         for node in self.nodes() {
-            self.exec(node, &format!("{TABLES}{HEAL}"));
+            self.exec_in_network(node, HEAL);
         }
     }
 

@@ -1,9 +1,8 @@
 //! Counts a cluster's resources on the host without asking the provider, to detect duplicates.
 
 use std::fs;
-use std::time::Duration;
 
-use super::{TestCluster, poll_until};
+use super::TestCluster;
 
 /// Counts of the host resources that make up a cluster's nodes.
 #[derive(Debug, PartialEq, Eq)]
@@ -47,17 +46,10 @@ impl TestCluster {
         }
     }
 
-    /// Asserts that no host resource or swarm member is duplicated or missing.
+    /// Asserts that no host resource is duplicated or missing.
     pub fn assert_no_duplicates(&self) {
         let links = links(self.id().as_str());
         assert_eq!(self.host_resources(), expected_host_resources(self.nodes().len()), "{links:#?}");
-        let mut declared: Vec<_> = self.nodes().iter().map(|node| format!("{node} Ready")).collect();
-        declared.sort();
-        // A new swarm leader reports nodes as unknown until they reconnect to it.
-        poll_until(Duration::from_mins(3), &format!("the members of the swarm to be {declared:?}"), || {
-            let members = self.swarm_members("masters-1", "{{.Hostname}} {{.Status}}");
-            if members == declared { Ok(()) } else { Err(members.join(", ")) }
-        });
     }
 }
 

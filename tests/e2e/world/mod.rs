@@ -11,7 +11,7 @@ mod nodes;
 mod process;
 mod site;
 mod slots;
-mod swarm;
+mod stack;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -30,6 +30,7 @@ pub use monitor::AvailabilityMonitor;
 pub use process::{RunOutput, RunningProcess, ok_if, poll_fast_until, poll_until};
 pub use site::block_on;
 use slots::ClusterSlot;
+pub use stack::ETCDCTL;
 
 /// The parent of all test project directories. A later run uses it to find the leftovers of killed runs.
 const PROJECTS: &str = "/var/tmp/castrum-e2e";
@@ -55,7 +56,7 @@ pub struct TestCluster {
 }
 
 impl TestCluster {
-    /// Creates a project directory with a blueprint for `groups`. Does not create any machines.
+    /// Creates a project directory with a blueprint for `groups` and the example stack. Does not create any machines.
     pub fn new(name: &str, groups: &[(&str, &str, u32)], extra_yaml: &str) -> Self {
         let (dir, slot) = project(name);
         let mut text = blueprint_header(name, "local");
@@ -63,7 +64,7 @@ impl TestCluster {
             writeln!(text, "  {group}: {{ role: {role}, count: {count} }}")
                 .expect("writing to a `String` cannot fail");
         }
-        text.push_str("stack: { name: swarm }\n");
+        text.push_str("stack: { name: ./stack }\n");
         text.push_str(extra_yaml);
         Self::with(dir, slot, groups, &text)
     }
@@ -80,7 +81,7 @@ impl TestCluster {
             writeln!(text, "  {group}: {{ role: {role}, machines: [{machines}] }}")
                 .expect("writing to a `String` cannot fail");
         }
-        text.push_str("stack: { name: swarm }\n");
+        text.push_str("stack: { name: ./stack }\n");
         fs::write(world.blueprint(), text).expect("a blueprint");
         (world, hosts)
     }
@@ -93,6 +94,7 @@ impl TestCluster {
 
     fn with(dir: PathBuf, slot: ClusterSlot, groups: &[(&str, &str, u32)], blueprint: &str) -> Self {
         fs::write(dir.join("cluster.yaml"), blueprint).expect("a blueprint");
+        stack::write_example(&dir);
         let nodes =
             groups.iter().flat_map(|(group, _, count)| (1..=*count).map(move |n| format!("{group}-{n}")));
         Self { environment: BTreeMap::new(), nodes: nodes.collect(), dir, _slot: slot }
@@ -115,9 +117,7 @@ impl TestCluster {
 
     /// Replaces `from` with `to` in the blueprint. Panics if `from` does not occur.
     pub fn edit(&self, from: &str, to: &str) {
-        let text = fs::read_to_string(self.blueprint()).expect("a blueprint");
-        assert!(text.contains(from), "the blueprint lacks `{from}`\n{text}");
-        fs::write(self.blueprint(), text.replace(from, to)).expect("the file is written");
+        edit_file(&self.blueprint(), from, to);
     }
 
     /// The cluster's id, from its lock file.
@@ -159,6 +159,13 @@ impl TestCluster {
         ran
     }
 
+    /// Asserts that another `apply` succeeds without a step.
+    #[track_caller]
+    pub fn assert_converged(&self) {
+        self.apply_ok();
+        assert_eq!(self.journal().last_steps(), Vec::<String>::new(), "a second `apply` changed something");
+    }
+
     /// Destroys the cluster, and asserts that it left nothing on the host.
     pub fn destroy_ok(&self) {
         let id = self.id();
@@ -194,6 +201,12 @@ impl Drop for TestCluster {
             eprintln!("left behind: {left:#?}");
         }
     }
+}
+
+fn edit_file(path: &Path, from: &str, to: &str) {
+    let text = fs::read_to_string(path).expect("the file is readable");
+    assert!(text.contains(from), "{} lacks `{from}`\n{text}", path.display());
+    fs::write(path, text.replace(from, to)).expect("the file is written");
 }
 
 /// The last log lines of the node agent and all components, from every node that still exists.

@@ -1,4 +1,4 @@
-"""Monitors a cluster's availability from outside: etcd members, edge proxies and etcd writes.
+"""Monitors a cluster's availability from outside: etcd members, web servers and etcd writes.
 
 Prints one line every 100 ms: the masters that respond, the public agents that serve (each `-` if none), the number
 of successful writes, and the longest gap between writes in milliseconds since the previous line. A line on stdin
@@ -9,7 +9,7 @@ import base64, http.client, json, ssl, sys, threading, time
 pki_dir, masters, public = sys.argv[1], json.loads(sys.argv[2]), json.loads(sys.argv[3])
 context = ssl.create_default_context(cafile=pki_dir + "/ca.pem")
 context.load_cert_chain(pki_dir + "/certificate.pem", pki_dir + "/key.pem")
-ETCD, EDGE = 2379, 80
+ETCD, WEB = 2379, 80
 # Seconds without a response before a node counts as down.
 PROBE_TIMEOUT = 3
 # Seconds before a write is retried on the next master.
@@ -26,8 +26,8 @@ class Connection:
     """A keep-alive connection. Connections to etcd use the client certificate."""
 
     def __init__(self, address, port, timeout):
-        options = {"timeout": timeout} if port == EDGE else {"timeout": timeout, "context": context}
-        kind = http.client.HTTPConnection if port == EDGE else http.client.HTTPSConnection
+        options = {"timeout": timeout} if port == WEB else {"timeout": timeout, "context": context}
+        kind = http.client.HTTPConnection if port == WEB else http.client.HTTPSConnection
         self.client = kind(address, port, **options)
 
     def send(self, method, path, body=None):
@@ -85,9 +85,9 @@ for name, address in masters.items():
     connection = Connection(address, ETCD, PROBE_TIMEOUT)
     threading.Thread(target=watch, args=(name, connection, "/health", responding, lambda _: True), daemon=True).start()
 for name, address in public.items():
-    connection = Connection(address, EDGE, PROBE_TIMEOUT)
+    connection = Connection(address, WEB, PROBE_TIMEOUT)
     threading.Thread(
-        target=watch, args=(name, connection, "/.castrum/edge", serving, lambda status: status == 200), daemon=True
+        target=watch, args=(name, connection, "/", serving, lambda status: status == 200), daemon=True
     ).start()
 writer = threading.Thread(target=write, daemon=True)
 writer.start()

@@ -23,11 +23,6 @@ impl TestCluster {
         ran.stdout
     }
 
-    /// Runs the Docker CLI on a node, and returns its stdout.
-    pub fn docker(&self, node: &str, args: &str) -> String {
-        self.as_root(node, &format!("/opt/castrum/active/docker/store/usr/bin/docker {args}"))
-    }
-
     /// Runs a command as root: through `nsenter` on a `local` machine, which is faster, else over SSH.
     fn as_root(&self, node: &str, command: &str) -> String {
         if self.machine_dir(node).is_dir() {
@@ -50,7 +45,7 @@ impl TestCluster {
                 units.insert((node.clone(), field("Id=").to_owned()), field("InvocationID=").to_owned());
             }
         }
-        assert!(units.len() > self.nodes().len() * 3, "{units:?}");
+        assert!(units.len() > self.nodes().len() * 2, "{units:?}");
         units
     }
 }

@@ -16,7 +16,8 @@ const OTHER_HOST_KEY: &str =
 
 #[test]
 fn created_machines_are_managed_through_the_bastion() {
-    let world = TestCluster::new("bastion", PAIR, "timeouts: { boot: 10m, ready: 8m, heartbeat: 2m }\n");
+    let world = TestCluster::new("bastion", PAIR, "");
+    world.use_kubernetes();
     let gate = ExistingHosts::create(world.dir(), 1);
     // `recover` logs in to the nodes with the user's own key.
     let key = fs::read_to_string(world.dir().join("id_ed25519.pub")).expect("a public key");
@@ -63,7 +64,7 @@ fn existing_host_is_claimed_and_released_through_the_bastion() {
     let bastion = hosts.blueprint_entries(2..=2);
     world.edit(&format!("  agents: {{ role: agent, machines: [{bastion}] }}\n"), "");
     world.edit("provider: ssh", &format!("provider: ssh, bastion: {bastion}"));
-    world.edit("stack:", "timeouts: { boot: 10m, ready: 8m, heartbeat: 2m }\nstack:");
+    world.use_kubernetes();
     hosts.block_this_machine(1);
     assert_unreachable(hosts.address(1));
     world.apply_ok();

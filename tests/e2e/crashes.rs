@@ -1,0 +1,42 @@
+//! Tests that a crashing node agent and a crashing component are reported early, with their logs.
+
+use crate::kubernetes::printed;
+use crate::world::{APPLY_TIMEOUT, RunOutput, TestCluster};
+
+#[test]
+fn crashes_are_reported_with_their_cause() {
+    let (world, hosts) =
+        TestCluster::on_existing_hosts("crashes", &[("masters", "master", 1), ("agents", "agent", 1)]);
+    // These timeouts exceed `APPLY_TIMEOUT`, so `apply` must report the failures before they expire.
+    world.edit("stack:", "timeouts: { boot: 30m, ready: 30m, heartbeat: 5m }\nstack:");
+    world.configure_stack("settings: { web: { directives: broken; } }");
+    hosts.exec(2, "mkdir -p /var/lib/castrum/state.json");
+    let ran = world.apply();
+    assert_eq!(ran.code, 21, "{}", ran.tail());
+    assert!(
+        printed(&ran, "the agent on agents-1 keeps crashing") && printed(&ran, "state.json"),
+        "{}",
+        ran.tail()
+    );
+    assert_log_is_shown(&world, &ran, "unknown directive");
+
+    hosts.exec(2, "rmdir /var/lib/castrum/state.json");
+    world.edit("broken;", "etag off;");
+    world.apply_ok();
+
+    world.edit("etag off;", "broken;");
+    let ran = world.apply();
+    assert_eq!(ran.code, 23, "{}", ran.tail());
+    assert_log_is_shown(&world, &ran, "unknown directive");
+    world.destroy_ok();
+}
+
+/// Asserts that `apply` (whose result is `ran`), `status` and `explain wait` all show `cause` in the log of a
+/// crashed unit.
+fn assert_log_is_shown(world: &TestCluster, ran: &RunOutput, cause: &str) {
+    let run = |args: &[&str]| world.start(args).wait(APPLY_TIMEOUT);
+    for ran in [ran, &run(&["status"]), &run(&["explain", "wait"])] {
+        let mut lines = ran.stdout.lines().chain(ran.stderr.lines());
+        assert!(lines.any(|line| line.starts_with("  | ") && line.contains(cause)), "{}", ran.tail());
+    }
+}

@@ -1,0 +1,5 @@
+//! Tests Kubernetes on existing hosts and behind bastions. `make test-ssh` runs these tests.
+
+mod bastion;
+mod moved_host;
+mod unusual_hosts;
