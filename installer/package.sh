@@ -82,7 +82,7 @@ Recommends: gpgv | sqv, openssh-client
 Suggests: libvirt0, mmdebstrap, qemu-utils
 Section: admin
 Priority: optional
-Description: cluster provisioner for Kubernetes and Docker Swarm
+Description: cluster provisioner for Kubernetes
  Castrum creates and operates a cluster from one declarative blueprint.
 CONTROL
     find "$root" -exec touch --no-dereference --date "@$SOURCE_DATE_EPOCH" {} +

@@ -34,7 +34,6 @@ fi
 components=$("$castrum" get waves -f "$blueprint" -o json </dev/null)
 case $components in
 *'"kubelet"'*) source "$here/workload/kubernetes.sh" ;;
-*'"swarm"'*) source "$here/workload/swarm.sh" ;;
 *'"web"'*) source "$here/workload/example.sh" ;;
 *) fail "there is no test workload for the stack of $blueprint" ;;
 esac

@@ -37,7 +37,6 @@ mod rollout;
 mod rollout_failures;
 mod safety;
 mod scale_out;
-mod scripts;
 mod shellcheck;
 mod small_groups;
 mod upgrade_order;

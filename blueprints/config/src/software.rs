@@ -32,8 +32,6 @@ pub enum ReleaseSource {
     Chart(ChartRef),
     /// A directory of Kubernetes manifests.
     Manifests(String),
-    /// A Compose file.
-    Compose(String),
 }
 
 /// Where a Helm chart is.
@@ -81,7 +79,7 @@ impl fmt::Display for ReleaseSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Chart(chart) => chart.fmt(f),
-            Self::Manifests(path) | Self::Compose(path) => f.write_str(path),
+            Self::Manifests(path) => f.write_str(path),
         }
     }
 }

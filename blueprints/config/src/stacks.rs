@@ -6,7 +6,7 @@ use crate::stack::StackFiles;
 const FILES: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/stack_files.rs"));
 
 /// The names of the built-in stacks. The first is the default.
-pub const NAMES: [&str; 2] = ["kubernetes", "swarm"];
+pub const NAMES: [&str; 1] = ["kubernetes"];
 
 /// Returns the files of the built-in stack `name`, or `None` if there is no such stack.
 pub fn files(name: &str) -> Option<StackFiles> {
@@ -24,12 +24,9 @@ pub fn example() -> StackFiles {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
 
     use super::*;
     use crate::stack::Stack;
-    use castrum_model::names::Role;
-    use castrum_model::preflight::Lookup;
 
     #[test]
     fn every_built_in_stack_is_valid() {
@@ -37,17 +34,6 @@ mod tests {
             let stack = Stack::read(&files(name).expect("a stack")).expect("valid");
             assert_eq!(stack.name, name);
             assert_eq!(stack.waves.values().min(), Some(&1));
-        }
-    }
-
-    #[test]
-    fn swarm_requires_forward_and_reverse_name_lookups_on_every_role() {
-        let stack = Stack::read(&files("swarm").expect("a stack")).expect("valid");
-        for role in Role::ALL {
-            let components = stack.components.values().filter(|component| component.roles.contains(&role));
-            let names: BTreeSet<Lookup> =
-                components.flat_map(|component| component.requirements.names.clone()).collect();
-            assert_eq!(names, [Lookup::HostName, Lookup::Address].into(), "{role}");
         }
     }
 }

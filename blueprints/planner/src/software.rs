@@ -121,7 +121,7 @@ pub enum ReleaseStatus {
     Pending,
 }
 
-/// An object that runs containers, such as a Deployment, a Job or a Swarm service.
+/// An object that runs containers, such as a Deployment or a Job.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Workload {
     pub kind: String,

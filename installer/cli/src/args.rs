@@ -207,9 +207,6 @@ pub struct Init {
     /// Name of the cluster
     #[arg(long, default_value = "demo")]
     pub name: String,
-    /// Software to install
-    #[arg(long, default_value = castrum_config::stacks::NAMES[0], value_parser = castrum_config::stacks::NAMES)]
-    pub stack: String,
 }
 
 /// Arguments of `castrum explain`.

@@ -184,15 +184,6 @@ fn init_writes_a_valid_and_formatted_blueprint() {
 }
 
 #[test]
-fn init_selects_kubernetes_unless_another_built_in_stack_is_named() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let init = |args: &[&str]| castrum(dir.path(), &[&["init", "-"], args].concat());
-    assert!(text(&init(&[]).stdout).contains("stack: { name: kubernetes }"));
-    assert!(text(&init(&["--stack", "swarm"]).stdout).contains("stack: { name: swarm }"));
-    assert_eq!(code(&init(&["--stack", "nomad"])), 64);
-}
-
-#[test]
 fn plan_rejects_unknown_stack_settings() {
     let wrong = with_settings(SMALL, "web: { greting: hi }");
     let dir = new_project(&wrong);

@@ -181,7 +181,6 @@ fn validate_reports_each_problem_of_a_release_at_its_line() {
         ("{ chart: ./hookless }", "chart", "add the file"),
         ("{ chart: ./old, values: { pair: [1] } }", "values.pair[0]", "string"),
         ("{ manifests: ./nowhere }", "manifests", "relative path"),
-        ("{ compose: ./compose.yaml }", "compose", "use `chart` or `manifests`"),
     ];
     let releases: Vec<String> =
         cases.iter().enumerate().map(|(index, case)| format!("  r{index}: {}", case.0)).collect();

@@ -73,6 +73,20 @@ fn unusable_virtual_address_is_rejected() {
 }
 
 #[test]
+fn swarm_compose_and_releases_without_kubernetes_are_rejected() {
+    let kubernetes = blueprint("sim", "", "");
+    let with_stack = |name: &str| kubernetes.replace("stack: {", &format!("stack: {{ name: {name},"));
+    assert_rejected(&with_stack("swarm"), 7, "the stack `swarm` was removed");
+
+    let compose = format!("{kubernetes}software: {{ shop: {{ compose: ./compose.yaml }} }}\n");
+    assert_rejected(&compose, 8, "Compose files are no longer supported");
+
+    let example = with_stack(concat!(env!("CARGO_MANIFEST_DIR"), "/../../blueprints/examples/stack"));
+    let chart = example + "software: { db: { chart: castrum/postgresql } }\n";
+    assert_rejected(&chart, 8, "releases need a Kubernetes API");
+}
+
+#[test]
 fn invalid_site_settings_are_rejected() {
     assert_rejected(
         &blueprint("ssh, settings: { bastion: jump }", SECOND_HOST, ""),

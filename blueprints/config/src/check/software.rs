@@ -7,21 +7,17 @@ use serde_json::{Map, Value};
 
 use super::Validator;
 use crate::document::Code;
-use crate::document::formats::is_variable_name;
 use crate::document::path::steps;
 use crate::document::raw::RawRelease;
 use crate::software::{CATALOG, ChartRef, Release, ReleaseSource};
 
-const SOURCES: [&str; 3] = ["chart", "manifests", "compose"];
+const SOURCES: [&str; 2] = ["chart", "manifests"];
 
 /// Source, a field that it cannot apply, and what to do instead.
-const UNSUPPORTED: [(&str, &str, &str); 6] = [
+const UNSUPPORTED: [(&str, &str, &str); 3] = [
     ("manifests", "version", "remove it; only a chart has versions"),
     ("manifests", "values", "manifests are installed as they are; use a chart for templates"),
     ("manifests", "secrets", "manifests are installed as they are; use a chart for templates"),
-    ("compose", "version", "remove it; only a chart has versions"),
-    ("compose", "namespace", "remove it; Swarm has no namespaces"),
-    ("compose", "values", "write the value in the Compose file, or set a variable under `secrets`"),
 ];
 
 impl Validator<'_> {
@@ -47,7 +43,7 @@ impl Validator<'_> {
         let given: Vec<&str> = SOURCES.into_iter().filter(|key| has(key)).collect();
         match *given.as_slice() {
             [] if release.is_map => {
-                let message = format!("{} needs a `chart`, `manifests` or `compose`", quote(name));
+                let message = format!("{} needs a `chart` or `manifests`", quote(name));
                 let hint = "add `chart: castrum/NAME`; `castrum package search` lists the charts";
                 self.key_error(Code::MissingKey, steps!["software", name], &message, hint);
             }
@@ -130,15 +126,10 @@ impl Validator<'_> {
     }
 
     fn release_secrets(&mut self, name: &str, release: &RawRelease) {
-        let is_compose = matches!(release.source, Some(ReleaseSource::Compose(_)));
         for path in release.secrets.keys() {
             let at = steps!["software", name, "secrets", path.as_str()];
             let mut parents = path.match_indices('.').map(|(end, _)| &path[..end]);
-            if is_compose && !is_variable_name(path) {
-                let message = format!("{} is not the name of a variable", quote(path));
-                let hint = "with `compose`, each key is a variable for the Compose file, such as `API_KEY`";
-                self.key_error(Code::BadName, at, &message, hint);
-            } else if would_overwrite(&release.values, path) {
+            if would_overwrite(&release.values, path) {
                 let message = format!("{} is set in both `values` and `secrets`", quote(path));
                 self.key_error(Code::BadSecret, at, &message, "remove it from `values`");
             } else if let Some(parent) = parents.find(|parent| release.secrets.contains_key(*parent)) {

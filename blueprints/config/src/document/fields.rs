@@ -102,7 +102,7 @@ pub(crate) static BLUEPRINT: Record = Record {
             shape: Shape::Record(&STACK),
             presence: Presence::Optional("the `kubernetes` stack with its default settings"),
             description: "The platform that the nodes run, and its settings.",
-            example: "{ name: swarm }",
+            example: "{ name: kubernetes }",
         },
         Field {
             key: "repositories",
@@ -117,7 +117,7 @@ pub(crate) static BLUEPRINT: Record = Record {
             shape: Shape::map("NAME", StringFormat::Name, &Shape::Record(&RELEASE)),
             presence: Presence::Default("{}"),
             description: "The releases to install once the platform is healthy, by name. Each has exactly one of \
-                 `chart`, `manifests` and `compose`. Removing an entry uninstalls the release and keeps its volumes.",
+                 `chart` and `manifests`. Removing an entry uninstalls the release and keeps its volumes.",
             example: "{ db: { chart: castrum/postgresql } }",
         },
         Field {
@@ -383,7 +383,7 @@ static GROUP: Record = Record {
             shape: Shape::List(&Shape::Text(StringFormat::Taint)),
             presence: Presence::Default("[]"),
             description: "Kubernetes taints, which keep workloads without a matching toleration off the nodes. Keys \
-                 that begin with `castrum` are reserved. The `swarm` stack does not support taints.",
+                 that begin with `castrum` are reserved.",
             example: "[\"dedicated=gpu:NoSchedule\"]",
         },
         Field {
@@ -391,7 +391,7 @@ static GROUP: Record = Record {
             shape: Shape::Boolean,
             presence: Presence::Optional("only nodes with the role `agent` are schedulable"),
             description: "Whether the nodes run ordinary workloads. With schedulable masters, one machine is a \
-                 complete cluster. The `swarm` stack does not support this field.",
+                 complete cluster.",
             example: "true",
         },
         Field {
@@ -518,7 +518,7 @@ static STACK: Record = Record {
             shape: Shape::Text(StringFormat::Stack),
             presence: Presence::Default("kubernetes"),
             description: "The name of a built-in stack, or the path (containing a `/`) of a directory with a `stack.yaml`.",
-            example: "swarm",
+            example: "./stack",
         },
         Field {
             key: "version",
@@ -630,7 +630,7 @@ static RELEASE: Record = Record {
         Field {
             key: "chart",
             shape: Shape::Text(StringFormat::Chart),
-            presence: Presence::Optional("`manifests` or `compose` is required"),
+            presence: Presence::Optional("`manifests` is required"),
             description: "A Helm chart: a package of the built-in catalog, a chart in one of the `repositories` or in an \
                  OCI registry, or a local directory or archive. It needs a Kubernetes stack.",
             example: "castrum/postgresql",
@@ -638,16 +638,9 @@ static RELEASE: Record = Record {
         Field {
             key: "manifests",
             shape: Shape::Text(StringFormat::LocalPath),
-            presence: Presence::Optional("`chart` or `compose` is required"),
+            presence: Presence::Optional("`chart` is required"),
             description: "A directory of Kubernetes manifests, which are installed as they are.",
             example: "./manifests",
-        },
-        Field {
-            key: "compose",
-            shape: Shape::Text(StringFormat::LocalPath),
-            presence: Presence::Optional("`chart` or `manifests` is required"),
-            description: "A Compose file. It needs the `swarm` stack.",
-            example: "./compose.yaml",
         },
         Field {
             key: "version",
@@ -661,7 +654,7 @@ static RELEASE: Record = Record {
             key: "namespace",
             shape: Shape::Text(StringFormat::Namespace),
             presence: Presence::Default("default"),
-            description: "The Kubernetes namespace of the release. Not with `compose`.",
+            description: "The Kubernetes namespace of the release.",
             example: "shop",
         },
         Field {
@@ -690,7 +683,7 @@ static RELEASE: Record = Record {
             key: "secrets",
             shape: Shape::map("PATH", StringFormat::ValuePath, &Shape::Text(StringFormat::Secret)),
             presence: Presence::Default("{}"),
-            description: "Secret values, by their dotted path in the chart's values, or with `compose` by variable name. \
+            description: "Secret values, by their dotted path in the chart's values. \
                  Each is read from an environment variable (`env:NAME`) or a file (`file:PATH`), or is a password \
                  from the keyring (`generated:NAME`). Not with `manifests`.",
             example: "{ auth.password: \"env:SHOP_PASSWORD\" }",
@@ -922,6 +915,10 @@ fn renamed(key: &str) -> Option<String> {
             let hint = "`limits` was split: use `timeouts.boot`, `timeouts.ready` (was `settle`), `timeouts.heartbeat` \
                         (was `silence`), `timeouts.drain`, `rollout.maxUnavailable` (was `agentsAtOnce`), \
                         `rollout.minAvailable` (was `publicMinimum`) and `rollout.minReady` (was `canary`)";
+            return Some(hint.to_owned());
+        }
+        "compose" => {
+            let hint = "Compose files are no longer supported; use `chart: castrum/app` for each service, or `manifests`";
             return Some(hint.to_owned());
         }
         "depotSeeds" => return Some("`depotSeeds` no longer exists; remove it".to_owned()),

@@ -425,7 +425,7 @@ pub(crate) fn parse_secret(text: &str) -> Option<SecretSource> {
     }
 }
 
-pub(crate) fn is_variable_name(text: &str) -> bool {
+fn is_variable_name(text: &str) -> bool {
     text.starts_with(|c: char| !c.is_ascii_digit()) && text.bytes().all(|b| alphanumeric(b) || b == b'_')
 }
 

@@ -261,7 +261,7 @@ fn read_release(release: View<'_>) -> RawRelease {
     let manifests = release.owned("manifests").map(ReleaseSource::Manifests);
     RawRelease {
         is_map: release.node.is_some_and(|node| matches!(node.kind, Kind::Map(..))),
-        source: chart.or(manifests).or(release.owned("compose").map(ReleaseSource::Compose)),
+        source: chart.or(manifests),
         version: release.owned("version"),
         namespace: release.owned("namespace"),
         needs: release.texts("needs"),

@@ -192,7 +192,7 @@ groups:
   old: { role: agent, site: rack, machines: [{ address: h }] }
   bare: { role: agent, site: there, machines: [{ name: u1 }], image: { path: g.raw, sha256: dddddddddddddddddddddddddddddddddddddddddddddddddddddddddddddddd } }
 stack: { sources: { etcd: { url: \"file:///a.tar\", sha256: cccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccc } } }
-software: { db: { chart: castrum/postgresql }, extra: { manifests: ./k8s }, old: { compose: ./old.yaml } }
+software: { db: { chart: castrum/postgresql }, extra: { manifests: ./k8s } }
 checks: { c: { description: It passes., run: c.sh } }
 state: { url: \"s3://b/p\" }
 ";
@@ -355,7 +355,6 @@ state: { url: \"s3://b/p\" }
         ("repositories", "groups:", "repositories: { acme: ./charts }\ngroups:"),
         ("software.NAME.chart", "postgresql", "valkey"),
         ("software.NAME.manifests", "./k8s", "./other"),
-        ("software.NAME.compose", "./old.yaml", "./other.yaml"),
         ("software.NAME.version", "postgresql", "postgresql, version: 1.x"),
         ("software.NAME.namespace", "postgresql", "postgresql, namespace: shop"),
         ("software.NAME.needs", "postgresql", "postgresql, needs: [extra]"),

@@ -16,13 +16,6 @@ pub struct CommandScripts {
     /// workloads. `$PUSHED` is the time of the push in Unix milliseconds, and is the same on all masters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub push_image: Option<String>,
-    /// For `software` entries with `compose`: performs `$ACTION` on the Swarm stack `$RELEASE`. `ping` fails unless the
-    /// manager responds. `observe` prints the records and services as JSON, of all stacks if `$RELEASE` is empty. `deploy`
-    /// deploys the tar archive on standard input. `commit` stores standard input as the record of the deployment
-    /// `$ARGUMENT`, and `rollback` undoes that deployment. `explain` prints the tasks and logs of the services
-    /// `$ARGUMENT`. `remove` removes the stack.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub compose: Option<String>,
     /// For `castrum apply`: reads one `NAME:TAG@sha256:DIGEST` per line from standard input, and prints the lines for which
     /// the master's registry does not have that tag with that digest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -34,7 +27,6 @@ pub struct CommandScripts {
 pub enum CommandKind {
     SearchLogs,
     PushImage,
-    Compose,
     MissingImages,
 }
 
@@ -44,7 +36,6 @@ impl CommandKind {
         match self {
             Self::SearchLogs => "searchLogs",
             Self::PushImage => "pushImage",
-            Self::Compose => "compose",
             Self::MissingImages => "missingImages",
         }
     }
@@ -52,14 +43,13 @@ impl CommandKind {
 
 impl CommandScripts {
     pub fn templates(&self) -> impl Iterator<Item = &String> {
-        self.search_logs.iter().chain(&self.push_image).chain(&self.compose).chain(&self.missing_images)
+        self.search_logs.iter().chain(&self.push_image).chain(&self.missing_images)
     }
 
     pub fn template(&self, kind: CommandKind) -> Option<&String> {
         match kind {
             CommandKind::SearchLogs => self.search_logs.as_ref(),
             CommandKind::PushImage => self.push_image.as_ref(),
-            CommandKind::Compose => self.compose.as_ref(),
             CommandKind::MissingImages => self.missing_images.as_ref(),
         }
     }

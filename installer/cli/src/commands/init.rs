@@ -9,7 +9,7 @@ use crate::output::{note, print};
 use crate::{args, exit};
 
 pub fn run(args: &args::Init) -> Result<u8, Error> {
-    let text = template(&super::parse(&args.name)?, &args.provider, &args.stack)?;
+    let text = template(&super::parse(&args.name)?, &args.provider)?;
     if args.file == Path::new("-") {
         print(&text);
         return Ok(exit::SUCCESS);
@@ -24,8 +24,8 @@ pub fn run(args: &args::Init) -> Result<u8, Error> {
     Ok(exit::SUCCESS)
 }
 
-/// Returns a starter blueprint for the cluster `name` on `provider`, with the built-in stack `stack`.
-fn template(name: &ClusterName, provider: &str, stack: &str) -> Result<String, Error> {
+/// Returns a starter blueprint for the cluster `name` on `provider`.
+fn template(name: &ClusterName, provider: &str) -> Result<String, Error> {
     // Validate the provider name as a site name, because both follow the same rule.
     if provider.parse::<SiteName>().is_err() {
         return Err(Error::new(ErrorClass::Usage, format!("`{provider}` is not a valid provider name")));
@@ -68,7 +68,6 @@ fn template(name: &ClusterName, provider: &str, stack: &str) -> Result<String, E
         .replace("@groups@", &groups)
         .replace("@about@", site)
         .replace("@provider@", provider)
-        .replace("@stack@", stack)
         .replace("@name@", name.as_str()))
 }
 
@@ -110,7 +109,7 @@ sites:
 
 @groups@
 # The software to install. Settings are per component, such as `settings: { prometheus: { retention: 7d } }`.
-stack: { name: @stack@ }
+stack: { name: kubernetes }
 
 # How many agents may be updated at the same time. This is the default.
 rollout:
@@ -229,7 +228,7 @@ mod tests {
     fn every_template_is_valid_and_formatted() {
         let name: ClusterName = "first".parse().expect("a name");
         for provider in ["local", "ssh", "sim", "aws", "gcp", "azure", "openstack", "libvirt", "metal"] {
-            let text = template(&name, provider, "kubernetes").expect("a blueprint");
+            let text = template(&name, provider).expect("a blueprint");
             let verdict = validate("cluster.yaml", text.as_bytes());
             assert_eq!(verdict.findings.list, [], "{provider}");
             let document = castrum_config::document::read("cluster.yaml", text.as_bytes());
@@ -248,7 +247,7 @@ mod tests {
     #[test]
     fn commented_out_examples_are_valid() {
         let name: ClusterName = "first".parse().expect("a name");
-        let text = template(&name, "local", "kubernetes").expect("a blueprint");
+        let text = template(&name, "local").expect("a blueprint");
         let text = ["labels:", "disks:", "openPorts:"]
             .iter()
             .fold(text, |text, key| text.replace(&format!("# {key}"), key));
@@ -260,6 +259,6 @@ mod tests {
     #[test]
     fn invalid_provider_name_is_rejected() {
         let name: ClusterName = "first".parse().expect("a name");
-        assert!(template(&name, "x: {", "kubernetes").is_err());
+        assert!(template(&name, "x: {").is_err());
     }
 }

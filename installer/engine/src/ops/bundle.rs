@@ -122,7 +122,7 @@ pub(super) struct OfflineBundle {
 impl OfflineBundle {
     /// Changes nothing but the cache, and that only after the whole file is verified. Does not use the network.
     pub(super) async fn load(context: &Context, path: &Path) -> Result<Self, Error> {
-        refuse_unsupported(context)?;
+        refuse_simulated(context)?;
         let mut input = open(path)?;
         let (mut index, signer) = file::read_index(&mut input).map_err(unreadable(path))?;
         check_signer(context, &signer)?;
@@ -272,16 +272,12 @@ fn merge_pins(pins: &mut Pins, index: &BundleIndex) -> Vec<String> {
     changed
 }
 
-fn refuse_unsupported(context: &Context) -> Result<(), Error> {
+fn refuse_simulated(context: &Context) -> Result<(), Error> {
     if is_simulated(context) {
         return Err(Error::usage("a simulated cluster downloads nothing, so it has no bundle")
             .hint("use a site with another provider"));
     }
-    match context.blueprint.software.keys().next().filter(|_| context.stack.kubeconfig.is_none()) {
-        Some(name) => Err(Error::refused(format!("a bundle cannot hold the images of the Compose file of `software.{name}`"))
-            .hint("install the cluster from a bundle without `software`; then load the images on the nodes, and add the entries")),
-        None => Ok(()),
-    }
+    Ok(())
 }
 
 fn check_signer(context: &Context, key: &PublicKey) -> Result<(), Error> {

@@ -310,9 +310,15 @@ fn stack_files(document: &Document, blueprint: &Blueprint, project: &Project) ->
         let read = read_files_recursively(&root, &root, &mut files).map(|()| files);
         (read.map_err(|error| format!("cannot read the directory `{}`: {error}", root.display())), None)
     } else {
-        let known = stacks::NAMES.join(", ");
-        let hint = format!("use one of {known}, or the path of a directory that contains `stack.yaml`");
-        (stacks::files(name).ok_or_else(|| format!("unknown stack `{name}`")), Some(hint))
+        let known = stacks::NAMES.join("`, `");
+        let hint = format!("use `{known}`, or the path of a directory that contains `stack.yaml`");
+        let message = match name.as_str() {
+            "swarm" => {
+                "the stack `swarm` was removed, because Castrum no longer supports Docker Swarm".to_owned()
+            }
+            _ => format!("unknown stack `{name}`"),
+        };
+        (stacks::files(name).ok_or(message), Some(hint))
     };
     read.map_err(|message| {
         Error::invalid(document.findings_with(&[unknown_reference(&["stack", "name"], message, hint)]))

@@ -12,7 +12,6 @@ mod bastions;
 mod blueprint_edit;
 mod boot;
 mod bundle;
-mod compose;
 mod console;
 mod context;
 mod destroy;

@@ -142,14 +142,12 @@ impl BlueprintEdit {
         let software = &context.blueprint.software;
         if !software.contains_key(name) {
             // A similar name is never suggested, because the user would repeat a destructive command with it.
-            let volumes = if context.stack.kubeconfig.is_some() {
-                "find them with `kubectl get pvc --all-namespaces`, and run `kubectl delete pvc --namespace NAMESPACE NAME`"
-            } else {
-                "run `docker volume rm` on the nodes that ran its tasks"
-            };
             return Err(Error::usage(format!("the blueprint has no release {}", quote(name)))
                 .hint("`castrum package list` shows the releases")
-                .hint(format!("to delete the volumes that an uninstalled release kept, {volumes}")));
+                .hint(
+                    "to delete the volumes that an uninstalled release kept, find them with `kubectl get pvc \
+                     --all-namespaces`, and run `kubectl delete pvc --namespace NAMESPACE NAME`",
+                ));
         }
         if let Some((dependent, _)) = software.iter().find(|(_, release)| release.needs.contains(name)) {
             return Err(Error::refused(format!("cannot uninstall `{name}`, because `{dependent}` needs it"))

@@ -124,7 +124,7 @@ async fn restore_components(
         import_backup(context, &metadata, external_file)?;
     }
     preview.masters(Some(&lock))?;
-    // Refuse undeclared masters, which would keep running the old etcd or swarm after the restore.
+    // Refuse undeclared masters, which would keep running the old etcd after the restore.
     if preview.desired.adjusted_to(&preview.observed).nodes.len() > preview.desired.nodes.len() {
         return Err(Error::refused("the masters in the blueprint differ from the existing masters")
             .hint("run `castrum apply` first, or revert the blueprint change"));

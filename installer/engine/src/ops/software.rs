@@ -29,7 +29,7 @@ use crate::software::Deployment;
 use crate::software::chart::{Chart, set_value, value_at};
 use crate::software::images::{ImageBuilder, ImageRecipe};
 use crate::software::sources::{self, Charts, Location};
-pub(super) use connect::{installer, kubernetes};
+pub(super) use connect::kubernetes;
 pub use run::SoftwareOutcome;
 
 /// The charts of a blueprint's releases, with their pins.
@@ -158,11 +158,6 @@ impl Software {
                 SoftwarePlan { unobserved: Some(error.lines().join(": ")), ..SoftwarePlan::default() }
             }
         };
-        let has_volumes = plan.changes.iter().any(|change| !change.volumes.is_empty());
-        if delete_volumes && has_volumes && context.stack.kubeconfig.is_none() {
-            return Err(Error::refused("`--delete-volumes` does not support Swarm, where each node has its own volumes")
-                .hint("repeat the command without that option, then run `docker volume rm` on the nodes that ran the tasks"));
-        }
         Ok(plan)
     }
 }
@@ -235,7 +230,7 @@ fn has_software(lock: &Lock) -> bool {
 }
 
 async fn observe(context: &Context) -> Result<Vec<ObservedRelease>, Error> {
-    installer(context).await?.observe().await
+    kubernetes(context).await?.observe().await
 }
 
 fn release_infos(context: &Context, observed: Vec<ObservedRelease>) -> Vec<ReleaseInfo> {

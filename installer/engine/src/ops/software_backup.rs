@@ -22,7 +22,7 @@ use crate::software::chart::Chart;
 use crate::software::kubernetes::Kubernetes;
 use crate::software::kubernetes::api::{has_condition, list, string};
 use crate::software::sources::Charts;
-use crate::software::{Deployment, Installer as _, helm};
+use crate::software::{Deployment, helm};
 
 /// Backs up every declared and installed release that has hooks. One failure does not stop the others.
 pub(super) async fn back_up_releases(

@@ -115,7 +115,6 @@ fn source_key(release: &Release) -> &'static str {
     match release.source {
         ReleaseSource::Chart(_) => "chart",
         ReleaseSource::Manifests(_) => "manifests",
-        ReleaseSource::Compose(_) => "compose",
     }
 }
 
@@ -128,11 +127,10 @@ fn unusable_source(name: &ReleaseName, release: &Release, error: &Error) -> Prob
 }
 
 fn check_stack(name: &ReleaseName, release: &Release, stack: &Stack) -> Option<Problem> {
-    let hint = match (matches!(release.source, ReleaseSource::Compose(_)), stack.kubeconfig.is_some()) {
-        (true, true) => "on Kubernetes, use `chart` or `manifests`",
-        (false, false) => "use `compose`, or the stack `kubernetes`",
-        _ => return None,
-    };
+    if stack.kubeconfig.is_some() {
+        return None;
+    }
+    let hint = "releases need a Kubernetes API; use the stack `kubernetes`, or remove the release";
     let key = source_key(release);
     Some(problem(
         name,

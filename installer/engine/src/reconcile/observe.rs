@@ -1,6 +1,6 @@
 //! Observes sites, which may be unreachable or eventually consistent.
 //!
-//! A member of etcd or the swarm is removed if its machine is missing. If a provider's listings can lag, a missing machine is therefore
+//! A member of etcd is removed if its machine is missing. If a provider's listings can lag, a missing machine is therefore
 //! confirmed by a second observation after the lag has passed.
 
 use std::collections::BTreeSet;
@@ -145,7 +145,7 @@ impl Run<'_> {
     }
 }
 
-/// The members of etcd or the swarm whose machine is not listed at the site where they currently run.
+/// The members of etcd whose machine is not listed at the site where they currently run.
 fn members_without_machine(desired: &Desired, observed: &Observed) -> BTreeSet<NodeName> {
     missing_members(&desired.adjusted_to(observed), observed).into_iter().cloned().collect()
 }

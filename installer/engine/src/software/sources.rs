@@ -12,7 +12,7 @@ use castrum_planner::lock::LockedChart;
 use semver::{Comparator, Op, Version, VersionReq};
 
 use super::chart::Chart;
-use super::{compose, helm};
+use super::helm;
 use crate::ops::{Error, ErrorClass};
 
 pub type Charts = BTreeMap<ReleaseName, Arc<Chart>>;
@@ -23,7 +23,6 @@ pub enum Location {
     Catalog(String),
     Path(PathBuf),
     Manifests(PathBuf),
-    Compose(PathBuf),
     /// The chart `name` in the Helm repository or OCI registry at `url`.
     Remote {
         url: String,
@@ -47,7 +46,6 @@ impl Location {
             |url: &str, name: &str| Self::Remote { url: url.trim_end_matches('/').into(), name: name.into() };
         match source {
             ReleaseSource::Manifests(path) => Self::Manifests(base_dir.join(path)),
-            ReleaseSource::Compose(path) => Self::Compose(base_dir.join(path)),
             ReleaseSource::Chart(ChartRef::Path(path)) => Self::Path(base_dir.join(path)),
             ReleaseSource::Chart(ChartRef::Oci(url)) => {
                 let (url, name) = url.rsplit_once('/').unwrap_or((url, ""));
@@ -73,7 +71,6 @@ impl Location {
             })?,
             Self::Path(path) => Chart::read(path)?,
             Self::Manifests(dir) => Chart::from_manifests(dir)?,
-            Self::Compose(path) => compose::read(path)?,
             Self::Remote { .. } => return Ok(None),
         }))
     }

@@ -84,7 +84,7 @@ fn values_of_a_release_keep_their_order_and_spelling() {
     let values = "    values:
       version: \"1.10\"
       chart: null
-      needs: [0x10, 'no', { secrets: ~, compose: 1.50 }]
+      needs: [0x10, 'no', { secrets: ~, manifests: 1.50 }]
       script: |
         # not a comment
           indented

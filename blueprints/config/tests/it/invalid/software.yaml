@@ -16,8 +16,6 @@ software:
   plain: { manifests: ./k8s, version: 1.x, values: { a: b } }
   old:
     compose: ./compose.yaml
-    namespace: shop
-    secrets: { api.key: "env:KEY" }
   hen: { chart: castrum/app, needs: [egg] }
   egg: { chart: castrum/app, needs: [hen] }
   leak:

@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 
 use super::file::{self, BundleIndex, ForeignImage, NodeImage};
 use super::{
-    BundleInfo, CASTRUM_VERSION, check_signer, images, node_image_recipe, refuse_unsupported,
+    BundleInfo, CASTRUM_VERSION, check_signer, images, node_image_recipe, refuse_simulated,
     sites_without_image,
 };
 use crate::ops::context::Context;
@@ -35,7 +35,7 @@ pub async fn create_bundle(
     key: &Path,
     out: &Path,
 ) -> Result<BundleInfo, Error> {
-    refuse_unsupported(context)?;
+    refuse_simulated(context)?;
     let key = read_key(key)?;
     check_signer(context, key.public_key())?;
     let dir = atomic::directory_of(out);

@@ -1,4 +1,4 @@
-//! Connects to the engine that runs the cluster's software.
+//! Connects to the cluster's Kubernetes API.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -14,21 +14,13 @@ use crate::ops::environment::cache;
 use crate::ops::error::{Error, ErrorClass, WithClass as _};
 use crate::ops::kubeconfig::{KubeconfigOptions, issue_kubeconfig};
 use crate::ops::node::NodeAccess;
+use crate::software::helm;
 use crate::software::kubernetes::Kubernetes;
 use crate::software::kubernetes::api::Api;
-use crate::software::{Installer, helm};
 
 /// The lifetime of the administrator's certificate in seconds. It exists only in memory.
 const CERTIFICATE_TTL: u32 = 6 * 3600;
 const TUNNEL_TIMEOUT: Duration = Duration::from_secs(15);
-
-pub(in crate::ops) async fn installer(context: &Context) -> Result<Box<dyn Installer>, Error> {
-    if context.stack.kubeconfig.is_some() {
-        Ok(Box::new(kubernetes(context).await?))
-    } else {
-        crate::ops::compose::installer(context).await
-    }
-}
 
 /// Connects to the Kubernetes API directly, or else through SSH to a master, as for masters behind a bastion.
 pub(in crate::ops) async fn kubernetes(context: &Context) -> Result<Kubernetes, Error> {

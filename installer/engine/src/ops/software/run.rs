@@ -12,7 +12,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use rustix::io::{FdFlags, fcntl_setfd};
 
-use super::{ReleaseInfo, Software, installer, plan_deployments, release_infos, skip_unapproved};
+use super::{ReleaseInfo, Software, kubernetes, plan_deployments, release_infos, skip_unapproved};
 use crate::ops::context::Context;
 use crate::ops::environment::is_simulated;
 use crate::ops::error::{Error, ErrorClass};
@@ -21,7 +21,8 @@ use crate::ops::operation::Operation;
 use crate::ops::safeguards::refuse_conflicts;
 use crate::ops::{registry, software_backup};
 use crate::reconcile::Engine;
-use crate::software::{Deployment, Installer};
+use crate::software::Deployment;
+use crate::software::kubernetes::Kubernetes;
 use crate::text::clean;
 
 /// The most releases that change at once. Each Helm process takes about 100 MiB.
@@ -64,7 +65,7 @@ impl Software {
         let _helm_lock = lock_for_helm(context, engine).await?;
         let keyring = context.keyring(&context.existing_lock()?.pins.cluster_id)?.open()?;
         let deployments = self.deployments(context, Some(&keyring))?;
-        let installer = installer(context).await?;
+        let installer = kubernetes(context).await?;
         let mut observed = installer.observe().await?;
         let mut plan = plan_deployments(&deployments, &observed);
         refuse_conflicts(&plan)?;
@@ -74,7 +75,7 @@ impl Software {
         let run = Run {
             operation,
             engine,
-            installer: installer.as_ref(),
+            installer: &installer,
             deployments: &deployments,
             delete_volumes: approved.delete_volumes,
         };
@@ -121,7 +122,7 @@ async fn lock_for_helm(context: &Context, engine: &Engine) -> Result<File, Error
 struct Run<'a> {
     operation: &'a Operation<'a>,
     engine: &'a Engine,
-    installer: &'a dyn Installer,
+    installer: &'a Kubernetes,
     deployments: &'a BTreeMap<ReleaseName, Deployment>,
     delete_volumes: bool,
 }

@@ -8,7 +8,6 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use castrum_artifacts::Cache;
 use castrum_planner::software::{ObservedRelease, ReleaseChange, ReleaseStatus};
 use futures_util::future::try_join;
@@ -20,7 +19,7 @@ use tokio::time::{sleep, timeout};
 
 use super::chart::{documents, parse_document};
 use super::helm::{self, StagedChart};
-use super::{Deployment, Installer, Reporter};
+use super::{Deployment, Reporter};
 use crate::ops::{Error, ErrorClass};
 use api::{Api, has_condition, string};
 use releases::{DATA_FORMAT_LABEL, DIGEST_LABEL, LiveObjects, Revision};
@@ -221,18 +220,18 @@ impl Kubernetes {
         }
         Ok(number)
     }
-}
 
-#[async_trait]
-impl Installer for Kubernetes {
-    async fn observe(&self) -> Result<Vec<ObservedRelease>, Error> {
+    /// All releases in the cluster, including those of other owners.
+    pub async fn observe(&self) -> Result<Vec<ObservedRelease>, Error> {
         let claims = self.api.list_metadata("/api/v1/persistentvolumeclaims", &[]);
         let (revisions, claims) = try_join(Revision::latest(&self.api, None), claims).await?;
         let live = LiveObjects::of(&self.api, &revisions).await?;
         Ok(revisions.iter().map(|revision| revision.observed(&live, &claims)).collect())
     }
 
-    async fn deploy(
+    /// Installs, upgrades or repairs a release, and waits until it is ready. If it does not become ready, rolls it back
+    /// and returns an error whose causes have the events and log lines of its containers.
+    pub async fn deploy(
         &self,
         change: &ReleaseChange,
         deployment: &Deployment,
@@ -276,7 +275,8 @@ impl Installer for Kubernetes {
         Err(Error { causes, hints, ..Error::new(ErrorClass::Software, format!("{failed}; it {outcome}")) })
     }
 
-    async fn uninstall(&self, change: &ReleaseChange, delete_volumes: bool) -> Result<(), Error> {
+    /// Removes a release. Deletes `change.volumes` only if `delete_volumes`.
+    pub async fn uninstall(&self, change: &ReleaseChange, delete_volumes: bool) -> Result<(), Error> {
         let revisions = Revision::latest(&self.api, Some((&change.namespace, change.name.as_str()))).await?;
         let mut command = self.helm(&change.namespace).await?;
         command.args(["uninstall", change.name.as_str(), "--ignore-not-found", "--cascade=foreground"]);
