@@ -153,10 +153,10 @@ fn remaining_tasks_are_awaited_until_the_drain_timeout() {
     );
     let current = fixture.desired.state.cordons()[&name("agents-1")].clone();
     let cordon = PinnedAvailability { timeout_seconds: Some(3_600), ..current.clone() };
-    fixture.desired.apply(StateChange::Cordon { node: name("agents-1"), cordon });
+    fixture.desired.state.apply(StateChange::Cordon { node: name("agents-1"), cordon });
     assert_eq!(fixture.plan().progress(), Progress::Pending, "the operator extended the timeout");
     let cordon = PinnedAvailability { timeout_seconds: None, force: true, ..current };
-    fixture.desired.apply(StateChange::Cordon { node: name("agents-1"), cordon });
+    fixture.desired.state.apply(StateChange::Cordon { node: name("agents-1"), cordon });
     assert_eq!(fixture.plan().progress(), Progress::Converged, "the operator forced the drain");
 }
 
@@ -165,7 +165,7 @@ fn cordoned_node_needs_no_steps_until_it_is_uncordoned() {
     for (availability, workload) in [(Availability::Cordoned, None), (Availability::Drained, Some(0))] {
         let mut fixture = with_reported_availability(availability, true, workload);
         assert_eq!((fixture.steps().len(), fixture.plan().progress()), (0, Progress::Converged));
-        fixture.desired.apply(StateChange::Uncordon(name("agents-1")));
+        fixture.desired.state.apply(StateChange::Uncordon(name("agents-1")));
         let plan = fixture.plan();
         assert_eq!(plan.steps[0].reason.to_string(), "it will be active");
         let Action::Publish { manifest, .. } = &plan.steps[0].action else { panic!("{plan:#?}") };

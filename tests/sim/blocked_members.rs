@@ -17,7 +17,7 @@ use castrum_tests::assertions::assert_converged;
 use castrum_tests::cluster::{Cluster, site, small, with_masters};
 use castrum_tests::fixture::{PlanFixture, machine, name};
 use castrum_tests::harness::{Harness, on_sim};
-use castrum_tests::state::{DesiredFixture as _, StateFixture as _};
+use castrum_tests::state::StateFixture as _;
 
 /// A converged cluster of three masters with these provider settings.
 async fn converged_cluster(settings: &Settings) -> Harness {
@@ -70,7 +70,8 @@ fn hung_master_is_replaced_even_during_a_scale_up() {
 const HUNG: [&str; 2] = ["masters-2", "masters-3"];
 
 async fn two_of_five_hang() -> Harness {
-    let harness = Harness::new(with_masters(5), Settings::default());
+    let stack = castrum_tests::stack::stack_with_two_member_lists();
+    let harness = Harness::new(Cluster { stack, ..with_masters(5) }, Settings::default());
     apply(&harness).await;
     harness.world.record();
     for node in HUNG {
@@ -233,8 +234,7 @@ fn disks_of_undeclared_agents_are_kept_while_machines_cannot_be_listed() {
     let cluster = small(2).cloud();
     let hidden = |kind| UnobservedSite { site: site(), kind: Some(kind), reason: "no response".to_owned() };
     let mut fixture = PlanFixture::converged(&cluster);
-    fixture.desired =
-        small(1).cloud().desired().with_bootstrap_nodes(fixture.desired.state.bootstrap_nodes());
+    fixture.desired = small(1).cloud().desired();
     fixture.observed.unobserved = vec![hidden(ResourceKind::Machine)];
     fixture.observed.resources.retain(|path, _| path.kind != ResourceKind::Machine);
     let plan = fixture.plan();

@@ -1,8 +1,7 @@
 //! Every wait ends: a run waits only for conditions that can still be met.
 
-use castrum_model::names::{ComponentName, NodeName, ResourceKind, ResourcePath, Timestamp};
+use castrum_model::names::{ResourceKind, ResourcePath, Timestamp};
 use castrum_planner::event::EventKind;
-use castrum_planner::lock::StateChange;
 use castrum_planner::observed::FailedAttempt;
 use castrum_planner::plan::{FailureArea, Progress, StepId};
 use castrum_provider_sim::{Faults, Settings};
@@ -93,26 +92,6 @@ fn run_ends_after_no_progress_for_the_longest_timeout() {
         });
     };
     apply(std::env::var("CASTRUM_MUTANT").is_ok_and(|mutant| mutant == "deadlock-not-detected"));
-}
-
-#[test]
-fn concurrent_runs_keep_the_bootstrap_node_that_was_recorded_first() {
-    let (mut state, component): (_, ComponentName) =
-        (small(1).lock.state, "pool".parse().expect("a valid name"));
-    let mut set = |node: &NodeName, replaces: Option<&NodeName>| {
-        let (node, replaces) = (node.clone(), replaces.cloned());
-        state.apply(StateChange::SetBootstrapNode { component: component.clone(), node, replaces });
-        state.bootstrap_nodes()[&component].clone()
-    };
-    assert_eq!(set(&name("masters-2"), None), name("masters-2"));
-    assert_eq!(set(&name("masters-1"), None), name("masters-2"));
-    let (other, gone) = (name("masters-3"), name("masters-1"));
-    assert_eq!(
-        set(&other, Some(&gone)),
-        name("masters-2"),
-        "the bootstrap node should change only if `replaces` names the current one"
-    );
-    assert_eq!(set(&other, Some(&name("masters-2"))), other);
 }
 
 #[test]

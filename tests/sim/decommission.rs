@@ -18,14 +18,13 @@ use castrum_tests::assertions::{assert_converged, min_serving_nodes};
 use castrum_tests::cluster::{Cluster, small};
 use castrum_tests::fixture::{PlanFixture, machine, name};
 use castrum_tests::harness::{Harness, on_sim};
-use castrum_tests::state::{DesiredFixture as _, StateFixture as _};
+use castrum_tests::state::StateFixture as _;
 
 /// A converged cluster of three agents whose blueprint now declares one, with `at_once` as `max_unavailable`.
 fn scaled_down(at_once: u32) -> PlanFixture {
     let cluster = |agents| small(agents).limits(|limits| limits.max_unavailable = at_once);
     let mut fixture = PlanFixture::converged(&cluster(3));
-    let bootstrap_nodes = fixture.desired.state.bootstrap_nodes().clone();
-    fixture.desired = cluster(1).desired().with_bootstrap_nodes(&bootstrap_nodes);
+    fixture.desired = cluster(1).desired();
     fixture
 }
 
@@ -63,13 +62,12 @@ fn leaving_nodes_are_all_cordoned_then_drained_then_deleted() {
 #[test]
 fn removing_or_replacing_a_node_with_workloads_warns_about_their_data() {
     let mut fixture = PlanFixture::converged(&small(3));
-    let bootstrap_nodes = fixture.desired.state.bootstrap_nodes().clone();
     let mut cluster = small(2);
     cluster.stack.components.get_mut("runtime").expect("a component").workload_data =
         Some("volumes".to_owned());
-    fixture.desired = cluster.desired().with_bootstrap_nodes(&bootstrap_nodes);
+    fixture.desired = cluster.desired();
     for node in ["agents-1", "edges-1"] {
-        fixture.desired.apply(StateChange::MarkForReplacement { node: name(node), requested: true });
+        fixture.desired.state.apply(StateChange::MarkForReplacement { node: name(node), requested: true });
     }
     let preview = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("manifests render");
     let steps = preview.rounds.iter().flat_map(|round| &round.steps);
@@ -119,7 +117,9 @@ fn drain_timeout_forces_the_decommission() {
 #[test]
 fn nodes_are_not_decommissioned_if_the_platform_was_never_bootstrapped() {
     let mut fixture = scaled_down(1);
-    fixture.desired = fixture.desired.with_bootstrap_nodes(&BTreeMap::new());
+    for component in ["edge", "net", "pool"] {
+        fixture.disable_everywhere(component);
+    }
     let steps = fixture.steps();
     assert!(steps.contains(&"remove here/machine/agents-2".to_owned()), "{steps:?}");
     assert!(!steps.iter().any(|step| step.starts_with("cordon")), "{steps:?}");
@@ -172,7 +172,6 @@ fn node_name_of_an_existing_host_follows_its_address_not_its_list_position() {
     let before = on_existing_hosts(&["x", "y", "z"]);
     let mut fixture = PlanFixture::converged(&before);
     let mut lock = before.lock.clone();
-    lock.state.set_bootstrap_nodes(fixture.desired.state.bootstrap_nodes());
     lock.pins.pin_sites(&before.blueprint, &fixture.observed);
     let mut with = |addresses: &[&str], lock: &Lock| {
         fixture.desired = on_existing_hosts(addresses).desired_with(lock);
@@ -400,10 +399,7 @@ fn existing_hosts_move_between_groups_one_at_a_time() {
             fixture.observed.resources.get_mut(&machine(&format!("agents-{number}"))).expect("created");
         observed_resource.id = format!("10.9.0.{number}");
     }
-    let bootstrap_nodes = fixture.desired.state.bootstrap_nodes().clone();
-    fixture.desired = on_existing_hosts(with_group_names("workers", "edges"), "workers")
-        .desired()
-        .with_bootstrap_nodes(&bootstrap_nodes);
+    fixture.desired = on_existing_hosts(with_group_names("workers", "edges"), "workers").desired();
     let steps = |fixture: &PlanFixture| -> Vec<String> {
         let all = fixture.steps().into_iter();
         all.filter(|step| step.contains("agents-") || step.contains("machine/workers-")).collect()

@@ -13,7 +13,6 @@ use castrum_planner::plan::{Action, Forecast, Plan};
 use castrum_planner::safety::{AvailabilityRule, DisruptionReport, check_disruption};
 use castrum_tests::cluster::Cluster;
 use castrum_tests::fixture::{PlanFixture, machine, name};
-use castrum_tests::state::DesiredFixture as _;
 use proptest::prelude::*;
 use serde_json::json;
 
@@ -27,7 +26,7 @@ fn test_cluster(masters: u32, agents: u32, edges: u32) -> Cluster {
 
 /// The observed state of `fixture`, with `cluster` as the desired state.
 fn changed(fixture: &PlanFixture, cluster: &Cluster) -> PlanFixture {
-    let desired = cluster.desired().with_bootstrap_nodes(fixture.desired.state.bootstrap_nodes());
+    let desired = cluster.desired();
     PlanFixture { desired, ..fixture.clone() }
 }
 

@@ -62,25 +62,23 @@ fn runs_are_deterministic_for_each_seed() {
 }
 
 #[test]
-fn bootstrap_node_is_recorded_in_the_lock_file_before_it_starts_the_component() {
+fn members_are_recorded_in_the_lock_file_before_they_start_the_component() {
     on_sim(async {
         let harness = Harness::new(small(2), Settings::default());
         let (_, recorder) = harness.apply().await.expect("manifests render");
         let events = recorder.all();
         let position =
             |predicate: &dyn Fn(&EventKind) -> bool| events.iter().position(|event| predicate(&event.kind));
-        let bootstrap_node = harness.project.lock().state.bootstrap_nodes()[&component("pool")].clone();
         let pinned = position(
-            &|kind| matches!(kind, EventKind::StepDone { id, .. } if id.to_string() == "bootstrap pool"),
+            &|kind| matches!(kind, EventKind::StepDone { id, .. } if id.to_string().starts_with("record members of store")),
         );
         let joined = position(
-            &|kind| matches!(kind, EventKind::ComponentPhase { node, component: c, .. } if *node == bootstrap_node && c.as_str() == "pool"),
+            &|kind| matches!(kind, EventKind::ComponentPhase { component: c, .. } if c.as_str() == "store"),
         );
         assert!(
             pinned.expect("pinned") < joined.expect("joined"),
-            "the bootstrap node should be recorded before it starts the pool"
+            "the members should be recorded before they start the store"
         );
-        assert_eq!(harness.world.audit().bootstrapped_twice.len(), 0);
     });
 }
 

@@ -17,7 +17,7 @@ use castrum_tests::cluster::{Cluster, small};
 use castrum_tests::fixture::{PlanFixture, machine};
 use castrum_tests::harness::{Harness, on_sim};
 use castrum_tests::stack;
-use castrum_tests::state::{DesiredFixture as _, StateFixture as _};
+use castrum_tests::state::StateFixture as _;
 use proptest::prelude::*;
 use serde_json::json;
 
@@ -138,13 +138,8 @@ enum Deviation {
 
 fn any_deviation() -> impl Strategy<Value = Deviation> {
     let power = prop_oneof![Just(PowerState::Off), Just(PowerState::Paused), Just(PowerState::Unknown)];
-    let phase = prop_oneof![
-        Just(Phase::Fetching),
-        Just(Phase::Waiting),
-        Just(Phase::Joining),
-        Just(Phase::Settling),
-        Just(Phase::Failing)
-    ];
+    let phase =
+        prop_oneof![Just(Phase::Fetching), Just(Phase::Waiting), Just(Phase::Settling), Just(Phase::Failing)];
     let n = any::<usize>;
     prop_oneof![
         1 => n().prop_map(Deviation::Gone),
@@ -213,11 +208,7 @@ fn with_deviations(mut fixture: PlanFixture, deviations: Vec<Deviation>) -> Plan
                 fixture.observed.record_failure(&step, failed, fixture.now);
             }
             Deviation::Setting => {
-                let bootstrap_nodes = fixture.desired.state.bootstrap_nodes().clone();
-                fixture.desired = small(4)
-                    .set("runtime", "level", json!(9))
-                    .desired()
-                    .with_bootstrap_nodes(&bootstrap_nodes);
+                fixture.desired = small(4).set("runtime", "level", json!(9)).desired();
             }
         }
     }

@@ -99,22 +99,6 @@ fn adding_a_store_member_waits_for_checks_on_the_existing_members_only() {
 }
 
 #[test]
-fn lost_bootstrap_node_is_replaced_by_another_master() {
-    let mut fixture = PlanFixture::converged(&with_masters(3));
-    let lost = fixture.desired.state.bootstrap_nodes()["pool"].clone();
-    fixture.observed.record_deletion(&machine(lost.as_str()));
-    fixture.observed.nodes.get_mut(&lost).expect("the node is observed").heartbeat = None;
-    let next = fixture.plan().steps.into_iter().find_map(|step| match step.action {
-        Action::SetBootstrapNode { component, node, replaces } if component.as_str() == "pool" => {
-            Some((node, replaces))
-        }
-        _ => None,
-    });
-    let (next, former) = next.expect("another bootstrap node");
-    assert!(next != lost && former == Some(lost), "{next}");
-}
-
-#[test]
 fn master_replacement_with_the_most_progress_finishes_before_another_continues() {
     let mut fixture = PlanFixture::converged(&with_masters(5));
     let (slow, fast) = (name("masters-2"), name("masters-4"));
@@ -233,7 +217,7 @@ fn masters_are_unchanged_without_a_recorded_member_list() {
         let mut other = small(1);
         other.blueprint.groups.get_mut("masters").expect("a group").count = count;
         let mut fixture = converged.clone();
-        fixture.desired = other.desired().with_bootstrap_nodes(converged.desired.state.bootstrap_nodes());
+        fixture.desired = other.desired();
         assert!(!fixture.steps().iter().any(|step| step.contains(touched)), "{:?}", fixture.steps());
         // With a recorded member list, both changes are planned.
         fixture.desired.state.set_members(converged.desired.state.members());

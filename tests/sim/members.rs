@@ -148,15 +148,6 @@ fn assert_settled(harness: &Harness, tracker: &MemberTracker) {
     }
     let voters: BTreeSet<NodeName> = tracker.voters.iter().map(|(node, _)| node.clone()).collect();
     assert_eq!((voters, tracker.learners.len()), (masters.clone(), 0));
-    assert!(
-        harness
-            .project
-            .lock()
-            .state
-            .bootstrap_nodes()
-            .values()
-            .all(|bootstrap_node| masters.contains(bootstrap_node))
-    );
 }
 
 async fn converged_cluster(cluster: Cluster, settings: Settings) -> (Harness, MemberTracker, usize) {
@@ -194,7 +185,6 @@ fn dead_master_is_removed_before_its_replacement_is_added() {
     for lost in ["masters-1", "masters-2", "masters-3"] {
         on_sim(async {
             let (harness, mut tracker, mut cursor) = converged_cluster(small(2), Settings::default()).await;
-            let bootstrap_nodes = harness.project.lock().state.bootstrap_nodes().clone();
             let before =
                 harness.project.lock().state.members()[&component("store")].members[&name(lost)].address;
             harness.sim.remove(&machine(lost)).await.expect("the machine is deleted");
@@ -204,16 +194,6 @@ fn dead_master_is_removed_before_its_replacement_is_added() {
             let lock = harness.project.lock();
             let member = &lock.state.members()[&component("store")].members[&name(lost)];
             assert!(member.address != before && member.origin == MemberOrigin::Added);
-            // A lost bootstrap node is replaced in the lock file by another master, which does not bootstrap
-            // again.
-            let was_bootstrap_node =
-                bootstrap_nodes.values().any(|bootstrap_node| bootstrap_node.as_str() == lost);
-            assert_eq!(
-                *lock.state.bootstrap_nodes() != bootstrap_nodes,
-                was_bootstrap_node,
-                "{:?}",
-                lock.state.bootstrap_nodes()
-            );
             let (_, recorder) = harness.apply().await.expect("manifests render");
             assert_eq!(recorder.started(), Vec::<String>::new(), "{lost}");
         });
@@ -324,9 +304,9 @@ fn losing_the_remaining_master_during_a_scale_down_ends_the_run_with_a_failure()
     on_sim(async {
         let (mut harness, _, _) = converged_cluster(with_masters(3), Settings::default()).await;
         harness.cluster = with_masters(1);
-        let changes = || harness.project.lock().state.members()[&component("store")].change.is_some();
+        let two_remain = || harness.project.lock().state.members()[&component("store")].members.len() == 2;
         let (engine, _, canceller) = harness.engine();
-        until(engine.converge(harness.desired()), changes).await;
+        until(engine.converge(harness.desired()), two_remain).await;
         drop((engine, canceller));
         harness.sim.remove(&machine("masters-1")).await.expect("the machine is deleted");
         let (outcome, _) = harness.apply().await.expect("manifests render");

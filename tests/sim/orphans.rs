@@ -172,7 +172,7 @@ fn twelve_nodes() -> Cluster {
 #[test]
 fn killed_apply_is_completed_by_the_next_run() {
     let apply = KillCase { name: "apply", before: None, cluster: twelve_nodes().cloud(), destroys: false };
-    apply.kill_at_every_point(1_050);
+    apply.kill_at_every_point(950);
 }
 
 #[test]
@@ -183,7 +183,7 @@ fn killed_scale_up_is_completed_by_the_next_run() {
         cluster: twelve_nodes().cloud(),
         destroys: false,
     };
-    grow.kill_at_every_point(430);
+    grow.kill_at_every_point(400);
 }
 
 #[test]

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use castrum_model::names::{Digest, Role, Timestamp};
 use castrum_model::resource::{PowerState, UnobservedSite};
 use castrum_model::status::Phase;
+use castrum_planner::lock::StateChange;
 use castrum_planner::membership::masters_to_pin;
 use castrum_planner::observed::{DecommissionStage, FailedAttempt};
 use castrum_planner::plan::{Action, FailureArea, Progress, StepId, StepReason};
 use castrum_planner::planner::plan;
 use castrum_tests::cluster::{site, small};
 use castrum_tests::fixture::{PlanFixture, machine, name};
-use castrum_tests::state::{DesiredFixture as _, StateFixture as _};
+use castrum_tests::state::StateFixture as _;
 use serde_json::json;
 
 const NONE: Vec<String> = Vec::new();
@@ -106,25 +107,6 @@ fn dependents_of_a_quorum_store_wait_for_a_healthy_majority() {
 }
 
 #[test]
-fn one_master_bootstraps_before_any_node_joins() {
-    let mut fixture = PlanFixture::converged(&small(1));
-    fixture.disable_everywhere("edge");
-    fixture.disable_everywhere("net");
-    fixture.disable_everywhere("pool");
-    fixture.desired = fixture.desired.with_bootstrap_nodes(&std::collections::BTreeMap::new());
-    assert!(fixture.steps().contains(&"bootstrap pool".to_owned()));
-    assert!(
-        fixture.nodes().iter().all(|node| fixture.newly_enabled(node.as_str()).is_empty()),
-        "the bootstrap node is pinned first"
-    );
-    let pinned = [("pool".parse().expect("a valid name"), name("masters-2"))].into();
-    fixture.desired = fixture.desired.with_bootstrap_nodes(&pinned);
-    assert_eq!(fixture.newly_enabled("masters-2"), ["pool"]);
-    assert_eq!((fixture.newly_enabled("masters-1"), fixture.newly_enabled("agents-1")), (NONE, NONE));
-    assert_eq!(fixture.waits_for("pool on agents-1"), "pool to be bootstrapped on masters-2");
-}
-
-#[test]
 fn component_whose_config_lists_all_nodes_waits_for_all_their_addresses() {
     let mut fixture = PlanFixture::converged(&small(2));
     fixture.disable("masters-1", "panel");
@@ -138,11 +120,7 @@ fn component_whose_config_lists_all_nodes_waits_for_all_their_addresses() {
 fn masters_change_one_at_a_time_and_agents_in_bounded_batches() {
     let cluster = small(5).limits(|limits| limits.max_unavailable = 2);
     let mut fixture = PlanFixture::converged(&cluster);
-    fixture.desired = cluster
-        .clone()
-        .set("runtime", "level", json!(2))
-        .desired()
-        .with_bootstrap_nodes(fixture.desired.state.bootstrap_nodes());
+    fixture.desired = cluster.clone().set("runtime", "level", json!(2)).desired();
     let changes = |fixture: &PlanFixture, kind: &str| {
         fixture
             .steps()
@@ -220,13 +198,13 @@ fn unobserved_site_gets_no_steps() {
 #[test]
 fn undeclared_resources_are_removed_except_masters_and_those_in_use() {
     let mut fixture = PlanFixture::converged(&small(3));
-    fixture.desired = small(2).desired().with_bootstrap_nodes(fixture.desired.state.bootstrap_nodes());
+    fixture.desired = small(2).desired();
     assert!(fixture.steps().contains(&"cordon agents-3".to_owned()));
     fixture.observed.record_decommission_stage(&name("agents-3"), DecommissionStage::Removed);
     assert!(fixture.steps().contains(&"remove here/machine/agents-3".to_owned()));
     let mut fewer = small(2);
     fewer.blueprint.groups.get_mut("masters").expect("a group").count = 2;
-    fixture.desired = fewer.desired().with_bootstrap_nodes(fixture.desired.state.bootstrap_nodes());
+    fixture.desired = fewer.desired();
     let plan = fixture.plan();
     assert!(
         plan.steps
@@ -254,7 +232,7 @@ fn without_a_member_list_no_master_is_created_for_a_running_quorum_store() {
     let mut fixture = PlanFixture::converged(&small(1));
     let mut more = small(1);
     more.blueprint.groups.get_mut("masters").expect("a group").count = 5;
-    fixture.desired = more.desired().with_bootstrap_nodes(fixture.desired.state.bootstrap_nodes());
+    fixture.desired = more.desired();
     let plan = fixture.plan();
     let touched = |step: &castrum_planner::plan::Step| {
         step.action.node().is_some_and(|node| node.as_str().starts_with("masters-"))
@@ -294,11 +272,10 @@ fn without_a_member_list_no_master_is_created_for_a_running_quorum_store() {
     let mut renamed = small(1);
     let group = renamed.blueprint.groups.remove("masters").expect("a group");
     renamed.blueprint.groups.insert("heads".parse().expect("a valid name"), group);
-    fixture.desired = renamed.desired().with_bootstrap_nodes(fixture.desired.state.bootstrap_nodes());
+    fixture.desired = renamed.desired();
     assert!(!fixture.steps().iter().any(|step| step.contains("heads-")), "{:?}", fixture.steps());
     // Before the store has started, a master can be re-created freely.
     let mut fixture = PlanFixture::converged(&small(1));
-    fixture.desired = fixture.desired.with_bootstrap_nodes(&std::collections::BTreeMap::new());
     fixture.desired.state.edit_members(std::collections::BTreeMap::clear);
     for node in ["masters-1", "masters-2", "masters-3"] {
         fixture.disable(node, "store");
@@ -360,7 +337,7 @@ fn lost_master_is_not_recreated_while_another_exists_but_is_unreachable() {
         !is_recreated(&fixture),
         "even with all masters gone, re-creating them needs an explicit restore"
     );
-    fixture.desired = fixture.desired.with_bootstrap_nodes(&std::collections::BTreeMap::new());
+    fixture.desired.state.apply(StateChange::ClearMembers);
     assert!(is_recreated(&fixture), "a restore lets the platform be bootstrapped again");
 }
 
@@ -371,7 +348,7 @@ fn changing_a_group_between_the_master_and_agent_roles_is_refused() {
     for (group, role) in [("masters", Role::Agent), ("agents", Role::Master)] {
         swapped.blueprint.groups.get_mut(group).expect("a group").role = role;
     }
-    fixture.desired = swapped.desired().with_bootstrap_nodes(fixture.desired.state.bootstrap_nodes());
+    fixture.desired = swapped.desired();
     let plan = fixture.plan();
     let published = plan.steps.iter().any(|step| matches!(step.action, Action::Publish { .. }));
     assert!(!published, "{:?}", fixture.steps());

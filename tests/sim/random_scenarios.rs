@@ -13,7 +13,7 @@ const SOAK_SEEDS: u64 = 300;
 /// - a change that must be retried
 /// - masters that die while others leave
 /// - a manifest that cannot be published
-/// - a bootstrap node that dies before others have joined
+/// - a master that dies during the first install
 /// - a machine that is lost while observations are stale
 /// - two runs with different observations
 /// - nodes that rejoin

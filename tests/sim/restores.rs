@@ -16,12 +16,13 @@ use castrum_planner::lock::{Lock, PendingRestore, StateChange};
 use castrum_planner::plan::{Action, FailureArea, Progress};
 use castrum_planner::safety::check_disruption;
 use castrum_provider::{PowerControl as _, PowerState, Provider as _};
-use castrum_provider_sim::{JoinMode, Settings, SimEventKind};
+use castrum_provider_sim::{Settings, SimEventKind};
 use castrum_tests::assertions::{assert_converged, converged_summary};
-use castrum_tests::cluster::{blob, site, small};
+use castrum_tests::cluster::{Cluster, blob, site, small};
 use castrum_tests::fixture::{PlanFixture, machine, name, rounds};
 use castrum_tests::harness::{Harness, on_sim};
 use castrum_tests::interceptor::{Interceptor, KillPoint};
+use castrum_tests::stack::stack_with_two_member_lists;
 use castrum_tests::state::StateFixture as _;
 
 const MASTERS: [&str; 3] = ["masters-1", "masters-2", "masters-3"];
@@ -35,13 +36,13 @@ fn restore(id: &str) -> PendingRestore {
 }
 
 fn begin_store_restore(lock: &mut Lock) {
-    lock.state.begin_restore(&store(), restore("one"), false);
+    lock.state.begin_restore(&store(), restore("one"));
 }
 
 #[test]
 fn restore_uploads_the_snapshot_then_goes_to_all_masters_together() {
     let mut fixture = PlanFixture::converged(&small(2));
-    fixture.desired.state.begin_restore(&store(), restore("one"), false);
+    fixture.desired.state.begin_restore(&store(), restore("one"));
     assert_eq!(fixture.steps(), ["upload to masters-1"], "the snapshot is uploaded first");
     assert_eq!(fixture.waits_for("restore of store"), "its snapshot to be uploaded to a master");
     let preview = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("manifests render");
@@ -74,7 +75,7 @@ fn restore_uploads_the_snapshot_then_goes_to_all_masters_together() {
 #[test]
 fn snapshot_that_a_master_dropped_is_uploaded_again() {
     let mut fixture = PlanFixture::converged(&small(2));
-    fixture.desired.state.begin_restore(&store(), restore("one"), false);
+    fixture.desired.state.begin_restore(&store(), restore("one"));
     let (master, snapshot) = (name("masters-1"), blob("snapshot").digest);
     fixture.observed.record_upload(&master, [snapshot.clone()]);
     let mut steps_after = |has_snapshot: bool| {
@@ -121,7 +122,7 @@ fn every_master_restores_once_and_nothing_else_restarts() {
         let harness = converged_cluster().await;
         for id in ["one", "two"] {
             let before = harness.world.events().len();
-            harness.project.change(|lock| lock.state.begin_restore(&store(), restore(id), false));
+            harness.project.change(|lock| lock.state.begin_restore(&store(), restore(id)));
             let (outcome, recorder) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
             assert!(
@@ -232,7 +233,7 @@ fn backup(cluster: &ClusterId, version: &str) -> Backup {
 #[test]
 fn pending_restore_is_abandoned_once_a_majority_of_masters_has_no_machine() {
     let mut fixture = PlanFixture::converged(&small(1));
-    fixture.desired.state.begin_restore(&store(), restore("one"), false);
+    fixture.desired.state.begin_restore(&store(), restore("one"));
     let abandoned = |fixture: &PlanFixture| abandoned_restores(&fixture.desired, &fixture.observed);
     fixture.observed.record_deletion(&machine("masters-1"));
     assert_eq!(abandoned(&fixture), [].into());
@@ -287,7 +288,7 @@ fn after_losing_all_masters_only_a_restore_recreates_them() {
         let before = harness.world.events().len();
         harness.project.change(|lock| {
             begin_store_restore(lock);
-            lock.state.apply(StateChange::BeginEpoch);
+            lock.state.apply(StateChange::ClearMembers);
         });
         let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
@@ -297,22 +298,7 @@ fn after_losing_all_masters_only_a_restore_recreates_them() {
             let status = &outcome.observed.nodes[master].heartbeat.as_ref().expect("a heartbeat").status;
             assert_eq!(status.components["store"].restored.as_deref(), Some("one"), "{master}");
         }
-        let pool: ComponentName = "pool".parse().expect("a valid name");
-        let joined = |how: JoinMode| {
-            let events = harness.world.events().into_iter().skip(before);
-            events.filter(|event| event.kind == SimEventKind::Joined(pool.clone(), how)).count()
-        };
-        assert_eq!(
-            (joined(JoinMode::Bootstrapped), joined(JoinMode::Joined)),
-            (1, 5),
-            "one node should bootstrap the pool, and all others should join it"
-        );
-        let lock = harness.project.lock();
-        assert!(
-            lock.state.restores().is_empty()
-                && lock.state.bootstrap_nodes().len() == 2
-                && lock.state.epoch(&store()) == 1
-        );
+        assert!(harness.project.lock().state.restores().is_empty());
         assert_eq!(harness.apply().await.expect("manifests render").1.started(), Vec::<String>::new());
     });
 }
@@ -334,7 +320,7 @@ fn masters_count_as_all_lost_only_if_none_exists_and_the_site_is_observed() {
 
 #[test]
 fn restore_with_lost_masters_is_refused_if_another_component_would_lack_a_majority() {
-    let mut fixture = PlanFixture::converged(&small(1));
+    let mut fixture = PlanFixture::converged(&Cluster { stack: stack_with_two_member_lists(), ..small(1) });
     let (store, pool): (_, ComponentName) = (store(), "pool".parse().expect("a valid name"));
     let both = BTreeSet::from([store.clone(), pool.clone()]);
     let lost = |components: &BTreeSet<ComponentName>, fixture: &PlanFixture| {
@@ -357,23 +343,4 @@ fn restore_with_lost_masters_is_refused_if_another_component_would_lack_a_majori
     fixture.desired.state.edit_members(std::collections::BTreeMap::clear);
     let unwritten = RestoreRefusal::NoMemberList { node: "masters-1".parse().expect("a valid name") };
     assert_eq!(lost(&both, &fixture), Err(unwritten));
-}
-
-#[test]
-fn no_node_bootstraps_before_a_bootstrap_node_is_chosen() {
-    let mut cluster = small(2);
-    cluster.lock.state.apply(StateChange::BeginEpoch);
-    let converged = PlanFixture::converged(&small(2));
-    let fixture = PlanFixture { desired: cluster.desired(), ..converged };
-    assert!(fixture.desired.state.bootstrap_nodes().is_empty());
-    let mut checked = 0;
-    for step in fixture.plan().steps {
-        let Action::Publish { manifest, .. } = step.action else { continue };
-        for membership in manifest.components.iter().filter_map(|component| component.membership.as_ref()) {
-            let stays = membership.epoch == 0 && membership.leave.is_empty();
-            assert!(stays && membership.calls.is_empty(), "{membership:?}");
-            checked += 1;
-        }
-    }
-    assert!(checked > 0, "at least one manifest has a membership");
 }

@@ -11,7 +11,7 @@ use castrum_tests::assertions::{assert_converged, assert_masters_one_at_a_time, 
 use castrum_tests::cluster::{Cluster, small};
 use castrum_tests::fixture::{PlanFixture, machine, name};
 use castrum_tests::harness::{Harness, on_sim};
-use castrum_tests::state::{DesiredFixture as _, StateFixture as _};
+use castrum_tests::state::StateFixture as _;
 use serde_json::json;
 
 fn component(text: &str) -> ComponentName {
@@ -29,7 +29,7 @@ fn test_cluster() -> Cluster {
 
 /// The observed state of `fixture`, with `cluster` as the desired state.
 fn changed(fixture: &PlanFixture, cluster: &Cluster) -> PlanFixture {
-    let mut desired = cluster.desired().with_bootstrap_nodes(fixture.desired.state.bootstrap_nodes());
+    let mut desired = cluster.desired();
     desired.state.set_members(fixture.desired.state.members());
     PlanFixture { desired, ..fixture.clone() }
 }

@@ -3,9 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 
-use castrum_config::render::{
-    ClusterContext, ComponentInputs, MembershipRole, NodeContext, RenderInputs, Renderer,
-};
+use castrum_config::render::{ClusterContext, ComponentInputs, NodeContext, RenderInputs, Renderer};
 use castrum_config::stack::Stack;
 use castrum_config::{check, document, stacks};
 use castrum_model::names::{ClusterId, Role};
@@ -29,7 +27,7 @@ fn rendered_scripts(mut stack: Stack) -> BTreeMap<String, String> {
 
     let blueprint =
         check::check(&document::read("lint.yaml", BLUEPRINT.as_bytes())).expect("valid").blueprint;
-    let unpinned = ComponentInputs { epoch: 0, bundle: None, retired_bundles: BTreeSet::new() };
+    let unpinned = ComponentInputs { bundle: None, retired_bundles: BTreeSet::new() };
     let inputs = RenderInputs {
         cluster: ClusterId::from_bytes([0; 6]),
         name: blueprint.name.clone(),
@@ -52,9 +50,7 @@ fn rendered_scripts(mut stack: Stack) -> BTreeMap<String, String> {
     let renderer = Renderer::new(&blueprint, &stack, &inputs).expect("the templates parse");
     let cluster = ClusterContext::new(&nodes);
     let mut session = renderer.session(&cluster);
-    let render = |name| {
-        session.render(name, &nodes[0], MembershipRole::None).expect("renders").manifest.config.clone()
-    };
+    let render = |name| session.render(name, &nodes[0]).expect("renders").manifest.config.clone();
     stack.components.keys().flat_map(render).collect()
 }
 

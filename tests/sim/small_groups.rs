@@ -10,7 +10,7 @@ use castrum_planner::plan::{Plan, Progress};
 use castrum_planner::safety::check_disruption;
 use castrum_tests::cluster::{Cluster, site};
 use castrum_tests::fixture::{PlanFixture, machine, name};
-use castrum_tests::state::{DesiredFixture as _, StateFixture as _};
+use castrum_tests::state::StateFixture as _;
 use serde_json::json;
 
 fn test_cluster(agents: u32, edges: u32) -> Cluster {
@@ -21,7 +21,7 @@ fn test_cluster(agents: u32, edges: u32) -> Cluster {
 }
 
 fn set_desired(fixture: &mut PlanFixture, cluster: &Cluster) {
-    fixture.desired = cluster.desired().with_bootstrap_nodes(fixture.desired.state.bootstrap_nodes());
+    fixture.desired = cluster.desired();
 }
 
 /// Asserts that the preview converges without avoidable disruption.

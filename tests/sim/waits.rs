@@ -24,7 +24,6 @@ use castrum_provider_sim::Settings;
 use castrum_tests::cluster::{blob, site, small};
 use castrum_tests::fixture::{PlanFixture, machine, name};
 use castrum_tests::harness::{Harness, on_sim};
-use castrum_tests::state::DesiredFixture as _;
 
 fn explain_wait(fixture: &PlanFixture, subject: &str) -> (Blocked, WaitExplanation) {
     let blocked = fixture.plan().blocked.into_iter().find(|blocked| blocked.subject.to_string() == subject);
@@ -133,18 +132,7 @@ fn resource_component_and_site_waits_report_their_conditions() {
 }
 
 #[test]
-fn membership_manifest_and_agent_waits_report_their_conditions() {
-    let mut fixture = PlanFixture::converged(&small(1));
-    fixture.disable_everywhere("edge");
-    fixture.disable_everywhere("net");
-    fixture.disable_everywhere("pool");
-    let pinned = [(component("pool"), name("masters-2"))].into();
-    fixture.desired = fixture.desired.with_bootstrap_nodes(&pinned);
-    assert_eq!(
-        fixture.condition("pool on agents-1"),
-        Some(Condition::Bootstrap { component: component("pool") })
-    );
-
+fn manifest_and_agent_waits_report_their_conditions() {
     let mut fixture = PlanFixture::converged(&small(1));
     let observed_node = fixture.observed.nodes.get_mut(&name("agents-1")).expect("the node is observed");
     let published = observed_node.published.as_mut().expect("the node has a manifest");

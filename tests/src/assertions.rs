@@ -4,17 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::availability::DecommissionStep;
 use castrum_model::names::{ComponentName, NodeName, ResourcePath, Role};
-use castrum_provider_sim::{JoinMode, SimEvent, SimEventKind};
+use castrum_provider_sim::{SimEvent, SimEventKind};
 
 use crate::harness::Harness;
 
 /// The expected value of `World::summary` for a converged cluster: each node's components, all healthy.
 pub fn converged_summary(harness: &Harness) -> BTreeMap<NodeName, Vec<String>> {
     let desired = harness.desired();
-    let line = |name: &ComponentName| {
-        let member = if desired.renderer.has_membership(name) { ", member" } else { "" };
-        format!("{name} healthy{member}")
-    };
+    let line = |name: &ComponentName| format!("{name} healthy");
     let lines = |role: Role| {
         let mut names: Vec<_> = desired.role_components[&role].iter().collect();
         names.sort();
@@ -31,15 +28,14 @@ pub fn assert_converged(harness: &Harness) {
     assert_eq!(harness.world.resources(), declared, "orphaned or missing resources");
 }
 
-/// Asserts that no resource was created twice and no component was bootstrapped twice.
+/// Asserts that no resource was created twice.
 pub fn assert_no_duplicates(harness: &Harness) {
     let audit = harness.world.audit();
     assert!(audit.duplicates.is_empty(), "{:?}", audit.duplicates);
-    assert!(audit.bootstrapped_twice.is_empty(), "{:?}", audit.bootstrapped_twice);
 }
 
 /// Asserts that no component was enabled before its dependencies were healthy on its node and, for quorum
-/// components, on a majority of masters. Also asserts that no node joined a component before its bootstrap.
+/// components, on a majority of masters.
 pub fn assert_dependency_order(harness: &Harness, events: &[SimEvent]) {
     let desired = harness.desired();
     let renderer = &desired.renderer;
@@ -69,10 +65,6 @@ pub fn assert_dependency_order(harness: &Harness, events: &[SimEvent]) {
                         }
                     }
                 }
-            }
-            SimEventKind::Joined(component, JoinMode::Joined) => {
-                let healthy_nodes = healthy.get(component).is_some_and(|nodes| !nodes.is_empty());
-                assert!(healthy_nodes, "{node} joined {component} before it was bootstrapped and healthy");
             }
             _ => {}
         }

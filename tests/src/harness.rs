@@ -186,7 +186,7 @@ impl MemoryProject {
         Self { lock: Mutex::new(lock), keyring, member_lists: Mutex::default(), clock, disk_full }
     }
 
-    /// Simulates a full CLI disk: while set, writes of keys, bootstrap nodes and member lists fail.
+    /// Simulates a full CLI disk: while set, writes of keys and member lists fail.
     pub fn set_disk_full(&self, full: bool) {
         self.disk_full.store(full, Ordering::Relaxed);
     }
@@ -273,7 +273,7 @@ impl ProjectPort for MemoryProject {
     }
 
     async fn change_state(&self, change: StateChange) -> Result<ClusterState, Failure> {
-        if matches!(change, StateChange::SetBootstrapNode { .. } | StateChange::SetMembers { .. }) {
+        if matches!(change, StateChange::SetMembers { .. }) {
             self.check_writable()?;
         }
         self.apply(change.clone());

@@ -362,10 +362,9 @@ impl ProjectPort for Intercepted<dyn ProjectPort> {
 
     async fn change_state(&self, change: StateChange) -> Result<ClusterState, Failure> {
         let subject = match &change {
-            StateChange::SetBootstrapNode { component, .. }
-            | StateChange::SetMembers { component, .. }
-            | StateChange::EndRestore { component, .. }
-            | StateChange::RestartRestore { component, .. } => component.to_string(),
+            StateChange::SetMembers { component, .. } | StateChange::EndRestore { component, .. } => {
+                component.to_string()
+            }
             StateChange::BeginReplacement(node) | StateChange::ClearLifecycle(node) => node.to_string(),
             other => format!("{other:?}"),
         };

@@ -1,5 +1,5 @@
-//! A small test stack shaped like a real one: a quorum store, container runtimes, a pool that one node
-//! bootstraps and all others join, and components that depend on the pool.
+//! A small test stack shaped like a real one: a quorum store, container runtimes, a pool that can
+//! drain its nodes, and components that depend on the pool.
 
 use castrum_config::stack::{Stack, StackFiles};
 
@@ -53,14 +53,6 @@ components:
     description: All engines in one pool.
     roles: [master, agent, public-agent]
     requires: [engine, store]
-    membership:
-      member: {exec: ["true"]}
-      bootstrap: [{url: "http://localhost/found", method: POST, body: {address: "{{node.address}}"}}]
-      join: [{url: "http://localhost/join", method: POST, body: {token: "${output:token}"}}]
-      leave: [{url: "http://localhost/leave", method: POST}]
-    members: {remove: script.hbs}
-    backup: {engine: engine, snapshot: script.hbs, verify: script.hbs, restore: script.hbs}
-    outputs: {token: {call: {url: "http://localhost/token"}, pointer: /token, roles: [master, agent, public-agent]}}
     availability: {set: drain.hbs, remove: drain.hbs}
     checks: [{name: member, description: It is a member., assert: {http: {url: "http://{{node.address}}/"}}}]
   net:
@@ -68,7 +60,6 @@ components:
     description: The network between services.
     roles: [master]
     requires: [pool]
-    membership: {member: {exec: ["true"]}, bootstrap: [{url: "http://localhost/net", method: POST}], join: []}
     checks: [{name: there, description: It is there., assert: {exec: ["true"]}}]
   gauge:
     category: logging-and-metrics
@@ -127,6 +118,14 @@ pub fn stack_with_certificates() -> Stack {
         *text = text.replace(&before, &format!("{component}\n    unit: reads.hbs"));
     }
     Stack::read(&files).expect("the test stack is valid")
+}
+
+/// The test stack in which `pool` has a member list, like `store`.
+pub fn stack_with_two_member_lists() -> Stack {
+    let mut stack = stack();
+    let scripts = stack.components["store"].members.clone();
+    stack.components.get_mut("pool").expect("a component").members = scripts;
+    stack
 }
 
 /// The parsed test stack.

@@ -3,7 +3,7 @@
 //! Some tests need a state that no single transition produces, such as a member that is missing from one
 //! component only. These shortcuts edit the serialized state, as an operator could edit the lock file.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use castrum_model::membership::{MemberList, MemberLists};
 use castrum_model::names::{ComponentName, NodeName};
@@ -13,16 +13,13 @@ use serde::Serialize;
 
 /// Sets up a [`ClusterState`] for a test.
 pub trait StateFixture {
-    /// Overwrites the bootstrap nodes.
-    fn set_bootstrap_nodes(&mut self, nodes: &BTreeMap<ComponentName, NodeName>);
-
     /// Overwrites the member lists.
     fn set_members(&mut self, members: &MemberLists);
 
     /// Edits the member lists without incrementing their serial numbers.
     fn edit_members(&mut self, edit: impl FnOnce(&mut MemberLists));
 
-    /// Copies the bootstrap nodes and the member lists of `other`.
+    /// Copies the member lists of `other`.
     fn copy_membership(&mut self, other: &ClusterState);
 
     /// Marks machines for replacement, as a changed blueprint does.
@@ -32,14 +29,10 @@ pub trait StateFixture {
     fn request_replacement(&mut self, node: &NodeName);
 
     /// Begins a restore of `component` while all its members still have their machines.
-    fn begin_restore(&mut self, component: &ComponentName, restore: PendingRestore, bootstrap: bool);
+    fn begin_restore(&mut self, component: &ComponentName, restore: PendingRestore);
 }
 
 impl StateFixture for ClusterState {
-    fn set_bootstrap_nodes(&mut self, nodes: &BTreeMap<ComponentName, NodeName>) {
-        overwrite(self, "bootstrap_nodes", nodes);
-    }
-
     fn set_members(&mut self, members: &MemberLists) {
         overwrite(self, "members", members);
     }
@@ -51,7 +44,6 @@ impl StateFixture for ClusterState {
     }
 
     fn copy_membership(&mut self, other: &ClusterState) {
-        self.set_bootstrap_nodes(other.bootstrap_nodes());
         self.set_members(other.members());
     }
 
@@ -65,30 +57,20 @@ impl StateFixture for ClusterState {
         self.apply(StateChange::MarkForReplacement { node: node.clone(), requested: true });
     }
 
-    fn begin_restore(&mut self, component: &ComponentName, restore: PendingRestore, bootstrap: bool) {
+    fn begin_restore(&mut self, component: &ComponentName, restore: PendingRestore) {
         let (component, lost) = (component.clone(), BTreeSet::new());
-        self.apply(StateChange::BeginRestore { component, restore, bootstrap, lost });
+        self.apply(StateChange::BeginRestore { component, restore, lost });
     }
 }
 
 /// Derives a [`Desired`] with another state for a test.
 pub trait DesiredFixture {
-    /// A copy with these bootstrap nodes.
-    #[must_use]
-    fn with_bootstrap_nodes(&self, nodes: &BTreeMap<ComponentName, NodeName>) -> Self;
-
     /// A copy with this member list of one component.
     #[must_use]
     fn with_members(&self, component: ComponentName, members: MemberList) -> Self;
 }
 
 impl DesiredFixture for Desired {
-    fn with_bootstrap_nodes(&self, nodes: &BTreeMap<ComponentName, NodeName>) -> Self {
-        let mut desired = self.clone();
-        desired.state.set_bootstrap_nodes(nodes);
-        desired
-    }
-
     fn with_members(&self, component: ComponentName, members: MemberList) -> Self {
         let mut desired = self.clone();
         desired.state.edit_members(|all| drop(all.insert(component, members)));

@@ -17,21 +17,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use castrum_model::call::{Call, Target};
 use castrum_model::manifest::{
     Assertion, Blob, Check, ComponentManifest, DigestCache, DirectoryManifest, ElementFilter, HttpAssertion,
-    MembershipManifest, OutputManifest, OwnElement, Peer, TlsFiles,
+    OwnElement, TlsFiles,
 };
 use castrum_model::membership::{MemberLists, MemberOrigin};
 use castrum_model::names::{ClusterId, ClusterName, ComponentName, Digest, NodeName, Role};
-use castrum_model::network::Protocol;
 use castrum_model::resource::Disk;
 use castrum_model::secrets::ProvidedSecret;
 use handlebars::{Context, Handlebars, RenderErrorReason};
 use serde_json::{Value, json};
 
 use crate::blueprint::Blueprint;
-use crate::stack::{CheckTemplate, Component, ServicePort, SharedSecret, Stack, Variables};
+use crate::stack::{CheckTemplate, Component, SharedSecret, Stack, Variables};
 
 /// An address that is reserved for documentation (RFC 5737).
 const SAMPLE_ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
@@ -103,16 +101,6 @@ impl<'a> ClusterContext<'a> {
     }
 }
 
-/// A node's role in forming a component's cluster.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum MembershipRole {
-    /// The component has no membership, or no bootstrap node has been chosen.
-    None,
-    Bootstrap,
-    /// This node joins through the given bootstrap node.
-    Join(Peer),
-}
-
 /// A rendered component with its digest.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Rendered {
@@ -141,8 +129,6 @@ pub struct RenderInputs {
 /// The values from the lock file that rendering needs for one component.
 #[derive(Debug, Clone)]
 pub struct ComponentInputs {
-    /// How often the component's cluster was bootstrapped again: 0 after the first bootstrap.
-    pub epoch: u64,
     pub bundle: Option<Blob>,
     /// Earlier bundles that a node must not roll back to.
     pub retired_bundles: BTreeSet<Digest>,
@@ -238,22 +224,6 @@ impl Renderer {
     /// Whether `name` is a quorum component such as etcd, whose dependents need a healthy majority of it.
     pub fn is_quorum(&self, name: &ComponentName) -> bool {
         self.components[name].component.quorum
-    }
-
-    /// Whether the component `name` forms a cluster that exactly one node bootstraps.
-    pub fn has_membership(&self, name: &ComponentName) -> bool {
-        self.components[name].component.membership.is_some()
-    }
-
-    pub fn epoch(&self, name: &ComponentName) -> u64 {
-        self.components[name].inputs.epoch
-    }
-
-    /// Sets the epoch of the component `name`: how often its cluster was bootstrapped again.
-    pub fn set_epoch(&mut self, name: &ComponentName, epoch: u64) {
-        if let Some(prepared) = self.components.get_mut(name) {
-            prepared.inputs.epoch = epoch;
-        }
     }
 
     /// Whether the component `name` supports cordoning and draining nodes.
@@ -364,17 +334,11 @@ impl Renderer {
         let nodes: Vec<_> = nodes.collect();
         let cluster = ClusterContext::new(&nodes);
         let mut session = self.session(&cluster);
-        let bootstrap_node = nodes.iter().find(|node| node.role == Role::Master);
+        let first_master = nodes.iter().find(|node| node.role == Role::Master);
         for node in &nodes {
-            let membership_role = match bootstrap_node {
-                Some(first) if first != node => {
-                    MembershipRole::Join(Peer { name: first.name.clone(), address })
-                }
-                _ => MembershipRole::Bootstrap,
-            };
             for name in self.names().filter(|name| self.roles(name).contains(&node.role)) {
-                session.render(name, node, membership_role.clone())?;
-                if bootstrap_node == Some(node) {
+                session.render(name, node)?;
+                if first_master == Some(node) {
                     let expander = self.expander(name, node, &cluster);
                     for path in self.components[name].component.script_paths() {
                         expander.file(path)?;
@@ -402,30 +366,25 @@ impl Renderer {
 pub struct Session<'a> {
     renderer: &'a Renderer,
     cluster: &'a ClusterContext<'a>,
-    shared: BTreeMap<(ComponentName, Role, MembershipRole), Rendered>,
+    shared: BTreeMap<(ComponentName, Role), Rendered>,
     shared_files: BTreeMap<(ComponentName, Role), SharedFiles>,
     /// The results of [`Self::render_sample`], by group.
-    samples: BTreeMap<(ComponentName, String, MembershipRole), Rendered>,
+    samples: BTreeMap<(ComponentName, String), Rendered>,
 }
 
 /// The output of each of a component's `shared_templates`, from the first node of a role that rendered it.
 type SharedFiles = BTreeMap<String, OnceCell<String>>;
 
 impl Session<'_> {
-    pub fn render(
-        &mut self,
-        name: &ComponentName,
-        node: &NodeContext<'_>,
-        membership_role: MembershipRole,
-    ) -> Result<Rendered, RenderError> {
+    pub fn render(&mut self, name: &ComponentName, node: &NodeContext<'_>) -> Result<Rendered, RenderError> {
         if self.renderer.components[name].is_per_node {
-            return self.render_one(name, node, membership_role);
+            return self.render_one(name, node);
         }
-        let key = (name.clone(), node.role, membership_role.clone());
+        let key = (name.clone(), node.role);
         if let Some(rendered) = self.shared.get(&key) {
             return Ok(rendered.clone());
         }
-        let rendered = self.render_one(name, node, membership_role)?;
+        let rendered = self.render_one(name, node)?;
         self.shared.insert(key, rendered.clone());
         Ok(rendered)
     }
@@ -436,25 +395,19 @@ impl Session<'_> {
         &mut self,
         name: &ComponentName,
         node: &NodeContext<'_>,
-        membership_role: MembershipRole,
     ) -> Result<Rendered, RenderError> {
-        let key = (name.clone(), node.group.to_owned(), membership_role.clone());
+        let key = (name.clone(), node.group.to_owned());
         if let Some(rendered) = self.samples.get(&key) {
             return Ok(rendered.clone());
         }
         let sample_name: NodeName = "sample-1".parse().expect("a valid name");
         let sample = NodeContext { name: &sample_name, address: SAMPLE_ADDRESS, zone: None, ..node.clone() };
-        let rendered = self.render(name, &sample, membership_role)?;
+        let rendered = self.render(name, &sample)?;
         self.samples.insert(key, rendered.clone());
         Ok(rendered)
     }
 
-    fn render_one(
-        &mut self,
-        name: &ComponentName,
-        node: &NodeContext<'_>,
-        membership_role: MembershipRole,
-    ) -> Result<Rendered, RenderError> {
+    fn render_one(&mut self, name: &ComponentName, node: &NodeContext<'_>) -> Result<Rendered, RenderError> {
         let PreparedComponent { component, inputs, wave, provided_secrets, shared_templates, .. } =
             &self.renderer.components[name];
         let unrendered = || shared_templates.iter().map(|path| (path.clone(), OnceCell::new())).collect();
@@ -474,8 +427,6 @@ impl Session<'_> {
             bootstrap_config: expander.files(&component.bootstrap_config)?,
             live_config: expander.live_files(&component.live_config)?,
             unit: expander.unit(component)?,
-            membership: expander.membership(component, membership_role, inputs.epoch)?,
-            outputs: expander.outputs(component)?,
             checks: expander.checks(component, node.role)?,
             restore: None,
             availability: component
@@ -633,52 +584,6 @@ impl TemplateExpander<'_> {
         Ok(OwnElement { at: own.at.clone(), equals: self.text(location, &own.equals)? })
     }
 
-    fn call(&self, location: &str, call: &Call) -> Result<Call, RenderError> {
-        let target =
-            Target { url: self.text(location, &call.target.url)?, socket: call.target.socket.clone() };
-        let body = call.body.as_ref().map(|body| self.value(location, body)).transpose()?;
-        Ok(Call { target, body, method: call.method.clone(), accept: call.accept.clone() })
-    }
-
-    fn membership(
-        &self,
-        component: &Component,
-        membership_role: MembershipRole,
-        epoch: u64,
-    ) -> Result<Option<MembershipManifest>, RenderError> {
-        let Some(membership) = &component.membership else { return Ok(None) };
-        let chosen = membership_role != MembershipRole::None;
-        let (calls, outputs_from): (&[Call], _) = match membership_role {
-            MembershipRole::Join(bootstrap_node) => (&membership.join, Some(bootstrap_node)),
-            MembershipRole::Bootstrap => (&membership.bootstrap, None),
-            MembershipRole::None => (&[], None),
-        };
-        // Until a bootstrap node is chosen, use the previous epoch (bootstrap count), so that existing
-        // members stay members and no node bootstraps.
-        let epoch = if chosen { epoch } else { epoch.saturating_sub(1) };
-        let is_rebootstrap = chosen && epoch > 0;
-        // Give joining nodes the leave calls too, so that they can undo a partial join and retry.
-        let leave: &[Call] = if is_rebootstrap || outputs_from.is_some() { &membership.leave } else { &[] };
-        let filled = |calls: &[Call]| -> Result<Vec<Call>, RenderError> {
-            calls.iter().map(|call| self.call("membership", call)).collect()
-        };
-        let (calls, leave) = (filled(calls)?, filled(leave)?);
-        let member = self.assertion("membership.member", &membership.member)?;
-        let frees_ports = is_rebootstrap && !leave.is_empty();
-        let ports = component.ports.iter().filter(|port| frees_ports && port.protocol == Protocol::Tcp);
-        let ports = ports.filter_map(ServicePort::port).collect();
-        Ok(Some(MembershipManifest { member, calls, outputs_from, epoch, leave, ports }))
-    }
-
-    fn outputs(&self, component: &Component) -> Result<BTreeMap<String, OutputManifest>, RenderError> {
-        let outputs = component.outputs.iter().map(|(name, output)| {
-            let call = self.call(&format!("outputs.{name}"), &output.call)?;
-            let (pointer, roles) = (output.pointer.clone(), output.roles.clone());
-            Ok((name.clone(), OutputManifest { call, pointer, roles }))
-        });
-        outputs.collect()
-    }
-
     fn checks(&self, component: &Component, role: Role) -> Result<Vec<Check>, RenderError> {
         let checks = component.checks.iter().filter(|check| runs_on(check, role)).map(|check| {
             Ok(Check {
@@ -724,7 +629,7 @@ mod tests {
 
     fn renderer(blueprint: &Blueprint, files: &StackFiles) -> Result<Renderer, RenderError> {
         let stack = Stack::read(files).expect("a valid stack").without_disabled(&blueprint.stack);
-        let unpinned = ComponentInputs { epoch: 0, bundle: None, retired_bundles: BTreeSet::new() };
+        let unpinned = ComponentInputs { bundle: None, retired_bundles: BTreeSet::new() };
         let inputs = RenderInputs {
             secrets: BTreeMap::new(),
             cluster: ClusterId::from_bytes([1; 6]),
@@ -836,7 +741,7 @@ mod tests {
         let (renderer, cluster) = (renderer(&blueprint(), files).unwrap(), ClusterContext::new(&nodes));
         let mut session = renderer.session(&cluster);
         let web = "web".parse().unwrap();
-        nodes.each_ref().map(|node| session.render(&web, node, MembershipRole::None).unwrap().manifest)
+        nodes.each_ref().map(|node| session.render(&web, node).unwrap().manifest)
     }
 
     #[test]

@@ -24,7 +24,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use backup::{BackupScripts, ScriptKind};
 use castrum_model::availability::AvailabilityScripts;
-use castrum_model::call::Call;
 use castrum_model::manifest::{Assertion, HttpAssertion, is_reloadable_unit};
 use castrum_model::names::{ComponentName, Digest, Role};
 use castrum_model::network::{Port, PortRange, Protocol};
@@ -194,15 +193,9 @@ pub struct Component {
     /// Kernel parameters to set before each start of the unit. The unit fails if one cannot be set.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sysctls: BTreeMap<String, Value>,
-    /// The calls that bootstrap or join the component's cluster, if starting it is not enough.
-    #[serde(default)]
-    pub membership: Option<Membership>,
     /// The scripts that add and remove masters as members at run time. Without them, the membership is fixed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub members: Option<MemberScripts>,
-    /// Cluster-internal values that the component's nodes serve to peers of the given roles.
-    #[serde(default)]
-    pub outputs: BTreeMap<String, OutputSource>,
     /// The health checks, in addition to the unit being active.
     #[serde(default)]
     pub checks: Vec<CheckTemplate>,
@@ -223,7 +216,7 @@ pub struct Component {
 /// Explicit rules for classifying changes to a component.
 ///
 /// Without a rule, the class depends on where a value is used. Process configuration causes a restart, or a
-/// reload if declared. A change to bootstrap-only values is forbidden. Values that only checks use are
+/// reload if declared. Values that only checks use are
 /// applied live.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
@@ -234,9 +227,6 @@ pub struct ChangeRules {
     /// The allowed version transitions. By default, all are allowed.
     #[serde(default)]
     pub versions: Option<VersionRule>,
-    /// The class of a change to the bootstrap calls. Defaults to forbidden.
-    #[serde(default)]
-    pub bootstrap: Option<ChangeClass>,
 }
 
 /// The impact of changing a setting.
@@ -323,34 +313,6 @@ pub enum PortScope {
     Cluster,
     /// Clients outside the cluster: the admin zone on masters, and any address on public agents.
     Outside,
-}
-
-/// The calls that form a component's cluster: one node bootstraps it, and all others join.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub struct Membership {
-    /// Passes if the node is already a member, in which case no call is made.
-    pub member: Assertion,
-    /// Called on the bootstrap node.
-    pub bootstrap: Vec<Call>,
-    /// Called on every other node. Bodies may reference the bootstrap node's outputs as `${output:NAME}`.
-    pub join: Vec<Call>,
-    /// Called on a node that still belongs to a previous epoch, after all masters were lost.
-    #[serde(default)]
-    pub leave: Vec<Call>,
-}
-
-/// An output: a value that a node reads from its component and serves to peers over mutual TLS. It never
-/// leaves the nodes.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub struct OutputSource {
-    /// The call that reads the value.
-    pub call: Call,
-    /// The location of the value in the response (JSON pointer, RFC 6901).
-    pub pointer: String,
-    /// The roles whose nodes may request the value.
-    pub roles: BTreeSet<Role>,
 }
 
 /// A check of a component; strings in its assertion are templates.
@@ -548,15 +510,15 @@ fn check_component(
     if component.backup.is_some() && !component.roles.contains(&Role::Master) {
         report("has a `backup`, but does not run on masters");
     }
+    if component.backup.is_some() && component.unit.is_none() {
+        report("has a `backup`, but no unit to stop for a restore");
+    }
     if component.commands.templates().next().is_some() && !component.roles.contains(&Role::Master) {
         report("has `commands`, but does not run on masters");
     }
     if let Some(availability) = &component.availability {
         if !component.roles.contains(&Role::Master) {
             report("has `availability`, but does not run on masters, which run its scripts");
-        }
-        if availability.stale_members.is_some() && component.membership.is_none() {
-            report("`availability.staleMembers` runs after a join, and needs `membership`");
         }
         for name in availability.uncordon_after.iter().filter(|name| !all.contains_key(*name)) {
             report(&format!("`availability.uncordonAfter`: `{name}` is not a component of this stack"));

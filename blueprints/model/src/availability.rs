@@ -85,29 +85,15 @@ pub struct AvailabilityScripts {
     pub set: String,
     /// Runs on a master: removes the node `$1`, even if it is up or already absent.
     pub remove: String,
-    /// Removes the entries of replaced machines, if the component registers each machine under a new ID.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub stale_members: Option<StaleMemberScripts>,
     /// Components that must be healthy before a drained node accepts workloads again, besides this component
     /// and its dependencies. They must be able to become healthy on a drained node.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub uncordon_after: BTreeSet<ComponentName>,
 }
 
-/// The scripts that run after an agent has joined, to remove earlier machines with its name.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct StaleMemberScripts {
-    /// Runs on the node: prints its member ID.
-    pub identify: String,
-    /// Runs on a master: removes the entries of the node `$1` except the ID `$2`, which the node supplies.
-    pub prune: String,
-}
-
 impl AvailabilityScripts {
     pub fn scripts(&self) -> impl Iterator<Item = &String> {
-        let stale = self.stale_members.iter().flat_map(|stale| [&stale.identify, &stale.prune]);
-        [&self.set, &self.remove].into_iter().chain(stale)
+        [&self.set, &self.remove].into_iter()
     }
 }
 

@@ -1,32 +1,6 @@
 //! HTTP calls that a stack declares and the node agent makes.
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
-
-/// An HTTP call to a service on the node itself.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub struct Call {
-    /// The endpoint to call.
-    #[serde(flatten)]
-    pub target: Target,
-    /// The method; `GET` if left out.
-    #[serde(default = "default_method")]
-    pub method: String,
-    /// The JSON body. Its strings may refer to another node's outputs as `${output:NAME}`. Only the node
-    /// substitutes them.
-    #[serde(default)]
-    pub body: Option<Value>,
-    /// The status codes that count as success; any 2xx if empty.
-    #[serde(default)]
-    pub accept: BTreeSet<u16>,
-}
-
-fn default_method() -> String {
-    "GET".to_owned()
-}
 
 /// The endpoint of a call or a check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -19,12 +19,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::availability::{Availability, AvailabilityScripts};
-use crate::call::Call;
 use crate::hooks::Hooks;
 use crate::keys::Credentials;
 use crate::membership::MemberChange;
 use crate::names::{ClusterId, ClusterName, ComponentName, Digest, NodeName, Role};
-use crate::network::Port;
 use crate::preflight::Preflight;
 use crate::secrets::{Sealed, SecretFiles};
 pub use signed::{HeaderError, ManifestHeader, SignedManifest};
@@ -242,17 +240,6 @@ impl Manifest {
         }
         dependents
     }
-
-    /// The dependents of `dependency` that join a cluster of their own. When the node loses its membership in
-    /// `dependency`, it also loses its membership in these components.
-    pub fn dependents_with_membership(
-        &self,
-        dependency: &ComponentName,
-    ) -> impl Iterator<Item = &ComponentName> {
-        let dependents = self.dependents(dependency);
-        let with_membership = self.components.iter().filter(|component| component.membership.is_some());
-        with_membership.map(|component| &component.name).filter(move |name| dependents.contains(name))
-    }
 }
 
 /// The name and address of a node.
@@ -293,9 +280,6 @@ pub struct ComponentManifest {
     pub live_config: BTreeMap<String, String>,
     /// The rendered systemd unit `castrum-<name>.service`.
     pub unit: Option<String>,
-    pub membership: Option<MembershipManifest>,
-    /// Values that this node provides to peers, such as join tokens.
-    pub outputs: BTreeMap<String, OutputManifest>,
     pub checks: Vec<Check>,
     /// A snapshot to restore the component's data from, once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -464,32 +448,6 @@ pub struct DirectoryManifest {
     pub mode: u32,
 }
 
-/// How a component joins its cluster on this node.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct MembershipManifest {
-    /// Passes if the node is already a member, in which case no call is made.
-    pub member: Assertion,
-    /// The calls that join the cluster, made in order until `member` passes.
-    pub calls: Vec<Call>,
-    /// The node that provides the outputs used in the call bodies; `None` on the bootstrap node.
-    pub outputs_from: Option<Peer>,
-    /// How often the component's cluster was bootstrapped again. A node that joined at a lower count leaves
-    /// before it joins.
-    #[serde(default, skip_serializing_if = "is_first_epoch")]
-    pub epoch: u64,
-    /// The calls that leave the cluster from before a re-bootstrap, or undo a partial join, in order.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub leave: Vec<Call>,
-    /// The TCP ports that are free again once the node has left the component's cluster.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub ports: BTreeSet<Port>,
-}
-
-/// Whether `epoch` is that of the first bootstrap. Serializers omit that value.
-pub fn is_first_epoch(epoch: &u64) -> bool {
-    *epoch == 0
-}
-
 /// A probe that the agent runs on a node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -582,16 +540,6 @@ pub struct OwnElement {
     pub at: String,
     /// The value that identifies this node.
     pub equals: String,
-}
-
-/// A value that a node provides to peers of the given roles.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct OutputManifest {
-    pub call: Call,
-    /// The JSON pointer to the value in the response.
-    pub pointer: String,
-    /// The roles that may request the value.
-    pub roles: BTreeSet<Role>,
 }
 
 /// The longest pause between two runs of a failing check, in seconds, whatever its interval.

@@ -134,14 +134,6 @@ impl MemberList {
         next
     }
 
-    /// Returns the list with a voter that joins on its own, without a member operation.
-    #[must_use]
-    pub fn with_member(&self, node: NodeName, address: IpAddr) -> Self {
-        let mut next = Self { serial: self.serial + 1, ..self.clone() };
-        next.members.insert(node, Member { address, origin: MemberOrigin::Added, is_learner: false });
-        next
-    }
-
     /// The member for `node`, or `None` if the list has no such member or has a different address for it.
     pub fn member_at(&self, node: &NodeName, address: IpAddr) -> Option<&Member> {
         self.members.get(node).filter(|member| member.address == address)

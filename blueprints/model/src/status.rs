@@ -244,10 +244,6 @@ pub struct ComponentStatus {
     /// The serial of the last member operation (adding, promoting or removing a member) that this node completed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_member_operation: Option<u64>,
-    /// How often the component's cluster had been bootstrapped again when the node joined it. Also 0 if the
-    /// node is not a member.
-    #[serde(default, skip_serializing_if = "crate::manifest::is_first_epoch")]
-    pub epoch: u64,
 }
 
 /// The lifecycle phase of a component on a node.
@@ -261,7 +257,6 @@ pub enum Phase {
     /// The component waits for another component on the same node.
     Waiting,
     Starting,
-    Joining,
     /// The component is running, and some health check has not passed yet or its live config is being applied.
     Settling,
     /// The component is running, and every health check passes.
@@ -277,7 +272,6 @@ impl Phase {
             Self::Preparing => "preparing",
             Self::Waiting => "waiting",
             Self::Starting => "starting",
-            Self::Joining => "joining",
             Self::Settling => "settling",
             Self::Healthy => "healthy",
             Self::Failing => "failing",

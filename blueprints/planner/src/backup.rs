@@ -120,12 +120,11 @@ pub fn with_contexts<T>(
     Some(render(known.iter().find(|context| context.name == node)?, &cluster))
 }
 
-/// The pinned version of the package that determines the component's data format (its "engine"). The package
-/// may belong to another component. Falls back to the stack's version.
+/// The pinned version of the package that determines the component's data format (its "engine"). Falls
+/// back to the stack's version.
 pub fn engine_version(desired: &Desired, pins: &Pins, component: &ComponentName) -> String {
     let engine = desired.renderer.backup(component).and_then(|scripts| scripts.engine.as_deref());
-    let own = pins.components.get(component).into_iter();
-    let mut packages = own.chain(pins.components.values()).flat_map(|locked| &locked.packages);
+    let mut packages = pins.components.get(component).into_iter().flat_map(|locked| &locked.packages);
     let package = packages.find(|package| Some(package.name.as_str()) == engine);
     let stack = || pins.stack.as_ref().map(|stack| stack.version.clone());
     package.map(|package| package.version.clone()).or_else(stack).unwrap_or_default()

@@ -76,16 +76,6 @@ pub struct Desired {
 }
 
 impl Desired {
-    /// Applies `change` to the state, and passes each new epoch (bootstrap count) on to the renderer.
-    pub fn apply(&mut self, change: StateChange) {
-        self.state.apply(change);
-        let names = self.renderer.names();
-        let stale = names.filter(|name| self.renderer.epoch(name) < self.state.epoch(name));
-        for name in stale.cloned().collect::<Vec<_>>() {
-            Arc::make_mut(&mut self.renderer).set_epoch(&name, self.state.epoch(&name));
-        }
-    }
-
     /// Adjusts the desired state to the machines that exist. A node that moves to another site keeps its
     /// current machine, marked for replacement, until that machine is deleted. A node whose role changes
     /// keeps its old role until then. Undeclared masters are kept until the declared ones hold enough votes.
@@ -137,13 +127,9 @@ impl Desired {
         self.nodes.iter().filter(|(_, node)| node.role == Role::Master)
     }
 
-    /// Whether the masters may hold data. A stack without a bootstrap node forms its cluster from the recorded members.
+    /// Whether the masters may hold data, because the initial members are recorded.
     pub fn is_bootstrapped(&self) -> bool {
-        if self.renderer.names().any(|name| self.renderer.has_membership(name)) {
-            !self.state.bootstrap_nodes().is_empty()
-        } else {
-            !self.state.members().is_empty()
-        }
+        !self.state.members().is_empty()
     }
 
     /// Whether the machine is marked for replacement.
@@ -425,7 +411,6 @@ fn pinned_image<'a>(pins: &'a Pins, key: &ImageKey) -> Result<&'a str, ResolveEr
 pub fn renderer(blueprint: &Blueprint, stack: &Stack, lock: &Lock) -> Result<Renderer, RenderError> {
     let components = stack.components.iter().map(|(name, component)| {
         let inputs = ComponentInputs {
-            epoch: lock.state.epoch(name),
             bundle: lock.pins.components.get(name).and_then(|pinned| pinned.bundle.clone()),
             retired_bundles: irreversibly_upgraded_bundles(name, component, lock),
         };

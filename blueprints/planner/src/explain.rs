@@ -121,7 +121,6 @@ impl Blocked {
             Condition::Component { component } => {
                 &format!("{component} to become healthy; no action is needed here")
             }
-            Condition::Bootstrap { component } => &format!("the bootstrap node to bootstrap {component}"),
             Condition::Members { component } => &format!(
                 "the membership changes of {component} to finish; they run automatically, one at a time"
             ),

@@ -27,7 +27,7 @@ const MAX_ROUNDS: usize = 400;
 #[derive(Debug, Clone)]
 pub struct ForecastOutcome {
     pub forecast: Forecast,
-    /// The desired state, including the bootstrap nodes that the forecast chose.
+    /// The desired state, including the member lists that the forecast recorded.
     pub desired: Desired,
     /// The state that would be observed at the end.
     pub observed: Observed,
@@ -124,7 +124,7 @@ impl SimulatedCluster {
 
     fn assume(&mut self, action: &Action) {
         if let Some(change) = action.state_change() {
-            self.desired.apply(change);
+            self.desired.state.apply(change);
         }
         match action {
             Action::Ensure(step) => {
@@ -150,10 +150,8 @@ impl SimulatedCluster {
                 self.desired = self.desired.clone().with_keys(self.desired.keys.next_stage());
             }
             Action::Upload { .. }
-            | Action::SetBootstrapNode { .. }
             | Action::SetMembers { .. }
             | Action::EndRestore { .. }
-            | Action::RestartRestore { .. }
             | Action::EndReplacement { .. }
             | Action::Decommission { stage: DecommissionStep::Cancel, .. } => {}
             Action::Decommission { node, stage: DecommissionStep::Cordon } => {
@@ -284,7 +282,6 @@ fn healthy(component: &ComponentManifest, manifest: &Manifest, since: Timestamp)
         log: Vec::new(),
         restored: component.restore.as_ref().map(|restore| restore.id.clone()),
         last_member_operation: operation.map(|operation| operation.serial),
-        epoch: component.membership.as_ref().map_or(0, |membership| membership.epoch),
     }
 }
 

@@ -52,7 +52,7 @@ impl Lock {
         Self { format_version: LOCK_FORMAT, pins, state: ClusterState::default() }
     }
 
-    /// Forgets the sites, images and state of a destroyed cluster. Its ID, epochs and package pins stay.
+    /// Forgets the sites, images and state of a destroyed cluster. Its ID and package pins stay.
     pub fn reset(&mut self) {
         self.pins.sites.clear();
         // Image IDs are only valid in the account and region that are no longer pinned.

@@ -386,8 +386,8 @@ pub struct WaitFor {
 /// Arguments of `castrum get`.
 #[derive(Debug, Args)]
 pub struct Get {
-    /// Kind of object to list: `nodes`, `components`, `resources`, `checks`, `firewall`, `waves`, `ports`,
-    /// `packages` or `bootstrap-nodes`
+    /// Kind of object to list: `nodes`, `components`, `resources`, `checks`, `firewall`, `waves`, `ports`
+    /// or `packages`
     pub kind: String,
     #[command(flatten)]
     pub blueprint: BlueprintOption,

@@ -363,7 +363,9 @@ fn forbidden_setting_change_blocks_the_whole_apply_until_it_is_reverted() {
     declare("pod-network: { podCidr: 10.9.0.0/16 }, etcd: { quotaBytes: 4294967296 }").expect("written");
     let plan = run(&["plan"]);
     assert_eq!(code(&plan), 24);
-    insta::assert_snapshot!("forbidden", format!("{}== stderr\n{}", text(&plan.stdout), text(&plan.stderr)));
+    let printed = text(&plan.stdout);
+    let (_, impact) = printed.split_once("Changes and their impact\n").expect("the changes");
+    insta::assert_snapshot!("forbidden", format!("{impact}== stderr\n{}", text(&plan.stderr)));
     let json: serde_json::Value = serde_json::from_slice(&run(&["plan", "-o", "json"]).stdout).expect("JSON");
     let changes: Vec<_> = json["changes"].as_array().expect("changes").iter().collect();
     let change = |name: &str| changes.iter().find(|change| change["component"] == name).expect(name);

@@ -80,13 +80,9 @@ pub fn changed_components(before: &Manifest, next: &Manifest) -> BTreeMap<Compon
 }
 
 /// Whether a node that was healthy with `before` should bake `next`: a component changes, and the change is
-/// reversible. A restore or a re-bootstrap is not reversible.
+/// reversible. A restore is not reversible.
 pub fn should_bake(before: &Manifest, next: &Manifest) -> bool {
-    let epoch = |component: &ComponentManifest| component.membership.as_ref().map(|m| m.epoch);
-    let irreversible = next.components.iter().any(|component| {
-        let previous = before.component(&component.name);
-        component.restore.is_some() || previous.is_some_and(|previous| epoch(previous) != epoch(component))
-    });
+    let irreversible = next.components.iter().any(|component| component.restore.is_some());
     next.bake.is_some() && !irreversible && !changed_components(before, next).is_empty()
 }
 

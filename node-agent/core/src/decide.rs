@@ -243,7 +243,7 @@ impl Decider<'_> {
         false
     }
 
-    /// Schedules the component's next step (restore, start, restart, reload or join), and sets its phase.
+    /// Schedules the component's next step (restore, start, restart or reload), and sets its phase.
     fn run(&mut self, component: &ComponentManifest, switched: bool, unprepared: &BTreeSet<&ComponentName>) {
         let not_installed = ComponentFacts::default();
         let state = self.facts.components.get(&component.name).unwrap_or(&not_installed);
@@ -251,13 +251,12 @@ impl Decider<'_> {
             return self.restore(component, state, restore, switched);
         }
         if is_running_current(component, state) {
-            return self.evaluate_running(component, state, switched);
+            return self.evaluate_running(component, state);
         }
         let name = &component.name;
         // Like a running process, an unchanged component without one is not affected by the changes of others.
-        let is_unaffected = component.unit.is_none()
-            && component.membership.is_none()
-            && state.healthy_with.as_ref() == Some(&component.process_digest());
+        let is_unaffected =
+            component.unit.is_none() && state.healthy_with.as_ref() == Some(&component.process_digest());
         if !switched && !is_unaffected {
             let note = match unprepared.first() {
                 Some(other) => format!("waits for the files of `{other}`"),
@@ -313,7 +312,7 @@ impl Decider<'_> {
         });
         match awaited {
             Some(note) => self.set_phase(&component.name, Phase::Waiting, Some(note)),
-            None => self.evaluate_running(component, state, true),
+            None => self.evaluate_running(component, state),
         }
     }
 
@@ -367,11 +366,8 @@ impl Decider<'_> {
         self.decision.is_healthy(&component.name)
     }
 
-    fn evaluate_running(&mut self, component: &ComponentManifest, state: &ComponentFacts, switched: bool) {
+    fn evaluate_running(&mut self, component: &ComponentManifest, state: &ComponentFacts) {
         let name = &component.name;
-        if membership::needs_join(component, state) {
-            return self.join(component, state, switched);
-        }
         let was_healthy = state.healthy_with.as_ref() == Some(&component.process_digest());
         let Some(note) = unmet_check(component, state) else {
             return self.await_stable(component, state, was_healthy);

@@ -101,15 +101,6 @@ pub struct ComponentFacts {
     pub unit: UnitFacts,
     /// Whether the live config was written after the process last read it.
     pub needs_reload: bool,
-    /// Whether the node is a member of the component's cluster.
-    pub member: bool,
-    /// Which bootstrap of that cluster the node joined: 0 for the first, 1 after one re-bootstrap, etc.
-    #[serde(default)]
-    pub epoch: u64,
-    /// The epoch of a join or restore that began and is not known to have succeeded. The node may be a member
-    /// already.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub joining: Option<u64>,
     /// The last request to cordon, drain or uncordon the node in this component.
     #[serde(default)]
     pub availability_request: AvailabilityRequest,
@@ -242,10 +233,6 @@ pub enum Action {
     Forget { component: ComponentName },
     /// Restore the data of a stopped component from a snapshot.
     Restore { component: ComponentName, id: String },
-    /// Leave the component's old cluster, after the component was bootstrapped again.
-    Leave { component: ComponentName },
-    /// Join the component's cluster, unless the node is already a member.
-    Join { component: ComponentName },
     /// Ask a master to cordon, drain or uncordon the node in a component.
     SetAvailability { component: ComponentName, desired: Availability },
     /// Add, promote or remove a member of a component.
@@ -278,8 +265,6 @@ impl Action {
             | Self::Stop { component }
             | Self::Forget { component }
             | Self::Restore { component, .. }
-            | Self::Leave { component }
-            | Self::Join { component }
             | Self::ChangeMembers { component, .. }
             | Self::SetAvailability { component, .. } => Some(component),
             Self::Preflight { .. }
@@ -296,12 +281,6 @@ impl Action {
     /// success, until the component is healthy.
     pub fn starts(&self) -> bool {
         matches!(self, Self::Start { .. } | Self::Restart { .. } | Self::ReloadUnit { .. })
-    }
-
-    /// The component whose cluster this `Join` or `Restore` enters, and that cluster's epoch. Else `None`.
-    pub fn joins(&self, manifest: &Manifest) -> Option<(&ComponentName, u64)> {
-        let (Self::Join { component } | Self::Restore { component, .. }) = self else { return None };
-        Some((component, manifest.component(component)?.membership.as_ref()?.epoch))
     }
 
     /// Whether this action and `other` must not run at the same time.
@@ -355,8 +334,6 @@ impl Action {
             Self::Stop { .. } => "stop",
             Self::Forget { .. } => "forget",
             Self::Restore { .. } => "restore",
-            Self::Leave { .. } => "leave",
-            Self::Join { .. } => "join",
             Self::SetAvailability { .. } => "set-availability",
             Self::ChangeMembers { .. } => "change-members",
             Self::RunHook { .. } => "run-hook",
@@ -380,9 +357,7 @@ pub struct Attempt {
 pub fn backoff(action: &Action, count: u32) -> u64 {
     let (initial_ms, max_ms): (u64, u64) = match action {
         Action::Start { .. } | Action::Restart { .. } | Action::ReloadUnit { .. } => (200, 30_000),
-        Action::Join { .. } | Action::Leave { .. } | Action::Fetch { .. } | Action::ChangeMembers { .. } => {
-            (200, 3_000)
-        }
+        Action::Fetch { .. } | Action::ChangeMembers { .. } => (200, 3_000),
         Action::Preflight { .. } => (1_000, PREFLIGHT_RETRY_MS),
         // A draining node repeats this request until its workloads have ended.
         Action::SetAvailability { .. } => (1_000, 4_000),
@@ -448,11 +423,11 @@ mod tests {
     fn only_independent_actions_run_concurrently() {
         let conflict = Action::conflicts_with;
         let etcd = || "etcd".parse().expect("a name");
-        let docker = || "docker".parse().expect("a name");
+        let kubelet = || "kubelet".parse().expect("a name");
         let digest = Digest::of(b"x");
         let start = Action::Start { component: etcd(), process: digest.clone() };
-        let other = Action::Start { component: docker(), process: digest.clone() };
-        let join = Action::Join { component: etcd() };
+        let other = Action::Start { component: kubelet(), process: digest.clone() };
+        let stop = Action::Stop { component: etcd() };
         let account = Action::CreateAccount { component: etcd(), account: "etcd".into() };
         let activate = Action::Activate { release: "1-x".into() };
         let reload = Action::Reload { units: digest };
@@ -463,9 +438,9 @@ mod tests {
             releases: none(),
             blobs: BTreeSet::new(),
         };
-        assert!(conflict(&start, &start) && conflict(&start, &join) && conflict(&activate, &reload));
+        assert!(conflict(&start, &start) && conflict(&start, &stop) && conflict(&activate, &reload));
         assert!(!conflict(&start, &other) && !conflict(&start, &activate) && !conflict(&account, &start));
-        for action in [&start, &account, &activate, &join] {
+        for action in [&start, &account, &activate, &stop] {
             assert!(conflict(&collect, action) && conflict(action, &collect), "{action:?}");
         }
     }

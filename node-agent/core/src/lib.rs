@@ -8,10 +8,10 @@
 //! [`Action`]s that are due and the phase of each component:
 //!
 //! ```text
-//!            Fetch   Unpack, Create*, Configure     Activate, Reload     Start, Restart      Join
-//! (absent) ───────▶ fetching ───────▶ preparing ───────▶ waiting ───────▶ starting ───────▶ joining ───────▶ settling ─▶ healthy
-//!                                                        (for `requires`)     ▲                                 ▲            │
-//!                                                                             └───────── unit failed ───────────┴─ failing ◀─┘
+//!            Fetch   Unpack, Create*, Configure     Activate, Reload     Start, Restart
+//! (absent) ───────▶ fetching ───────▶ preparing ───────▶ waiting ───────▶ starting ───────▶ settling ─▶ healthy
+//!                                                        (for `requires`)     ▲                ▲            │
+//!                                                                             └─ unit failed ──┴─ failing ◀─┘
 //! ```
 //!
 //! A node without components runs `Preflight` first, and installs nothing until that passes. A running

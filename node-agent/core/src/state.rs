@@ -75,14 +75,6 @@ pub struct ComponentState {
     /// Whether the live config was written after the process last read it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub needs_reload: bool,
-    /// Whether the node is a member of the component's cluster.
-    pub member: bool,
-    /// Which bootstrap of that cluster the node joined: 0 for the first, 1 after one re-bootstrap, etc.
-    #[serde(default)]
-    pub epoch: u64,
-    /// The epoch of a join or restore that began and is not known to have succeeded. The node may be a member already.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub joining: Option<u64>,
     /// The last request to cordon, drain or uncordon the node.
     #[serde(default)]
     pub availability_request: AvailabilityRequest,
@@ -120,14 +112,6 @@ impl ComponentState {
 
     pub(crate) fn record_start(&mut self, process: Digest) {
         (self.started, self.restart_digest, self.intent) = (Some(process), None, None);
-    }
-
-    /// Records membership in the epoch that the join began with, even if the manifest has changed since. Earlier cordon and
-    /// drain requests applied to the previous membership, so they are forgotten.
-    pub(crate) fn record_join(&mut self) {
-        let epoch = self.joining.take().unwrap_or(self.epoch);
-        (self.member, self.epoch, self.availability_request) =
-            (true, epoch, AvailabilityRequest::NotRequested);
     }
 }
 

@@ -4,15 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use castrum_model::manifest::{
-    Assertion, Blob, Check, ComponentManifest, DirectoryManifest, Manifest, MembershipManifest,
-    RestoreManifest,
+    Assertion, Blob, Check, ComponentManifest, DirectoryManifest, Manifest, RestoreManifest,
 };
 use castrum_model::names::{ComponentName, Digest, Role, Timestamp};
 use castrum_model::status::{CheckResult, Phase, Verdict};
 
 use super::*;
 use crate::bake::{Bake, changed_components, should_bake};
-use crate::tests::model::{apply, begin};
+use crate::tests::model::apply;
 
 const NOW: Timestamp = Timestamp(1_000_000);
 
@@ -39,8 +38,6 @@ fn component(text: &str, wave: u32, requires: &[&str], version: u32) -> Componen
         bootstrap_config: std::collections::BTreeMap::new(),
         live_config: std::collections::BTreeMap::new(),
         unit: Some(format!("[Service]\nExecStart=/opt/castrum/active/{text}/store/run\n")),
-        membership: None,
-        outputs: BTreeMap::new(),
         checks: vec![check("answers", 10)],
         restore: None,
         availability: None,
@@ -60,12 +57,6 @@ fn check(text: &str, every: u32) -> Check {
         timeout: 5,
         upgrade_gate: false,
     }
-}
-
-fn membership(epoch: u64) -> MembershipManifest {
-    let member = Assertion::Tcp("127.0.0.1:1".to_owned());
-    let (calls, leave, ports) = (Vec::new(), Vec::new(), BTreeSet::new());
-    MembershipManifest { member, calls, outputs_from: None, epoch, leave, ports }
 }
 
 fn manifest(role: Role, generation: u64, components: Vec<ComponentManifest>) -> Manifest {
@@ -350,32 +341,19 @@ fn new_manifest_restarts_a_crash_looping_unit() {
 }
 
 #[test]
-fn node_joins_a_components_cluster_once_after_the_process_starts() {
-    let mut joiner = component("base", 1, &[], 1);
-    joiner.membership = Some(membership(0));
-    let manifest = manifest(Role::Agent, 1, vec![joiner]);
-    let mut facts = NodeFacts::default();
-    let rounds = describe(&converge(&manifest, &mut facts));
-    assert_eq!(rounds.last().map(String::as_str), Some("join base"));
-    facts.components.get_mut(&name("base")).expect("installed").unit.state = UnitState::Inactive;
-    assert_eq!(describe(&converge(&manifest, &mut facts)), ["start base"], "a member does not join again");
-}
-
-#[test]
 fn component_without_a_process_waits_for_its_dependencies() {
-    let mut swarm = component("swarm", 2, &["base"], 1);
-    (swarm.unit, swarm.bundle, swarm.account) = (None, None, None);
-    (swarm.config, swarm.directories) = (BTreeMap::new(), Vec::new());
-    swarm.membership = Some(membership(0));
-    let manifest = manifest(Role::Agent, 1, vec![component("base", 1, &[], 1), swarm]);
+    let mut probe = component("probe", 2, &["base"], 1);
+    (probe.unit, probe.bundle, probe.account) = (None, None, None);
+    (probe.config, probe.directories) = (BTreeMap::new(), Vec::new());
+    let manifest = manifest(Role::Agent, 1, vec![component("base", 1, &[], 1), probe]);
     let mut facts = NodeFacts::default();
     let rounds = describe(&converge(&manifest, &mut facts));
-    assert_eq!(rounds[rounds.len() - 2..], ["start base", "join swarm"]);
+    assert_eq!(rounds.last().map(String::as_str), Some("start base"));
     let base = facts.components.get_mut(&name("base")).expect("installed");
     base.checks.clear();
-    assert_eq!(phase(&decide(&manifest, &facts, NOW), "swarm"), Phase::Healthy, "base still runs");
+    assert_eq!(phase(&decide(&manifest, &facts, NOW), "probe"), Phase::Healthy, "base still runs");
     facts.components.get_mut(&name("base")).expect("installed").unit.state = UnitState::Inactive;
-    assert_eq!(phase(&decide(&manifest, &facts, NOW), "swarm"), Phase::Waiting);
+    assert_eq!(phase(&decide(&manifest, &facts, NOW), "probe"), Phase::Waiting);
 }
 
 #[test]
@@ -539,7 +517,6 @@ mod digests;
 mod drains;
 mod live_config;
 mod machine;
-mod membership;
 pub(crate) mod model;
 mod reloads;
 mod secrets;

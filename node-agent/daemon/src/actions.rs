@@ -3,10 +3,8 @@
 mod activation;
 pub(crate) mod availability;
 mod bundle;
-pub(crate) mod call;
 pub mod facts;
 mod live_config;
-mod membership;
 mod script;
 mod secrets;
 #[cfg(test)]
@@ -35,11 +33,8 @@ use crate::preflight::{measure, peers, sites};
 use crate::sync::run_blocking;
 use activation::{activate, configure, create_data_dir, unit_link, write_bootstrap_config};
 use bundle::{UnpackError, unpack};
-use membership::{JoinError, join, leave, wait_until_joined};
-use script::{RESTORE_TIMEOUT, ScriptError, lock_scripts, restore, run_hook, run_member_operation};
+use script::{ScriptError, restore, run_hook, run_member_operation};
 use secrets::{SecretsError, write_secret_files};
-
-pub(crate) use membership::read_output;
 
 /// Why an action failed.
 #[derive(Debug, thiserror::Error)]
@@ -54,13 +49,8 @@ pub enum ActionError {
     Account(#[from] AccountError),
     #[error(transparent)]
     Systemd(#[from] SystemdError),
-    #[error("failed to join or leave the component's cluster")]
-    Join(#[from] JoinError),
     #[error("failed to restore the component's data")]
     Restore(#[source] ScriptError),
-    /// Waiting for the component's scripts to end failed; one may still be bootstrapping its cluster.
-    #[error("failed to leave the previously bootstrapped cluster")]
-    Leave(#[source] ScriptError),
     #[error("failed to change the component's member list")]
     MemberOperation(#[source] ScriptError),
     #[error(transparent)]
@@ -124,7 +114,7 @@ impl ActionExecutor {
     }
 
     pub async fn perform(&self, manifest: &Manifest, action: &Action) -> Result<(), ActionError> {
-        let Self { paths, context, tls, systemd } = self;
+        let Self { paths, context, systemd, .. } = self;
         let find = |name: &ComponentName| {
             manifest.component(name).ok_or_else(|| ActionError::Outdated(name.to_string()))
         };
@@ -184,7 +174,6 @@ impl ActionExecutor {
                 let entry = entry.ok_or_else(|| ActionError::Outdated(format!("the restore {id}")))?;
                 let snapshot = self.verified_blob(&entry.snapshot.digest).await?;
                 restore(paths, component, entry, &snapshot).await.map_err(ActionError::Restore)?;
-                wait_until_joined(tls, restored).await?;
             }
             Action::ChangeMembers { component, serial } => {
                 let entry = manifest.member_operations.get(component).filter(|entry| entry.serial == *serial);
@@ -192,16 +181,9 @@ impl ActionExecutor {
                     entry.ok_or_else(|| ActionError::Outdated(format!("member operation {serial}")))?;
                 run_member_operation(paths, component, entry).await.map_err(ActionError::MemberOperation)?;
             }
-            Action::Leave { component } => {
-                // Wait for scripts of a previous node agent, which may still be bootstrapping this cluster.
-                let _lock =
-                    lock_scripts(paths, component, RESTORE_TIMEOUT).await.map_err(ActionError::Leave)?;
-                leave(paths, systemd, tls, find(component)?).await?;
-            }
             Action::RunHook { run } => {
                 run_hook(paths, &manifest.node, run).await.map_err(ActionError::Hook)?;
             }
-            Action::Join { component } => join(context, tls, find(component)?).await?,
             Action::CollectGarbage { stores, configs, releases, blobs } => {
                 let garbage: Vec<PathBuf> =
                     [(paths.releases(), releases), (paths.store(), stores), (paths.config(), configs)]

@@ -28,13 +28,11 @@ use castrum_model::names::{ComponentName, Digest, NodeName, Role};
 use castrum_model::preflight::Preflight;
 use castrum_model::status::NodeStatus;
 use castrum_model::wire::LONG_POLL_SECONDS;
-use serde_json::Value;
 use tokio::sync::{Semaphore, watch};
 
 use crate::artifact_store::{ArtifactStore, ArtifactStoreError};
-use crate::client::{Call, Client, MasterSelector};
+use crate::client::{Client, MasterSelector};
 use crate::cluster::Cluster;
-use crate::http::HttpError;
 use crate::identity::{Identity, Tls};
 use crate::preflight::ProbeListeners;
 use crate::relay::Relay;
@@ -48,7 +46,6 @@ pub use server::serve;
 
 /// Garbage collection spares younger blobs, which often belong to a manifest that has not arrived yet.
 const GC_MIN_AGE: Duration = Duration::from_hours(1);
-const OUTPUT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why the API cannot be served.
 #[derive(Debug, thiserror::Error)]
@@ -64,26 +61,12 @@ pub type PeerFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, String>> + Se
 
 /// The operations that peers can request from this node's components.
 pub trait PeerService: Send + Sync {
-    /// The roles that may read a component's output (such as a join token); `None` for an unknown output.
-    fn roles(&self, component: &ComponentName, name: &str) -> Option<BTreeSet<Role>>;
-
-    /// Queries the local component for an output, such as a join token. Errors never contain the value.
-    fn read(&self, component: ComponentName, name: String) -> PeerFuture<'_, Value>;
-
     fn set_availability(
         &self,
         component: ComponentName,
         node: NodeName,
         availability: Availability,
     ) -> PeerFuture<'_, RemainingWorkloads>;
-
-    /// Removes the entries of `node` from the component's member list, except the one with the ID `keep`.
-    fn remove_stale_members(
-        &self,
-        component: ComponentName,
-        node: NodeName,
-        keep: String,
-    ) -> PeerFuture<'_, ()>;
 
     /// Applies the mode `step` to `node` in components that support draining, and sums up what remains.
     fn decommission(&self, node: NodeName, step: DecommissionStep) -> PeerFuture<'_, DecommissionProgress>;
@@ -214,16 +197,6 @@ impl Context {
             cluster,
             limits,
         }))
-    }
-
-    pub async fn fetch_output(
-        &self,
-        peer: &Peer,
-        component: &ComponentName,
-        name: &str,
-    ) -> Result<Value, HttpError> {
-        let path = format!("/v1/output/{component}/{name}");
-        self.cluster.client.json(peer, Call::get(&path, OUTPUT_TIMEOUT)).await
     }
 
     /// Records the list of masters and the agent binary's digest from the newest manifest. The masters from

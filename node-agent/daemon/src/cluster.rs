@@ -1,4 +1,4 @@
-//! Requests to the masters: finding other nodes, and changing this node's availability or membership.
+//! Requests to the masters: finding other nodes, and changing this node's availability.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,8 +9,6 @@ use castrum_model::manifest::Peer;
 use castrum_model::names::{ComponentName, Digest, NodeName};
 use futures_util::future::join_all;
 use hyper::Method;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use tracing::debug;
 
 use crate::client::{Call, Client, MasterSelector};
@@ -53,26 +51,11 @@ impl Cluster {
         component: &ComponentName,
         availability: Availability,
     ) -> Result<RemainingWorkloads, MasterRequestError> {
-        self.put(&format!("/v1/availability/{component}/{}", self.node), &availability).await
-    }
-
-    /// Asks a master to remove this node's entries from the component's member list, except the ID `keep`.
-    pub(crate) async fn request_stale_member_removal(
-        &self,
-        component: &ComponentName,
-        keep: &str,
-    ) -> Result<(), MasterRequestError> {
-        self.put(&format!("/v1/member/{component}/{}", self.node), &keep).await
-    }
-
-    async fn put<T: DeserializeOwned>(
-        &self,
-        path: &str,
-        body: &impl Serialize,
-    ) -> Result<T, MasterRequestError> {
+        let path = format!("/v1/availability/{component}/{}", self.node);
         let mut last_error = MasterRequestError::NoMaster;
         for master in self.masters.all() {
-            match self.client.json(&master, Call::with_body(Method::PUT, path, body, CHANGE_TIMEOUT)).await {
+            let call = Call::with_body(Method::PUT, &path, &availability, CHANGE_TIMEOUT);
+            match self.client.json(&master, call).await {
                 Ok(response) => return Ok(response),
                 Err(error) => last_error = MasterRequestError::Refused(error),
             }

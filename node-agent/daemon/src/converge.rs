@@ -298,8 +298,7 @@ impl Converger {
     /// Starts a task that performs `action`. The state machine must already have recorded the action as begun.
     fn spawn(&self, manifest: &Arc<Manifest>, action: &Action) {
         // Close the preflight listeners first, so that the component can bind its ports.
-        let binds_ports = matches!(action, Action::Start { .. } | Action::Restart { .. })
-            || action.joins(manifest).is_some();
+        let binds_ports = matches!(action, Action::Start { .. } | Action::Restart { .. });
         if let Some(component) = action.component().filter(|_| binds_ports) {
             self.executor.context.listeners.close(component);
         }

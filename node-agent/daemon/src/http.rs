@@ -1,4 +1,4 @@
-//! The agent's HTTP/1.1 client, used for health checks, membership calls and requests to other agents.
+//! The agent's HTTP/1.1 client, used for health checks and requests to other agents.
 //!
 //! Host names other than `localhost` (127.0.0.1) are not resolved. A static binary cannot rely on the
 //! machine's resolver, and every target has an IP address.

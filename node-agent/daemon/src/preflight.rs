@@ -7,7 +7,7 @@ mod kernel;
 mod listeners;
 mod path_mtu;
 pub(crate) mod peers;
-pub(crate) mod ports;
+mod ports;
 mod reachability;
 pub(crate) mod sites;
 

@@ -82,7 +82,7 @@ async fn serve(paths: &Paths) -> Result<(), ServiceError> {
     // binary should run.
     let (offer, offered) = watch::channel(None);
     let (accept, accepted) = watch::channel(None);
-    let peers = Arc::new(PeerHandler::new(tls.clone(), accepted));
+    let peers = Arc::new(PeerHandler::new(accepted));
     let context = Context::new(Arc::clone(&identity), tls.clone(), peers, status, Limits::default())?;
     let port = identity.api_port;
     let listener =

@@ -133,10 +133,7 @@ impl NodeContext<'_> {
         let range = match (action, behavior) {
             (Action::Fetch { .. }, Some(behavior)) => behavior.fetch,
             (Action::Start { .. } | Action::Restart { .. }, Some(behavior)) => behavior.start,
-            (
-                Action::Join { .. } | Action::SetAvailability { .. } | Action::ChangeMembers { .. },
-                Some(behavior),
-            ) => behavior.join,
+            (Action::SetAvailability { .. } | Action::ChangeMembers { .. }, Some(behavior)) => behavior.join,
             _ => Range::exactly(0),
         };
         let failures = round.facts.attempts.iter().filter(|attempt| attempt.error.is_some()).count();
@@ -189,13 +186,6 @@ impl NodeContext<'_> {
                 *failures += u32::from(fails);
                 fails.then(|| "simulated: the unit did not start".to_owned())
             }
-            Action::Join { component } => {
-                let spec = manifest.component(component);
-                let from = spec.and_then(|c| c.membership.as_ref()?.outputs_from.clone())?;
-                let members = self.peers.members.get(component).filter(|_| !faults.cut_off);
-                let answers = members.is_some_and(|members| members.contains(&from.name));
-                (!answers).then(|| format!("{} is unreachable or not a member", from.name))
-            }
             Action::ChangeMembers { component, .. } => {
                 let (quorum, operation) =
                     (self.peers.quorums.get(component)?, manifest.member_operations.get(component)?);
@@ -222,7 +212,7 @@ impl NodeContext<'_> {
                     self.node.run.checks.remove(dependent);
                 }
                 self.log_event(|| SimEventKind::Started(component.clone()));
-                self.update_quorum(manifest, component, Quorum::record_start);
+                self.update_quorum(component, Quorum::record_start);
             }
             Action::Stop { component } => {
                 self.node.set_unit(component, UnitState::Inactive, self.now);
@@ -233,12 +223,9 @@ impl NodeContext<'_> {
             Action::Forget { component } => {
                 self.node.tasks.remove(component);
             }
-            Action::Join { component } => self.apply_join(component),
             Action::Restore { component, id } => {
-                self.apply_restore(component);
-                self.update_quorum(manifest, component, |quorum, member| quorum.record_restore(id, member));
+                self.update_quorum(component, |quorum, member| quorum.record_restore(id, member));
             }
-            Action::Leave { component } => self.apply_leave(component),
             Action::SetAvailability { component, desired } => self.set_availability(component, *desired),
             Action::ChangeMembers { component, .. } => self.apply_member_operation(manifest, component),
             Action::InstallCredentials { .. } => {
@@ -276,8 +263,7 @@ impl NodeContext<'_> {
         let mut progress = DecommissionProgress::default();
         for declared in components.filter(|component| component.availability.is_some()) {
             let component = declared.name.clone();
-            let is_member = (declared.membership.is_none() || self.node.is_member(&component))
-                && !self.node.run.removed_from.contains(&component);
+            let is_member = !self.node.run.removed_from.contains(&component);
             if !is_member || step <= DecommissionStep::Cordon {
                 progress.members += u32::from(is_member);
                 continue;

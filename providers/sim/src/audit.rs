@@ -54,8 +54,6 @@ pub enum SimEventKind {
     Started(ComponentName),
     /// A running process reloaded its live config.
     LiveConfigReloaded(ComponentName),
-    /// The node bootstrapped or joined a component's cluster.
-    Joined(ComponentName, JoinMode),
     /// The node agent attempted an update to this binary. The old one resumes if the new one fails to start.
     AgentUpdateAttempted(Digest),
     /// A master set the node's availability in a component.
@@ -68,20 +66,11 @@ pub enum SimEventKind {
     Healthy(ComponentName),
 }
 
-/// Whether a node bootstrapped a component's cluster or joined an existing one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum JoinMode {
-    Bootstrapped,
-    Joined,
-}
-
 /// Invariant violations and resource counts of a simulated world.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Audit {
     /// Resources that exist more than once, with their count.
     pub duplicates: BTreeMap<ResourcePath, usize>,
-    /// Components whose cluster was bootstrapped more than once, with the bootstrap nodes.
-    pub bootstrapped_twice: BTreeMap<ComponentName, Vec<NodeName>>,
     pub resources: usize,
     /// How many resources were ever created.
     pub created: u64,

@@ -33,7 +33,7 @@ mod site;
 mod state;
 mod world;
 
-pub use audit::{Audit, JoinMode, SimEvent, SimEventKind};
+pub use audit::{Audit, SimEvent, SimEventKind};
 pub use clock::{EPOCH, runtime};
 pub use node::NodeFaults;
 pub use persistence::WorldError;

@@ -245,15 +245,6 @@ impl Node {
         }
     }
 
-    pub(crate) fn component(&self, name: &ComponentName) -> Option<&ComponentManifest> {
-        self.core.manifest()?.component(name)
-    }
-
-    /// Whether the node has joined the component's cluster.
-    pub(crate) fn is_member(&self, component: &ComponentName) -> bool {
-        self.core.state().components.get(component).is_some_and(|installed| installed.member)
-    }
-
     pub(crate) fn is_frozen(&self) -> bool {
         self.paused || self.hung
     }

@@ -12,14 +12,10 @@ use crate::quorum::Quorum;
 pub(crate) struct Peers {
     /// The reachable masters, with the blobs that each serves.
     pub(crate) masters: BTreeMap<NodeName, BTreeSet<Digest>>,
-    /// The reachable members of each component.
-    pub(crate) members: BTreeMap<ComponentName, BTreeSet<NodeName>>,
     /// The voters and learners of each replicated store, such as etcd.
     pub(crate) quorums: BTreeMap<ComponentName, Quorum>,
     /// The masters with both inbound and outbound connectivity.
     pub(crate) connected: BTreeSet<NodeName>,
-    /// The nodes that bootstrapped each component's cluster. More than one is a bug.
-    pub(crate) bootstrap_nodes: BTreeMap<ComponentName, Vec<NodeName>>,
     /// The nodes whose join request is pending.
     pub(crate) waiting: BTreeSet<NodeName>,
     /// A counter that orders all updates. `updates` maps each version to the node that it concerns.
@@ -50,12 +46,9 @@ impl Peers {
         }
     }
 
-    /// Marks a node as no longer reachable as a master or a member.
+    /// Marks a node as no longer reachable as a master.
     pub(crate) fn forget(&mut self, node: &NodeName) {
         self.masters.remove(node);
         self.connected.remove(node);
-        self.members.values_mut().for_each(|members| {
-            members.remove(node);
-        });
     }
 }

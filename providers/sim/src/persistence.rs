@@ -53,7 +53,6 @@ struct SavedWorld<'a> {
     settled: BTreeMap<NodeName, (Settled, Cow<'a, NodeStatus>)>,
     /// The manifests that the masters store for all other nodes.
     manifests: BTreeMap<NodeName, Arc<Manifest>>,
-    bootstrap_nodes: BTreeMap<ComponentName, Vec<NodeName>>,
     #[serde(default)]
     quorums: BTreeMap<ComponentName, Quorum>,
 }
@@ -113,7 +112,6 @@ impl WorldFile {
         }
         state.time = saved.time;
         state.resources = saved.resources.into_owned();
-        state.peers.bootstrap_nodes = saved.bootstrap_nodes;
         state.peers.quorums = saved.quorums;
         // The file is up to date, so loading counts as a save.
         (self.save_duration, self.saved_at) = (start.elapsed(), Some(Instant::now()));
@@ -164,7 +162,6 @@ impl WorldFile {
             nodes: Cow::Borrowed(&state.nodes),
             settled,
             manifests,
-            bootstrap_nodes: state.peers.bootstrap_nodes.clone(),
             quorums: state.peers.quorums.clone(),
         };
         let temp_path = self.path.with_extension(format!("{}.new", std::process::id()));

@@ -145,7 +145,7 @@ pub struct ComponentBehavior {
     pub start: Range,
     /// The time from the component's start until its checks first return a result.
     pub check: Range,
-    /// The time to join the component's cluster, change its members, or set a node's availability.
+    /// The time to change the component's members or set a node's availability.
     pub join: Range,
     /// The number of the component's tasks on each node.
     pub tasks: u32,

@@ -4,7 +4,7 @@
 //! `plan` therefore only reads its status. All other nodes restart their node agent when the world is loaded.
 
 use castrum_agent_core::Envelope as _;
-use castrum_model::names::{ComponentName, NodeName, Role};
+use castrum_model::names::{NodeName, Role};
 use castrum_model::status::Phase;
 use castrum_model::wire::ManifestVersion;
 use serde::{Deserialize, Serialize};
@@ -18,8 +18,6 @@ pub(crate) struct Settled {
     boot_count: u64,
     /// The accepted manifest.
     pub(crate) manifest: ManifestVersion,
-    /// The components whose cluster the node has joined.
-    memberships: Vec<ComponentName>,
 }
 
 impl Node {
@@ -42,11 +40,9 @@ impl Node {
         run.settled.clone().or_else(|| {
             let state = self.core.state();
             let is_baking = state.last_good.is_some();
-            let joined = state.components.iter().filter(|(_, installed)| installed.member);
             Some(Settled {
                 boot_count: run.boot_count,
                 manifest: state.manifest.as_ref().filter(|_| !is_baking)?.version(),
-                memberships: joined.map(|(name, _)| name.clone()).collect(),
             })
         })
     }
@@ -83,9 +79,6 @@ impl WorldState {
             node.run.status = None;
             return false;
         };
-        for component in &settled.memberships {
-            self.peers.members.entry(component.clone()).or_default().insert(name.clone());
-        }
         node.run.boot_count = settled.boot_count;
         node.run.reported_version = self.peers.record_update(name, 0);
         node.run.settled = Some(settled);

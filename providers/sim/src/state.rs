@@ -217,11 +217,6 @@ impl WorldState {
     /// Makes the node visible to its peers again. The node then pulls its manifest and converges.
     pub(crate) fn reconnect(&mut self, name: &NodeName) {
         let Some(node) = self.nodes.get(name).filter(|node| node.is_running()) else { return };
-        for (component, installed) in &node.core.state().components {
-            if installed.member && !node.faults.unreachable {
-                self.peers.members.entry(component.clone()).or_default().insert(name.clone());
-            }
-        }
         if node.role == Role::Master && !node.faults.unreachable {
             self.peers.connected.extend((!node.faults.cut_off).then(|| name.clone()));
             self.peers.serve(name, node);

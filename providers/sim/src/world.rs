@@ -121,14 +121,12 @@ impl World {
         Arc::new(self.clock.clone())
     }
 
-    /// Counts resources and running node agents, and finds duplicate resources and bootstraps.
+    /// Counts resources and running node agents, and finds duplicate resources.
     pub fn audit(&self) -> Audit {
         self.with_state(|state| {
             let many = state.resources.by_path.iter().filter(|(_, all)| all.len() > 1);
-            let twice = state.peers.bootstrap_nodes.iter().filter(|(_, nodes)| nodes.len() > 1);
             Audit {
                 duplicates: many.map(|(path, all)| (path.clone(), all.len())).collect(),
-                bootstrapped_twice: twice.map(|(name, nodes)| (name.clone(), nodes.clone())).collect(),
                 resources: state.resources.by_path.values().map(Vec::len).sum(),
                 created: state.resources.created,
                 agents: state.nodes.values().filter(|node| node.is_running()).count(),
@@ -153,7 +151,7 @@ impl World {
         self.with_state(|state| state.resources.by_path.keys().cloned().collect())
     }
 
-    /// The phase and membership of each node's components, as text that does not depend on timing or event
+    /// The phase of each node's components, as text that does not depend on timing or event
     /// order.
     pub fn summary(&self) -> BTreeMap<NodeName, Vec<String>> {
         self.with_state(|state| {
@@ -161,8 +159,7 @@ impl World {
                 let status = node.run.status.as_ref();
                 let components = status.into_iter().flat_map(|status| &status.components);
                 let line = |(name, component): (&ComponentName, &ComponentStatus)| {
-                    let member = if node.is_member(name) { ", member" } else { "" };
-                    format!("{name} {}{member}", component.phase)
+                    format!("{name} {}", component.phase)
                 };
                 components.map(line).collect()
             };
@@ -266,11 +263,6 @@ impl World {
             let installed = |node: &Node| node.core.state().components.keys().cloned().collect();
             state.nodes.iter().map(|(name, node)| (name.clone(), installed(node))).collect()
         })
-    }
-
-    /// The nodes that bootstrapped each component's cluster.
-    pub fn bootstrap_nodes(&self) -> BTreeMap<ComponentName, Vec<NodeName>> {
-        self.with_state(|state| state.peers.bootstrap_nodes.clone())
     }
 
     /// When any component last changed its phase. For a healthy cluster, that is when it became healthy.

@@ -369,18 +369,18 @@ fn bench_boot(nodes: u32) -> Measurements {
 /// The longest chain of dependent delays, in milliseconds: observe, network, machine, boot, node agent, then
 /// the components `runtime`, `engine`, `pool` and `edge` on a public agent.
 ///
-/// The masters come first. They receive one bundle (the others upload in parallel) and bootstrap the pool
-/// that the other nodes join. Each wave is published, fetched, started, checked and reported.
+/// The masters come first. They receive one bundle (the others upload in parallel).
+/// Each wave is published, fetched, started, checked and reported.
 fn critical_path(latency: &Latencies, component: &ComponentBehavior) -> u64 {
     let round_trip = latency.publish.low + latency.deliver.low + latency.report.low;
     let process = component.fetch.low + component.start.low + component.check.low + round_trip;
-    let membership = component.join.low + component.check.low + round_trip;
+    let pool = component.check.low + round_trip;
     let machines = latency.observe.low + latency.network.low + latency.machine.low;
     let agent_runs = latency.enroll.low + latency.report.low + latency.upload.low;
-    let bootstrapped = machines + latency.boot.low + agent_runs + 2 * process + membership;
+    let store = machines + latency.boot.low + agent_runs + process;
     // Agent machines are created once the masters have addresses.
     let joined = latency.machine.low + latency.boot.low + latency.join.low + latency.report.low;
-    bootstrapped.max(machines + joined + 2 * process) + membership + process
+    store.max(machines + joined + 2 * process) + pool + process
 }
 
 fn named<const N: usize>(values: [(&str, f64); N]) -> Measurements {

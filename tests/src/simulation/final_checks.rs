@@ -3,8 +3,6 @@
 use std::collections::BTreeSet;
 
 use castrum_model::keys::RotationStage;
-use castrum_model::membership::MemberOrigin;
-use castrum_model::names::NodeName;
 use castrum_planner::plan::Progress;
 
 use super::run::{Run, RunEnd, ScenarioRunner, started};
@@ -27,7 +25,6 @@ impl ScenarioRunner {
             }
             return;
         }
-        self.check_bootstrap();
         self.check_converged();
         self.check_nothing_in_progress();
         let before = self.harness.world.events().len();
@@ -42,40 +39,6 @@ impl ScenarioRunner {
         }
         self.cursor.events = self.harness.world.events().len();
         self.checker.counters.runs += 1;
-    }
-
-    fn check_bootstrap(&mut self) {
-        let state = self.harness.project.lock().state;
-        let (pinned, member_lists) = (state.bootstrap_nodes(), state.members());
-        // A bootstrap node that left is replaced in the lock file by a node that did not bootstrap the
-        // component.
-        let is_original_member = |node: &NodeName| {
-            // A restore bootstraps components again, so the recorded origin of a member is not checked
-            // afterwards.
-            !self.restored
-                && member_lists.values().any(|member_list| {
-                    member_list
-                        .members
-                        .get(node)
-                        .is_some_and(|member| member.origin == MemberOrigin::Bootstrap)
-                })
-        };
-        for (component, bootstrap_nodes) in self.harness.world.bootstrap_nodes() {
-            if bootstrap_nodes.len() > 1 {
-                self.checker.violation(
-                    "each component is bootstrapped once",
-                    format!("{component} was bootstrapped by {bootstrap_nodes:?}"),
-                );
-            } else if bootstrap_nodes.first() != pinned.get(&component)
-                && bootstrap_nodes.iter().all(is_original_member)
-            {
-                let detail = format!(
-                    "{component} was bootstrapped by {bootstrap_nodes:?}, but {:?} is in the lock file",
-                    pinned.get(&component)
-                );
-                self.checker.violation("bootstrap nodes are recorded in the lock file", detail);
-            }
-        }
     }
 
     /// Checks that no membership change, key rotation, replacement or restore is still in progress.

@@ -4,12 +4,11 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use castrum_agent_core::Action;
 use castrum_config::render::Renderer;
 use castrum_model::availability::{Availability, DecommissionStep};
 use castrum_model::names::{ComponentName, NodeName, Role, Timestamp};
 use castrum_planner::desired::{Desired, DesiredNode};
-use castrum_provider_sim::{JoinMode, SimEvent, SimEventKind};
+use castrum_provider_sim::{SimEvent, SimEventKind};
 
 use super::counters::Counters;
 use super::scenario::ScenarioCommand;
@@ -65,7 +64,7 @@ pub(super) struct StepContext<'a> {
 impl StepContext<'_> {
     /// Whether the step restores a backup. A restore sends all changes to a node at once.
     fn restores(&self) -> bool {
-        matches!(self.command, ScenarioCommand::Recover(_))
+        matches!(self.command, ScenarioCommand::Recover)
     }
 
     /// Whether the machine of a node is to be replaced.
@@ -166,20 +165,10 @@ impl InvariantChecker {
             SimEventKind::Decommissioned(stage) if *stage > DecommissionStep::Cordon => {
                 tracked.joined.clear();
             }
-            SimEventKind::Joined(component, JoinMode::Joined) => {
-                tracked.joined.insert(component.clone());
-                if !self.nodes.values().any(|tracked| tracked.was_healthy.contains(component)) {
-                    self.violation("bootstrap precedes join", format!("{node} joined {component}"));
-                }
-            }
             SimEventKind::MembersChanged(component, change, member, address) => {
                 self.on_member_operation(context, node, component, *change, &(member.clone(), *address));
             }
-            // During a restore, a join may fail and be retried until another node has bootstrapped from the
-            // backup.
-            SimEventKind::Failed(action, error)
-                if context.fault_free && !(context.restores() && matches!(action, Action::Join { .. })) =>
-            {
+            SimEventKind::Failed(action, error) if context.fault_free => {
                 self.violation("no failure without a fault", format!("{node}: {action:?}: {error}"));
             }
             SimEventKind::PoweredOff
@@ -193,7 +182,6 @@ impl InvariantChecker {
             | SimEventKind::LiveConfigReloaded(_)
             | SimEventKind::AvailabilitySet(..)
             | SimEventKind::Decommissioned(_)
-            | SimEventKind::Joined(_, JoinMode::Bootstrapped)
             | SimEventKind::AgentUpdateAttempted(_) => {}
         }
     }

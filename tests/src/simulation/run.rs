@@ -62,8 +62,6 @@ pub(super) struct ScenarioRunner {
     pub(super) checker: InvariantChecker,
     log: Vec<String>,
     pub(super) cursor: HistoryCursor,
-    /// Whether a backup has been restored.
-    pub(super) restored: bool,
 }
 
 /// How many entries of each history the checker has processed.
@@ -106,7 +104,7 @@ impl ScenarioRunner {
         harness.world.record();
         harness.project.track_keys(&harness.world);
         let (checker, log, cursor) = (InvariantChecker::default(), Vec::new(), HistoryCursor::default());
-        Self { harness, scenario: scenario.clone(), checker, log, cursor, restored: false }
+        Self { harness, scenario: scenario.clone(), checker, log, cursor }
     }
 
     fn into_report(mut self) -> ScenarioReport {
@@ -124,7 +122,6 @@ impl ScenarioRunner {
         self.checker.counters.count_step(step);
         self.log.push(format!("{step:?}"));
         self.prepare(&step.command);
-        self.restored |= matches!(step.command, ScenarioCommand::Recover(_));
         let fault_free =
             step.faults.is_empty() && step.kills.is_empty() && step.concurrent_after_ms.is_none();
         if fault_free {
@@ -193,8 +190,8 @@ impl ScenarioRunner {
             ScenarioCommand::SetAvailability(node, availability) => {
                 self.harness.project.change(|lock| set_availability(lock, node, *availability, now));
             }
-            ScenarioCommand::Recover(component) => {
-                self.harness.project.change(|lock| begin_restore(lock, component, now));
+            ScenarioCommand::Recover => {
+                self.harness.project.change(|lock| begin_restore(lock, now));
             }
             ScenarioCommand::Lose(node) => self.harness.world.lose(node),
             ScenarioCommand::Replace(node) => {
@@ -459,11 +456,11 @@ fn set_availability(lock: &mut Lock, node: &NodeName, availability: Availability
     }
 }
 
-/// Begins a restore of a component from a fake backup that is named after the component and the time.
-fn begin_restore(lock: &mut Lock, component: &str, now: Timestamp) {
-    let (id, backup) = (now.0.to_string(), format!("{component}-{}", now.0));
+/// Begins a restore of `store` from a fake backup that is named after the time.
+fn begin_restore(lock: &mut Lock, now: Timestamp) {
+    let (id, backup) = (now.0.to_string(), format!("store-{}", now.0));
     let restore = PendingRestore { id, snapshot: blob(&backup), backup };
-    lock.state.begin_restore(&component.parse().expect("a valid name"), restore, component == "pool");
+    lock.state.begin_restore(&"store".parse().expect("a valid name"), restore);
 }
 
 /// The maximum age of an observation during `step`. Effectively unlimited if observations can fail.

@@ -57,7 +57,7 @@ pub enum ScenarioCommand {
     /// Cordons, drains or uncordons a node.
     SetAvailability(NodeName, Availability),
     /// Restores a component from a backup.
-    Recover(&'static str),
+    Recover,
     /// Destroys a machine without Castrum's knowledge, so that `apply` re-creates it.
     Lose(NodeName),
     /// Replaces the machine of a node.
@@ -298,7 +298,7 @@ impl ClusterShape {
             return ScenarioCommand::SetAvailability(self.worker(rng), rng.pick(&availabilities));
         }
         if rng.percent(40) {
-            return ScenarioCommand::Recover(rng.pick(&["store", "pool"]));
+            return ScenarioCommand::Recover;
         }
         let (group, names) = rng.pick(&[(0, MASTER_GROUPS), (1, AGENT_GROUPS)]);
         let previous = self.names[group];

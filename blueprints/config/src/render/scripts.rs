@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use castrum_model::availability::{AvailabilityScripts, StaleMemberScripts};
+use castrum_model::availability::AvailabilityScripts;
 use castrum_model::manifest::{Blob, ComponentManifest, MemberOperation, RestoreManifest};
 use castrum_model::membership::{MemberChange, MemberLists, PendingMemberChange};
 use castrum_model::names::ComponentName;
@@ -23,14 +23,8 @@ impl Renderer {
         names
     }
 
-    /// Whether the component has a script for this kind of membership change, which an existing member runs.
-    /// If not, the affected node makes the change itself.
-    pub fn has_member_script(&self, name: &ComponentName, change: MemberChange) -> bool {
-        self.member_script(name, change).is_some()
-    }
-
     fn member_script(&self, name: &ComponentName, change: MemberChange) -> Option<&String> {
-        self.component(name)?.members.as_ref()?.template(change)
+        Some(self.component(name)?.members.as_ref()?.template(change))
     }
 
     pub fn backup(&self, name: &ComponentName) -> Option<&BackupScripts> {
@@ -70,13 +64,9 @@ impl TemplateExpander<'_> {
         &self,
         paths: &AvailabilityScripts,
     ) -> Result<AvailabilityScripts, RenderError> {
-        let stale_members = paths.stale_members.as_ref().map(|stale| {
-            Ok(StaleMemberScripts { identify: self.file(&stale.identify)?, prune: self.file(&stale.prune)? })
-        });
         Ok(AvailabilityScripts {
             set: self.file(&paths.set)?,
             remove: self.file(&paths.remove)?,
-            stale_members: stale_members.transpose()?,
             uncordon_after: paths.uncordon_after.clone(),
         })
     }

@@ -13,13 +13,10 @@ use super::Component;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct MemberScripts {
-    /// Adds a node as a non-voting member before its process first starts. Without this script, a node joins
-    /// by itself.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub add: Option<String>,
+    /// Adds a node as a non-voting member before its process first starts.
+    pub add: String,
     /// Promotes an added member to a voter. The script fails until the member has caught up.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub promote: Option<String>,
+    pub promote: String,
     /// Removes a member, whether or not it is running. If the member is the leader, leadership is transferred
     /// first.
     pub remove: String,
@@ -27,39 +24,29 @@ pub struct MemberScripts {
 
 impl MemberScripts {
     pub fn templates(&self) -> impl Iterator<Item = &String> {
-        self.add.iter().chain(&self.promote).chain([&self.remove])
+        [&self.add, &self.promote, &self.remove].into_iter()
     }
 
-    /// Returns the template path for a change, or `None` if the change needs no script.
-    pub fn template(&self, change: MemberChange) -> Option<&String> {
+    /// Returns the template path for a change.
+    pub fn template(&self, change: MemberChange) -> &String {
         match change {
-            MemberChange::Add => self.add.as_ref(),
-            MemberChange::Promote => self.promote.as_ref(),
-            MemberChange::Remove => Some(&self.remove),
+            MemberChange::Add => &self.add,
+            MemberChange::Promote => &self.promote,
+            MemberChange::Remove => &self.remove,
         }
     }
 }
 
 /// Reports the errors in a component's `members` declaration.
 pub(super) fn check(component: &Component, report: &mut impl FnMut(&str)) {
-    let Some(members) = &component.members else {
+    if component.members.is_none() {
         if !component.bootstrap_config.is_empty() {
             report("has `bootstrapConfig` files, but no `members`");
         }
         return;
-    };
+    }
     if !component.roles.contains(&Role::Master) {
         report("has `members`, but does not run on masters");
-    }
-    if members.add.is_some() != members.promote.is_some() {
-        report(
-            "`members`: `add` and `promote` must be set together, because an added member must be promoted",
-        );
-    }
-    if members.add.is_none() && component.membership.is_none() {
-        report(
-            "`members`: there is neither an `add` script nor a `membership` with which a node joins by itself",
-        );
     }
 }
 
@@ -81,8 +68,7 @@ mod tests {
     #[test]
     fn incomplete_member_scripts_are_rejected() {
         assert_eq!(validation_error("members: {add: x, promote: x, remove: x}"), "");
-        assert!(validation_error("members: {add: x, remove: x}").contains("must be promoted"));
-        assert!(validation_error("members: {remove: x}").contains("joins by itself"));
+        assert!(validation_error("members: {add: x, remove: x}").contains("`promote`"));
         assert!(
             validation_error("members: {add: x, promote: x, remove: y}")
                 .contains("`y` is not in the stack directory")

@@ -14,8 +14,6 @@ const RESTARTS_FOR_FILE: &str = "the process must restart to read the changed fi
 const RELOADS_FILE: &str = "the process reloads the changed file";
 const LIVE_FILE: &str = "the file is replaced at once, without a restart";
 const KEYS: &str = "the process reads the node's certificates and keys, which change";
-const BOOTSTRAP_ONLY: &str =
-    "the value is only read when the component is bootstrapped, so the change would have no effect";
 const UNRECORDED: &str = "the lock file does not record the applied configuration";
 
 /// The desired configuration of a component, for comparison with the applied ones.
@@ -102,11 +100,6 @@ impl ComponentComparison<'_> {
                 ChangeClass::Restart,
                 "they are applied when the unit starts",
             ));
-        }
-        if before.bootstrap.is_some() && before.bootstrap != self.desired.bootstrap {
-            let class = self.component.changes.bootstrap.unwrap_or(ChangeClass::Forbidden);
-            let hint = "revert `membership.bootstrap` in the stack";
-            all.push(Difference::new(Attribute::Bootstrap, class, BOOTSTRAP_ONLY).with_hint(hint));
         }
         if before.metadata != self.desired.metadata {
             all.push(Difference::new(Attribute::Checks, ChangeClass::Live, "no process reads them"));
@@ -218,7 +211,7 @@ impl ComponentComparison<'_> {
         let variables =
             [format!("settings.{setting}"), format!("components.{}.settings.{setting}", self.name)];
         let reads = |read: &Variables| variables.iter().any(|variable| read.contains(variable));
-        let (mut class, mut reason) = self.setting_impact(reads, before);
+        let (mut class, mut reason) = self.variable_impact(reads, before);
         let rule = self.component.changes.settings.get(setting);
         if let Some(rule) = rule {
             class = rule.class.unwrap_or(class);
@@ -237,7 +230,7 @@ impl ComponentComparison<'_> {
         let node_field = key.strip_prefix("groups.").and_then(|rest| rest.rsplit('.').next());
         let reads =
             |read: &Variables| node_field.map_or(read.contains(key), |field| read.contains_node_field(field));
-        let (mut class, mut reason) = self.setting_impact(reads, before);
+        let (mut class, mut reason) = self.variable_impact(reads, before);
         let mut hint = format!("set `{key}` back to {from}");
         if let Some((owner, setting)) =
             key.strip_prefix("components.").and_then(|rest| rest.split_once(".settings."))
@@ -254,19 +247,6 @@ impl ComponentComparison<'_> {
             }
         }
         Difference::new(Attribute::Input(key.to_owned()), class, reason).with_values(from, to).with_hint(hint)
-    }
-
-    /// The impact of changing a setting, inferred from the templates for which `reads` is true.
-    fn setting_impact(
-        &self,
-        reads: impl Fn(&Variables) -> bool,
-        before: &AppliedConfig,
-    ) -> (ChangeClass, String) {
-        let bootstrap = self.component.membership.as_ref().map(|membership| &membership.bootstrap);
-        if reads(&Variables::in_fields(&bootstrap)) {
-            return (ChangeClass::Forbidden, BOOTSTRAP_ONLY.to_owned());
-        }
-        self.variable_impact(reads, before)
     }
 
     /// The most disruptive impact among the templates for which `reads` is true, and its reason.
@@ -330,11 +310,9 @@ impl ComponentComparison<'_> {
     }
 
     /// The difference when the applied configuration was not recorded. The change is forbidden if the
-    /// component has data directories, bootstrap calls or version rules.
+    /// component has data directories or version rules.
     fn unrecorded(&self) -> Difference {
-        let has_data = !self.desired.directories.is_empty()
-            || self.desired.bootstrap.is_some()
-            || self.component.changes.versions.is_some();
+        let has_data = !self.desired.directories.is_empty() || self.component.changes.versions.is_some();
         let class = if has_data { ChangeClass::Forbidden } else { self.process_impact() };
         Difference::new(Attribute::Unknown, class, UNRECORDED)
             .with_hint("restore the lock file from version control")

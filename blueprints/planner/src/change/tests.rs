@@ -350,7 +350,7 @@ fn irreversible_changes_that_affect_data_are_backed_up_once() {
     let snapshot = Blob { digest: Digest::of(b"snapshot"), size: 1 };
     let restore = crate::lock::PendingRestore { id: "1".to_owned(), backup: "etcd-1".to_owned(), snapshot };
     let (component, lost) = (name("etcd"), BTreeSet::new());
-    state.apply(StateChange::BeginRestore { component, restore, bootstrap: false, lost });
+    state.apply(StateChange::BeginRestore { component, restore, lost });
     assert_eq!(needs_backup(&runtime("28.0.1-1"), &state), [""; 0], "no backup is taken during a restore");
 }
 

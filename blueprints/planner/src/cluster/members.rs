@@ -216,13 +216,11 @@ fn all_members(desired: &Desired) -> BTreeSet<&NodeName> {
     desired.state.members().values().flat_map(|list| list.members.keys()).collect()
 }
 
-/// Whether the node is not a member, a bootstrap node or the target of a pending membership change. A node
+/// Whether the node is not a member or the target of a pending membership change. A node
 /// that is being added is not safe to delete, because the component may have accepted it already.
 pub(crate) fn is_safe_to_delete(desired: &Desired, node: &NodeName) -> bool {
     let mut changes = desired.state.members().values().filter_map(|list| list.change.as_ref());
-    find_member(desired, node).is_none()
-        && !changes.any(|pending| pending.node == *node)
-        && !desired.state.bootstrap_nodes().values().any(|bootstrap_node| bootstrap_node == node)
+    find_member(desired, node).is_none() && !changes.any(|pending| pending.node == *node)
 }
 
 /// An upgrade gate that a member has not passed. An upgrade gate is a check that must pass on all other members before one

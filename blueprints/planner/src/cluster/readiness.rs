@@ -34,7 +34,6 @@ struct InstanceCounts {
     others: (usize, usize, usize),
     /// When an instance last changed its phase.
     since: Timestamp,
-    bootstrapped: bool,
 }
 
 impl<'a> ClusterReadiness<'a> {
@@ -59,15 +58,11 @@ impl<'a> ClusterReadiness<'a> {
                 if let Some((_, since)) = node_state.observed.and_then(|node| node.since.get(name)) {
                     counts.since = counts.since.max(*since);
                 }
-                counts.bootstrapped |= healthy && desired.state.bootstrap_nodes().get(name) == Some(*node);
             }
-        }
-        for (name, counts) in &mut components {
-            counts.bootstrapped |= is_bootstrapped_by_undeclared_node(draft, node_states, name);
         }
         let addresses_missing = node_states.values().filter(|s| s.address.is_none() && !s.failed).count();
         let (blobs, uploads_stalled) = (nodes::stored_blobs(node_states), uploads == UploadOutlook::Stalled);
-        let restores = RestoreProgress::new(desired, node_states, &blobs);
+        let restores = RestoreProgress::new(desired, &blobs);
         Self { components, blobs, uploads_stalled, addresses_missing, restores }
     }
 
@@ -81,11 +76,6 @@ impl<'a> ClusterReadiness<'a> {
     pub(crate) fn needed(total: usize, failed: usize, quorum: bool) -> usize {
         let half = total / 2 + 1;
         if quorum { half } else { (total - failed).max(usize::from(total > 0)) }
-    }
-
-    /// Whether `name` is healthy on its bootstrap node or on any master, so that other nodes can join.
-    pub(crate) fn is_bootstrapped(&self, name: &ComponentName) -> bool {
-        self.components[name].bootstrapped || self.components[name].masters.2 > 0
     }
 
     /// When an instance of `name` last changed its phase.
@@ -103,18 +93,6 @@ impl<'a> ClusterReadiness<'a> {
             WaitReason::RemoteDependency(DependencyHealth { component, on_masters, healthy, total, needed })
         })
     }
-}
-
-/// Whether the bootstrap node is no longer declared, but is still a healthy member that others can join.
-fn is_bootstrapped_by_undeclared_node(
-    draft: &Draft<'_>,
-    node_states: &NodeStates<'_>,
-    name: &ComponentName,
-) -> bool {
-    let former =
-        draft.desired.state.bootstrap_nodes().get(name).filter(|node| !node_states.contains_key(*node));
-    let member = former.filter(|node| members::find_member(draft.desired, node).is_some());
-    members::is_healthy(member.and_then(|node| members::recent_heartbeat(draft, node_states, node)), name)
 }
 
 /// The wait that keeps component `name` from starting on the node, if any.
@@ -136,9 +114,6 @@ pub(crate) fn dependency_wait_reason(
     name: &ComponentName,
 ) -> Option<WaitReason> {
     let renderer = &draft.desired.renderer;
-    if let Some(waits_for) = readiness.restores.wait_reason(draft.desired, live.name, name) {
-        return Some(waits_for);
-    }
     if let Some(bundle) = renderer.bundle(name)
         && !readiness.blobs.contains(&bundle.digest)
     {

@@ -73,7 +73,7 @@ fn fail_removal(draft: &mut Draft<'_>, path: &ResourcePath, reason: FailureReaso
     draft.add_failure(subject, reason, draft.observed.taken_at, FailureArea::Infrastructure);
 }
 
-/// The machine's node, if it is a member, is being added as one, or is a bootstrap node.
+/// The machine's node, if it is a member or is being added as one.
 fn member(draft: &Draft<'_>, path: &ResourcePath) -> Option<NodeName> {
     let name = path.node().filter(|_| members::has_all_member_lists(draft.desired))?;
     // If another machine has taken the node's name, that one is the member and this one may be deleted.
@@ -145,17 +145,14 @@ fn has_replacement(desired: &Desired, path: &ResourcePath) -> bool {
 fn needs_no_decommission(draft: &Draft<'_>, path: &ResourcePath) -> bool {
     let machine = path.kind == ResourceKind::Machine && !has_replacement(draft.desired, path);
     let gone = draft.observed.decommissioning.get(path.name.as_str()) == Some(&DecommissionStage::Removed);
-    !machine || gone || (draft.desired.state.bootstrap_nodes().is_empty() && !is_registering_nodes(draft))
+    !machine || gone || !is_registering_nodes(draft)
 }
 
-/// Whether nodes may be registered in a component that can drain them. A component without `membership` has no
-/// bootstrap node, so it counts unless every master reports that it is not installed yet.
+/// Whether nodes may be registered in a component that can drain them. Such a component
+/// counts unless every master reports that it is not installed yet.
 pub(crate) fn is_registering_nodes(draft: &Draft<'_>) -> bool {
-    let Desired { renderer, state, .. } = draft.desired;
+    let renderer = &draft.desired.renderer;
     renderer.names().filter(|name| renderer.has_availability(name)).any(|name| {
-        if renderer.has_membership(name) {
-            return !state.bootstrap_nodes().is_empty();
-        }
         let mut heartbeats = draft.masters().map(|(master, _)| draft.observed.heartbeat(master));
         heartbeats
             .any(|heartbeat| heartbeat.is_none_or(|heartbeat| heartbeat.status.components.contains_key(name)))

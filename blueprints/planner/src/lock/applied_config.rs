@@ -28,8 +28,6 @@ pub enum Attribute {
     Credentials,
     /// The files of the bundle.
     Files,
-    /// The calls that bootstrap the component's cluster.
-    Bootstrap,
     Checks,
     /// The list of config files that a reload applies.
     ReloadedFiles,
@@ -66,8 +64,7 @@ impl std::fmt::Display for Attribute {
             Self::Removed => write!(f, "the component is no longer in the stack"),
             Self::Credentials => write!(f, "certificates and keys"),
             Self::Files => write!(f, "files"),
-            Self::Bootstrap => write!(f, "bootstrap calls"),
-            Self::Checks => write!(f, "checks, outputs or dependencies"),
+            Self::Checks => write!(f, "checks or dependencies"),
             Self::ReloadedFiles => write!(f, "reloadable files"),
             Self::Roles => write!(f, "roles"),
             Self::Version(name) => write!(f, "version of {name}"),
@@ -140,10 +137,7 @@ pub struct AppliedConfig {
     /// The digest of the systemd unit template.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unit: Option<Digest>,
-    /// The digest of the calls that bootstrap the component's cluster.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub bootstrap: Option<Digest>,
-    /// The digest of the parts whose change restarts nothing: checks, outputs, join calls, availability scripts and dependencies.
+    /// The digest of the parts whose change restarts nothing: checks, availability scripts and dependencies.
     pub metadata: Digest,
 }
 
@@ -175,8 +169,6 @@ fn component_config(
         files.iter().map(|(path, template)| (path.clone(), digest(template))).collect()
     };
     let kernel_setup = component.kernel_setup();
-    let membership = component.membership.as_ref();
-    let join_calls = membership.map(|membership| (&membership.member, &membership.join));
     let availability = component
         .availability
         .as_ref()
@@ -204,14 +196,7 @@ fn component_config(
         config: digests(&component.config),
         reload: component.reload.clone(),
         unit: component.unit.as_ref().map(digest),
-        bootstrap: membership.map(|membership| Digest::of_json(&membership.bootstrap)),
-        metadata: Digest::of_json(&(
-            &component.requires,
-            checks,
-            &component.outputs,
-            join_calls,
-            availability,
-        )),
+        metadata: Digest::of_json(&(&component.requires, checks, availability)),
     }
 }
 

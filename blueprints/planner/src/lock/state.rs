@@ -19,15 +19,7 @@ pub struct ClusterState {
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     masters: BTreeSet<NodeName>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    bootstrap_nodes: BTreeMap<ComponentName, NodeName>,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     members: MemberLists,
-    /// How often the whole cluster was bootstrapped again after losing all masters.
-    #[serde(skip_serializing_if = "castrum_model::manifest::is_first_epoch")]
-    cluster_epoch: u64,
-    /// How often each component was bootstrapped again from a backup.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    component_epochs: BTreeMap<ComponentName, u64>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     restores: BTreeMap<ComponentName, PendingRestore>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -57,23 +49,13 @@ pub struct PendingRestore {
 pub enum StateChange {
     /// Records the masters that the blueprint declares.
     SetMasters(BTreeSet<NodeName>),
-    /// Records the bootstrap node of a component before the node is asked to bootstrap, so that this happens only once.
-    /// A bootstrap node that is already recorded stays, unless `replaces` names it.
-    SetBootstrapNode { component: ComponentName, node: NodeName, replaces: Option<NodeName> },
     /// Records the members of a component, unless another run has changed them since `members` was derived from them.
     SetMembers { component: ComponentName, members: MemberList },
-    /// Prepares a new bootstrap after all masters were lost: clears all bootstrap nodes and member lists.
-    BeginEpoch,
+    /// Prepares a new bootstrap after all masters were lost: clears all member lists.
+    ClearMembers,
     /// Begins a restore, and drops the `lost` members, whose machines are gone. All remaining members count as initial members
-    /// of the restored component. With `bootstrap`, the component is bootstrapped again from the backup, in a new epoch.
-    BeginRestore {
-        component: ComponentName,
-        restore: PendingRestore,
-        bootstrap: bool,
-        lost: BTreeSet<NodeName>,
-    },
-    /// Starts the restore with this `id` over: changes its ID and clears the component's bootstrap node.
-    RestartRestore { component: ComponentName, id: String },
+    /// of the restored component.
+    BeginRestore { component: ComponentName, restore: PendingRestore, lost: BTreeSet<NodeName> },
     /// Forgets the restore with this `id`, which has finished or was abandoned.
     EndRestore { component: ComponentName, id: String },
     /// Records that the operator wants a node cordoned or drained.
@@ -104,7 +86,7 @@ pub enum StateChange {
     RecordBackup(IrreversibleChanges),
     /// Records that the cluster has converged: every node has this configuration and its declared role.
     EndRollout { components: BTreeMap<ComponentName, AppliedConfig>, machines: MachineConfigs },
-    /// Forgets everything except the epochs (bootstrap counts), after the cluster was destroyed.
+    /// Forgets everything, after the cluster was destroyed.
     Reset,
 }
 
@@ -112,11 +94,6 @@ impl ClusterState {
     /// The masters of the last `apply`.
     pub fn masters(&self) -> &BTreeSet<NodeName> {
         &self.masters
-    }
-
-    /// The node that bootstraps each clustered component. The other nodes join through it.
-    pub fn bootstrap_nodes(&self) -> &BTreeMap<ComponentName, NodeName> {
-        &self.bootstrap_nodes
     }
 
     /// The members of each component whose membership Castrum manages, and the change in progress.
@@ -154,11 +131,6 @@ impl ClusterState {
         &self.backed_up_changes
     }
 
-    /// How often a component was bootstrapped again, alone or with the whole cluster. It never decreases.
-    pub fn epoch(&self, component: &ComponentName) -> u64 {
-        self.cluster_epoch + self.component_epochs.get(component).copied().unwrap_or_default()
-    }
-
     /// Whether the machine of `node` is marked for replacement.
     pub fn is_replaced(&self, node: &NodeName) -> bool {
         self.lifecycles.get(node).is_some_and(NodeLifecycle::is_replaced)
@@ -184,24 +156,16 @@ impl ClusterState {
     pub fn apply(&mut self, change: StateChange) {
         match change {
             StateChange::SetMasters(masters) => self.masters = masters,
-            StateChange::SetBootstrapNode { component, node, replaces } => {
-                let current = self.bootstrap_nodes.get(&component);
-                if current.is_none() || current == replaces.as_ref() {
-                    self.bootstrap_nodes.insert(component, node);
-                }
-            }
             StateChange::SetMembers { component, members } => {
                 pin_member_list(&mut self.members, &component, &members);
             }
-            StateChange::BeginEpoch => {
-                self.bootstrap_nodes.clear();
-                self.cluster_epoch += 1;
+            StateChange::ClearMembers => {
                 for members in self.members.values_mut() {
                     // The serial keeps growing, so that an answer to an old request is never taken for a new one.
                     *members = MemberList { serial: members.serial + 1, ..MemberList::default() };
                 }
             }
-            StateChange::BeginRestore { component, restore, bootstrap, lost } => {
+            StateChange::BeginRestore { component, restore, lost } => {
                 if let Some(members) = self.members.get_mut(&component) {
                     *members = members.rebootstrapped();
                     if !lost.is_empty() {
@@ -209,15 +173,6 @@ impl ClusterState {
                     }
                 }
                 self.restores.insert(component.clone(), restore);
-                if bootstrap {
-                    self.begin_component_epoch(component);
-                }
-            }
-            StateChange::RestartRestore { component, id } => {
-                if let Some(restore) = self.restores.get_mut(&component).filter(|restore| restore.id == id) {
-                    restore.id.push_str("-again");
-                    self.begin_component_epoch(component);
-                }
             }
             StateChange::EndRestore { component, id } => {
                 self.restores.retain(|name, restore| *name != component || restore.id != id);
@@ -286,16 +241,8 @@ impl ClusterState {
                     self.set_previous_role(node, None);
                 }
             }
-            StateChange::Reset => {
-                let component_epochs = std::mem::take(&mut self.component_epochs);
-                *self = Self { cluster_epoch: self.cluster_epoch, component_epochs, ..Self::default() };
-            }
+            StateChange::Reset => *self = Self::default(),
         }
-    }
-
-    fn begin_component_epoch(&mut self, component: ComponentName) {
-        self.bootstrap_nodes.remove(&component);
-        *self.component_epochs.entry(component).or_default() += 1;
     }
 
     fn set_previous_role(&mut self, node: NodeName, role: Option<Role>) {

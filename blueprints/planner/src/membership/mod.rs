@@ -4,7 +4,6 @@
 //! because adding a member next to a dead one raises the quorum. Then learners are promoted and new masters are added. Members
 //! that are no longer declared are removed last.
 
-pub(crate) mod bootstrap;
 mod masters;
 mod selection;
 

@@ -284,16 +284,10 @@ impl<'a> ChangeSelector<'_, 'a> {
         Some(Selection::Wait(wait, can_progress))
     }
 
-    /// Begins the change on an executor, or stalls without one. With no script, just adds the node to the
-    /// list.
+    /// Begins the change on an executor, or stalls without one.
     fn begin(&self, change: &RequiredChange<'a>) -> Selection<'a> {
         let &RequiredChange { component, operation, ref node, ref entry } = change;
         let member_list = &self.draft.desired.state.members()[component];
-        if !self.draft.desired.renderer.has_member_script(component, operation) {
-            let reason = StepReason::MemberJoins { node: node.clone() };
-            let member_list = member_list.with_member(node.clone(), entry.address);
-            return Selection::Begin { component, member_list, reason };
-        }
         let Some(executor) = self.choose_executor(change) else {
             let detail = format!("no member is available to {} {node}", operation.as_str());
             return Selection::Wait(self.wait(change, MemberCondition::Executor, detail), false);

@@ -47,20 +47,10 @@ pub enum Action {
     Reenroll { node: NodeName, address: IpAddr },
     /// Upload the missing blobs to a master's artifact store, in boot order.
     Upload { node: NodeName, blobs: Vec<Blob> },
-    /// Record a component's bootstrap node, before the node is told to bootstrap.
-    SetBootstrapNode {
-        component: ComponentName,
-        node: NodeName,
-        /// The previous bootstrap node that this one replaces.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        replaces: Option<NodeName>,
-    },
     /// Record a component's member list and its pending member operation.
     SetMembers { component: ComponentName, member_list: MemberList },
     /// End a restore that every node has applied.
     EndRestore { component: ComponentName, id: String },
-    /// Start a restore over, because its bootstrap node was lost before a majority had joined it.
-    RestartRestore { component: ComponentName, id: String },
     /// Issue a new certificate for a node's key and cluster address. The node receives it with its next manifest.
     Renew { node: NodeName, address: IpAddr },
     /// Advance the key rotation to the stage after `from`, which every node has reached.
@@ -77,19 +67,11 @@ impl Action {
     /// The transition of the cluster state that the action makes, if any. Both a forecast and a run apply it.
     pub fn state_change(&self) -> Option<StateChange> {
         Some(match self {
-            Self::SetBootstrapNode { component, node, replaces } => StateChange::SetBootstrapNode {
-                component: component.clone(),
-                node: node.clone(),
-                replaces: replaces.clone(),
-            },
             Self::SetMembers { component, member_list } => {
                 StateChange::SetMembers { component: component.clone(), members: member_list.clone() }
             }
             Self::EndRestore { component, id } => {
                 StateChange::EndRestore { component: component.clone(), id: id.clone() }
-            }
-            Self::RestartRestore { component, id } => {
-                StateChange::RestartRestore { component: component.clone(), id: id.clone() }
             }
             Self::EndReplacement { node } | Self::Decommission { node, stage: DecommissionStep::Cancel } => {
                 StateChange::ClearLifecycle(node.clone())
@@ -105,14 +87,10 @@ impl Action {
             Self::Enroll { node, .. } => StepId::Enroll { node: node.clone() },
             Self::Reenroll { node, .. } => StepId::Reenroll { node: node.clone() },
             Self::Upload { node, .. } => StepId::Upload { node: node.clone() },
-            Self::SetBootstrapNode { component, .. } => {
-                StepId::SetBootstrapNode { component: component.clone() }
-            }
             Self::SetMembers { component, member_list } => {
                 StepId::SetMembers { component: component.clone(), serial: member_list.serial }
             }
             Self::EndRestore { component, .. } => StepId::EndRestore { component: component.clone() },
-            Self::RestartRestore { component, .. } => StepId::RestartRestore { component: component.clone() },
             Self::Renew { node, .. } => StepId::Renew { node: node.clone() },
             Self::AdvanceKeyRotation { from } => StepId::AdvanceKeyRotation { from: *from },
             Self::EndReplacement { node } => StepId::EndReplacement { node: node.clone() },
@@ -124,10 +102,7 @@ impl Action {
     }
 
     pub fn node(&self) -> Option<NodeName> {
-        match self {
-            Self::SetBootstrapNode { node, .. } => Some(node.clone()),
-            _ => self.id().node(),
-        }
+        self.id().node()
     }
 
     /// The phase of the work that the step belongs to.
@@ -179,17 +154,11 @@ pub enum StepReason {
     NewKeysTrusted,
     CertificatesReissued,
 
-    // Bootstrap nodes and restores.
-    FirstCandidate { node: NodeName },
-    BootstrapNodeRemoved { former: NodeName, node: NodeName },
-    BootstrapNodeLost { former: NodeName, node: NodeName },
-    DependentBootstrapNodeLost { former: NodeName, node: NodeName, component: ComponentName },
-    RestoreWithoutMajority { former: NodeName },
+    // Restores.
     RestoreComplete,
 
     // Membership. The executor is the member that carries out a change.
     InitialMembers,
-    MemberJoins { node: NodeName },
     MemberChangeRequested { executor: NodeName, change: MemberChange, node: NodeName },
     MemberChangeDone { executor: NodeName },
     MemberChangeSubstituted { executor: NodeName, change: MemberChange, node: NodeName, removed: NodeName },
@@ -225,9 +194,8 @@ pub enum StepReason {
 }
 
 impl StepReason {
-    /// The text of the reason. For a line that already names the node `known`, that node is called "it".
-    pub fn describe(&self, known: Option<&NodeName>) -> String {
-        let name = |node: &NodeName| if Some(node) == known { "it".to_owned() } else { node.to_string() };
+    /// The text of the reason.
+    pub fn describe(&self) -> String {
         let text = match self {
             Self::Missing => "does not exist",
             Self::Drifted => "differs from the blueprint",
@@ -259,26 +227,8 @@ impl StepReason {
             Self::CertificatesReissued => {
                 "every node has a certificate from the new CA, so the old CA is no longer trusted"
             }
-            Self::FirstCandidate { node } => {
-                &format!("{} is the first master that is ready to bootstrap", name(node))
-            }
-            Self::BootstrapNodeRemoved { former, node } => &format!(
-                "new nodes can no longer join through {former}, and {} is the first healthy member",
-                name(node)
-            ),
-            Self::BootstrapNodeLost { former, node } => {
-                &format!("bootstrap node {former} is unavailable, and {} has already joined", name(node))
-            }
-            Self::DependentBootstrapNodeLost { former, node, component } => &format!(
-                "bootstrap node {former} is unavailable, and {} is a member of {component}",
-                name(node)
-            ),
-            Self::RestoreWithoutMajority { former } => {
-                &format!("bootstrap node {former} is unavailable, and too few masters had joined it")
-            }
             Self::RestoreComplete => "every node has restored the backup",
             Self::InitialMembers => "all masters are initial members",
-            Self::MemberJoins { node } => &format!("{node} joins by itself"),
             Self::MemberChangeRequested { executor, change, node } => {
                 &format!("{executor} will {} {node}", change.as_str())
             }
@@ -324,6 +274,6 @@ impl StepReason {
 
 impl fmt::Display for StepReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(&self.describe(None))
+        f.pad(&self.describe())
     }
 }

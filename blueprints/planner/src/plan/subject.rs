@@ -18,10 +18,8 @@ pub enum StepId {
     Enroll { node: NodeName },
     Reenroll { node: NodeName },
     Upload { node: NodeName },
-    SetBootstrapNode { component: ComponentName },
     SetMembers { component: ComponentName, serial: u64 },
     EndRestore { component: ComponentName },
-    RestartRestore { component: ComponentName },
     Renew { node: NodeName },
     AdvanceKeyRotation { from: RotationStage },
     EndReplacement { node: NodeName },
@@ -59,10 +57,7 @@ impl StepId {
 
     pub fn component(&self) -> Option<&ComponentName> {
         match self {
-            Self::SetBootstrapNode { component }
-            | Self::SetMembers { component, .. }
-            | Self::EndRestore { component }
-            | Self::RestartRestore { component } => Some(component),
+            Self::SetMembers { component, .. } | Self::EndRestore { component } => Some(component),
             _ => None,
         }
     }
@@ -75,10 +70,8 @@ impl StepId {
             Self::Enroll { .. } => format!("enroll {nodes}"),
             Self::Reenroll { .. } => format!("re-enroll {nodes}"),
             Self::Upload { .. } => format!("upload to {nodes}"),
-            Self::SetBootstrapNode { component } => format!("bootstrap {component}"),
             Self::SetMembers { component, serial } => format!("record members of {component}@{serial}"),
             Self::EndRestore { component } => format!("end restore of {component}"),
-            Self::RestartRestore { component } => format!("restart restore of {component}"),
             Self::Renew { .. } => format!("renew certificate of {nodes}"),
             Self::AdvanceKeyRotation { from } => format!("advance key rotation from {}", from.as_str()),
             Self::EndReplacement { .. } => format!("end replacement of {nodes}"),

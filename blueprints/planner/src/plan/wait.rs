@@ -55,8 +55,6 @@ pub enum Condition {
     AgentBinary,
     /// Another component to be healthy.
     Component { component: ComponentName },
-    /// A clustered component to be bootstrapped.
-    Bootstrap { component: ComponentName },
     /// The members of a component to be added, removed or healthy.
     Members { component: ComponentName },
     /// The node's turn in the rollout, while other nodes are updating or unhealthy.
@@ -97,7 +95,6 @@ impl Condition {
             Self::Addresses
                 | Self::Bundle { .. }
                 | Self::Component { .. }
-                | Self::Bootstrap { .. }
                 | Self::AgentBinary
                 | Self::Resource { .. }
                 | Self::Turn
@@ -150,14 +147,8 @@ pub enum WaitReason {
     Checks { component: ComponentName },
     LocalDependency { component: ComponentName, node: NodeName },
     RemoteDependency(DependencyHealth),
-    RestoredData { component: ComponentName, restored: ComponentName },
     RestoreSnapshot { component: ComponentName },
     RestoreOnNodes { component: ComponentName, nodes: NodeList },
-    RestoreJoin { component: ComponentName, nodes: NodeList },
-    RestoreBootstrapNode { component: ComponentName },
-    RestoreBootstrap { component: ComponentName, node: NodeName },
-    BootstrapNode { component: ComponentName },
-    Bootstrap { component: ComponentName, node: NodeName },
 
     // Membership.
     InitialMembers { component: ComponentName },
@@ -224,17 +215,8 @@ impl WaitReason {
             Self::Checks { component } => Condition::Checks { component: component.clone() },
             Self::LocalDependency { component, .. }
             | Self::RemoteDependency(DependencyHealth { component, .. })
-            | Self::RestoredData { component, .. }
             | Self::RestoreSnapshot { component }
-            | Self::RestoreOnNodes { component, .. }
-            | Self::RestoreJoin { component, .. }
-            | Self::RestoreBootstrapNode { component }
-            | Self::RestoreBootstrap { component, .. } => {
-                Condition::Component { component: component.clone() }
-            }
-            Self::BootstrapNode { component } | Self::Bootstrap { component, .. } => {
-                Condition::Bootstrap { component: component.clone() }
-            }
+            | Self::RestoreOnNodes { component, .. } => Condition::Component { component: component.clone() },
             Self::InitialMembers { component }
             | Self::MemberAddition { component }
             | Self::MemberChange { component, .. }
@@ -342,18 +324,10 @@ impl WaitReason {
                     if *on_masters { "masters" } else { "agents" }
                 )
             }
-            Self::RestoredData { restored, .. } => &format!("{restored} to be restored from its backup"),
             Self::RestoreSnapshot { .. } => &format!("{its} snapshot to be uploaded to a master"),
             Self::RestoreOnNodes { nodes, .. } => {
                 &format!("{nodes} to restore the snapshot and become healthy")
             }
-            Self::RestoreJoin { nodes, .. } => &format!("{nodes} to join the restored component"),
-            Self::RestoreBootstrapNode { .. } => "a master that can bootstrap the component",
-            Self::RestoreBootstrap { node, .. } => {
-                &format!("{node} to bootstrap the component from the backup")
-            }
-            Self::BootstrapNode { component } => &format!("a master to be chosen to bootstrap {component}"),
-            Self::Bootstrap { component, node } => &format!("{component} to be bootstrapped on {node}"),
             Self::InitialMembers { component } => {
                 &format!("the initial members of {component} to be recorded")
             }

@@ -485,8 +485,6 @@ mod blocked_install {
             bootstrap_config: std::collections::BTreeMap::new(),
             live_config: std::collections::BTreeMap::new(),
             unit: None,
-            membership: None,
-            outputs: BTreeMap::new(),
             checks: Vec::new(),
             restore: None,
             availability: None,

@@ -27,16 +27,7 @@ pub(super) fn enabled_components<'a>(
             enabled.push(name);
             continue;
         }
-        let bootstrap_node = desired.state.bootstrap_nodes().get(name);
-        let waits_for = start_wait_reason(draft, readiness, live, name).or_else(|| match bootstrap_node {
-            _ if !desired.renderer.has_membership(name) || bootstrap_node == Some(live.name) => None,
-            None => Some(WaitReason::BootstrapNode { component: name.clone() }),
-            Some(_) if readiness.is_bootstrapped(name) => None,
-            Some(bootstrap_node) => {
-                Some(WaitReason::Bootstrap { component: name.clone(), node: bootstrap_node.clone() })
-            }
-        });
-        let Some(waits_for) = waits_for else {
+        let Some(waits_for) = start_wait_reason(draft, readiness, live, name) else {
             enabled.push(name);
             continue;
         };

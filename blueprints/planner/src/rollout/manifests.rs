@@ -5,9 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use castrum_config::blueprint::Limits;
-use castrum_config::render::{
-    ClusterContext, MembershipRole, NodeContext, RenderError, Rendered, Renderer, Session,
-};
+use castrum_config::render::{ClusterContext, NodeContext, RenderError, Rendered, Renderer, Session};
 use castrum_model::availability::Availability;
 use castrum_model::keys::Credentials;
 use castrum_model::manifest::{
@@ -47,7 +45,6 @@ pub(crate) struct RenderCache {
     cache_key: Option<CacheKey>,
     masters: Vec<Peer>,
     addresses: Vec<IpAddr>,
-    bootstrap_nodes: BTreeMap<ComponentName, NodeName>,
     member_lists: MemberLists,
     restores: RestoreProgress,
     /// The bundles that components keep instead of their pinned ones.
@@ -105,13 +102,6 @@ impl RenderCache {
         if !self.addresses.iter().copied().eq(nodes.iter().map(|node| node.address)) {
             self.addresses = nodes.iter().map(|node| node.address).collect();
             stale.extend(desired.renderer.names().filter(|name| desired.renderer.needs_nodes(name)).cloned());
-        }
-        if self.bootstrap_nodes != *desired.state.bootstrap_nodes() {
-            let changed = |name: &&ComponentName| {
-                self.bootstrap_nodes.get(*name) != desired.state.bootstrap_nodes().get(*name)
-            };
-            stale.extend(desired.renderer.names().filter(changed).cloned());
-            self.bootstrap_nodes.clone_from(desired.state.bootstrap_nodes());
         }
         if self.member_lists != *desired.state.members() {
             // Render these components again, because their bootstrap config lists the members.
@@ -175,8 +165,7 @@ impl RenderCache {
             if let Some(rendered) = reusable.iter().find(|old| old.manifest.name == *name) {
                 return Ok(rendered.clone());
             }
-            let membership_role = join_mode(desired, masters, node, name);
-            let rendered = render_component(session, name, node, membership_role, restores, is_sampled)?;
+            let rendered = render_component(session, name, node, restores, is_sampled)?;
             Ok(with_held_bundle(rendered, self.held_bundles.get(name)))
         };
         let rendered = enabled.iter().map(render).collect::<Result<_, _>>()?;
@@ -229,19 +218,14 @@ fn render_component(
     session: &mut Session<'_>,
     name: &ComponentName,
     node: &NodeContext<'_>,
-    membership_role: MembershipRole,
     restores: &RestoreProgress,
     is_sampled: bool,
 ) -> Result<Rendered, RenderError> {
-    let bootstraps = membership_role == MembershipRole::Bootstrap;
     let render = if is_sampled { Session::render_sample } else { Session::render };
-    let rendered = render(session, name, node, membership_role)?;
+    let rendered = render(session, name, node)?;
     match restores.get(name) {
-        // Only the bootstrap node restores a bootstrapped component. The other nodes join it.
-        Some(restore) if bootstraps || rendered.manifest.membership.is_none() => {
-            session.with_restore(&rendered, node, &restore.id, &restore.snapshot)
-        }
-        _ => Ok(rendered),
+        Some(restore) => session.with_restore(&rendered, node, &restore.id, &restore.snapshot),
+        None => Ok(rendered),
     }
 }
 
@@ -282,27 +266,6 @@ fn bake_policy(limits: &Limits) -> BakePolicy {
 fn desired_availability(desired: &Desired, node: &NodeName) -> Availability {
     let pinned = desired.state.cordons().get(node);
     pinned.map_or(Availability::Active, |pinned| pinned.desired)
-}
-
-/// Whether the node bootstraps the component, joins it, or neither.
-fn join_mode(
-    desired: &Desired,
-    masters: &[Peer],
-    node: &NodeContext<'_>,
-    name: &ComponentName,
-) -> MembershipRole {
-    match desired.state.bootstrap_nodes().get(name) {
-        Some(bootstrap_node) if bootstrap_node != node.name => {
-            let peer = masters.iter().find(|peer| peer.name == *bootstrap_node).cloned();
-            let former_master = || {
-                let address = members::find_member(desired, bootstrap_node)?.address;
-                Some(Peer { name: bootstrap_node.clone(), address })
-            };
-            peer.or_else(former_master).map_or(MembershipRole::None, MembershipRole::Join)
-        }
-        Some(_) => MembershipRole::Bootstrap,
-        None => MembershipRole::None,
-    }
 }
 
 /// The template context of a node. A member without a machine keeps its recorded address until it is removed.

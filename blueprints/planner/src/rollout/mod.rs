@@ -23,7 +23,6 @@ use crate::cluster::nodes::{
 use crate::cluster::readiness::{ClusterReadiness, UploadOutlook};
 use crate::desired::Desired;
 use crate::draft::Draft;
-use crate::membership::bootstrap;
 use crate::safety::preflight;
 use crate::safety::progress::ProgressAnalysis;
 use crate::{membership, restore};
@@ -44,9 +43,7 @@ pub(crate) fn plan<'a>(
     let contexts = listed_nodes(desired, node_states);
     let masters = contexts.iter().filter(|node| node.role == Role::Master).count();
     let expected = nodes::masters(node_states).count();
-    if masters < expected && !members::has_all_member_lists(desired)
-        || bootstrap::replace_bootstrap_nodes(draft, node_states)
-    {
+    if masters < expected && !members::has_all_member_lists(desired) {
         return Ok(());
     }
     let Some(order) = UpgradeOrder::observe(draft, node_states) else { return Ok(()) };
@@ -56,9 +53,6 @@ pub(crate) fn plan<'a>(
     let cluster = ClusterContext::new(&contexts).with_member_lists(desired.state.members());
     let mut session = desired.renderer.session(&cluster);
     let progress = ProgressAnalysis::new(draft, node_states, &readiness);
-    bootstrap::choose_bootstrap_nodes(draft, node_states, &readiness);
-    restore::replace_lost_bootstrap_nodes(draft, node_states);
-    restore::replace_lost_dependent_bootstrap_nodes(draft, node_states);
     let mut reachable_nodes = Vec::new();
     let mut updates = NodeUpdates::new();
     for (name, node_state) in
@@ -86,7 +80,7 @@ pub(crate) fn plan<'a>(
         updates.insert(name, node_update(desired, &readiness, name, node_state, &enabled, &content));
         reachable_nodes.extend(live.map(|live| (live, enabled, content)));
     }
-    restore::plan(draft, node_states, &progress, &readiness.restores, &updates);
+    restore::plan(draft, node_states, &progress, &readiness.restores);
     let members_change = membership::plan(draft, node_states, &progress, &readiness, &updates);
     replacement::plan(draft, node_states, &progress, &updates);
     decommission::plan(draft, node_states, &progress, to_decommission);

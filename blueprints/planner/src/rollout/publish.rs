@@ -48,14 +48,7 @@ pub(super) fn publish(
     let reported = &live.heartbeat.status.components;
     let mut restored = content.manifest.components.iter().filter(|component| component.restore.is_some());
     let restore_due = restored.any(|component| restore::is_due(component, reported.get(&component.name)));
-    let awaits_restore = |name: &&ComponentName| match draft.desired.state.bootstrap_nodes().get(*name) {
-        // With no bootstrap node chosen, the manifest does not make the node rejoin this component, so it can
-        // be published for the restore of another component.
-        None if restore_due => false,
-        bootstrap_node => readiness.restores.is_closed_to(name, bootstrap_node == Some(live.name)),
-    };
-    // Return without a wait: if a restore is awaited, the restore pass records the wait.
-    if update.published || has_nothing_to_start || update.differing.iter().any(awaits_restore) {
+    if update.published || has_nothing_to_start {
         return;
     }
     if update.agent == AgentChange::NotUploaded {
@@ -68,9 +61,8 @@ pub(super) fn publish(
     if let Some(component) = update.differing.iter().find(is_missing) {
         return await_upload(draft, live, WaitReason::Bundle { component: (**component).clone() }, readiness);
     }
-    let restores = restore_due || restore::rejoins(draft.desired, &update.differing);
     let expired = keys::interrupts_nothing(draft.desired, live, &update.differing);
-    if let Some(hold) = hold.filter(|_| !restores && !expired) {
+    if let Some(hold) = hold.filter(|_| !restore_due && !expired) {
         return match non_disruptive_update(live, &content.manifest) {
             Some((manifest, reason)) => add_publish_step(draft, live.node_state, manifest, reason),
             None => await_turn(draft, live, hold, update),
@@ -88,7 +80,7 @@ pub(super) fn publish(
         policy.batch =
             if update.differing.is_empty() { current_batch } else { schedule.batch.as_ref() }.cloned();
     }
-    let reason = if restores { StepReason::Restore } else { reason(draft, live, &manifest, update) };
+    let reason = if restore_due { StepReason::Restore } else { reason(draft, live, &manifest, update) };
     add_publish_step(draft, live.node_state, manifest, reason);
 }
 

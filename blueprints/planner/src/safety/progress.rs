@@ -9,12 +9,12 @@ use castrum_model::membership::MemberList;
 use castrum_model::names::{ComponentName, NodeName, Timestamp};
 
 use super::crash_loop;
+use crate::cluster::members;
 use crate::cluster::nodes::{
     NodeState, NodeStates, active_rollback, all_healthy, failed_agent_update, has_publish_failed, is_enabled,
-    masters, ready_timeout_seconds, waiting_since,
+    ready_timeout_seconds, waiting_since,
 };
 use crate::cluster::readiness::ClusterReadiness;
-use crate::cluster::{members, restores};
 use crate::draft::Draft;
 
 /// The nodes and components that cannot become ready in this run. Usually there are none.
@@ -77,7 +77,6 @@ impl<'a> ProgressAnalysis<'a> {
                 .filter(|(node, state)| analysis.cannot_become_ready(draft, readiness, node, state, name));
             let stalled: BTreeSet<&NodeName> = stalled.map(|(node, _)| *node).collect();
             analysis.stalled_components.insert(name, stalled);
-            analysis.propagate_bootstrap_stall(draft, node_states, readiness, name);
         }
         analysis
     }
@@ -132,38 +131,6 @@ impl<'a> ProgressAnalysis<'a> {
         let (_, (total, failed, _)) = readiness.instance_counts(name);
         let lost = self.stalled_components.get(name).map_or(0, BTreeSet::len);
         total.saturating_sub(lost) >= ClusterReadiness::needed(total, failed, quorum)
-    }
-
-    /// Marks a component as unable to become ready on any node if it can no longer be bootstrapped.
-    fn propagate_bootstrap_stall(
-        &mut self,
-        draft: &Draft<'a>,
-        node_states: &NodeStates<'a>,
-        readiness: &ClusterReadiness<'a>,
-        name: &'a ComponentName,
-    ) {
-        let desired = draft.desired;
-        let restored = readiness.restores.is_closed(name);
-        if !desired.renderer.has_membership(name) || (readiness.is_bootstrapped(name) && !restored) {
-            return;
-        }
-        let runs_component = |state: &NodeState<'_>| desired.renderer.roles(name).contains(&state.node.role);
-        let lost = match desired.state.bootstrap_nodes().get(name) {
-            Some(bootstrap_node) => {
-                let is_excluded = |node_state| restores::is_excluded(draft, node_state, name);
-                let is_lost = || {
-                    self.is_stuck(bootstrap_node) || node_states.get(bootstrap_node).is_none_or(is_excluded)
-                };
-                self.is_component_stalled(name, bootstrap_node) || (restored && is_lost())
-            }
-            None => masters(node_states)
-                .filter(|(_, state)| runs_component(state))
-                .all(|(node, _)| self.is_component_stalled(name, node)),
-        };
-        if lost {
-            let all = node_states.iter().filter(|(_, state)| runs_component(state)).map(|(node, _)| *node);
-            self.stalled_components.insert(name, all.collect());
-        }
     }
 }
 

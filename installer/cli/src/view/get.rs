@@ -30,8 +30,6 @@ pub enum ListKind {
     /// The sources that may reach each port, by role.
     Ports,
     Packages,
-    /// The node that first started each clustered component, and that the other nodes joined.
-    BootstrapNodes,
 }
 
 /// The error for an unknown `castrum get` argument.
@@ -114,7 +112,6 @@ impl ListKind {
                 ("SIZE", "size_bytes"),
                 ("SHA256", "sha256"),
             ],
-            Self::BootstrapNodes => &[("COMPONENT", "component"), ("BOOTSTRAP NODE", "node")],
         }
     }
 }
@@ -169,7 +166,6 @@ fn items(kind: ListKind, cluster: &ClusterView<'_>, filter: &Filter, now: Timest
         ListKind::Waves => lists::waves(cluster, filter),
         ListKind::Ports => ports::matrix(cluster, filter),
         ListKind::Packages => lists::packages(cluster, filter),
-        ListKind::BootstrapNodes => lists::bootstrap_nodes(cluster, filter),
     }
 }
 
@@ -181,7 +177,6 @@ pub fn get_text(kind: ListKind, cluster: &ClusterView<'_>, filter: &Filter, opts
     }
     let noun = match kind {
         ListKind::Firewall => "firewall rules",
-        ListKind::BootstrapNodes => "bootstrap nodes",
         _ => &kind.to_string(),
     };
     let scope = if filter.matches_all() { "" } else { " that match" };

@@ -144,10 +144,8 @@ enum LineKind {
     Enroll,
     Readmit,
     Upload(String),
-    Bootstrap(String),
     Members(String),
     EndRestore,
-    RestoreAgain,
     Renew,
     RotateKeys(RotationStage),
     EndReplacement,
@@ -180,7 +178,7 @@ fn lines(round: &Plan, tracker: &mut Tracker) -> Vec<Line> {
             LineKind::Start(_) => String::new(),
             LineKind::Available(_) if matches!(step.reason, StepReason::Availability { .. }) => String::new(),
             LineKind::Agent(_) if step.reason == StepReason::AgentChanged => String::new(),
-            _ => clean(&step.reason.describe(step.action.node().as_ref())),
+            _ => clean(&step.reason.describe()),
         };
         let at = *indexes.entry((sign, kind.clone(), reason.clone(), &step.warning)).or_insert_with(|| {
             order.push(Line {
@@ -235,11 +233,7 @@ fn describe(step: &Step, tracker: &mut Tracker) -> (char, LineKind, String) {
             );
             ('~', LineKind::Members(summary), component.to_string())
         }
-        Action::SetBootstrapNode { component, node, .. } => {
-            ('~', LineKind::Bootstrap(component.to_string()), node.to_string())
-        }
         Action::EndRestore { component, .. } => ('~', LineKind::EndRestore, component.to_string()),
-        Action::RestartRestore { component, .. } => ('~', LineKind::RestoreAgain, component.to_string()),
         Action::Renew { node, .. } => ('~', LineKind::Renew, node.to_string()),
         Action::AdvanceKeyRotation { from } => ('~', LineKind::RotateKeys(*from), "the keys".to_owned()),
         Action::EndReplacement { node } => ('~', LineKind::EndReplacement, node.to_string()),
@@ -288,10 +282,8 @@ impl Line {
             LineKind::Enroll => format!("agent on {nodes}"),
             LineKind::Readmit => format!("new keys on {nodes}"),
             LineKind::Upload(load) => format!("upload to {names}: {load}"),
-            LineKind::Bootstrap(component) => format!("bootstrap {component} on {names}"),
             LineKind::Members(summary) => format!("members of {names}: {summary}"),
             LineKind::EndRestore => format!("end the restore of {names}"),
-            LineKind::RestoreAgain => format!("restart the restore of {names} on another bootstrap node"),
             LineKind::Renew => format!("renew the certificate of {nodes}"),
             LineKind::RotateKeys(RotationStage::Overlap) => "switch signing to the new keys".to_owned(),
             LineKind::RotateKeys(_) => "stop trusting the old keys".to_owned(),
@@ -404,12 +396,11 @@ fn step_json(step: &Step, tracker: &mut Tracker) -> Value {
             json!({ "address": address })
         }
         Action::Upload { blobs, .. } => json!({ "blobs": blobs }),
-        Action::SetBootstrapNode { component, .. } => json!({ "component": component }),
         Action::AdvanceKeyRotation { from } => json!({ "from": from }),
         Action::SetMembers { component, member_list } => {
             json!({ "component": component, "member_list": member_list })
         }
-        Action::EndRestore { component, id } | Action::RestartRestore { component, id } => {
+        Action::EndRestore { component, id } => {
             json!({ "component": component, "restore": id })
         }
         Action::EndReplacement { .. } => json!({}),

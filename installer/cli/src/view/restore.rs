@@ -1,7 +1,5 @@
 //! The confirmation text of `castrum restore`: which data is replaced and which is kept.
 
-use std::collections::BTreeSet;
-
 use castrum_engine::ops::RestorePreview;
 use castrum_engine::text::{clean, utc};
 use castrum_model::names::{ComponentName, Timestamp};
@@ -19,8 +17,6 @@ pub fn restore_text(view: &RestorePreview<'_>, now: Timestamp) -> String {
             (utc(*taken_at), duration(now.since(*taken_at)), clean(&contents_summary(backup)));
         let impact = if view.lost == view.masters {
             format!("  lost:    data written to {component} since then\n")
-        } else if view.bootstrapped.contains(component) {
-            rebootstrap_impact(component)
         } else {
             in_place_impact(component, &ranges(view.masters.difference(&view.lost), usize::MAX))
         };
@@ -38,16 +34,6 @@ pub fn release_restore_text(backups: &[Backup], now: Timestamp) -> String {
     let lines = backups.iter().map(describe).collect::<Vec<_>>().join("\n");
     format!(
         "{lines}\n  lost:    data written since then; no copy is kept\n  keeps:   etcd and all other releases\n\n"
-    )
-}
-
-fn rebootstrap_impact(component: &ComponentName) -> String {
-    format!(
-        "  lost:    all changes made in {component} since then, and all its node labels\n  stops:   all \
-         workloads in {component}. They run until one master has bootstrapped {component} from the backup. \
-         Then every\n           other node stops its workloads, joins that master and is assigned work \
-         again. This takes about a minute\n  keeps:   all other components, and the data on the nodes' \
-         disks\n"
     )
 }
 
@@ -70,15 +56,7 @@ fn lost_masters_text(view: &RestorePreview<'_>) -> String {
             "The machines of {lost} are lost. Replacements are created and added after the restore.\n\n"
         );
     }
-    let restored: BTreeSet<&ComponentName> = view.backups.iter().map(|backup| &backup.component).collect();
-    let workload_note = if view.bootstrapped.iter().any(|component| restored.contains(component)) {
-        ""
-    } else {
-        "No backup of the workloads was given: they will stop and must be deployed again.\n"
-    };
-    format!(
-        "All masters are lost. New masters are created first, and every other node joins them.\n{workload_note}\n"
-    )
+    "All masters are lost. New masters are created first, and every other node joins them.\n\n".to_owned()
 }
 
 /// Names the undeclared nodes whose machines the restore also deletes.
@@ -118,17 +96,13 @@ mod tests {
 
     #[test]
     fn restore_confirmation_lists_data_loss_and_downtime() {
-        let (etcd, swarm) = (
-            backup("etcd", [("hash", 1), ("revision", 7)]),
-            backup("swarm", [("networks", 2), ("services", 4)]),
-        );
+        let etcd = backup("etcd", [("hash", 1), ("revision", 7)]);
         let names = |names: &[&str]| names.iter().map(|name| name.parse().unwrap()).collect();
         let mut view = RestorePreview {
-            backups: vec![&etcd, &swarm],
-            bootstrapped: ["swarm".parse().unwrap()].into(),
+            backups: vec![&etcd],
             masters: names(&["masters-1", "masters-2", "masters-3"]),
             lost: names(&["masters-3"]),
-            removed: BTreeSet::new(),
+            removed: [].into(),
         };
         let text = |view: &RestorePreview<'_>| restore_text(view, Timestamp(1_795_748_911_000));
         assert_eq!(
@@ -139,24 +113,17 @@ mod tests {
   stops:   etcd on masters-1, masters-2, all at once, for a few seconds. Requests fail during that time
   keeps:   all other components and all workloads
 
-`swarm-20261127T000831Z` rolls swarm back by 3h 00m, to 2026-11-27T00:08:31Z (networks 2, services 4).
-  lost:    all changes made in swarm since then, and all its node labels
-  stops:   all workloads in swarm. They run until one master has bootstrapped swarm from the backup. Then every
-           other node stops its workloads, joins that master and is assigned work again. This takes about a minute
-  keeps:   all other components, and the data on the nodes' disks
-
 The machines of masters-3 are lost. Replacements are created and added after the restore.
 
 "
         );
         view.lost = view.masters.clone();
-        view.backups.pop();
         view.removed = ["agents-4", "agents-5"].map(str::to_owned).into();
         let all = text(&view);
         let rest = "No longer declared, and removed with all data on their disks: agents-4, agents-5.\n\n";
         let text = all.strip_suffix(rest).expect("removals are listed last");
-        let last = "All masters are lost. New masters are created first, and every other node joins them.\n\
-                    No backup of the workloads was given: they will stop and must be deployed again.\n\n";
+        let last =
+            "All masters are lost. New masters are created first, and every other node joins them.\n\n";
         assert!(text.ends_with(last), "{text}");
     }
 }

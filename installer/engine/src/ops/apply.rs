@@ -374,7 +374,7 @@ fn record_outcome(
     sites: &Sites,
     outcome: &Outcome,
 ) -> Result<(), Error> {
-    // Reread the lock file, because the run may have changed it, for example by recording bootstrap nodes.
+    // Reread the lock file, because the run may have changed it, for example by recording members.
     let Some(mut lock) = context.lock()? else { return Ok(()) };
     let components = context.component_configs(&lock_with_placeholders(context, Some(lock.clone())));
     let before = lock.clone();

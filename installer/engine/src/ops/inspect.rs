@@ -97,9 +97,7 @@ async fn wait_for_lock_file(
     let mut notified = false;
     loop {
         let lock = context.lock()?;
-        let is_new = lock
-            .as_ref()
-            .is_none_or(|lock| lock.state.bootstrap_nodes().is_empty() && lock.state.members().is_empty());
+        let is_new = lock.as_ref().is_none_or(|lock| lock.state.members().is_empty());
         if !is_new || context.has_keyring()? {
             return lock.map_or_else(|| context.existing_lock(), Ok);
         }

@@ -45,8 +45,6 @@ pub struct RestoreOptions {
 #[derive(Debug, Clone, Default)]
 pub struct RestorePreview<'a> {
     pub backups: Vec<&'a Backup>,
-    /// The components that have a member list, such as etcd. One master bootstraps each of them from its backup.
-    pub bootstrapped: BTreeSet<ComponentName>,
     pub masters: BTreeSet<NodeName>,
     /// The masters whose machine no longer exists.
     pub lost: BTreeSet<NodeName>,
@@ -133,7 +131,7 @@ async fn restore_components(
     let (mut effects, state_changes) = plan_restores(&new, &lock, &preview)?;
     // The safety checks cover all pending blueprint changes, because a node receives those together with the restore.
     for change in &state_changes {
-        preview.desired.apply(change.clone());
+        preview.desired.state.apply(change.clone());
     }
     let plan = preview.plan(context, Some(&pinned))?;
     refuse_forbidden(&plan.changes)?;
@@ -292,24 +290,20 @@ fn plan_restores<'a>(
     let lost = if !lock.state.restores().is_empty() || new.is_empty() {
         BTreeSet::new()
     } else if all_masters_lost(desired, observed)? {
-        changes.push(StateChange::BeginEpoch);
+        changes.push(StateChange::ClearMembers);
         masters.clone()
     } else {
         lost_members(&backups.iter().map(|backup| backup.component.clone()).collect(), desired, observed)?
     };
-    let renderer = &desired.renderer;
-    let bootstrapped: BTreeSet<_> =
-        renderer.names().filter(|name| renderer.has_membership(name)).cloned().collect();
     for backup in &backups {
         let snapshot = Blob { digest: backup.sha256.clone(), size: backup.size };
         changes.push(StateChange::BeginRestore {
             component: backup.component.clone(),
             restore: PendingRestore { id: new_id(clock.now())?, backup: backup.name.clone(), snapshot },
-            bootstrap: bootstrapped.contains(&backup.component),
             lost: lost.clone(),
         });
     }
-    Ok((RestorePreview { backups, bootstrapped, masters, lost, removed: BTreeSet::new() }, changes))
+    Ok((RestorePreview { backups, masters, lost, removed: BTreeSet::new() }, changes))
 }
 
 /// Generates a restore ID: a readable timestamp and a random suffix. Nodes use the ID in names.

@@ -179,11 +179,7 @@ pub(super) fn jobs<'e>(
                 )
             }
             Action::Upload { node, blobs } => timed(upload(engine, id.clone(), node, blobs)),
-            Action::SetBootstrapNode { .. }
-            | Action::SetMembers { .. }
-            | Action::EndRestore { .. }
-            | Action::RestartRestore { .. }
-            | Action::EndReplacement { .. } => {
+            Action::SetMembers { .. } | Action::EndRestore { .. } | Action::EndReplacement { .. } => {
                 let change = action.state_change().expect("these actions change the state");
                 timed(record(engine, change))
             }
@@ -376,17 +372,12 @@ async fn upload(engine: &Engine, id: StepId, node: NodeName, blobs: Vec<Blob>) -
     Ok(Effect::Uploaded(node, blobs))
 }
 
-/// Writes a change to the lock file. If another run wrote first, adopts that run's bootstrap node, but fails
-/// on a different member list.
-async fn record(engine: &Engine, mut change: StateChange) -> Result<Effect, Failure> {
+/// Writes a change to the lock file. Fails if another run has written a different member list first.
+async fn record(engine: &Engine, change: StateChange) -> Result<Effect, Failure> {
     let stored = engine.project.change_state(change.clone()).await?;
-    let outcome = match &mut change {
-        StateChange::SetBootstrapNode { component, node, .. } => {
-            node.clone_from(&stored.bootstrap_nodes()[&*component]);
-            format!("{node} will bootstrap it")
-        }
+    let outcome = match &change {
         StateChange::SetMembers { component, members } => {
-            if stored.members().get(&*component) != Some(&*members) {
+            if stored.members().get(component) != Some(members) {
                 let message = format!("another run changed the members of {component} concurrently");
                 let hint = "run the command again; it continues from the other run's changes";
                 return Err(Failure::new(FailureClass::Denied, message).with_hint(hint));
@@ -398,7 +389,6 @@ async fn record(engine: &Engine, mut change: StateChange) -> Result<Effect, Fail
             }
         }
         StateChange::EndRestore { .. } => "restore complete".to_owned(),
-        StateChange::RestartRestore { .. } => "restarting from another master".to_owned(),
         StateChange::ClearLifecycle(_) => "ready for the new machine".to_owned(),
         _ => "recorded".to_owned(),
     };

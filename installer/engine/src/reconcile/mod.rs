@@ -525,7 +525,7 @@ fn apply(effect: Effect, observed: &mut Observed, desired: &mut Desired, now: Ti
         Effect::Uploaded(node, blobs) => {
             observed.record_upload(&node, blobs.into_iter().map(|blob| blob.digest));
         }
-        Effect::Recorded(change, _) => desired.apply(change),
+        Effect::Recorded(change, _) => desired.state.apply(change),
         Effect::Renewed(node, certificate) => {
             Arc::make_mut(&mut desired.keys).nodes.insert(node, certificate);
         }

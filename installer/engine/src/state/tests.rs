@@ -141,11 +141,10 @@ fn disconnected_holder_stops_before_takeover_and_cannot_write() {
     );
 }
 
-fn lock_file(cluster: u8, bootstrap_node: Option<&str>) -> Lock {
+fn lock_file(cluster: u8, master: Option<&str>) -> Lock {
     let mut lock = Lock::new(ClusterId::from_bytes([cluster; 6]), "demo".parse().expect("a name"));
-    if let Some(node) = bootstrap_node {
-        let (component, node) = ("etcd".parse().expect("a name"), node.parse().expect("a name"));
-        lock.state.apply(StateChange::SetBootstrapNode { component, node, replaces: None });
+    if let Some(node) = master {
+        lock.state.apply(StateChange::SetMasters([node.parse().expect("a name")].into()));
     }
     lock
 }

@@ -12,7 +12,6 @@ use castrum_model::availability::{Availability, AvailabilityStatus};
 use castrum_model::manifest::ComponentManifest;
 
 use super::Decider;
-use super::drain::registered;
 use crate::Action;
 
 impl Decider<'_> {
@@ -33,10 +32,9 @@ impl Decider<'_> {
         status: &mut AvailabilityStatus,
     ) {
         let (name, desired) = (&component.name, status.desired);
-        let Some(state) = registered(self.facts, component) else {
+        let Some(state) = self.facts.components.get(name) else {
             if !desired.is_active() {
-                (status.reached, status.note) =
-                    (false, Some(format!("the node is not a member of {name} yet")));
+                (status.reached, status.note) = (false, Some(format!("{name} is not installed yet")));
             }
             return;
         };

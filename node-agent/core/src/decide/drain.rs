@@ -20,7 +20,7 @@ use castrum_model::status::Phase;
 
 use super::Decider;
 use super::reload::can_reload;
-use crate::facts::{ComponentFacts, NodeFacts, UnitState, is_release_of, units_digest};
+use crate::facts::{NodeFacts, UnitState, is_release_of, units_digest};
 
 impl Decider<'_> {
     /// The availability that the node should have now: the manifest's, or `Drained` from before a change
@@ -31,7 +31,9 @@ impl Decider<'_> {
             return desired;
         }
         let is_drained = |component: &&ComponentManifest| {
-            registered(self.facts, component)
+            self.facts
+                .components
+                .get(&component.name)
                 .is_some_and(|state| state.availability_request.confirms(Availability::Drained))
         };
         let unhealthy = |component: &ComponentManifest| {
@@ -51,7 +53,7 @@ impl Decider<'_> {
 /// Whether the baking change would restart a process that workloads need, and the node is not drained yet.
 pub fn awaits_drain(manifest: &Manifest, facts: &NodeFacts) -> bool {
     let is_drained = |component: &ComponentManifest| {
-        registered(facts, component).is_none_or(|state| {
+        facts.components.get(&component.name).is_none_or(|state| {
             state.availability_request.confirms(Availability::Drained) && state.workload == Some(0)
         })
     };
@@ -68,15 +70,6 @@ pub fn awaits_drain(manifest: &Manifest, facts: &NodeFacts) -> bool {
         && manifest.availability != Availability::Drained
         && restarts_workload(manifest, facts, waits)
         && !with_workload(manifest).all(is_drained)
-}
-
-/// The state of `component`, if it is installed and the node has joined it. Without `membership`, the component's
-/// process registers the node by itself.
-pub(super) fn registered<'a>(
-    facts: &'a NodeFacts,
-    component: &ComponentManifest,
-) -> Option<&'a ComponentFacts> {
-    facts.components.get(&component.name).filter(|state| state.member || component.membership.is_none())
 }
 
 /// Masters restart without a drain, because there may be no other node for their workloads.
@@ -117,6 +110,6 @@ fn restarts_workload(
     };
     facts.baking
         && with_workload(manifest)
-            .filter(|component| registered(facts, component).is_some())
+            .filter(|component| facts.components.contains_key(&component.name))
             .any(|component| with_dependencies(manifest, component).any(restarts))
 }

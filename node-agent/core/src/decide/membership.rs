@@ -1,67 +1,9 @@
-//! Makes the node a member of a component's cluster, and rejoins when that cluster is bootstrapped again.
-//! Each bootstrap starts a new *epoch*. Also carries out the manifest's requests to add or remove other members.
-//!
-//! ```text
-//! no member ──Join──▶ member ──new epoch──▶ Stop the dependents ──▶ Leave ──▶ Join ──▶ Start the dependents
-//! ```
-//! Dependents are stopped because they use resources of the old cluster, such as its networks.
-
-use castrum_model::manifest::ComponentManifest;
-use castrum_model::names::ComponentName;
-use castrum_model::status::Phase;
+//! Carries out the manifest's requests to add, promote or remove other members.
 
 use super::Decider;
-use crate::facts::{Action, ComponentFacts, UnitState};
-
-/// Whether the node needs to join the component's cluster.
-pub(super) fn needs_join(component: &ComponentManifest, state: &ComponentFacts) -> bool {
-    component.membership.is_some() && (!state.member || has_stale_membership(component, state))
-}
-
-/// Whether the node is, or may be, a member of an earlier bootstrap (epoch) of the component's cluster. The
-/// component itself cannot tell, so this relies on the epoch that the agent saved.
-fn has_stale_membership(component: &ComponentManifest, state: &ComponentFacts) -> bool {
-    let mut epochs = state.member.then_some(state.epoch).into_iter().chain(state.joining);
-    component.membership.as_ref().is_some_and(|desired| epochs.any(|epoch| epoch != desired.epoch))
-}
+use crate::facts::Action;
 
 impl Decider<'_> {
-    /// Once `switched`, schedules a join. In an outdated cluster, first stops the dependents and leaves it.
-    pub(super) fn join(&mut self, component: &ComponentManifest, state: &ComponentFacts, switched: bool) {
-        let name = component.name.clone();
-        let is_stale = has_stale_membership(component, state);
-        if is_stale && switched && self.stop_dependents(&component.name) {
-            let note = "stopping dependent components".to_owned();
-            return self.set_phase(&name, Phase::Joining, Some(note));
-        }
-        let action =
-            if is_stale { Action::Leave { component: name } } else { Action::Join { component: name } };
-        let note = self.error_of(&action);
-        if switched {
-            self.schedule(action);
-        }
-        self.set_phase(&component.name, Phase::Joining, note);
-    }
-
-    /// Schedules a stop of each running dependent. Returns whether any has not stopped yet.
-    pub(super) fn stop_dependents(&mut self, dependency: &ComponentName) -> bool {
-        let (manifest, facts) = (self.manifest, self.facts);
-        let mut any_running = false;
-        for dependent in manifest.dependents(dependency) {
-            let has_unit = manifest.components.iter().any(|c| c.name == *dependent && c.unit.is_some());
-            let Some(state) = facts.components.get(dependent).filter(|_| has_unit) else { continue };
-            match state.unit.state {
-                UnitState::Inactive | UnitState::Failed => {}
-                UnitState::Active | UnitState::Activating => {
-                    any_running = true;
-                    self.schedule(Action::Stop { component: dependent.clone() });
-                }
-                UnitState::Deactivating | UnitState::Unknown => any_running = true,
-            }
-        }
-        any_running
-    }
-
     /// Schedules the manifest's requests to add, promote or remove other members, until each succeeds once.
     pub(super) fn run_member_operations(&mut self) {
         let manifest = self.manifest;
@@ -96,7 +38,7 @@ mod tests {
     fn manifest(serial: u64) -> Manifest {
         let component = json!({
             "name": "net", "wave": 1, "requires": [], "bundle": null, "account": null, "directories": [], "config": {},
-            "unit": null, "outputs": {}, "digest": "0".repeat(64), "membership": null,
+            "unit": null, "digest": "0".repeat(64),
             "checks": [{ "name": "there", "assert": { "exec": ["true"] }, "every": 9, "timeout": 9 }],
         });
         let operation =

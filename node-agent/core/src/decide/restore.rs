@@ -4,11 +4,9 @@
 //! ```text
 //! snapshot missing ──Fetch──▶ running ──Stop──▶ stopped ──Restore──▶ restored (saved in the node state) ──Start──▶ ...
 //! ```
-//!
-//! A component without a process is restored while its dependencies keep running. The node that restores it
-//! becomes a member of its cluster.
 
 use castrum_model::manifest::{Blob, ComponentManifest, RestoreManifest};
+use castrum_model::names::ComponentName;
 use castrum_model::status::Phase;
 
 use super::Decider;
@@ -44,8 +42,6 @@ impl Decider<'_> {
         let action = Action::Restore { component: name.clone(), id: restore.id.clone() };
         let (phase, note) = if !switched {
             (Phase::Waiting, "waits for its release to be activated before the restore".to_owned())
-        } else if component.unit.is_none() {
-            (Phase::Joining, self.restore_without_unit(component, action))
         } else if self.stop_dependents(name) {
             (Phase::Starting, "stopping dependent components".to_owned())
         } else {
@@ -61,15 +57,23 @@ impl Decider<'_> {
         self.set_phase(name, phase, Some(note));
     }
 
-    /// Schedules `restore` once the dependencies are healthy and the dependents have stopped. Returns the status note.
-    fn restore_without_unit(&mut self, component: &ComponentManifest, restore: Action) -> String {
-        if let Some(note) = self.unmet_dependency(component, |other| self.is_healthy(other)) {
-            return note;
+    /// Schedules a stop of each running dependent. Returns whether any has not stopped yet.
+    fn stop_dependents(&mut self, dependency: &ComponentName) -> bool {
+        let (manifest, facts) = (self.manifest, self.facts);
+        let mut any_running = false;
+        for dependent in manifest.dependents(dependency) {
+            let has_unit = manifest.components.iter().any(|c| c.name == *dependent && c.unit.is_some());
+            let Some(state) = facts.components.get(dependent).filter(|_| has_unit) else { continue };
+            match state.unit.state {
+                UnitState::Inactive | UnitState::Failed => {}
+                UnitState::Active | UnitState::Activating => {
+                    any_running = true;
+                    self.schedule(Action::Stop { component: dependent.clone() });
+                }
+                UnitState::Deactivating | UnitState::Unknown => any_running = true,
+            }
         }
-        if self.stop_dependents(&component.name) {
-            return "stopping dependent components".to_owned();
-        }
-        self.schedule_with_note(restore, "restoring data")
+        any_running
     }
 
     /// Schedules `action`. Returns the error of its last attempt, or else `note`.

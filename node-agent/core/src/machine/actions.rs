@@ -81,9 +81,6 @@ impl<B: Backend> NodeMachine<B> {
     }
 
     fn record_intent(&mut self, round: &Round, action: &Action) -> Result<(), B::SaveError> {
-        if let Some((component, epoch)) = action.joins(&round.manifest) {
-            return self.update_component(component, |state| state.joining = Some(epoch));
-        }
         match action {
             Action::Activate { .. } => self.update(|state| {
                 for component in &round.manifest.components {
@@ -123,10 +120,6 @@ impl<B: Backend> NodeMachine<B> {
                 self.update_component(component, |state| state.needs_reload = false)
             }
             Action::Reload { units } => self.update(|state| state.units_loaded = Some(units.clone())),
-            Action::Join { component } => self.record_join(component, None),
-            Action::Leave { component } => {
-                self.update_component(component, |state| (state.member, state.joining) = (false, None))
-            }
             Action::Restore { component, id } => self.record_restore(component, id),
             Action::ChangeMembers { component, serial } => {
                 self.update_component(component, |state| state.last_member_operation = Some(*serial))
@@ -144,36 +137,11 @@ impl<B: Backend> NodeMachine<B> {
         let declared = manifest.as_ref().and_then(|manifest| manifest.component(component));
         let Some(restore) = declared.and_then(|component| component.restore.as_ref()).filter(|r| r.id == id)
         else {
-            // The manifest has changed meanwhile. `joining` stays set, so an outdated cluster is left later.
+            // The manifest has changed meanwhile.
             return Ok(());
         };
         let restored = CompletedRestore { id: id.to_owned(), snapshot: restore.snapshot.digest.clone() };
-        if declared.is_some_and(|component| component.membership.is_some()) {
-            return self.record_join(component, Some(restored));
-        }
         self.update_component(component, |state| state.restored = Some(restored))
-    }
-
-    /// Records that the node joined the component's cluster. Clusters that live inside that one, such as an overlay network
-    /// inside a swarm, have to be joined again.
-    fn record_join(
-        &mut self,
-        component: &ComponentName,
-        restored: Option<CompletedRestore>,
-    ) -> Result<(), B::SaveError> {
-        let manifest = self.manifest().cloned();
-        self.update(|state| {
-            for nested in manifest.iter().flat_map(|manifest| manifest.dependents_with_membership(component))
-            {
-                if let Some(nested) = state.components.get_mut(nested) {
-                    nested.member = false;
-                }
-            }
-            if let Some(joined) = state.components.get_mut(component) {
-                joined.restored = restored.or(joined.restored.take());
-                joined.record_join();
-            }
-        })
     }
 
     /// Saves the preflight report, then returns an error if it blocks the installation, to cause a retry.

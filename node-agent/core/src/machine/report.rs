@@ -72,7 +72,6 @@ impl<B: Backend> NodeMachine<B> {
             log: self.crashes.log(name),
             restored: state.and_then(|state| state.restored.as_ref()).map(|restored| restored.id.clone()),
             last_member_operation: state.and_then(|state| state.last_member_operation),
-            epoch: state.filter(|state| state.member).map_or(0, |state| state.epoch),
         }
     }
 }

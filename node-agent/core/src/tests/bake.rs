@@ -227,8 +227,6 @@ fn restores_and_rebootstraps_apply_without_a_bake_or_rollback() {
     let snapshot = Blob { digest: Digest::of(b"snapshot"), size: 8 };
     let restore = RestoreManifest { id: "one".to_owned(), snapshot, script: String::new() };
     assert!(!should_bake(&before, &with(&|component| component.restore = Some(restore.clone()))));
-    let membership = membership(2);
-    assert!(!should_bake(&before, &with(&|component| component.membership = Some(membership.clone()))));
 }
 
 #[test]

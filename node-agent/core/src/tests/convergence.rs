@@ -51,14 +51,8 @@ fn a_manifest() -> impl Strategy<Value = Manifest> {
             let wave = u32::try_from(index).expect("five") + 1;
             let mut generated = component(NAMES[index], wave, &requires, version);
             match kind {
-                0 => generated.unit = None,
+                0 | 3 => generated.unit = None,
                 1 => generated.bundle = None,
-                2 | 3 => {
-                    if kind == 3 {
-                        generated.unit = None;
-                    }
-                    generated.membership = Some(membership(0));
-                }
                 _ => {}
             }
             // Every second component reads the credentials.
@@ -182,14 +176,6 @@ impl Scenario {
                         "{} started too early",
                         component.name
                     );
-                }
-            }
-            (Action::Join { .. }, Some(component), Some(state))
-                if component.unit.is_none() && state.healthy_with.is_none() =>
-            {
-                let phases = decide(&self.manifest, &self.facts, self.now).phases;
-                for required in &component.requires {
-                    assert_eq!(phases[required].phase, Phase::Healthy, "{} joined too early", component.name);
                 }
             }
             (Action::Stop { .. }, Some(component), _) => {

@@ -23,8 +23,6 @@ fn component() -> ComponentManifest {
         bootstrap_config: std::collections::BTreeMap::new(),
         live_config: std::collections::BTreeMap::new(),
         unit: Some("[Service]\nExecStart=/bin/true\n".to_owned()),
-        membership: None,
-        outputs: BTreeMap::new(),
         checks: Vec::new(),
         restore: None,
         availability: None,

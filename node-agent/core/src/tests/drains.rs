@@ -19,10 +19,8 @@ fn agent(generation: u64, certificate: &str) -> Manifest {
     let keys = keys.with_digest();
     let engine =
         ComponentManifest { credentials: Some(keys.component_digest()), ..component("engine", 1, &[], 1) };
-    let membership = membership(0);
     let pool = ComponentManifest {
         unit: None,
-        membership: Some(membership),
         availability: Some(AvailabilityScripts {
             uncordon_after: [name("dns")].into(),
             ..AvailabilityScripts::default()

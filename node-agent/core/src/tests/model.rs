@@ -7,15 +7,6 @@ use castrum_model::preflight::PreflightReport;
 
 use crate::facts::{Action, CompletedRestore, NodeFacts, UnitState};
 
-/// Applies the changes that `action` makes when it begins, whether or not it succeeds.
-pub fn begin(manifest: &Manifest, facts: &mut NodeFacts, action: &Action) {
-    if let Some((component, epoch)) = action.joins(manifest)
-        && let Some(state) = facts.components.get_mut(component)
-    {
-        state.joining = Some(epoch);
-    }
-}
-
 /// Applies the changes that `action` makes when it succeeds. Runs no checks; a start clears the check results
 /// of the process and its dependents.
 pub fn apply(manifest: &Manifest, facts: &mut NodeFacts, action: &Action) {
@@ -67,13 +58,6 @@ pub fn apply(manifest: &Manifest, facts: &mut NodeFacts, action: &Action) {
         }
         Action::Restore { component, .. } => {
             record_restore(manifest, facts, component);
-            record_join(manifest, facts, action);
-        }
-        Action::Join { .. } => record_join(manifest, facts, action),
-        Action::Leave { component } => {
-            if let Some(state) = facts.components.get_mut(component) {
-                (state.member, state.joining) = (false, None);
-            }
         }
         Action::ChangeMembers { component, serial } => {
             if let Some(state) = facts.components.get_mut(component) {
@@ -95,20 +79,6 @@ fn record_restore(manifest: &Manifest, facts: &mut NodeFacts, component: &Compon
     if let (Some(restore), Some(state)) = (restore, facts.components.get_mut(component)) {
         state.restored =
             Some(CompletedRestore { id: restore.id.clone(), snapshot: restore.snapshot.digest.clone() });
-    }
-}
-
-/// Records a join. Nested memberships must be joined again, because they may not exist in the new cluster.
-fn record_join(manifest: &Manifest, facts: &mut NodeFacts, action: &Action) {
-    let Some((component, epoch)) = action.joins(manifest) else { return };
-    if let Some(state) = facts.components.get_mut(component) {
-        (state.member, state.epoch, state.joining, state.availability_request) =
-            (true, epoch, None, AvailabilityRequest::NotRequested);
-    }
-    for dependent in manifest.dependents_with_membership(component) {
-        if let Some(state) = facts.components.get_mut(dependent) {
-            state.member = false;
-        }
     }
 }
 

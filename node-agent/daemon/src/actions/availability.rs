@@ -100,7 +100,7 @@ async fn set(
 
 /// Runs a script and returns its trimmed output. Dropping the future kills the script, so that an abandoned
 /// request cannot undo a later one.
-pub(crate) async fn run_availability_script(script: &str, args: &[&str]) -> Result<String, ScriptError> {
+async fn run_availability_script(script: &str, args: &[&str]) -> Result<String, ScriptError> {
     let mut command = Command::new("sh");
     command.args(["-euc", script, "availability"]).args(args).process_group(0);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());

@@ -22,7 +22,7 @@ use crate::paths::Paths;
 use crate::sync::process_group;
 
 /// The timeout of a restore script, which may have to copy and sync several GiB.
-pub(crate) const RESTORE_TIMEOUT: Duration = Duration::from_mins(30);
+const RESTORE_TIMEOUT: Duration = Duration::from_mins(30);
 /// The timeout of a script that adds, promotes or removes a member. It is short because failures are retried.
 const MEMBER_OPERATION_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long a script gets to clean up after SIGTERM.
@@ -79,7 +79,7 @@ pub(crate) async fn run_hook(paths: &Paths, node: &NodeName, hook: &HookRun) -> 
 }
 
 /// Waits up to `time_limit` for the component's script to end. No other starts until the result is dropped.
-pub(crate) async fn lock_scripts(
+async fn lock_scripts(
     paths: &Paths,
     component: &ComponentName,
     time_limit: Duration,

@@ -32,8 +32,6 @@ fn component(name: &str, unit: bool) -> ComponentManifest {
         bootstrap_config: std::collections::BTreeMap::new(),
         live_config: std::collections::BTreeMap::new(),
         unit: unit.then(|| "[Service]\n".to_owned()),
-        membership: None,
-        outputs: BTreeMap::new(),
         checks: Vec::new(),
         restore: None,
         availability: None,

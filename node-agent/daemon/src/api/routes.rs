@@ -22,7 +22,6 @@ use castrum_model::wire::{JoinResponse, ProbeResponse, PublishResponse};
 use hyper::header::CONTENT_TYPE;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 
 use super::caller::Caller;
 use super::error::{ErrorResponse, Result};
@@ -33,7 +32,7 @@ use crate::preflight::peers::handle_probe;
 use crate::relay::Relay;
 use crate::sync::lock;
 
-/// The limit for a body that holds only a keyword or a member ID, in bytes.
+/// The limit for a body that holds only a keyword, in bytes.
 const SMALL_BODY: usize = 256;
 /// How a 403 response describes the callers that pass [`Caller::is_member`].
 const MEMBER: &str = "a node of this cluster";
@@ -57,7 +56,6 @@ pub(super) fn router(ctx: Arc<Context>) -> Router {
         .route("/v1/status", put(status))
         .route("/v1/nodes", get(nodes))
         .route("/v1/holders/{digest}", get(holders))
-        .route("/v1/output/{component}/{name}", get(output))
         .route("/v1/probe", post(probe))
         .route_layer(map_request(async |Extension(caller): CallerExt, request: Request| {
             caller.require(caller.is_member(), MEMBER).map(|()| request)
@@ -67,8 +65,7 @@ pub(super) fn router(ctx: Arc<Context>) -> Router {
         .route("/v1/blob/{digest}", get(blob))
         .route("/v1/upstream/{digest}/{node}", put(upstream))
         .route("/v1/manifest/{node}", get(manifest))
-        .route("/v1/availability/{component}/{node}", put(availability))
-        .route("/v1/member/{component}/{node}", put(remove_stale_members));
+        .route("/v1/availability/{component}/{node}", put(availability));
     let anonymous = Router::new().route("/v1/join", post(join));
     let unknown = async || ErrorResponse::not_found("unknown API endpoint");
     let all = installer.merge(members).merge(per_resource).merge(anonymous);
@@ -142,18 +139,6 @@ async fn nodes(State(ctx): Ctx) -> Result<Json<Vec<Peer>>> {
 
 async fn holders(State(ctx): Ctx, Path(digest): Path<Digest>) -> Result<Json<Vec<Peer>>> {
     Ok(Json(relay(&ctx)?.holders(&digest)))
-}
-
-async fn output(
-    State(ctx): Ctx,
-    Extension(caller): CallerExt,
-    Path((component, name)): Path<(ComponentName, String)>,
-) -> Result<Json<Value>> {
-    let roles = ctx.peers.roles(&component, &name);
-    let roles = roles.ok_or_else(|| ErrorResponse::not_found("this node has no such output"))?;
-    let allowed = roles.into_iter().any(|role| caller.has_role(role));
-    caller.require(allowed, "a node with a role that the output allows")?;
-    ctx.peers.read(component, name).await.map(Json).map_err(ErrorResponse::unavailable)
 }
 
 /// Tests the ports at the caller's source address, and returns the results with this node's own ports.
@@ -237,17 +222,6 @@ async fn availability(
 ) -> Result<impl IntoResponse> {
     let desired = read_own_node_request(&ctx, &caller, &node, body).await?;
     ctx.peers.set_availability(component, node, desired).await.map(Json).map_err(ErrorResponse::unavailable)
-}
-
-/// Removes the caller's entries from a component's member list, except the one whose ID is in the body.
-async fn remove_stale_members(
-    State(ctx): Ctx,
-    Extension(caller): CallerExt,
-    Path((component, node)): Path<(ComponentName, NodeName)>,
-    body: Body,
-) -> Result<Json<()>> {
-    let keep = read_own_node_request(&ctx, &caller, &node, body).await?;
-    ctx.peers.remove_stale_members(component, node, keep).await.map(Json).map_err(ErrorResponse::unavailable)
 }
 
 /// Reads the body of a request that only `node` itself may make, and only to a master.

@@ -62,26 +62,6 @@ pub(crate) async fn evaluate(
     AssertionResult { verdict, summary: line.chars().take(MAX_SUMMARY_CHARS).collect(), is_leader }
 }
 
-/// Succeeds only if `assertion` is definitely false. Otherwise, including when the server does not respond,
-/// returns the summary.
-pub(crate) async fn confirm_false(
-    tls: Option<&Arc<ClientConfig>>,
-    assertion: &Assertion,
-    time_limit: Duration,
-) -> Result<(), String> {
-    let (verdict, observed) = if let Assertion::Http(http) = assertion {
-        let response = send_request(tls, http, time_limit).await.map_err(|error| chain(&error))?;
-        if response.status >= 500 {
-            return Err(describe_status(response.status, &response.body));
-        }
-        evaluate_response(http, &response)
-    } else {
-        let result = evaluate(tls, assertion, time_limit).await;
-        (result.verdict, result.summary)
-    };
-    if verdict == Verdict::Critical { Ok(()) } else { Err(observed) }
-}
-
 async fn send_request(
     tls: Option<&Arc<ClientConfig>>,
     http: &HttpAssertion,

@@ -1,45 +1,36 @@
-//! Serves requests from peers according to the accepted manifest: reading component outputs, such as join
-//! tokens, and, on a master, cordoning, draining and removing other nodes.
+//! On a master, serves requests to cordon, drain and remove nodes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use castrum_model::availability::{
     Availability, AvailabilityScripts, DecommissionProgress, DecommissionStep, RemainingWorkloads,
 };
-use castrum_model::manifest::{ComponentManifest, Manifest, OutputManifest};
-use castrum_model::names::{ComponentName, NodeName, Role};
-use serde_json::Value;
+use castrum_model::manifest::{ComponentManifest, Manifest};
+use castrum_model::names::{ComponentName, NodeName};
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, watch};
 
-use crate::actions::availability::{decommission, run_availability_script, set_availability};
-use crate::actions::read_output;
+use crate::actions::availability::{decommission, set_availability};
 use crate::api::{PeerFuture, PeerService};
 use crate::error::chain;
-use crate::identity::Tls;
 use crate::sync::lock;
 
-/// Serves peer requests with the calls and scripts that this node's accepted manifest defines.
+/// Serves peer requests with the scripts that this node's accepted manifest defines.
 #[derive(Debug)]
 pub struct PeerHandler {
-    tls: Tls,
     accepted: watch::Receiver<Option<Arc<Manifest>>>,
     /// One script runs at a time for each node, so a node cannot start any number of processes here.
     node_locks: Mutex<BTreeMap<NodeName, Arc<AsyncMutex<()>>>>,
 }
 
 impl PeerHandler {
-    pub(crate) fn new(tls: Tls, accepted: watch::Receiver<Option<Arc<Manifest>>>) -> Self {
-        Self { tls, accepted, node_locks: Mutex::default() }
+    pub(crate) fn new(accepted: watch::Receiver<Option<Arc<Manifest>>>) -> Self {
+        Self { accepted, node_locks: Mutex::default() }
     }
 
     fn component(&self, name: &ComponentName) -> Option<Arc<ComponentManifest>> {
         let manifest = self.accepted.borrow().clone()?;
         manifest.components.iter().find(|c| c.name == *name).cloned()
-    }
-
-    fn output(&self, component: &ComponentName, name: &str) -> Option<OutputManifest> {
-        self.component(component)?.outputs.get(name).cloned()
     }
 
     fn scripts(&self, component: &ComponentName) -> Result<AvailabilityScripts, String> {
@@ -54,17 +45,6 @@ impl PeerHandler {
 }
 
 impl PeerService for PeerHandler {
-    fn roles(&self, component: &ComponentName, name: &str) -> Option<BTreeSet<Role>> {
-        self.output(component, name).map(|output| output.roles)
-    }
-
-    fn read(&self, component: ComponentName, name: String) -> PeerFuture<'_, Value> {
-        Box::pin(async move {
-            let output = self.output(&component, &name).ok_or("this node has no such output")?;
-            read_output(&self.tls, &output.call, &output.pointer).await
-        })
-    }
-
     fn set_availability(
         &self,
         component: ComponentName,
@@ -75,21 +55,6 @@ impl PeerService for PeerHandler {
             let scripts = self.scripts(&component)?;
             let _lock = self.lock_node(&node).await;
             set_availability(&scripts, &node, availability).await.map_err(|error| chain(&error))
-        })
-    }
-
-    fn remove_stale_members(
-        &self,
-        component: ComponentName,
-        node: NodeName,
-        keep: String,
-    ) -> PeerFuture<'_, ()> {
-        Box::pin(async move {
-            let stale = self.scripts(&component)?.stale_members;
-            let stale = stale.ok_or_else(|| format!("{component} has no `availability.staleMembers`"))?;
-            let _lock = self.lock_node(&node).await;
-            let pruned = run_availability_script(&stale.prune, &[node.as_str(), &keep]).await;
-            pruned.map(drop).map_err(|error| chain(&error))
         })
     }
 

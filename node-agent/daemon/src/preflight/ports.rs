@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::{fs, io};
 
-use castrum_model::names::ComponentName;
 use castrum_model::network::{Port, Protocol};
 
 use crate::paths::Paths;
@@ -38,20 +37,6 @@ fn try_listen(port: Port) -> io::Result<()> {
         }
         result => result,
     }
-}
-
-pub(crate) fn is_listened_on(paths: &Paths, port: Port) -> bool {
-    !sockets(paths, port).is_empty()
-}
-
-/// Finds the component that listens on a TCP port, from the systemd unit of the process.
-pub(crate) fn listening_component(paths: &Paths, port: Port) -> Option<ComponentName> {
-    let unit = |pid: u32| {
-        let group = fs::read_to_string(paths.at(&format!("/proc/{pid}/cgroup"))).ok()?;
-        let mut segments = group.split(['/', '\n']);
-        segments.find_map(|name| name.strip_prefix("castrum-")?.strip_suffix(".service")?.parse().ok())
-    };
-    processes_with(paths, &sockets(paths, port)).find_map(unit)
 }
 
 /// Describes the processes that hold a port, with their IDs.
@@ -98,39 +83,6 @@ mod tests {
 
     use super::super::test_port;
     use super::*;
-
-    #[test]
-    fn listening_component_is_identified_by_its_unit() {
-        let root = tempfile::tempdir().unwrap();
-        let write = |path: &str, text: &str| {
-            let path = root.path().join(path);
-            fs::create_dir_all(path.parent().unwrap()).unwrap();
-            fs::write(path, text).unwrap();
-        };
-        let line = |port: &str, state: &str, inode: u32| {
-            format!(" 0: 00000000:{port} 00000000:0000 {state} 0:0 00:0 0 0 0 {inode} 1 0\n")
-        };
-        write("proc/net/tcp6", &format!("head\n{}{}", line("1F0A", "0A", 7), line("0949", "01", 8)));
-        for (pid, inode, group) in
-            [(41, 8, "castrum-etcd.service"), (42, 7, "castrum-docker.service"), (43, 9, "ssh.service")]
-        {
-            write(&format!("proc/{pid}/cgroup"), &format!("1:name=x:/\n0::/system.slice/{group}\n"));
-            fs::create_dir_all(root.path().join(format!("proc/{pid}/fd"))).unwrap();
-            let socket = root.path().join(format!("proc/{pid}/fd/3"));
-            std::os::unix::fs::symlink(format!("socket:[{inode}]"), socket).unwrap();
-        }
-        let paths = Paths::new(root.path());
-        let tcp = |number| Port { number, protocol: Protocol::Tcp };
-        assert_eq!(
-            listening_component(&paths, tcp(7946)).map(|name| name.to_string()).as_deref(),
-            Some("docker")
-        );
-        assert_eq!(
-            listening_component(&paths, tcp(2377)),
-            None,
-            "an established connection is not a listener"
-        );
-    }
 
     #[test]
     fn occupied_port_is_reported_with_its_process() {

@@ -23,9 +23,7 @@ async fn anonymous_callers_get_401_from_protected_routes_but_can_download_the_ag
         ("GET", format!("/v1/holders/{secret}")),
         ("GET", "/v1/manifest/agents-7?after=0".to_owned()),
         ("PUT", "/v1/status".to_owned()),
-        ("GET", "/v1/output/etcd/token".to_owned()),
         ("PUT", "/v1/availability/pool/agents-7".to_owned()),
-        ("PUT", "/v1/member/pool/agents-7".to_owned()),
         ("PUT", "/v1/leave/agents-7".to_owned()),
         ("GET", "/v1/watch?after=0".to_owned()),
         ("PUT", "/v1/manifests".to_owned()),
@@ -67,7 +65,7 @@ async fn errors_from_the_router_and_its_extractors_are_json() {
 async fn a_caller_is_refused_before_its_body_is_read() {
     let world = TestCluster::new(1);
     let master = world.master(1).await;
-    for path in ["/v1/manifests", "/v1/status", "/v1/member/pool/agents-7"] {
+    for path in ["/v1/manifests", "/v1/status", "/v1/availability/pool/agents-7"] {
         let mut stream = dial(&world.client(&[]), world.address(7), master.address).await;
         let head = format!("PUT {path} HTTP/1.1\r\nhost: x\r\ncontent-length: 9\r\n\r\n");
         stream.write_all(head.as_bytes()).await.unwrap();
@@ -130,60 +128,26 @@ async fn node_can_change_only_its_own_availability_through_a_master() {
 }
 
 #[tokio::test]
-async fn removing_a_nodes_members_needs_the_cli_or_for_stale_entries_the_node_itself() {
+async fn only_the_cli_may_decommission_a_node() {
     let world = TestCluster::new(1);
     let (master, agent) = (world.master(1).await, world.agent(9).await);
     let node = world.client(&[node_dns(&"agents-7".parse().unwrap()), role_dns(Role::Agent)]);
     let put = |path: &'static str, body: &'static str| TestRequest { method: "PUT", path, body: body.into() };
-    let (leave, member) = ("/v1/leave/agents-7", "/v1/member/pool/agents-7");
+    let leave = "/v1/leave/agents-7";
     let installer = world.installer();
     let (status, body) = send(&installer, master.address, put(leave, "\"drain\"")).await;
     assert_eq!((status, body.as_ref()), (200, br#"{"members":1,"workload":2}"#.as_slice()));
-    assert_eq!(send(&node, master.address, put(member, "\"new\"")).await.0, 200);
     for (client, path, body, status) in [
         (&node, leave, "\"drain\"", 403),
         (&installer, leave, "\"bogus\"", 400),
         (&installer, "/v1/leave/no_name", "\"drain\"", 400),
-        (&installer, member, "\"new\"", 403),
-        (&node, "/v1/member/pool/agents-8", "\"new\"", 403),
-        (&node, member, "7", 400),
     ] {
         assert_eq!(send(client, master.address, put(path, body)).await.0, status, "{path} {body}");
     }
-    for (client, path, body) in [(&installer, leave, "\"force\""), (&node, member, "\"new\"")] {
-        assert_eq!(
-            send(client, agent.address, put(path, body)).await.0,
-            404,
-            "only masters handle this request"
-        );
-    }
+    let (status, _) = send(&installer, agent.address, put(leave, "\"force\"")).await;
+    assert_eq!(status, 404, "only masters handle this request");
     let name: NodeName = "agents-7".parse().unwrap();
-    assert_eq!(*master.peers.decommissioned.lock().unwrap(), [(name.clone(), DecommissionStep::Drain)]);
-    assert_eq!(*master.peers.stale_member_removals.lock().unwrap(), [(name, "new".to_owned())]);
-}
-
-#[tokio::test]
-async fn output_is_readable_only_by_its_roles() {
-    let world = TestCluster::new(1);
-    let master = world.master(1).await;
-    let agent = world.client(&[node_dns(&"agents-7".parse().unwrap()), role_dns(Role::Agent)]);
-    let peer = world.client(&[node_dns(&"masters-2".parse().unwrap()), role_dns(Role::Master)]);
-    let (status, body) = world.get(&peer, &master, "/v1/output/etcd/token").await;
-    assert_eq!((status, body.as_ref()), (200, b"\"sesame\"".as_slice()));
-    assert_eq!(world.get(&agent, &master, "/v1/output/etcd/token").await.0, 403);
-    assert_eq!(world.get(&world.installer(), &master, "/v1/output/etcd/token").await.0, 403);
-    assert_eq!(world.get(&peer, &master, "/v1/output/etcd/nothing").await.0, 404);
-    assert_eq!(world.get(&peer, &master, "/v1/output/etcd/broken").await.0, 503);
-    let second = world.master(2).await;
-    let first =
-        castrum_model::manifest::Peer { name: "masters-1".parse().unwrap(), address: world.address(1) };
-    let etcd = "etcd".parse().unwrap();
-    let value = second.ctx.fetch_output(&first, &etcd, "token").await.unwrap();
-    assert_eq!(value, "sesame");
-    let imposter =
-        castrum_model::manifest::Peer { name: "masters-3".parse().unwrap(), address: world.address(1) };
-    let error = second.ctx.fetch_output(&imposter, &etcd, "token").await.unwrap_err();
-    assert!(matches!(error, castrum_agent::http::HttpError::Tls { .. }), "{error}");
+    assert_eq!(*master.peers.decommissioned.lock().unwrap(), [(name, DecommissionStep::Drain)]);
 }
 
 #[tokio::test]

@@ -34,7 +34,6 @@ use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use rustls::ClientConfig;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, CertificateSigningRequestDer, PrivateKeyDer};
-use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -458,8 +457,6 @@ fn empty_component() -> ComponentManifest {
         bootstrap_config: std::collections::BTreeMap::new(),
         live_config: std::collections::BTreeMap::new(),
         unit: None,
-        membership: None,
-        outputs: BTreeMap::new(),
         checks: Vec::new(),
         restore: None,
         availability: None,
@@ -487,22 +484,11 @@ pub async fn bind(address: SocketAddr) -> TcpListener {
 pub struct FakePeerService {
     /// The recorded availability changes.
     pub set: Mutex<Vec<(NodeName, Availability)>>,
-    /// The recorded requests to remove stale members, each with the member to keep.
-    pub stale_member_removals: Mutex<Vec<(NodeName, String)>>,
     /// The recorded decommission requests.
     pub decommissioned: Mutex<Vec<(NodeName, DecommissionStep)>>,
 }
 
 impl PeerService for FakePeerService {
-    fn roles(&self, component: &ComponentName, name: &str) -> Option<BTreeSet<Role>> {
-        let known = component.as_str() == "etcd" && ["token", "broken"].contains(&name);
-        known.then(|| BTreeSet::from([Role::Master]))
-    }
-
-    fn read(&self, _: ComponentName, name: String) -> PeerFuture<'_, Value> {
-        Box::pin(async move { if name == "token" { Ok(json!("sesame")) } else { Err("not yet".to_owned()) } })
-    }
-
     fn set_availability(
         &self,
         component: ComponentName,
@@ -515,13 +501,6 @@ impl PeerService for FakePeerService {
             }
             self.set.lock().unwrap().push((node, availability));
             Ok(RemainingWorkloads::default())
-        })
-    }
-
-    fn remove_stale_members(&self, _: ComponentName, node: NodeName, own: String) -> PeerFuture<'_, ()> {
-        Box::pin(async move {
-            self.stale_member_removals.lock().unwrap().push((node, own));
-            Ok(())
         })
     }
 

@@ -132,7 +132,7 @@ fn component(description: &str) -> Value {
             ("end", time("The time that each task takes to end once the node is drained.")),
             ("failingStarts", count("How often the component fails to start on each node before it works.")),
             ("fetch", time("The time to fetch the component's bundle.")),
-            ("join", time("The time to join the component's cluster or to change its members.")),
+            ("join", time("The time to change the component's members or a node's availability.")),
             ("start", time("The time to start the component's unit.")),
             ("tasks", count("The number of the component's tasks on each node.")),
             ("undrainableOn", nodes("Nodes on which a drain is blocked, so that no task ends.")),

@@ -70,12 +70,11 @@ impl InvariantChecker {
             |(name, other): &(&ComponentName, &MemberList)| *name != component && other.change.is_some();
         let concurrent = members.member_lists.iter().find(changing).map(|(name, _)| name.clone());
         members.member_lists.insert(component.clone(), member_list.clone());
-        if context.desired.renderer.has_member_script(component, MemberChange::Add) {
-            members.actual.entry(component.clone()).or_insert_with(|| {
-                let voters = member_list.members.iter().map(|(node, member)| (node.clone(), member.address));
-                MemberSet { voters: voters.collect(), ..MemberSet::default() }
-            });
-        }
+
+        members.actual.entry(component.clone()).or_insert_with(|| {
+            let voters = member_list.members.iter().map(|(node, member)| (node.clone(), member.address));
+            MemberSet { voters: voters.collect(), ..MemberSet::default() }
+        });
         if let (Some(other), true, 1) = (concurrent, member_list.change.is_some(), context.cli_count) {
             self.violation(
                 ONE_AT_A_TIME,
@@ -185,15 +184,6 @@ impl InvariantChecker {
                     format!("{component}: the lock file has {member_list:?}, but the members are {actual:?}");
                 self.violation("the members are exactly the masters", detail);
             }
-        }
-        let mut bootstrap_nodes = desired.state.bootstrap_nodes().iter();
-        if let Some((component, bootstrap_node)) =
-            bootstrap_nodes.find(|(_, bootstrap_node)| !masters.contains(*bootstrap_node))
-        {
-            self.violation(
-                "bootstrap nodes are masters",
-                format!("{component}: {bootstrap_node} is not a master"),
-            );
         }
     }
 }

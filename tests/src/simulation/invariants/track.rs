@@ -15,7 +15,7 @@ pub(super) struct TrackedNode {
     pub(super) was_healthy: BTreeSet<ComponentName>,
     /// The components in the last manifest that was published for the node.
     pub(super) enabled: BTreeSet<ComponentName>,
-    /// The components that the node has joined as a member.
+    /// The components that have been healthy, until the node is decommissioned.
     pub(super) joined: BTreeSet<ComponentName>,
     /// The generation and publication time of the last manifest that was published for the node.
     pub(super) published: (u64, Timestamp),
@@ -74,7 +74,9 @@ impl TrackedNode {
             }
             SimEventKind::Healthy(component) => {
                 self.healthy.insert(component.clone());
-                self.was_healthy.insert(component.clone());
+                if self.was_healthy.insert(component.clone()) {
+                    self.joined.insert(component.clone());
+                }
                 self.restarting.remove(component);
                 if self.crashed.remove(component) {
                     self.last_impaired = at;

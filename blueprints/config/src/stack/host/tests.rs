@@ -8,7 +8,7 @@ use castrum_model::names::{ClusterId, Role};
 use crate::blueprint::Blueprint;
 use crate::check::check;
 use crate::document::read;
-use crate::render::{ClusterContext, ComponentInputs, MembershipRole, NodeContext, RenderInputs, Renderer};
+use crate::render::{ClusterContext, ComponentInputs, NodeContext, RenderInputs, Renderer};
 use crate::stack::{Stack, StackError};
 
 /// Validates a blueprint with these `host` sections for the site and the group `agents`.
@@ -30,7 +30,7 @@ fn stack(blueprint: &Blueprint) -> Result<Stack, StackError> {
 /// Renders a component for a node of `group`.
 fn render(blueprint: &Blueprint, group: &str, component: &str) -> Arc<ComponentManifest> {
     let stack = stack(blueprint).unwrap();
-    let unpinned = ComponentInputs { epoch: 0, bundle: None, retired_bundles: BTreeSet::new() };
+    let unpinned = ComponentInputs { bundle: None, retired_bundles: BTreeSet::new() };
     let inputs = RenderInputs {
         secrets: BTreeMap::new(),
         cluster: ClusterId::from_bytes([1; 6]),
@@ -53,11 +53,7 @@ fn render(blueprint: &Blueprint, group: &str, component: &str) -> Arc<ComponentM
         disks: &[],
     }];
     let cluster = ClusterContext::new(&nodes);
-    renderer
-        .session(&cluster)
-        .render(&component.parse().unwrap(), &nodes[0], MembershipRole::None)
-        .unwrap()
-        .manifest
+    renderer.session(&cluster).render(&component.parse().unwrap(), &nodes[0]).unwrap().manifest
 }
 
 #[test]

@@ -189,10 +189,8 @@ impl<'a> ClusterCapacity<'a> {
                 Action::Enroll { .. } | Action::Reenroll { .. } => self.bring_up(&step.action, |_| true),
                 Action::Remove { path } => self.remove(path),
                 Action::Upload { .. }
-                | Action::SetBootstrapNode { .. }
                 | Action::SetMembers { .. }
                 | Action::EndRestore { .. }
-                | Action::RestartRestore { .. }
                 | Action::Renew { .. }
                 | Action::AdvanceKeyRotation { .. }
                 | Action::EndReplacement { .. }

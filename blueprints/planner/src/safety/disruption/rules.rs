@@ -85,10 +85,7 @@ impl<'a> RuleChecker<'a> {
         }
     }
 
-    pub(super) fn finish(mut self) -> DisruptionReport {
-        let Desired { state, renderer, .. } = self.desired;
-        let rebootstrapped = state.restores().keys().filter(|name| renderer.has_membership(name));
-        rebootstrapped.for_each(|name| self.warn(WarningKind::Rebootstrapped, name));
+    pub(super) fn finish(self) -> DisruptionReport {
         let warnings = self.warnings.iter().map(|(kind, subjects)| kind.into_warning(subjects)).collect();
         let violations = self.violations.into_values().collect();
         DisruptionReport { points_checked: self.points_checked, warnings, violations }
@@ -364,8 +361,6 @@ pub(super) enum WarningKind {
     FewMasters,
     /// The listed components are restored on all masters at once.
     Restore,
-    /// The listed components are bootstrapped from a backup, and every node rejoins them.
-    Rebootstrapped,
     /// The listed node is the only public agent.
     SinglePublic,
     /// The listed groups have one node each.
@@ -379,9 +374,7 @@ impl WarningKind {
         let is = if many { "are" } else { "is" };
         let (tolerate, they) = if many { ("tolerate", "they") } else { ("tolerates", "it") };
         let rule = match self {
-            Self::SingleMaster | Self::TwoMasters | Self::Restore | Self::Rebootstrapped => {
-                AvailabilityRule::Quorum
-            }
+            Self::SingleMaster | Self::TwoMasters | Self::Restore => AvailabilityRule::Quorum,
             Self::FewMasters => AvailabilityRule::OneMoreFailure,
             Self::SinglePublic => AvailabilityRule::MinAvailable,
             Self::SingleNodeGroup => AvailabilityRule::Group,
@@ -397,10 +390,6 @@ impl WarningKind {
             ),
             Self::Restore => format!(
                 "all masters restore the backup at the same time, so {names} {is} unavailable meanwhile"
-            ),
-            Self::Rebootstrapped => format!(
-                "{names} {is} bootstrapped again from a backup: every node leaves and rejoins, and \
-                 running workloads are restarted"
             ),
             Self::SinglePublic => format!(
                 "{names} is the only public agent, so public traffic is interrupted while it is changed"

@@ -129,15 +129,3 @@ pub(super) fn packages(cluster: &ClusterView<'_>, filter: &Filter) -> Vec<Value>
     });
     items.collect()
 }
-
-pub(super) fn bootstrap_nodes(cluster: &ClusterView<'_>, filter: &Filter) -> Vec<Value> {
-    let mut items = Vec::new();
-    for (name, _) in cluster.stack.components.iter().filter(|(_, component)| component.membership.is_some()) {
-        let node = cluster.desired.state.bootstrap_nodes().get(name);
-        let desired = node.and_then(|node| cluster.desired.nodes.get(node));
-        if filter.matches_all() || desired.is_some_and(|node| filter.matches(node)) {
-            items.push(json!({ "component": name, "node": node }));
-        }
-    }
-    items
-}

@@ -15,7 +15,7 @@ use castrum_model::status::{CertificateUse, CheckResult, ComponentStatus, NodeSt
 use castrum_model::trust::Validity;
 use castrum_model::wire::ManifestVersion;
 use castrum_planner::desired::{Desired, resolve};
-use castrum_planner::lock::{Lock, StateChange};
+use castrum_planner::lock::Lock;
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Blocked, FailureArea, FailureReason, Plan, PlanFailure, Subject, WaitReason};
 
@@ -76,7 +76,6 @@ components:
     roles: [master, agent, public-agent]
     requires: [engine, store]
     ports: [{number: 7946, protocol: udp, from: cluster, purpose: gossip}]
-    membership: {member: {tcp: "127.0.0.1:1"}, bootstrap: [], join: []}
     checks: *answers
   metrics:
     category: logging-and-metrics
@@ -163,8 +162,6 @@ fn lock(stack: &Stack) -> Lock {
             Some(Digest::of(&serde_json::to_vec(&stack.components[name].source.as_ref().unwrap()).unwrap()));
         locked.bundle = Some(Blob { digest: Digest::of(name.as_bytes()), size: 31_000_000 });
     }
-    let (component, node) = (component("tasks"), node("masters-1"));
-    lock.state.apply(StateChange::SetBootstrapNode { component, node, replaces: None });
     lock
 }
 
@@ -247,7 +244,6 @@ pub(super) fn healthy() -> ComponentStatus {
         log: Vec::new(),
         restored: None,
         last_member_operation: None,
-        epoch: 0,
     }
 }
 

@@ -58,7 +58,7 @@ fn subject_of_a_step_or_wait_names_its_node_if_it_has_one() {
         (Subject::Component { component: component("etcd"), node: node("agents-2") }, Some("agents-2")),
         (Subject::Node { node: node("agents-2") }, Some("agents-2")),
         (ensure("here/image/debian-12"), None),
-        (StepId::SetBootstrapNode { component: component("tasks") }.into(), None),
+        (StepId::EndRestore { component: component("tasks") }.into(), None),
         (StepId::ResolvePackages.into(), None),
         (Subject::Certificates, None),
     ];

@@ -34,7 +34,7 @@ const GROUPS: &[(&str, &str, u32)] =
 #[test]
 fn first_plan_lists_every_round() {
     let mut case = blank(GROUPS);
-    case.desired.apply(StateChange::Reset);
+    case.desired.state.apply(StateChange::Reset);
     let forecast = forecast(&case.desired, &case.observed, NOW).unwrap();
     assert_snapshot!(plan_text(&forecast, no_changes(), &case.observed, &opts(100)));
     let json = plan_json(&forecast, no_changes(), &case.observed);

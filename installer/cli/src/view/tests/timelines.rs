@@ -94,8 +94,8 @@ pub(super) fn apply_events() -> Vec<Event> {
         events.push(begin(10_050, StepId::Publish { node: node(name), generation: 1 }));
         events.push(done(10_100, StepId::Publish { node: node(name), generation: 1 }));
         events.extend(component_run(10_200, name, "engine"));
-        events.extend(component_run(10_900, name, "store"));
-        events.extend(component_run(14_200, name, "tasks"));
+        events.extend(component_run(14_200, name, "store"));
+        events.extend(component_run(17_500, name, "tasks"));
     }
     for name in ["agents-1", "public-1"] {
         events.extend(component_run(12_100, name, "engine"));

@@ -103,17 +103,8 @@ impl CompletedSpans<'_> {
             Kind::Component if same => {
                 other.kind != Kind::Component || self.requires(&span.label, &other.label)
             }
-            Kind::Component => {
-                let joins = span.label == other.label && self.has_membership(&span.label);
-                other.kind == Kind::Component && (joins || self.requires(&span.label, &other.label))
-            }
+            Kind::Component => other.kind == Kind::Component && self.requires(&span.label, &other.label),
         }
-    }
-
-    /// Whether other nodes join the component after one node has bootstrapped it.
-    fn has_membership(&self, name: &str) -> bool {
-        let component = self.stack.and_then(|stack| stack.components.get(name));
-        component.is_some_and(|component| component.membership.is_some())
     }
 
     fn requires(&self, name: &str, other: &str) -> bool {

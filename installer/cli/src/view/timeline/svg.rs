@@ -161,7 +161,7 @@ fn class(phase: Phase) -> &'static str {
     match phase {
         Phase::Fetching => "fetch",
         Phase::Preparing | Phase::Waiting => "prep",
-        Phase::Starting | Phase::Joining => "start",
+        Phase::Starting => "start",
         Phase::Settling | Phase::Healthy => "check",
         Phase::Failing => "fail",
     }
@@ -214,7 +214,7 @@ fn legend(out: &mut String) {
         ("step", "step"),
         ("fetch", "fetching"),
         ("prep", "preparing"),
-        ("start", "starting, joining"),
+        ("start", "starting"),
         ("check", "checks until healthy"),
         ("fail", "failing"),
         ("crit", "critical path"),

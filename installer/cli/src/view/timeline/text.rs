@@ -27,7 +27,7 @@ const MAX_NODE_ROWS: usize = 60;
 
 const LEGEND: &str = "m create machine  b boot until heartbeat  = components  | healthy  > unfinished";
 const RELEASES: &str = "r change release  | done  x failed  > unfinished";
-const PHASES: &str = "f fetching  p preparing  w waiting  s starting  j joining  c checks  x failing";
+const PHASES: &str = "f fetching  p preparing  w waiting  s starting  c checks  x failing";
 
 pub fn timeline_text(timeline: &Timeline, opts: &Opts) -> String {
     let mut text = Text::new(opts);
@@ -199,7 +199,6 @@ fn letter(phase: Phase) -> char {
         Phase::Preparing => 'p',
         Phase::Waiting => 'w',
         Phase::Starting => 's',
-        Phase::Joining => 'j',
         Phase::Settling => 'c',
         Phase::Healthy => '|',
         Phase::Failing => 'x',

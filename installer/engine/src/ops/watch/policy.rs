@@ -105,11 +105,7 @@ pub(super) fn needs_approval(step: &Step, nodes: &[NodeHealth]) -> bool {
         Action::Remove { .. } => !may_delete(node, nodes),
         // A person may have powered a cordoned node off for maintenance.
         Action::Ensure(_) => step.warning.is_some() || find(node, nodes).is_some_and(|node| node.is_cordoned),
-        Action::Reenroll { .. }
-        | Action::SetBootstrapNode { .. }
-        | Action::EndRestore { .. }
-        | Action::RestartRestore { .. }
-        | Action::AdvanceKeyRotation { .. } => true,
+        Action::Reenroll { .. } | Action::EndRestore { .. } | Action::AdvanceKeyRotation { .. } => true,
         Action::Enroll { .. }
         | Action::Upload { .. }
         | Action::SetMembers { .. }

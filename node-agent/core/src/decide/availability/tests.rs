@@ -1,10 +1,9 @@
 //! A node requests exactly the availability that its manifest names: single cases, and random sequences of requests and answers.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use castrum_model::availability::{Availability, AvailabilityRequest, AvailabilityStatus};
-use castrum_model::manifest::{ComponentManifest, Manifest};
+use castrum_model::manifest::Manifest;
 use castrum_model::names::{ComponentName, Role, Timestamp};
 use proptest::prelude::*;
 use serde_json::json;
@@ -24,8 +23,7 @@ fn pool() -> ComponentName {
 fn manifest(role: Role, desired: Availability) -> Manifest {
     let component = json!({
         "name": "pool", "wave": 1, "requires": [], "bundle": null, "account": null, "directories": [], "config": {},
-        "unit": null, "outputs": {}, "checks": [], "digest": "0".repeat(64),
-        "membership": { "member": { "exec": ["true"] }, "calls": [], "outputs_from": null },
+        "unit": null, "checks": [], "digest": "0".repeat(64),
         "availability": { "set": "", "remove": "" },
     });
     let manifest = json!({
@@ -41,7 +39,7 @@ fn facts(manifest: &Manifest, state: ComponentFacts) -> NodeFacts {
     facts.components.insert(pool(), state);
     for _ in 0..4 {
         for action in decide(manifest, &facts, NOW).actions {
-            if !matches!(action, Action::SetAvailability { .. } | Action::Join { .. }) {
+            if !matches!(action, Action::SetAvailability { .. }) {
                 apply(manifest, &mut facts, &action);
             }
         }
@@ -50,7 +48,7 @@ fn facts(manifest: &Manifest, state: ComponentFacts) -> NodeFacts {
 }
 
 fn member(request: AvailabilityRequest, workload: Option<u32>) -> ComponentFacts {
-    ComponentFacts { member: true, availability_request: request, workload, ..ComponentFacts::default() }
+    ComponentFacts { availability_request: request, workload, ..ComponentFacts::default() }
 }
 
 /// The availabilities that a node requests, and the availability status that it reports.
@@ -116,23 +114,6 @@ fn drained_node_stays_drained_while_it_counts_again() {
     let state = ComponentFacts { recount_workload: true, ..granted };
     let (requests, reported) = requests_and_status(Role::Agent, Availability::Drained, state);
     assert_eq!((requests, reported.expect("it is drained").reached), (vec![Availability::Drained], true));
-}
-
-#[test]
-fn component_without_membership_is_drained() {
-    let mut manifest = manifest(Role::Agent, Availability::Drained);
-    manifest.components[0] =
-        Arc::new(ComponentManifest { membership: None, ..(*manifest.components[0]).clone() });
-    let actions = decide(&manifest, &facts(&manifest, ComponentFacts::default()), NOW).actions;
-    assert_eq!(actions, [Action::SetAvailability { component: pool(), desired: Availability::Drained }]);
-}
-
-#[test]
-fn non_member_does_not_request_a_drain() {
-    let (requests, reported) =
-        requests_and_status(Role::Agent, Availability::Drained, ComponentFacts::default());
-    let reported = reported.expect("it is not drained");
-    assert!(requests.is_empty() && !reported.reached && reported.note.is_some(), "{reported:?}");
 }
 
 #[test]
