@@ -31,8 +31,6 @@ pub fn assert_agent_key_opens_only_its_own_api(world: &TestCluster) {
     let ports = listening_ports(world, &nodes);
     let client = agent.client("node.crt", "node.key");
     assert_accepted_only(&client, &ports, |request| request.port == AGENT_PORT);
-    let health_checks = agent.client("local.pem", "local.pem");
-    assert_accepted_only(&health_checks, &ports, |_| false);
     // As a control, the same requests succeed with a master's key.
     assert_accepted_only(&master.client("node.crt", "node.key"), &ports, |_| true);
 

@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use castrum_model::manifest::{
     Assertion, Blob, Check, ComponentManifest, DigestCache, DirectoryManifest, ElementFilter, HttpAssertion,
-    OwnElement, TlsFiles,
+    TlsFiles,
 };
 use castrum_model::membership::{MemberLists, MemberOrigin};
 use castrum_model::names::{ClusterId, ClusterName, ComponentName, Digest, NodeName, Role};
@@ -557,7 +557,6 @@ impl TemplateExpander<'_> {
                     .map(Box::new),
                 equals: http.equals.as_ref().map(|value| self.value(location, value)).transpose()?,
                 body: http.body.as_ref().map(|value| self.value(location, value)).transpose()?,
-                own: http.own.as_ref().map(|own| self.own_element(location, own)).transpose()?.map(Box::new),
                 ..http.clone()
             }),
             Assertion::Tcp(address) => Assertion::Tcp(self.text(location, address)?),
@@ -578,10 +577,6 @@ impl TemplateExpander<'_> {
 
     fn filter(&self, location: &str, filter: &ElementFilter) -> Result<ElementFilter, RenderError> {
         Ok(ElementFilter { at: filter.at.clone(), equals: self.value(location, &filter.equals)? })
-    }
-
-    fn own_element(&self, location: &str, own: &OwnElement) -> Result<OwnElement, RenderError> {
-        Ok(OwnElement { at: own.at.clone(), equals: self.text(location, &own.equals)? })
     }
 
     fn checks(&self, component: &Component, role: Role) -> Result<Vec<Check>, RenderError> {

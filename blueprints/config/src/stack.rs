@@ -585,9 +585,6 @@ fn contradiction(http: &HttpAssertion) -> Option<&'static str> {
     if http.pointer.is_none() && (expects || http.leads.is_some()) {
         return Some("`equals`, `each`, `absent` and `leads` need a `pointer`");
     }
-    if http.having.is_some() && http.each.is_none() {
-        return Some("`having` filters the elements of a list and needs `each`");
-    }
     if http.filter.is_some() && http.each.is_none() {
         return Some("`where` filters the elements of a list and needs `each`");
     }
@@ -597,11 +594,8 @@ fn contradiction(http: &HttpAssertion) -> Option<&'static str> {
     if http.tls.as_ref().is_some_and(|tls| tls.certificate.is_some() != tls.key.is_some()) {
         return Some("`tls.certificate` and `tls.key` must be set together");
     }
-    if http.own.is_some() != (http.leads.is_some() && http.each.is_some()) {
-        return Some("`own` must be set if and only if both `leads` and `each` are set");
-    }
-    if http.leads.is_some() && http.own.is_none() && expects {
-        return Some("`leads` without `own` cannot be combined with `equals`, `each` or `absent`");
+    if http.leads.is_some() && expects {
+        return Some("`leads` cannot be combined with `equals`, `each` or `absent`");
     }
     (http.absent && (http.each.is_some() || http.equals.is_some()))
         .then_some("`absent` cannot be combined with `each` or `equals`")

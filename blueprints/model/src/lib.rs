@@ -5,7 +5,6 @@
 pub mod availability;
 pub mod boot;
 pub mod boot_log;
-pub mod call;
 pub mod diagnostic;
 pub mod hooks;
 pub mod keys;

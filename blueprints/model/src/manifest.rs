@@ -46,8 +46,7 @@ pub const STATE_DIR: &str = "/var/lib/castrum";
 pub const BOOTSTRAP_CONFIG_DIR: &str = "/var/lib/castrum/first";
 /// The directory for live config, which changes without a restart. It has one subdirectory per component.
 pub const LIVE_CONFIG_DIR: &str = "/var/lib/castrum/live";
-/// The node's certificates and key: `ca.crt`, `node.crt`, `node.key`; also `admin-ca.crt` on masters and
-/// `local.pem` on agent nodes.
+/// The node's certificates and key: `ca.crt`, `node.crt`, `node.key`; also `admin-ca.crt` on masters.
 pub const PKI_DIR: &str = "/var/lib/castrum/pki";
 
 /// The machine ID (`incarnation`) in a placeholder manifest. No real machine has it.
@@ -451,7 +450,6 @@ pub struct DirectoryManifest {
 /// A probe that the agent runs on a node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[expect(clippy::large_enum_variant, reason = "a component has few checks, and most are HTTP")]
 pub enum Assertion {
     /// An HTTP response matches expectations.
     Http(HttpAssertion),
@@ -466,9 +464,6 @@ pub enum Assertion {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct HttpAssertion {
-    /// A Unix socket to connect to instead of the URL's host.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub socket: Option<String>,
     /// The URL to request.
     pub url: String,
     /// The files for an `https` URL. Without them, the node's own certificate and the cluster CA are used.
@@ -489,20 +484,13 @@ pub struct HttpAssertion {
     /// With `each`: only elements that match are checked.
     #[serde(default, rename = "where", skip_serializing_if = "Option::is_none")]
     pub filter: Option<Box<ElementFilter>>,
-    /// With `each`: only elements that have a value at this pointer are checked.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub having: Option<String>,
     /// Expects the value at `pointer` to be missing, null or empty.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub absent: bool,
     /// Detects the leader. The JSON pointer to the node's own name: the node is the leader if that equals the
-    /// value at `pointer`. With `own`: the pointer to a flag in the node's element that is `true` on the
-    /// leader.
+    /// value at `pointer`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leads: Option<String>,
-    /// Selects the node's own element in the list at `pointer`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub own: Option<Box<OwnElement>>,
     /// A JSON body to send with `POST`. Without a body, the method is `GET`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub body: Option<Value>,
@@ -530,16 +518,6 @@ pub struct ElementFilter {
     pub at: String,
     /// The value that selects an element.
     pub equals: Value,
-}
-
-/// Selects the list element that describes this node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct OwnElement {
-    /// The JSON pointer to the identifying value in each element.
-    pub at: String,
-    /// The value that identifies this node.
-    pub equals: String,
 }
 
 /// The longest pause between two runs of a failing check, in seconds, whatever its interval.

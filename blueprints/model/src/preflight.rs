@@ -28,9 +28,7 @@ pub use conflicts::{CONFLICTS_SCRIPT, Conflict, Sign};
 pub use evaluate::{CLOCK_HINT, CLOCK_WARNING_MS, ROUTE_HINT, clock_severity, evaluate_requirements};
 pub use paths::{PathMtu, PathState, SitePath};
 pub use platform::{PLATFORM_SCRIPT, Platform};
-pub use requirements::{
-    ComponentRequirements, KernelRequirement, Lookup, Recommendation, Requirements, ServedPort,
-};
+pub use requirements::{ComponentRequirements, KernelRequirement, Recommendation, Requirements, ServedPort};
 
 /// A category of preflight checks. Each name is valid in a blueprint's `preflight.ignore`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -42,8 +40,6 @@ pub enum PreflightCategory {
     Inodes,
     /// Kernel modules, file systems, cgroup controllers and sysctl values.
     Kernel,
-    /// Names and addresses that must resolve.
-    Names,
     /// Ports that another process already uses.
     Ports,
     /// Connectivity between this node and its peers, in both directions.
@@ -58,13 +54,12 @@ pub enum PreflightCategory {
 }
 
 impl PreflightCategory {
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 11] = [
         Self::Cpus,
         Self::Memory,
         Self::Disk,
         Self::Inodes,
         Self::Kernel,
-        Self::Names,
         Self::Ports,
         Self::Reach,
         Self::Mtu,
@@ -80,7 +75,6 @@ impl PreflightCategory {
             Self::Disk => "disk",
             Self::Inodes => "inodes",
             Self::Kernel => "kernel",
-            Self::Names => "names",
             Self::Ports => "ports",
             Self::Reach => "reach",
             Self::Mtu => "mtu",
@@ -195,8 +189,6 @@ pub struct Measurements {
     pub disks: BTreeMap<String, DiskMeasurement>,
     /// For each kernel requirement: 1 if present, 0 if absent, or the sysctl value.
     pub kernel: BTreeMap<KernelRequirement, u64>,
-    /// The result or error of each name lookup.
-    pub names: BTreeMap<Lookup, Result<String, String>>,
     /// For each port, the process that uses it; `None` if the port is free.
     pub ports: BTreeMap<Port, Option<String>>,
     /// The output of [`CONFLICTS_SCRIPT`].

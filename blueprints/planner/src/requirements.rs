@@ -55,16 +55,14 @@ pub(crate) fn platform(role: Role, stack: &Stack, pins: &Pins) -> Platform {
 }
 
 fn add_component(requirements: &mut Requirements, name: &ComponentName, component: &Component) {
-    let ComponentRequirements {
-        cpus, memory_mib, disk_mib, kernel, recommended, names, mtu, conflicts, ..
-    } = &component.requirements;
+    let ComponentRequirements { cpus, memory_mib, disk_mib, kernel, recommended, mtu, conflicts, .. } =
+        &component.requirements;
     requirements.millicpus += thousandths(*cpus);
     requirements.memory_mib += memory_mib;
     let data_directory = component.directories.first().map_or(STATE_DIR, |directory| &directory.path);
     add_disk_space(requirements, data_directory, *disk_mib);
     requirements.kernel.extend(kernel.iter().cloned());
     requirements.recommended.extend(recommended.iter().cloned());
-    requirements.names.extend(names);
     requirements.mtu = requirements.mtu.max(*mtu);
     requirements.conflicts.extend(conflicts.iter().cloned());
     requirements.conflicts.extend(component.account.as_deref().map(Conflict::with_account));

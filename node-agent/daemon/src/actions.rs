@@ -84,13 +84,12 @@ pub struct ActionExecutor {
 impl ActionExecutor {
     /// Takes the preflight measurements. Peers are probed only if `is_fresh` (nothing is installed yet).
     pub async fn measure(&self, manifest: &Manifest, is_fresh: bool) -> Result<Measurements, ActionError> {
-        let Context { identity, cluster, listeners, .. } = &*self.context;
+        let Context { cluster, listeners, .. } = &*self.context;
         let requirements =
             manifest.preflight.as_ref().map(|preflight| preflight.requirements.clone()).unwrap_or_default();
-        let (paths, address) = (self.paths.clone(), identity.address().ok());
+        let paths = self.paths.clone();
         let (required, probe_ports) = (requirements.clone(), listeners.open_ports());
-        let measured =
-            run_blocking(move || measure(&paths, &required, address, is_fresh, &probe_ports)).await;
+        let measured = run_blocking(move || measure(&paths, &required, is_fresh, &probe_ports)).await;
         let mut measurements = measured.ok_or(ActionError::NoThread)?;
         measurements.paths = sites::measure_paths(cluster, manifest, &requirements).await;
         if is_fresh {

@@ -4,12 +4,10 @@
 //! machine's resolver, and every target has an IP address.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use castrum_model::call::Target;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, SendRequest};
@@ -20,7 +18,7 @@ use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use crate::host::net::parse_host;
@@ -76,13 +74,13 @@ pub struct HttpResponse {
     pub body: Bytes,
 }
 
-/// Sends one request to `target` on a new connection. `tls` is used for `https` URLs.
+/// Sends one request to `url` on a new connection. `tls` is used for `https` URLs.
 pub async fn request(
     tls: Option<&Arc<ClientConfig>>,
-    target: &Target,
+    url: &str,
     options: HttpRequestOptions<'_>,
 ) -> Result<HttpResponse, HttpError> {
-    let (endpoint, path) = Endpoint::for_target(tls, target)?;
+    let (endpoint, path) = Endpoint::for_url(tls, url)?;
     let body = options.body.map(|body| Bytes::from(body.to_string()));
     with_timeout(options.timeout, &endpoint.name, async {
         let mut connection = HttpConnection::connect(&endpoint).await?;
@@ -105,16 +103,10 @@ pub(crate) async fn with_timeout<T>(
 /// The address and TLS settings of a server.
 #[derive(Debug, Clone)]
 pub(crate) struct Endpoint {
-    connect: Connect,
+    address: SocketAddr,
     tls: Option<(Arc<ClientConfig>, ServerName<'static>)>,
     host: String,
     pub(crate) name: String,
-}
-
-#[derive(Debug, Clone)]
-enum Connect {
-    Tcp(SocketAddr),
-    Unix(PathBuf),
 }
 
 impl Endpoint {
@@ -126,12 +118,12 @@ impl Endpoint {
     ) -> Self {
         let host = server.to_str().into_owned();
         let name = format!("{host} ({address})");
-        Self { connect: Connect::Tcp(address), tls: Some((Arc::clone(tls), server)), host, name }
+        Self { address, tls: Some((Arc::clone(tls), server)), host, name }
     }
 
-    fn for_target(tls: Option<&Arc<ClientConfig>>, target: &Target) -> Result<(Self, String), HttpError> {
-        let bad = |reason| HttpError::Url { url: target.url.clone(), reason };
-        let uri: Uri = target.url.parse().map_err(|_| bad("not a valid URL"))?;
+    fn for_url(tls: Option<&Arc<ClientConfig>>, url: &str) -> Result<(Self, String), HttpError> {
+        let bad = |reason| HttpError::Url { url: url.to_owned(), reason };
+        let uri: Uri = url.parse().map_err(|_| bad("not a valid URL"))?;
         let host = uri.host().ok_or_else(|| bad("the URL has no host"))?;
         let bare = host.trim_start_matches('[').trim_end_matches(']');
         let (tls, default_port) = match uri.scheme_str() {
@@ -144,30 +136,19 @@ impl Endpoint {
             }
             _ => return Err(bad("the URL must start with `http://` or `https://`")),
         };
-        let connect = if let Some(socket) = &target.socket {
-            Connect::Unix(socket.into())
-        } else {
-            let host =
-                parse_host(bare).ok_or_else(|| bad("the host must be an IP address or `localhost`"))?;
-            Connect::Tcp((host, uri.port_u16().unwrap_or(default_port)).into())
-        };
+        let ip = parse_host(bare).ok_or_else(|| bad("the host must be an IP address or `localhost`"))?;
+        let address = (ip, uri.port_u16().unwrap_or(default_port)).into();
         let path = uri.path_and_query().map_or("/", |path| path.as_str()).to_owned();
-        let name = target.socket.clone().unwrap_or_else(|| target.url.clone());
         let host = uri.authority().map_or(host, |authority| authority.as_str()).to_owned();
-        Ok((Self { connect, tls, host, name }, path))
+        Ok((Self { address, tls, host, name: url.to_owned() }, path))
     }
 
     async fn dial(&self) -> Result<Box<dyn Stream>, HttpError> {
         let failed = |source| HttpError::Connect { to: self.name.clone(), source };
-        let stream: Box<dyn Stream> = match &self.connect {
-            Connect::Unix(path) => Box::new(UnixStream::connect(path).await.map_err(failed)?),
-            Connect::Tcp(address) => {
-                let stream = TcpStream::connect(address).await.map_err(failed)?;
-                stream.set_nodelay(true).map_err(failed)?;
-                Box::new(stream)
-            }
-        };
-        let Some((config, server)) = &self.tls else { return Ok(stream) };
+        let stream = TcpStream::connect(self.address).await.map_err(failed)?;
+        stream.set_nodelay(true).map_err(failed)?;
+
+        let Some((config, server)) = &self.tls else { return Ok(Box::new(stream)) };
         let connector = TlsConnector::from(Arc::clone(config));
         let limited = |session: &mut rustls::ClientConnection| session.set_buffer_limit(Some(BUFFER));
         let stream = connector.connect_with(server.clone(), stream, limited).await;

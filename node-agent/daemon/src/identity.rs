@@ -176,15 +176,6 @@ impl Identity {
 
     /// Loads the node's TLS configurations, or returns `None` if it has no certificate yet.
     pub fn tls(&self) -> Result<Option<Tls>, IdentityError> {
-        let Some(mut tls) = self.node_tls()? else { return Ok(None) };
-        // Call components with the local certificate, because a non-master's node certificate is server-only.
-        if let Some(local) = self.read_pki(trust_store::LOCAL_FILE)? {
-            tls.components = self.tls_from(&local, &local)?.components;
-        }
-        Ok(Some(tls))
-    }
-
-    fn node_tls(&self) -> Result<Option<Tls>, IdentityError> {
         let Some(joined) = self.read_pki("node.crt")? else { return Ok(None) };
         let joined = self.tls_from(&joined, &self.require_pki("node.key")?);
         let Some(reenrolled) = self.read_pki(REENROLLED_FILE)? else { return joined.map(Some) };

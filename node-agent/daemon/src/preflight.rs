@@ -13,14 +13,12 @@ pub(crate) mod sites;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::net::IpAddr;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use castrum_model::network::Port;
 use castrum_model::preflight::{
-    CONFLICTS_SCRIPT, Conflict, DiskMeasurement, Lookup, Measurements, PLATFORM_SCRIPT, Platform,
-    Requirements,
+    CONFLICTS_SCRIPT, Conflict, DiskMeasurement, Measurements, PLATFORM_SCRIPT, Platform, Requirements,
 };
 use rustix::fs::statvfs;
 
@@ -29,15 +27,13 @@ use crate::paths::Paths;
 pub use listeners::ProbeListeners;
 
 const MIB: u64 = 1 << 20;
-const LOOKUP_TIMEOUT_SECONDS: &str = "3";
 
 /// Measures this machine for `requirements`; disks, ports and conflicts only if `is_fresh` (nothing is
 /// installed). `probe_ports`, which this agent itself listens on, count as free. This function blocks on the
-/// disk and the resolver.
+/// disk.
 pub fn measure(
     paths: &Paths,
     requirements: &Requirements,
-    address: Option<IpAddr>,
     is_fresh: bool,
     probe_ports: &BTreeSet<Port>,
 ) -> Measurements {
@@ -49,7 +45,6 @@ pub fn measure(
         memory_mib: memory(paths),
         disks: BTreeMap::new(),
         kernel: kernel::measure_kernel(paths, &features),
-        names: requirements.names.iter().map(|lookup| (*lookup, resolve(*lookup, address))).collect(),
         ports: BTreeMap::new(),
         conflicts: None,
         platform: requirements.platform.as_ref().and_then(describe_platform),
@@ -107,29 +102,6 @@ fn disk(dir: &Path) -> Option<DiskMeasurement> {
     })
 }
 
-/// Resolves the host name, or reverse-resolves `address`, with `getent` (a static binary has no NSS).
-fn resolve(lookup: Lookup, address: Option<IpAddr>) -> Result<String, String> {
-    let query = match lookup {
-        Lookup::HostName => rustix::system::uname().nodename().to_string_lossy().into_owned(),
-        Lookup::Address => address.ok_or("the node has no address yet")?.to_string(),
-    };
-    let database = if lookup == Lookup::HostName { "ahosts" } else { "hosts" };
-    let output = Command::new("timeout")
-        .args([LOOKUP_TIMEOUT_SECONDS, "getent", database, &query])
-        .stdin(Stdio::null())
-        .output()
-        .map_err(|error| format!("failed to run `getent`: {error}"))?;
-    let stdout = String::from_utf8_lossy(&output.stdout);
-    let first = stdout.split_ascii_whitespace().nth(usize::from(lookup == Lookup::Address));
-    match (output.status.code(), first) {
-        (Some(0), Some(first)) => Ok(first.to_owned()),
-        (Some(124), _) => {
-            Err(format!("resolving `{query}` timed out after {LOOKUP_TIMEOUT_SECONDS} seconds"))
-        }
-        _ => Err(format!("`{query}` does not resolve")),
-    }
-}
-
 /// Returns a port that no other test uses: below the ephemeral range, and derived from the process ID.
 #[cfg(test)]
 fn test_port(offset: u16) -> u16 {
@@ -151,7 +123,7 @@ mod tests {
             kernel: kernel.iter().map(|text| text.parse().unwrap()).collect(),
             ..Requirements::default()
         };
-        let measurements = measure(&paths, &requirements, None, true, &BTreeSet::new());
+        let measurements = measure(&paths, &requirements, true, &BTreeSet::new());
         assert!(measurements.millicpus.unwrap() >= 1000);
         assert!(measurements.memory_mib.unwrap() > 64);
         let disk = &measurements.disks["/var/lib/castrum/not-there-yet/at-all"];
@@ -182,13 +154,5 @@ mod tests {
         let unmet = platform.unmet(&describe_platform(&platform).unwrap());
         let messages: Vec<_> = unmet.iter().map(|(message, _)| message.as_str()).collect();
         assert_eq!(messages, ["the program `no-such-program` is not installed"]);
-    }
-
-    #[test]
-    fn unknown_address_does_not_resolve() {
-        let unknown = resolve(Lookup::Address, Some([203, 0, 113, 77].into())).unwrap_err();
-        assert!(unknown.contains("203.0.113.77"), "{unknown}");
-        assert_eq!(resolve(Lookup::Address, Some([127, 0, 0, 1].into())), Ok("localhost".to_owned()));
-        assert!(resolve(Lookup::Address, None).is_err());
     }
 }

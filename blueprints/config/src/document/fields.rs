@@ -764,7 +764,6 @@ static PREFLIGHT: Record = Record {
             "disk",
             "inodes",
             "kernel",
-            "names",
             "ports",
             "reach",
             "mtu",

@@ -28,10 +28,10 @@ pub struct Setting {
     /// The largest value of an `integer`.
     #[serde(default)]
     pub max: Option<i64>,
-    /// The longest prefix (the smallest network) of a `cidr` or `hostCidr`.
+    /// The longest prefix (the smallest network) of a `cidr`.
     #[serde(default)]
     pub max_prefix: Option<u8>,
-    /// Whether containers get their addresses from this `cidr` or `hostCidr`. It must then overlap neither another
+    /// Whether containers get their addresses from this `cidr`. It must then overlap neither another
     /// container range nor any node address.
     #[serde(default)]
     pub container_range: bool,
@@ -43,14 +43,10 @@ pub struct Setting {
 pub enum SettingType {
     /// A whole number, optionally bounded by `min` and `max`.
     Integer,
-    /// A port number, 1 to 65535.
-    Port,
     /// A positive duration with units in descending order, such as `7d` or `1h30m`.
     Duration,
     /// An IPv4 network, such as `172.27.0.0/16`.
     Cidr,
-    /// An IPv4 host address with the prefix length of its network, such as `172.26.0.1/24`.
-    HostCidr,
     /// A list of IPv4 or IPv6 addresses of other hosts: no loopback, unspecified or multicast address.
     IpList,
     /// An IPv4 address that moves between the component's nodes, or `""` for none. It must be in the `cidr` of their
@@ -85,9 +81,9 @@ impl Setting {
         if self.schema.as_ref().is_some_and(|schema| self.kind.is_some() || !schema.is_object()) {
             errors.push("`schema` must be a map, and cannot be combined with `type`".to_owned());
         }
-        let is_range = matches!(self.kind, Some(SettingType::Cidr | SettingType::HostCidr));
+        let is_range = self.kind == Some(SettingType::Cidr);
         if (self.max_prefix.is_some() || self.container_range) && !is_range {
-            errors.push("`maxPrefix` and `containerRange` need `type: cidr` or `type: hostCidr`".to_owned());
+            errors.push("`maxPrefix` and `containerRange` need `type: cidr`".to_owned());
         }
         let default = self.check(name, &self.default);
         errors.extend(default.map(|problem| format!("the default is invalid: {}", problem.message)));
@@ -120,7 +116,6 @@ impl Setting {
                 value.as_object().is_some_and(|flags| flags.iter().all(|(name, value)| is_flag(name, value))),
                 "a map such as `{ v: 2 }`, from flag names without `--` to scalars or lists of scalars",
             ),
-            SettingType::Port => require(within(1..=65_535), "a port number from 1 to 65535"),
             SettingType::Duration => require(
                 value.as_str().is_some_and(is_duration),
                 "a duration such as `7d` or `1h30m`, with the units y, w, d, h, m, s or ms",
@@ -141,10 +136,8 @@ impl Setting {
                     "an unused IPv4 address of the nodes' subnet, without a prefix length, such as `192.168.1.250`",
                 )
             }
-            SettingType::Cidr | SettingType::HostCidr => {
-                check_range(name, value, kind == SettingType::HostCidr)
-                    .or_else(|| check_prefix(name, value, 1..=self.max_prefix.unwrap_or(30)))
-            }
+            SettingType::Cidr => check_range(name, value, false)
+                .or_else(|| check_prefix(name, value, 1..=self.max_prefix.unwrap_or(30))),
         }
     }
 }
@@ -187,7 +180,6 @@ mod tests {
     fn each_type_accepts_only_its_values() {
         let cases = [
             ("type: integer, min: 1, max: 9", json!([1, 9]), json!([0, 10, 1.5, "1"])),
-            ("type: port", json!([1, 65535]), json!([0, 65536, "80"])),
             (
                 "type: duration",
                 json!(["7d", "1h30m", "1y2w", "5ms"]),
@@ -205,11 +197,6 @@ mod tests {
                     "0.0.0.0/0",
                     "fd00::/64"
                 ]),
-            ),
-            (
-                "type: hostCidr",
-                json!(["172.26.0.1/24"]),
-                json!(["172.26.0.0/24", "172.26.0.255/24", "172.26.0.1/32", "127.0.0.1/8"]),
             ),
             (
                 "type: ipList",
@@ -242,7 +229,7 @@ mod tests {
 
     #[test]
     fn inconsistent_declarations_are_errors() {
-        for yaml in ["default: 0, type: port", "default: a, min: 1", "default: a, containerRange: true"] {
+        for yaml in ["default: 0, type: duration", "default: a, min: 1", "default: a, containerRange: true"] {
             assert_eq!(setting(yaml).declaration_errors("x").len(), 1, "{yaml}");
         }
     }

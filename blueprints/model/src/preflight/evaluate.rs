@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::{
-    DiskMeasurement, KernelRequirement, Lookup, Measurements, PathMtu, PathState, PeerMeasurement,
-    PreflightCategory, PreflightFailure, Reachability, Recommendation, Requirements, ServedPort, Severity,
-    SitePath,
+    DiskMeasurement, KernelRequirement, Measurements, PathMtu, PathState, PeerMeasurement, PreflightCategory,
+    PreflightFailure, Reachability, Recommendation, Requirements, ServedPort, Severity, SitePath,
 };
 use crate::names::NodeName;
 use crate::network::{AGENT_PORT, Port};
@@ -37,7 +36,6 @@ pub fn evaluate_requirements(
     evaluator.cpus(measurements.millicpus);
     evaluator.memory(measurements.memory_mib);
     evaluator.kernel(&measurements.kernel);
-    evaluator.names(&measurements.names);
     for path in &measurements.paths {
         evaluator.path(path);
     }
@@ -182,29 +180,6 @@ impl Evaluator<'_> {
             let is_reported = self.failures.iter().any(|failure| failure.message.starts_with(warning));
             if let Some((cause, hint)) = unmet_kernel_requirement(kernel, measured).filter(|_| !is_reported) {
                 self.warning(category, format!("{warning}: {cause}"), hint, None);
-            }
-        }
-    }
-
-    fn names(&mut self, measured: &BTreeMap<Lookup, Result<String, String>>) {
-        let category = PreflightCategory::Names;
-        for lookup in &self.requirements.names {
-            let (subject, hint) = match lookup {
-                Lookup::HostName => (
-                    "the machine's host name",
-                    "add the host name to `/etc/hosts` on the machine, or to its DNS server",
-                ),
-                Lookup::Address => (
-                    "the machine's address",
-                    "add a PTR record to the machine's DNS server, or a line to its `/etc/hosts`",
-                ),
-            };
-            match measured.get(lookup) {
-                None => self.not_measured(category, &format!("whether {subject} resolves")),
-                Some(Err(reason)) => {
-                    self.error(category, format!("{subject} does not resolve: {reason}"), hint);
-                }
-                Some(Ok(_)) => {}
             }
         }
     }

@@ -27,8 +27,6 @@ pub struct ComponentRequirements {
     pub kernel: BTreeSet<KernelRequirement>,
     /// Kernel features without which the component still runs. A missing one causes a warning.
     pub recommended: Vec<Recommendation>,
-    /// Name lookups that must succeed on the node.
-    pub names: BTreeSet<Lookup>,
     /// The packet size in bytes that must pass between nodes without fragmentation; 0 for no requirement. A node whose
     /// interface has a lower MTU tests that size instead.
     pub mtu: u32,
@@ -117,16 +115,6 @@ impl From<KernelRequirement> for String {
     }
 }
 
-/// A name lookup that must succeed on a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Lookup {
-    /// The machine's own host name, to an address.
-    HostName,
-    /// The node's address inside the cluster, to a name.
-    Address,
-}
-
 /// A port that a component will listen on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServedPort {
@@ -147,7 +135,6 @@ pub struct Requirements {
     pub kernel: BTreeSet<KernelRequirement>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub recommended: Vec<Recommendation>,
-    pub names: BTreeSet<Lookup>,
     pub ports: Vec<ServedPort>,
     /// The packet size in bytes that must pass between nodes without fragmentation; 0 for no requirement.
     pub mtu: u32,

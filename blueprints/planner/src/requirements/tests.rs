@@ -21,7 +21,6 @@ fn requirements() -> Requirements {
         disk_mib: DIRECTORIES.map(|directory| (directory.to_owned(), 600)).into(),
         kernel: ["filesystem:overlay", "module:vxlan", "sysctl:a.b>=128"].map(kernel).into(),
         recommended: Vec::new(),
-        names: [Lookup::HostName, Lookup::Address].into(),
         ports: vec![ServedPort {
             port: port(2379),
             component: "etcd".parse().expect("a name"),
@@ -52,7 +51,6 @@ fn sufficient() -> Measurements {
         memory_mib: Some(1000),
         disks: DIRECTORIES.map(|directory| (directory.to_owned(), disk.clone())).into(),
         kernel: requirements().kernel.into_iter().map(|demand| (demand, 128)).collect(),
-        names: [Lookup::HostName, Lookup::Address].map(|lookup| (lookup, Ok("a".to_owned()))).into(),
         ports: [(port(2379), None)].into(),
         conflicts: Some(String::new()),
         platform: Some("platform machine x86_64\n".to_owned()),
@@ -184,14 +182,6 @@ fn each_failure_reports_the_measured_and_the_required_value() {
     assert_eq!(
         failures_after(|m| m.kernel.extend([(kernel("sysctl:a.b>=128"), 127)])),
         error(PreflightCategory::Kernel, "`a.b` is 127, but at least 128 is required")
-    );
-    assert_eq!(
-        failures_after(|m| m.names.extend([(Lookup::HostName, Err("`rack-1` is not known".to_owned()))])),
-        error(PreflightCategory::Names, "the machine's host name does not resolve: `rack-1` is not known")
-    );
-    assert_eq!(
-        failures_after(|m| m.names.extend([(Lookup::Address, Err("`10.0.0.7` is not known".to_owned()))])),
-        error(PreflightCategory::Names, "the machine's address does not resolve: `10.0.0.7` is not known")
     );
     assert_eq!(
         failures_after(|m| m.ports.extend([(port(2379), Some("`python3` (pid 7)".to_owned()))])),

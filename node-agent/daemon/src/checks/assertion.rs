@@ -6,7 +6,6 @@ use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use castrum_model::call::Target;
 use castrum_model::manifest::{Assertion, HttpAssertion};
 use castrum_model::status::Verdict;
 use futures_util::future::join;
@@ -67,27 +66,19 @@ async fn send_request(
     http: &HttpAssertion,
     timeout: Duration,
 ) -> Result<HttpResponse, HttpError> {
-    let target = Target { socket: http.socket.clone(), url: http.url.clone() };
     let method = if http.body.is_some() { "POST" } else { "GET" };
     let options =
         HttpRequestOptions { method, body: http.body.as_ref(), timeout, max_bytes: MAX_RESPONSE_BYTES };
     // Read the files for every request, because they are replaced when a certificate is renewed.
     let own = http.tls.as_deref().map(client_from_files).transpose();
     let own = own.map_err(|source| HttpError::TlsFiles { to: http.url.clone(), source: Box::new(source) })?;
-    request(own.as_ref().or(tls), &target, options).await
+    request(own.as_ref().or(tls), &http.url, options).await
 }
 
 /// Whether the response names the queried node as the leader of the component's cluster.
 fn reports_leadership(http: &HttpAssertion, response: &HttpResponse) -> bool {
     let (Some(pointer), Some(leads)) = (&http.pointer, &http.leads) else { return false };
     let Ok(body) = serde_json::from_slice::<Value>(&response.body) else { return false };
-    if let Some(own) = &http.own {
-        let is_own = |item: &&Value| item.pointer(&own.at).and_then(Value::as_str) == Some(&own.equals);
-        let items = body.pointer(pointer).and_then(Value::as_array);
-        // Check every matching entry, because the node may be listed twice after a machine replacement.
-        let mut own = items.into_iter().flatten().filter(is_own);
-        return own.any(|item| item.pointer(leads) == Some(&Value::Bool(true)));
-    }
     let value_at = |pointer: &str| body.pointer(pointer).filter(|value| !value.is_null());
     value_at(pointer).is_some_and(|leader| value_at(leads) == Some(leader))
 }
@@ -147,17 +138,15 @@ fn evaluate_each(
     http: &HttpAssertion,
 ) -> (Verdict, String) {
     let counts = |item: &Value| {
-        http.having.as_ref().is_none_or(|having| item.pointer(having).is_some_and(|it| !it.is_null()))
-            && http.filter.as_ref().is_none_or(|filter| item.pointer(&filter.at) == Some(&filter.equals))
+        http.filter.as_ref().is_none_or(|filter| item.pointer(&filter.at) == Some(&filter.equals))
     };
     let all = observed.and_then(Value::as_array).into_iter().flatten();
     let items: Vec<_> = all.enumerate().filter(|(_, item)| counts(item)).collect();
     if items.is_empty() {
-        let having = http.having.as_ref().map(|having| format!(" that has `{having}`")).unwrap_or_default();
         let filter =
             http.filter.as_ref().map(|filter| format!(" whose `{}` is {}", filter.at, filter.equals));
         let filter = filter.unwrap_or_default();
-        return (Verdict::Critical, format!("`{pointer}` is not a list with an element{having}{filter}"));
+        return (Verdict::Critical, format!("`{pointer}` is not a list with an element{filter}"));
     }
     let values = items.iter().map(|(at, item)| (format!("{pointer}/{at}{each}"), item.pointer(each)));
     let mut results =
@@ -281,11 +270,10 @@ impl Drop for ProcessGroupGuard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use castrum_model::manifest::OwnElement;
     use serde_json::json;
     use std::time::Instant;
     use tokio::io::AsyncWriteExt as _;
-    use tokio::net::{TcpListener, UnixListener};
+    use tokio::net::TcpListener;
 
     async fn check(assertion: &Assertion, time_limit: Duration) -> (Verdict, String) {
         let result = evaluate(None, assertion, time_limit).await;
@@ -296,7 +284,6 @@ mod tests {
 
     fn http(url: String) -> HttpAssertion {
         HttpAssertion {
-            socket: None,
             url,
             status: None,
             pointer: None,
@@ -304,10 +291,8 @@ mod tests {
             each: None,
             tls: None,
             filter: None,
-            having: None,
             absent: false,
             leads: None,
-            own: None,
             body: None,
         }
     }
@@ -346,30 +331,6 @@ mod tests {
         assert!(!is_leader(json!({"leader": null}), own) && !is_leader(json!([]), own));
     }
 
-    #[test]
-    fn leadership_is_read_from_the_nodes_own_list_entry() {
-        let node = |name: &str, leads: bool| json!({"labels": {"a.node": name}, "manager": {"leads": leads}});
-        let is_leader = |body: Value| {
-            let own = OwnElement { at: "/labels/a.node".to_owned(), equals: "masters-1".to_owned() };
-            let (leads, each) = (Some("/manager/leads".to_owned()), Some("/manager".to_owned()));
-            let response = HttpResponse { status: 200, body: body.to_string().into() };
-            let pointer = Some(String::new());
-            super::reports_leadership(
-                &HttpAssertion { pointer, each, leads, own: Some(own.into()), ..http(String::new()) },
-                &response,
-            )
-        };
-        assert!(is_leader(json!([node("masters-2", false), node("masters-1", true)])));
-        assert!(!is_leader(json!([node("masters-2", true), node("masters-1", false)])));
-        assert!(
-            !is_leader(json!([node("masters-2", true)]))
-                && !is_leader(json!([]))
-                && !is_leader(json!({"a": 1}))
-        );
-        let former = json!([node("masters-1", false), node("masters-1", true)]);
-        assert!(is_leader(former), "a replaced machine may still be listed");
-    }
-
     #[tokio::test]
     async fn http_status_and_body_are_evaluated() {
         let url = format!("http://{}/health", serve(HEALTHY).await);
@@ -383,20 +344,6 @@ mod tests {
         assert_eq!(run(None, Some("/health"), Some(json!(true))).await.0, Verdict::Critical);
         assert_eq!(run(None, Some("/health"), None).await.0, Verdict::Ok);
         assert_eq!(run(None, Some("/other"), None).await.0, Verdict::Critical);
-    }
-
-    #[test]
-    fn list_elements_without_the_having_field_are_skipped() {
-        let assertion =
-            json!({"url": "", "pointer": "", "having": "/vote", "each": "/vote/up", "equals": true});
-        let assertion: HttpAssertion = serde_json::from_value(assertion).unwrap();
-        let run = |body: Value| {
-            evaluate_response(&assertion, &HttpResponse { status: 200, body: body.to_string().into() })
-        };
-        assert_eq!(run(json!([{}, {"vote": null}, {"vote": {"up": true}}])).0, Verdict::Ok);
-        assert_eq!(run(json!([{}, {"vote": {"up": false}}])).1, "`/1/vote/up` is false, expected true");
-        assert_eq!(run(json!([{"vote": {}}, {"vote": {"up": true}}])).0, Verdict::Critical);
-        assert_eq!(run(json!([{}])).0, Verdict::Critical, "no element matches `having`");
     }
 
     #[test]
@@ -523,22 +470,6 @@ mod tests {
         );
         let url = format!("http://{}/", serve("SSH-2.0-OpenSSH\r\n").await);
         assert_eq!(verdict(Assertion::Http(http(url))).await.0, Verdict::Unknown);
-    }
-
-    #[tokio::test]
-    async fn http_check_works_over_a_unix_socket() {
-        let dir = tempfile::tempdir().unwrap();
-        let socket = dir.path().join("docker.sock");
-        let listener = UnixListener::bind(&socket).unwrap();
-        tokio::spawn(async move {
-            let (mut stream, _) = listener.accept().await.unwrap();
-            let mut request = [0; 1024];
-            let _ = stream.read(&mut request).await;
-            let _ = stream.write_all(HEALTHY.as_bytes()).await;
-        });
-        let socket = Some(socket.to_string_lossy().into_owned());
-        let assertion = HttpAssertion { socket, ..http("http://docker/_ping".to_owned()) };
-        assert_eq!(verdict(Assertion::Http(assertion)).await, (Verdict::Ok, "status 200".to_owned()));
     }
 
     #[tokio::test]

@@ -2,43 +2,30 @@
 //!
 //! | file | on | content |
 //! |---|---|---|
-//! | `ca.crt` | all nodes | the cluster's CAs, followed on non-masters by the certificate of `local.pem` |
-//! | `local.pem` | non-masters | a self-signed client certificate and its key, for health checks of this node's components |
+//! | `ca.crt` | all nodes | the cluster's CAs |
 //! | `admin-ca.crt` | masters | the issuer of the certificates that `castrum admin-cert` creates |
-//!
-//! A non-master's certificate is not valid for client authentication, so its health checks need `local.pem`. No other node
-//! trusts that certificate.
 
 use std::path::Path;
 
 use castrum_model::names::Role;
 use castrum_model::trust::admin_issuer;
 use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm,
+    BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+    PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm,
 };
-use zeroize::Zeroizing;
 
-use super::pki_files::{read_or_create, write_certificates};
+use super::pki_files::write_certificates;
 use super::{Identity, IdentityError};
 
-/// A non-master's self-signed client certificate and its key. Created once; key rotation keeps it.
-pub(super) const LOCAL_FILE: &str = "local.pem";
 /// Length of an uncompressed P-256 point, which is the last field of a `SubjectPublicKeyInfo` (RFC 5480).
 const P256_POINT: usize = 65;
 
-/// Writes `ca.crt` from `authorities` (PEM, in order), plus `admin-ca.crt` on a master or else `local.pem`.
+/// Writes `ca.crt` from `authorities` (PEM, in order), plus `admin-ca.crt` on a master.
 pub(super) fn write(pki: &Path, identity: &Identity, authorities: &[String]) -> Result<(), IdentityError> {
-    let mut trusted = authorities.concat();
     if identity.role == Role::Master {
         write_certificates(&pki.join("admin-ca.crt"), &admin_anchor(identity)?)?;
-    } else {
-        let pair =
-            read_or_create(&pki.join(LOCAL_FILE), || local_pair(identity).map_err(IdentityError::Key))?;
-        let pair = String::from_utf8_lossy(&pair);
-        trusted.extend(pair.split_inclusive("-----END CERTIFICATE-----\n").next());
     }
-    write_certificates(&pki.join("ca.crt"), &trusted)
+    write_certificates(&pki.join("ca.crt"), &authorities.concat())
 }
 
 /// Like [`write`], for a node whose components keep their certificate: CAs that `ca.crt` already contains keep their order.
@@ -48,16 +35,6 @@ pub(crate) fn write_keeping_order(pki: &Path, identity: &Identity) -> Result<(),
     let mut authorities = identity.trusted.clone();
     authorities.sort_by_key(|pem| before.find(pem.trim()).unwrap_or(usize::MAX));
     write(pki, identity, &authorities)
-}
-
-fn local_pair(identity: &Identity) -> Result<Zeroizing<Vec<u8>>, rcgen::Error> {
-    let key = KeyPair::generate()?;
-    let mut params = CertificateParams::default();
-    params.distinguished_name.push(DnType::CommonName, format!("{} health checks", identity.node));
-    params.is_ca = IsCa::ExplicitNoCa;
-    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    let pair = params.self_signed(&key)?.pem() + &Zeroizing::new(key.serialize_pem());
-    Ok(Zeroizing::new(pair.into_bytes()))
 }
 
 /// Creates `admin-ca.crt`: a CA certificate with the signing CA's public key, but the admin issuer's name.

@@ -190,15 +190,14 @@ async fn certificate_of_another_cluster_is_rejected() {
     let master = world.master(1).await;
     let theirs = TestCluster::new(1);
     let (_, foreign) = theirs.enrolled("masters-1", Role::Master, 1);
-    let target =
-        castrum_model::call::Target { socket: None, url: format!("https://{}/v1/self", master.address) };
+    let url = format!("https://{}/v1/self", master.address);
     let quick = castrum_agent::http::HttpRequestOptions {
         method: "GET",
         body: None,
         timeout: crate::world::TEST_TIMEOUT,
         max_bytes: 1000,
     };
-    let error = castrum_agent::http::request(Some(&foreign.client), &target, quick).await.unwrap_err();
+    let error = castrum_agent::http::request(Some(&foreign.client), &url, quick).await.unwrap_err();
     assert!(matches!(error, castrum_agent::http::HttpError::Tls { .. }), "{error:?}");
 }
 

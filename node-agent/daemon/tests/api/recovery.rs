@@ -10,7 +10,6 @@ use castrum_agent::paths::Paths;
 use castrum_agent::recovery::reenroll_command;
 use castrum_agent::state_file::StateFile;
 use castrum_model::boot::{BootConfig, REENROLL_DIR, ResignedManifests};
-use castrum_model::call::Target;
 use castrum_model::manifest::Manifest;
 use castrum_model::names::{Role, Timestamp};
 use rustls::ClientConfig;
@@ -64,9 +63,9 @@ fn walk(dir: &Path) -> Vec<PathBuf> {
 }
 
 pub async fn get_self_status(client: &Arc<ClientConfig>, node: &Node) -> Result<u16, HttpError> {
-    let target = Target { socket: None, url: format!("https://{}/v1/self", node.address) };
+    let url = format!("https://{}/v1/self", node.address);
     let quick = HttpRequestOptions { method: "GET", body: None, timeout: TEST_TIMEOUT, max_bytes: 1000 };
-    request(Some(client), &target, quick).await.map(|response| response.status)
+    request(Some(client), &url, quick).await.map(|response| response.status)
 }
 
 #[tokio::test]

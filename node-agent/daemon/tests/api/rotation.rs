@@ -184,22 +184,6 @@ async fn rotation_gives_a_reenrolled_agent_and_its_components_the_same_certifica
 }
 
 #[test]
-fn an_agents_health_check_certificate_stays_trusted_across_key_rotation() {
-    let (old, new) = (TestCluster::new(1), TestCluster::new(1));
-    let (identity, _) = old.enrolled("agents-7", Role::Agent, 7);
-    let (root, pki) = (&identity.root, identity.paths().pki());
-    let read = |name: &str| fs::read_to_string(pki.join(name)).unwrap();
-    install_credentials(root, &credentials(None, &[&old, &new])).unwrap();
-    let local = read("local.pem");
-    assert_eq!(fs::metadata(pki.join("local.pem")).unwrap().mode() & 0o777, 0o600);
-    let reissued = new.certify(&key_of(root), "agents-7", Role::Agent, old.address(7));
-    install_credentials(root, &credentials(Some(reissued), &[&new])).unwrap();
-    let (certificate, _) = local.split_once("-----BEGIN PRIVATE").unwrap();
-    assert_eq!(read("ca.crt"), [new.ca_pem(), certificate].concat());
-    assert_eq!(read("local.pem"), local);
-}
-
-#[test]
 fn a_rotation_after_recovery_keeps_the_issuer_of_the_node_certificate_first() {
     let (lost, recovered, next) = (TestCluster::new(1), TestCluster::new(1), TestCluster::new(1));
     let (identity, _) = lost.enrolled(NAME, Role::Master, 1);
