@@ -339,7 +339,7 @@ fn plans_that_only_start_or_repair_nodes_are_never_refused() {
 }
 
 #[test]
-fn live_and_reload_changes_are_not_disruptive() {
+fn live_changes_are_not_disruptive() {
     let mut fixture = store_changes(3);
     pause(&mut fixture, "masters-3");
     let store: ComponentName = "store".parse().expect("a valid name");
@@ -360,7 +360,7 @@ fn live_and_reload_changes_are_not_disruptive() {
         )
         .is_safe()
     };
-    assert!(is_safe(ChangeClass::Live) && is_safe(ChangeClass::Reload) && !is_safe(ChangeClass::Restart));
+    assert!(is_safe(ChangeClass::Live) && !is_safe(ChangeClass::Restart));
 }
 
 fn check_forecast(fixture: &PlanFixture, forecast: &Forecast) -> DisruptionReport {

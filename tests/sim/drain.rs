@@ -91,49 +91,6 @@ fn drain_is_skipped_for_components_without_workload_or_with_a_zero_timeout() {
     });
 }
 
-/// A cluster whose runtime can reload its configuration.
-fn reloading() -> Cluster {
-    let mut stack = castrum_tests::stack::stack();
-    let runtime = stack.components.get_mut("runtime").expect("a component");
-    runtime.reload = ["runtime.toml".to_owned()].into();
-    Cluster { stack, ..small(2) }
-}
-
-#[test]
-fn reload_needs_no_drain_or_restart() {
-    on_sim(async {
-        let harness = with_pending_change(reloading(), tasks(4_000)).await;
-        let (outcome, _) = harness.apply().await.expect("manifests render");
-        assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-        for node in AGENTS.iter().chain(&["masters-1"]) {
-            assert_eq!(history(&harness, node), Vec::<String>::new(), "{node}");
-        }
-        let (_, recorder) = harness.apply().await.expect("manifests render");
-        assert!(recorder.started().is_empty());
-    });
-}
-
-#[test]
-fn failed_reload_rolls_back_on_the_first_node_and_stops_the_rollout() {
-    on_sim(async {
-        let mut harness = with_pending_change(reloading(), tasks(0)).await;
-        let broken = ComponentBehavior {
-            breaks_with: ["level = 2".to_owned()].into(),
-            ..ComponentBehavior::default()
-        };
-        harness.set_settings(Settings { component: broken, ..Settings::default() });
-        let (outcome, _) = harness.apply().await.expect("manifests render");
-        assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
-        // The state of the process after a failed reload is unknown, so it is restarted with the previous
-        // files.
-        assert_eq!(history(&harness, "masters-1"), ["restart runtime"]);
-        assert_eq!(history(&harness, "masters-2"), Vec::<String>::new());
-        assert!(
-            outcome.plan.failures.iter().any(|failure| failure.subject.to_string() == "change of masters-1")
-        );
-    });
-}
-
 #[test]
 fn rollback_after_a_blocked_drain_names_the_blocker() {
     on_sim(async {

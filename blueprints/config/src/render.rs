@@ -423,7 +423,6 @@ impl Session<'_> {
             account: component.account.clone(),
             directories: directories(component),
             config: expander.files(&component.config)?,
-            reload: component.reload.clone(),
             bootstrap_config: expander.files(&component.bootstrap_config)?,
             live_config: expander.live_files(&component.live_config)?,
             unit: expander.unit(component)?,

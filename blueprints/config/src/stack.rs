@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use backup::{BackupScripts, ScriptKind};
 use castrum_model::availability::AvailabilityScripts;
-use castrum_model::manifest::{Assertion, HttpAssertion, is_reloadable_unit};
+use castrum_model::manifest::{Assertion, HttpAssertion};
 use castrum_model::names::{ComponentName, Digest, Role};
 use castrum_model::network::{Port, PortRange, Protocol};
 use castrum_model::preflight::ComponentRequirements;
@@ -167,10 +167,6 @@ pub struct Component {
     /// Config files: the path in the component's config tree to the path of its template.
     #[serde(default)]
     pub config: BTreeMap<String, String>,
-    /// The config files that the process re-reads when its unit is reloaded. Changing only these causes no
-    /// restart.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub reload: BTreeSet<String>,
     /// Files that the process reads only on its first start, as a map from file path to template path. They
     /// are installed under `{{bootstrapConfig}}`, and changes to them, such as a new member list, cause no restart.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -215,9 +211,8 @@ pub struct Component {
 
 /// Explicit rules for classifying changes to a component.
 ///
-/// Without a rule, the class depends on where a value is used. Process configuration causes a restart, or a
-/// reload if declared. Values that only checks use are
-/// applied live.
+/// Without a rule, the class depends on where a value is used. Process configuration causes a restart. Values that
+/// only checks use are applied live.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct ChangeRules {
@@ -416,7 +411,6 @@ impl Stack {
             members::check(component, &mut report);
             check_component(component, &document.components, &mut report);
             upgrade_order::check(name, &document.components, &mut report);
-            check_reload(component, &templates, &mut report);
             source::check(component, &document, &mut report);
         }
         source::check_versions(&document, &mut findings);
@@ -568,17 +562,6 @@ fn check_component(
     }
 }
 
-/// Checks that the files in `reload` are config files, and that systemd can reload the component's unit.
-fn check_reload(component: &Component, templates: &BTreeMap<String, String>, report: &mut impl FnMut(&str)) {
-    for path in component.reload.iter().filter(|path| !component.config.contains_key(*path)) {
-        report(&format!("`reload` names `{path}`, which is not in its `config`"));
-    }
-    let unit = component.unit.as_ref().map(|path| templates::text_with_partials(templates, path));
-    if !component.reload.is_empty() && !unit.as_deref().is_some_and(is_reloadable_unit) {
-        report("has `reload`, but no unit with `ExecReload` or `Type=notify-reload`");
-    }
-}
-
 /// Returns an error message if the fields of an HTTP assertion contradict each other.
 fn contradiction(http: &HttpAssertion) -> Option<&'static str> {
     let expects = http.each.is_some() || http.absent || http.equals.is_some();
@@ -628,33 +611,4 @@ fn waves(
         findings.push(format!("components: `requires` has a cycle involving {}", stuck.join(", ")));
     }
     waves
-}
-
-#[cfg(test)]
-mod tests {
-    use super::{Stack, StackFiles};
-
-    fn validation_error(reload: &str, unit: &str) -> String {
-        let stack = format!(
-            "apiVersion: castrum.stack/v2\nname: a\nversion: 1.0.0\ndescription: A.\ncomponents:\n  metrics:\n    \
-             category: storage\n    description: A.\n    roles: [master]\n    unit: unit\n    config: {{a.conf: a}}\n    \
-             reload: [{reload}]\n"
-        );
-        let files: StackFiles = [("stack.yaml", stack.as_str()), ("unit", unit), ("a", "a")]
-            .map(|(path, text)| (path.to_owned(), text.to_owned()))
-            .into();
-        Stack::read(&files).map_or_else(|error| error.to_string(), |_| String::new())
-    }
-
-    #[test]
-    fn reload_needs_a_reloadable_unit_and_declared_config_files() {
-        let unit = "[Service]\nExecStart=/a\nExecReload=/bin/kill -HUP $MAINPID\n";
-        assert_eq!(validation_error("a.conf", unit), "");
-        assert_eq!(validation_error("a.conf", "[Service]\nType=notify-reload\nExecStart=/a\n"), "");
-        assert!(validation_error("b.conf", unit).contains("names `b.conf`"));
-        assert!(
-            validation_error("a.conf", "[Service]\nExecStart=/a\n").contains("no unit with `ExecReload`")
-        );
-        assert_eq!(validation_error("", "[Service]\nExecStart=/a\n"), "");
-    }
 }

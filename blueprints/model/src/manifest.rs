@@ -265,9 +265,6 @@ pub struct ComponentManifest {
     pub directories: Vec<DirectoryManifest>,
     /// Rendered config files, by path in the config tree.
     pub config: BTreeMap<String, String>,
-    /// The config files that the process can reload without a restart.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub reload: BTreeSet<String>,
     /// Files that the process reads only at its first start, by path in the component's bootstrap config
     /// directory. The node agent writes them before every start. No digest covers them, because they do not
     /// affect a running process.
@@ -312,7 +309,6 @@ pub struct ComponentManifest {
 #[derive(Default)]
 pub struct DigestCache {
     process: OnceLock<Digest>,
-    restart: OnceLock<Digest>,
     config: OnceLock<Digest>,
     unit: OnceLock<Digest>,
     live_config: OnceLock<Digest>,
@@ -352,7 +348,7 @@ impl ComponentManifest {
         Self { bootstrap_config, live_config, restore, sealed, ..self }
     }
 
-    /// The digest of all inputs of the process. A change needs a restart or a reload.
+    /// The digest of all inputs of the process. A change needs a restart.
     pub fn process_digest(&self) -> Digest {
         let compute = || match &self.credentials {
             None => Digest::of_json(&(&self.bundle, &self.account, &self.config, &self.unit)),
@@ -361,18 +357,6 @@ impl ComponentManifest {
             }
         };
         self.digests.process.get_or_init(|| self.with_secrets(compute())).clone()
-    }
-
-    /// The digest of the process inputs that only a restart applies; `None` if the component reloads no
-    /// files.
-    pub fn restart_digest(&self) -> Option<Digest> {
-        let compute = || {
-            let config = self.config.iter().filter(|(path, _)| !self.reload.contains(*path));
-            let config: BTreeMap<_, _> = config.collect();
-            Digest::of_json(&(&self.bundle, &self.account, config, &self.unit, &self.credentials))
-        };
-        (!self.reload.is_empty())
-            .then(|| self.digests.restart.get_or_init(|| self.with_secrets(compute())).clone())
     }
 
     pub fn unit_digest(&self) -> Digest {
@@ -400,7 +384,9 @@ impl ComponentManifest {
 
     /// Whether systemd can reload the component's unit.
     pub fn is_reloadable(&self) -> bool {
-        self.unit.as_deref().is_some_and(is_reloadable_unit)
+        self.unit
+            .as_deref()
+            .is_some_and(|unit| unit.contains("\nExecReload=") || unit.contains("\nType=notify-reload"))
     }
 
     /// Whether the component's unit runs to completion, and is active once it has succeeded.
@@ -411,11 +397,6 @@ impl ComponentManifest {
     pub fn unit_name(&self) -> String {
         format!("castrum-{}.service", self.name)
     }
-}
-
-/// Whether the text of a systemd unit declares how to reload it.
-pub fn is_reloadable_unit(unit: &str) -> bool {
-    unit.contains("\nExecReload=") || unit.contains("\nType=notify-reload")
 }
 
 /// A request to replace a component's data with a snapshot.

@@ -5,7 +5,6 @@ mod drain;
 mod hooks;
 mod live_config;
 mod membership;
-mod reload;
 mod restore;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -243,7 +242,7 @@ impl Decider<'_> {
         false
     }
 
-    /// Schedules the component's next step (restore, start, restart or reload), and sets its phase.
+    /// Schedules the component's next step (restore, start or restart), and sets its phase.
     fn run(&mut self, component: &ComponentManifest, switched: bool, unprepared: &BTreeSet<&ComponentName>) {
         let not_installed = ComponentFacts::default();
         let state = self.facts.components.get(&component.name).unwrap_or(&not_installed);
@@ -284,9 +283,6 @@ impl Decider<'_> {
                 let is_failing = state.unit.restarts > 0 && state.healthy_with == Some(process);
                 let phase = if is_failing { Phase::Failing } else { Phase::Starting };
                 self.set_phase(name, phase, Some(restart_note(state, "the unit is not ready yet")));
-            }
-            UnitState::Activating | UnitState::Active if self.should_reload(component, state) => {
-                self.start(component, state, Action::ReloadUnit { component: name.clone(), process });
             }
             UnitState::Activating | UnitState::Active => {
                 self.start(component, state, Action::Restart { component: name.clone(), process });

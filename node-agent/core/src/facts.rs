@@ -137,11 +137,8 @@ pub struct UnitFacts {
     /// When the unit entered this state, by the monotonic clock.
     #[serde(default)]
     pub since: Timestamp,
-    /// The process digest that the unit was started or last reloaded with.
+    /// The process digest that the unit was started with.
     pub started_with: Option<Digest>,
-    /// The digest of the process inputs that only a restart changes, if known.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub restart_digest: Option<Digest>,
 }
 
 /// What systemd reports about a unit.
@@ -225,8 +222,6 @@ pub enum Action {
     Start { component: ComponentName, process: Digest },
     /// Restart a unit whose process has outdated inputs.
     Restart { component: ComponentName, process: Digest },
-    /// Make a process reload its config files.
-    ReloadUnit { component: ComponentName, process: Digest },
     /// Stop a component's unit.
     Stop { component: ComponentName },
     /// Unlink a stopped component's unit, and drop its live config and its state.
@@ -261,7 +256,6 @@ impl Action {
             | Self::ReloadLiveConfig { component, .. }
             | Self::Start { component, .. }
             | Self::Restart { component, .. }
-            | Self::ReloadUnit { component, .. }
             | Self::Stop { component }
             | Self::Forget { component }
             | Self::Restore { component, .. }
@@ -277,10 +271,10 @@ impl Action {
         }
     }
 
-    /// Whether the action starts, restarts or reloads a process. Its backoff keeps growing, even after a
+    /// Whether the action starts or restarts a process. Its backoff keeps growing, even after a
     /// success, until the component is healthy.
     pub fn starts(&self) -> bool {
-        matches!(self, Self::Start { .. } | Self::Restart { .. } | Self::ReloadUnit { .. })
+        matches!(self, Self::Start { .. } | Self::Restart { .. })
     }
 
     /// Whether this action and `other` must not run at the same time.
@@ -330,7 +324,6 @@ impl Action {
             Self::Reload { .. } => "reload",
             Self::Start { .. } => "start",
             Self::Restart { .. } => "restart",
-            Self::ReloadUnit { .. } => "reload-unit",
             Self::Stop { .. } => "stop",
             Self::Forget { .. } => "forget",
             Self::Restore { .. } => "restore",
@@ -356,7 +349,7 @@ pub struct Attempt {
 /// Milliseconds to wait after the `count`-th try of `action`. Doubles with each try, up to a cap.
 pub fn backoff(action: &Action, count: u32) -> u64 {
     let (initial_ms, max_ms): (u64, u64) = match action {
-        Action::Start { .. } | Action::Restart { .. } | Action::ReloadUnit { .. } => (200, 30_000),
+        Action::Start { .. } | Action::Restart { .. } => (200, 30_000),
         Action::Fetch { .. } | Action::ChangeMembers { .. } => (200, 3_000),
         Action::Preflight { .. } => (1_000, PREFLIGHT_RETRY_MS),
         // A draining node repeats this request until its workloads have ended.

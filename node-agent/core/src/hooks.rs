@@ -70,7 +70,7 @@ impl PendingHooks {
     }
 }
 
-/// The components that `next` restarts, reloads, removes or adds. Components that are only added do not count, because
+/// The components that `next` restarts, removes or adds. Components that are only added do not count, because
 /// an installation adds them one after another.
 fn affected_components<'a>(current: &'a Manifest, next: &'a Manifest) -> BTreeSet<&'a ComponentName> {
     let changed = current.components.iter().filter(|old| {

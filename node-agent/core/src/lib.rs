@@ -15,8 +15,8 @@
 //! ```
 //!
 //! A node without components runs `Preflight` first, and installs nothing until that passes. A running
-//! process is restarted only if its inputs changed or its data is restored. A process that can reload its
-//! changed files is reloaded instead. Live config is written and reloaded in any phase.
+//! process is restarted only if its inputs changed or its data is restored. Live config is written
+//! and reloaded in any phase.
 
 mod bake;
 mod batch_rollback;

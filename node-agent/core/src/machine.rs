@@ -254,7 +254,6 @@ impl<B: Backend> NodeMachine<B> {
                     restarts: observed.unit.restarts,
                     since: observed.unit.since_boot,
                     started_with: state.started.clone(),
-                    restart_digest: state.restart_digest.clone(),
                 },
                 needs_reload: state.needs_reload,
                 availability_request: state.availability_request,
@@ -294,8 +293,7 @@ impl<B: Backend> NodeMachine<B> {
                     || is_polling
             });
             self.update_component(&component.name, |state| {
-                (state.healthy_with, state.restart_digest) =
-                    (Some(component.process_digest()), component.restart_digest());
+                state.healthy_with = Some(component.process_digest());
             })?;
         }
         Ok(())

@@ -65,11 +65,8 @@ pub struct ComponentState {
     pub wave: u32,
     /// The digest of the component as it was last activated.
     pub applied: Option<Digest>,
-    /// The process digest that the unit was started or last reloaded with.
+    /// The process digest that the unit was started with.
     pub started: Option<Digest>,
-    /// The digest of the inputs that only a restart changes. It is set once the process is healthy.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub restart_digest: Option<Digest>,
     /// A start whose outcome is not known yet.
     pub intent: Option<StartIntent>,
     /// Whether the live config was written after the process last read it.
@@ -111,7 +108,8 @@ impl ComponentState {
     }
 
     pub(crate) fn record_start(&mut self, process: Digest) {
-        (self.started, self.restart_digest, self.intent) = (Some(process), None, None);
+        self.started = Some(process);
+        self.intent = None;
     }
 }
 

@@ -34,7 +34,6 @@ fn component(text: &str, wave: u32, requires: &[&str], version: u32) -> Componen
             mode: 0o750,
         }],
         config: BTreeMap::from([("a.conf".to_owned(), format!("version = {version}"))]),
-        reload: std::collections::BTreeSet::new(),
         bootstrap_config: std::collections::BTreeMap::new(),
         live_config: std::collections::BTreeMap::new(),
         unit: Some(format!("[Service]\nExecStart=/opt/castrum/active/{text}/store/run\n")),
@@ -518,5 +517,4 @@ mod drains;
 mod live_config;
 mod machine;
 pub(crate) mod model;
-mod reloads;
 mod secrets;

@@ -160,7 +160,6 @@ impl ActionExecutor {
                 write_bootstrap_config(paths, find(component)?)?;
                 systemd.restart(component).await?;
             }
-            Action::ReloadUnit { component, .. } => systemd.reload_unit(component).await?,
             Action::ReloadLiveConfig { component, .. } => systemd.reload_live_config(component).await?,
             Action::Stop { component } => systemd.stop(component).await?,
             Action::Forget { component } => {

@@ -363,17 +363,7 @@ impl Converger {
     fn invocations(&self, manifest: &Manifest, component: &ComponentManifest) -> Invocations {
         let dependencies = manifest.with_dependencies(&component.name);
         let invocation = |name: &ComponentName| self.executor.systemd.snapshot(name).invocation;
-        let mut all: Invocations =
-            dependencies.into_iter().map(|name| (name.clone(), invocation(name))).collect();
-        // A reload keeps the process but also invalidates the results, so the loaded config's digest is appended.
-        if !component.reload.is_empty()
-            && let Some(Some(invocation)) = all.get_mut(&component.name)
-        {
-            let entry = self.machine.state().components.get(&component.name);
-            let loaded = entry.and_then(|entry| entry.started.as_ref()).map(Digest::short);
-            *invocation = format!("{invocation} {}", loaded.unwrap_or_default());
-        }
-        all
+        dependencies.into_iter().map(|name| (name.clone(), invocation(name))).collect()
     }
 
     /// On a master, deletes blobs that no manifest references, once the node has converged. Recent blobs are

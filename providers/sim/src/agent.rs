@@ -178,9 +178,7 @@ impl NodeContext<'_> {
             Action::Fetch { blob, .. } if !self.peers.serves(&blob.digest) => {
                 Some(format!("no master serves {}", blob.digest.short()))
             }
-            Action::Start { component, .. }
-            | Action::Restart { component, .. }
-            | Action::ReloadUnit { component, .. } => {
+            Action::Start { component, .. } | Action::Restart { component, .. } => {
                 let failures = &mut self.node.units.entry(component.clone()).or_default().failures;
                 let fails = *failures < self.settings.behavior(component).failing_starts;
                 *failures += u32::from(fails);

@@ -8,8 +8,6 @@ use serde::{Deserialize, Serialize};
 pub enum ChangeClass {
     /// Applied while the process keeps running.
     Live,
-    /// The process keeps running and reloads its configuration.
-    Reload,
     /// The process is restarted: masters one at a time, agents in batches.
     Restart,
     /// The machine is replaced: masters one at a time, agents in batches.
@@ -22,7 +20,6 @@ impl ChangeClass {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Live => "live",
-            Self::Reload => "reload",
             Self::Restart => "restart",
             Self::Recreate => "recreate",
             Self::Forbidden => "forbidden",

@@ -11,7 +11,6 @@ use super::{ComponentDeployment, Difference};
 use crate::lock::{AppliedConfig, AppliedConfigs, Attribute};
 
 const RESTARTS_FOR_FILE: &str = "the process must restart to read the changed file";
-const RELOADS_FILE: &str = "the process reloads the changed file";
 const LIVE_FILE: &str = "the file is replaced at once, without a restart";
 const KEYS: &str = "the process reads the node's certificates and keys, which change";
 const UNRECORDED: &str = "the lock file does not record the applied configuration";
@@ -87,9 +86,9 @@ impl ComponentComparison<'_> {
         }
         all.extend(self.directories(before));
         let settings = changed_values(&before.settings, &self.desired.settings);
-        all.extend(settings.map(|(name, from, to)| self.setting(name, from, to, before)));
+        all.extend(settings.map(|(name, from, to)| self.setting(name, from, to)));
         let inputs = changed_values(&before.inputs, &self.desired.inputs);
-        all.extend(inputs.map(|(key, from, to)| self.input(key, from, to, before)));
+        all.extend(inputs.map(|(key, from, to)| self.input(key, from, to)));
         all.extend(self.config_files_and_unit(before));
         if before.live_config != self.desired.live_config {
             all.push(Difference::new(Attribute::LiveConfig, ChangeClass::Live, LIVE_FILE));
@@ -104,21 +103,12 @@ impl ComponentComparison<'_> {
         if before.metadata != self.desired.metadata {
             all.push(Difference::new(Attribute::Checks, ChangeClass::Live, "no process reads them"));
         }
-        if before.reload != self.desired.reload {
-            all.push(Difference::new(Attribute::ReloadedFiles, ChangeClass::Live, "no process reads it"));
-        }
         all
     }
 
     /// The impact of changing a process input: a restart, or `Live` if the component has no process.
     fn process_impact(&self) -> ChangeClass {
         if self.desired.unit.is_some() { ChangeClass::Restart } else { ChangeClass::Live }
-    }
-
-    /// `Reload` if the file is reloadable and the reload list is unchanged, else [`Self::process_impact`].
-    fn file_impact(&self, path: &str, before: &AppliedConfig) -> ChangeClass {
-        let reloads = before.reload == self.desired.reload && self.desired.reload.contains(path);
-        if reloads { self.process_impact().min(ChangeClass::Reload) } else { self.process_impact() }
     }
 
     fn roles(&self, before: &AppliedConfig) -> Option<Difference> {
@@ -206,12 +196,12 @@ impl ComponentComparison<'_> {
         removed.chain(changed).collect()
     }
 
-    fn setting(&self, setting: &str, from: &Value, to: &Value, before: &AppliedConfig) -> Difference {
+    fn setting(&self, setting: &str, from: &Value, to: &Value) -> Difference {
         let [from, to] = [from, to].map(show);
         let variables =
             [format!("settings.{setting}"), format!("components.{}.settings.{setting}", self.name)];
         let reads = |read: &Variables| variables.iter().any(|variable| read.contains(variable));
-        let (mut class, mut reason) = self.variable_impact(reads, before);
+        let (mut class, mut reason) = self.variable_impact(reads);
         let rule = self.component.changes.settings.get(setting);
         if let Some(rule) = rule {
             class = rule.class.unwrap_or(class);
@@ -225,12 +215,12 @@ impl ComponentComparison<'_> {
     }
 
     /// The difference for a changed value of another component or of a node group.
-    fn input(&self, key: &str, from: &Value, to: &Value, before: &AppliedConfig) -> Difference {
+    fn input(&self, key: &str, from: &Value, to: &Value) -> Difference {
         let [from, to] = [from, to].map(show);
         let node_field = key.strip_prefix("groups.").and_then(|rest| rest.rsplit('.').next());
         let reads =
             |read: &Variables| node_field.map_or(read.contains(key), |field| read.contains_node_field(field));
-        let (mut class, mut reason) = self.variable_impact(reads, before);
+        let (mut class, mut reason) = self.variable_impact(reads);
         let mut hint = format!("set `{key}` back to {from}");
         if let Some((owner, setting)) =
             key.strip_prefix("components.").and_then(|rest| rest.split_once(".settings."))
@@ -250,19 +240,12 @@ impl ComponentComparison<'_> {
     }
 
     /// The most disruptive impact among the templates for which `reads` is true, and its reason.
-    fn variable_impact(
-        &self,
-        reads: impl Fn(&Variables) -> bool,
-        before: &AppliedConfig,
-    ) -> (ChangeClass, String) {
+    fn variable_impact(&self, reads: impl Fn(&Variables) -> bool) -> (ChangeClass, String) {
         let is_read_in = |template: &String| reads(&Variables::in_text(&self.stack.template_text(template)));
         let mut impacts = Vec::new();
         for (path, _) in self.component.config.iter().filter(|(_, template)| is_read_in(template)) {
-            match self.file_impact(path, before) {
+            match self.process_impact() {
                 ChangeClass::Live => {}
-                ChangeClass::Reload => {
-                    impacts.push((ChangeClass::Reload, format!("the process reloads `{path}`")));
-                }
                 class => impacts.push((class, format!("the process reads the setting from `{path}`"))),
             }
         }
@@ -285,9 +268,7 @@ impl ComponentComparison<'_> {
         let paths: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
         let differing = paths.into_iter().filter(|path| old.get(*path) != new.get(*path));
         let difference = |path: &String| {
-            let class = self.file_impact(path, before);
-            let reason = if class == ChangeClass::Reload { RELOADS_FILE } else { RESTARTS_FOR_FILE };
-            Difference::new(Attribute::ConfigFile(path.clone()), class, reason)
+            Difference::new(Attribute::ConfigFile(path.clone()), self.process_impact(), RESTARTS_FOR_FILE)
         };
         let mut all: Vec<Difference> = differing.map(difference).collect();
         if before.unit != self.desired.unit {
@@ -301,7 +282,7 @@ impl ComponentComparison<'_> {
     fn node_list_difference(&self) -> Difference {
         let reads =
             |read: &Variables| ["node", "masters", "nodes", "cluster"].iter().any(|name| read.contains(name));
-        let (class, _) = self.variable_impact(reads, self.desired);
+        let (class, _) = self.variable_impact(reads);
         let reason = match class {
             ChangeClass::Live => "no process reads it",
             _ => "its files list the cluster's nodes, which have changed",

@@ -31,7 +31,6 @@ components:
       scrapeSeconds: {description: The interval., default: 5}
       retention: {description: How long metrics are kept., default: 7d}
     config: {targets: targets.hbs, retention: retention.hbs}
-    reload: [targets]
     unit: unit.hbs
     changes:
       settings:
@@ -46,7 +45,7 @@ const TEMPLATES: [(&str, &str); 4] = [
     ("runtime.hbs", "warn {{json node.labels}}"),
     ("targets.hbs", "every {{settings.scrapeSeconds}}: {{#each nodes}}{{address}} {{/each}}"),
     ("retention.hbs", "{{settings.retention}}"),
-    ("unit.hbs", "[Service]\nExecStart=/run\nExecReload=/reload\n"),
+    ("unit.hbs", "[Service]\nExecStart=/run\n"),
 ];
 
 /// A stack with its settings and pins.
@@ -186,16 +185,6 @@ fn each_change_has_a_class_and_a_reason() {
         ("no change", base()),
         ("a setting that a process reads", base().set("etcd", "quotaBytes", 4_294_967_296_u64)),
         ("an irreversible setting that a unit uses", base().set("metrics", "retention", "1d")),
-        ("a setting in a reloadable file", base().set("metrics", "scrapeSeconds", 10)),
-        ("the template of a reloadable file", base().replace("targets.hbs", "every", "each")),
-        (
-            "a setting in a file that is no longer reloadable",
-            base().replace("stack.yaml", "reload: [targets]", "reload: []").set(
-                "metrics",
-                "scrapeSeconds",
-                10,
-            ),
-        ),
         ("a template", base().replace("runtime.hbs", "warn", "info")),
         ("a unit", base().replace("web/unit.service.hbs", "RestartSec=1", "RestartSec=2")),
         ("a check", base().replace("web/component.yaml", "status: 200", "status: 204")),
@@ -430,7 +419,7 @@ fn node_changes_affect_only_components_whose_files_list_nodes() {
     assert_eq!(
         lines_for("metrics"),
         [
-            "metrics reload reversible: nodes of the cluster -- its files list the cluster's nodes, which have \
+            "metrics restart reversible: nodes of the cluster -- its files list the cluster's nodes, which have \
              changed"
         ]
     );
@@ -438,7 +427,7 @@ fn node_changes_affect_only_components_whose_files_list_nodes() {
 }
 
 #[test]
-fn new_keys_are_reported_and_restart_even_reloadable_components() {
+fn new_keys_are_reported_as_a_restart() {
     let base = Platform::base();
     let mut deployed = all_differ();
     let metrics = deployed.components.get_mut(&name("metrics")).expect("deployed");

@@ -29,8 +29,6 @@ pub enum Attribute {
     /// The files of the bundle.
     Files,
     Checks,
-    /// The list of config files that a reload applies.
-    ReloadedFiles,
     Roles,
     /// The version of this package.
     Version(String),
@@ -65,7 +63,6 @@ impl std::fmt::Display for Attribute {
             Self::Credentials => write!(f, "certificates and keys"),
             Self::Files => write!(f, "files"),
             Self::Checks => write!(f, "checks or dependencies"),
-            Self::ReloadedFiles => write!(f, "reloadable files"),
             Self::Roles => write!(f, "roles"),
             Self::Version(name) => write!(f, "version of {name}"),
             Self::Account => write!(f, "account"),
@@ -131,9 +128,6 @@ pub struct AppliedConfig {
     /// The digest of each config file template with its partials, by path in the config tree.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub config: BTreeMap<String, Digest>,
-    /// The config files that the process can reload without a restart.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub reload: BTreeSet<String>,
     /// The digest of the systemd unit template.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unit: Option<Digest>,
@@ -194,7 +188,6 @@ fn component_config(
             .then(|| Digest::of_json(&digests(&component.live_config))),
         kernel: (!kernel_setup.is_empty()).then(|| Digest::of(kernel_setup.as_bytes())),
         config: digests(&component.config),
-        reload: component.reload.clone(),
         unit: component.unit.as_ref().map(digest),
         metadata: Digest::of_json(&(&component.requires, checks, availability)),
     }

@@ -471,7 +471,6 @@ mod blocked_install {
             account: None,
             directories: Vec::new(),
             config: [("a".to_owned(), "b".to_owned())].into(),
-            reload: std::collections::BTreeSet::new(),
             bootstrap_config: std::collections::BTreeMap::new(),
             live_config: std::collections::BTreeMap::new(),
             unit: None,

@@ -122,7 +122,7 @@ pub fn check_disruption(
             && desired.renderer.names().all(|name| *name != change.component)
     };
     let live_changes =
-        changes.iter().filter(|change| change.class <= ChangeClass::Reload || removes_host_settings(change));
+        changes.iter().filter(|change| change.class == ChangeClass::Live || removes_host_settings(change));
     // Changing a component that has no process restarts nothing.
     let without_process = desired.renderer.names().filter(|name| !desired.renderer.has_process(name));
     let without_restart = live_changes.map(|change| &change.component).chain(without_process).collect();

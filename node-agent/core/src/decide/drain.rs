@@ -19,7 +19,6 @@ use castrum_model::names::{Digest, Role};
 use castrum_model::status::Phase;
 
 use super::Decider;
-use super::reload::can_reload;
 use crate::facts::{NodeFacts, UnitState, is_release_of, units_digest};
 
 impl Decider<'_> {
@@ -105,7 +104,6 @@ fn restarts_workload(
             && facts.components.get(&component.name).is_some_and(|state| {
                 state.unit.state == UnitState::Active
                     && state.unit.started_with.as_ref().is_some_and(is_outdated)
-                    && !can_reload(component, state)
             })
     };
     facts.baking

@@ -113,9 +113,6 @@ impl<B: Backend> NodeMachine<B> {
             Action::Start { component, process } | Action::Restart { component, process } => {
                 self.update_component(component, |state| state.record_start(process.clone()))
             }
-            Action::ReloadUnit { component, process } => {
-                self.update_component(component, |state| state.started = Some(process.clone()))
-            }
             Action::ReloadLiveConfig { component, .. } => {
                 self.update_component(component, |state| state.needs_reload = false)
             }

@@ -19,7 +19,6 @@ fn component() -> ComponentManifest {
         account: Some("etcd".to_owned()),
         directories: Vec::new(),
         config: BTreeMap::from([("a.conf".to_owned(), "x = 1\n".to_owned())]),
-        reload: std::collections::BTreeSet::new(),
         bootstrap_config: std::collections::BTreeMap::new(),
         live_config: std::collections::BTreeMap::new(),
         unit: Some("[Service]\nExecStart=/bin/true\n".to_owned()),

@@ -30,17 +30,11 @@ pub fn apply(manifest: &Manifest, facts: &mut NodeFacts, action: &Action) {
         }
         Action::Reload { units } => facts.units_loaded = Some(units.clone()),
         Action::Start { component, process } | Action::Restart { component, process } => {
-            record_start(facts, component, process, restart_digest_of(manifest, component));
+            record_start(facts, component, process);
             for dependent in manifest.dependents(component) {
                 if let Some(state) = facts.components.get_mut(dependent) {
                     state.checks.clear();
                 }
-            }
-        }
-        Action::ReloadUnit { component, process } => {
-            if let Some(state) = facts.components.get_mut(component) {
-                state.unit.started_with = Some(process.clone());
-                state.checks.clear();
             }
         }
         Action::WriteLiveConfig { component, .. } | Action::ReloadLiveConfig { component, .. } => {
@@ -82,21 +76,11 @@ fn record_restore(manifest: &Manifest, facts: &mut NodeFacts, component: &Compon
     }
 }
 
-fn restart_digest_of(manifest: &Manifest, component: &ComponentName) -> Option<Digest> {
-    manifest.components.iter().find(|other| other.name == *component)?.restart_digest()
-}
-
-fn record_start(
-    facts: &mut NodeFacts,
-    component: &ComponentName,
-    process: &Digest,
-    restart_digest: Option<Digest>,
-) {
+fn record_start(facts: &mut NodeFacts, component: &ComponentName, process: &Digest) {
     let state = facts.components.entry(component.clone()).or_default();
     state.unit.state = UnitState::Active;
     state.unit.restarts = 0;
     state.needs_reload = false;
     state.unit.started_with = Some(process.clone());
-    state.unit.restart_digest = restart_digest;
     state.checks.clear();
 }

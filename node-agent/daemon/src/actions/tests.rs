@@ -28,7 +28,6 @@ fn component(name: &str, unit: bool) -> ComponentManifest {
             mode: 0o1750,
         }],
         config: BTreeMap::from([("a/b.conf".to_owned(), name.to_owned())]),
-        reload: std::collections::BTreeSet::new(),
         bootstrap_config: std::collections::BTreeMap::new(),
         live_config: std::collections::BTreeMap::new(),
         unit: unit.then(|| "[Service]\n".to_owned()),

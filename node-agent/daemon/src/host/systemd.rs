@@ -135,11 +135,6 @@ impl Systemd {
         self.job(component, "RestartUnit", JOB_TIMEOUT).await
     }
 
-    /// Reloads a running unit's config, like `systemctl reload`, and waits up to `JOB_TIMEOUT` for the job.
-    pub async fn reload_unit(&self, component: &ComponentName) -> Result<(), SystemdError> {
-        self.job(component, "ReloadUnit", JOB_TIMEOUT).await
-    }
-
     pub async fn reload_live_config(&self, component: &ComponentName) -> Result<(), SystemdError> {
         self.job(component, "ReloadUnit", LIVE_RELOAD_TIMEOUT).await
     }

@@ -453,7 +453,6 @@ fn empty_component() -> ComponentManifest {
         account: None,
         directories: Vec::new(),
         config: BTreeMap::new(),
-        reload: std::collections::BTreeSet::new(),
         bootstrap_config: std::collections::BTreeMap::new(),
         live_config: std::collections::BTreeMap::new(),
         unit: None,

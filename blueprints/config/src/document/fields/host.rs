@@ -35,7 +35,7 @@ static HOOKS: Record = Record {
             key: "before",
             shape: Shape::Text(StringFormat::FileContent),
             presence: Presence::Optional("nothing runs before a change"),
-            description: "Runs before components restart or reload, and before the node is removed or replaced.",
+            description: "Runs before components restart, and before the node is removed or replaced.",
             example: "/usr/local/bin/silence-alerts",
         },
         Field {
