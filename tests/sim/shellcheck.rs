@@ -1,4 +1,4 @@
-//! Runs `shellcheck` on the scripts of the built-in stack, as a master receives them.
+//! Runs `shellcheck` on the scripts of the built-in stack and the example, as a master receives them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
@@ -55,9 +55,17 @@ fn rendered_scripts(mut stack: Stack) -> BTreeMap<String, String> {
 }
 
 #[test]
-fn stack_scripts_pass_shellcheck() {
-    let scripts =
-        rendered_scripts(Stack::read(&stacks::files("kubernetes").expect("built in")).expect("valid"));
+fn kubernetes_scripts_pass_shellcheck() {
+    assert_clean(Stack::read(&stacks::files("kubernetes").expect("built in")).expect("valid"));
+}
+
+#[test]
+fn example_scripts_pass_shellcheck() {
+    assert_clean(castrum_tests::stack::example());
+}
+
+fn assert_clean(stack: Stack) {
+    let scripts = rendered_scripts(stack);
     assert!(scripts.contains_key("etcd:etcd:restore.sh.hbs"), "{:?}", scripts.keys());
     let directory = tempfile::tempdir().expect("a directory");
     for (name, text) in &scripts {
