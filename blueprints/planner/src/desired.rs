@@ -129,7 +129,7 @@ impl Desired {
 
     /// Whether the masters may hold data, because the initial members are recorded.
     pub fn is_bootstrapped(&self) -> bool {
-        !self.state.members().is_empty()
+        self.state.members().values().any(|list| !list.members.is_empty())
     }
 
     /// Whether the machine is marked for replacement.
