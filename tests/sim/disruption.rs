@@ -13,7 +13,6 @@ use castrum_planner::plan::{Action, Forecast, Plan};
 use castrum_planner::safety::{AvailabilityRule, DisruptionReport, check_disruption};
 use castrum_tests::cluster::Cluster;
 use castrum_tests::fixture::{PlanFixture, machine, name};
-use castrum_tests::state::DesiredFixture as _;
 use proptest::prelude::*;
 use serde_json::json;
 
@@ -27,7 +26,7 @@ fn test_cluster(masters: u32, agents: u32, edges: u32) -> Cluster {
 
 /// The observed state of `fixture`, with `cluster` as the desired state.
 fn changed(fixture: &PlanFixture, cluster: &Cluster) -> PlanFixture {
-    let desired = cluster.desired().with_bootstrap_nodes(fixture.desired.state.bootstrap_nodes());
+    let desired = cluster.desired();
     PlanFixture { desired, ..fixture.clone() }
 }
 
@@ -340,7 +339,7 @@ fn plans_that_only_start_or_repair_nodes_are_never_refused() {
 }
 
 #[test]
-fn live_and_reload_changes_are_not_disruptive() {
+fn live_changes_are_not_disruptive() {
     let mut fixture = store_changes(3);
     pause(&mut fixture, "masters-3");
     let store: ComponentName = "store".parse().expect("a valid name");
@@ -361,7 +360,7 @@ fn live_and_reload_changes_are_not_disruptive() {
         )
         .is_safe()
     };
-    assert!(is_safe(ChangeClass::Live) && is_safe(ChangeClass::Reload) && !is_safe(ChangeClass::Restart));
+    assert!(is_safe(ChangeClass::Live) && !is_safe(ChangeClass::Restart));
 }
 
 fn check_forecast(fixture: &PlanFixture, forecast: &Forecast) -> DisruptionReport {

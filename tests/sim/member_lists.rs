@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use castrum_config::stack::Stack;
 use castrum_model::manifest::MemberOperation;
 use castrum_model::membership::{MemberChange, PendingMemberChange};
 use castrum_model::names::{ComponentName, Role, Timestamp};
@@ -97,22 +96,6 @@ fn adding_a_store_member_waits_for_checks_on_the_existing_members_only() {
     let waits = fixture.waits_for("members of store");
     assert!(waits.starts_with("check members of store to pass on masters-1"), "{waits}");
     assert!(waits.ends_with("before masters-3 is added"), "{waits}");
-}
-
-#[test]
-fn lost_bootstrap_node_is_replaced_by_another_master() {
-    let mut fixture = PlanFixture::converged(&with_masters(3));
-    let lost = fixture.desired.state.bootstrap_nodes()["pool"].clone();
-    fixture.observed.record_deletion(&machine(lost.as_str()));
-    fixture.observed.nodes.get_mut(&lost).expect("the node is observed").heartbeat = None;
-    let next = fixture.plan().steps.into_iter().find_map(|step| match step.action {
-        Action::SetBootstrapNode { component, node, replaces } if component.as_str() == "pool" => {
-            Some((node, replaces))
-        }
-        _ => None,
-    });
-    let (next, former) = next.expect("another bootstrap node");
-    assert!(next != lost && former == Some(lost), "{next}");
 }
 
 #[test]
@@ -234,7 +217,7 @@ fn masters_are_unchanged_without_a_recorded_member_list() {
         let mut other = small(1);
         other.blueprint.groups.get_mut("masters").expect("a group").count = count;
         let mut fixture = converged.clone();
-        fixture.desired = other.desired().with_bootstrap_nodes(converged.desired.state.bootstrap_nodes());
+        fixture.desired = other.desired();
         assert!(!fixture.steps().iter().any(|step| step.contains(touched)), "{:?}", fixture.steps());
         // With a recorded member list, both changes are planned.
         fixture.desired.state.set_members(converged.desired.state.members());
@@ -317,8 +300,7 @@ fn existing_host_cannot_become_a_master_under_another_name() {
 /// Removed masters no longer count towards quorum.
 #[test]
 fn renaming_the_master_group_passes_the_disruption_check() {
-    let stack =
-        Stack::read(&castrum_config::stacks::files("swarm").expect("a stack")).expect("the stack is valid");
+    let stack = castrum_tests::stack::example();
     let cluster = |masters| Cluster::new(stack.clone()).group(masters, Role::Master, 3);
     let converged = PlanFixture::converged(&cluster("masters"));
     let mut other = cluster("heads");
@@ -330,21 +312,15 @@ fn renaming_the_master_group_passes_the_disruption_check() {
     assert!(report.is_safe(), "{:#?}", report.violations);
 }
 
-/// Renders the membership scripts of the `swarm` stack for a cluster of three masters.
+/// Renders the membership scripts of the example stack for a cluster of three masters.
 #[test]
 fn membership_scripts_are_rendered_for_the_executing_member() {
-    let stack =
-        Stack::read(&castrum_config::stacks::files("swarm").expect("a stack")).expect("the stack is valid");
+    let stack = castrum_tests::stack::example();
     let cluster = Cluster::new(stack).group("masters", Role::Master, 3);
     let mut fixture = PlanFixture::converged(&cluster);
     let address = fixture.desired.state.members()[&component("etcd")].members[&name("masters-3")].address;
-    for (component, kind) in [
-        ("etcd", MemberChange::Add),
-        ("etcd", MemberChange::Promote),
-        ("etcd", MemberChange::Remove),
-        ("swarm", MemberChange::Remove),
-    ] {
-        let component = self::component(component);
+    for kind in [MemberChange::Add, MemberChange::Promote, MemberChange::Remove] {
+        let component = component("etcd");
         let pending =
             PendingMemberChange { executor: name("masters-1"), kind, node: name("masters-3"), address };
         let member_list = fixture.desired.state.members()[&component].begin_change(pending);

@@ -1,11 +1,9 @@
-//! Runs `shellcheck` on the scripts of the built-in stack, as a master receives them.
+//! Runs `shellcheck` on the scripts of the built-in stack and the example, as a master receives them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 
-use castrum_config::render::{
-    ClusterContext, ComponentInputs, MembershipRole, NodeContext, RenderInputs, Renderer,
-};
+use castrum_config::render::{ClusterContext, ComponentInputs, NodeContext, RenderInputs, Renderer};
 use castrum_config::stack::Stack;
 use castrum_config::{check, document, stacks};
 use castrum_model::names::{ClusterId, Role};
@@ -29,7 +27,7 @@ fn rendered_scripts(mut stack: Stack) -> BTreeMap<String, String> {
 
     let blueprint =
         check::check(&document::read("lint.yaml", BLUEPRINT.as_bytes())).expect("valid").blueprint;
-    let unpinned = ComponentInputs { epoch: 0, bundle: None, retired_bundles: BTreeSet::new() };
+    let unpinned = ComponentInputs { bundle: None, retired_bundles: BTreeSet::new() };
     let inputs = RenderInputs {
         cluster: ClusterId::from_bytes([0; 6]),
         name: blueprint.name.clone(),
@@ -52,16 +50,22 @@ fn rendered_scripts(mut stack: Stack) -> BTreeMap<String, String> {
     let renderer = Renderer::new(&blueprint, &stack, &inputs).expect("the templates parse");
     let cluster = ClusterContext::new(&nodes);
     let mut session = renderer.session(&cluster);
-    let render = |name| {
-        session.render(name, &nodes[0], MembershipRole::None).expect("renders").manifest.config.clone()
-    };
+    let render = |name| session.render(name, &nodes[0]).expect("renders").manifest.config.clone();
     stack.components.keys().flat_map(render).collect()
 }
 
 #[test]
-fn stack_scripts_pass_shellcheck() {
-    let scripts =
-        rendered_scripts(Stack::read(&stacks::files("kubernetes").expect("built in")).expect("valid"));
+fn kubernetes_scripts_pass_shellcheck() {
+    assert_clean(Stack::read(&stacks::files("kubernetes").expect("built in")).expect("valid"));
+}
+
+#[test]
+fn example_scripts_pass_shellcheck() {
+    assert_clean(castrum_tests::stack::example());
+}
+
+fn assert_clean(stack: Stack) {
+    let scripts = rendered_scripts(stack);
     assert!(scripts.contains_key("etcd:etcd:restore.sh.hbs"), "{:?}", scripts.keys());
     let directory = tempfile::tempdir().expect("a directory");
     for (name, text) in &scripts {

@@ -24,8 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use backup::{BackupScripts, ScriptKind};
 use castrum_model::availability::AvailabilityScripts;
-use castrum_model::call::Call;
-use castrum_model::manifest::{Assertion, HttpAssertion, is_reloadable_unit};
+use castrum_model::manifest::{Assertion, HttpAssertion};
 use castrum_model::names::{ComponentName, Digest, Role};
 use castrum_model::network::{Port, PortRange, Protocol};
 use castrum_model::preflight::ComponentRequirements;
@@ -168,10 +167,6 @@ pub struct Component {
     /// Config files: the path in the component's config tree to the path of its template.
     #[serde(default)]
     pub config: BTreeMap<String, String>,
-    /// The config files that the process re-reads when its unit is reloaded. Changing only these causes no
-    /// restart.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub reload: BTreeSet<String>,
     /// Files that the process reads only on its first start, as a map from file path to template path. They
     /// are installed under `{{bootstrapConfig}}`, and changes to them, such as a new member list, cause no restart.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -194,15 +189,9 @@ pub struct Component {
     /// Kernel parameters to set before each start of the unit. The unit fails if one cannot be set.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sysctls: BTreeMap<String, Value>,
-    /// The calls that bootstrap or join the component's cluster, if starting it is not enough.
-    #[serde(default)]
-    pub membership: Option<Membership>,
     /// The scripts that add and remove masters as members at run time. Without them, the membership is fixed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub members: Option<MemberScripts>,
-    /// Cluster-internal values that the component's nodes serve to peers of the given roles.
-    #[serde(default)]
-    pub outputs: BTreeMap<String, OutputSource>,
     /// The health checks, in addition to the unit being active.
     #[serde(default)]
     pub checks: Vec<CheckTemplate>,
@@ -222,9 +211,8 @@ pub struct Component {
 
 /// Explicit rules for classifying changes to a component.
 ///
-/// Without a rule, the class depends on where a value is used. Process configuration causes a restart, or a
-/// reload if declared. A change to bootstrap-only values is forbidden. Values that only checks use are
-/// applied live.
+/// Without a rule, the class depends on where a value is used. Process configuration causes a restart. Values that
+/// only checks use are applied live.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct ChangeRules {
@@ -234,9 +222,6 @@ pub struct ChangeRules {
     /// The allowed version transitions. By default, all are allowed.
     #[serde(default)]
     pub versions: Option<VersionRule>,
-    /// The class of a change to the bootstrap calls. Defaults to forbidden.
-    #[serde(default)]
-    pub bootstrap: Option<ChangeClass>,
 }
 
 /// The impact of changing a setting.
@@ -323,34 +308,6 @@ pub enum PortScope {
     Cluster,
     /// Clients outside the cluster: the admin zone on masters, and any address on public agents.
     Outside,
-}
-
-/// The calls that form a component's cluster: one node bootstraps it, and all others join.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub struct Membership {
-    /// Passes if the node is already a member, in which case no call is made.
-    pub member: Assertion,
-    /// Called on the bootstrap node.
-    pub bootstrap: Vec<Call>,
-    /// Called on every other node. Bodies may reference the bootstrap node's outputs as `${output:NAME}`.
-    pub join: Vec<Call>,
-    /// Called on a node that still belongs to a previous epoch, after all masters were lost.
-    #[serde(default)]
-    pub leave: Vec<Call>,
-}
-
-/// An output: a value that a node reads from its component and serves to peers over mutual TLS. It never
-/// leaves the nodes.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub struct OutputSource {
-    /// The call that reads the value.
-    pub call: Call,
-    /// The location of the value in the response (JSON pointer, RFC 6901).
-    pub pointer: String,
-    /// The roles whose nodes may request the value.
-    pub roles: BTreeSet<Role>,
 }
 
 /// A check of a component; strings in its assertion are templates.
@@ -458,7 +415,6 @@ impl Stack {
             members::check(component, &mut report);
             check_component(component, &document.components, &mut report);
             upgrade_order::check(name, &document.components, &mut report);
-            check_reload(component, &templates, &mut report);
             source::check(component, &document, &mut report);
         }
         source::check_versions(&document, &mut findings);
@@ -552,15 +508,15 @@ fn check_component(
     if component.backup.is_some() && !component.roles.contains(&Role::Master) {
         report("has a `backup`, but does not run on masters");
     }
+    if component.backup.is_some() && component.unit.is_none() {
+        report("has a `backup`, but no unit to stop for a restore");
+    }
     if component.commands.templates().next().is_some() && !component.roles.contains(&Role::Master) {
         report("has `commands`, but does not run on masters");
     }
     if let Some(availability) = &component.availability {
         if !component.roles.contains(&Role::Master) {
             report("has `availability`, but does not run on masters, which run its scripts");
-        }
-        if availability.stale_members.is_some() && component.membership.is_none() {
-            report("`availability.staleMembers` runs after a join, and needs `membership`");
         }
         for name in availability.uncordon_after.iter().filter(|name| !all.contains_key(*name)) {
             report(&format!("`availability.uncordonAfter`: `{name}` is not a component of this stack"));
@@ -620,25 +576,11 @@ fn check_component(
     }
 }
 
-/// Checks that the files in `reload` are config files, and that systemd can reload the component's unit.
-fn check_reload(component: &Component, templates: &BTreeMap<String, String>, report: &mut impl FnMut(&str)) {
-    for path in component.reload.iter().filter(|path| !component.config.contains_key(*path)) {
-        report(&format!("`reload` names `{path}`, which is not in its `config`"));
-    }
-    let unit = component.unit.as_ref().map(|path| templates::text_with_partials(templates, path));
-    if !component.reload.is_empty() && !unit.as_deref().is_some_and(is_reloadable_unit) {
-        report("has `reload`, but no unit with `ExecReload` or `Type=notify-reload`");
-    }
-}
-
 /// Returns an error message if the fields of an HTTP assertion contradict each other.
 fn contradiction(http: &HttpAssertion) -> Option<&'static str> {
     let expects = http.each.is_some() || http.absent || http.equals.is_some();
     if http.pointer.is_none() && (expects || http.leads.is_some()) {
         return Some("`equals`, `each`, `absent` and `leads` need a `pointer`");
-    }
-    if http.having.is_some() && http.each.is_none() {
-        return Some("`having` filters the elements of a list and needs `each`");
     }
     if http.filter.is_some() && http.each.is_none() {
         return Some("`where` filters the elements of a list and needs `each`");
@@ -649,11 +591,8 @@ fn contradiction(http: &HttpAssertion) -> Option<&'static str> {
     if http.tls.as_ref().is_some_and(|tls| tls.certificate.is_some() != tls.key.is_some()) {
         return Some("`tls.certificate` and `tls.key` must be set together");
     }
-    if http.own.is_some() != (http.leads.is_some() && http.each.is_some()) {
-        return Some("`own` must be set if and only if both `leads` and `each` are set");
-    }
-    if http.leads.is_some() && http.own.is_none() && expects {
-        return Some("`leads` without `own` cannot be combined with `equals`, `each` or `absent`");
+    if http.leads.is_some() && expects {
+        return Some("`leads` cannot be combined with `equals`, `each` or `absent`");
     }
     (http.absent && (http.each.is_some() || http.equals.is_some()))
         .then_some("`absent` cannot be combined with `each` or `equals`")
@@ -686,33 +625,4 @@ fn waves(
         findings.push(format!("components: `requires` has a cycle involving {}", stuck.join(", ")));
     }
     waves
-}
-
-#[cfg(test)]
-mod tests {
-    use super::{Stack, StackFiles};
-
-    fn validation_error(reload: &str, unit: &str) -> String {
-        let stack = format!(
-            "apiVersion: castrum.stack/v2\nname: a\nversion: 1.0.0\ndescription: A.\ncomponents:\n  metrics:\n    \
-             category: storage\n    description: A.\n    roles: [master]\n    unit: unit\n    config: {{a.conf: a}}\n    \
-             reload: [{reload}]\n"
-        );
-        let files: StackFiles = [("stack.yaml", stack.as_str()), ("unit", unit), ("a", "a")]
-            .map(|(path, text)| (path.to_owned(), text.to_owned()))
-            .into();
-        Stack::read(&files).map_or_else(|error| error.to_string(), |_| String::new())
-    }
-
-    #[test]
-    fn reload_needs_a_reloadable_unit_and_declared_config_files() {
-        let unit = "[Service]\nExecStart=/a\nExecReload=/bin/kill -HUP $MAINPID\n";
-        assert_eq!(validation_error("a.conf", unit), "");
-        assert_eq!(validation_error("a.conf", "[Service]\nType=notify-reload\nExecStart=/a\n"), "");
-        assert!(validation_error("b.conf", unit).contains("names `b.conf`"));
-        assert!(
-            validation_error("a.conf", "[Service]\nExecStart=/a\n").contains("no unit with `ExecReload`")
-        );
-        assert_eq!(validation_error("", "[Service]\nExecStart=/a\n"), "");
-    }
 }

@@ -19,12 +19,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::availability::{Availability, AvailabilityScripts};
-use crate::call::Call;
 use crate::hooks::Hooks;
 use crate::keys::Credentials;
 use crate::membership::MemberChange;
 use crate::names::{ClusterId, ClusterName, ComponentName, Digest, NodeName, Role};
-use crate::network::Port;
 use crate::preflight::Preflight;
 use crate::secrets::{Sealed, SecretFiles};
 pub use signed::{HeaderError, ManifestHeader, SignedManifest};
@@ -51,8 +49,7 @@ pub const SYSCTL_DIR: &str = "/run/castrum-sysctls";
 pub const BOOTSTRAP_CONFIG_DIR: &str = "/var/lib/castrum/first";
 /// The directory for live config, which changes without a restart. It has one subdirectory per component.
 pub const LIVE_CONFIG_DIR: &str = "/var/lib/castrum/live";
-/// The node's certificates and key: `ca.crt`, `node.crt`, `node.key`; also `admin-ca.crt` on masters and
-/// `local.pem` on agent nodes.
+/// The node's certificates and key: `ca.crt`, `node.crt`, `node.key`; also `admin-ca.crt` on masters.
 pub const PKI_DIR: &str = "/var/lib/castrum/pki";
 
 /// The machine ID (`incarnation`) in a placeholder manifest. No real machine has it.
@@ -253,17 +250,6 @@ impl Manifest {
         }
         dependents
     }
-
-    /// The dependents of `dependency` that join a cluster of their own. When the node loses its membership in
-    /// `dependency`, it also loses its membership in these components.
-    pub fn dependents_with_membership(
-        &self,
-        dependency: &ComponentName,
-    ) -> impl Iterator<Item = &ComponentName> {
-        let dependents = self.dependents(dependency);
-        let with_membership = self.components.iter().filter(|component| component.membership.is_some());
-        with_membership.map(|component| &component.name).filter(move |name| dependents.contains(name))
-    }
 }
 
 /// The name and address of a node.
@@ -290,9 +276,6 @@ pub struct ComponentManifest {
     pub directories: Vec<DirectoryManifest>,
     /// Rendered config files, by path in the config tree.
     pub config: BTreeMap<String, String>,
-    /// The config files that the process can reload without a restart.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub reload: BTreeSet<String>,
     /// Files that the process reads only at its first start, by path in the component's bootstrap config
     /// directory. The node agent writes them before every start. No digest covers them, because they do not
     /// affect a running process.
@@ -304,9 +287,6 @@ pub struct ComponentManifest {
     pub live_config: BTreeMap<String, String>,
     /// The rendered systemd unit `castrum-<name>.service`.
     pub unit: Option<String>,
-    pub membership: Option<MembershipManifest>,
-    /// Values that this node provides to peers, such as join tokens.
-    pub outputs: BTreeMap<String, OutputManifest>,
     pub checks: Vec<Check>,
     /// A snapshot to restore the component's data from, once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -340,7 +320,6 @@ pub struct ComponentManifest {
 #[derive(Default)]
 pub struct DigestCache {
     process: OnceLock<Digest>,
-    restart: OnceLock<Digest>,
     config: OnceLock<Digest>,
     unit: OnceLock<Digest>,
     live_config: OnceLock<Digest>,
@@ -380,7 +359,7 @@ impl ComponentManifest {
         Self { bootstrap_config, live_config, restore, sealed, ..self }
     }
 
-    /// The digest of all inputs of the process. A change needs a restart or a reload.
+    /// The digest of all inputs of the process. A change needs a restart.
     pub fn process_digest(&self) -> Digest {
         let compute = || match &self.credentials {
             None => Digest::of_json(&(&self.bundle, &self.account, &self.config, &self.unit)),
@@ -389,18 +368,6 @@ impl ComponentManifest {
             }
         };
         self.digests.process.get_or_init(|| self.with_secrets(compute())).clone()
-    }
-
-    /// The digest of the process inputs that only a restart applies; `None` if the component reloads no
-    /// files.
-    pub fn restart_digest(&self) -> Option<Digest> {
-        let compute = || {
-            let config = self.config.iter().filter(|(path, _)| !self.reload.contains(*path));
-            let config: BTreeMap<_, _> = config.collect();
-            Digest::of_json(&(&self.bundle, &self.account, config, &self.unit, &self.credentials))
-        };
-        (!self.reload.is_empty())
-            .then(|| self.digests.restart.get_or_init(|| self.with_secrets(compute())).clone())
     }
 
     pub fn unit_digest(&self) -> Digest {
@@ -428,7 +395,9 @@ impl ComponentManifest {
 
     /// Whether systemd can reload the component's unit.
     pub fn is_reloadable(&self) -> bool {
-        self.unit.as_deref().is_some_and(is_reloadable_unit)
+        self.unit
+            .as_deref()
+            .is_some_and(|unit| unit.contains("\nExecReload=") || unit.contains("\nType=notify-reload"))
     }
 
     /// Whether the component's unit runs to completion, and is active once it has succeeded.
@@ -439,11 +408,6 @@ impl ComponentManifest {
     pub fn unit_name(&self) -> String {
         format!("castrum-{}.service", self.name)
     }
-}
-
-/// Whether the text of a systemd unit declares how to reload it.
-pub fn is_reloadable_unit(unit: &str) -> bool {
-    unit.contains("\nExecReload=") || unit.contains("\nType=notify-reload")
 }
 
 /// A request to replace a component's data with a snapshot.
@@ -475,36 +439,9 @@ pub struct DirectoryManifest {
     pub mode: u32,
 }
 
-/// How a component joins its cluster on this node.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct MembershipManifest {
-    /// Passes if the node is already a member, in which case no call is made.
-    pub member: Assertion,
-    /// The calls that join the cluster, made in order until `member` passes.
-    pub calls: Vec<Call>,
-    /// The node that provides the outputs used in the call bodies; `None` on the bootstrap node.
-    pub outputs_from: Option<Peer>,
-    /// How often the component's cluster was bootstrapped again. A node that joined at a lower count leaves
-    /// before it joins.
-    #[serde(default, skip_serializing_if = "is_first_epoch")]
-    pub epoch: u64,
-    /// The calls that leave the cluster from before a re-bootstrap, or undo a partial join, in order.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub leave: Vec<Call>,
-    /// The TCP ports that are free again once the node has left the component's cluster.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub ports: BTreeSet<Port>,
-}
-
-/// Whether `epoch` is that of the first bootstrap. Serializers omit that value.
-pub fn is_first_epoch(epoch: &u64) -> bool {
-    *epoch == 0
-}
-
 /// A probe that the agent runs on a node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[expect(clippy::large_enum_variant, reason = "a component has few checks, and most are HTTP")]
 pub enum Assertion {
     /// An HTTP response matches expectations.
     Http(HttpAssertion),
@@ -519,9 +456,6 @@ pub enum Assertion {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct HttpAssertion {
-    /// A Unix socket to connect to instead of the URL's host.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub socket: Option<String>,
     /// The URL to request.
     pub url: String,
     /// The files for an `https` URL. Without them, the node's own certificate and the cluster CA are used.
@@ -542,20 +476,13 @@ pub struct HttpAssertion {
     /// With `each`: only elements that match are checked.
     #[serde(default, rename = "where", skip_serializing_if = "Option::is_none")]
     pub filter: Option<Box<ElementFilter>>,
-    /// With `each`: only elements that have a value at this pointer are checked.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub having: Option<String>,
     /// Expects the value at `pointer` to be missing, null or empty.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub absent: bool,
     /// Detects the leader. The JSON pointer to the node's own name: the node is the leader if that equals the
-    /// value at `pointer`. With `own`: the pointer to a flag in the node's element that is `true` on the
-    /// leader.
+    /// value at `pointer`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leads: Option<String>,
-    /// Selects the node's own element in the list at `pointer`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub own: Option<Box<OwnElement>>,
     /// A JSON body to send with `POST`. Without a body, the method is `GET`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub body: Option<Value>,
@@ -583,26 +510,6 @@ pub struct ElementFilter {
     pub at: String,
     /// The value that selects an element.
     pub equals: Value,
-}
-
-/// Selects the list element that describes this node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct OwnElement {
-    /// The JSON pointer to the identifying value in each element.
-    pub at: String,
-    /// The value that identifies this node.
-    pub equals: String,
-}
-
-/// A value that a node provides to peers of the given roles.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct OutputManifest {
-    pub call: Call,
-    /// The JSON pointer to the value in the response.
-    pub pointer: String,
-    /// The roles that may request the value.
-    pub roles: BTreeSet<Role>,
 }
 
 /// The longest pause between two runs of a failing check, in seconds, whatever its interval.

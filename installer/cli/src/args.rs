@@ -207,9 +207,6 @@ pub struct Init {
     /// Name of the cluster
     #[arg(long, default_value = "demo")]
     pub name: String,
-    /// Software to install
-    #[arg(long, default_value = castrum_config::stacks::NAMES[0], value_parser = castrum_config::stacks::NAMES)]
-    pub stack: String,
 }
 
 /// Arguments of `castrum explain`.
@@ -390,8 +387,8 @@ pub struct WaitFor {
 /// Arguments of `castrum get`.
 #[derive(Debug, Args)]
 pub struct Get {
-    /// Kind of object to list: `nodes`, `components`, `resources`, `checks`, `firewall`, `waves`, `ports`,
-    /// `packages` or `bootstrap-nodes`
+    /// Kind of object to list: `nodes`, `components`, `resources`, `checks`, `firewall`, `waves`, `ports`
+    /// or `packages`
     pub kind: String,
     #[command(flatten)]
     pub blueprint: BlueprintOption,

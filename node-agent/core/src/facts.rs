@@ -101,15 +101,6 @@ pub struct ComponentFacts {
     pub unit: UnitFacts,
     /// Whether the live config was written after the process last read it.
     pub needs_reload: bool,
-    /// Whether the node is a member of the component's cluster.
-    pub member: bool,
-    /// Which bootstrap of that cluster the node joined: 0 for the first, 1 after one re-bootstrap, etc.
-    #[serde(default)]
-    pub epoch: u64,
-    /// The epoch of a join or restore that began and is not known to have succeeded. The node may be a member
-    /// already.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub joining: Option<u64>,
     /// The last request to cordon, drain or uncordon the node in this component.
     #[serde(default)]
     pub availability_request: AvailabilityRequest,
@@ -146,11 +137,8 @@ pub struct UnitFacts {
     /// When the unit entered this state, by the monotonic clock.
     #[serde(default)]
     pub since: Timestamp,
-    /// The process digest that the unit was started or last reloaded with.
+    /// The process digest that the unit was started with.
     pub started_with: Option<Digest>,
-    /// The digest of the process inputs that only a restart changes, if known.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub restart_digest: Option<Digest>,
 }
 
 /// What systemd reports about a unit.
@@ -234,18 +222,12 @@ pub enum Action {
     Start { component: ComponentName, process: Digest },
     /// Restart a unit whose process has outdated inputs.
     Restart { component: ComponentName, process: Digest },
-    /// Make a process reload its config files.
-    ReloadUnit { component: ComponentName, process: Digest },
     /// Stop a component's unit.
     Stop { component: ComponentName },
     /// Unlink a stopped component's unit, and drop its live config and its state.
     Forget { component: ComponentName },
     /// Restore the data of a stopped component from a snapshot.
     Restore { component: ComponentName, id: String },
-    /// Leave the component's old cluster, after the component was bootstrapped again.
-    Leave { component: ComponentName },
-    /// Join the component's cluster, unless the node is already a member.
-    Join { component: ComponentName },
     /// Ask a master to cordon, drain or uncordon the node in a component.
     SetAvailability { component: ComponentName, desired: Availability },
     /// Add, promote or remove a member of a component.
@@ -274,12 +256,9 @@ impl Action {
             | Self::ReloadLiveConfig { component, .. }
             | Self::Start { component, .. }
             | Self::Restart { component, .. }
-            | Self::ReloadUnit { component, .. }
             | Self::Stop { component }
             | Self::Forget { component }
             | Self::Restore { component, .. }
-            | Self::Leave { component }
-            | Self::Join { component }
             | Self::ChangeMembers { component, .. }
             | Self::SetAvailability { component, .. } => Some(component),
             Self::Preflight { .. }
@@ -292,16 +271,10 @@ impl Action {
         }
     }
 
-    /// Whether the action starts, restarts or reloads a process. Its backoff keeps growing, even after a
+    /// Whether the action starts or restarts a process. Its backoff keeps growing, even after a
     /// success, until the component is healthy.
     pub fn starts(&self) -> bool {
-        matches!(self, Self::Start { .. } | Self::Restart { .. } | Self::ReloadUnit { .. })
-    }
-
-    /// The component whose cluster this `Join` or `Restore` enters, and that cluster's epoch. Else `None`.
-    pub fn joins(&self, manifest: &Manifest) -> Option<(&ComponentName, u64)> {
-        let (Self::Join { component } | Self::Restore { component, .. }) = self else { return None };
-        Some((component, manifest.component(component)?.membership.as_ref()?.epoch))
+        matches!(self, Self::Start { .. } | Self::Restart { .. })
     }
 
     /// Whether this action and `other` must not run at the same time.
@@ -351,12 +324,9 @@ impl Action {
             Self::Reload { .. } => "reload",
             Self::Start { .. } => "start",
             Self::Restart { .. } => "restart",
-            Self::ReloadUnit { .. } => "reload-unit",
             Self::Stop { .. } => "stop",
             Self::Forget { .. } => "forget",
             Self::Restore { .. } => "restore",
-            Self::Leave { .. } => "leave",
-            Self::Join { .. } => "join",
             Self::SetAvailability { .. } => "set-availability",
             Self::ChangeMembers { .. } => "change-members",
             Self::RunHook { .. } => "run-hook",
@@ -379,10 +349,8 @@ pub struct Attempt {
 /// Milliseconds to wait after the `count`-th try of `action`. Doubles with each try, up to a cap.
 pub fn backoff(action: &Action, count: u32) -> u64 {
     let (initial_ms, max_ms): (u64, u64) = match action {
-        Action::Start { .. } | Action::Restart { .. } | Action::ReloadUnit { .. } => (200, 30_000),
-        Action::Join { .. } | Action::Leave { .. } | Action::Fetch { .. } | Action::ChangeMembers { .. } => {
-            (200, 3_000)
-        }
+        Action::Start { .. } | Action::Restart { .. } => (200, 30_000),
+        Action::Fetch { .. } | Action::ChangeMembers { .. } => (200, 3_000),
         Action::Preflight { .. } => (1_000, PREFLIGHT_RETRY_MS),
         // A draining node repeats this request until its workloads have ended.
         Action::SetAvailability { .. } => (1_000, 4_000),
@@ -448,11 +416,11 @@ mod tests {
     fn only_independent_actions_run_concurrently() {
         let conflict = Action::conflicts_with;
         let etcd = || "etcd".parse().expect("a name");
-        let docker = || "docker".parse().expect("a name");
+        let kubelet = || "kubelet".parse().expect("a name");
         let digest = Digest::of(b"x");
         let start = Action::Start { component: etcd(), process: digest.clone() };
-        let other = Action::Start { component: docker(), process: digest.clone() };
-        let join = Action::Join { component: etcd() };
+        let other = Action::Start { component: kubelet(), process: digest.clone() };
+        let stop = Action::Stop { component: etcd() };
         let account = Action::CreateAccount { component: etcd(), account: "etcd".into() };
         let activate = Action::Activate { release: "1-x".into() };
         let reload = Action::Reload { units: digest };
@@ -463,9 +431,9 @@ mod tests {
             releases: none(),
             blobs: BTreeSet::new(),
         };
-        assert!(conflict(&start, &start) && conflict(&start, &join) && conflict(&activate, &reload));
+        assert!(conflict(&start, &start) && conflict(&start, &stop) && conflict(&activate, &reload));
         assert!(!conflict(&start, &other) && !conflict(&start, &activate) && !conflict(&account, &start));
-        for action in [&start, &account, &activate, &join] {
+        for action in [&start, &account, &activate, &stop] {
             assert!(conflict(&collect, action) && conflict(action, &collect), "{action:?}");
         }
     }

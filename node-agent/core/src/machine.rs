@@ -254,12 +254,8 @@ impl<B: Backend> NodeMachine<B> {
                     restarts: observed.unit.restarts,
                     since: observed.unit.since_boot,
                     started_with: state.started.clone(),
-                    restart_digest: state.restart_digest.clone(),
                 },
                 needs_reload: state.needs_reload,
-                member: state.member,
-                epoch: state.epoch,
-                joining: state.joining,
                 availability_request: state.availability_request,
                 workload: observed.workloads.as_ref().map(|left| left.count),
                 recount_workload: observed.recount_workload,
@@ -297,8 +293,7 @@ impl<B: Backend> NodeMachine<B> {
                     || is_polling
             });
             self.update_component(&component.name, |state| {
-                (state.healthy_with, state.restart_digest) =
-                    (Some(component.process_digest()), component.restart_digest());
+                state.healthy_with = Some(component.process_digest());
             })?;
         }
         Ok(())

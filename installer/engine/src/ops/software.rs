@@ -30,7 +30,7 @@ use crate::software::Deployment;
 use crate::software::chart::{Chart, set_value, value_at};
 use crate::software::images::{ImageBuilder, ImageRecipe};
 use crate::software::sources::{self, Charts, Location};
-pub(super) use connect::{installer, kubernetes};
+pub(super) use connect::kubernetes;
 pub(super) use run::ReleaseScope;
 
 /// The charts of a blueprint's releases, with their pins.
@@ -159,11 +159,6 @@ impl Software {
                 SoftwarePlan { unobserved: Some(error.lines().join(": ")), ..SoftwarePlan::default() }
             }
         };
-        let has_volumes = plan.changes.iter().any(|change| !change.volumes.is_empty());
-        if delete_volumes && has_volumes && context.stack.kubeconfig.is_none() {
-            return Err(Error::refused("`--delete-volumes` does not support Swarm, where each node has its own volumes")
-                .hint("repeat the command without that option, then run `docker volume rm` on the nodes that ran the tasks"));
-        }
         Ok(plan)
     }
 }
@@ -226,7 +221,7 @@ pub(super) fn has_software(lock: &Lock) -> bool {
 }
 
 async fn observe(context: &Context) -> Result<Vec<ObservedRelease>, Error> {
-    installer(context).await?.observe().await
+    kubernetes(context).await?.observe().await
 }
 
 pub(super) fn release_infos(context: &Context, observed: Vec<ObservedRelease>) -> Vec<ReleaseInfo> {

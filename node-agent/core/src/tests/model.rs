@@ -7,15 +7,6 @@ use castrum_model::preflight::PreflightReport;
 
 use crate::facts::{Action, CompletedRestore, NodeFacts, UnitState};
 
-/// Applies the changes that `action` makes when it begins, whether or not it succeeds.
-pub fn begin(manifest: &Manifest, facts: &mut NodeFacts, action: &Action) {
-    if let Some((component, epoch)) = action.joins(manifest)
-        && let Some(state) = facts.components.get_mut(component)
-    {
-        state.joining = Some(epoch);
-    }
-}
-
 /// Applies the changes that `action` makes when it succeeds. Runs no checks; a start clears the check results
 /// of the process and its dependents.
 pub fn apply(manifest: &Manifest, facts: &mut NodeFacts, action: &Action) {
@@ -39,17 +30,11 @@ pub fn apply(manifest: &Manifest, facts: &mut NodeFacts, action: &Action) {
         }
         Action::Reload { units } => facts.units_loaded = Some(units.clone()),
         Action::Start { component, process } | Action::Restart { component, process } => {
-            record_start(facts, component, process, restart_digest_of(manifest, component));
+            record_start(facts, component, process);
             for dependent in manifest.dependents(component) {
                 if let Some(state) = facts.components.get_mut(dependent) {
                     state.checks.clear();
                 }
-            }
-        }
-        Action::ReloadUnit { component, process } => {
-            if let Some(state) = facts.components.get_mut(component) {
-                state.unit.started_with = Some(process.clone());
-                state.checks.clear();
             }
         }
         Action::WriteLiveConfig { component, .. } | Action::ReloadLiveConfig { component, .. } => {
@@ -67,13 +52,6 @@ pub fn apply(manifest: &Manifest, facts: &mut NodeFacts, action: &Action) {
         }
         Action::Restore { component, .. } => {
             record_restore(manifest, facts, component);
-            record_join(manifest, facts, action);
-        }
-        Action::Join { .. } => record_join(manifest, facts, action),
-        Action::Leave { component } => {
-            if let Some(state) = facts.components.get_mut(component) {
-                (state.member, state.joining) = (false, None);
-            }
         }
         Action::ChangeMembers { component, serial } => {
             if let Some(state) = facts.components.get_mut(component) {
@@ -98,35 +76,11 @@ fn record_restore(manifest: &Manifest, facts: &mut NodeFacts, component: &Compon
     }
 }
 
-/// Records a join. Nested memberships must be joined again, because they may not exist in the new cluster.
-fn record_join(manifest: &Manifest, facts: &mut NodeFacts, action: &Action) {
-    let Some((component, epoch)) = action.joins(manifest) else { return };
-    if let Some(state) = facts.components.get_mut(component) {
-        (state.member, state.epoch, state.joining, state.availability_request) =
-            (true, epoch, None, AvailabilityRequest::NotRequested);
-    }
-    for dependent in manifest.dependents_with_membership(component) {
-        if let Some(state) = facts.components.get_mut(dependent) {
-            state.member = false;
-        }
-    }
-}
-
-fn restart_digest_of(manifest: &Manifest, component: &ComponentName) -> Option<Digest> {
-    manifest.components.iter().find(|other| other.name == *component)?.restart_digest()
-}
-
-fn record_start(
-    facts: &mut NodeFacts,
-    component: &ComponentName,
-    process: &Digest,
-    restart_digest: Option<Digest>,
-) {
+fn record_start(facts: &mut NodeFacts, component: &ComponentName, process: &Digest) {
     let state = facts.components.entry(component.clone()).or_default();
     state.unit.state = UnitState::Active;
     state.unit.restarts = 0;
     state.needs_reload = false;
     state.unit.started_with = Some(process.clone());
-    state.unit.restart_digest = restart_digest;
     state.checks.clear();
 }

@@ -17,7 +17,7 @@ fn formatting_leaves_the_example_blueprints_unchanged() {
         include_str!("../../../../examples/aws.yaml"),
         include_str!("../../../../examples/sim.yaml"),
         include_str!("../../../../examples/ssh.yaml"),
-        include_str!("../../../../examples/swarm.yaml"),
+        include_str!("../../../../examples/custom-stack.yaml"),
     ];
     for example in examples {
         assert_eq!(formatted(example), example);
@@ -84,7 +84,7 @@ fn values_of_a_release_keep_their_order_and_spelling() {
     let values = "    values:
       version: \"1.10\"
       chart: null
-      needs: [0x10, 'no', { secrets: ~, compose: 1.50 }]
+      needs: [0x10, 'no', { secrets: ~, manifests: 1.50 }]
       script: |
         # not a comment
           indented
