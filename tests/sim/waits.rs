@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_trait::async_trait;
+use castrum::view::condition::WaitCondition as Awaited;
 use castrum::view::get::ListKind;
 use castrum_model::availability::{DecommissionProgress, DecommissionStep};
 use castrum_model::manifest::Blob;
@@ -41,7 +42,9 @@ fn status_from_before_a_change_does_not_satisfy_a_wait() {
     let mut fixture = PlanFixture::converged(&small(1));
     let is_met = |fixture: &PlanFixture, condition: &str| {
         let condition: Awaited = condition.parse().expect("a condition");
-        condition.evaluate(&fixture.desired, &fixture.observed, fixture.now).met
+        let health =
+            ClusterHealth::new(&fixture.desired, &fixture.observed, &ObservedApi::Skipped, fixture.now);
+        condition.evaluate(&fixture.desired, &health).met
     };
     let conditions = ["healthy", "node/agents-1/healthy", "component/runtime"];
     assert!(conditions.iter().all(|condition| is_met(&fixture, condition)));

@@ -140,7 +140,7 @@ fn crash_loop_is_reported_with_its_events(world: &TestCluster) {
 fn releases_change_while_a_webhook_breaks_the_platform(world: &TestCluster) {
     // The webhook has no server. It rejects the writes of `addons`, and the deletion of its own Deployment.
     let rules = json!([
-        { "apiGroups": ["rbac.authorization.k8s.io"], "apiVersions": ["*"], "resources": ["*"], "operations": ["*"] },
+        { "apiGroups": ["rbac.authorization.k8s.io"], "apiVersions": ["*"], "resources": ["*"], "operations": ["CREATE"] },
         { "apiGroups": ["apps"], "apiVersions": ["*"], "resources": ["deployments"], "operations": ["DELETE"] },
     ]);
     let webhook = json!({
@@ -162,6 +162,7 @@ fn releases_change_while_a_webhook_breaks_the_platform(world: &TestCluster) {
     let server = json!({ "apiVersion": "apps/v1", "kind": "Deployment", "metadata": { "name": "guard" }, "spec": spec });
     declare(world, "guard", &[webhook, server]);
     apply(world);
+    world.kubectl(&["delete", "clusterrolebinding/castrum:drain"]);
     world.exec("masters-1", "systemctl restart --no-block castrum-addons");
     await_problem(world, "platform", "addons");
 

@@ -47,8 +47,8 @@ use crate::state::{read_journal, runs};
 use crate::text::difference_sentence;
 
 /// How long `apply` waits at least for Nodes and releases to become healthy, after a change and without one.
-const PATIENCE_AFTER_CHANGE: Duration = Duration::from_mins(1);
-const PATIENCE_WITHOUT_CHANGE: Duration = Duration::from_secs(15);
+const HEALTH_TIMEOUT_AFTER_CHANGE: Duration = Duration::from_mins(1);
+const HEALTH_TIMEOUT_WITHOUT_CHANGE: Duration = Duration::from_secs(15);
 
 #[derive(Default)]
 pub struct ApplyOptions {
@@ -308,7 +308,7 @@ impl Execution<'_> {
         let observed = &outcome.observed;
         let mut api = ObservedApi::Skipped;
         if failure.is_none() && self.requires_health {
-            let wait = await_health(context, engine, &desired, observed, observed_at, self.patience());
+            let wait = await_health(context, engine, &desired, observed, observed_at, self.health_timeout());
             let (last, error) = operation.run(engine, wait).await?;
             api = last;
             failure = error.as_ref().map(|error| error.class);
@@ -374,14 +374,14 @@ impl Execution<'_> {
     }
 
     /// How long to wait for health. A change may have moved the pods of any release, so each gets its `timeout`.
-    fn patience(&self) -> Duration {
+    fn health_timeout(&self) -> Duration {
         if !self.plan.has_differences() {
-            return PATIENCE_WITHOUT_CHANGE;
+            return HEALTH_TIMEOUT_WITHOUT_CHANGE;
         }
         let releases = self.operation.context.blueprint.software.values();
         releases
             .map(|release| Duration::from_secs(release.timeout_seconds.into()))
-            .fold(PATIENCE_AFTER_CHANGE, Ord::max)
+            .fold(HEALTH_TIMEOUT_AFTER_CHANGE, Ord::max)
     }
 }
 

@@ -49,7 +49,7 @@ pub(super) async fn observe_api(
     }
 }
 
-/// Waits up to `patience` for the Nodes and releases of a converged cluster, whose nodes were `observed` at the time
+/// Waits up to `limit` for the Nodes and releases of a converged cluster, whose nodes were `observed` at the time
 /// `at`. Returns the last observation, and an error if the cluster is still unhealthy.
 pub(super) async fn await_health(
     context: &Context,
@@ -57,9 +57,9 @@ pub(super) async fn await_health(
     desired: &Desired,
     observed: &Observed,
     at: Timestamp,
-    patience: Duration,
+    limit: Duration,
 ) -> (ObservedApi, Option<Error>) {
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + limit;
     let mut announced = None;
     loop {
         let api = observe_api(context, desired, observed, at).await;
@@ -71,7 +71,7 @@ pub(super) async fn await_health(
         }
 
         if announced.replace(error.class) != Some(error.class) {
-            let text = format!("waiting up to {} s, because {}", patience.as_secs(), error.summary());
+            let text = format!("waiting up to {} s, because {}", limit.as_secs(), error.summary());
             engine.events.emit(EventKind::Notice { text: clean(&text) });
         }
         sleep(API_POLL_INTERVAL).await;
