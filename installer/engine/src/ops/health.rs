@@ -14,7 +14,6 @@ use super::environment::is_simulated;
 use super::error::{Error, ErrorClass};
 use super::software::{has_software, kubernetes, release_infos};
 use crate::reconcile::Engine;
-use crate::software::Installer as _;
 use crate::software::kubernetes::health::nodes;
 use crate::text::clean;
 
