@@ -75,9 +75,10 @@ mod tests {
 
     #[test]
     fn pod_range_must_have_room_for_every_node() {
-        assert_eq!(problems("kubernetes", "count: 1000}, more: {role: agent, count: 23"), []);
+        let kubernetes = stacks::files("kubernetes").unwrap();
+        assert_eq!(problems(&kubernetes, "count: 1000}, more: {role: agent, count: 23"), []);
         let warning = (Code::Advice, "groups".to_owned());
-        assert_eq!(problems("kubernetes", "count: 1000}, more: {role: agent, count: 24"), [warning]);
+        assert_eq!(problems(&kubernetes, "count: 1000}, more: {role: agent, count: 24"), [warning]);
     }
 
     #[test]

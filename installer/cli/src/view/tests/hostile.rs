@@ -138,7 +138,7 @@ fn wait_for_output_is_sanitized() {
     let case = hostile(EVIL);
     for condition in ["healthy", "quorum", "node/public-1/healthy", "component/engine", "role/agent"] {
         let awaited =
-            condition.parse::<WaitCondition>().unwrap().evaluate(&case.desired, &case.observed, NOW);
+            condition.parse::<WaitCondition>().unwrap().evaluate(&case.desired, &case.cluster().health(NOW));
         assert_sanitized(condition, &format!("{}{}", awaited.awaited, awaited.last_seen));
     }
     assert_sanitized("error", &EVIL.parse::<WaitCondition>().unwrap_err().to_string());

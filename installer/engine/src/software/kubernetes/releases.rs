@@ -234,7 +234,7 @@ impl LiveObjects {
                 Ok(list) => found.extend(list),
                 // A broken release must not hide all releases, or nothing could repair or uninstall it.
                 Err(error) if is_extension(version) => {
-                    drop(live.errors.insert(version.to_owned(), error.message))
+                    live.errors.insert(version.to_owned(), error.message);
                 }
                 Err(error) => return Err(error),
             }
