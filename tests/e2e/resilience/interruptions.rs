@@ -44,6 +44,8 @@ const KILL_POINTS: &[KillPoint] = &[
 fn cluster_survives_kills_full_disks_and_lost_nodes() {
     let world = TestCluster::new("interruptions", SMALL, "");
     world.use_kubernetes();
+    // A running kubelet takes the shrunken disk for that of its images, and would evict pods for the rest of the test.
+    world.configure_stack("settings: { kubelet: { config: { evictionHard: { imagefs.available: '0%' } } } }");
     hooks::declare(&world);
     run_steps("interruptions", &world, STEPS);
 }
@@ -71,7 +73,9 @@ fn full_disk_is_named_and_the_node_keeps_running(world: &TestCluster) {
         world.fill_disk(node, disk);
     }
 
-    world.configure_stack("settings: { ingress: { extraArgs: { accesslog: true } } }");
+    world.edit("kubelet: {", "ingress: { extraArgs: { accesslog: true } }, kubelet: {");
+    // Each failing run waits out this timeout.
+    world.edit("ready: 8m", "ready: 60s");
     for (disk, code) in disks {
         let ran = world.apply();
         assert_eq!(ran.code, code, "{}", ran.tail());
@@ -83,6 +87,7 @@ fn full_disk_is_named_and_the_node_keeps_running(world: &TestCluster) {
     }
     assert_eq!(invocation(), before, "the ingress was restarted");
 
+    world.edit("ready: 60s", "ready: 8m");
     world.run_ok(&["apply", "--yes", "--retry"]);
     assert_ne!(invocation(), before, "the ingress did not get the change");
     world.assert_converged();
