@@ -127,7 +127,7 @@ impl TestCluster {
                 let let_in =
                     |other: &&String| format!("iptables -A CUT -s {} -j RETURN\n", self.address(other));
                 let let_in: String = others.iter().map(let_in).collect();
-                rules(node, &format!("iptables -A CUT -i lo -j RETURN\n{let_in}iptables -A CUT -j DROP"));
+                rules(node, &format!("iptables -A CUT ! -i eth0 -j RETURN\n{let_in}iptables -A CUT -j DROP"));
             }
             Partition::Inbound => {
                 rules(node, &others.iter().map(|other| drop_from(other)).collect::<String>());
