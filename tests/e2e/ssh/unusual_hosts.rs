@@ -55,6 +55,9 @@ fn unusual_hosts_are_installed_backed_up_and_released() {
     for node in world.nodes() {
         assert_eq!(world.ssh(node, "word=quiet; echo $word"), "quiet\n");
     }
+
+    // `castrum kubectl` connects to the API directly.
+    forward(6443, hosts.address(1), 6443);
     assert_pods_use_the_host_resolvers(&world);
 
     for number in 1..=3 {
