@@ -202,8 +202,7 @@ impl Context {
     /// Records the list of masters and the agent binary's digest from the newest manifest. The masters from
     /// the last enrollment are kept as a fallback, because all masters in the manifest may be lost.
     pub fn update_from_manifest(&self, masters: &[Peer], agent: &Digest) {
-        let enrolled = self.identity.masters.iter().filter(|peer| !masters.contains(peer));
-        self.cluster.masters.replace(&masters.iter().chain(enrolled).cloned().collect::<Vec<_>>());
+        self.cluster.masters.replace(masters, &self.identity.masters);
         self.agents.record(agent);
     }
 

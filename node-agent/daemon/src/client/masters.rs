@@ -16,6 +16,8 @@ pub struct MasterSelector {
 #[derive(Debug, Default, PartialEq)]
 struct State {
     list: Vec<Peer>,
+    /// How many masters at the start of `list` are members. The others are fallbacks.
+    members: usize,
     current: usize,
 }
 
@@ -23,23 +25,30 @@ impl MasterSelector {
     /// Creates the selector for the node `me`. The first choice depends on the node name, to spread the load.
     pub fn new(me: &NodeName, masters: &[Peer]) -> Self {
         let this = Self { me: me.clone(), state: watch::Sender::new(State::default()) };
-        this.replace(masters);
+        this.replace(&[], masters);
         this
     }
 
-    /// Replaces the list of masters. The selected master stays selected if it is in the new list.
-    pub fn replace(&self, masters: &[Peer]) {
-        let list: Vec<Peer> = masters.iter().filter(|peer| peer.name != self.me).cloned().collect();
+    /// Replaces the list of masters. The selected master stays selected if it is in the new list, unless it has just stopped
+    /// being a member: its machine is about to be deleted, together with this node's last status.
+    pub fn replace(&self, members: &[Peer], fallbacks: &[Peer]) {
+        let mut list: Vec<Peer> = members.iter().filter(|peer| peer.name != self.me).cloned().collect();
+        let member_count = list.len();
+        list.extend(fallbacks.iter().filter(|peer| peer.name != self.me && !members.contains(peer)).cloned());
+
         self.state.send_if_modified(|state| {
-            if state.list == list {
+            if state.list == list && state.members == member_count {
                 return false;
             }
+
+            let was_member = state.current < state.members;
+            let candidates = if was_member { &list[..member_count] } else { &list[..] };
             let retained =
-                state.list.get(state.current).and_then(|now| list.iter().position(|peer| peer == now));
+                state.list.get(state.current).and_then(|now| candidates.iter().position(|peer| peer == now));
             let spread =
                 self.me.as_str().bytes().fold(0_usize, |sum, byte| sum * 31 % 65_521 + usize::from(byte));
-            let current = retained.unwrap_or(spread % list.len().max(1));
-            *state = State { list, current };
+            let current = retained.unwrap_or(spread % candidates.len().max(1));
+            *state = State { list, members: member_count, current };
             true
         });
     }
@@ -114,15 +123,25 @@ mod tests {
     }
 
     #[test]
+    fn node_leaves_a_master_that_stops_being_a_member() {
+        let enrolled = peers(&["old-1"]);
+        let masters = MasterSelector::new(&"a-1".parse().unwrap(), &enrolled);
+        masters.replace(&peers(&["new-1", "old-1"]), &enrolled);
+        assert_eq!(masters.all(), peers(&["old-1", "new-1"]));
+        masters.replace(&peers(&["new-1"]), &enrolled);
+        assert_eq!(masters.all(), peers(&["new-1", "old-1"]));
+    }
+
+    #[test]
     fn replacing_the_list_keeps_the_selected_master() {
         let masters = MasterSelector::new(&"m-2".parse().unwrap(), &peers(&["m-1", "m-2", "m-3"]));
         let now = masters.current().unwrap();
         assert_eq!(masters.all().len(), 2, "the list excludes the node itself");
-        masters.replace(&peers(&["m-0", "m-1", "m-2", "m-3"]));
+        masters.replace(&peers(&["m-0", "m-1", "m-2", "m-3"]), &[]);
         assert_eq!(masters.current().unwrap(), now);
-        masters.replace(&peers(&["m-0"]));
+        masters.replace(&peers(&["m-0"]), &[]);
         assert_eq!(masters.current().unwrap().name.as_str(), "m-0");
-        masters.replace(&[]);
+        masters.replace(&[], &[]);
         assert_eq!(masters.current(), None);
     }
 }
