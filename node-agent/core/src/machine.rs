@@ -118,6 +118,8 @@ pub struct Round {
     /// When to run the next round, unless an event comes first.
     pub wake_at: Option<Timestamp>,
     units: BTreeMap<ComponentName, UnitSnapshot>,
+    /// The time of the round, by the wall clock.
+    at: Timestamp,
 }
 
 /// The state machine of one node agent process.
@@ -135,6 +137,8 @@ pub struct NodeMachine<B: Backend> {
     unsaved: Option<(B::Envelope, Timestamp)>,
     bake: Option<Bake>,
     running: BTreeSet<Action>,
+    /// When the last preflight began. Its report has this time, because it may have missed any later repair.
+    preflight_began: Timestamp,
     attempts: BTreeMap<Action, Attempt>,
     crashes: Crashes,
     warm_up_until: Option<Timestamp>,
@@ -156,6 +160,7 @@ impl<B: Backend> NodeMachine<B> {
             unsaved: None,
             bake: None,
             running: BTreeSet::new(),
+            preflight_began: Timestamp::default(),
             attempts: BTreeMap::new(),
             crashes: Crashes::default(),
             warm_up_until: None,
@@ -221,7 +226,7 @@ impl<B: Backend> NodeMachine<B> {
         let read_logs = self.crashes.observe(&manifest, &facts, &decision, &units, now.monotonic);
         let wake_at = [decision.wake_at, next_evaluation, self.crashes.next_stable(now.monotonic)];
         let wake_at = wake_at.into_iter().flatten().min();
-        Ok(Some(Round { manifest, facts, decision, bake, read_logs, wake_at, units }))
+        Ok(Some(Round { manifest, facts, decision, bake, read_logs, wake_at, units, at: now.wall }))
     }
 
     /// Whether the component's checks should run: it is running and has joined, and its process is not about to be replaced.

@@ -3,7 +3,7 @@
 //! The agent can die, and another manifest can arrive, between the two.
 
 use castrum_model::availability::AvailabilityRequest;
-use castrum_model::names::{ComponentName, Timestamp};
+use castrum_model::names::ComponentName;
 use castrum_model::preflight::{Measurements, PreflightReport, evaluate_requirements};
 
 use super::{Backend, NodeMachine, Now, Round};
@@ -66,7 +66,7 @@ impl<B: Backend> NodeMachine<B> {
             _ => result,
         };
         let result = result.and_then(|measurements| match action {
-            Action::Preflight { .. } => self.record_preflight(measurements.as_ref(), now.wall),
+            Action::Preflight { .. } => self.record_preflight(measurements.as_ref()),
             _ => self.record_success(&action).map_err(|error| B::describe(&error)),
         });
         let error = result.err();
@@ -82,6 +82,10 @@ impl<B: Backend> NodeMachine<B> {
 
     fn record_intent(&mut self, round: &Round, action: &Action) -> Result<(), B::SaveError> {
         match action {
+            Action::Preflight { .. } => {
+                self.preflight_began = round.at;
+                Ok(())
+            }
             Action::Activate { .. } => self.update(|state| {
                 for component in &round.manifest.components {
                     let state = state.components.entry(component.name.clone()).or_default();
@@ -142,18 +146,14 @@ impl<B: Backend> NodeMachine<B> {
     }
 
     /// Saves the preflight report, then returns an error if it blocks the installation, to cause a retry.
-    fn record_preflight(
-        &mut self,
-        measurements: Option<&Measurements>,
-        now: Timestamp,
-    ) -> Result<(), String> {
+    fn record_preflight(&mut self, measurements: Option<&Measurements>) -> Result<(), String> {
         let Some(manifest) = self.manifest().cloned() else { return Ok(()) };
         let Some(preflight) = &manifest.preflight else { return Ok(()) };
         let previous =
             self.state.preflight.as_ref().filter(|report| report.requirements_digest == preflight.digest);
         let report = PreflightReport {
             requirements_digest: preflight.digest.clone(),
-            at: now,
+            at: self.preflight_began,
             attempt: previous.map_or(0, |report| report.attempt) + 1,
             failures: measurements
                 .map(|measurements| evaluate_requirements(&preflight.requirements, measurements))
