@@ -34,6 +34,8 @@ pub use stack::ETCDCTL;
 
 /// The parent of all test project directories. A later run uses it to find the leftovers of killed runs.
 const PROJECTS: &str = "/var/tmp/castrum-e2e";
+/// A copy with which the cluster is destroyed if a failed test has left an invalid blueprint.
+const INITIAL_BLUEPRINT: &str = "cluster.initial";
 
 /// Timeout for one `apply`, sufficient even on a busy machine.
 pub const APPLY_TIMEOUT: Duration = Duration::from_mins(10);
@@ -94,6 +96,7 @@ impl TestCluster {
 
     fn with(dir: PathBuf, slot: ClusterSlot, groups: &[(&str, &str, u32)], blueprint: &str) -> Self {
         fs::write(dir.join("cluster.yaml"), blueprint).expect("a blueprint");
+        fs::write(dir.join(INITIAL_BLUEPRINT), blueprint).expect("a copy");
         stack::write_example(&dir);
         let nodes =
             groups.iter().flat_map(|(group, _, count)| (1..=*count).map(move |n| format!("{group}-{n}")));
@@ -284,6 +287,9 @@ fn clean_up(dir: &Path) -> Vec<String> {
             let mut command = castrum(dir, &dir.join("config"));
             command.args(["destroy", "--yes"]);
             let ran = RunningProcess::start(command, dir).wait(DESTROY_TIMEOUT);
+            if ran.code == 10 && fs::rename(dir.join(INITIAL_BLUEPRINT), dir.join("cluster.yaml")).is_ok() {
+                return Err(ran.tail());
+            }
             if ran.code == 12 { Err(ran.tail()) } else { Ok(()) }
         });
         left = leftovers(&id);
