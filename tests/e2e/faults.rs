@@ -294,7 +294,7 @@ const FAKE_TIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
 const FULL_DISK_SCRIPT: &str = r#"
 set -u
 mount -t tmpfs -o size=8m small "$2" && cd "$2" || exit 1
-cp -a "$1/cluster.yaml" "$1/castrum.lock" "$1/.castrum" . || exit 1
+cp -a "$1/cluster.yaml" "$1/castrum.lock" "$1/.castrum" "$1/stack" . || exit 1
 fill() { dd if=/dev/zero of=filled bs=4k 2>/dev/null; }
 fill
 "$0" apply --yes >"$1/full" 2>&1; echo $?

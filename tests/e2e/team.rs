@@ -21,11 +21,12 @@ struct Operator<'a> {
 }
 
 impl<'a> Operator<'a> {
-    /// Creates a checkout in `dir` that contains only the blueprint.
+    /// Creates a checkout in `dir` that contains only the blueprint and its stack.
     fn new(world: &'a TestCluster, dir: PathBuf) -> Self {
         if dir != world.dir() {
             fs::create_dir(&dir).expect("a directory");
             fs::copy(world.blueprint(), dir.join("cluster.yaml")).expect("copied");
+            castrum_tests::stack::write_example(&dir);
         }
         Self { world, dir }
     }

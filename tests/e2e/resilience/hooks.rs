@@ -8,6 +8,7 @@ const FIELDS: &str = r#"role: agent, count: 1,
       cloudInit: { write_files: [{ path: /etc/from-cloud-init, content: hello }] },
       host: { sysctls: { net.ipv4.tcp_keepalive_time: 601 } },
       hooks: {
+        timeout: 30s,
         before: 'if [ -e /veto ]; then echo "vetoed $CASTRUM_CHANGE"; exit 1; fi; echo "before $CASTRUM_COMPONENTS" >>/hooks',
         after: 'echo "after $(cat /proc/sys/net/ipv4/tcp_keepalive_time)" >>/hooks' }"#;
 
