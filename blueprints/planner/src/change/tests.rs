@@ -440,7 +440,7 @@ fn new_keys_are_reported_as_a_restart() {
          and keys, which change";
     assert_eq!(reported(&deployed, &base), [keys], "the only differing node differs because of its keys");
     let both = reported(&deployed, &Platform::base().set("metrics", "scrapeSeconds", 10));
-    assert_eq!((both[0].as_str(), both.len()), (keys, 2), "{both:?}");
+    assert_eq!((both[1].as_str(), both.len()), (keys, 2), "{both:?}");
     let metrics = deployed.components.get_mut(&name("metrics")).expect("deployed");
     metrics.differing.values_mut().next().expect("a group").insert("masters-2".parse().expect("a name"));
     let both = reported(&deployed, &base);

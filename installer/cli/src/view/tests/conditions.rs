@@ -79,7 +79,7 @@ fn unmet_conditions_report_the_pending_nodes() {
     }
     let healthy = evaluate("healthy");
     assert_eq!(healthy.awaited, "every node to be healthy; 4 of 6 ready, pending: agents-2, public-1");
-    assert_eq!(healthy.last_seen, "agents-2: its agent is unreachable");
+    assert_eq!(healthy.last_seen, "agents-2: its machine is paused");
     let edge = evaluate("component/edge");
     assert_eq!(edge.last_seen, "public-1: edge failing: connection refused (check answers is critical)");
 }

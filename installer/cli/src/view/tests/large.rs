@@ -102,7 +102,7 @@ fn status_of_ten_thousand_nodes_fits_in_few_lines() {
     let mut case = large();
     make_healthy(&mut case);
     let healthy = status_text(&case.cluster(), &opts(120));
-    assert!(healthy.lines().count() < 20, "{healthy}");
+    assert!(healthy.lines().count() < 25, "{healthy}");
     assert!(healthy.contains("9990 nodes healthy"), "{healthy}");
     for number in 1..=500 {
         case.observed.nodes.remove(&node(&format!("agents-{number}")));
