@@ -6,6 +6,7 @@
 
 pub mod cni;
 mod device;
+mod host_ports;
 mod routes;
 pub mod rules;
 
@@ -108,16 +109,23 @@ pub async fn run(args: Args) -> Result<()> {
     let (connection, netlink, _) = rtnetlink::new_connection().context("failed to open a netlink socket")?;
     tokio::spawn(connection);
     let mut table = rules::Table::default();
+    let mut host_ports_are_intact = false;
 
     let reconcile = async || {
         let interface_mtu = device::interface_mtu(&netlink, args.address).await?;
         let network = Network::desired(&args, &nodes.list()?, interface_mtu)?;
 
-        // The rules come first, so that the device never receives unfiltered packets. Pods start only after the last step.
-        table.ensure(rules::desired(&args, &network)).await?;
+        // The rules come first, so that the device never receives unfiltered packets. Pods start once CNI is configured.
+        host_ports_are_intact &= table.ensure(rules::desired(&args, &network)).await?;
         let index = device::ensure(&netlink, args.address, &network).await?;
         routes::ensure(&netlink, index, &routes::desired(&network, args.service_cidr)).await?;
-        cni::ensure(&network)
+        cni::ensure(&network)?;
+
+        if !host_ports_are_intact {
+            host_ports::restore().await?;
+            host_ports_are_intact = true;
+        }
+        Ok(())
     };
     controller.run(reconcile).await
 }

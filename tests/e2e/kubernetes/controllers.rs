@@ -5,6 +5,7 @@ use std::time::Duration;
 use castrum_provider::PowerState;
 use serde_json::{Value, json};
 
+use super::http::curl;
 use super::workloads::{self, SYSTEM_IMAGE};
 use super::{Step, apply, printed, run_steps};
 use crate::world::{SETTLE_TIMEOUT, TestCluster, poll_until};
@@ -166,6 +167,16 @@ fn credentials_reach_only_their_own_objects(world: &TestCluster) {
 }
 
 fn kernel_state_is_restored(world: &TestCluster) {
+    let mut server =
+        workloads::job("host-port", SYSTEM_IMAGE, "exec catatonit -- busybox httpd -f -p 8080 -h /etc");
+    server["spec"]["template"]["spec"]["containers"][0]["ports"] =
+        json!([{ "containerPort": 8080, "hostPort": 8088 }]);
+    world.apply_object(&server);
+    let url = format!("http://{}:8088/hostname", world.address(AGENT));
+    let await_host_port =
+        || poll_until(REPAIR_TIMEOUT, "the hostPort to answer", || curl(world, &[&url]).into_result());
+    await_host_port();
+
     let state = format!(
         "{NFT} list table ip castrum; {NFT} list chain ip nat KUBE-SERVICES 2>/dev/null | grep -c 'jump KUBE-NODEPORTS'
          ip -4 -brief address show lo; ip -4 -brief address show castrum-vxlan; ip route show dev castrum-vxlan
@@ -186,7 +197,9 @@ fn kernel_state_is_restored(world: &TestCluster) {
     for damage in [deletions, edits] {
         world.exec(AGENT, &format!("set -e; {damage}"));
         await_output(world, &state, &before);
+        await_host_port();
     }
+    world.kubectl(&["delete", "job/host-port"]);
 }
 
 fn labels_and_taints_are_restored(world: &TestCluster) {

@@ -11,6 +11,9 @@ use super::Network;
 use crate::status::replace_file;
 
 pub const CONFIG_DIRECTORY: &str = "/etc/cni/net.d";
+pub const PLUGIN_DIRECTORY: &str = "/opt/cni/bin";
+pub(super) const NETWORK_NAME: &str = "castrum";
+pub(super) const VERSION: &str = "1.0.0";
 const FILE: &str = "10-castrum.conflist";
 
 #[derive(PartialEq, Serialize, Deserialize)]
@@ -62,7 +65,7 @@ fn desired(network: &Network) -> ConfigList {
         Plugin::Ptp { mtu: network.mtu, ipam },
         Plugin::Portmap { capabilities: Capabilities { port_mappings: true } },
     ];
-    ConfigList { cni_version: "1.0.0".to_owned(), name: "castrum".to_owned(), plugins }
+    ConfigList { cni_version: VERSION.to_owned(), name: NETWORK_NAME.to_owned(), plugins }
 }
 
 /// Whether `text` is the desired configuration, apart from other plugins. Service meshes append theirs to the file.

@@ -77,20 +77,22 @@ pub(super) struct Table {
 }
 
 impl Table {
-    /// Applies `desired` if it has changed, or if another program has changed the table.
-    pub async fn ensure(&mut self, desired: Nftables<'static>) -> Result<()> {
+    /// Applies `desired` if it has changed, or if another program has changed the table. Returns whether the table was
+    /// still as the previous call left it.
+    pub async fn ensure(&mut self, desired: Nftables<'static>) -> Result<bool> {
         let list = || helper::get_current_ruleset_raw_async(DEFAULT_NFT, ["list", "table", "ip", TABLE]);
-        if self.applied.as_ref() == Some(&desired) {
-            if list().await.is_ok_and(|listing| listing == self.listing) {
-                return Ok(());
-            }
+        let was_intact = list().await.is_ok_and(|listing| listing == self.listing);
+        if was_intact && self.applied.as_ref() == Some(&desired) {
+            return Ok(true);
+        }
+        if !was_intact && self.applied.is_some() {
             tracing::warn!("restoring the nftables table `ip {TABLE}`, which another program has changed");
         }
 
         helper::apply_ruleset_async(&desired).await.map_err(nft_error)?;
         self.listing = list().await.map_err(nft_error)?;
         self.applied = Some(desired);
-        Ok(())
+        Ok(was_intact)
     }
 }
 
