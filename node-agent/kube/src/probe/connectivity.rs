@@ -4,7 +4,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, bail};
 use futures_util::future::join_all;
 use nftables::types::NfHook;
 
@@ -16,6 +16,7 @@ use crate::network::{DNS_ADDRESS, VXLAN_PORT, cni, rules};
 const SERVICE_PORT: u16 = 80;
 const POD_PORT: u16 = 8080;
 const KUBELET_PORT: u16 = 10250;
+const EGRESS_ADVICE: &str = "check that the node's firewall forwards and masquerades pod traffic";
 
 /// Verifies that the pod resolves and reaches its own Service.
 pub async fn check_node(address: Ipv4Addr) -> Result<()> {
@@ -53,7 +54,6 @@ pub async fn check_node(address: Ipv4Addr) -> Result<()> {
 /// Verifies that the pod reaches another node, a pod on another node, and the resolver.
 pub async fn check_cluster(address: Ipv4Addr, peers: &[Peer], resolvers: &[IpAddr]) -> Result<()> {
     let pod = Origin::Pod(address);
-    let egress_advice = "check that the node's firewall forwards and masquerades pod traffic";
 
     let from_node =
         join_all(peers.iter().map(|peer| Origin::Node.connect(peer.node_address, KUBELET_PORT))).await;
@@ -63,7 +63,7 @@ pub async fn check_cluster(address: Ipv4Addr, peers: &[Peer], resolvers: &[IpAdd
 
     if let Err(error) = connect_any(pod, peers.iter().map(|peer| peer.node_address), KUBELET_PORT).await {
         let symptom = format!("a pod cannot reach {names}, although its node can ({error})");
-        return Err(diagnose(&symptom, &[NfHook::Forward], egress_advice).await);
+        return Err(diagnose(&symptom, &[NfHook::Forward], EGRESS_ADVICE).await);
     }
     if let Err(error) = connect_any(pod, peers.iter().map(|peer| peer.pod_address), POD_PORT).await {
         let symptom = format!("a pod reaches {names}, but no pod there ({error})");
@@ -71,13 +71,35 @@ pub async fn check_cluster(address: Ipv4Addr, peers: &[Peer], resolvers: &[IpAdd
         return Err(diagnose(&symptom, &[NfHook::Input, NfHook::Forward], &advice).await);
     }
 
-    // A resolver answers a query for the root zone from its cache.
-    if let Some(resolver) = resolvers.iter().copied().find(is_routable).or_else(|| node_resolver(resolvers))
-        && Origin::Node.resolve(resolver, ".").await.is_ok()
+    check_resolvers(pod, resolvers).await
+}
+
+/// Queries the root zone, which a resolver answers from its cache. Some refuse that query, and are then not tested.
+async fn check_resolvers(pod: Origin, configured: &[IpAddr]) -> Result<()> {
+    let resolvers = |file: &str| match configured {
+        [] => nameservers(&std::fs::read_to_string(file).unwrap_or_default()),
+        configured => configured.to_vec(),
+    };
+    let upstreams = resolvers("/etc/resolv.conf");
+    let behind_stub = resolvers("/run/systemd/resolve/resolv.conf");
+
+    if let Some(resolver) = upstreams.iter().copied().chain(behind_stub).find(is_routable)
         && let Err(error) = pod.resolve(resolver, ".").await
+        && Origin::Node.resolve(resolver, ".").await.is_ok()
     {
         let symptom = format!("a pod cannot reach the resolver {resolver}, although its node can ({error})");
-        return Err(diagnose(&symptom, &[NfHook::Forward], egress_advice).await);
+        return Err(diagnose(&symptom, &[NfHook::Forward], EGRESS_ADVICE).await);
+    }
+
+    // CoreDNS reads the node's resolvers only when it starts.
+    if let Some(upstream) = upstreams.first()
+        && Origin::Node.resolve(*upstream, ".").await.is_ok()
+        && let Err(error) = pod.resolve(DNS_ADDRESS.into(), ".").await
+    {
+        bail!(
+            "cluster DNS resolves no outside names, although {upstream} does ({error}): \
+             if the node's resolvers have changed, run `systemctl restart castrum-coredns`"
+        );
     }
     Ok(())
 }
@@ -94,19 +116,10 @@ async fn connect_any(origin: Origin, addresses: impl Iterator<Item = Ipv4Addr>, 
     outcome
 }
 
-/// The node's first resolver, unless the blueprint has `configured` others.
-fn node_resolver(configured: &[IpAddr]) -> Option<IpAddr> {
-    if !configured.is_empty() {
-        return None;
-    }
-    let files = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
-    files.iter().find_map(|file| first_nameserver(&std::fs::read_to_string(file).ok()?))
-}
-
-fn first_nameserver(resolv_conf: &str) -> Option<IpAddr> {
+fn nameservers(resolv_conf: &str) -> Vec<IpAddr> {
     let servers =
         resolv_conf.lines().filter_map(|line| line.strip_prefix("nameserver")?.split_whitespace().next());
-    servers.filter_map(|server| server.parse().ok()).find(is_routable)
+    servers.filter_map(|server| server.parse().ok()).collect()
 }
 
 /// Pods have only IPv4. A link-local resolver may be a cloud's metadata service, which operators hide from pods.
@@ -148,6 +161,7 @@ mod tests {
 
     #[test]
     fn resolvers_that_no_pod_could_reach_are_skipped() {
+        let first_nameserver = |text: &str| nameservers(text).into_iter().find(is_routable);
         let unreachable = "# nameserver 192.0.2.1\nnameserver 127.0.0.53\nnameserver 2001:db8::1\n";
         assert_eq!(first_nameserver(unreachable), None);
         assert_eq!(

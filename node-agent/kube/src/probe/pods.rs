@@ -23,7 +23,7 @@ const MAX_AGE: SignedDuration = SignedDuration::from_mins(5);
 const CLUSTER_INTERVAL: SignedDuration = SignedDuration::from_secs(10);
 /// A pod that is older than one of these paths does not show that a new pod would start.
 const RUNTIME_PATHS: [&str; 4] =
-    [cni::CONFIG_DIRECTORY, "/opt/cni/bin", "/run/castrum-containerd", "/run/castrum-kubelet"];
+    [cni::CONFIG_DIRECTORY, cni::PLUGIN_DIRECTORY, "/run/castrum-containerd", "/run/castrum-kubelet"];
 /// A pod on another node that is younger than this is probably still starting.
 const START_TIME: SignedDuration = SignedDuration::from_mins(1);
 const MAX_PEERS: u32 = 5;
@@ -122,7 +122,14 @@ impl ProbePods {
             ObjectMeta { generate_name: Some(format!("{NAME}-")), ..template.metadata.unwrap_or_default() };
         let pod = Pod { metadata, spec: template.spec, status: None };
         let created = self.pods.create(&PostParams { dry_run: true, field_manager: None }, &pod).await;
-        created.map(drop).context("the API does not admit new pods")
+        // A webhook that cannot be reached gives status 500.
+        let is_denied =
+            matches!(&created, Err(kube::Error::Api(status)) if matches!(status.code, 400 | 403 | 422));
+        created.map(drop).context(if is_denied {
+            "the API denies the probe pod; if that is a policy, exempt the namespace castrum-system"
+        } else {
+            "the API does not admit new pods"
+        })
     }
 
     /// Makes the controller manager create missing pods now. After a webhook has refused them, it would wait for up to

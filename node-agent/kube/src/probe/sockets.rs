@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use simple_dns::rdata::RData;
-use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, TYPE};
+use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// containerd mounts the network namespace of each pod here.
@@ -31,7 +31,8 @@ impl Origin {
         .await
     }
 
-    /// Asks `server` for an A record. Returns `None` if the response has none, and fails if there is no response.
+    /// Asks `server` for an A record. Returns `None` if the response has none, and fails if there is no response or the
+    /// server reports a failure.
     pub async fn resolve(self, server: IpAddr, name: &str) -> Result<Option<Ipv4Addr>> {
         let mut query = Packet::new_query(1);
         query.set_flags(PacketFlag::RECURSION_DESIRED);
@@ -49,8 +50,11 @@ impl Origin {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => bail!("no response"),
                 received => received?,
             };
-            let answers = Packet::parse(&response[..length])?.answers;
-            Ok(answers.iter().find_map(|answer| match &answer.rdata {
+            let response = Packet::parse(&response[..length])?;
+            if !matches!(response.rcode(), RCODE::NoError | RCODE::NameError) {
+                bail!("the response is {:?}", response.rcode());
+            }
+            Ok(response.answers.iter().find_map(|answer| match &answer.rdata {
                 RData::A(record) => Some(record.address.into()),
                 _ => None,
             }))
