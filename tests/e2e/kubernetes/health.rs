@@ -101,6 +101,11 @@ fn scaled_down_deployment_is_reported_and_repaired(world: &TestCluster) {
     assert_eq!(["healthy", "release/shop"].map(|condition| wait_for(world, condition)), [40, 40]);
     world.run_ok(&["wait-for", "platform"]);
 
+    let watch = world.start(&["apply", "--watch", "--interval", "2s"]);
+    await_alert(&watch, "of the release `shop` needs approval");
+    watch.kill();
+    assert_eq!(world.kubectl(&["get", "deployment/shop", "--output=jsonpath={.spec.replicas}"]), "0");
+
     apply(world);
     assert_eq!(world.kubectl(&["get", "deployment/shop", "--output=jsonpath={.status.readyReplicas}"]), "1");
     world.run_ok(&["wait-for", "healthy"]);

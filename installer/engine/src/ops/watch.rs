@@ -405,7 +405,11 @@ fn software_hold(plan: &SoftwarePlan) -> Option<(WatchAlert, String)> {
     if let Some(reason) = &plan.unobserved {
         return Some((WatchAlert::CheckFailed, format!("the software cannot be observed: {reason}")));
     }
-    let change = plan.changes.iter().find(|change| change.action != ReleaseAction::Repair)?;
+    // Someone may have stopped a database on purpose, for example to restore its files.
+    let change = plan
+        .changes
+        .iter()
+        .find(|change| change.action != ReleaseAction::Repair || !change.scaled_down.is_empty())?;
     Some(waiting(&format!("the {} of the release `{}` needs approval", change.action.as_str(), change.name)))
 }
 
