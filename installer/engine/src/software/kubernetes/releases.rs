@@ -148,8 +148,12 @@ impl Revision {
         self.objects.iter().any(|object| {
             let kind = string(object, "/kind");
             let counts = self.find(object, live).and_then(|found| workload(kind, found));
-            matches!(kind, "Deployment" | "StatefulSet" | "DaemonSet")
-                && counts.is_none_or(|counts| counts.ready == 0)
+            let should_run = match kind {
+                "Deployment" | "StatefulSet" => object["spec"]["replicas"] != 0,
+                "DaemonSet" => counts.as_ref().is_none_or(|counts| counts.desired > 0),
+                _ => false,
+            };
+            should_run && counts.is_none_or(|counts| counts.ready == 0)
         })
     }
 
