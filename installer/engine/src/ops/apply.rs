@@ -299,7 +299,11 @@ impl Execution<'_> {
         // A second attempt can only do better on a platform that has recovered.
         let is_due = failure.is_none() || (early != Some(ReleaseScope::All) && !plan.software.is_empty());
         if is_due && !engine.cancel.is_set() {
-            errors = operation.run(engine, self.change_releases(ReleaseScope::All)).await?;
+            // A rollout that has just halted on a healthy platform must not be followed by upgrades that may depend on it.
+            let has_halted =
+                early.is_none() && plan.has_steps() && !matches!(failure, None | Some(ErrorClass::Partial));
+            let scope = if has_halted { ReleaseScope::Uninstalls } else { ReleaseScope::All };
+            errors = operation.run(engine, self.change_releases(scope)).await?;
         }
         if !errors.is_empty() {
             failure.get_or_insert(ErrorClass::Software);
