@@ -30,7 +30,7 @@ fn concurrent_applies_in_copied_directories_create_one_cluster() {
     kill_when(&world, "the run has started", |event| is_event(event, "run-started"));
     let copy = world.dir().join("copy");
     fs::create_dir_all(copy.join(".castrum")).expect("a directory");
-    castrum_tests::stack::write_example(&copy);
+    crate::world::write_example(&copy);
     for file in ["cluster.yaml", "castrum.lock", ".castrum/keyring"] {
         fs::copy(world.dir().join(file), copy.join(file)).expect("a copy");
     }

@@ -26,7 +26,7 @@ impl<'a> Operator<'a> {
         if dir != world.dir() {
             fs::create_dir(&dir).expect("a directory");
             fs::copy(world.blueprint(), dir.join("cluster.yaml")).expect("copied");
-            castrum_tests::stack::write_example(&dir);
+            crate::world::write_example(&dir);
         }
         Self { world, dir }
     }

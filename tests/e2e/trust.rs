@@ -53,7 +53,7 @@ fn an_expired_token_is_refused(world: &TestCluster) {
     let mut boot = boot_config(world);
     let copy = world.dir().join("copy");
     fs::create_dir_all(copy.join(".castrum")).expect("a directory");
-    castrum_tests::stack::write_example(&copy);
+    crate::world::write_example(&copy);
     for file in ["cluster.yaml", "castrum.lock", ".castrum/keyring"] {
         fs::copy(world.dir().join(file), copy.join(file)).expect("a copy");
     }

@@ -31,6 +31,7 @@ pub use process::{RunOutput, RunningProcess, ok_if, poll_fast_until, poll_until}
 pub use site::block_on;
 use slots::ClusterSlot;
 pub use stack::ETCDCTL;
+pub use stack::write_example;
 
 /// The parent of all test project directories. A later run uses it to find the leftovers of killed runs.
 const PROJECTS: &str = "/var/tmp/castrum-e2e";

@@ -6,7 +6,7 @@ use std::path::Path;
 use super::TestCluster;
 
 /// Writes the example stack to the directory `stack` of a project.
-pub(super) fn write_example(project: &Path) {
+pub fn write_example(project: &Path) {
     for (path, text) in castrum_config::stacks::example() {
         let path = project.join("stack").join(path);
         fs::create_dir_all(path.parent().expect("a parent")).expect("a directory");
