@@ -168,6 +168,8 @@ impl FaultTest<'_> {
     /// Cuts a master's power during its update, so that the run must power it on. Then freezes a canary
     /// during its update.
     fn power_loss_and_frozen_canary(&self) {
+        // Otherwise the canary could finish its update before it freezes.
+        self.world.edit_stack("web/unit.service.hbs", "ExecStart=", "ExecStartPre=sleep 3\nExecStart=");
         self.change_settings(2, 2);
         let (mut apply, master) = self.apply_until_published("masters-");
         self.world.cut_power(&master);
