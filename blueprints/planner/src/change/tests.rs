@@ -444,7 +444,7 @@ fn new_keys_are_reported_as_a_restart() {
     let metrics = deployed.components.get_mut(&name("metrics")).expect("deployed");
     metrics.differing.values_mut().next().expect("a group").insert("masters-2".parse().expect("a name"));
     let both = reported(&deployed, &base);
-    assert!(both.len() == 2 && both[1].contains("nodes of the cluster"), "{both:?}");
+    assert!(both.len() == 2 && both[0].contains("nodes of the cluster"), "{both:?}");
 }
 
 #[test]
