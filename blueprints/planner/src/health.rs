@@ -13,7 +13,6 @@ mod release;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::IpAddr;
 
 use castrum_model::names::{NodeName, Timestamp};
 use serde::Serialize;
@@ -48,11 +47,11 @@ impl ObservedApi {
     }
 }
 
-/// A Node object. Its name may differ from Castrum's name for the node.
+/// A Node object.
 #[derive(Debug, Clone)]
 pub struct KubernetesNode {
+    /// Castrum's name for the node, from the Node's label. The name of the object may differ.
     pub name: String,
-    pub addresses: Vec<IpAddr>,
     /// The conditions that keep pods from running, such as `NotReady` or `DiskPressure`, with their messages.
     pub faults: Vec<(String, String)>,
 }
@@ -82,19 +81,15 @@ impl ClusterHealth {
         match api {
             ObservedApi::Skipped => {}
             ObservedApi::Failed(error) => health.api_error = Some(error.clone()),
-            ObservedApi::Answered { nodes, .. } => health.add_node_objects(desired, observed, nodes),
+            ObservedApi::Answered { nodes, .. } => health.add_node_objects(nodes),
         }
         health
     }
 
-    fn add_node_objects(&mut self, desired: &Desired, observed: &Observed, objects: &[KubernetesNode]) {
+    fn add_node_objects(&mut self, objects: &[KubernetesNode]) {
         let by_name: BTreeMap<_, _> = objects.iter().map(|object| (object.name.as_str(), object)).collect();
         for (name, health) in self.nodes.iter_mut().filter(|(_, health)| !health.is_down()) {
-            let by_address = || {
-                let address = observed.machine(&desired.nodes[name].machine)?.address?;
-                objects.iter().find(|object| object.addresses.contains(&address))
-            };
-            let Some(object) = by_name.get(name.as_str()).copied().or_else(by_address) else {
+            let Some(object) = by_name.get(name.as_str()) else {
                 health.problems.push(NodeProblem::NotRegistered);
                 continue;
             };

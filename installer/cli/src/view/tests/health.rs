@@ -16,16 +16,8 @@ pub(super) fn answers(
     observed: Option<ObservedRelease>,
     edit: impl FnOnce(&mut KubernetesNode),
 ) -> ObservedApi {
-    let nodes = case.desired.nodes.iter().map(|(name, node)| KubernetesNode {
-        name: name.to_string(),
-        addresses: case
-            .observed
-            .machine(&node.machine)
-            .and_then(|machine| machine.address)
-            .into_iter()
-            .collect(),
-        faults: Vec::new(),
-    });
+    let nodes =
+        case.desired.nodes.keys().map(|name| KubernetesNode { name: name.to_string(), faults: Vec::new() });
     let mut nodes: Vec<_> = nodes.collect();
     edit(&mut nodes[0]);
     let release =
@@ -40,15 +32,10 @@ fn every_view_reports_a_problem_in_the_same_layer() {
     case.plan = Plan::default();
     let with_node = |edit: fn(&mut KubernetesNode)| answers(&case, Some(ObservedRelease::default()), edit);
     let scaled = ObservedRelease { scaled_down: vec![ScaledDown::default()], ..ObservedRelease::default() };
-    let foreign = with_node(|node| {
-        node.name = "other".into();
-        node.addresses.clear();
-    });
 
     for (api, problem) in [
         (with_node(|_| {}), None),
-        (with_node(|node| node.name = "ip-10-9-8-1".into()), None),
-        (foreign, Some(("nodes", "not-registered"))),
+        (with_node(|node| node.name = "other".into()), Some(("nodes", "not-registered"))),
         (
             with_node(|node| node.faults.push(("NotReady".into(), "no CNI".into()))),
             Some(("nodes", "condition")),

@@ -12,18 +12,20 @@ use super::objects::{Autoscaler, Controller, Event, Metadata, Node, Pod};
 use crate::ops::Error;
 use crate::text::clean;
 
+/// The label with Castrum's name for a node.
+pub(super) const NODE_LABEL: &str = "castrum.internal/node";
 const MAX_EVENTS: usize = 3;
 /// A container without a readiness probe is ready between its crashes. It counts as crashing if it has been restarted
 /// this often, and last crashed within [`CRASH_WINDOW`].
 const MIN_CRASHES: u32 = 3;
 const CRASH_WINDOW: SignedDuration = SignedDuration::from_secs(45);
 
-/// All Node objects of the cluster.
+/// The Node objects of Castrum's nodes.
 pub async fn nodes(api: &Api) -> Result<Vec<KubernetesNode>, Error> {
-    Ok(api.list_as("/api/v1/nodes", &[]).await?.into_iter().map(node).collect())
+    Ok(api.list_as("/api/v1/nodes", &[]).await?.into_iter().filter_map(node).collect())
 }
 
-fn node(Node { metadata, status }: Node) -> KubernetesNode {
+fn node(Node { mut metadata, status }: Node) -> Option<KubernetesNode> {
     let faults = status.conditions.iter().filter_map(|condition| {
         let name = match (condition.r#type.as_str(), condition.status == "True") {
             ("Ready", false) => "NotReady",
@@ -32,11 +34,7 @@ fn node(Node { metadata, status }: Node) -> KubernetesNode {
         };
         Some((name.to_owned(), clean(&condition.message)))
     });
-    KubernetesNode {
-        name: metadata.name,
-        addresses: status.addresses.iter().filter_map(|entry| entry.address.parse().ok()).collect(),
-        faults: faults.collect(),
-    }
+    Some(KubernetesNode { name: metadata.labels.remove(NODE_LABEL)?, faults: faults.collect() })
 }
 
 /// A workload of a release that exists in the cluster.
@@ -244,8 +242,11 @@ mod tests {
             ("DiskPressure", "True", Some("DiskPressure")),
             ("SomeAddOnIsUp", "True", None),
         ] {
-            let object = json!({ "status": { "conditions": [{ "type": kind, "status": status }] } });
-            let faults = node(from_value(object).unwrap()).faults;
+            let object = json!({
+                "metadata": { "labels": { NODE_LABEL: "agents-1" } },
+                "status": { "conditions": [{ "type": kind, "status": status }] },
+            });
+            let faults = node(from_value(object).unwrap()).unwrap().faults;
             assert_eq!(faults.first().map(|(name, _)| name.as_str()), expected);
         }
     }

@@ -35,14 +35,7 @@ pub struct Node {
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct NodeStatus {
-    pub addresses: Vec<NodeAddress>,
     pub conditions: Vec<Condition>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub struct NodeAddress {
-    pub address: String,
 }
 
 /// An object that creates pods, such as a Deployment or a Job.
