@@ -344,3 +344,21 @@ fn rollout_continues_past_a_draining_node_but_not_past_a_starting_component() {
         );
     }
 }
+
+#[test]
+fn updated_node_serves_only_once_it_is_uncordoned() {
+    let before = PlanFixture::converged(&cluster(1));
+    let mut fixture = PlanFixture::converged(&cluster(2));
+    fixture.observed.nodes.insert(name("edges-8"), before.observed.nodes[&name("edges-8")].clone());
+    fixture.desired.limits.min_ready_seconds = 0;
+    let updates_last_node =
+        |fixture: &PlanFixture| fixture.steps().iter().any(|id| id.starts_with("publish edges-8"));
+    assert!(updates_last_node(&fixture));
+
+    for number in 1..8 {
+        let uncordoning =
+            AvailabilityStatus { desired: Availability::Active, reached: false, workload: None, note: None };
+        fixture.edit_status(&format!("edges-{number}"), |status| status.availability = Some(uncordoning));
+    }
+    assert!(!updates_last_node(&fixture));
+}

@@ -139,6 +139,12 @@ pub(crate) fn is_updating(node_state: &NodeState<'_>) -> bool {
     node_state.publishing || node_state.heartbeat.is_some_and(changes)
 }
 
+/// Whether the node has asked to accept workloads again, and no master has confirmed that yet.
+pub(crate) fn is_uncordoning(node_state: &NodeState<'_>) -> bool {
+    let availability = node_state.heartbeat.and_then(|heartbeat| heartbeat.status.availability.as_ref());
+    availability.is_some_and(|status| status.desired.is_active() && !status.reached)
+}
+
 /// Whether the node is reachable, has applied its manifest, and has no new failure and no failed node agent update.
 pub(crate) fn is_ready(desired: &Desired, node_state: &NodeState<'_>) -> bool {
     let agent_ok = |heartbeat: &Heartbeat| failed_agent_update(desired, heartbeat).is_none();

@@ -13,7 +13,7 @@ use crate::cluster::known_failures::failed_before_change;
 use crate::cluster::members;
 use crate::cluster::nodes::{
     NodeState, NodeStates, active_rollback, all_healthy, failed_agent_update, has_publish_failed, is_enabled,
-    ready_timeout_seconds, waiting_since,
+    is_uncordoning, ready_timeout_seconds, waiting_since,
 };
 use crate::cluster::readiness::ClusterReadiness;
 use crate::draft::Draft;
@@ -47,8 +47,11 @@ impl<'a> ProgressAnalysis<'a> {
                         .any(|c| is_overdue(draft, node_state, c) && !failed_before_change(node_state, c))
             };
             let rolled_back = || active_rollback(draft.desired, name, node_state).is_some();
-            let late =
-                || manifest_is_overdue(draft, node_state) || has_publish_failed(draft, name, node_state);
+            let late = || {
+                manifest_is_overdue(draft, node_state)
+                    || uncordon_is_overdue(draft, node_state)
+                    || has_publish_failed(draft, name, node_state)
+            };
             let stuck = node_state.failed || agent_update_failed || overdue() || late() || rolled_back();
             stuck.then_some(*name)
         };
@@ -166,6 +169,14 @@ fn manifest_is_overdue(draft: &Draft<'_>, node_state: &NodeState<'_>) -> bool {
     let Some(observation) = node_state.heartbeat.and(node_state.observed) else { return false };
     let since = observation.published_at.unwrap_or(draft.now);
     observation.pending_manifest().is_some() && has_elapsed(draft, since, draft.desired.limits.ready_seconds)
+}
+
+/// Whether a node is still cordoned after the time that its drain and its update may take.
+fn uncordon_is_overdue(draft: &Draft<'_>, node_state: &NodeState<'_>) -> bool {
+    let limits = &draft.desired.limits;
+    let since = node_state.observed.and_then(|observation| observation.published_at).unwrap_or(draft.now);
+    is_uncordoning(node_state)
+        && has_elapsed(draft, since, limits.ready_seconds.saturating_add(limits.drain_seconds))
 }
 
 /// Whether membership can no longer change in this run: a member is stuck, the majority is gone, an operation

@@ -15,7 +15,8 @@ use castrum_model::status::{FailureOnset, Phase};
 use super::{Admission, Holds, Schedule, ScheduleContext, ScheduleHold};
 use crate::cluster::known_failures::{failed_before_change, has_failure};
 use crate::cluster::nodes::{
-    AgentChange, NodeState, NodeUpdate, all_healthy, component_status, is_healthy, is_ready, is_updating,
+    AgentChange, NodeState, NodeUpdate, all_healthy, component_status, is_healthy, is_ready, is_uncordoning,
+    is_updating,
 };
 use crate::plan::{NodeList, WaitReason};
 use crate::rollout::replacement::Replacements;
@@ -120,7 +121,7 @@ impl<'n, 'a> AgentScheduler<'n, 'a> {
         let busy = context.agent_names(|name, state| {
             state.heartbeat.is_some()
                 && !state.failed
-                && (!is_ready(context.desired, state) || fails_with_due_change(name))
+                && (!is_ready(context.desired, state) || is_uncordoning(state) || fails_with_due_change(name))
         });
         let serving = context.agent_names(|name, state| {
             serves(context, name, state) && !is_starting_components(context, name)
@@ -412,7 +413,8 @@ fn is_starting_components(context: &ScheduleContext<'_>, name: &NodeName) -> boo
 /// its old release.
 fn serves(context: &ScheduleContext<'_>, name: &NodeName, node_state: &NodeState<'_>) -> bool {
     let idle = !is_updating(node_state) || context.progress.is_stuck(name);
-    !node_state.failed && idle && all_healthy(node_state) && !context.departing.contains(name)
+    let accepts_workloads = all_healthy(node_state) && !is_uncordoning(node_state);
+    !node_state.failed && idle && accepts_workloads && !context.departing.contains(name)
 }
 
 /// Whether the node has a machine, is ready, and runs all components of its role. The heartbeat alone is not
