@@ -53,12 +53,14 @@ fn compare(
     let others =
         ComponentDeployment { unknown: usize::from(has_unobserved_site), ..ComponentDeployment::default() };
     let mut deployed = DeployedVersions { components: BTreeMap::new(), others };
+    let is_before_bootstrap = is_before_bootstrap(desired, observed);
     for (name, node) in desired.nodes.iter() {
         match (status_of(name), published.get(name).copied().or_else(|| pending.get(name))) {
             (Some(status), Some(manifest)) => deployed.add_node(name, &node.group, status, manifest),
             (Some(status), None) => {
                 status.components.keys().for_each(|name| deployed.entry(name).unknown += 1);
             }
+            (None, _) if is_before_bootstrap => {}
             (None, _) if has_unobserved_site || observed.resources.contains_key(&node.machine) => {
                 desired.role_components[&node.role].iter().for_each(|name| deployed.entry(name).unknown += 1);
             }
@@ -71,6 +73,16 @@ fn compare(
         status.components.keys().for_each(|name| deployed.entry(name).unknown += 1);
     }
     deployed
+}
+
+/// Whether the first `apply` stopped before it chose the first members, so that no node has any state of the cluster.
+fn is_before_bootstrap(desired: &Desired, observed: &Observed) -> bool {
+    let state = &desired.state;
+    // A lock file that has lost its state records no applied configuration either.
+    !state.applied_components().is_empty()
+        && state.members().is_empty()
+        && !desired.renderer.components_with_member_list().is_empty()
+        && observed.nodes.values().all(|node| node.heartbeat.is_none())
 }
 
 impl DeployedVersions {

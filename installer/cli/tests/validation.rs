@@ -190,8 +190,6 @@ fn apply_stops_if_a_machine_address_is_in_a_container_network_range() {
         11,
         &["is in the container range 10.0.0.0/16", "stack.settings.pod-network.podCidr"],
     );
-    // The pod range cannot change while machines exist that have not reported what they run.
-    assert_exit(&castrum(project_dir.path(), &["destroy", "--yes"]), 0, &[]);
     write(project_dir.path(), &blueprint("sim", "", ""));
     assert_exit(&apply(), 0, &[]);
     write(project_dir.path(), &overlapping);
