@@ -192,7 +192,7 @@ fn endpoints_show_the_cluster_and_change_nothing() {
     assert_eq!(dashboard.get("nodes/agents-2")["data"]["healthy"], true);
     assert_contains(&dashboard.get("nodes/agents-3")["error"], "declares no node");
     let run = dashboard.get("watch?topics=run")["data"]["shown"].take();
-    assert_contains(&run["events"], "agents-2 is reachable");
+    assert_contains(&run["events"], "pod-probe on agents-2 is healthy");
     assert_eq!(dashboard.get(&format!("runs/{}", run["run"].as_str().expect("an id")))["data"]["shown"], run);
     assert_eq!(dashboard.get("watch?topics=software")["data"], json!([]));
     assert_eq!(dashboard.get("watch?topics=backups")["data"]["items"], json!([]));

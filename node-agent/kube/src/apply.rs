@@ -2,6 +2,9 @@
 //!
 //! This role runs at every boot, when an admission webhook may refuse all writes because its own pod has not started.
 //! So it reads first, and an unchanged file needs no write.
+//!
+//! It then keeps restoring deleted and edited objects. During a rollout, masters have different files, so only those
+//! whose file was applied last do that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -18,11 +21,15 @@ use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
 use crate::api::{self, ignore_race, only};
-use crate::status::describe;
+use crate::controller::RESYNC;
+use crate::status::{StatusFile, describe};
 
-/// The number of failed attempts after which the command fails. Attempts while the API is not ready do not count.
+/// The number of failed attempts after which applied objects are reported as faulty. Attempts
+/// while the API is not ready do not count.
 const MAX_FAILURES: u32 = 5;
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_mins(2);
+const RECORD_KEY: &str = "applied.json";
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -79,13 +86,16 @@ fn owner_key(owner: &str) -> String {
     format!("castrum.internal/applied-by-{owner}")
 }
 
+fn sha256(text: &str) -> String {
+    base64::prelude::BASE64_STANDARD.encode(ring::digest::digest(&ring::digest::SHA256, text.as_bytes()))
+}
+
 fn parse(text: &str, owner_key: &str) -> Result<Vec<Object>> {
     let documents: Vec<Value> = serde_saphyr::from_str_multiple(text)?;
     let objects = documents.iter().filter(|document| !document.is_null()).map(|document| {
-        let digest = ring::digest::digest(&ring::digest::SHA256, document.to_string().as_bytes());
         let mut body = DynamicObject::deserialize(document)?;
         body.labels_mut().insert(owner_key.to_owned(), "true".to_owned());
-        body.annotations_mut().insert(owner_key.to_owned(), base64::prelude::BASE64_STANDARD.encode(digest));
+        body.annotations_mut().insert(owner_key.to_owned(), sha256(&document.to_string()));
         Ok(Object { kind: Kind::deserialize(document)?, body })
     });
     objects.collect()
@@ -138,32 +148,55 @@ fn contains(live: &Value, desired: &Value) -> bool {
     }
 }
 
+/// What a `ConfigMap` remembers for each owner.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+struct Record {
+    /// The digest of the file that was applied last.
+    file: String,
+    /// All kinds that the owner has ever applied. Listing every kind of the cluster would depend on aggregated APIs and
+    /// conversion webhooks.
+    kinds: BTreeSet<Kind>,
+}
+
 struct Applier {
     client: Client,
     owner: String,
+    file_digest: String,
+    /// Whether this process has applied its file once.
+    has_applied: bool,
+    resources: BTreeMap<Kind, ApiResource>,
 }
 
 impl Applier {
-    async fn reconcile(&self, desired: &[Object]) -> Result<()> {
+    async fn reconcile(&mut self, desired: &[Object]) -> Result<()> {
         let owner_key = owner_key(&self.owner);
-        let kinds = self.record_kinds(desired).await.context("failed to record the applied kinds")?;
+        let recorded = self.read_record().await.context("failed to read the record of applied objects")?;
+        if self.has_applied && recorded.as_ref().is_some_and(|record| record.file != self.file_digest) {
+            return Ok(());
+        }
 
-        let mut resources = BTreeMap::new();
+        let mut record = Record { file: self.file_digest.clone(), ..recorded.clone().unwrap_or_default() };
+        record.kinds.extend(desired.iter().map(|object| object.kind.clone()));
+        if recorded.as_ref() != Some(&record) {
+            self.write_record(&record).await.context("failed to record the applied objects")?;
+        }
+
         let mut live = Vec::new();
-        for kind in kinds {
+        for kind in record.kinds {
             let Some(resource) = self.discover(&kind).await? else { continue };
             let api = Api::<DynamicObject>::all_with(self.client.clone(), &resource);
             let listed = api.list(&ListParams::default().labels(&owner_key)).await;
             let listed = listed.with_context(|| format!("failed to list {}", resource.plural))?;
             live.extend(listed.into_iter().map(|body| Object { kind: kind.clone(), body }));
-            resources.insert(kind, resource);
+            self.resources.insert(kind, resource);
         }
 
         // One refused object must not keep the other components from getting theirs.
         let mut outcome = Ok(());
         for (action, object) in plan(desired, &live, &owner_key) {
             tracing::info!("{action:?} {object}");
-            let resource = resources
+            let resource = self
+                .resources
                 .get(&object.kind)
                 .with_context(|| format!("the API does not serve the {object}"))?;
             match self
@@ -178,30 +211,35 @@ impl Applier {
         outcome
     }
 
-    /// Returns all kinds that the owner has ever applied. A `ConfigMap` remembers them, because listing every kind of the
-    /// cluster would depend on aggregated APIs and conversion webhooks.
-    async fn record_kinds(&self, desired: &[Object]) -> Result<BTreeSet<Kind>> {
-        let api = Api::<ConfigMap>::namespaced(self.client.clone(), "kube-system");
-        let name = format!("castrum-{}", self.owner);
-        let recorded = api.get_opt(&name).await?.and_then(|record| record.data?.remove("kinds"));
-        let recorded: BTreeSet<Kind> =
-            recorded.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
+    /// The name of the record, and of the field manager.
+    fn name(&self) -> String {
+        format!("castrum-{}", self.owner)
+    }
 
-        let kinds: BTreeSet<Kind> =
-            desired.iter().map(|object| &object.kind).chain(&recorded).cloned().collect();
-        if kinds != recorded {
-            let record = ConfigMap {
-                metadata: ObjectMeta { name: Some(name.clone()), ..ObjectMeta::default() },
-                data: Some([("kinds".to_owned(), serde_json::to_string(&kinds)?)].into()),
-                ..ConfigMap::default()
-            };
-            api.patch(&name, &self.apply_params(), &Patch::Apply(record)).await?;
-        }
-        Ok(kinds)
+    fn records(&self) -> Api<ConfigMap> {
+        Api::namespaced(self.client.clone(), "kube-system")
+    }
+
+    async fn read_record(&self) -> Result<Option<Record>> {
+        let object = self.records().get_opt(&self.name()).await?;
+        Ok(object.and_then(|object| serde_json::from_str(object.data?.get(RECORD_KEY)?).ok()))
+    }
+
+    async fn write_record(&self, record: &Record) -> Result<()> {
+        let object = ConfigMap {
+            metadata: ObjectMeta { name: Some(self.name()), ..ObjectMeta::default() },
+            data: Some([(RECORD_KEY.to_owned(), serde_json::to_string(record)?)].into()),
+            ..ConfigMap::default()
+        };
+        self.records().patch(&self.name(), &self.apply_params(), &Patch::Apply(object)).await?;
+        Ok(())
     }
 
     /// Returns `None` if the API does not serve the kind.
     async fn discover(&self, kind: &Kind) -> Result<Option<ApiResource>> {
+        if let Some(known) = self.resources.get(kind) {
+            return Ok(Some(known.clone()));
+        }
         let gvk: GroupVersionKind = kind.api_version.parse::<GroupVersion>()?.with_kind(&kind.kind);
         match kube::discovery::pinned_kind(&self.client, &gvk).await {
             Ok((resource, _)) => Ok(Some(resource)),
@@ -236,7 +274,7 @@ impl Applier {
     }
 
     fn apply_params(&self) -> PatchParams {
-        PatchParams::apply(&format!("castrum-{}", self.owner)).force().validation_strict()
+        PatchParams::apply(&self.name()).force().validation_strict()
     }
 
     async fn api_is_ready(&self) -> bool {
@@ -246,23 +284,33 @@ impl Applier {
 }
 
 pub async fn run(args: Args) -> Result<()> {
-    let read = || parse(&std::fs::read_to_string(&args.file)?, &owner_key(&args.owner));
-    let desired = read().with_context(|| format!("failed to read {}", args.file.display()))?;
-    let applier = Applier { client: api::client().await?, owner: args.owner };
+    let unreadable = || format!("failed to read {}", args.file.display());
+    let text = std::fs::read_to_string(&args.file).with_context(unreadable)?;
+    let desired = parse(&text, &owner_key(&args.owner)).with_context(unreadable)?;
+    let mut applier = Applier {
+        client: api::client().await?,
+        owner: args.owner,
+        file_digest: sha256(&text),
+        has_applied: false,
+        resources: BTreeMap::new(),
+    };
 
+    let mut status = StatusFile::new()?;
     let mut failures = 0;
     loop {
         let outcome = timeout(ATTEMPT_TIMEOUT, applier.reconcile(&desired)).await;
-        let Err(error) = outcome.context("the API did not respond").flatten() else { return Ok(()) };
-
-        if applier.api_is_ready().await {
+        let outcome = outcome.context("the API did not respond").flatten();
+        if outcome.is_ok() {
+            applier.has_applied = true;
+            failures = 0;
+        } else if applier.api_is_ready().await {
             failures += 1;
         }
-        if failures == MAX_FAILURES {
-            return Err(error);
+
+        if outcome.is_ok() || !applier.has_applied || failures >= MAX_FAILURES {
+            status.report(&outcome)?;
         }
-        tracing::warn!("{}", describe(&error));
-        sleep(Duration::from_secs(2)).await;
+        sleep(if outcome.is_ok() { RESYNC * 2 } else { RETRY_DELAY }).await;
     }
 }
 

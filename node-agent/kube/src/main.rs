@@ -30,7 +30,7 @@ const FAILURE: u8 = 2;
 #[derive(Parser)]
 #[command(version)]
 enum Role {
-    /// Apply the objects in a file, and delete those that the file no longer has
+    /// Keep the objects in a file applied, and delete those that the file no longer has
     Apply(apply::Args),
     /// Print a controller's status file, and fail if it reports a problem
     Check {

@@ -25,6 +25,7 @@ const STEPS: &[Step] = &[
     ("least privilege", credentials_reach_only_their_own_objects),
     ("kernel drift", kernel_state_is_restored),
     ("Node drift", labels_and_taints_are_restored),
+    ("deleted objects", deleted_objects_are_restored),
     ("MTU", pod_mtu_follows_the_node),
     ("forged packets", pod_cannot_forge_its_address_or_vxlan),
     ("firewalls", dropped_traffic_is_diagnosed),
@@ -214,6 +215,16 @@ fn labels_and_taints_are_restored(world: &TestCluster) {
     );
 }
 
+fn deleted_objects_are_restored(world: &TestCluster) {
+    // Without the last object, this test's own credential has no rights.
+    let objects =
+        ["storageclass/local", "clusterrolebinding/castrum:drain", "clusterrolebinding/castrum:admins"];
+    world.kubectl(&[&["delete", "--wait=false"][..], &objects].concat());
+    for object in objects {
+        poll_until(REPAIR_TIMEOUT, object, || world.try_kubectl(&["get", object]));
+    }
+}
+
 fn pod_mtu_follows_the_node(world: &TestCluster) {
     let uplink = world.exec(AGENT, &format!("ip -json route get {}", world.address("masters-1")));
     let uplink: Value = serde_json::from_str(&uplink).expect("JSON");
@@ -350,7 +361,7 @@ fn cluster_boots_while_a_webhook_refuses_writes(world: &TestCluster) {
     workloads::assert_volume_has_data(world);
     apply(world);
     let log = world.exec("masters-1", "journalctl --boot --unit castrum-addons --unit castrum-rbac");
-    assert!(log.contains("Finished") && !log.contains("Apply ") && !log.contains("Revert "), "{log}");
+    assert!(log.contains("status: ok") && !log.contains("Apply ") && !log.contains("Revert "), "{log}");
     workloads::remove_failing_webhook(world);
 }
 

@@ -168,7 +168,6 @@ fn releases_change_while_a_webhook_breaks_the_platform(world: &TestCluster) {
     declare(world, "guard", &[webhook, server]);
     apply(world);
     world.kubectl(&["delete", "clusterrolebinding/castrum:drain"]);
-    world.exec("masters-1", "systemctl restart --no-block castrum-addons");
     await_problem(world, "platform", "addons");
 
     world.set("timeouts.ready", json!("15s"));

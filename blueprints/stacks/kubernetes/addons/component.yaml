@@ -4,12 +4,18 @@ category: cluster-management
 description: Applies the API objects that the other components need.
 roles: [master]
 requires: [api-proxy, castrum-kube, kube-apiserver]
+account: castrum-addons
 credentials:
   trust: [api]
   certificates:
-    # This task creates the RBAC objects, so its own rights cannot come from them.
+    # This component creates the RBAC objects, so its own rights cannot come from them.
     client: {authority: api, commonName: "castrum:addons", organizations: ["system:masters"], usages: [client]}
 config:
   kubeconfig: common/kubeconfig.hbs
   objects.yaml: addons/objects.yaml.hbs
-task: common/apply.sh.hbs
+unit: castrum-kube/apply.service.hbs
+checks:
+  - name: applied
+    description: All objects exist.
+    assert:
+      exec: ["{{components.castrum-kube.store}}/bin/castrum-kube", check, "/run/castrum-{{component}}/status"]

@@ -2,6 +2,7 @@ category: iam-and-security
 description: Grants the blueprint's users and groups their roles.
 roles: [master]
 requires: [api-proxy, castrum-kube, kube-apiserver]
+account: castrum-rbac
 settings:
   users:
     description: >-
@@ -55,4 +56,9 @@ credentials:
 config:
   kubeconfig: common/kubeconfig.hbs
   objects.yaml: rbac/objects.yaml.hbs
-task: common/apply.sh.hbs
+unit: castrum-kube/apply.service.hbs
+checks:
+  - name: applied
+    description: All objects exist.
+    assert:
+      exec: ["{{components.castrum-kube.store}}/bin/castrum-kube", check, "/run/castrum-{{component}}/status"]
