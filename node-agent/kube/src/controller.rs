@@ -82,11 +82,16 @@ impl Controller {
 
             let delay = if outcome.is_ok() { RESYNC } else { retry };
             retry = if outcome.is_ok() { FIRST_RETRY } else { (retry * 2).min(RESYNC) };
-            sleep(DEBOUNCE).await;
-            tokio::select! {
-                () = self.changed.notified() => {}
-                () = sleep(delay) => {}
-            }
+            self.wait_for_change(delay).await;
+        }
+    }
+
+    /// Waits until a cache has changed, but no longer than `limit`.
+    pub async fn wait_for_change(&self, limit: Duration) {
+        sleep(DEBOUNCE).await;
+        tokio::select! {
+            () = self.changed.notified() => {}
+            () = sleep(limit) => {}
         }
     }
 }

@@ -6,6 +6,7 @@
 
 mod connectivity;
 mod pods;
+mod requests;
 mod sockets;
 
 use std::net::IpAddr;
@@ -18,9 +19,10 @@ use k8s_openapi::api::core::v1::{Node, NodeCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
 use kube::api::{ObjectMeta, Patch, PatchParams};
 use kube::{Api, Client, ResourceExt as _};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use self::pods::ProbePods;
+use self::requests::Requests;
 use crate::api::{self, conditions, node_selector};
 use crate::controller::{Cache, Controller, RESYNC};
 use crate::status::StatusFile;
@@ -151,27 +153,33 @@ async fn probe(args: &Args, client: &Client, nodes: &Cache<OwnNode>) -> Result<(
 
 pub async fn run(args: Args) -> Result<()> {
     let client = api::client().await?;
-    let nodes =
-        Controller::default().watch(Api::all(client.clone()), &node_selector(&args.node), |node: &Node| {
-            Some(OwnNode { name: node.name_any(), fault: node_fault(node) })
-        });
+    let controller = Controller::default();
+    let mut requests = Requests::watch(&controller, &client);
+    let nodes = controller.watch(Api::all(client.clone()), &node_selector(&args.node), |node: &Node| {
+        Some(OwnNode { name: node.name_any(), fault: node_fault(node) })
+    });
     let mut status = StatusFile::new()?;
     let mut verdict = Verdict::default();
 
     loop {
         let started = SystemTime::now();
+        let request = requests.unanswered();
         let outcome = timeout(PASS_TIMEOUT, probe(&args, &client, &nodes)).await;
         let outcome = outcome.unwrap_or_else(|_| Err(anyhow!("the API does not respond").into()));
         status.report(&verdict.update(outcome, Instant::now()))?;
         if verdict.failing_since.is_none() {
             status.confirm(started)?;
+            if let Some(request) = request {
+                // After a timeout, the next pass answers.
+                let _ = timeout(PASS_TIMEOUT, requests.answer(request, &args.node)).await;
+            }
         }
 
         // `apply` waits for the first success, so a new failure is probed more often.
         let retry = verdict
             .failing_since
             .map(|since| (since.elapsed() / 20).clamp(Duration::from_millis(500), RESYNC));
-        sleep(retry.unwrap_or(RESYNC)).await;
+        controller.wait_for_change(retry.unwrap_or(RESYNC)).await;
     }
 }
 

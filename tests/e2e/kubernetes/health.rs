@@ -18,6 +18,7 @@ fn faults_are_reported_and_do_not_block_their_repair() {
         ("scaled to 0", scaled_down_deployment_is_reported_and_repaired),
         ("deleted", watch_reports_and_repairs_a_deleted_deployment),
         ("crash loop", crash_loop_is_reported_with_its_events),
+        ("blocked pods", apply_fails_if_its_release_blocks_new_pods),
         ("webhook", releases_change_while_a_webhook_breaks_the_platform),
         ("NOSPACE", larger_quota_repairs_a_full_etcd),
         ("destroy", TestCluster::destroy_ok),
@@ -142,13 +143,9 @@ fn crash_loop_is_reported_with_its_events(world: &TestCluster) {
     world.run_ok(&["wait-for", "release/shop"]);
 }
 
-fn releases_change_while_a_webhook_breaks_the_platform(world: &TestCluster) {
-    // The webhook has no server. It rejects the writes of `addons`, and the deletion of its own Deployment.
-    let rules = json!([
-        { "apiGroups": ["rbac.authorization.k8s.io"], "apiVersions": ["*"], "resources": ["*"], "operations": ["CREATE"] },
-        { "apiGroups": ["apps"], "apiVersions": ["*"], "resources": ["deployments"], "operations": ["DELETE"] },
-    ]);
-    let webhook = json!({
+/// A webhook without a server.
+fn failing_webhook(rules: &Value) -> Value {
+    json!({
         "apiVersion": "admissionregistration.k8s.io/v1",
         "kind": "ValidatingWebhookConfiguration",
         "metadata": { "name": "guard" },
@@ -160,12 +157,27 @@ fn releases_change_while_a_webhook_breaks_the_platform(world: &TestCluster) {
             "clientConfig": { "service": { "namespace": "default", "name": "guard" } },
             "rules": rules,
         }],
-    });
+    })
+}
+
+fn apply_fails_if_its_release_blocks_new_pods(world: &TestCluster) {
+    let rules = json!([{ "apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods"], "operations": ["CREATE"] }]);
+    declare(world, "guard", &[failing_webhook(&rules)]);
+    let ran = world.apply();
+    assert!(ran.code == 23 && printed(&ran, "guard.example.org"), "{}", ran.tail());
+}
+
+fn releases_change_while_a_webhook_breaks_the_platform(world: &TestCluster) {
+    // The webhook rejects the writes of `addons`, and the deletion of its own Deployment.
+    let rules = json!([
+        { "apiGroups": ["rbac.authorization.k8s.io"], "apiVersions": ["*"], "resources": ["*"], "operations": ["CREATE"] },
+        { "apiGroups": ["apps"], "apiVersions": ["*"], "resources": ["deployments"], "operations": ["DELETE"] },
+    ]);
     let labels = json!({ "app": "guard" });
     let template = json!({ "metadata": { "labels": labels }, "spec": { "containers": [{ "name": "guard", "image": SYSTEM_IMAGE }] } });
     let spec = json!({ "replicas": 0, "selector": { "matchLabels": labels }, "template": template });
     let server = json!({ "apiVersion": "apps/v1", "kind": "Deployment", "metadata": { "name": "guard" }, "spec": spec });
-    declare(world, "guard", &[webhook, server]);
+    declare(world, "guard", &[failing_webhook(&rules), server]);
     apply(world);
     world.kubectl(&["delete", "clusterrolebinding/castrum:drain"]);
     await_problem(world, "platform", "addons");

@@ -25,7 +25,7 @@ use super::environment::{is_simulated, lock_with_local_programs, pin_artifacts, 
 use super::error::{Error, ErrorClass};
 use super::files::{read_blueprint, write_blueprint};
 use super::frontend::{Confirmation, Frontend, Report};
-use super::health::{await_health, observe_api};
+use super::health::{await_health, observe_api, repeat_probes};
 use super::moved_hosts::follow_moved_hosts;
 use super::operation::{Operation, RunResult, classify};
 use super::preview::{PlanReport, Preview, preview};
@@ -69,7 +69,7 @@ pub struct ApplyResult {
     pub api: ObservedApi,
     /// The failures of the software steps, or else the reason why a converged cluster is not healthy.
     pub errors: Vec<Error>,
-    /// When the run stopped observing the nodes, which is before the software steps.
+    /// When the run stopped observing the nodes.
     pub observed_at: Timestamp,
     /// Whether the cluster has software, and its platform needed no step.
     pub is_software_only: bool,
@@ -288,10 +288,10 @@ impl Execution<'_> {
             errors = operation.run(engine, self.change_releases(scope)).await?;
         }
 
-        let outcome = operation.run(engine, engine.converge(desired.clone())).await??;
+        let mut outcome = operation.run(engine, engine.converge(desired.clone())).await??;
         record_outcome(context, &desired, &engine.sites, &outcome)?;
         operation.run(engine, report_failed_boots(engine, &desired, &outcome)).await?;
-        let observed_at = engine.clock.now();
+        let mut observed_at = engine.clock.now();
         let mut failure = classify(&outcome, &desired);
         let is_platform_unchanged =
             failure.is_none() && !plan.has_steps() && plan.forecast.progress == Progress::Converged;
@@ -309,12 +309,18 @@ impl Execution<'_> {
             failure.get_or_insert(ErrorClass::Software);
         }
 
-        let observed = &outcome.observed;
+        let observed = &mut outcome.observed;
+        if failure.is_none() && self.requires_health && !plan.software.is_empty() {
+            let probed = operation.run(engine, repeat_probes(context, engine, &desired, observed)).await?;
+            errors.extend(probed.err());
+            failure = errors.first().map(|error| error.class);
+        }
         let mut api = ObservedApi::Skipped;
         if failure.is_none() && self.requires_health {
-            let wait = await_health(context, engine, &desired, observed, observed_at, self.health_timeout());
+            let wait = await_health(context, engine, &desired, observed, self.health_timeout());
             let (last, error) = operation.run(engine, wait).await?;
             api = last;
+            observed_at = engine.clock.now();
             failure = error.as_ref().map(|error| error.class);
             errors.extend(error);
         } else if !engine.cancel.is_set() {
@@ -377,10 +383,14 @@ impl Execution<'_> {
         errors
     }
 
-    /// How long to wait for health. A change may have moved the pods of any release, so each gets its `timeout`.
+    /// How long to wait for health. A change of the platform may have moved the pods of any release, so each gets its
+    /// `timeout`. Helm has already waited for the releases that changed.
     fn health_timeout(&self) -> Duration {
         if !self.plan.has_differences() {
             return HEALTH_TIMEOUT_WITHOUT_CHANGE;
+        }
+        if !self.plan.has_steps() {
+            return HEALTH_TIMEOUT_AFTER_CHANGE;
         }
         let releases = self.operation.context.blueprint.software.values();
         releases

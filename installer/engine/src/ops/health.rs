@@ -15,11 +15,15 @@ use super::error::{Error, ErrorClass};
 use super::software::{has_software, kubernetes, release_infos};
 use crate::reconcile::Engine;
 use crate::software::kubernetes::health::nodes;
+use crate::software::kubernetes::probe::{self, ProbeRequest};
 use crate::text::clean;
 
 /// The pause between two observations of the API while a command waits for health.
 pub(super) const API_POLL_INTERVAL: Duration = Duration::from_secs(2);
 const API_TIMEOUT: Duration = Duration::from_secs(45);
+const PROBE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Longer than a probe takes to report a pod that does not start.
+const PROBE_TIMEOUT: Duration = Duration::from_mins(3);
 
 /// Reads the Nodes and the releases. Opens no connection if the cluster is simulated or no master reports.
 pub(super) async fn observe_api(
@@ -48,19 +52,58 @@ pub(super) async fn observe_api(
     }
 }
 
-/// Waits up to `limit` for the Nodes and releases of a converged cluster, whose nodes were `observed` at the time
-/// `at`. Returns the last observation, and an error if the cluster is still unhealthy.
+/// Repeats the pod probe on all nodes, because a release may have broken pod admission or the pod network. Returns when
+/// all probes have succeeded, or when a node reports a problem, which [`await_health`] then judges.
+pub(super) async fn repeat_probes(
+    context: &Context,
+    engine: &Engine,
+    desired: &Desired,
+    observed: &mut Observed,
+) -> Result<(), Error> {
+    if is_simulated(context) || !context.stack.components.keys().any(|name| name.as_str() == probe::COMPONENT)
+    {
+        return Ok(());
+    }
+    let cluster = kubernetes(context).await?;
+    let request = ProbeRequest::send(&cluster.api).await?;
+
+    let started = Instant::now();
+    let result = loop {
+        sleep((started.elapsed() / 4).clamp(PROBE_POLL_INTERVAL, API_POLL_INTERVAL)).await;
+        let succeeded = request.succeeded().await?;
+        let Some(node) = desired.nodes.keys().find(|node| !succeeded.contains(node.as_str())) else {
+            break Ok(());
+        };
+
+        engine.catch_up(observed);
+        let health = ClusterHealth::new(desired, observed, &ObservedApi::Skipped, engine.clock.now());
+        if !health.report().healthy || engine.cancel.is_set() {
+            break Ok(());
+        }
+        if started.elapsed() >= PROBE_TIMEOUT {
+            let message = format!("the pod probe of {node} has not succeeded since the releases changed");
+            break Err(Error::new(ErrorClass::Health, message)
+                .hint(format!("see `castrum node logs {node} {}`", probe::COMPONENT)));
+        }
+    };
+    request.withdraw().await;
+    result
+}
+
+/// Waits up to `limit` for a converged cluster to be healthy, and keeps `observed` current. Returns the last answer of
+/// the API, and an error if the cluster is still unhealthy.
 pub(super) async fn await_health(
     context: &Context,
     engine: &Engine,
     desired: &Desired,
-    observed: &Observed,
-    at: Timestamp,
+    observed: &mut Observed,
     limit: Duration,
 ) -> (ObservedApi, Option<Error>) {
     let deadline = Instant::now() + limit;
     let mut announced = None;
     loop {
+        engine.catch_up(observed);
+        let at = engine.clock.now();
         let api = observe_api(context, desired, observed, at).await;
         let Some(error) = health_error(&ClusterHealth::new(desired, observed, &api, at)) else {
             return (api, None);

@@ -41,6 +41,14 @@ impl Engine {
         self.query_masters(observed, desired).await
     }
 
+    /// Adds the node statuses that have arrived since `observed` was last updated.
+    pub fn catch_up(&self, observed: &mut Observed) {
+        let mut reporting = observed.nodes.keys().cloned().collect();
+        while let Some(updates) = self.fleet.next_events().now_or_never() {
+            self.apply_updates(observed, updates, &mut reporting);
+        }
+    }
+
     /// Lists the sites' resources without contacting nodes. Retries unobserved sites for up to a minute.
     pub(super) async fn observe_resources(&self) -> Observed {
         let mut observed = Observed::default();
@@ -51,10 +59,7 @@ impl Engine {
     async fn query_masters(&self, mut observed: Observed, desired: &Desired) -> Observed {
         self.fleet.set_endpoints(endpoints(&desired.adjusted_to(&observed), &observed));
         self.fleet.wait_for_first_contact().await;
-        let mut reporting = BTreeSet::new();
-        while let Some(updates) = self.fleet.next_events().now_or_never() {
-            self.apply_updates(&mut observed, updates, &mut reporting);
-        }
+        self.catch_up(&mut observed);
         observed
     }
 

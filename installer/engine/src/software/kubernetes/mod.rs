@@ -4,6 +4,7 @@ pub mod api;
 mod diagnosis;
 pub mod health;
 mod objects;
+pub mod probe;
 mod releases;
 
 use std::fs::File;
