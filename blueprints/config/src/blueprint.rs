@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::hooks::Hooks;
 use castrum_model::names::{ClusterName, Digest, GroupName, ReleaseName, Role, SiteName};
-use castrum_model::network::Port;
+use castrum_model::network::{Ipv4Net, Port, parse_cidr};
 use castrum_model::preflight::PreflightCategory;
 use castrum_model::resource::{Disk, ExistingMachine, ImageSource, ImageSpec, ListedHost, Size};
 use castrum_model::settings::Settings;
@@ -15,7 +15,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::host::HostConfig;
-use crate::settings::CommonSettings;
 use crate::software::{BundleConfig, Release};
 
 /// One cluster, as its blueprint declares it.
@@ -326,6 +325,24 @@ impl ObjectStoreKind {
             Self::S3 => "s3",
             Self::Gcs => "gs",
             Self::Azure => "az",
+        }
+    }
+}
+
+/// The site settings that mean the same for every provider that supports them.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CommonSettings {
+    /// The range of the site's network; `None`: the provider picks one.
+    pub cidr: Option<Ipv4Net>,
+    pub zones: Vec<String>,
+}
+
+impl CommonSettings {
+    /// Parses the settings. A malformed value counts as absent, and [`check_site`](crate::settings::check_site) reports it.
+    pub fn read(settings: &Settings) -> Self {
+        Self {
+            cidr: settings.get("cidr").and_then(Value::as_str).and_then(parse_cidr),
+            zones: settings.get("zones").and_then(|value| Vec::deserialize(value).ok()).unwrap_or_default(),
         }
     }
 }

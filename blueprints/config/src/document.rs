@@ -20,27 +20,24 @@ mod source;
 mod tree;
 mod types;
 mod validate;
-mod variables;
 
 use std::collections::BTreeMap;
 
+use castrum_model::diagnostic::is_unprintable;
 use serde_json::Value;
 
+use path::{Step, show};
+use raw::RawBlueprint;
+use source::{Source, Span};
+use tree::Node;
+use types::Shape;
+
 pub use compose::compose;
+pub use compose::variables::{ENV_PREFIX, Variable, VariableInputs};
 pub use fields::API_VERSION;
 pub use finding::{Code, Finding, Findings};
 pub(crate) use finding::{DiagnosticCollector, SpanDiagnostic};
-pub(crate) use formats::is_download_url;
 pub use formats::{parse_chart, seconds};
-pub use variables::{ENV_PREFIX, Variable, VariableInputs};
-
-use castrum_model::diagnostic::is_unprintable;
-use path::{Step, show};
-use raw::RawBlueprint;
-use source::Source;
-use source::Span;
-use tree::Node;
-use types::Shape;
 
 /// The maximum size of a blueprint in bytes. Reading one more byte is enough to detect an oversized file.
 pub const BYTES_LIMIT: usize = 1024 * 1024;

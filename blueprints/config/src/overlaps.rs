@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
 use castrum_model::names::SiteName;
-use castrum_model::network::{ContainerRange, Ipv4Net, overlap, parse_cidr};
+use castrum_model::network::{ContainerRange, Ipv4Net, overlap};
 use castrum_model::resource::ListedHost;
 
 use crate::blueprint::Blueprint;
 use crate::document::{Code, Problem};
-use crate::stack::{Component, SettingType, Stack};
+use crate::stack::{Component, SettingType, Stack, container_ranges};
 
 fn conflict(keys: Vec<String>, message: String, hint: String) -> Problem {
     Problem { keys, code: Code::Conflict, message, hint: Some(hint) }
@@ -112,26 +112,6 @@ fn listed_machines(blueprint: &Blueprint, ranges: &[ContainerRange]) -> Vec<Prob
         }
     }
     problems
-}
-
-/// The container ranges of `stack` with the blueprint's settings applied. Malformed values are skipped.
-/// The ranges of disabled components count, because other components or the user's own network plugin may use them.
-pub fn container_ranges(blueprint: &Blueprint, stack: &Stack) -> Vec<ContainerRange> {
-    let mut ranges = Vec::new();
-    for (component, declared) in stack.declared_components() {
-        let values = blueprint.stack.settings.get(component.as_str());
-        for (name, setting) in declared.settings.iter().filter(|(_, setting)| setting.container_range) {
-            let value = values.and_then(|values| values.get(name));
-            let range = value.unwrap_or(&setting.default).as_str().and_then(parse_cidr);
-            ranges.extend(range.map(|range| ContainerRange {
-                component: component.to_string(),
-                setting: name.clone(),
-                range,
-                is_default: value.is_none(),
-            }));
-        }
-    }
-    ranges
 }
 
 /// The error that the address of `node` is in the container range `range`, reported at the range's setting.

@@ -206,7 +206,7 @@ impl Renderer {
             }
             (name.clone(), prepared)
         });
-        let hosts = crate::host::variables(&blueprint.groups);
+        let hosts = crate::host_variables::variables(&blueprint.groups);
         Ok(Self { components: components.collect(), templates, hosts, secrets: stack.secrets.clone() })
     }
 

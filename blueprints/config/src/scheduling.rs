@@ -4,8 +4,7 @@ use castrum_model::names::Role;
 
 use crate::blueprint::{Blueprint, Group};
 use crate::document::{Code, Problem};
-use crate::overlaps::container_ranges;
-use crate::stack::Stack;
+use crate::stack::{Stack, container_ranges};
 
 /// An error for each field that the stack would ignore, and warnings about nodes that could run no workloads.
 pub fn check_scheduling(blueprint: &Blueprint, stack: &Stack) -> Vec<Problem> {

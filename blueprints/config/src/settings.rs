@@ -3,34 +3,14 @@
 
 use std::collections::BTreeSet;
 
-use castrum_model::network::{Ipv4Net, parse_cidr};
 use castrum_model::settings::{SettingProblem, Settings, check_range, suggestion};
-use serde::Deserialize;
 use serde_json::Value;
 
 use crate::blueprint::StackConfig;
 use crate::document::{Code, Problem, is_zone};
 use crate::stack::{Source, Stack};
 
-/// The site settings that mean the same for every provider that supports them.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CommonSettings {
-    /// The range of the site's network; `None`: the provider picks one.
-    pub cidr: Option<Ipv4Net>,
-    pub zones: Vec<String>,
-}
-
-impl CommonSettings {
-    /// Parses the settings. A malformed value counts as absent, and [`check_site`] reports it.
-    pub fn read(settings: &Settings) -> Self {
-        Self {
-            cidr: settings.get("cidr").and_then(Value::as_str).and_then(parse_cidr),
-            zones: settings.get("zones").and_then(|value| Vec::deserialize(value).ok()).unwrap_or_default(),
-        }
-    }
-}
-
-/// Checks the values of the [`CommonSettings`].
+/// Checks the values of the [`CommonSettings`](crate::blueprint::CommonSettings).
 pub fn check_site(settings: &Settings) -> Vec<SettingProblem> {
     let check = |(name, value): (&String, &Value)| match name.as_str() {
         "cidr" => check_range(name, value, false),

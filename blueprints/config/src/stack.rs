@@ -22,13 +22,18 @@ mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use backup::{BackupScripts, ScriptKind};
 use castrum_model::availability::AvailabilityScripts;
 use castrum_model::manifest::{Assertion, HttpAssertion};
 use castrum_model::names::{ComponentName, Digest, Role};
-use castrum_model::network::{Port, PortRange, Protocol};
+use castrum_model::network::{ContainerRange, Port, PortRange, Protocol, parse_cidr};
 use castrum_model::preflight::ComponentRequirements;
 use castrum_model::status::UNIT_CHECK;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::blueprint::Blueprint;
+
+pub use backup::{BackupScripts, ScriptKind};
 pub use changes::{ChangeClass, Reversibility};
 pub use commands::{CommandKind, CommandScripts};
 pub use credentials::{
@@ -36,8 +41,6 @@ pub use credentials::{
 };
 pub use custom_checks::{custom_check_file, custom_check_name};
 pub use members::MemberScripts;
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
 pub use setting::{Setting, SettingType};
 pub use source::{CondaPackage, CondaSource, DebSource, FileSource, OciImage, Source, TarballSource};
 pub use templates::Variables;
@@ -625,4 +628,24 @@ fn waves(
         findings.push(format!("components: `requires` has a cycle involving {}", stuck.join(", ")));
     }
     waves
+}
+
+/// The container ranges of `stack` with the blueprint's settings applied. Malformed values are skipped.
+/// The ranges of disabled components count, because other components or the user's own network plugin may use them.
+pub fn container_ranges(blueprint: &Blueprint, stack: &Stack) -> Vec<ContainerRange> {
+    let mut ranges = Vec::new();
+    for (component, declared) in stack.declared_components() {
+        let values = blueprint.stack.settings.get(component.as_str());
+        for (name, setting) in declared.settings.iter().filter(|(_, setting)| setting.container_range) {
+            let value = values.and_then(|values| values.get(name));
+            let range = value.unwrap_or(&setting.default).as_str().and_then(parse_cidr);
+            ranges.extend(range.map(|range| ContainerRange {
+                component: component.to_string(),
+                setting: name.clone(),
+                range,
+                is_default: value.is_none(),
+            }));
+        }
+    }
+    ranges
 }

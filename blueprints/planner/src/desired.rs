@@ -11,9 +11,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use castrum_config::blueprint::{Blueprint, Limits};
-use castrum_config::overlaps::container_ranges;
 use castrum_config::render::{ComponentInputs, NodeContext, RenderError, RenderInputs, Renderer};
-use castrum_config::stack::{ServicePort, Stack};
+use castrum_config::stack::{ServicePort, Stack, container_ranges};
 use castrum_model::hooks::Hooks;
 use castrum_model::keys::PublicKeys;
 use castrum_model::manifest::Blob;
@@ -31,8 +30,9 @@ use crate::lock::{
 };
 use crate::observed::Observed;
 use crate::requirements::{for_role, platform};
-pub(crate) use infrastructure::image_name;
 use infrastructure::{AGENT, Infrastructure};
+
+pub(crate) use infrastructure::image_name;
 pub use workload_data::WorkloadData;
 
 /// The desired state of the cluster.

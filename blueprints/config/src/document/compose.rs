@@ -2,6 +2,8 @@
 //!
 //! The text of every input is appended to one [`Source`], so each node keeps the position at which it was written.
 
+pub(super) mod variables;
+
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -9,8 +11,8 @@ use super::finding::{Code, DiagnosticCollector, SpanDiagnostic};
 use super::scalar::ScalarValue;
 use super::source::{Source, Span};
 use super::tree::{self, Kind, Node};
-use super::variables::{self, VariableInputs};
 use super::{Document, decode_source};
+use variables::VariableInputs;
 
 pub(super) const EXTENDS: &str = "extends";
 /// The longest chain of `extends`. The limit also ends a cycle.

@@ -66,7 +66,7 @@ pub(crate) static BLUEPRINT: Record = Record {
         },
         Field {
             key: "variables",
-            shape: Shape::map("NAME", StringFormat::Variable, &Shape::Record(&super::variables::VARIABLE)),
+            shape: Shape::map("NAME", StringFormat::Variable, &Shape::Record(&VARIABLE)),
             presence: Presence::Default("{}"),
             description: "The variables, by name. Values refer to them as `${var.NAME}`. Do not use variables for secrets.",
             example: "{ agents: { default: 3 } }",
@@ -943,3 +943,23 @@ pub(crate) fn belongs_elsewhere(key: &str) -> Option<String> {
         .collect();
     (!parents.is_empty()).then(|| format!("`{key}` belongs in {}", parents.join(" or ")))
 }
+
+static VARIABLE: Record = Record {
+    title: "a variable",
+    fields: &[
+        Field {
+            key: "description",
+            shape: Shape::Text(StringFormat::Sentence),
+            presence: Presence::Optional("the variable has no description"),
+            description: "The purpose of the variable, for readers of the blueprint.",
+            example: "The number of agents.",
+        },
+        Field {
+            key: "default",
+            shape: Shape::Free,
+            presence: Presence::Optional("every command needs a value for the variable"),
+            description: "The value that applies unless `CASTRUM_VAR_NAME`, `--var-file` or `--var` gives another.",
+            example: "3",
+        },
+    ],
+};

@@ -9,6 +9,7 @@ use castrum_model::network::{Port, Protocol, parse_cidr, reserved};
 
 use crate::blueprint::ObjectStoreKind;
 use crate::software::{ChartRef, SecretSource};
+use crate::url::{after_http_scheme, is_anonymous_location, is_download_url};
 
 /// The format of a string value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -458,20 +459,6 @@ pub(crate) fn parse_state_url(text: &str) -> Option<(ObjectStoreKind, &str, &str
     let bucket_inner = |b: u8| dotted(b) && !b.is_ascii_uppercase();
     let valid = matches_charset(bucket, 63, lower, bucket_inner) && prefix.is_none_or(is_safe_relative_path);
     valid.then_some((store, bucket, prefix.unwrap_or_default()))
-}
-
-fn after_http_scheme(text: &str) -> Option<&str> {
-    text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"))
-}
-
-/// Whether `text` is an HTTP or file URL without credentials.
-pub(crate) fn is_download_url(text: &str) -> bool {
-    after_http_scheme(text).or_else(|| text.strip_prefix("file:///")).is_some_and(is_anonymous_location)
-}
-
-/// Whether the part of a URL after its scheme has neither a user nor a query, either of which may hold credentials.
-fn is_anonymous_location(text: &str) -> bool {
-    !text.is_empty() && text.bytes().all(|b| b.is_ascii_graphic() && !matches!(b, b'@' | b'?'))
 }
 
 fn endpoint(text: &str) -> bool {

@@ -11,10 +11,10 @@ use castrum_model::preflight::{ComponentRequirements, KernelRequirement};
 use castrum_model::resource::ListedHost;
 
 use super::units::TASK_UNIT_PATH;
-use super::{Category, CheckTemplate, Component, Stack, StackError};
+use super::{Category, CheckTemplate, Component, Stack, StackError, container_ranges};
 use crate::blueprint::Blueprint;
-use crate::host::{COMPONENT as NAME, HostConfig, lowest_mtu, sysctl_text};
-use crate::overlaps::container_ranges;
+use crate::host::{COMPONENT as NAME, HostConfig, sysctl_text};
+use crate::host_variables::lowest_mtu;
 
 const SCRIPT: &str = include_str!("host/host.sh");
 const SETTINGS: &str = include_str!("host/settings.hbs");

@@ -6,7 +6,7 @@ use castrum_model::names::{ComponentName, Digest, is_label};
 use serde::{Deserialize, Serialize};
 
 use super::{Component, Stack, StackDocument};
-use crate::document::is_download_url;
+use crate::url::is_download_url;
 
 /// Where a component's files come from.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

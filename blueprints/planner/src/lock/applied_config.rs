@@ -225,7 +225,7 @@ fn inputs(
         inputs.extend(fields.map(|(field, value)| (format!("groups.{group_name}.{field}"), value)));
     }
     if read.contains("node.host") {
-        for (group, field, value) in castrum_config::host::recorded_variables(groups) {
+        for (group, field, value) in castrum_config::host_variables::recorded_variables(groups) {
             if read.contains(&format!("node.host.{field}")) {
                 inputs.insert(format!("groups.{group}.host.{field}"), value);
             }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use castrum_config::settings::CommonSettings;
+use castrum_config::blueprint::CommonSettings;
 use castrum_model::names::{ClusterId, NodeName, ResourcePath, SiteName};
 use castrum_model::os::RELEASE;
 use castrum_model::resource::{Capabilities, ExistingMachine, ImageSource, InventoryHost};

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use castrum_config::blueprint::Site;
-use castrum_config::settings::CommonSettings;
+use castrum_config::blueprint::{CommonSettings, Site};
 use castrum_config::stack::{ChangeClass, Reversibility};
 use castrum_model::names::{ComponentName, NodeName, ResourceKind, SiteName};
 use castrum_model::resource::Capabilities;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use castrum_config::blueprint::Site;
-use castrum_config::overlaps::container_ranges;
+use castrum_config::stack::container_ranges;
 use castrum_model::names::{ResourcePath, SiteName};
 use castrum_model::network::parse_cidr;
 use castrum_planner::desired::{

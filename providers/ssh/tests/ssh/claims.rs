@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use castrum_config::overlaps::container_ranges;
-use castrum_config::stack::Stack;
+use castrum_config::stack::{Stack, container_ranges};
 use castrum_config::{check, document, stacks};
 use castrum_model::names::{ClusterId, ResourcePath, Role};
 use castrum_model::network::{Port, Protocol};

@@ -6,39 +6,17 @@ use castrum_model::diagnostic::{did_you_mean, quote};
 use serde_json::Value;
 use serde_saphyr::granit_parser::ScalarStyle;
 
-use super::compose::Composer;
-use super::finding::Code;
-use super::formats::StringFormat;
-use super::scalar::ScalarValue;
-use super::source::Span;
-use super::tree::{self, Entry, Kind, Node};
-use super::types::{Field, Presence, Record, Shape};
-use super::{BYTES_LIMIT, raw};
+use super::Composer;
+use crate::document::finding::Code;
+use crate::document::scalar::ScalarValue;
+use crate::document::source::Span;
+use crate::document::tree::{self, Entry, Kind, Node};
+use crate::document::{BYTES_LIMIT, raw};
 
 /// The prefix of the environment variables that set a blueprint's variables.
 pub const ENV_PREFIX: &str = "CASTRUM_VAR_";
 const VARIABLES: &str = "variables";
 const OPENING: &str = "${var.";
-
-pub(super) static VARIABLE: Record = Record {
-    title: "a variable",
-    fields: &[
-        Field {
-            key: "description",
-            shape: Shape::Text(StringFormat::Sentence),
-            presence: Presence::Optional("the variable has no description"),
-            description: "The purpose of the variable, for readers of the blueprint.",
-            example: "The number of agents.",
-        },
-        Field {
-            key: "default",
-            shape: Shape::Free,
-            presence: Presence::Optional("every command needs a value for the variable"),
-            description: "The value that applies unless `CASTRUM_VAR_NAME`, `--var-file` or `--var` gives another.",
-            example: "3",
-        },
-    ],
-};
 
 /// Values for variables from outside the blueprint. Later fields, and later items, take precedence.
 #[derive(Debug, Clone, Default)]
@@ -149,7 +127,7 @@ fn report_unused(
 }
 
 /// Whether any text in `node` has the form of a reference.
-pub(super) fn has_reference(node: &Node) -> bool {
+pub(crate) fn has_reference(node: &Node) -> bool {
     node.text().is_some_and(|text| text.contains(OPENING)) || children(node).any(has_reference)
 }
 
