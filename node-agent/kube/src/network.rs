@@ -4,9 +4,9 @@
 //! a MAC address that is derived from its node address. Nodes therefore need to read only the Nodes, and write nothing.
 //! The kernel state stays in place when the controller stops.
 
+mod attachments;
 pub mod cni;
 mod device;
-mod host_ports;
 mod routes;
 pub mod rules;
 
@@ -121,11 +121,13 @@ pub async fn run(args: Args) -> Result<()> {
         routes::ensure(&netlink, index, &routes::desired(&network, args.service_cidr)).await?;
         cni::ensure(&network)?;
 
+        let attachments = attachments::running();
+        routes::restore_pod_routes(&netlink, &attachments).await?;
         if !host_ports_are_intact {
-            host_ports::restore().await?;
+            attachments::restore_host_ports(&attachments).await?;
             host_ports_are_intact = true;
         }
-        Ok(())
+        attachments::check_range(&attachments, network.own_range)
     };
     controller.run(reconcile).await
 }

@@ -200,6 +200,10 @@ fn kernel_state_is_restored(world: &TestCluster) {
         await_output(world, &state, &before);
         await_host_port();
     }
+
+    let pod = world.kubectl(&["get", "pods", "--selector=job-name=host-port", "--output=jsonpath={..podIP}"]);
+    world.exec(AGENT, &format!("ip route delete {pod}"));
+    await_host_port();
     world.kubectl(&["delete", "job/host-port"]);
 }
 

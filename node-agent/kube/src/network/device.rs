@@ -42,7 +42,7 @@ pub async fn ensure(netlink: &Handle, local: Ipv4Addr, network: &Network) -> Res
 }
 
 async fn ensure_link(netlink: &Handle, local: Ipv4Addr, mtu: u32) -> Result<u32> {
-    let link = match find(netlink).await? {
+    let link = match find(netlink, NAME).await? {
         Some(link) if has_tunnel_source(&link, local) => link,
         outdated => {
             if let Some(link) = outdated {
@@ -51,7 +51,7 @@ async fn ensure_link(netlink: &Handle, local: Ipv4Addr, mtu: u32) -> Result<u32>
             tracing::info!("creating the device {NAME}");
             let link = LinkVxlan::new(NAME, VNI).local(local).port(VXLAN_PORT).learning(false);
             netlink.link().add(link.address(mac_address(local)).build()).execute().await?;
-            find(netlink).await?.context("another program deleted the device")?
+            find(netlink, NAME).await?.context("another program deleted the device")?
         }
     };
 
@@ -65,8 +65,8 @@ async fn ensure_link(netlink: &Handle, local: Ipv4Addr, mtu: u32) -> Result<u32>
     Ok(link.header.index)
 }
 
-async fn find(netlink: &Handle) -> Result<Option<LinkMessage>> {
-    match netlink.link().get().match_name(NAME).execute().try_next().await {
+pub async fn find(netlink: &Handle, name: &str) -> Result<Option<LinkMessage>> {
+    match netlink.link().get().match_name(name).execute().try_next().await {
         Err(rtnetlink::Error::NetlinkError(error))
             if Errno::from_io_error(&error.to_io()) == Some(Errno::NODEV) =>
         {

@@ -1,4 +1,4 @@
-//! The routes, neighbours and forwarding entries of the VXLAN device.
+//! The routes, neighbours and forwarding entries of the VXLAN device, and the routes to the node's own pods.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -13,7 +13,8 @@ use rtnetlink::packet_route::neighbour::{
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteScope};
 use rtnetlink::{Handle, RouteMessageBuilder};
 
-use super::{Network, mac_address};
+use super::attachments::Attachment;
+use super::{Network, device, mac_address};
 
 /// One entry of a kernel table. Routes sort last, because they need the other entries.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,6 +61,22 @@ pub async fn ensure(netlink: &Handle, device: u32, desired: &BTreeSet<Entry>) ->
         outcome = outcome.and(added.with_context(|| format!("failed to add {entry:?}")));
     }
     outcome
+}
+
+/// Adds the missing routes to running pods. systemd-networkd, for example, deletes routes that it did not add.
+pub async fn restore_pod_routes(netlink: &Handle, attachments: &[Attachment]) -> Result<()> {
+    for attachment in attachments {
+        let Some((name, address)) = attachment.host_interface().zip(attachment.address()) else { continue };
+        let Some(link) = device::find(netlink, &name).await? else { continue };
+        // This fails if the route exists, or if the pod has just ended.
+        if add(netlink, link.header.index, &Entry::Route { destination: address.into(), gateway: None })
+            .await
+            .is_ok()
+        {
+            tracing::info!("restored the route to the pod at {address}");
+        }
+    }
+    Ok(())
 }
 
 /// Deletes the device's entries that are not desired, and returns the remaining ones.
