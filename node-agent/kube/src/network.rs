@@ -7,6 +7,7 @@
 mod attachments;
 pub mod cni;
 mod device;
+mod kube_proxy;
 mod routes;
 pub mod rules;
 
@@ -112,14 +113,16 @@ pub async fn run(args: Args) -> Result<()> {
     let mut host_ports_are_intact = false;
 
     let reconcile = async || {
-        let interface_mtu = device::interface_mtu(&netlink, args.address).await?;
-        let network = Network::desired(&args, &nodes.list()?, interface_mtu)?;
+        let uplink = device::uplink(&netlink, args.address).await?;
+        let network = Network::desired(&args, &nodes.list()?, uplink.mtu)?;
 
         // The rules come first, so that the device never receives unfiltered packets. Pods start once CNI is configured.
         host_ports_are_intact &= table.ensure(rules::desired(&args, &network)).await?;
         let index = device::ensure(&netlink, args.address, &network).await?;
         routes::ensure(&netlink, index, &routes::desired(&network, args.service_cidr)).await?;
+        device::ensure_forwarding(&uplink)?;
         cni::ensure(&network)?;
+        host_ports_are_intact &= kube_proxy::resync_if_flushed().await?;
 
         let attachments = attachments::running();
         routes::restore_pod_routes(&netlink, &attachments).await?;

@@ -202,8 +202,18 @@ fn kernel_state_is_restored(world: &TestCluster) {
     }
 
     let pod = world.kubectl(&["get", "pods", "--selector=job-name=host-port", "--output=jsonpath={..podIP}"]);
-    world.exec(AGENT, &format!("ip route delete {pod}"));
+    world.exec(
+        AGENT,
+        &format!(
+            "ip route delete {pod}; {NFT} flush table ip nat; echo 0 >/proc/sys/net/ipv4/conf/eth0/forwarding"
+        ),
+    );
     await_host_port();
+    await_output(
+        world,
+        &format!("{NFT} list chain ip nat OUTPUT 2>/dev/null | grep -c 'jump KUBE-SERVICES'"),
+        "1\n",
+    );
     world.kubectl(&["delete", "job/host-port"]);
 }
 

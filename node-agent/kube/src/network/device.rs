@@ -17,17 +17,40 @@ const NAME: &str = "castrum-vxlan";
 const VNI: u32 = 0xca57;
 const LOOPBACK_INDEX: u32 = 1;
 
-/// The MTU in bytes of the interface that has `address`.
-pub async fn interface_mtu(netlink: &Handle, address: Ipv4Addr) -> Result<u32> {
+/// The interface through which the node reaches other nodes.
+pub struct Uplink {
+    name: String,
+    /// In bytes.
+    pub mtu: u32,
+}
+
+/// The interface that has `address`.
+pub async fn uplink(netlink: &Handle, address: Ipv4Addr) -> Result<Uplink> {
     let assigned = addresses(netlink).await?.into_iter().find(|assigned| is_address(assigned, address));
     let assigned = assigned.with_context(|| format!("no interface has the node address {address}"))?;
 
     let link = netlink.link().get().match_index(assigned.header.index).execute().try_next().await?;
-    let mtu = link.iter().flat_map(|link| &link.attributes).find_map(|attribute| match attribute {
-        LinkAttribute::Mtu(mtu) => Some(*mtu),
-        _ => None,
-    });
-    mtu.with_context(|| format!("the interface with the node address {address} has no MTU"))
+    let mut uplink = Uplink { name: String::new(), mtu: 0 };
+    for attribute in link.context("the interface with the node address has disappeared")?.attributes {
+        match attribute {
+            LinkAttribute::IfName(name) => uplink.name = name,
+            LinkAttribute::Mtu(mtu) => uplink.mtu = mtu,
+            _ => {}
+        }
+    }
+    Ok(uplink)
+}
+
+/// A network manager can turn off forwarding for one interface, although `net.ipv4.ip_forward` stays 1.
+pub fn ensure_forwarding(uplink: &Uplink) -> Result<()> {
+    for interface in [&uplink.name, NAME] {
+        let path = format!("/proc/sys/net/ipv4/conf/{interface}/forwarding");
+        if std::fs::read_to_string(&path).is_ok_and(|value| value.trim() == "0") {
+            std::fs::write(&path, "1")
+                .with_context(|| format!("failed to turn on forwarding for {interface}"))?;
+        }
+    }
+    Ok(())
 }
 
 /// Brings the device and the addresses to their desired state, and returns the device's index.
