@@ -13,6 +13,7 @@ pub mod rules;
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
+use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 use ipnet::Ipv4Net;
@@ -45,6 +46,9 @@ pub struct Args {
     /// The MTU of pods in bytes, unless this node's interface allows only a lower one
     #[arg(long)]
     max_mtu: u32,
+    /// The directory from which deleted CNI plugins are restored
+    #[arg(long)]
+    plugins: PathBuf,
 }
 
 /// A Node that has a pod range and an address.
@@ -121,6 +125,7 @@ pub async fn run(args: Args) -> Result<()> {
         let index = device::ensure(&netlink, args.address, &network).await?;
         routes::ensure(&netlink, index, &routes::desired(&network, args.service_cidr)).await?;
         device::ensure_forwarding(&uplink)?;
+        cni::restore_plugins(&args.plugins).context("failed to restore the CNI plugins")?;
         cni::ensure(&network)?;
         host_ports_are_intact &= kube_proxy::resync_if_flushed().await?;
 
@@ -147,6 +152,7 @@ mod tests {
             pod_cidr: "10.1.0.0/16".parse().unwrap(),
             service_cidr: "10.2.0.0/16".parse().unwrap(),
             max_mtu: 1450,
+            plugins: PathBuf::new(),
         }
     }
 

@@ -26,6 +26,7 @@ const STEPS: &[Step] = &[
     ("kernel drift", kernel_state_is_restored),
     ("Node drift", labels_and_taints_are_restored),
     ("deleted objects", deleted_objects_are_restored),
+    ("deleted files", deleted_plugins_and_pause_image_are_restored),
     ("MTU", pod_mtu_follows_the_node),
     ("forged packets", pod_cannot_forge_its_address_or_vxlan),
     ("firewalls", dropped_traffic_is_diagnosed),
@@ -237,6 +238,13 @@ fn deleted_objects_are_restored(world: &TestCluster) {
     for object in objects {
         poll_until(REPAIR_TIMEOUT, object, || world.try_kubectl(&["get", object]));
     }
+}
+
+fn deleted_plugins_and_pause_image_are_restored(world: &TestCluster) {
+    let images = "/opt/castrum/active/containerd/store/usr/bin/ctr --namespace k8s.io images";
+    world.exec(AGENT, &format!("rm -r /opt/cni/bin && {images} delete {SYSTEM_IMAGE}"));
+    await_output(world, &format!("{images} list --quiet | grep -cxF {SYSTEM_IMAGE}"), "1\n");
+    workloads::run_job(world, &workloads::job("restored", SYSTEM_IMAGE, "true"));
 }
 
 fn pod_mtu_follows_the_node(world: &TestCluster) {

@@ -8,4 +8,6 @@ source:
     keep: [usr/bin/busybox, usr/bin/catatonit]
     links: {bin: usr/bin, usr/bin/sh: busybox}
 image: {name: "castrum.internal/system:1", entrypoint: [/usr/bin/catatonit, -P], user: "65535:65535"}
-task: system-image/import.sh.hbs
+config:
+  import.sh: system-image/import.sh.hbs
+unit: system-image/unit.service.hbs

@@ -14,6 +14,8 @@ pub const CONFIG_DIRECTORY: &str = "/etc/cni/net.d";
 pub const PLUGIN_DIRECTORY: &str = "/opt/cni/bin";
 pub(super) const NETWORK_NAME: &str = "castrum";
 pub(super) const VERSION: &str = "1.0.0";
+/// It exists only after the component `containerd` has installed the plugins.
+const CONTAINERD_SOCKET: &str = "/run/containerd/containerd.sock";
 const FILE: &str = "10-castrum.conflist";
 
 #[derive(PartialEq, Serialize, Deserialize)]
@@ -86,6 +88,24 @@ pub(super) fn ensure(network: &Network) -> Result<()> {
     tracing::info!("writing {}", path.display());
     fs::create_dir_all(CONFIG_DIRECTORY).with_context(|| format!("failed to create {CONFIG_DIRECTORY}"))?;
     replace_file(&path, &serde_json::to_string_pretty(&desired)?)
+}
+
+/// Copies the missing plugins from `source`, as the component `containerd` does when it starts.
+pub(super) fn restore_plugins(source: &Path) -> std::io::Result<()> {
+    let directory = Path::new(PLUGIN_DIRECTORY);
+    for name in ["host-local", "loopback", "portmap", "ptp"] {
+        let own = directory.join(format!("castrum-{name}"));
+        if !own.exists() && Path::new(CONTAINERD_SOCKET).exists() {
+            tracing::info!("restoring {}", own.display());
+            fs::create_dir_all(directory)?;
+            let staged = own.with_extension("new");
+            fs::copy(source.join(name), &staged)?;
+            fs::rename(&staged, &own)?;
+            // This fails if other software has taken the usual name.
+            let _ = fs::hard_link(&own, directory.join(name));
+        }
+    }
+    Ok(())
 }
 
 /// The file that containerd uses instead of Castrum's, because its name sorts first.
