@@ -5,10 +5,10 @@ use std::fs::File;
 use std::process::Command;
 use std::time::Duration;
 
-use castrum_engine::backup::BackupWriter;
 use castrum_model::names::Digest;
 use castrum_planner::backup::Backup;
 use castrum_provider::PowerState;
+use castrum_state::backup::BackupWriter;
 use serde_json::Value;
 
 use crate::full::assert_workload_runs;

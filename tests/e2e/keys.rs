@@ -2,8 +2,8 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use castrum_engine::keyring::{EnrollError, NodeIdentity};
 use castrum_model::names::Role;
+use castrum_state::keyring::{EnrollError, NodeIdentity};
 use ring::rand::SystemRandom;
 use serde_json::Value;
 

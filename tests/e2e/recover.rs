@@ -9,11 +9,12 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use castrum_engine::client::{ClientTls, DirectDialer, MasterClient};
-use castrum_engine::keyring::trust::Trust;
-use castrum_engine::keyring::{KeyringFile, Unlock};
+use castrum_engine::client::{DirectDialer, MasterClient};
 use castrum_model::network::AGENT_PORT;
 use castrum_provider::PowerState;
+use castrum_state::keyring::tls::ClientTls;
+use castrum_state::keyring::trust::Trust;
+use castrum_state::keyring::{KeyringFile, Unlock};
 
 use crate::world::{
     APPLY_TIMEOUT, RunOutput, RunningProcess, TestCluster, block_on, is_step_event, ok_if, poll_fast_until,

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_artifacts::atomic;
-use castrum_engine::state::Project;
 use castrum_model::names::Digest;
+use castrum_state::store::Project;
 
 use crate::world::{
     APPLY_TIMEOUT, RunOutput, TestCluster, is_step_event, ok_if, poll_fast_until, poll_until,

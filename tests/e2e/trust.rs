@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use castrum_engine::keyring::trust::unix_seconds;
 use castrum_model::boot::BootConfig;
 use castrum_model::manifest::{Manifest, SignedManifest};
 use castrum_model::names::ComponentName;
 use castrum_provider::Publication;
+use castrum_state::keyring::trust::unix_seconds;
 
 use crate::unauthorized_node::RogueNode;
 use crate::world::{APPLY_TIMEOUT, RunningProcess, SMALL, TestCluster, block_on, ok_if, poll_until};
@@ -111,7 +111,7 @@ fn manifests_that_are_old_or_forged_are_refused(world: &TestCluster) {
 }
 
 fn a_corrupted_blob_is_not_unpacked(world: &TestCluster) {
-    let lock = castrum_engine::state::Project::for_blueprint(&world.blueprint())
+    let lock = castrum_state::store::Project::for_blueprint(&world.blueprint())
         .read_lock()
         .expect("a lock file")
         .expect("the lock file exists");

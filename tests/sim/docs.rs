@@ -102,7 +102,7 @@ fn every_invariant_and_requirement_names_a_test() {
 
 #[test]
 fn exit_codes_match_the_source() {
-    let source = [read("installer/cli/src/exit.rs"), read("installer/engine/src/ops/error.rs")].concat();
+    let source = [read("installer/cli/src/exit.rs"), read("installer/engine/src/error.rs")].concat();
     let values = source.lines().filter_map(|line| line.split(" = ").nth(1));
     let defined: BTreeSet<u8> =
         values.filter_map(|value| value.trim_end_matches([',', ';']).parse().ok()).collect();

@@ -19,7 +19,7 @@ use proptest::prelude::*;
 #[derive(Clone, Default)]
 struct StepBoundaryCounter(Arc<AtomicUsize>);
 
-impl castrum_engine::events::Listener for StepBoundaryCounter {
+impl castrum_state::events::Listener for StepBoundaryCounter {
     fn on_event(&mut self, event: &Event) {
         if matches!(
             event.kind,

@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use castrum_engine::keyring::trust::unix_seconds;
-use castrum_engine::keyring::{Keyring, NodeIdentity};
 use castrum_model::boot::{BOOT_FILE, BootConfig, TOKEN_FILE};
 use castrum_model::names::{ClusterId, NodeName, Role};
+use castrum_state::keyring::trust::unix_seconds;
+use castrum_state::keyring::{Keyring, NodeIdentity};
 use ring::rand::SystemRandom;
 
 use crate::process::status_field;

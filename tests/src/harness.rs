@@ -9,7 +9,6 @@ use std::time::Duration;
 use async_trait::async_trait;
 use castrum_config::user_data::{UserDataInputs, user_data};
 use castrum_engine::cancel::{Cancel, Canceller};
-use castrum_engine::events::{Events, Listener};
 use castrum_engine::reconcile::{Engine, EngineError, Outcome, ProjectPort, Sites, UserDataByNode};
 use castrum_model::boot::BootConfig;
 use castrum_model::keys::{NodeCertificate, PublicKeys, RotationStage};
@@ -24,6 +23,7 @@ use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Action, Step};
 use castrum_provider::{Clock, Failure, FailureClass, Provider, UserData};
 use castrum_provider_sim::{Settings, Sim, World};
+use castrum_state::events::{Events, Listener};
 
 use crate::cluster::{Cluster, site};
 use crate::keyring::Keyring;

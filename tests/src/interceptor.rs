@@ -16,7 +16,6 @@ use std::task::Poll;
 
 use async_trait::async_trait;
 use castrum_engine::cancel::{Cancel, Canceller};
-use castrum_engine::events::{Events, Listener};
 use castrum_engine::reconcile::{Engine, ProjectPort, Sites, UserDataByNode};
 use castrum_model::availability::{DecommissionProgress, DecommissionStep};
 use castrum_model::keys::{NodeCertificate, PublicKeys, RotationStage};
@@ -31,6 +30,7 @@ use castrum_provider::{
     Capabilities, Clock, Enrollment, EnsureRequest, EnsureResponse, Failure, FailureClass, Fleet, FleetEvent,
     NodeEndpoint, Observation, PowerControl, PowerState, Provider, Publication, RemoveOutcome,
 };
+use castrum_state::events::{Events, Listener};
 
 use crate::cluster::site;
 use crate::harness::Harness;

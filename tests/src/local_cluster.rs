@@ -7,9 +7,9 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use castrum_artifacts::Cache;
-use castrum_engine::software::chart::Chart;
-use castrum_engine::software::helm;
 use castrum_planner::lock::Lock;
+use castrum_software::chart::Chart;
+use castrum_software::helm;
 
 use crate::process::children_cpu;
 

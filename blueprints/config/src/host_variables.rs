@@ -1,7 +1,6 @@
 //! The template variables for host settings, which depend on the settings of all groups.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 
 use castrum_model::names::{Digest, GroupName};
 use serde_json::{Value, json};

@@ -3,7 +3,7 @@
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
-use castrum_engine::software::post_render;
+use castrum_software::post_render;
 
 fn main() -> ExitCode {
     // The `local` provider re-executes this binary to start a node. Such a process never gets past this call.

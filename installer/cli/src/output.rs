@@ -4,9 +4,9 @@ use std::io::{self, IsTerminal as _, Write as _};
 use std::os::fd::AsFd;
 use std::sync::{Arc, OnceLock};
 
-use castrum_engine::events::Listener;
 use castrum_model::names::Timestamp;
 use castrum_planner::event::{Event, EventKind};
+use castrum_state::events::Listener;
 use indicatif::ProgressDrawTarget;
 use rustix::termios::tcgetwinsize;
 use serde_json::Value;

@@ -5,11 +5,13 @@ use std::io::IsTerminal as _;
 use std::sync::Arc;
 
 use castrum_engine::cancel::Cancel;
-use castrum_engine::clock::SystemClock;
-use castrum_engine::events::Listener;
-use castrum_engine::ops::{Activity, Confirmation, Error, ErrorClass, Frontend, PowerAction, Report};
+use castrum_engine::ops::{
+    Activity, Confirmation, Error, ErrorClass, Frontend, Notifier, PowerAction, Report,
+};
 use castrum_model::names::ResourcePath;
 use castrum_provider::Clock;
+use castrum_state::clock::SystemClock;
+use castrum_state::events::Listener;
 
 use crate::args::{Format, Global};
 use crate::interrupt::{STOPPING, interruptible};
@@ -78,11 +80,27 @@ impl<'a> Terminal<'a> {
     }
 }
 
-impl Frontend for Terminal<'_> {
+impl Notifier for Terminal<'_> {
     fn note(&self, text: &str) {
         note(text);
     }
 
+    fn listener(&self, activity: Activity<'_>) -> Option<Box<dyn Listener>> {
+        match activity {
+            Activity::Observe => Some(Box::new(output::WaitPrinter)),
+            Activity::Fetch => self.is_table().then(|| output::plain_screen(self.global)),
+            Activity::Run { nodes, clock } => {
+                let (listener, live) = output::screen(self.global, nodes);
+                if let Some(live) = live {
+                    tokio::spawn(tick(live, Arc::clone(clock)));
+                }
+                Some(listener)
+            }
+        }
+    }
+}
+
+impl Frontend for Terminal<'_> {
     fn report(&self, report: Report<'_>) {
         let global = self.global;
         match report {
@@ -170,20 +188,6 @@ impl Frontend for Terminal<'_> {
             "Do these match the output of `ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub` on the machines?",
         )?;
         Ok(true)
-    }
-
-    fn listener(&self, activity: Activity<'_>) -> Option<Box<dyn Listener>> {
-        match activity {
-            Activity::Observe => Some(Box::new(output::WaitPrinter)),
-            Activity::Fetch => self.is_table().then(|| output::plain_screen(self.global)),
-            Activity::Run { nodes, clock } => {
-                let (listener, live) = output::screen(self.global, nodes);
-                if let Some(live) = live {
-                    tokio::spawn(tick(live, Arc::clone(clock)));
-                }
-                Some(listener)
-            }
-        }
     }
 
     fn cancellation(&self) -> Cancel {

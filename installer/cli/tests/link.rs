@@ -15,10 +15,11 @@ use std::time::Duration;
 use async_trait::async_trait;
 use castrum_agent::api::Limits;
 use castrum_agent::identity::{Identity, join};
-use castrum_engine::client::{ClientTls, Dial, DirectDialer, MasterApiError, MasterClient, Stream};
+use castrum_engine::client::{Dial, DirectDialer, MasterApiError, MasterClient, Stream};
 use castrum_model::names::{Digest, Role};
 use castrum_model::trust::{CLI_DNS, node_dns, role_dns};
 use castrum_model::wire::{JoinDecision, JoinResponse};
+use castrum_state::keyring::tls::{ClientTls, TlsError};
 
 use world::{TestCluster, with_deadline};
 
@@ -126,7 +127,7 @@ async fn master_connection_errors_are_classified() {
         matches!(misnamed.watch(0).await.unwrap_err(), MasterApiError::Tls { .. }),
         "another master answers"
     );
-    assert!(matches!(ClientTls::from_pem("x", "y", "z").unwrap_err(), MasterApiError::Pem { .. }));
+    assert!(matches!(ClientTls::from_pem("x", "y", "z").unwrap_err(), TlsError::Pem { .. }));
 }
 
 #[tokio::test]

@@ -4,9 +4,8 @@
 
 use std::sync::Arc;
 
+use castrum_state::store::LeaseGuard;
 use tokio::sync::watch;
-
-use crate::state::LeaseGuard;
 
 /// A cancellation token. Clones share the same state.
 #[derive(Clone)]

@@ -1,16 +1,25 @@
-//! Runs plans against providers and nodes, and manages the state, keys and backups of a cluster.
+//! Runs plans against providers and nodes. A user interface calls [`ops`].
+//!
+//! Imports run one way:
+//!
+//! ```text
+//! ops ──▶ change ──▶ backup, offline_bundle ──▶ software ──▶ access ──▶ project ──▶ reconcile, fleet
+//! ```
 
-pub mod backup;
+mod access;
+mod backup;
 pub mod cancel;
+mod change;
 pub mod client;
-pub mod clock;
-pub mod events;
+mod error;
+mod files;
 pub mod fleet;
-pub mod keyring;
+mod notifier;
+mod offline_bundle;
 pub mod ops;
 pub mod pin;
+mod project;
 pub mod reconcile;
 mod script;
-pub mod software;
-pub mod state;
+mod software;
 pub mod text;

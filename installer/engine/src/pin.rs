@@ -15,8 +15,8 @@ use castrum_planner::event::EventKind;
 use castrum_planner::lock::{ImageKey, LockedComponent, LockedImage, Pins};
 use castrum_planner::plan::{StepId, StepReason};
 use castrum_provider::Failure;
+use castrum_state::events::Events;
 
-use crate::events::Events;
 use crate::reconcile::Sites;
 
 #[derive(Debug, thiserror::Error)]
@@ -326,7 +326,7 @@ mod tests {
     use castrum_planner::lock::Lock;
 
     use super::*;
-    use crate::software::chart::Chart;
+    use castrum_software::chart::Chart;
 
     /// The sources of the built-in stack, the example stack and the catalog's images, with their names.
     fn built_in_sources() -> Vec<(String, ArtifactSpec)> {

@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use castrum_model::names::{ComponentName, NodeName};
+use castrum_state::text::clean;
 use castrum_transport::{Chunk, Session, SshError, Stdin, Streaming, command_line};
 use tokio::time::timeout;
-
-use crate::text::clean;
 
 /// How long a script may print nothing. Scripts are quiet while they copy or restore, which is slow for large
 /// stores.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use castrum_artifacts::{Cache, conda_program};
 use castrum_config::stack::Stack;
 use castrum_config::stacks;
-use castrum_engine::software::helm;
+use castrum_software::helm;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde_json::{Value, json};
 

@@ -64,7 +64,7 @@ pub struct Journal(pub Vec<Event>);
 
 impl Journal {
     pub(super) fn read(dir: &Path) -> Self {
-        let (events, _) = castrum_engine::state::read_journal(&dir.join(FILE)).expect("a journal");
+        let (events, _) = castrum_state::store::read_journal(&dir.join(FILE)).expect("a journal");
         Self(events)
     }
 

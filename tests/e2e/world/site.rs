@@ -7,15 +7,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use castrum_engine::client::{ClientTls, DirectDialer, MasterClient};
-use castrum_engine::keyring::trust::Trust;
-use castrum_engine::keyring::{KeyringFile, Unlock};
+use castrum_engine::client::{DirectDialer, MasterClient};
 use castrum_model::names::{ResourceKind, ResourcePath, SiteName};
 use castrum_model::network::AGENT_PORT;
 use castrum_model::status::{NodeStatus, Phase};
 use castrum_model::wire::{ReceivedStatus, WatchResponse};
 use castrum_provider::{PowerState, Provider};
 use castrum_provider_local::{LocalOptions, LocalProvider};
+use castrum_state::keyring::tls::ClientTls;
+use castrum_state::keyring::trust::Trust;
+use castrum_state::keyring::{KeyringFile, Unlock};
 
 use super::{TestCluster, castrum_binary, poll_until};
 

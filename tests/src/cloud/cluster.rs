@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use castrum_engine::cancel::{Cancel, Canceller};
-use castrum_engine::events::Events;
 use castrum_engine::reconcile::{Engine, Outcome, ProjectPort, Sites};
 use castrum_planner::desired::{Desired, resolve};
 use castrum_planner::lock::Lock;
@@ -13,6 +12,7 @@ use castrum_planner::plan::Progress;
 use castrum_planner::planner::plan;
 use castrum_provider::{ProcessProvider, Provider};
 use castrum_provider_sim::World;
+use castrum_state::events::Events;
 
 use super::{Cloud, HybridProvider, MachinePairs, start_provider};
 use crate::cluster::{Cluster, site};

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use castrum_engine::events::{Events, Listener};
 use castrum_engine::reconcile::Outcome;
 use castrum_model::availability::{Availability, PinnedAvailability};
 use castrum_model::manifest::Blob;
@@ -15,6 +14,7 @@ use castrum_planner::lock::{Lock, PendingRestore, StateChange};
 use castrum_planner::plan::{Blocked, Condition, FailureArea, Progress, StepId, StepReason};
 use castrum_provider::Clock;
 use castrum_provider_sim::{ComponentBehavior, SimEvent};
+use castrum_state::events::{Events, Listener};
 use futures_util::future::join_all;
 use serde_json::json;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 
 use castrum_engine::ops::{Error, ErrorClass};
-use castrum_engine::state::is_stream;
+use castrum_state::store::is_stream;
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 

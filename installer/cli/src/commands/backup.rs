@@ -1,10 +1,10 @@
 //! `castrum backup` and `restore`.
 
-use castrum_engine::clock::SystemClock;
 use castrum_engine::ops::{
     self, BackupList, BackupOptions, Context, Error, ErrorClass, RestoreOptions, Restored,
 };
 use castrum_provider::Clock as _;
+use castrum_state::clock::SystemClock;
 
 use super::apply::summarize;
 use super::load;

@@ -3,7 +3,7 @@
 use castrum_config::document::fmt::format;
 use castrum_config::document::read;
 use castrum_engine::ops::{self, Error};
-use castrum_engine::state::is_stream;
+use castrum_state::store::is_stream;
 
 use crate::output::{note, print};
 use crate::{args, exit};

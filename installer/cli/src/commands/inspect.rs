@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use castrum_engine::ops::{self, Context, Error, ErrorClass, Inspection, Watcher};
-use castrum_engine::text::clean;
 use castrum_model::names::NodeName;
 use castrum_planner::health::ClusterHealth;
 use castrum_planner::lock::Lock;
 use castrum_planner::plan::Plan;
+use castrum_state::text::clean;
 use serde_json::json;
 
 use super::parse;

@@ -1,10 +1,10 @@
 //! `castrum events` and `timeline`.
 
-use castrum_engine::clock::SystemClock;
 use castrum_engine::ops::{self, Context, Error, ErrorClass, JournalWatch};
 use castrum_model::names::{NodeName, Timestamp};
 use castrum_planner::event::{Event, EventKind};
 use castrum_provider::Clock as _;
+use castrum_state::clock::SystemClock;
 
 use super::parse;
 use crate::args::{self, Format, Global};

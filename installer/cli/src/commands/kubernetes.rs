@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use castrum_engine::ops::{self, Context, Error, ErrorClass, Kubeconfig, KubeconfigOptions};
-use castrum_engine::software::helm::{inheritable_file, inherited_path};
+use castrum_software::helm::{inheritable_file, inherited_path};
 use serde_json::json;
 
 use crate::args::{self, Format, Global};

@@ -6,10 +6,10 @@ use std::path::Path;
 use castrum_engine::fleet::shell;
 use castrum_engine::ops::{self, AvailabilityOptions, Context, Error, ErrorClass, LogQuery};
 use castrum_engine::reconcile::Outcome;
-use castrum_engine::text::clean;
 use castrum_model::availability::Availability;
 use castrum_model::names::NodeName;
 use castrum_planner::plan::Progress;
+use castrum_state::text::clean;
 use castrum_transport::ExitStatus;
 use serde_json::json;
 

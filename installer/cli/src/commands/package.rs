@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use castrum_engine::clock::SystemClock;
 use castrum_engine::ops::{self, ApplyOptions, BlueprintEdit, Context, Error, NewRelease};
 use castrum_provider::Clock as _;
+use castrum_state::clock::SystemClock;
 use serde_json::{Value, json};
 
 use super::apply::summarize;

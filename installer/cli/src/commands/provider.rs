@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use castrum_engine::clock::SystemClock;
 use castrum_engine::ops::{self, Error, ErrorClass, ProviderCheckOptions, ProviderCheckResult};
 use castrum_provider::Clock as _;
 use castrum_provider::conformance::Verdict;
+use castrum_state::clock::SystemClock;
 use serde_json::{Value, json};
 
 use crate::args::{self, Format, Global};

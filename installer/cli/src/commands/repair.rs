@@ -1,7 +1,7 @@
 //! `castrum recover`, `forget` and `unlock`: commands that repair a project's state.
 
 use castrum_engine::ops::{self, Context, Error};
-use castrum_engine::state::describe_lease;
+use castrum_state::store::describe_lease;
 
 use super::load;
 use crate::args::{self, Format, Global};

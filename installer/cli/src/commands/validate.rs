@@ -69,7 +69,7 @@ pub(super) mod tests {
     use std::fs::File;
 
     use castrum_config::document::BYTES_LIMIT;
-    use castrum_engine::state::read_blueprint;
+    use castrum_state::store::read_blueprint;
 
     use castrum_config::check::check;
     use castrum_config::document::read;

@@ -6,14 +6,14 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use castrum_engine::cancel::Cancel;
-use castrum_engine::clock::SystemClock;
-use castrum_engine::events::Listener;
 use castrum_engine::ops::{
-    self, Activity, Confirmation, Context, Error, ErrorClass, Frontend, Report, Watch, WatchAlert,
+    self, Activity, Confirmation, Context, Error, ErrorClass, Frontend, Notifier, Report, Watch, WatchAlert,
     WatchOptions, WatchPass,
 };
 use castrum_model::names::ResourcePath;
 use castrum_provider::Clock as _;
+use castrum_state::clock::SystemClock;
+use castrum_state::events::Listener;
 use serde_json::{Value, json};
 
 use super::load;
@@ -143,9 +143,18 @@ struct Unattended<'a> {
     cancel: Cancel,
 }
 
-impl Frontend for Unattended<'_> {
+impl Notifier for Unattended<'_> {
     fn note(&self, _: &str) {}
 
+    fn listener(&self, activity: Activity<'_>) -> Option<Box<dyn Listener>> {
+        match activity {
+            Activity::Run { .. } => Terminal::new(self.global).listener(activity),
+            Activity::Observe | Activity::Fetch => None,
+        }
+    }
+}
+
+impl Frontend for Unattended<'_> {
     fn report(&self, report: Report<'_>) {
         Terminal::new(self.global).report(report);
     }
@@ -156,13 +165,6 @@ impl Frontend for Unattended<'_> {
 
     fn accept_host_keys(&self, _: &BTreeMap<ResourcePath, String>) -> Result<bool, Error> {
         Ok(false)
-    }
-
-    fn listener(&self, activity: Activity<'_>) -> Option<Box<dyn Listener>> {
-        match activity {
-            Activity::Run { .. } => Terminal::new(self.global).listener(activity),
-            Activity::Observe | Activity::Fetch => None,
-        }
     }
 
     fn cancellation(&self) -> Cancel {

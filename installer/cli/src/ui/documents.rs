@@ -2,7 +2,6 @@
 
 use castrum_config::stack::Stack;
 use castrum_engine::ops::{self, Context, Error, ErrorClass, Frontend, Inspection};
-use castrum_engine::state::runs;
 use castrum_model::names::{NodeName, Timestamp};
 use castrum_planner::desired::Desired;
 use castrum_planner::event::{Event, EventKind};
@@ -11,6 +10,7 @@ use castrum_planner::lock::Lock;
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::Plan;
 use castrum_planner::software::ReleaseInfo;
+use castrum_state::store::runs;
 use serde_json::{Value, json};
 
 use crate::view::ClusterView;

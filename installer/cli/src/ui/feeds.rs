@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use axum::body::Bytes;
 use castrum_engine::ops::{self, Context, Error};
-use castrum_engine::state::Project;
+use castrum_state::store::Project;
 use futures_util::{Stream, stream};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

@@ -9,9 +9,11 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use castrum_engine::cancel::Cancel;
-use castrum_engine::events::Listener;
-use castrum_engine::ops::{self, Activity, Confirmation, Context, Error, ErrorClass, Frontend, Report};
+use castrum_engine::ops::{
+    self, Activity, Confirmation, Context, Error, ErrorClass, Frontend, Notifier, Report,
+};
 use castrum_model::names::ResourcePath;
+use castrum_state::events::Listener;
 use serde_json::{Value, json};
 use tokio::runtime::{Builder, Runtime};
 
@@ -93,11 +95,17 @@ pub struct Viewer {
     notes: Mutex<Vec<String>>,
 }
 
-impl Frontend for Viewer {
+impl Notifier for Viewer {
     fn note(&self, text: &str) {
         self.notes.lock().unwrap_or_else(PoisonError::into_inner).extend(text.lines().map(str::to_owned));
     }
 
+    fn listener(&self, _: Activity<'_>) -> Option<Box<dyn Listener>> {
+        None
+    }
+}
+
+impl Frontend for Viewer {
     fn report(&self, _: Report<'_>) {}
 
     fn confirm(&self, _: Confirmation<'_>) -> Result<(), Error> {
@@ -106,10 +114,6 @@ impl Frontend for Viewer {
 
     fn accept_host_keys(&self, _: &BTreeMap<ResourcePath, String>) -> Result<bool, Error> {
         Ok(false)
-    }
-
-    fn listener(&self, _: Activity<'_>) -> Option<Box<dyn Listener>> {
-        None
     }
 
     fn cancellation(&self) -> Cancel {

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use castrum_engine::keyring::Unlock;
-use castrum_engine::text::clean;
 use castrum_model::names::{NodeName, ResourcePath};
 use castrum_planner::lock::Lock;
 use castrum_planner::observed::Observed;
+use castrum_state::keyring::Unlock;
+use castrum_state::text::clean;
 
 use super::style::comma_list;
 

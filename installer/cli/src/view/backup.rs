@@ -1,8 +1,8 @@
 //! The list of backups and their metadata.
 
-use castrum_engine::backup::BackupEntry;
-use castrum_engine::text::{clean, utc};
 use castrum_planner::backup::Backup;
+use castrum_state::backup::BackupEntry;
+use castrum_state::text::{clean, utc};
 use serde_json::{Value, json};
 
 use super::style::{Tone, bytes, comma_list};

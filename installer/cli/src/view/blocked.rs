@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use castrum_engine::text::clean;
 use castrum_model::names::Timestamp;
 use castrum_planner::plan::{Blocked, PlanFailure, Subject};
+use castrum_state::text::clean;
 
 use super::names::ranges;
 use super::style::{Text, Tone, age};

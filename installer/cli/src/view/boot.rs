@@ -1,9 +1,9 @@
 //! Boot diagnostics: the stages of a node's boot and, if it stopped, the end of its console and a hint.
 
-use castrum_engine::text::{clean, utc};
 use castrum_model::boot_log::BootDiagnosis;
 use castrum_model::names::NodeName;
 use castrum_planner::event::{Event, EventKind};
+use castrum_state::text::{clean, utc};
 
 use super::Opts;
 use super::style::{Text, Tone, duration};

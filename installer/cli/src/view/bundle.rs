@@ -1,7 +1,7 @@
 //! The signer and the contents of an offline bundle.
 
 use castrum_engine::ops::BundleInfo;
-use castrum_engine::text::clean;
+use castrum_state::text::clean;
 
 use super::Opts;
 use super::style::bytes;

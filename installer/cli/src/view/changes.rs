@@ -3,11 +3,12 @@
 
 use castrum_config::stack::{ChangeClass, Reversibility};
 use castrum_engine::ops::{PinChanges, PlanReport};
-use castrum_engine::text::{change_class, clean, difference_sentence, violation_sentence};
+use castrum_engine::text::{change_class, difference_sentence, violation_sentence};
 use castrum_model::names::NodeName;
 use castrum_planner::change::{Change, Difference, MachineChange};
 use castrum_planner::safety::{DisruptionReport, Violation};
 use castrum_planner::software::SoftwarePlan;
+use castrum_state::text::clean;
 use serde_json::{Value, json};
 
 use super::names::ranges;

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
-use castrum_engine::text::clean;
 use castrum_model::names::{ComponentName, NameError, NodeName, ReleaseName, Role};
 use castrum_planner::desired::Desired;
 use castrum_planner::health::{ClusterHealth, NodeHealth};
+use castrum_state::text::clean;
 
 use super::names::ranges;
 use super::style::comma_list;

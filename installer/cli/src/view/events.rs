@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use castrum_engine::text::{clean, utc};
 use castrum_model::names::{NodeName, Timestamp};
 use castrum_planner::event::{Event, EventKind};
 use castrum_planner::plan::{FailureReason, Progress};
+use castrum_state::text::{clean, utc};
 
 use super::Opts;
 use super::blocked::group_waits;

@@ -1,9 +1,9 @@
 //! `castrum explain wait`: the condition, last observation, next check and hint of each blocked item.
 
-use castrum_engine::text::clean;
 use castrum_model::names::{NodeName, ResourcePath, Timestamp};
 use castrum_planner::explain::WaitExplanation;
 use castrum_planner::plan::{Blocked, Subject, WithText};
+use castrum_state::text::clean;
 use serde_json::{Value, json};
 
 use super::logs::{log_of, log_sections};

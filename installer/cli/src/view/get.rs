@@ -119,7 +119,7 @@ impl ListKind {
 impl FromStr for ListKind {
     type Err = UnknownListKind;
     fn from_str(text: &str) -> Result<Self, UnknownListKind> {
-        ValueEnum::from_str(text, false).map_err(|_| UnknownListKind(castrum_engine::text::clean(text)))
+        ValueEnum::from_str(text, false).map_err(|_| UnknownListKind(castrum_state::text::clean(text)))
     }
 }
 

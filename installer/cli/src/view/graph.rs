@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use castrum_config::stack::Stack;
-use castrum_engine::text::clean;
 use castrum_model::names::{GroupName, NodeName, ResourceKind, Role, SiteName};
 use castrum_planner::desired::Desired;
+use castrum_state::text::clean;
 use serde_json::json;
 
 use super::document;

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use castrum_config::stack::{Source, Stack};
-use castrum_engine::text::clean;
 use castrum_model::availability::{Availability, AvailabilityStatus, PinnedAvailability};
 use castrum_model::names::{ComponentName, NodeName, Role, Timestamp};
 use castrum_model::resource::ObservedMachine;
@@ -14,6 +13,7 @@ use castrum_planner::desired::DesiredNode;
 use castrum_planner::health::{HealthReport, HealthState, MachineState, NodeHealth, NodeProblem};
 use castrum_planner::lock::Lock;
 use castrum_planner::plan::{Blocked, PlanFailure};
+use castrum_state::text::clean;
 use serde_json::{Value, json};
 
 use super::ClusterView;

@@ -1,8 +1,8 @@
 //! The result of `castrum image build`, with the lines that make a blueprint use the image.
 
 use castrum_engine::ops::ImageOptions;
-use castrum_engine::text::clean;
 use castrum_image::{ExportedImage, Target};
+use castrum_state::text::clean;
 use serde_json::{Value, json};
 
 use super::document;

@@ -1,11 +1,11 @@
 //! `castrum keys`: the cluster's keys, their purpose and their users. Private keys are never shown.
 
-use castrum_engine::keyring::{KeyInfo, KeyUse, Keyring};
-use castrum_engine::text::utc;
 use castrum_model::keys::{NodeCertificate, PublicKeys, RotationStage};
 use castrum_model::names::{Digest, NodeName, Timestamp};
 use castrum_model::trust::Validity;
 use castrum_planner::observed::Observed;
+use castrum_state::keyring::{KeyInfo, KeyUse, Keyring};
+use castrum_state::text::utc;
 use serde_json::{Value, json};
 
 use super::status::validity_cell;

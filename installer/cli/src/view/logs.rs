@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use castrum_engine::ops::LogLine;
-use castrum_engine::text::clean;
 use castrum_model::names::{ComponentName, NodeName};
 use castrum_planner::plan::{Blocked, Condition};
+use castrum_state::text::clean;
 use serde::Serialize;
 use serde_json::{Value, json};
 

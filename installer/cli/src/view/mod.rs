@@ -1,7 +1,7 @@
 //! Renders cluster state and events as text, JSON and diagrams.
 //!
 //! Views are pure functions: width, colour and time are arguments, and only [`progress`] writes output. Text from nodes
-//! and providers passes through [`castrum_engine::text::clean`], so it cannot send escape sequences to the terminal.
+//! and providers passes through [`castrum_state::text::clean`], so it cannot send escape sequences to the terminal.
 
 pub mod approval;
 pub mod backup;

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use castrum_engine::ops::{PackageDetails, PackageInfo};
-use castrum_engine::text::clean;
+use castrum_state::text::clean;
 use serde_json::{Value, json};
 
 use super::style::{Text, Tone, comma_list, paint};

@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_engine::text::clean;
 use castrum_model::availability::{Availability, DecommissionStep};
 use castrum_model::keys::RotationStage;
 use castrum_model::manifest::Manifest;
@@ -13,6 +12,7 @@ use castrum_model::resource::ResourceSpec;
 use castrum_planner::clocks::check_clock_skew;
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Action, EnsureStep, Forecast, Plan, Progress, Step, StepReason, WithText};
+use castrum_state::text::clean;
 use serde_json::{Value, json};
 
 use super::blocked::{failure_section, wait_lines, wait_section};

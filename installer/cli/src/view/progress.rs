@@ -10,11 +10,11 @@ mod state;
 use std::io::Write;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use castrum_engine::events::Listener;
 use castrum_model::names::Timestamp;
 use castrum_model::status::Phase;
 use castrum_planner::event::{Event, EventKind};
 use castrum_planner::plan::StepId;
+use castrum_state::events::Listener;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use super::Opts;

@@ -3,9 +3,9 @@
 use std::fmt::Write as _;
 
 use castrum_engine::ops::ProviderInfo;
-use castrum_engine::text::clean;
 use castrum_model::resource::Capabilities;
 use castrum_provider::conformance::{CheckReport, Verdict};
+use castrum_state::text::clean;
 use serde_json::{Value, json};
 
 use super::style::{Tone, comma_list, counted, paint};

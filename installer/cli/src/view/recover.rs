@@ -1,8 +1,8 @@
 //! `castrum recover`: the discovered resources, the confidence of each match, and next steps.
 
-use castrum_engine::text::clean;
 use castrum_planner::plan::Plan;
 use castrum_planner::recover::{Confidence, Finding};
+use castrum_state::text::clean;
 use serde_json::{Value, json};
 
 use super::blocked::failure_section;

@@ -1,9 +1,9 @@
 //! The confirmation text of `castrum restore`: which data is replaced and which is kept.
 
 use castrum_engine::ops::RestorePreview;
-use castrum_engine::text::{clean, utc};
 use castrum_model::names::{ComponentName, Timestamp};
 use castrum_planner::backup::Backup;
+use castrum_state::text::{clean, utc};
 
 use super::backup::contents_summary;
 use super::names::ranges;

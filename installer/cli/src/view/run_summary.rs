@@ -1,9 +1,9 @@
 //! The summary at the end of a run: cluster health, duration, failures with hints, and next commands.
 
-use castrum_engine::text::clean;
 use castrum_model::names::{ClusterName, NodeName};
 use castrum_planner::event::{Event, EventKind};
 use castrum_planner::plan::{FailureArea, FailureReason, Plan, PlanFailure, StepId, StepReason};
+use castrum_state::text::clean;
 
 use super::blocked::{failure_section, wait_section};
 use super::boot::failed_boot_sections;

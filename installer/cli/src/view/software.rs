@@ -1,9 +1,9 @@
 //! The software layer: planned changes to releases, their state, and their failures.
 
 use castrum_engine::ops::Error;
-use castrum_engine::text::clean;
 use castrum_planner::health::ReleaseProblem;
 use castrum_planner::software::{ReleaseAction, ReleaseChange, ReleaseInfo, ReleaseStatus, SoftwarePlan};
+use castrum_state::text::clean;
 
 use super::Opts;
 use super::style::{Text, Tone, comma_list, counted};

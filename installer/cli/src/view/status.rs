@@ -48,7 +48,7 @@ pub fn status_text(cluster: &ClusterView<'_>, opts: &Opts) -> String {
         text.heading("Not observed");
         for unobserved in cluster.observed.unobserved.iter().take(text.opts.limit(MAX_SHOWN)) {
             let scope = unobserved.kind.map_or_else(String::new, |kind| format!(", every {kind}"));
-            let reason = castrum_engine::text::clean(&unobserved.reason);
+            let reason = castrum_state::text::clean(&unobserved.reason);
             text.wrapped(4, &format!("  ? site {}{scope}: {reason}", unobserved.site));
         }
     }

@@ -4,8 +4,8 @@
 
 use std::fmt::Write as _;
 
-use castrum_engine::text::{clean, is_hostile};
 use castrum_model::names::Timestamp;
+use castrum_state::text::{clean, is_hostile};
 use serde::Serialize;
 use serde_json::Value;
 use unicode_width::UnicodeWidthStr as _;

@@ -2,7 +2,7 @@
 //!
 //! `comfy-table` aligns the plain text. Colour is added afterwards, because its own styling would require `crossterm`.
 
-use castrum_engine::text::clean;
+use castrum_state::text::clean;
 use comfy_table::{ColumnConstraint, presets};
 
 use super::Opts;

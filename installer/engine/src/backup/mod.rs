@@ -7,14 +7,11 @@
 //! The snapshot is streamed through this process and never written to the local disk in plaintext. A backup
 //! that fails verification is discarded. The user can skip verification.
 
+pub(crate) mod cluster;
 mod error;
-mod file;
-mod release;
+mod hooks;
+pub(crate) mod releases;
 mod script;
-mod snapshots;
-mod store;
-#[cfg(test)]
-pub(crate) mod tests;
 
 use std::fs::File;
 use std::path::Path;
@@ -26,19 +23,18 @@ use castrum_planner::backup::{Backup, healthy_masters, masters, running_version,
 use castrum_planner::desired::Desired;
 use castrum_planner::lock::Lock;
 use castrum_planner::observed::Observed;
-
-pub use error::BackupError;
-use file::{BackupReader, Checksum};
-pub use file::{BackupWriter, authenticate};
-pub(crate) use release::ReleaseHooks;
-use script::SnapshotHeader;
-pub use snapshots::Snapshots;
-pub use store::{BackupEntry, BackupStore};
+use castrum_state::backup::{
+    BackupFileError, BackupReader, BackupStore, BackupWriter, Checksum, backup_name, unlocks,
+};
+use castrum_state::keyring::{KeyringFile, Unlock};
 
 use crate::fleet::RealFleet;
-use crate::keyring::{KeyringFile, Unlock};
 use crate::reconcile::reach;
 use crate::script::ScriptRunner;
+use script::SnapshotHeader;
+
+pub use error::BackupError;
+pub(crate) use hooks::ReleaseHooks;
 
 /// An observed cluster whose backups can be created and verified.
 pub(crate) struct BackupContext<'a> {
@@ -85,7 +81,7 @@ impl BackupContext<'_> {
         };
         let metadata = self.receive(&master, path, draft.as_file(), describe).await?;
         if verify {
-            let file = File::open(path).map_err(BackupError::file(path))?;
+            let file = File::open(path).map_err(BackupFileError::file(path))?;
             self.test_restore(&metadata, &master, slice::from_ref(self.keyring.unlock()), path, file).await?;
         }
         self.store.commit(draft, &metadata)?;
@@ -97,7 +93,7 @@ impl BackupContext<'_> {
         let metadata = self.store.metadata(name)?;
         let master = self.connect_to_master(&metadata.component).await?;
         let (path, file) = self.store.open(name)?;
-        self.test_restore(&metadata, &master, &file::unlocks(&self.desired.cluster)?, &path, file).await?;
+        self.test_restore(&metadata, &master, &unlocks(&self.desired.cluster)?, &path, file).await?;
         Ok(metadata)
     }
 
@@ -135,7 +131,7 @@ impl BackupContext<'_> {
         describe: impl Fn(SnapshotHeader) -> Backup,
     ) -> Result<Backup, BackupError> {
         let (header, mut output) = master.snapshot(&self.script(master, ScriptKind::Snapshot)?).await?;
-        let (metadata, mut checksum) = (describe(header), Checksum::new());
+        let (metadata, mut checksum) = (describe(header), Checksum::default());
         let mut writer = BackupWriter::new(&self.keyring, &metadata, path, file)?;
         while let Some(bytes) = output.next().await? {
             checksum.update(&bytes);
@@ -163,13 +159,8 @@ impl BackupContext<'_> {
         // A damaged file also makes the script fail, so report the damage first.
         decryption.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))?;
         let mismatch = metadata.describe_mismatch(&found?);
-        mismatch.map_or(Ok(()), |reason| Err(BackupError::Mismatch { name: metadata.name.clone(), reason }))
+        mismatch.map_or(Ok(()), |reason| {
+            Err(BackupFileError::Mismatch { name: metadata.name.clone(), reason }.into())
+        })
     }
-}
-
-/// Returns a backup name such as `etcd-20261126T233012Z`.
-pub(crate) fn backup_name(component: &ComponentName, at: Timestamp) -> String {
-    let millis = i64::try_from(at.0).unwrap_or(i64::MAX);
-    let at = jiff::Timestamp::from_millisecond(millis).unwrap_or_default();
-    format!("{component}-{}", at.strftime("%Y%m%dT%H%M%SZ"))
 }

@@ -8,10 +8,6 @@ use castrum_model::names::NodeName;
 
 #[derive(Debug, thiserror::Error)]
 pub enum MasterApiError {
-    #[error("failed to parse the {credential} as PEM")]
-    Pem { credential: &'static str, source: rustls_pki_types::pem::Error },
-    #[error("failed to configure TLS with the client certificate, key and CA")]
-    Credentials(#[source] rustls::Error),
     #[error("failed to build the request to {node}")]
     InvalidRequest { node: NodeName, source: Box<dyn Error + Send + Sync> },
     #[error("failed to connect to {node}")]

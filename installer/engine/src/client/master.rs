@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -19,14 +19,13 @@ use castrum_model::names::NodeName;
 use castrum_model::status::NodeStatus;
 use castrum_model::trust::node_dns;
 use castrum_model::wire::{JoinDecision, PublishResponse, WatchResponse, WireError};
+use castrum_state::keyring::tls::ClientTls;
 use http_body_util::{BodyExt as _, Full};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper::header::{CONTENT_TYPE, HOST};
 use hyper::{Method, Request};
 use hyper_util::rt::TokioIo;
-use rustls::{ClientConfig, RootCertStore};
-use rustls_pki_types::pem::PemObject as _;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls_pki_types::ServerName;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -82,43 +81,6 @@ impl Dial for DirectDialer {
         let stream = TcpStream::connect(self.0).await?;
         stream.set_nodelay(true)?;
         Ok(Box::new(stream))
-    }
-}
-
-/// The CLI's client certificate and trusted CAs. Clones are cheap and share updates.
-#[derive(Debug, Clone)]
-pub struct ClientTls(Arc<RwLock<Arc<ClientConfig>>>);
-
-impl ClientTls {
-    /// Builds the configuration from the client certificate, its key and the cluster CA, all in PEM.
-    pub fn from_pem(certificate: &str, key: &str, ca: &str) -> Result<Self, MasterApiError> {
-        let certificates = |credential, pem: &str| {
-            let all = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>();
-            all.map_err(|source| MasterApiError::Pem { credential, source })
-        };
-        let key = PrivateKeyDer::from_pem_slice(key.as_bytes());
-        let key = key.map_err(|source| MasterApiError::Pem { credential: "client key", source })?;
-        let mut roots = RootCertStore::empty();
-        for ca in certificates("cluster CA certificate", ca)? {
-            roots.add(ca).map_err(MasterApiError::Credentials)?;
-        }
-        let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(MasterApiError::Credentials)?
-            .with_root_certificates(roots)
-            .with_client_auth_cert(certificates("client certificate", certificate)?, key)
-            .map_err(MasterApiError::Credentials)?;
-        Ok(Self(Arc::new(RwLock::new(Arc::new(config)))))
-    }
-
-    /// Uses the certificate and CAs of `other` for all new connections.
-    pub fn replace_with(&self, other: &Self) {
-        let config = other.config();
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = config;
-    }
-
-    fn config(&self) -> Arc<ClientConfig> {
-        Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))
     }
 }
 

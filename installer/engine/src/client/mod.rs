@@ -4,4 +4,4 @@ mod error;
 mod master;
 
 pub use error::MasterApiError;
-pub use master::{ClientTls, Dial, DirectDialer, MasterClient, Stream};
+pub use master::{Dial, DirectDialer, MasterClient, Stream};

@@ -6,10 +6,10 @@ use castrum_model::names::Digest;
 use castrum_model::trust::JoinRequest;
 use castrum_model::wire::{JoinDecision, JoinResponse};
 use castrum_provider::FleetEvent;
+use castrum_state::keyring::EnrollError;
+use castrum_state::text::chain;
 
 use super::FleetShared;
-use crate::keyring::EnrollError;
-use crate::text::chain;
 
 /// Approves each join request that the keyring verifies, and rejects the others. Gives no decision if the
 /// keyring is inaccessible or the node's token or address is unknown; the node then retries.

@@ -15,6 +15,7 @@ use castrum_model::manifest::SignedManifest;
 use castrum_model::names::NodeName;
 use castrum_model::wire::WatchResponse;
 use castrum_provider::{Failure, FailureClass, FleetEvent, NodeEndpoint};
+use castrum_state::text::chain;
 use futures_util::future::join_all;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
@@ -23,7 +24,6 @@ use tokio::time::timeout;
 use super::dial::FallbackDialer;
 use super::{FleetShared, admit, lock};
 use crate::client::{MasterApiError, MasterClient};
-use crate::text::chain;
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);

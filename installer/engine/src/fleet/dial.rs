@@ -9,12 +9,12 @@ use std::time::Duration;
 use async_trait::async_trait;
 use castrum_model::network::AGENT_PORT;
 use castrum_provider::NodeEndpoint;
+use castrum_state::text::chain;
 use castrum_transport::{Bastion, SshError, Tunnel};
 use tokio::time::timeout;
 
 use super::FleetShared;
 use crate::client::{Dial, DirectDialer, Stream};
-use crate::text::chain;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 

@@ -16,11 +16,11 @@ use castrum_model::manifest::PKI_DIR;
 use castrum_model::names::Digest;
 use castrum_model::trust::JoinRequest;
 use castrum_provider::{Enrollment, Failure, FailureClass, FleetEvent};
+use castrum_state::keyring::EnrollmentRecord;
 use castrum_transport::{Limits, Session, Stdin};
 
 use super::FleetShared;
 use super::login::classify;
-use crate::keyring::EnrollmentRecord;
 use crate::text::denied;
 
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(1);

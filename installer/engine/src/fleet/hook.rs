@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use castrum_model::hooks::HookRun;
 use castrum_provider::{Failure, FailureClass, NodeEndpoint};
+use castrum_state::text::clean;
 use castrum_transport::Limits;
 
 use super::FleetShared;
 use super::login::classify;
-use crate::text::clean;
 
 /// The seconds that a hook gets to clean up after SIGTERM.
 const GRACE_SECONDS: u64 = 10;

@@ -11,6 +11,9 @@ use castrum_model::status::{NodeStatus, Phase};
 use castrum_planner::recover::{ProbeResult, ReportedIdentity};
 use castrum_provider::NodeEndpoint;
 use castrum_provider_ssh::SshOptions;
+use castrum_state::keyring::Seeds;
+use castrum_state::keyring::trust::{Trust, is_signed};
+use castrum_state::text::chain;
 use castrum_transport::{Auth, Limits, RouteRequest, Session, SshError};
 use futures_util::future::join_all;
 use rustls_pki_types::CertificateDer;
@@ -19,9 +22,6 @@ use zeroize::Zeroizing;
 
 use super::login::pinned_to;
 use super::{Bastions, RecoveredNode};
-use crate::keyring::Seeds;
-use crate::keyring::trust::{Trust, is_signed};
-use crate::text::chain;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The output limit. A node's manifest is typically tens of KiB.

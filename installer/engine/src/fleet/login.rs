@@ -17,6 +17,7 @@ use castrum_model::boot::LOGIN_USER;
 use castrum_model::names::{NodeName, Role};
 use castrum_model::trust::{JoinToken, verify_host_key};
 use castrum_provider::{Failure, FailureClass, NodeEndpoint};
+use castrum_state::text::chain;
 use castrum_transport::{
     Auth, Hop, HostKeyPolicy, HostKeyProof, Route, Session, SshError, SshErrorKind, Target, parse_public_key,
 };
@@ -24,7 +25,7 @@ use castrum_transport::{
 use super::FleetShared;
 use super::dial::AgentDialer;
 use crate::client::MasterClient;
-use crate::text::{chain, denied};
+use crate::text::denied;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for fetching host keys. Short, because a running node agent responds immediately.

@@ -7,12 +7,12 @@
 use std::collections::BTreeMap;
 
 use castrum_model::names::NodeName;
+use castrum_state::text::chain;
 use futures_util::{StreamExt as _, stream};
 use tokio::time::sleep;
 
 use super::connection::{self, MasterHandle, PUBLISH_TIMEOUT};
 use super::{FleetShared, lock};
-use crate::text::chain;
 
 /// The maximum number of concurrent manifest fetches.
 const MAX_CONCURRENT_FETCHES: usize = 8;

@@ -24,15 +24,17 @@ use castrum_model::manifest::{Blob, SignedManifest};
 use castrum_model::names::{ClusterId, NodeName, Role, SiteName};
 use castrum_provider::{Enrollment, Failure, FailureClass, Fleet, FleetEvent, NodeEndpoint, Publication};
 use castrum_provider_ssh::SshOptions;
+use castrum_state::backup::Snapshots;
+use castrum_state::keyring::tls::ClientTls;
+use castrum_state::keyring::trust::Trust;
+use castrum_state::text::chain;
 use castrum_transport::{Bastion, Session};
 use tokio::sync::{Mutex as AsyncMutex, mpsc};
 
-use crate::backup::Snapshots;
-use crate::client::ClientTls;
-use crate::keyring::trust::Trust;
-use crate::text::{chain, denied};
+use crate::text::denied;
 use connection::{MasterConnection, MasterHandle};
 use manifest_sync::ManifestDistribution;
+
 pub use manifest_sync::ManifestSyncScope;
 pub use readmit::RecoveredNode;
 

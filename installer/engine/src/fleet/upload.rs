@@ -8,12 +8,12 @@ use castrum_model::boot::AGENT_FILE;
 use castrum_model::manifest::Blob;
 use castrum_model::names::NodeName;
 use castrum_provider::{Failure, FailureClass};
+use castrum_state::backup::BackupFileError;
+use castrum_state::text::chain;
 use castrum_transport::{Limits, Session, Stdin};
 
 use super::FleetShared;
 use super::login::classify;
-use crate::backup::BackupError;
-use crate::text::chain;
 
 pub(super) async fn upload_blobs(
     shared: &FleetShared,
@@ -55,8 +55,8 @@ async fn bundle(shared: &FleetShared, blob: &Blob) -> Result<Stdin, Failure> {
 }
 
 async fn put_snapshot(shared: &FleetShared, session: &Session, blob: &Blob) -> Result<(), Failure> {
-    let failed = |error: BackupError| Failure {
-        hint: error.hint(),
+    let failed = |error: BackupFileError| Failure {
+        hint: Some(error.hint()),
         ..Failure::new(FailureClass::Invalid, chain(&error))
     };
     let (chunks, decryption) = shared.snapshots.open(&blob.digest).map_err(failed)?;

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use castrum_image::{ExportedImage, ImageCache, Recipe, Target};
 
-use super::error::Error;
-use super::frontend::Frontend;
+use crate::change::frontend::Frontend;
+use crate::error::Error;
 
 /// Options of [`build_image`].
 pub struct ImageOptions<'a> {

@@ -11,15 +11,19 @@ use castrum_config::document::{Document, parse_chart, read};
 use castrum_config::software::{CATALOG, ChartRef};
 use castrum_model::diagnostic::quote;
 use castrum_model::names::ReleaseName;
+use castrum_planner::software::ReleaseInfo;
+use castrum_software::chart::{Chart, parse_document, set_value, value_at};
 use serde_json::{Map, Value, json};
 
-use super::blueprint_edit::BlueprintEdit;
-use super::context::Context;
-use super::error::{Error, ErrorClass};
-use super::settings_schema::Schema;
-use super::software::{Software, generated_password};
-use super::software_validation::generated_names;
-use crate::software::chart::{Chart, parse_document, set_value, value_at};
+use crate::access::environment::is_simulated;
+use crate::access::kubernetes::{has_software, release_infos};
+use crate::error::{Error, ErrorClass};
+use crate::project::blueprint_edit::BlueprintEdit;
+use crate::project::context::Context;
+use crate::project::settings_schema::Schema;
+use crate::project::software_validation::generated_names;
+use crate::software::{Software, observe};
+
 pub use describe::{PackageDetails, PackageValue, describe_package};
 pub use search::{PackageInfo, search_packages};
 
@@ -44,7 +48,7 @@ impl NewRelease<'_> {
     pub fn entry(&self, context: &Context) -> Result<(String, Value), Error> {
         let reference = chart_ref(self.chart)?;
         // Validation reports a chart that cannot be read. A remote chart is not downloaded yet.
-        let local = describe::locate(Some(context), &reference).and_then(|location| location.read());
+        let local = describe::locate(Some(context), &reference).and_then(|location| Ok(location.read()?));
         let schema = local.ok().flatten().and_then(|chart| chart.schema().ok()?).unwrap_or_default();
         let chart = reference.to_string();
         let chart_name =
@@ -210,6 +214,17 @@ pub async fn release_password(context: &Context, name: &str) -> Result<String, E
             ));
     }
     generated_password(context, name)
+}
+
+/// Lists the releases with their state in the cluster. Reads no chart and no secret.
+pub async fn list_releases(context: &Context) -> Result<Vec<ReleaseInfo>, Error> {
+    let is_installed = !is_simulated(context) && context.lock()?.is_some_and(|lock| has_software(&lock));
+    Ok(release_infos(context, if is_installed { observe(context).await? } else { Vec::new() }))
+}
+
+/// Returns the password that the source `generated:NAME` stands for.
+pub(crate) fn generated_password(context: &Context, name: &str) -> Result<String, Error> {
+    Ok(context.keyring(&context.existing_lock()?.pins.cluster_id)?.open()?.seeds().password(name))
 }
 
 #[cfg(test)]

@@ -20,16 +20,16 @@ use castrum_provider::{
 };
 use castrum_provider_sim::World;
 use castrum_provider_ssh::ExistingHosts;
+use castrum_state::store::random_bytes;
 use castrum_transport::Bastion;
 use futures_util::future::join_all;
 use serde_json::Value;
 
-use super::context::{Context, lock_with_placeholders};
-use super::error::{Error, ErrorClass, WithClass as _};
-use super::frontend::{Confirmation, Frontend, Report};
-use super::operation::unless_forced;
-use super::providers::{self, BUILT_IN, OpenError};
-use crate::state::random_bytes;
+use crate::change::frontend::{Confirmation, Frontend, Report};
+use crate::change::operation::unless_forced;
+use crate::error::{Error, ErrorClass, WithClass as _};
+use crate::project::context::{Context, lock_with_placeholders};
+use crate::project::providers::{self, BUILT_IN, OpenError};
 
 /// The names of the nodes that the checks use if the site lists no hosts.
 const NODES: [&str; 2] = ["check-1", "check-2"];
@@ -276,7 +276,7 @@ pub async fn check_provider(
             zones: candidate.zones.clone(),
             ..ValidationRequest::default()
         };
-        super::validation::check_arguments(&candidate.name, &candidate.site, &request)?;
+        crate::project::validation::check_arguments(&candidate.name, &candidate.site, &request)?;
     }
     let mut config = SuiteConfig {
         site: candidate.site.clone(),

@@ -1,33 +1,32 @@
 //! Executes steps. Each step becomes a job that ends with an effect or a classified failure.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use castrum_model::availability::DecommissionStep;
-use castrum_model::keys::{NodeCertificate, PublicKeys, RotationStage};
-use castrum_model::manifest::{Blob, Peer};
+use castrum_model::keys::{NodeCertificate, PublicKeys};
+use castrum_model::manifest::Blob;
 use castrum_model::names::{NodeName, ResourcePath, Role};
-use castrum_model::resource::{ExistingMachine, ListedHost, ResourceSpec};
-use castrum_planner::desired::{Desired, DesiredNode};
+use castrum_model::resource::ResourceSpec;
+use castrum_planner::desired::Desired;
 use castrum_planner::event::EventKind;
 use castrum_planner::lock::{ClusterState, StateChange};
 use castrum_planner::observed::{DecommissionStage, Observed};
 use castrum_planner::plan::{Action, EnsureStep, Step, StepId};
 use castrum_provider::{
-    Change, Enrollment, EnsureRequest, EnsureResponse, Failure, FailureClass, NodeEndpoint, ObservedResource,
-    Progress, Publication, RemoveOutcome, UserData,
+    Change, Enrollment, EnsureRequest, EnsureResponse, Failure, FailureClass, ObservedResource, Progress,
+    Publication, RemoveOutcome, UserData,
 };
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 
 use super::Engine;
+use super::endpoint::reach;
 use super::hook::removal_hook;
 use super::progress::reported;
-use super::project::master_peers;
+use super::project::{UserDataByNode, master_peers};
 use super::rate_limit::{LaneKey, RateLimiter};
 
 /// A running job. Manifests are published in one batch, so a job may complete several steps.
@@ -106,32 +105,6 @@ impl Effect {
         }
     }
 }
-
-/// Gives steps access to the project's join tokens, keyring and lock file.
-#[async_trait]
-pub trait ProjectPort: Send + Sync {
-    /// Renders the user data of every machine that `steps` create, in one keyring update.
-    async fn user_data(
-        &self,
-        desired: &Desired,
-        observed: &Observed,
-        steps: &[Step],
-    ) -> Result<UserDataByNode, Failure>;
-
-    /// Applies `change` to the state in the lock file, and returns the new state once it is safely stored. The result may include
-    /// the changes of another run.
-    async fn change_state(&self, change: StateChange) -> Result<ClusterState, Failure>;
-
-    /// Renews a node's certificate if that is still due, and saves it in the keyring before returning.
-    async fn renew(&self, node: &NodeName, role: Role, address: IpAddr) -> Result<NodeCertificate, Failure>;
-
-    /// Advances the key rotation from stage `from`, unless it is already past that stage, and returns the
-    /// resulting keys. Fails while one of `nodes` is not ready for the next stage.
-    async fn advance_rotation(&self, from: RotationStage, nodes: &[NodeName]) -> Result<PublicKeys, Failure>;
-}
-
-/// The cloud-init user data for the machine of each node.
-pub type UserDataByNode = BTreeMap<NodeName, UserData>;
 
 /// The time limit of one step. Generous, because a provider may have to build an image.
 const STEP_DEADLINE: Duration = Duration::from_mins(30);
@@ -319,33 +292,6 @@ async fn remove(
 fn no_site(path: &ResourcePath) -> Failure {
     let message = format!("`{path}` is in a site that the blueprint does not declare");
     Failure::new(FailureClass::Invalid, message)
-}
-
-/// Returns the endpoint of a node, or `None` until its machine has an address.
-pub fn reach(
-    name: &NodeName,
-    node: &DesiredNode,
-    desired: &Desired,
-    observed: &Observed,
-) -> Option<NodeEndpoint> {
-    let existing = match desired.resources.get(&node.machine) {
-        Some(ResourceSpec::Machine(spec)) => spec.existing.clone(),
-        _ => desired.undeclared_hosts.get(&node.machine).and_then(ListedHost::ssh).cloned(),
-    };
-    machine_endpoint(name, node.role, observed.resources.get(&node.machine)?, existing)
-}
-
-/// The endpoint of the node `name` on the machine `resource`. `None` until the machine has an address.
-pub(super) fn machine_endpoint(
-    name: &NodeName,
-    role: Role,
-    resource: &ObservedResource,
-    existing: Option<ExistingMachine>,
-) -> Option<NodeEndpoint> {
-    let machine = resource.machine.as_ref()?;
-    let peer = Peer { name: name.clone(), address: machine.address? };
-    let (site, address) = (resource.path.site.clone(), machine.public_address.unwrap_or(peer.address));
-    Some(NodeEndpoint { peer, role, site, address, existing })
 }
 
 fn enrollment(name: &NodeName, desired: &Desired, observed: &Observed) -> Result<Enrollment, Failure> {

@@ -7,7 +7,7 @@ use castrum_planner::desired::Desired;
 use castrum_planner::observed::Observed;
 use castrum_provider::NodeEndpoint;
 
-use super::execute::{machine_endpoint, reach};
+use super::endpoint::{machine_endpoint, reach};
 
 /// `None` if the node's group has no such hook, or if the node does not report: a dead node must stay removable.
 pub(super) fn removal_hook(

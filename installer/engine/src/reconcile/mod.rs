@@ -12,6 +12,7 @@
 
 mod contention;
 mod destroy;
+mod endpoint;
 mod execute;
 mod hook;
 mod noop;
@@ -42,20 +43,22 @@ use castrum_planner::planner::Planner;
 use castrum_provider::{
     Change, Clock, Failure, FailureClass, Fleet, FleetEvent, NodeEndpoint, ObservedResource, PowerState,
 };
+use castrum_state::events::{Events, Listener};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::time::Instant;
 
 use crate::cancel::Cancel;
-use crate::events::{Events, Listener};
 use contention::Contention;
-pub(crate) use execute::HOST_DEADLINE;
 use execute::{Effect, Job, StepError, StepResult};
-pub use execute::{ProjectPort, UserDataByNode, reach};
+use rate_limit::RateLimiter;
+
+pub use endpoint::reach;
+pub(crate) use execute::HOST_DEADLINE;
 pub use noop::Noop;
 pub use project::TrustedProject;
+pub use project::{ProjectPort, UserDataByNode};
 pub use provider_guard::identity_mismatch;
-use rate_limit::RateLimiter;
 pub use sites::Sites;
 
 /// How a run ended.
@@ -243,7 +246,7 @@ fn forget_former_keys(desired: &mut Desired, joining: &BTreeSet<NodeName>) {
 pub fn endpoints(desired: &Desired, observed: &Observed) -> Vec<NodeEndpoint> {
     let on = |node: &DesiredNode| observed.resources.get(&node.machine).is_some_and(is_on);
     let nodes = desired.nodes.iter().filter(|(_, node)| node.role != Role::Master || on(node));
-    let declared = nodes.filter_map(|(name, node)| execute::reach(name, node, desired, observed));
+    let declared = nodes.filter_map(|(name, node)| reach(name, node, desired, observed));
     declared.chain(undeclared_members(desired, observed)).collect()
 }
 
@@ -258,7 +261,7 @@ fn undeclared_members(desired: &Desired, observed: &Observed) -> Vec<NodeEndpoin
         let resource =
             observed.resources.values().find(|resource| is_on(resource) && is_machine(&resource.path))?;
         let existing = desired.undeclared_hosts.get(&resource.path).and_then(ListedHost::ssh).cloned();
-        execute::machine_endpoint(name, Role::Master, resource, existing)
+        endpoint::machine_endpoint(name, Role::Master, resource, existing)
     };
     members.into_iter().filter(|name| !desired.nodes.contains_key(*name)).filter_map(endpoint).collect()
 }

@@ -7,9 +7,9 @@ use castrum_model::names::Timestamp;
 use castrum_planner::event::EventKind;
 use castrum_planner::plan::StepId;
 use castrum_provider::{Progress, ProgressUpdate};
+use castrum_state::text::clean;
 
 use super::Engine;
-use crate::text::clean;
 
 /// The shortest time between two events for the same activity of a step, which keeps the journal small.
 const UPDATE_INTERVAL_MS: u64 = 10_000;

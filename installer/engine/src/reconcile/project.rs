@@ -14,11 +14,10 @@ use castrum_planner::desired::Desired;
 use castrum_planner::lock::{ClusterState, StateChange};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Action, EnsureStep, Step};
-use castrum_provider::Failure;
+use castrum_provider::{Failure, UserData};
+use castrum_state::keyring::trust::Trust;
+use castrum_state::store::Project;
 
-use super::{ProjectPort, UserDataByNode};
-use crate::keyring::trust::Trust;
-use crate::state::Project;
 use crate::text::denied;
 
 /// A project with its open keyring.
@@ -121,6 +120,32 @@ fn downloadable_agent<'a>(desired: &'a Digest, running: impl Iterator<Item = &'a
     let mut running = running.peekable();
     let first = running.peek().copied().unwrap_or(desired);
     if running.any(|agent| agent == desired) { desired } else { first }
+}
+
+/// The cloud-init user data for the machine of each node.
+pub type UserDataByNode = BTreeMap<NodeName, UserData>;
+
+/// Gives steps access to the project's join tokens, keyring and lock file.
+#[async_trait]
+pub trait ProjectPort: Send + Sync {
+    /// Renders the user data of every machine that `steps` create, in one keyring update.
+    async fn user_data(
+        &self,
+        desired: &Desired,
+        observed: &Observed,
+        steps: &[Step],
+    ) -> Result<UserDataByNode, Failure>;
+
+    /// Applies `change` to the state in the lock file, and returns the new state once it is safely stored. The result may include
+    /// the changes of another run.
+    async fn change_state(&self, change: StateChange) -> Result<ClusterState, Failure>;
+
+    /// Renews a node's certificate if that is still due, and saves it in the keyring before returning.
+    async fn renew(&self, node: &NodeName, role: Role, address: IpAddr) -> Result<NodeCertificate, Failure>;
+
+    /// Advances the key rotation from stage `from`, unless it is already past that stage, and returns the
+    /// resulting keys. Fails while one of `nodes` is not ready for the next stage.
+    async fn advance_rotation(&self, from: RotationStage, nodes: &[NodeName]) -> Result<PublicKeys, Failure>;
 }
 
 #[cfg(test)]

@@ -9,75 +9,11 @@ use castrum_model::names::{ComponentName, Digest};
 use castrum_planner::event::EventKind;
 use castrum_planner::lock::{LockedComponent, LockedContainerImage};
 use castrum_planner::plan::{StepId, StepReason};
-use serde::de::Error as _;
-use serde::{Deserialize, Deserializer};
-use serde_json::Value;
+use castrum_software::recipe::{ImagePins, ImageRecipe, REGISTRY, repository_and_tag};
+use castrum_state::events::Events;
 
-use crate::events::Events;
-use crate::ops::{Error, ErrorClass, split_image};
+use crate::error::{Error, ErrorClass};
 use crate::pin::{build_bundles, pin_bundle, resolve_step};
-
-/// The name under which nodes reach the cluster's registry.
-const REGISTRY: &str = "registry.castrum.internal";
-
-/// Pins by the `name` of their recipe.
-type ImagePins = BTreeMap<String, LockedContainerImage>;
-
-/// Describes how to build one image of a package.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ImageRecipe {
-    /// `NAME:TAG`. Recipes with the same name must have the same layers.
-    #[serde(deserialize_with = "checked_name")]
-    pub name: String,
-    /// The dotted path of the value that receives the image's reference.
-    pub value: String,
-    /// The recipe applies only if the release has these values, by dotted path.
-    #[serde(default)]
-    pub when: BTreeMap<String, Value>,
-    /// Lowest first.
-    #[serde(deserialize_with = "checked_layers")]
-    pub layers: Vec<Layer>,
-}
-
-impl ImageRecipe {
-    /// The reference for workloads, with its digest. `None` unless an image of this very recipe is pinned and built.
-    pub fn reference(&self, pins: &ImagePins) -> Option<String> {
-        let digest = self.current_pin(pins)?.digest.as_ref()?;
-        Some(format!("{REGISTRY}/{}@sha256:{digest}", repository_and_tag(&self.name)))
-    }
-
-    fn digest(&self) -> Digest {
-        Digest::of_json(&self.layers)
-    }
-
-    fn current_pin<'a>(&self, pins: &'a ImagePins) -> Option<&'a LockedContainerImage> {
-        pins.get(&self.name)
-            .filter(|pin| pin.recipe == self.digest() && pin.layers.len() == self.layers.len())
-    }
-}
-
-fn checked_name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
-    let name = String::deserialize(deserializer)?;
-    if name.contains(':') && split_image(&repository_and_tag(&name)).is_some() {
-        return Ok(name);
-    }
-    Err(D::Error::custom(format!("the image name `{}` is not a lowercase `NAME:TAG`", name.escape_debug())))
-}
-
-fn checked_layers<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Layer>, D::Error> {
-    let layers = Vec::<Layer>::deserialize(deserializer)?;
-    if layers.is_empty() {
-        return Err(D::Error::custom("an image needs at least one layer"));
-    }
-    layers.iter().try_for_each(Layer::check).map_err(D::Error::custom)?;
-    Ok(layers)
-}
-
-/// `REPOSITORY:TAG` in the cluster's registry for the recipe `name`.
-pub(crate) fn repository_and_tag(name: &str) -> String {
-    format!("castrum/{name}")
-}
 
 /// Resolves and builds images in the local cache.
 pub struct ImageBuilder<'a> {
@@ -259,9 +195,9 @@ mod tests {
     use castrum_planner::event::Event;
 
     use super::*;
-    use crate::clock::SystemClock;
-    use crate::events::Listener;
-    use crate::software::chart::parse_document;
+    use castrum_software::chart::parse_document;
+    use castrum_state::clock::SystemClock;
+    use castrum_state::events::Listener;
 
     struct ForbidBuilds;
 

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
-use castrum_engine::text::clean;
 use castrum_model::names::{ComponentName, NodeName, Timestamp};
 use castrum_model::status::Phase;
 use castrum_planner::event::{Event, EventKind};
 use castrum_planner::plan::{Blocked, StepId, StepReason, Subject};
+use castrum_state::text::clean;
 
 use crate::view::Opts;
 use crate::view::blocked::{group_waits, wait_lines};

@@ -1,10 +1,10 @@
 //! The detailed status of one node: its machine, its node agent and every health check.
 
-use castrum_engine::text::clean;
 use castrum_model::names::{ComponentName, NodeName, Timestamp};
 use castrum_model::status::{CertificateUse, CheckResult, UNIT_CHECK, Verdict};
 use castrum_model::trust::Validity;
 use castrum_planner::plan::{Blocked, PlanFailure};
+use castrum_state::text::clean;
 use serde_json::{Value, json};
 
 use super::{generation, node_fields, remaining_validity};

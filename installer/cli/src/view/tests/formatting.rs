@@ -1,8 +1,8 @@
 //! Formatting of durations, sizes, names, wrapped text and tables.
 
-use castrum_engine::text::{clean, utc};
 use castrum_model::names::Timestamp;
 use castrum_planner::plan::{StepId, Subject};
+use castrum_state::text::{clean, utc};
 use unicode_width::UnicodeWidthStr as _;
 
 use crate::view::names::{natural, ranges};

@@ -1,10 +1,10 @@
 //! Tests that text from nodes and providers cannot inject terminal escape sequences.
 
-use castrum_engine::events::Listener as _;
 use castrum_model::names::Timestamp;
 use castrum_model::status::Phase;
 use castrum_planner::event::EventKind;
 use castrum_planner::plan::{Forecast, Progress, StepId, StepReason};
+use castrum_state::events::Listener as _;
 use clap::ValueEnum as _;
 
 use super::fixtures::{Case, NOW, component, hostile, no_changes, node, opts};

@@ -4,10 +4,10 @@ use std::io::{self, Write};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use castrum_engine::events::Listener as _;
 use castrum_model::names::Timestamp;
 use castrum_planner::event::EventKind;
 use castrum_planner::plan::StepId;
+use castrum_state::events::Listener as _;
 use indicatif::{ProgressDrawTarget, TermLike};
 use insta::assert_snapshot;
 

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use castrum_engine::text::clean;
 use castrum_model::names::Timestamp;
 use castrum_model::status::Phase;
 use castrum_planner::event::{Event, EventKind};
 use castrum_planner::plan::StepId;
+use castrum_state::text::clean;
 
 use super::{Kind, Lane, Span, SpanOutcome, Timeline};
 use crate::view::names::natural;

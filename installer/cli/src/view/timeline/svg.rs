@@ -2,9 +2,9 @@
 
 use std::fmt::Write as _;
 
-use castrum_engine::text::utc;
 use castrum_model::names::Timestamp;
 use castrum_model::status::Phase;
+use castrum_state::text::utc;
 use unicode_width::UnicodeWidthStr as _;
 
 use super::{Kind, Lane, Span, SpanOutcome, Timeline};

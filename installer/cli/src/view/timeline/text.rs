@@ -1,9 +1,9 @@
 //! Draws a timeline as text. Letters mark the activities, so it is readable without colour.
 
-use castrum_engine::text::utc;
 use castrum_model::names::Timestamp;
 use castrum_model::status::Phase;
 use castrum_planner::plan::StepId;
+use castrum_state::text::utc;
 use unicode_width::UnicodeWidthStr as _;
 
 use super::{Kind, Lane, Span, SpanOutcome, Timeline};

@@ -5,18 +5,17 @@ use std::path::Path;
 
 use castrum_config::software::{CATALOG, ChartRef, ReleaseSource};
 use castrum_model::diagnostic::quote;
+use castrum_software::chart::{Chart, value_at};
+use castrum_software::helm;
+use castrum_software::sources::{Location, satisfies};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
 use super::{PackageInfo, chart_ref};
-use crate::ops::context::Context;
-use crate::ops::environment::cache;
-use crate::ops::error::Error;
-use crate::ops::explain::nested_fields;
-use crate::ops::settings_schema::{Schema, join};
-use crate::software::chart::{Chart, value_at};
-use crate::software::helm;
-use crate::software::sources::{Location, satisfies};
+use crate::access::environment::cache;
+use crate::error::Error;
+use crate::project::context::Context;
+use crate::project::settings_schema::{Schema, join, nested_fields};
 
 #[derive(Debug, Clone, Serialize)]
 pub struct PackageDetails {
@@ -128,7 +127,7 @@ async fn load(
     if let Location::Remote { url, name } = &location {
         let (cache, channel) =
             (cache()?, context.and_then(|context| context.blueprint.stack.channel.as_deref()));
-        return Chart::read(&cache.blob_path(&helm::pull(&cache, channel, url, name, version).await?));
+        return Ok(Chart::read(&cache.blob_path(&helm::pull(&cache, channel, url, name, version).await?))?);
     }
     let chart = location.read()?.expect("the chart is local");
     if !satisfies(&chart.metadata.version, version) {

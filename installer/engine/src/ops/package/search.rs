@@ -5,15 +5,15 @@ use std::path::Path;
 use std::time::Duration;
 
 use castrum_config::software::CATALOG;
+use castrum_software::chart::{Chart, Metadata, parse_document};
+use castrum_state::text::{chain, clean};
 use futures_util::future::join_all;
 use semver::Version;
 use serde::{Deserialize, Serialize};
 
-use crate::ops::context::Context;
-use crate::ops::error::Error;
-use crate::ops::frontend::Frontend;
-use crate::software::chart::{Chart, Metadata, parse_document};
-use crate::text::{chain, clean};
+use crate::change::frontend::Frontend;
+use crate::error::Error;
+use crate::project::context::Context;
 
 const INDEX_TIMEOUT: Duration = Duration::from_mins(1);
 

@@ -1,0 +1,17 @@
+//! Reaches and observes a cluster through its providers, SSH, its node agents and the Kubernetes API.
+
+pub(crate) mod admin_cert;
+pub(crate) mod bastions;
+pub(crate) mod boot;
+pub(crate) mod diagnose;
+pub(crate) mod environment;
+pub(crate) mod health;
+pub(crate) mod kubeconfig;
+pub(crate) mod kubernetes;
+pub(crate) mod master_command;
+pub(crate) mod moved_hosts;
+pub(crate) mod node;
+pub(crate) mod preview;
+pub(crate) mod site_identity;
+pub(crate) mod site_preflight;
+pub(crate) mod sites;

@@ -1,0 +1,48 @@
+//! The bastions of a cluster's sites. All connections of one command share one SSH session to each.
+
+use std::sync::Arc;
+
+use castrum_model::names::SiteName;
+use castrum_planner::lock::Lock;
+use castrum_provider::{Failure, FailureClass};
+use castrum_provider_ssh::SshOptions;
+use castrum_state::text::{chain, clean};
+use castrum_transport::Bastion;
+
+use crate::fleet::Bastions;
+use crate::notifier::Notifier;
+use crate::project::context::Context;
+
+impl Context {
+    /// The bastions of the declared sites, and of the former sites in `lock`. Connects to none of them.
+    pub(crate) fn bastions(&self, lock: &Lock) -> &Bastions {
+        self.bastions.get_or_init(|| {
+            let declared = self.blueprint.sites.iter().map(|(name, site)| (name, &site.bastion));
+            let former = lock.pins.former_sites(&self.blueprint).map(|(name, site)| (name, &site.bastion));
+            let bastions = declared.chain(former).filter_map(|(site, host)| {
+                let host = host.as_ref()?;
+                let route = SshOptions::from_environment(self.base_dir.clone())
+                    .and_then(|options| options.route(host));
+                Some((site.clone(), Arc::new(Bastion::new(host.address.clone(), route))))
+            });
+            bastions.collect()
+        })
+    }
+}
+
+/// Logs in to the site's bastion, if it has one. Returns the failure, which always has a hint.
+pub(crate) async fn bastion_failure(bastions: &Bastions, site: &SiteName) -> Option<Failure> {
+    let error = bastions.get(site)?.session().await.err()?;
+    let hint = error.hint().unwrap_or_else(|| format!("check `sites.{site}.bastion`"));
+    Some(Failure::new(FailureClass::Denied, chain(&error)).with_hint(hint))
+}
+
+/// Warns about each bastion that cannot be used. Otherwise the nodes behind it would be unreachable for no visible reason.
+pub(crate) async fn warn_about_bastions(bastions: &Bastions, notifier: &dyn Notifier) {
+    for site in bastions.keys() {
+        if let Some(Failure { message, hint, .. }) = bastion_failure(bastions, site).await {
+            let (message, hint) = (clean(&message), clean(&hint.unwrap_or_default()));
+            notifier.note(&format!("warning: site `{site}`: {message}\nhint: {hint}\n"));
+        }
+    }
+}

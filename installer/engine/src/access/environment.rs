@@ -1,0 +1,161 @@
+//! Selects the real or the simulated implementation of time, access to nodes, artifacts and data.
+//!
+//! A blueprint with a `sim` site runs in virtual time, and its nodes need no software.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use castrum_artifacts::Cache;
+use castrum_config::blueprint::Blueprint;
+use castrum_config::check::check;
+use castrum_planner::lock::{Lock, upgrade_pins};
+use castrum_provider::{Clock, Fleet};
+use castrum_state::backup::Snapshots;
+use castrum_state::clock::SystemClock;
+use castrum_state::events::Events;
+use castrum_state::keyring::trust::Trust;
+use castrum_state::store::{is_stream, read_blueprint};
+use tokio::runtime::{Builder, Runtime};
+
+use crate::error::{Error, ErrorClass, WithClass as _};
+use crate::fleet::{FleetOptions, ManifestSyncScope, RealFleet};
+use crate::pin::{changed_archives, local_agent, pin, pin_programs};
+use crate::project::context::{Context, lock_with_placeholders};
+use crate::project::providers::{SIM, ssh_options};
+use crate::project::variables::composed_document;
+use crate::reconcile::{Noop, Sites};
+
+/// Whether any site uses the `sim` provider. Simulated nodes hold no data and accept no SSH logins.
+pub(crate) fn is_simulated(context: &Context) -> bool {
+    has_simulated_site(&context.blueprint)
+}
+
+fn has_simulated_site(blueprint: &Blueprint) -> bool {
+    blueprint.sites.values().any(|site| site.provider == SIM)
+}
+
+/// Builds the Tokio runtime for the blueprint at `path`. It uses virtual time if a site is simulated.
+pub fn runtime_for_blueprint(path: &Path) -> Result<Runtime, Error> {
+    // Ignore errors here, because the operation reports them later.
+    let bytes = if is_stream(path) { None } else { read_blueprint(path).ok() };
+    let checked = bytes.and_then(|bytes| check(&composed_document(path, &bytes)).ok());
+    runtime(checked.is_some_and(|checked| has_simulated_site(&checked.blueprint)))
+}
+
+/// Like [`runtime_for_blueprint`], for a blueprint that is already loaded.
+pub fn runtime_for_context(context: &Context) -> Result<Runtime, Error> {
+    runtime(is_simulated(context))
+}
+
+/// Builds the Tokio runtime for an operation without a blueprint. The `sim` provider gets virtual time.
+pub fn runtime_for_provider(provider: Option<&str>) -> Result<Runtime, Error> {
+    runtime(provider == Some(SIM))
+}
+
+fn runtime(simulated: bool) -> Result<Runtime, Error> {
+    let runtime = if simulated {
+        castrum_provider_sim::runtime()
+    } else {
+        Builder::new_multi_thread().worker_threads(2).enable_all().build()
+    };
+    runtime.with_class(ErrorClass::Other)
+}
+
+/// The simulator's clock, or the system clock.
+pub(crate) fn clock(sites: &Sites) -> Arc<dyn Clock> {
+    let simulation = sites.0.values().find_map(|provider| provider.simulation());
+    simulation.map_or_else(|| Arc::new(SystemClock) as Arc<dyn Clock>, |simulation| simulation.clock)
+}
+
+/// The simulator's nodes, if a site is simulated.
+pub(crate) fn simulated_fleet(sites: &Sites) -> Option<Arc<dyn Fleet>> {
+    sites.0.values().find_map(|provider| provider.simulation()).map(|simulation| simulation.fleet)
+}
+
+/// Access to the nodes for observing. Without a keyring, real nodes are not contacted and report nothing.
+pub(crate) fn observer_fleet(
+    context: &Context,
+    lock: &Lock,
+    sites: &Sites,
+    trust: Option<&Arc<Trust>>,
+) -> Result<Arc<dyn Fleet>, Error> {
+    Ok(match (simulated_fleet(sites), trust) {
+        (Some(fleet), _) => fleet,
+        (None, Some(trust)) => Arc::new(real_fleet(context, lock, trust)?),
+        (None, None) => Arc::new(Noop),
+    })
+}
+
+/// Access to the nodes for a run, which can also upload the snapshots of a pending restore.
+pub(crate) fn run_fleet(
+    context: &Context,
+    lock: &Lock,
+    sites: &Sites,
+    trust: &Arc<Trust>,
+    manifest_sync_scope: ManifestSyncScope,
+) -> Result<Arc<dyn Fleet>, Error> {
+    if let Some(fleet) = simulated_fleet(sites) {
+        return Ok(fleet);
+    }
+    let snapshots = Snapshots::from_lock(lock, &context.project);
+    let options = fleet_options(context, lock, trust)?;
+    Ok(Arc::new(RealFleet::new(FleetOptions { snapshots, manifest_sync_scope, ..options })))
+}
+
+/// Access to the nodes of a real cluster, over SSH and the node agent's API.
+pub(crate) fn real_fleet(context: &Context, lock: &Lock, trust: &Arc<Trust>) -> Result<RealFleet, Error> {
+    Ok(RealFleet::new(fleet_options(context, lock, trust)?))
+}
+
+fn fleet_options(context: &Context, lock: &Lock, trust: &Arc<Trust>) -> Result<FleetOptions, Error> {
+    let tls = trust.tls().with_class(ErrorClass::Other)?;
+    Ok(FleetOptions {
+        cluster: lock.pins.cluster_id.clone(),
+        trust: Arc::clone(trust),
+        blobs: cache()?,
+        snapshots: Snapshots::default(),
+        ssh: ssh_options(context.base_dir.clone())?,
+        bastions: context.bastions(lock).clone(),
+        tls,
+        manifest_sync_scope: ManifestSyncScope::Nothing,
+    })
+}
+
+/// The lock file, with the pins of Castrum's own programs replaced in memory by the local ones that `apply` would pin.
+pub(crate) fn lock_with_local_programs(context: &Context) -> Result<Option<Lock>, Error> {
+    let Some(mut lock) = context.lock()? else { return Ok(None) };
+    if !is_simulated(context)
+        && let Some(agent) = &mut lock.pins.agent
+        && let Some(installed) = local_agent()
+    {
+        *agent = installed;
+        pin_programs(&context.bundle_sources(&lock.pins).unwrap_or_default(), &mut lock.pins, None)?;
+    }
+    Ok(Some(lock))
+}
+
+/// Pins and caches the node agent binary and all bundles. A simulation pins placeholders.
+pub(crate) async fn pin_artifacts(context: &Context, lock: &mut Lock, events: &Events) -> Result<(), Error> {
+    let version = context.stack_version(&lock.pins)?;
+    let previous = context.pinned_version(&lock.pins).filter(|pinned| *pinned != version).map(str::to_owned);
+    context.pin_stack(&mut lock.pins, version);
+    let sources = context.bundle_sources(&lock.pins)?;
+    let changed = changed_archives(&sources, &lock.pins);
+    if previous.is_some() && !upgrade_pins(&mut lock.pins, changed.clone()).is_empty() {
+        lock.pins.previous_version = previous;
+    }
+    lock.pins.components.extend(changed);
+    if is_simulated(context) {
+        let images = lock.pins.images.clone();
+        *lock = lock_with_placeholders(context, Some(lock.clone()));
+        lock.pins.images = images;
+        return Ok(());
+    }
+    let mirror = context.blueprint.stack.debian_mirror.as_deref();
+    Ok(pin(&sources, &mut lock.pins, mirror, &cache()?, events).await?)
+}
+
+/// Opens the user's cache of downloaded packages and built bundles.
+pub(crate) fn cache() -> Result<Cache, Error> {
+    Cache::open(Cache::default_root()).with_class(ErrorClass::Other)
+}

@@ -1,0 +1,145 @@
+//! Asks the Kubernetes API for the state of Nodes and releases, and judges the cluster at the end of `apply`.
+
+use std::time::Duration;
+
+use castrum_model::names::Timestamp;
+use castrum_planner::desired::Desired;
+use castrum_planner::event::EventKind;
+use castrum_planner::health::{ClusterHealth, ObservedApi};
+use castrum_planner::observed::Observed;
+use castrum_software::kubernetes::health::nodes;
+use castrum_software::kubernetes::probe::{self, ProbeRequest};
+use castrum_state::text::clean;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::environment::is_simulated;
+use super::kubernetes::{has_software, kubernetes, release_infos};
+use crate::error::{Error, ErrorClass};
+use crate::project::context::Context;
+use crate::reconcile::Engine;
+
+/// The pause between two observations of the API while a command waits for health.
+pub(crate) const API_POLL_INTERVAL: Duration = Duration::from_secs(2);
+const API_TIMEOUT: Duration = Duration::from_secs(45);
+const PROBE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Longer than a probe takes to report a pod that does not start.
+const PROBE_TIMEOUT: Duration = Duration::from_mins(3);
+
+/// Reads the Nodes and the releases. Opens no connection if the cluster is simulated or no master reports.
+pub(crate) async fn observe_api(
+    context: &Context,
+    desired: &Desired,
+    observed: &Observed,
+    now: Timestamp,
+) -> ObservedApi {
+    if is_simulated(context) || context.stack.kubeconfig.is_none() {
+        return ObservedApi::Skipped;
+    }
+    if desired.masters().all(|(name, _)| observed.recent_heartbeat(name, &desired.limits, now).is_none()) {
+        return ObservedApi::Failed("no master is reachable".to_owned());
+    }
+
+    let read = async {
+        let cluster = kubernetes(context).await?;
+        let nodes = nodes(&cluster.api).await?;
+        let releases =
+            if has_software(&context.existing_lock()?) { cluster.observe().await? } else { Vec::new() };
+        Ok::<_, Error>(ObservedApi::Answered { nodes, releases: release_infos(context, releases) })
+    };
+    match timeout(API_TIMEOUT, Box::pin(read)).await {
+        Ok(result) => result.unwrap_or_else(|error| ObservedApi::Failed(error.summary())),
+        Err(_) => ObservedApi::Failed(format!("no answer within {} s", API_TIMEOUT.as_secs())),
+    }
+}
+
+/// Repeats the pod probe on all nodes, because a release may have broken pod admission or the pod network. Returns when
+/// all probes have succeeded, or when a node reports a problem, which [`await_health`] then judges.
+pub(crate) async fn repeat_probes(
+    context: &Context,
+    engine: &Engine,
+    desired: &Desired,
+    observed: &mut Observed,
+) -> Result<(), Error> {
+    if is_simulated(context) || !context.stack.components.keys().any(|name| name.as_str() == probe::COMPONENT)
+    {
+        return Ok(());
+    }
+    let cluster = kubernetes(context).await?;
+    let request = ProbeRequest::send(&cluster.api).await?;
+
+    let started = Instant::now();
+    let result = loop {
+        sleep((started.elapsed() / 4).clamp(PROBE_POLL_INTERVAL, API_POLL_INTERVAL)).await;
+        let succeeded = request.succeeded().await?;
+        let Some(node) = desired.nodes.keys().find(|node| !succeeded.contains(node.as_str())) else {
+            break Ok(());
+        };
+
+        engine.catch_up(observed);
+        let health = ClusterHealth::new(desired, observed, &ObservedApi::Skipped, engine.clock.now());
+        if !health.report().healthy || engine.cancel.is_set() {
+            break Ok(());
+        }
+        if started.elapsed() >= PROBE_TIMEOUT {
+            let message = format!("the pod probe of {node} has not succeeded since the releases changed");
+            break Err(Error::new(ErrorClass::Health, message)
+                .hint(format!("see `castrum node logs {node} {}`", probe::COMPONENT)));
+        }
+    };
+    request.withdraw().await;
+    result
+}
+
+/// Waits up to `limit` for a converged cluster to be healthy, and keeps `observed` current. Returns the last answer of
+/// the API, and an error if the cluster is still unhealthy.
+pub(crate) async fn await_health(
+    context: &Context,
+    engine: &Engine,
+    desired: &Desired,
+    observed: &mut Observed,
+    limit: Duration,
+) -> (ObservedApi, Option<Error>) {
+    let deadline = Instant::now() + limit;
+    let mut announced = None;
+    loop {
+        engine.catch_up(observed);
+        let at = engine.clock.now();
+        let api = observe_api(context, desired, observed, at).await;
+        let Some(error) = health_error(&ClusterHealth::new(desired, observed, &api, at)) else {
+            return (api, None);
+        };
+        if Instant::now() >= deadline || engine.cancel.is_set() {
+            return (api, Some(error));
+        }
+
+        if announced.replace(error.class) != Some(error.class) {
+            let text = format!("waiting up to {} s, because {}", limit.as_secs(), error.summary());
+            engine.events.emit(EventKind::Notice { text: clean(&text) });
+        }
+        sleep(API_POLL_INTERVAL).await;
+    }
+}
+
+/// The error for the lowest layer that has problems.
+fn health_error(health: &ClusterHealth) -> Option<Error> {
+    let report = health.report();
+    let layers = [
+        (
+            report.nodes,
+            ErrorClass::Health,
+            "some nodes are not healthy",
+            "see `castrum kubectl -- describe nodes`; with `pod-network.backend: none`, a Node is not Ready until a \
+             network provider is installed, for example under `software`",
+        ),
+        (report.platform, ErrorClass::Health, "the platform is not healthy", "see `castrum status`"),
+        (
+            report.releases,
+            ErrorClass::Software,
+            "some releases are not healthy",
+            "read their logs with `castrum logs`, fix the cause, and run `castrum apply` again",
+        ),
+    ];
+    let (layer, class, message, hint) = layers.into_iter().find(|(layer, ..)| !layer.problems.is_empty())?;
+    let causes = layer.problems.iter().map(|finding| clean(&finding.to_string())).collect();
+    Some(Error { causes, ..Error::new(class, message).hint(hint) })
+}

@@ -1,0 +1,293 @@
+//! Issues kubeconfig files with short-lived certificates, for a stack that has a `kubeconfig` section.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use castrum_config::stack::KubeconfigSpec;
+use castrum_model::names::Role;
+use castrum_model::resource::ResourceSpec;
+use castrum_model::secrets::{CertificateRequest, CertificateUsage};
+use castrum_planner::lock::Lock;
+use castrum_planner::observed::Observed;
+use castrum_state::keyring::trust::unix_seconds;
+use castrum_state::store::is_stream;
+use futures_util::future::select_ok;
+use ring::rand::SystemRandom;
+use serde::Serialize;
+use serde_json::{Value, json};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use zeroize::Zeroizing;
+
+use super::admin_cert::{expiry, issuing_keyring};
+use super::environment::{cache, is_simulated};
+use crate::error::{Error, ErrorClass, WithClass as _};
+use crate::files::write_file;
+use crate::project::context::Context;
+use crate::reconcile::reach;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The file in `.castrum/` with the `HOST:PORT` at which the API was last reached.
+const LAST_SERVER_FILE: &str = "api-server";
+
+#[derive(Debug, Clone, Copy)]
+pub struct KubeconfigOptions<'a> {
+    /// A user from the blueprint; `None` for an administrator who is named after the local user.
+    pub user: Option<&'a str>,
+    /// The certificate's lifetime in seconds.
+    pub ttl: u32,
+    /// The URL of the API; `None` looks for it.
+    pub server: Option<&'a str>,
+    /// Whether to try the last address that worked before asking the providers, which can take seconds.
+    pub reuse_server: bool,
+}
+
+/// A kubeconfig with a new certificate. Serializing it leaves out the text, which contains the private key.
+#[derive(Serialize)]
+pub struct Kubeconfig {
+    pub user: String,
+    pub groups: BTreeSet<String>,
+    pub expires: jiff::Timestamp,
+    pub server: String,
+    #[serde(skip)]
+    pub text: Zeroizing<String>,
+    /// The CA certificates, and the user's certificate followed by its key, in PEM.
+    #[serde(skip)]
+    pub(crate) ca: String,
+    #[serde(skip)]
+    pub(crate) identity: Zeroizing<String>,
+    /// Why `server` cannot be used from this machine at the moment, if that is known.
+    #[serde(skip)]
+    pub unreachable: Option<Error>,
+}
+
+/// Issues a certificate and builds a kubeconfig around it.
+pub async fn issue_kubeconfig(
+    context: &Context,
+    options: KubeconfigOptions<'_>,
+) -> Result<Kubeconfig, Error> {
+    let (spec, lock) = (spec(context)?, context.existing_lock()?);
+    let (user, groups) = match options.user {
+        Some(user) => (user.to_owned(), groups_of(context, spec, user)?),
+        None => (format!("castrum:admin:{}", local_user()), BTreeSet::from([spec.admin_group.clone()])),
+    };
+    let keyring = issuing_keyring(context, &lock)?;
+    let (server, unreachable) = if let Some(server) = options.server {
+        (server.to_owned(), None)
+    } else {
+        let (address, is_reachable) = find_server(context, spec, &lock, options.reuse_server).await?;
+        (format!("https://{address}"), (!is_reachable).then(|| unreachable_error(context, spec, &address)))
+    };
+    let request = CertificateRequest {
+        authority: spec.authority.clone(),
+        common_name: user.clone(),
+        organizations: groups.clone(),
+        usages: BTreeSet::from([CertificateUsage::Client]),
+        names: BTreeSet::new(),
+    };
+    let issued = keyring.issue_user(&request, options.ttl, unix_seconds(), &SystemRandom::new());
+    let issued = issued.with_class(ErrorClass::Other)?;
+    let cluster = &lock.pins.cluster_name;
+    let ca = keyring.trust_bundle(&spec.authority).with_class(ErrorClass::Other)?;
+    let identity = Zeroizing::new(format!("{}{}", issued.certificate.pem, issued.private_key_pem().as_str()));
+    // The values are JSON strings, which are valid YAML whatever they contain.
+    let text = Zeroizing::new(format!(
+        "{header}
+apiVersion: v1
+kind: Config
+current-context: {name}
+contexts:
+  - name: {name}
+    context: {{cluster: {cluster}, user: {name}}}
+clusters:
+  - name: {cluster}
+    cluster:
+      server: {server}
+      tls-server-name: {server_name}
+      certificate-authority-data: {ca}
+users:
+  - name: {name}
+    user:
+      client-certificate-data: {certificate}
+      client-key-data: {key}
+",
+        header = header(&lock),
+        name = json!(format!("{}@{cluster}", options.user.unwrap_or("admin"))),
+        cluster = json!(cluster),
+        server = json!(server),
+        server_name = json!(spec.server_name),
+        ca = STANDARD.encode(&ca),
+        certificate = STANDARD.encode(&issued.certificate.pem),
+        key = Zeroizing::new(STANDARD.encode(issued.private_key_pem().as_bytes())).as_str(),
+    ));
+    Ok(Kubeconfig {
+        user,
+        groups,
+        expires: expiry(&issued.certificate)?,
+        server,
+        text,
+        ca,
+        identity,
+        unreachable,
+    })
+}
+
+/// Saves a kubeconfig at `out`, or else in `.castrum/`, and returns the absolute path. Outside `.castrum/`, it replaces
+/// only an empty file or a kubeconfig that was written for this cluster.
+pub fn save_kubeconfig(
+    context: &Context,
+    kubeconfig: &Kubeconfig,
+    user: Option<&str>,
+    out: Option<&Path>,
+) -> Result<PathBuf, Error> {
+    let path = if let Some(out) = out {
+        let header = header(&context.existing_lock()?);
+        let is_ours = |bytes: Vec<u8>| bytes.is_empty() || bytes.starts_with(header.as_bytes());
+        if is_stream(out) || (out.exists() && !fs::read(out).is_ok_and(is_ours)) {
+            let text = format!(
+                "`{}` exists and is not a kubeconfig that Castrum wrote for this cluster",
+                out.display()
+            );
+            return Err(Error::refused(text)
+                .hint("remove the file, or give `--out` another path, or `-` to print it"));
+        }
+        out.to_owned()
+    } else {
+        context.project.create_work_dir()?;
+        let name = user.map_or_else(|| "kubeconfig".to_owned(), |user| format!("kubeconfig-{user}"));
+        context.project.work_dir().join(name)
+    };
+    write_file(&path, kubeconfig.text.as_bytes(), 0o600)?;
+    std::path::absolute(path).with_class(ErrorClass::Other)
+}
+
+/// Returns the path of the kubectl that the lock file pins, extracting it from the cached bundle on first use.
+pub fn kubectl_program(context: &Context) -> Result<PathBuf, Error> {
+    let (kubectl, lock, cache) = (&spec(context)?.kubectl, context.existing_lock()?, cache()?);
+    let pinned = lock.pins.components.get(&kubectl.component).and_then(|locked| locked.bundle.as_ref());
+    let Some(bundle) = pinned.and_then(|bundle| cache.blob(&bundle.digest)) else {
+        return Err(Error::other(format!(
+            "the files of `{}` are not in this machine's cache",
+            kubectl.component
+        ))
+        .hint("run `castrum apply` to download them, or use your own kubectl with `castrum kubeconfig`"));
+    };
+    cache.program(&bundle.digest, &kubectl.path).with_class(ErrorClass::Other)
+}
+
+fn spec(context: &Context) -> Result<&KubeconfigSpec, Error> {
+    context.stack.kubeconfig.as_ref().ok_or_else(|| {
+        Error::usage(format!("the stack `{}` has no Kubernetes API", context.stack.name))
+            .hint("this command needs a stack with a `kubeconfig` section, such as `kubernetes`")
+    })
+}
+
+/// The first line of a kubeconfig, by which a later run recognizes the file.
+fn header(lock: &Lock) -> String {
+    format!("# Written by `castrum kubeconfig` for cluster {}.", lock.pins.cluster_id)
+}
+
+/// The login name, shortened so that the common name has at most 64 characters (RFC 5280, appendix A.1).
+fn local_user() -> String {
+    let name = ["SUDO_USER", "USER", "LOGNAME"].into_iter().find_map(|name| std::env::var(name).ok());
+    let name = name.unwrap_or_else(|| format!("uid-{}", rustix::process::getuid().as_raw()));
+    name.chars().take(50).collect()
+}
+
+fn groups_of(context: &Context, spec: &KubeconfigSpec, user: &str) -> Result<BTreeSet<String>, Error> {
+    let users = context.stack.setting_value(&context.blueprint.stack, &spec.users_setting);
+    let Some(declared) = users.as_ref().and_then(|users| users.get(user)) else {
+        return Err(Error::usage(format!("the blueprint declares no user `{user}`")).hint(format!(
+            "add the user to `stack.settings.{}` and run `castrum apply`, or omit `--user` to be an administrator",
+            spec.users_setting
+        )));
+    };
+    let groups = declared["groups"].as_array().into_iter().flatten();
+    Ok(groups.filter_map(Value::as_str).map(str::to_owned).collect())
+}
+
+/// Returns the `HOST:PORT` of the API, and whether it accepts connections from this machine.
+async fn find_server(
+    context: &Context,
+    spec: &KubeconfigSpec,
+    lock: &Lock,
+    reuse: bool,
+) -> Result<(String, bool), Error> {
+    let last_server = context.project.work_dir().join(LAST_SERVER_FILE);
+    if reuse
+        && let Ok(address) = fs::read_to_string(&last_server)
+        && first_reachable(std::slice::from_ref(&address)).await.is_some()
+    {
+        return Ok((address, true));
+    }
+    let with_port = |host: &String| match host.parse::<IpAddr>() {
+        Ok(address) => SocketAddr::new(address, spec.port).to_string(),
+        Err(_) => format!("{host}:{}", spec.port),
+    };
+    let addresses: Vec<String> = api_hosts(context, spec, lock).await?.iter().map(with_port).collect();
+    let Some(first) = addresses.first() else {
+        return Err(Error::new(ErrorClass::Infrastructure, "found no master with an address")
+            .hint("check the cluster with `castrum status`, or give the API's URL with `--server`"));
+    };
+    // The addresses of simulated machines may belong to real hosts, so they are never contacted.
+    let reachable = if is_simulated(context) { None } else { first_reachable(&addresses).await };
+    let Some(address) = reachable else { return Ok((first.clone(), false)) };
+    if let Err(error) = write_file(&last_server, address.as_bytes(), 0o644) {
+        tracing::debug!(%error, "failed to remember the address of the API");
+    }
+    Ok((address, true))
+}
+
+/// The stable address from the blueprint, else the load balancers of masters, else the masters.
+async fn api_hosts(context: &Context, spec: &KubeconfigSpec, lock: &Lock) -> Result<Vec<String>, Error> {
+    let setting = spec.address_setting.as_ref();
+    let stable = setting.and_then(|name| context.stack.setting_value(&context.blueprint.stack, name));
+    if let Some(address) = stable.as_ref().and_then(Value::as_str).filter(|address| !address.is_empty()) {
+        return Ok(vec![address.to_owned()]);
+    }
+    let (sites, desired) = context.resolve(Some(lock.clone())).await?;
+    let observed = Observed { resources: sites.observe().await.resources, ..Observed::default() };
+    let balancers = desired.resources.iter().filter_map(|(path, resource)| {
+        let ResourceSpec::LoadBalancer(balancer) = resource else { return None };
+        let serves_api =
+            balancer.role == Role::Master && balancer.ports.iter().any(|port| port.number == spec.port);
+        observed.resources.get(path).filter(|_| serves_api)?.address.clone()
+    });
+    let balancers: Vec<String> = balancers.collect();
+    if !balancers.is_empty() {
+        return Ok(balancers);
+    }
+    let masters = desired.masters().filter_map(|(name, node)| reach(name, node, &desired, &observed));
+    Ok(masters.map(|master| master.address.to_string()).collect())
+}
+
+/// The address that accepts a TCP connection first. `addresses` must not be empty.
+async fn first_reachable(addresses: &[String]) -> Option<String> {
+    let attempts = addresses.iter().map(|address| {
+        Box::pin(async move { TcpStream::connect(address.as_str()).await.map(|_| address.clone()) })
+    });
+    Some(timeout(CONNECT_TIMEOUT, select_ok(attempts)).await.ok()?.ok()?.0)
+}
+
+fn unreachable_error(context: &Context, spec: &KubeconfigSpec, address: &str) -> Error {
+    let mut groups = context.blueprint.groups.values().filter(|group| group.role == Role::Master);
+    let bastion = groups.find_map(|group| context.blueprint.sites.get(&group.site)?.bastion.as_ref());
+    let hint = bastion.map_or_else(
+        || "check the cluster with `castrum status`, and that firewalls admit this machine".to_owned(),
+        |bastion| {
+            let (host, port) = (&bastion.address, spec.port);
+            let login = bastion.user.as_ref().map_or_else(|| host.clone(), |user| format!("{user}@{host}"));
+            let ssh_port = bastion.port.map_or_else(String::new, |port| format!(" -p {port}"));
+            format!(
+                "the masters are behind a bastion: keep `ssh -N -L {port}:{address}{ssh_port} {login}` running, and \
+                 repeat this command with `--server https://127.0.0.1:{port}`"
+            )
+        },
+    );
+    Error::new(ErrorClass::Platform, format!("cannot connect to the Kubernetes API at {address}")).hint(hint)
+}

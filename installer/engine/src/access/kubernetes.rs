@@ -1,0 +1,94 @@
+//! Connects to the cluster's Kubernetes API.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use castrum_planner::lock::Lock;
+use castrum_planner::software::{ObservedRelease, ReleaseInfo};
+use castrum_software::helm;
+use castrum_software::kubernetes::Kubernetes;
+use castrum_software::kubernetes::api::Api;
+use castrum_transport::{Session, SshError};
+use tokio::io::copy_bidirectional;
+use tokio::net::{TcpListener, lookup_host};
+use tokio::sync::OnceCell;
+use tokio::task::JoinSet;
+
+use super::environment::cache;
+use super::kubeconfig::{KubeconfigOptions, issue_kubeconfig};
+use super::node::NodeAccess;
+use crate::error::{Error, ErrorClass, WithClass as _};
+use crate::project::context::Context;
+
+/// The lifetime of the administrator's certificate in seconds. It exists only in memory.
+const CERTIFICATE_TTL: u32 = 6 * 3600;
+const TUNNEL_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Connects to the Kubernetes API directly, or else through SSH to a master, as for masters behind a bastion.
+pub(crate) async fn kubernetes(context: &Context) -> Result<Kubernetes, Error> {
+    let options = KubeconfigOptions { user: None, ttl: CERTIFICATE_TTL, server: None, reuse_server: true };
+    let mut issued = issue_kubeconfig(context, options).await?;
+    let spec = context.stack.kubeconfig.as_ref().expect("a kubeconfig was issued");
+    let mut tunnel = JoinSet::new();
+    if issued.unreachable.is_some() {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.with_class(ErrorClass::Other)?;
+        let server = format!("https://{}", listener.local_addr().with_class(ErrorClass::Other)?);
+        let session = NodeAccess::observe(context).await?.master_session().await?;
+        // `forward` can only close a connection, which would hide this cause.
+        if let Err(error @ SshError::ForwardingProhibited { .. }) =
+            session.tunnel("127.0.0.1", spec.port, TUNNEL_TIMEOUT).await
+        {
+            let message = format!("the Kubernetes API does not answer at {}, and {error}", issued.server);
+            return Err(Error::new(ErrorClass::Platform, message).with_hints(error.hint()));
+        }
+        tunnel.spawn(forward(listener, session, spec.port));
+        issued = issue_kubeconfig(context, KubeconfigOptions { server: Some(&server), ..options }).await?;
+    }
+    let host = issued.server.trim_start_matches("https://");
+    let address: Option<SocketAddr> = lookup_host(host).await.ok().and_then(|mut found| found.next());
+    let address = address.ok_or_else(|| {
+        Error::new(ErrorClass::Platform, format!("cannot resolve the API's address {host}"))
+    })?;
+    Ok(Kubernetes {
+        api: Api::new(&issued.ca, &issued.identity, &spec.server_name, address)?,
+        kubeconfig: helm::inheritable_file(issued.text.as_bytes()).map_err(helm::cannot_run)?,
+        tunnel,
+        cache: cache()?,
+        channel: context.blueprint.stack.channel.clone(),
+        helm: OnceCell::new(),
+    })
+}
+
+/// Forwards every connection of `listener` to `port` on the other end of `session`.
+async fn forward(listener: TcpListener, session: Session, port: u16) {
+    let mut connections = JoinSet::new();
+    while let Ok((mut local, _)) = listener.accept().await {
+        let session = session.clone();
+        connections.spawn(async move {
+            if let Ok(mut remote) = session.tunnel("127.0.0.1", port, TUNNEL_TIMEOUT).await {
+                let _ = copy_bidirectional(&mut local, &mut remote).await;
+            }
+        });
+    }
+}
+
+pub(crate) fn has_software(lock: &Lock) -> bool {
+    !lock.pins.software.charts.is_empty() && !lock.state.applied_components().is_empty()
+}
+
+pub(crate) fn release_infos(context: &Context, observed: Vec<ObservedRelease>) -> Vec<ReleaseInfo> {
+    let mut all = BTreeMap::new();
+    for (name, release) in &context.blueprint.software {
+        all.insert(
+            name.to_string(),
+            ReleaseInfo { name: name.to_string(), source: Some(release.source.to_string()), observed: None },
+        );
+    }
+    for release in observed.into_iter().filter(|release| release.digest.is_some()) {
+        let name = release.name.clone();
+        all.entry(name.clone()).or_insert(ReleaseInfo { name, source: None, observed: None }).observed =
+            Some(release);
+    }
+    all.into_values().collect()
+}

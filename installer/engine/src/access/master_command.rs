@@ -1,0 +1,120 @@
+//! Runs one of the stack's `commands` on the masters.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use castrum_config::stack::CommandKind;
+use castrum_model::names::{ComponentName, NodeName};
+use castrum_planner::backup::with_contexts;
+use castrum_state::text::clean;
+use castrum_transport::{Session, Stdin};
+use futures_util::future::join_all;
+
+use super::node::NodeAccess;
+use crate::error::{Error, ErrorClass, WithClass as _};
+use crate::notifier::Notifier;
+use crate::project::context::Context;
+use crate::script::ScriptRunner;
+
+/// Runs the script with the environment `variables`, and with the file `input` as its standard input. Returns the
+/// output of each master on which it succeeded, and warns about the others. Fails if it succeeded on none.
+pub(crate) async fn run_on_masters(
+    context: &Context,
+    notifier: &dyn Notifier,
+    kind: CommandKind,
+    variables: &[(&str, &str)],
+    input: Option<&Path>,
+) -> Result<BTreeMap<NodeName, String>, Error> {
+    Masters::connect(context, notifier, kind).await?.run(kind, |_| true, variables, || open(input)).await
+}
+
+/// One SSH session to each reachable master, for any number of commands.
+pub(crate) struct Masters<'a> {
+    context: &'a Context,
+    notifier: &'a dyn Notifier,
+    access: NodeAccess<'a>,
+    sessions: BTreeMap<NodeName, Session>,
+}
+
+impl<'a> Masters<'a> {
+    /// Warns about unreachable masters. Fails if none is reachable, or if the stack does not offer the command `needed`.
+    pub(crate) async fn connect(
+        context: &'a Context,
+        notifier: &'a dyn Notifier,
+        needed: CommandKind,
+    ) -> Result<Self, Error> {
+        implementing_component(context, needed)?;
+        let access = NodeAccess::observe(context).await?;
+        let attempts = access.desired.masters().map(async |(node, _)| (node, access.session(node).await));
+        let sessions = successes(notifier, join_all(attempts).await)?;
+        Ok(Self { context, notifier, access, sessions })
+    }
+
+    /// Like [`run_on_masters`], for the masters that `is_chosen` selects. Each gets its own standard input from `input`.
+    pub(crate) async fn run(
+        &self,
+        kind: CommandKind,
+        is_chosen: impl Fn(&NodeName) -> bool,
+        variables: &[(&str, &str)],
+        input: impl Fn() -> Result<Stdin, Error>,
+    ) -> Result<BTreeMap<NodeName, String>, Error> {
+        let component = implementing_component(self.context, kind)?;
+        let (NodeAccess { desired, observed, .. }, input) = (&self.access, &input);
+        let chosen = self.sessions.iter().filter(|(node, _)| is_chosen(node));
+        let runs = chosen.map(|(node, session)| async move {
+            let run = async {
+                let runner = ScriptRunner { session: session.clone(), node, component };
+                let script = with_contexts(desired, observed, node, |own, cluster| {
+                    desired.renderer.command_script(component, kind, own, cluster)
+                });
+                let script =
+                    script.expect("a connected master has an address").with_class(ErrorClass::Other)?;
+                Ok::<_, Error>(runner.run(kind.as_str(), &script, variables, input()?).await?)
+            };
+            (node, run.await)
+        });
+        successes(self.notifier, join_all(runs).await)
+    }
+}
+
+/// Returns the successful results, and warns about the others. Fails if all are errors.
+fn successes<T>(
+    notifier: &dyn Notifier,
+    results: Vec<(&NodeName, Result<T, Error>)>,
+) -> Result<BTreeMap<NodeName, T>, Error> {
+    let (mut outputs, mut failures) = (BTreeMap::new(), Vec::new());
+    for (node, result) in results {
+        match result {
+            Ok(output) => {
+                outputs.insert(node.clone(), output);
+            }
+            Err(error) => failures.push((node, error)),
+        }
+    }
+    let fatal = if outputs.is_empty() { failures.pop() } else { None };
+    for (node, error) in failures {
+        notifier.note(&format!("warning: skipped {node}: {}\n", clean(&error.lines().join(": "))));
+    }
+    fatal.map_or(Ok(outputs), |(_, error)| Err(error))
+}
+
+pub(crate) fn implementing_component(context: &Context, kind: CommandKind) -> Result<&ComponentName, Error> {
+    let mut all = context.stack.declared_components();
+    match all.find(|(_, component)| component.commands.template(kind).is_some()) {
+        Some((name, _)) if context.stack.components.contains_key(name) => Ok(name),
+        Some((name, _)) => Err(Error::usage(format!("this command needs `{name}`, which is disabled"))
+            .hint(format!("enable it under `stack.settings.{name}`, and run `castrum apply`"))),
+        None => {
+            Err(Error::usage(format!("the stack `{}` does not support this command", context.stack.name))
+                .hint(format!("use a stack that has a component with `commands.{}`", kind.as_str())))
+        }
+    }
+}
+
+/// The file `input`, or nothing, as standard input.
+pub(crate) fn open(input: Option<&Path>) -> Result<Stdin, Error> {
+    let Some(path) = input else { return Ok(().into()) };
+    let file = std::fs::File::open(path).map(tokio::fs::File::from_std);
+    let failed = |error| Error::other(format!("failed to open `{}`: {error}", path.display()));
+    file.map(Stdin::reader).map_err(failed)
+}

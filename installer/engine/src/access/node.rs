@@ -1,0 +1,168 @@
+//! Access to a single node over SSH or through its provider. Both also work while the platform is down.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use castrum_model::names::{ComponentName, NodeName, ResourcePath, Role, Timestamp};
+use castrum_model::resource::PowerState;
+use castrum_planner::desired::Desired;
+use castrum_planner::lock::Lock;
+use castrum_planner::observed::Observed;
+use castrum_provider::{Clock, FailureClass, Provider};
+use castrum_transport::{Session, command_line};
+
+use super::bastions::bastion_failure;
+use super::environment::{clock, is_simulated, real_fleet};
+use crate::error::{Error, ErrorClass, WithClass as _};
+use crate::project::context::Context;
+use crate::reconcile::{endpoints, reach};
+
+/// The machine of a declared node, with its provider.
+pub(crate) struct NodeMachine {
+    pub(crate) provider: Arc<dyn Provider>,
+    pub(crate) path: ResourcePath,
+    pub(crate) role: Role,
+    pub(crate) clock: Arc<dyn Clock>,
+}
+
+impl NodeMachine {
+    /// Opens the provider. The machine need not exist, so that a host whose installation failed is found too.
+    pub(crate) async fn find(context: &Context, name: &NodeName) -> Result<Self, Error> {
+        let (sites, desired) = context.resolve(Some(context.existing_lock()?)).await?;
+        let node = desired.nodes.get(name).ok_or_else(|| Error::unknown_node(name, desired.nodes.keys()))?;
+        let provider = sites.provider_for(&node.machine).expect("the site of a declared node is open");
+        Ok(Self {
+            provider: Arc::clone(provider),
+            path: node.machine.clone(),
+            role: node.role,
+            clock: clock(&sites),
+        })
+    }
+}
+
+/// Builds the shell command that prints the last `lines` of a node's log, or of one component's.
+pub fn log_command(
+    context: &Context,
+    component: Option<&str>,
+    lines: u32,
+    follow: bool,
+) -> Result<String, Error> {
+    let (unit, lines) =
+        (component.map(|name| unit_argument(context, name)).transpose()?, format!("--lines={lines}"));
+    let mut arguments = vec!["sudo", "-n", "journalctl", "--no-pager", "--output=short-iso", &lines];
+    arguments.extend(unit.as_deref());
+    arguments.extend(follow.then_some("--follow"));
+    command_line(&arguments).with_class(ErrorClass::Other)
+}
+
+/// Returns the `journalctl` unit argument for a component. The name `agent` selects the node agent.
+fn unit_argument(context: &Context, component: &str) -> Result<String, Error> {
+    let name: ComponentName = component.parse().with_class(ErrorClass::Usage)?;
+    let known = &context.stack.components;
+    if component != "agent" && !known.contains_key(&name) {
+        let names: Vec<_> = known.keys().map(ComponentName::as_str).collect();
+        return Err(Error::usage(format!("the stack has no component `{name}`"))
+            .hint(format!("valid names are agent, {}", names.join(", "))));
+    }
+    Ok(format!("--unit=castrum-{name}.service"))
+}
+
+/// Fails early for a machine that is off or paused. A connection attempt would report a misleading network
+/// error.
+fn require_running(name: &NodeName, power: PowerState) -> Result<(), Error> {
+    let state = match power {
+        PowerState::On | PowerState::Unknown => return Ok(()),
+        PowerState::Off => "off",
+        PowerState::Paused => "paused",
+    };
+    Err(Error::new(ErrorClass::Infrastructure, format!("the machine of {name} is {state}"))
+        .hint("`castrum apply` starts machines that are off; a paused machine must be resumed manually"))
+}
+
+/// Opens an SSH session to a node, directly or through a master.
+pub async fn node_session(context: &Context, name: &NodeName) -> Result<Session, Error> {
+    NodeAccess::observe(context).await?.session(name).await
+}
+
+/// The cluster's machines, observed once for any number of SSH sessions.
+pub(crate) struct NodeAccess<'a> {
+    context: &'a Context,
+    lock: Lock,
+    pub(crate) desired: Desired,
+    pub(crate) observed: Observed,
+}
+
+impl<'a> NodeAccess<'a> {
+    pub(crate) async fn observe(context: &'a Context) -> Result<Self, Error> {
+        let lock = context.existing_lock()?;
+        let (sites, desired) = context.resolve(Some(lock.clone())).await?;
+        let observed = Observed { resources: sites.observe().await.resources, ..Observed::default() };
+        Ok(Self { context, lock, desired, observed })
+    }
+
+    /// A session to the first master that accepts one.
+    pub(crate) async fn master_session(&self) -> Result<Session, Error> {
+        let sessions = self.desired.masters().map(|(name, _)| Box::pin(self.session(name)));
+        Ok(futures_util::future::select_ok(sessions).await?.0)
+    }
+
+    pub(crate) async fn session(&self, name: &NodeName) -> Result<Session, Error> {
+        let Self { context, lock, desired, observed } = self;
+        let declared =
+            desired.nodes.get(name).ok_or_else(|| Error::unknown_node(name, desired.nodes.keys()))?;
+        if let Some(machine) = observed.machine(&declared.machine) {
+            require_running(name, machine.power)?;
+        }
+        let Some(reach) = reach(name, declared, desired, observed) else {
+            let text = format!("the machine of {name} does not exist or has no address");
+            return Err(Error::new(ErrorClass::Infrastructure, text)
+                .hint("run `castrum status` to see the cluster's machines"));
+        };
+        // Never connect to a simulated node: its address may belong to an unrelated real host.
+        if is_simulated(context) {
+            return Err(Error::other("simulated nodes do not accept SSH logins")
+                .hint(format!("run `castrum status --node {name}` to inspect the node")));
+        }
+        if let Some(failure) = bastion_failure(context.bastions(lock), &reach.site).await {
+            return Err(failure.into());
+        }
+        let trust = context.trust(&lock.pins.cluster_id)?;
+        let fleet = real_fleet(context, lock, &trust)?;
+        fleet.remember(&endpoints(desired, observed));
+        let may_be_private = reach.role == Role::Agent && reach.existing.is_none();
+        let session = fleet.session(&reach).await.map_err(|failure| match failure.class {
+            FailureClass::NotReady | FailureClass::Transient if may_be_private => failure.with_hint(
+                "the node is unreachable both directly and through the masters; run `castrum status` to \
+                 see which masters are up",
+            ),
+            _ => failure,
+        });
+        session.map_err(Error::from)
+    }
+}
+
+pub(crate) const STOP_TIMES_FILE: &str = "stop-times.json";
+
+/// When `node power` last stopped each node. An earlier heartbeat says nothing about the node's health, even if it is recent.
+pub(crate) fn stop_times(context: &Context) -> BTreeMap<NodeName, Timestamp> {
+    let json = std::fs::read(context.project.work_dir().join(STOP_TIMES_FILE)).unwrap_or_default();
+    serde_json::from_slice(&json).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stopped_or_paused_machine_is_rejected_before_connecting() {
+        let name: NodeName = "masters-1".parse().expect("a name");
+        assert!(
+            require_running(&name, PowerState::On).is_ok()
+                && require_running(&name, PowerState::Unknown).is_ok()
+        );
+        for (power, state) in [(PowerState::Off, "off"), (PowerState::Paused, "paused")] {
+            let error = require_running(&name, power).expect_err("the machine is not running");
+            assert_eq!(error.lines(), [format!("the machine of masters-1 is {state}")]);
+        }
+    }
+}

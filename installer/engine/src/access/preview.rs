@@ -1,0 +1,109 @@
+//! Observes a cluster and forecasts a run, without changing anything.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use castrum_model::names::{ComponentName, ResourcePath};
+use castrum_planner::change::{DeployedVersions, MachineChange, MachineDiff};
+use castrum_planner::deployed;
+use castrum_planner::desired::Desired;
+use castrum_planner::forecast::forecast;
+use castrum_planner::lock::{AppliedConfig, Lock, machine_configs};
+use castrum_planner::observed::Observed;
+use castrum_planner::plan::Forecast;
+use castrum_provider::Clock;
+use castrum_state::keyring::trust::Trust;
+
+use super::bastions::warn_about_bastions;
+use super::environment::{clock, observer_fleet};
+use crate::error::{Error, ErrorClass, WithClass as _};
+use crate::fleet::Bastions;
+use crate::notifier::{Activity, Notifier};
+use crate::pin::changed_archives;
+use crate::project::context::{Context, lock_with_placeholders};
+use crate::reconcile::{Engine, Sites};
+
+/// The input of a plan: the desired cluster and a read-only observation of it.
+pub struct Preview {
+    pub desired: Desired,
+    pub(crate) component_configs: BTreeMap<ComponentName, AppliedConfig>,
+    /// Differences in machine configuration that a run must record in the lock file.
+    pub(crate) machine_drift: MachineDiff,
+    /// `machine_drift` in the form shown to the user.
+    pub(crate) machines: Vec<MachineChange>,
+    pub observed: Observed,
+    pub(crate) sites: Sites,
+    pub(crate) bastions: Bastions,
+    /// The clock, which is virtual in a simulation.
+    pub clock: Arc<dyn Clock>,
+}
+
+/// Observes the cluster of `context` without writing anything.
+pub(crate) async fn preview(
+    context: &Context,
+    notifier: &dyn Notifier,
+    lock: Option<Lock>,
+) -> Result<Preview, Error> {
+    preview_with(context, notifier, lock, Engine::observe).await
+}
+
+/// Like [`preview`], but with a custom observation function.
+pub(crate) async fn preview_with(
+    context: &Context,
+    notifier: &dyn Notifier,
+    mut lock: Option<Lock>,
+    observe: impl AsyncFnOnce(&Engine, &Desired) -> Observed,
+) -> Result<Preview, Error> {
+    let exists = lock.is_some();
+    if let Some(pins) = lock.as_mut().map(|lock| &mut lock.pins) {
+        // The versions of archives are known before they are downloaded, so the plan can classify their changes.
+        let changed = changed_archives(&context.bundle_sources(pins).unwrap_or_default(), pins);
+        pins.components.extend(changed);
+    }
+    let mut lock = lock_with_placeholders(context, lock);
+    let sites = context.sites(&lock).await?;
+    let capabilities = sites.capabilities();
+    let machine_drift =
+        MachineDiff::new(&lock, machine_configs(&context.blueprint, &capabilities), &capabilities);
+    let trust =
+        (exists && context.has_keyring()?).then(|| context.trust(&lock.pins.cluster_id)).transpose()?;
+    let mut desired = context
+        .desired(&lock, &sites)?
+        .with_keys(trust.as_deref().map(Trust::keys).transpose()?.unwrap_or_default());
+    let component_configs = context.component_configs(&lock);
+    let clock = clock(&sites);
+    let bastions = context.bastions(&lock).clone();
+    let observed = if exists {
+        warn_about_bastions(&bastions, notifier).await;
+        let fleet = observer_fleet(context, &lock, &sites, trust.as_ref())?;
+        let engine =
+            Engine::observer(sites.clone(), fleet, Arc::clone(&clock), notifier.listener(Activity::Observe));
+        observe(&engine, &desired).await
+    } else {
+        // Skip the observation: the cluster was never created, so it has no resources.
+        Observed { taken_at: clock.now(), ..Observed::default() }
+    };
+    machine_drift.record(&mut lock.state, &desired, &observed);
+    let machines = machine_drift.changes(&lock.state);
+    desired.state = lock.state;
+    Ok(Preview { desired, component_configs, machine_drift, machines, observed, sites, bastions, clock })
+}
+
+impl Preview {
+    /// The existing resources that are no longer declared or will be replaced. A run deletes no others.
+    pub(crate) fn removals(&self) -> BTreeSet<ResourcePath> {
+        let desired = self.desired.adjusted_to(&self.observed);
+        let is_removed =
+            |path: &&ResourcePath| !desired.resources.contains_key(*path) || desired.is_replaced(path);
+        self.observed.resources.keys().filter(is_removed).cloned().collect()
+    }
+
+    pub(crate) fn forecast_and_compare(&self) -> Result<(Forecast, DeployedVersions), Error> {
+        deployed::forecast_and_compare(&self.desired, &self.observed, self.clock.now())
+            .with_class(ErrorClass::InvalidBlueprint)
+    }
+
+    pub(crate) fn forecast(&self) -> Result<Forecast, Error> {
+        forecast(&self.desired, &self.observed, self.clock.now()).with_class(ErrorClass::InvalidBlueprint)
+    }
+}

@@ -1,0 +1,244 @@
+//! Backs up and restores the data of releases whose package has `backup` hooks. The hooks run through `kubectl exec`.
+
+use std::path::PathBuf;
+
+use castrum_model::names::{Digest, NodeName, ReleaseName};
+use castrum_planner::backup::{Backup, SnapshotSummary, is_newer};
+use castrum_planner::software::ObservedRelease;
+use castrum_provider::Clock as _;
+use castrum_software::chart::Chart;
+use castrum_software::kubernetes::Kubernetes;
+use castrum_software::kubernetes::api::{has_condition, list, string};
+use castrum_software::sources::Charts;
+use castrum_software::{Deployment, helm};
+use castrum_state::backup::{BackupStore, backup_name};
+use castrum_state::clock::SystemClock;
+use serde_json::Value;
+use tokio::process::Command;
+
+use super::ReleaseHooks;
+use crate::access::kubeconfig::kubectl_program;
+use crate::access::kubernetes::kubernetes;
+use crate::error::{Error, ErrorClass, WithClass as _};
+use crate::notifier::Notifier;
+use crate::project::context::Context;
+use crate::software::Software;
+
+/// Backs up every declared and installed release that has hooks. One failure does not stop the others.
+pub(crate) async fn back_up_releases(
+    context: &Context,
+    notifier: &dyn Notifier,
+    store: &BackupStore,
+    verify: bool,
+) -> Result<Vec<Result<Backup, Error>>, Error> {
+    let mut charts = charts(context).await?;
+    charts.retain(|_, chart| chart.package.backup.is_some());
+    let mut results = Vec::new();
+    if !charts.is_empty() {
+        let releases = Releases::connect(context, notifier).await?;
+        for (name, chart) in charts.iter().filter(|(name, _)| releases.installed(name.as_str()).is_some()) {
+            results.push(releases.back_up(name.as_str(), chart, store, verify).await);
+        }
+    }
+    Ok(results)
+}
+
+/// Takes a verified backup of the running release, with the hooks of the chart that replaces it.
+pub(crate) async fn back_up_before_upgrade(
+    context: &Context,
+    notifier: &dyn Notifier,
+    name: &ReleaseName,
+    deployment: &Deployment,
+) -> Result<(), Error> {
+    let store = BackupStore::for_project(&context.project, None);
+    let releases = Releases::connect(context, notifier).await?;
+    let backup =
+        releases.back_up(name.as_str(), &deployment.chart, &store, true).await.map_err(|error| Error {
+            message: format!(
+                "`{name}` was not upgraded, because its data format changes and the backup failed"
+            ),
+            causes: error.lines().into_iter().map(str::to_owned).collect(),
+            ..error
+        })?;
+    notifier.note(&format!(
+        "{name}: backed up before the upgrade; `castrum restore {}` restores this data\n",
+        backup.name
+    ));
+    Ok(())
+}
+
+/// Test-restores a stored backup beside the data of its running release.
+pub(crate) async fn verify_release(
+    context: &Context,
+    notifier: &dyn Notifier,
+    store: &BackupStore,
+    backup: &Backup,
+) -> Result<(), Error> {
+    let (charts, releases) = (charts(context).await?, Releases::connect(context, notifier).await?);
+    let release = releases.target_of(backup, &charts).await?;
+    notifier.note(&format!("{}: verifying {} on {}\n", backup.component, backup.name, release.node));
+    let (path, file) = store.open(&backup.name)?;
+    Ok(release.hooks.verify(backup, &path, file).await?)
+}
+
+pub(crate) async fn charts(context: &Context) -> Result<Charts, Error> {
+    Ok(Software::load(context, context.existing_lock()?.pins.software).await?.charts)
+}
+
+/// The releases in a Kubernetes cluster.
+pub(crate) struct Releases<'a> {
+    context: &'a Context,
+    notifier: &'a dyn Notifier,
+    cluster: Kubernetes,
+    kubectl: PathBuf,
+    observed: Vec<ObservedRelease>,
+}
+
+/// A release with a ready pod for its hooks.
+pub(crate) struct RunningRelease<'a> {
+    observed: &'a ObservedRelease,
+    pub(crate) node: NodeName,
+    pub(crate) hooks: ReleaseHooks<'a>,
+}
+
+impl<'a> Releases<'a> {
+    pub(crate) async fn connect(context: &'a Context, notifier: &'a dyn Notifier) -> Result<Self, Error> {
+        let (kubectl, cluster) = (kubectl_program(context)?, kubernetes(context).await?);
+        Ok(Self { context, notifier, observed: cluster.observe().await?, cluster, kubectl })
+    }
+
+    fn installed(&self, name: &str) -> Option<&ObservedRelease> {
+        self.observed.iter().find(|release| release.name == name && release.digest.is_some())
+    }
+
+    async fn back_up(
+        &self,
+        name: &str,
+        chart: &Chart,
+        store: &BackupStore,
+        verify: bool,
+    ) -> Result<Backup, Error> {
+        let RunningRelease { observed, node, hooks } = self.running(name, chart).await?;
+        self.notifier.note(&format!("{name}: taking a backup on {node}\n"));
+        let (pins, now) = (self.context.existing_lock()?.pins, SystemClock.now());
+        let keyring = self.context.keyring(&pins.cluster_id)?;
+        let component = name.parse().with_class(ErrorClass::Other)?;
+        let suffix = if self.context.stack.components.contains_key(name) { "-release" } else { "" };
+        let backup = Backup {
+            name: backup_name(&component, now) + suffix,
+            cluster: pins.cluster_id,
+            cluster_name: pins.cluster_name,
+            component,
+            chart: Some(observed.chart.clone()),
+            version: observed.data_format.clone().unwrap_or_default(),
+            node,
+            members: Vec::new(),
+            taken_at: now,
+            size: 0,
+            sha256: Digest::of(&[]),
+            content: SnapshotSummary::new(),
+            verified: verify,
+            seed: None,
+        };
+        Ok(hooks.create(backup, &keyring, store).await?)
+    }
+
+    /// The release that `backup` belongs to. Refuses a backup of another chart or of a newer data format.
+    pub(crate) async fn target_of<'s>(
+        &'s self,
+        backup: &Backup,
+        charts: &Charts,
+    ) -> Result<RunningRelease<'s>, Error> {
+        let Backup { name, component: release, version, .. } = backup;
+        let origin = backup.chart.as_deref().unwrap_or_default();
+        let Some(chart) = charts.get(release.as_str()).filter(|chart| chart.metadata.name == origin) else {
+            let text = format!(
+                "`{name}` is a backup of the chart `{origin}`, but the blueprint has no release `{release}` of that chart"
+            );
+            return Err(Error::refused(text).hint(format!(
+                "declare `software.{release}` with that chart, and run `castrum apply` first"
+            )));
+        };
+        let running = self.running(release.as_str(), chart).await?;
+        if let Some(format) = running.observed.data_format.as_ref().filter(|format| is_newer(version, format))
+        {
+            let text = format!(
+                "`{name}` has the data format {version}, but `{release}` runs the older format {format}"
+            );
+            return Err(Error::refused(text).hint("upgrade the release first, or use an older backup"));
+        }
+        Ok(running)
+    }
+
+    /// Finds the pod in which the hooks of `chart` run.
+    async fn running<'s>(&'s self, name: &str, chart: &Chart) -> Result<RunningRelease<'s>, Error> {
+        let observed = self.installed(name);
+        let observed = observed.ok_or_else(|| {
+            Error::refused(format!("`{name}` is not installed")).hint("run `castrum apply` first")
+        })?;
+        let Some(hooks) = chart.package.backup.as_ref().filter(|_| chart.metadata.name == observed.chart)
+        else {
+            let text = format!(
+                "`{name}` runs the chart `{}`, for which the blueprint's chart has no backup hooks",
+                observed.chart
+            );
+            return Err(Error::refused(text).hint(format!(
+                "revert `software.{name}.chart`, and declare the other chart under a new name"
+            )));
+        };
+        let script = |path: &String| {
+            let text = chart.files.get(path).map(|text| String::from_utf8_lossy(text).into_owned());
+            text.ok_or_else(|| {
+                Error::other(format!(
+                    "the chart of `{name}` lacks the hook `{path}` that its `castrum.yaml` names"
+                ))
+            })
+        };
+        let (take, verify, restore) = (script(&hooks.take)?, script(&hooks.verify)?, script(&hooks.restore)?);
+        let (path, selector) = (
+            format!("/api/v1/namespaces/{}/pods", observed.namespace),
+            format!("app.kubernetes.io/instance={name}"),
+        );
+        let pods = self.cluster.api.list(&path, &[("labelSelector", &selector)]).await?;
+        let container = hooks.container.clone();
+        let Some(pod) = pods.iter().find(|pod| is_ready_with(pod, &container)) else {
+            return Err(Error::new(
+                ErrorClass::Software,
+                format!("`{name}` has no ready pod with the container `{container}`"),
+            )
+            .hint("check the release with `castrum status`"));
+        };
+        let node = string(pod, "/spec/nodeName").parse().with_class(ErrorClass::Other)?;
+        let (pod, kubectl, kubeconfig) = (
+            string(pod, "/metadata/name").to_owned(),
+            &self.kubectl,
+            helm::inherited_path(&self.cluster.kubeconfig),
+        );
+        let exec = Box::new(move || -> Command {
+            let mut command = helm::command(kubectl);
+            command.env("KUBECONFIG", &kubeconfig).env("NO_PROXY", "*");
+            command.args([
+                "exec",
+                "--stdin",
+                "--namespace",
+                &observed.namespace,
+                &pod,
+                "--container",
+                &container,
+                "--",
+            ]);
+            command
+        });
+        Ok(RunningRelease {
+            observed,
+            node,
+            hooks: ReleaseHooks { release: &observed.name, exec, take, verify, restore },
+        })
+    }
+}
+
+fn is_ready_with(pod: &Value, container: &str) -> bool {
+    pod["metadata"]["deletionTimestamp"].is_null()
+        && has_condition(pod, "Ready")
+        && list(pod, "/spec/containers").iter().any(|known| known["name"] == container)
+}

@@ -1,0 +1,134 @@
+//! The interface through which an operation reports to its user and asks for approval.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use castrum_model::names::{ClusterName, NodeName, ResourcePath, Timestamp};
+use castrum_planner::backup::Backup;
+use castrum_planner::change::Change;
+use castrum_planner::lock::Lock;
+use castrum_planner::observed::Observed;
+use castrum_planner::recover::Finding;
+use castrum_provider::BootDevice;
+use castrum_state::keyring::Unlock;
+use serde::Serialize;
+
+use super::report::PlanReport;
+use crate::cancel::Cancel;
+use crate::error::Error;
+use crate::notifier::Notifier;
+
+/// A user interface, such as the terminal. Operations perform no other user I/O.
+pub trait Frontend: Notifier {
+    /// Shows an intermediate result.
+    fn report(&self, report: Report<'_>);
+
+    /// Asks for approval. An error aborts the operation before it changes the cluster.
+    fn confirm(&self, request: Confirmation<'_>) -> Result<(), Error>;
+
+    /// Asks whether to trust unknown SSH host keys, given as fingerprints by machine.
+    fn accept_host_keys(&self, fingerprints: &BTreeMap<ResourcePath, String>) -> Result<bool, Error>;
+
+    /// Returns the signal through which the user cancels. Called once, just before the operation changes infrastructure or nodes.
+    fn cancellation(&self) -> Cancel;
+}
+
+/// An intermediate result of an operation.
+#[derive(Clone, Copy)]
+pub enum Report<'a> {
+    /// The plan that is about to run.
+    Plan {
+        plan: &'a PlanReport,
+        /// Whether the next confirmation is about this plan.
+        for_approval: bool,
+    },
+    /// The resources that `destroy` will delete. A confirmation follows.
+    Inventory {
+        /// The resources, and the sites that could not be listed.
+        observed: &'a Observed,
+        lock: &'a Lock,
+    },
+    /// The state in which `recover` found each machine.
+    Recovery {
+        findings: &'a [Finding],
+        has_keyring: bool,
+        /// Whether the findings are the operation's whole result, because it is refused or has nothing to do.
+        is_final: bool,
+        /// The time of the observation.
+        now: Timestamp,
+    },
+    /// The result of one conformance check of a provider.
+    ProviderCheck(&'a castrum_provider::conformance::CheckReport),
+}
+
+/// A change that needs the user's approval.
+#[derive(Clone, Copy)]
+pub enum Confirmation<'a> {
+    /// Run the reported plan.
+    Apply,
+    Destroy(&'a ClusterName),
+    /// Drain this node: move its workloads to other nodes.
+    Drain(&'a NodeName),
+    /// Power a node off, or off and on again.
+    Power(&'a PowerOptions),
+    /// Stop tracking the named site or host, which was removed from the blueprint.
+    Forget(&'a str),
+    /// Rotate the CA, the manifest signing key, the SSH key and the join key.
+    RotateKeys {
+        nodes: usize,
+        /// The unreachable nodes, for which the rotation will wait.
+        unreachable: &'a [NodeName],
+        /// Pending changes that are applied together with the rotation.
+        changes: &'a [Change],
+    },
+    /// Encrypt the keyring with this new secret.
+    Reseal(&'a Unlock),
+    /// Create a new keyring and make the nodes in the reported plan trust it.
+    Recover,
+    /// Replace the data of some components, such as etcd, with backups.
+    Restore {
+        cluster: &'a ClusterName,
+        preview: &'a RestorePreview<'a>,
+        /// Pending changes that are applied together with the restore.
+        changes: &'a [Change],
+    },
+    /// Replace the data of running releases with backups.
+    RestoreReleases {
+        cluster: &'a ClusterName,
+        backups: &'a [Backup],
+    },
+    /// Run the conformance suite, which creates and deletes machines, against the named provider.
+    CheckProvider(&'a str),
+}
+
+/// The change to a machine's power.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum PowerAction {
+    On,
+    Off,
+    /// Off, then on.
+    Cycle,
+}
+
+/// Options of `node power`.
+pub struct PowerOptions {
+    pub node: NodeName,
+    pub action: PowerAction,
+    /// Cut the power instead of shutting down.
+    pub force: bool,
+    /// The device for the next boot.
+    pub boot_device: Option<BootDevice>,
+    /// Stop a master even if a quorum store then loses its majority.
+    pub allow_quorum_loss: bool,
+}
+
+/// The effects of a restore, for the confirmation prompt.
+#[derive(Debug, Clone, Default)]
+pub struct RestorePreview<'a> {
+    pub backups: Vec<&'a Backup>,
+    pub masters: BTreeSet<NodeName>,
+    /// The masters whose machine no longer exists.
+    pub lost: BTreeSet<NodeName>,
+    /// Nodes that are no longer declared. The restore also deletes their machines.
+    pub removed: BTreeSet<String>,
+}

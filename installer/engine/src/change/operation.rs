@@ -1,0 +1,253 @@
+//! The common parts of every operation that changes a cluster: its exclusive lock, its journal and the result
+//! of its run.
+
+use std::sync::Arc;
+
+use castrum_model::names::{ClusterId, Role, Timestamp};
+use castrum_model::status::Phase;
+use castrum_planner::desired::Desired;
+use castrum_planner::event::EventKind;
+use castrum_planner::plan::{FailureArea, FailureReason, PlanFailure, Progress, Subject};
+use castrum_provider::{Clock, Fleet};
+use castrum_state::events::{Events, Listener};
+use castrum_state::keyring::trust::{Trust, unix_seconds};
+use castrum_state::store::{
+    AcquireLeaseError, CommandLock, Journal, Lease, LockHolder, Project, describe_lease,
+};
+
+use super::frontend::Frontend;
+use crate::access::environment::clock;
+use crate::cancel::Cancel;
+use crate::error::{Error, ErrorClass};
+use crate::files::cannot_write;
+use crate::notifier::Activity;
+use crate::project::context::Context;
+use crate::reconcile::{Engine, Noop, Outcome, ProjectPort, Sites, TrustedProject};
+
+/// An operation in progress. It holds the project's file lock and, with remote state, the lease until it is dropped.
+pub(crate) struct Operation<'a> {
+    pub(crate) context: &'a Context,
+    pub(crate) frontend: &'a dyn Frontend,
+    /// The command's name in the journal and in the lock.
+    verb: &'static str,
+    run_id: String,
+    _guard: CommandLock,
+}
+
+/// How a run of the engine ended.
+pub struct RunResult {
+    pub outcome: Outcome,
+    /// Why the run did not reach its goal. `None` on success.
+    pub failure: Option<ErrorClass>,
+    pub ended_at: Timestamp,
+}
+
+impl RunResult {
+    /// The process exit code, which is 0 on success.
+    pub fn code(&self) -> u8 {
+        self.failure.map_or(0, ErrorClass::code)
+    }
+
+    /// Emits the last event of a run and returns its result.
+    pub(crate) fn finish(engine: &Engine, outcome: Outcome, failure: Option<ErrorClass>) -> Self {
+        Self::finish_with_software(engine, outcome, failure, &[])
+    }
+
+    /// Like [`Self::finish`], for a run whose software layer ended with `errors`.
+    pub(crate) fn finish_with_software(
+        engine: &Engine,
+        outcome: Outcome,
+        failure: Option<ErrorClass>,
+        errors: &[Error],
+    ) -> Self {
+        let result = Self { outcome, failure, ended_at: engine.clock.now() };
+        engine.events.emit(result.last_event(errors));
+        result
+    }
+
+    fn last_event(&self, software_errors: &[Error]) -> EventKind {
+        // The outcome describes only the platform.
+        let progress = match self.failure {
+            Some(ErrorClass::Interrupted) => None,
+            Some(ErrorClass::Software | ErrorClass::Health) => Some(Progress::Partial),
+            _ => self.outcome.progress,
+        };
+        let software = software_errors.iter().filter(|error| error.class != ErrorClass::Interrupted);
+        let software = software.map(|error| PlanFailure {
+            subject: Subject::Software,
+            reason: FailureReason::Software { message: error.message.clone(), causes: error.causes.clone() },
+            since: self.ended_at,
+            area: FailureArea::Software,
+        });
+        let failures = self.outcome.plan.failures.iter().cloned().chain(software).collect();
+        EventKind::RunFinished { progress, failures, code: self.code() }
+    }
+}
+
+impl<'a> Operation<'a> {
+    /// Takes the file lock and any remote lease, waiting for a dead holder's to expire. Fails on a live one.
+    pub(crate) fn begin(
+        context: &'a Context,
+        frontend: &'a dyn Frontend,
+        verb: &'static str,
+    ) -> Result<Self, Error> {
+        let (project, run_id) = (&context.project, format!("{:x}-{:x}", unix_seconds(), std::process::id()));
+        project.check_bucket()?;
+        project.create_work_dir()?;
+        let holder = LockHolder { run: run_id.clone(), pid: std::process::id(), verb: verb.to_owned() };
+        let guard = CommandLock::take(&project.work_dir(), &holder)?;
+        let operation = Self { context, frontend, verb, run_id, _guard: guard };
+        if let Some(remote) = project.remote() {
+            let wait = |lease: &Lease| {
+                frontend.note(&format!(
+                    "the state is leased by {}; waiting {} s, then taking over the lease unless it is renewed\n",
+                    describe_lease(lease),
+                    lease.length_ms / 1000
+                ));
+            };
+            remote.acquire_lease(&holder, &wait).map_err(|error| lease_error(&error, project))?;
+            project.sync_with_backend()?;
+        }
+        Ok(operation)
+    }
+
+    /// Opens the journal and emits the first event of the run.
+    pub(crate) fn start_run(&self, cluster: &ClusterId, clock: &Arc<dyn Clock>) -> Result<Events, Error> {
+        let project = &self.context.project;
+        let path = project.journal_path();
+        let journal = Journal::open(&path).map_err(|error| cannot_write(&path, &error))?;
+        let nodes = self.context.blueprint.groups.values().map(|group| group.count as usize).sum();
+        let mut listeners: Vec<Box<dyn Listener>> = vec![Box::new(journal)];
+        listeners.extend(self.frontend.listener(Activity::Run { nodes, clock }));
+        if let Some(remote) = project.remote().and_then(|remote| remote.journal_listener()) {
+            listeners.push(Box::new(remote));
+        }
+        let events = Events::new(&self.run_id, Arc::clone(clock), listeners);
+        events.emit(EventKind::RunStarted { command: self.verb.to_owned(), cluster: cluster.clone() });
+        Ok(events)
+    }
+
+    /// Builds the engine for the run. It stops when the user cancels or the lease is lost. Without `trust` it can neither
+    /// enroll nodes nor change the lock file.
+    pub(crate) fn engine(
+        &self,
+        sites: Sites,
+        fleet: Arc<dyn Fleet>,
+        trust: Option<Arc<Trust>>,
+        events: Events,
+    ) -> Engine {
+        let project: Arc<dyn ProjectPort> = match trust {
+            Some(trust) => Arc::new(TrustedProject { trust, project: Arc::clone(&self.context.project) }),
+            None => Arc::new(Noop),
+        };
+        let lease = self.context.project.remote().and_then(|remote| remote.lease_guard());
+        let cancel = self.frontend.cancellation().with_lease_guard(lease);
+        Engine { clock: clock(&sites), sites, fleet, project, events, cancel }
+    }
+
+    /// Awaits `work`, which is a loop of `engine`. Fails if the user forces an exit or the lease was lost. The loop itself
+    /// cannot tell a lost lease from a cancellation by the user.
+    pub(crate) async fn run<T>(&self, engine: &Engine, work: impl Future<Output = T>) -> Result<T, Error> {
+        let output = unless_forced(&engine.cancel, Box::pin(work)).await?;
+        if let Some(remote) = self.context.project.remote() {
+            remote.require_lease()?;
+        }
+        Ok(output)
+    }
+}
+
+impl Drop for Operation<'_> {
+    fn drop(&mut self) {
+        if let Some(remote) = self.context.project.remote() {
+            remote.release();
+        }
+    }
+}
+
+fn lease_error(error: &AcquireLeaseError, project: &Project) -> Error {
+    match error {
+        AcquireLeaseError::Held(lease) => Error::from_error(ErrorClass::Locked, error).hint(format!(
+            "wait for the other command to finish; if it has died, break its lease with `castrum unlock {} -f {}`",
+            lease.id,
+            project.blueprint_path().display()
+        )),
+        AcquireLeaseError::NoConditionalWrites(_) => Error::from_error(ErrorClass::Preflight, error)
+            .hint("use an object store that supports conditional writes (`If-Match` and `If-None-Match`), such as S3"),
+        AcquireLeaseError::Backend(cause) => Error::from_error(ErrorClass::Other, error).hint(cause.hint()),
+    }
+}
+
+/// Awaits `work`, but drops it and fails as `Interrupted` when the user cancels a second time.
+pub(crate) async fn unless_forced<T>(cancel: &Cancel, work: impl Future<Output = T>) -> Result<T, Error> {
+    tokio::select! {
+        result = work => Ok(result),
+        () = cancel.wait_for_force() => Err(Error::new(ErrorClass::Interrupted, "interrupted")),
+    }
+}
+
+/// Classifies the outcome of `destroy` or `recover`, where every failure is a partial result.
+pub(crate) fn classify_progress(outcome: &Outcome) -> Option<ErrorClass> {
+    match outcome.progress {
+        None => Some(ErrorClass::Interrupted),
+        Some(Progress::Converged) => None,
+        Some(_) => Some(ErrorClass::Partial),
+    }
+}
+
+/// Classifies the outcome of a reconcile loop. `None` means that the cluster converged.
+pub(crate) fn classify(outcome: &Outcome, desired: &Desired) -> Option<ErrorClass> {
+    let areas = || outcome.plan.failures.iter().map(|failure| failure.area);
+    Some(match outcome.progress {
+        None => ErrorClass::Interrupted,
+        Some(Progress::Converged) => return None,
+        Some(_) if areas().any(|area| area == FailureArea::Preflight) => ErrorClass::Preflight,
+        Some(_) if areas().any(|area| area == FailureArea::Health) => ErrorClass::Health,
+        Some(_) if is_usable(outcome, desired) => ErrorClass::Partial,
+        Some(_) => match areas().min() {
+            Some(FailureArea::Safety) => ErrorClass::Refused,
+            Some(FailureArea::Preflight) => ErrorClass::Preflight,
+            Some(FailureArea::Infrastructure) => ErrorClass::Infrastructure,
+            Some(FailureArea::Boot) => ErrorClass::Boot,
+            Some(FailureArea::Software) => ErrorClass::Software,
+            Some(FailureArea::Health | FailureArea::Platform) | None => ErrorClass::Platform,
+        },
+    })
+}
+
+/// Whether the cluster is usable despite failures: on a majority of masters, every component is healthy.
+fn is_usable(outcome: &Outcome, desired: &Desired) -> bool {
+    let components = &desired.role_components[&Role::Master];
+    let healthy = |name| {
+        outcome.observed.heartbeat(name).is_some_and(|heartbeat| {
+            let phase = |component| heartbeat.status.components.get(component).map(|status| status.phase);
+            components.iter().all(|component| phase(component) == Some(Phase::Healthy))
+        })
+    };
+    desired.masters().filter(|(name, _)| healthy(*name)).count() > desired.masters().count() / 2
+}
+
+#[cfg(test)]
+mod tests {
+    use castrum_planner::observed::Observed;
+    use castrum_planner::plan::Plan;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn last_event_reports_failed_or_interrupted_software_on_a_converged_platform() {
+        let last_event = |class| {
+            let (plan, observed) = (Plan::default(), Observed::default());
+            let outcome = Outcome { progress: Some(Progress::Converged), plan, observed };
+            let error = Error { causes: vec!["no such image".to_owned()], ..Error::new(class, "failed") };
+            json!(RunResult { outcome, failure: Some(class), ended_at: Timestamp(1) }.last_event(&[error]))
+        };
+        let failed = last_event(ErrorClass::Software);
+        assert_eq!(failed["progress"], "partial");
+        assert_eq!(failed["failures"][0]["reason"]["causes"], json!(["no such image"]));
+        assert_eq!(
+            last_event(ErrorClass::Interrupted),
+            json!({ "event": "run-finished", "progress": null, "failures": [], "code": 130 })
+        );
+    }
+}

@@ -1,0 +1,259 @@
+//! Executes the software plan. A release starts as soon as those that it needs are ready.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::time::Duration;
+
+use castrum_model::names::ReleaseName;
+use castrum_planner::event::EventKind;
+use castrum_planner::plan::{StepId, StepReason};
+use castrum_planner::software::{ReleaseAction, ReleaseChange, SoftwarePlan};
+use castrum_software::Deployment;
+use castrum_software::chart::recipes_of;
+use castrum_software::kubernetes::Kubernetes;
+use castrum_state::text::clean;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use rustix::io::{FdFlags, fcntl_setfd};
+
+use super::operation::Operation;
+use super::safeguards::refuse_conflicts;
+use crate::access::environment::is_simulated;
+use crate::access::kubernetes::{kubernetes, release_infos};
+use crate::backup::releases::back_up_before_upgrade;
+use crate::error::{Error, ErrorClass};
+use crate::files::cannot_write;
+use crate::project::context::Context;
+use crate::reconcile::Engine;
+use crate::software::{Software, plan_deployments, registry, skip_unapproved};
+
+/// The most releases that change at once. Each Helm process takes about 100 MiB.
+const MAX_PARALLEL: usize = 8;
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Shorter secrets are not searched for in errors, because they would match ordinary text.
+const MIN_REDACTED_BYTES: usize = 4;
+
+/// The changes of a software plan to execute.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReleaseScope {
+    All,
+    Uninstalls,
+}
+
+impl Software {
+    /// Plans again with the final pins and secrets, and executes that plan. It uninstalls a release or changes a data
+    /// format only if `approved` lists that. Returns the failures.
+    pub(crate) async fn apply(
+        &self,
+        operation: &Operation<'_>,
+        engine: &Engine,
+        approved: &SoftwarePlan,
+        scope: ReleaseScope,
+    ) -> Vec<Error> {
+        if self.pins.charts.is_empty() || is_simulated(operation.context) {
+            return Vec::new();
+        }
+        let outcome = self.try_apply(operation, engine, approved, scope).await;
+        outcome.unwrap_or_else(|error| vec![error])
+    }
+
+    async fn try_apply(
+        &self,
+        operation: &Operation<'_>,
+        engine: &Engine,
+        approved: &SoftwarePlan,
+        scope: ReleaseScope,
+    ) -> Result<Vec<Error>, Error> {
+        let context = operation.context;
+        let _helm_lock = lock_for_helm(context, engine).await?;
+        let keyring = context.keyring(&context.existing_lock()?.pins.cluster_id)?.open()?;
+        let deployments = self.deployments(context, Some(&keyring))?;
+        let installer = kubernetes(context).await?;
+        let mut observed = installer.observe().await?;
+        let mut plan = plan_deployments(&deployments, &observed);
+        refuse_conflicts(&plan)?;
+        let mut failures = skip_unapproved(&mut plan, approved);
+        let mut has_images = true;
+        if scope == ReleaseScope::Uninstalls {
+            plan.changes.retain(|change| change.action == ReleaseAction::Uninstall);
+        } else if let Err(error) =
+            registry::push_package_images(context, operation.frontend, &self.pins.images, &engine.events)
+                .await
+        {
+            has_images = false;
+            failures.push(error);
+        }
+
+        let run = Run {
+            operation,
+            engine,
+            installer: &installer,
+            deployments: &deployments,
+            delete_volumes: approved.delete_volumes,
+            has_images,
+        };
+        failures.extend(run.execute(&plan.changes).await);
+        if !plan.changes.is_empty() {
+            observed = installer.observe().await?;
+        }
+        let releases = release_infos(context, observed);
+        let mut lock = context.existing_lock()?;
+        if lock
+            .pins
+            .software
+            .charts
+            .extract_if(.., |name, _| releases.iter().all(|release| release.name != name.as_str()))
+            .count()
+            > 0
+        {
+            context.project.write_lock(&lock)?;
+        }
+        Ok(failures)
+    }
+}
+
+/// Takes a file lock that Helm processes inherit. After Castrum was killed, this waits until they have finished, so a
+/// release that is still pending has no live process.
+async fn lock_for_helm(context: &Context, engine: &Engine) -> Result<File, Error> {
+    let path = context.project.work_dir().join("helm.lock");
+    let file = File::create(&path).map_err(|error| cannot_write(&path, &error))?;
+    fcntl_setfd(&file, FdFlags::empty()).map_err(|error| cannot_write(&path, &error.into()))?;
+    if file.try_lock().is_err() {
+        engine.events.emit(EventKind::Notice {
+            text: "waiting for Helm to finish the work of an interrupted run".to_owned(),
+        });
+        while file.try_lock().is_err() {
+            if engine.cancel.is_set() {
+                return Err(Error::new(ErrorClass::Interrupted, "interrupted"));
+            }
+            tokio::time::sleep(LOCK_POLL_INTERVAL).await;
+        }
+    }
+    Ok(file)
+}
+
+struct Run<'a> {
+    operation: &'a Operation<'a>,
+    engine: &'a Engine,
+    installer: &'a Kubernetes,
+    deployments: &'a BTreeMap<ReleaseName, Deployment>,
+    delete_volumes: bool,
+    /// Whether the cluster's registry has the images that Castrum builds. Only some releases need them.
+    has_images: bool,
+}
+
+impl Run<'_> {
+    async fn execute(&self, changes: &[ReleaseChange]) -> Vec<Error> {
+        let (uninstalls, mut waiting): (Vec<_>, Vec<_>) =
+            changes.iter().partition(|change| change.action == ReleaseAction::Uninstall);
+        let mut failures = Vec::new();
+        for change in uninstalls.into_iter().filter(|_| !self.engine.cancel.is_set()) {
+            failures.extend(self.step(change).await.err());
+        }
+        let mut unfinished: BTreeSet<&ReleaseName> = waiting.iter().map(|change| &change.name).collect();
+        let mut running = FuturesUnordered::new();
+        loop {
+            let free = if self.engine.cancel.is_set() { 0 } else { MAX_PARALLEL - running.len() };
+            let due =
+                waiting.extract_if(.., |change| change.needs.iter().all(|name| !unfinished.contains(name)));
+            running.extend(due.take(free).map(|change| async move { (change, self.step(change).await) }));
+            match running.next().await {
+                Some((change, Ok(()))) => drop(unfinished.remove(&change.name)),
+                Some((_, Err(error))) => failures.push(error),
+                None => break,
+            }
+        }
+        for change in waiting.into_iter().filter(|_| !self.engine.cancel.is_set()) {
+            let needed =
+                change.needs.iter().filter(|name| unfinished.contains(name)).map(|name| format!("`{name}`"));
+            let text = format!(
+                "skipped `{}`, because it needs {}",
+                change.name,
+                needed.collect::<Vec<_>>().join(" and ")
+            );
+            failures.push(Error::new(ErrorClass::Software, text));
+        }
+        failures
+    }
+
+    async fn step(&self, change: &ReleaseChange) -> Result<(), Error> {
+        let (events, id) =
+            (&self.engine.events, StepId::Release { name: change.name.clone(), action: change.action });
+        let version = change.to.as_ref().or(change.from.as_ref()).cloned().unwrap_or_default();
+        events.emit(EventKind::StepStarted {
+            id: id.clone(),
+            reason: StepReason::Chart { name: change.chart.clone(), version },
+        });
+        let report =
+            |message| events.emit(EventKind::StepActivity { id: id.clone(), message, is_update: false });
+        let result = async {
+            let Some(deployment) = self.deployments.get(&change.name) else {
+                self.installer.uninstall(change, self.delete_volumes).await?;
+                return Ok("removed");
+            };
+            if !self.has_images && !recipes_of(&deployment.release, &deployment.chart)?.is_empty() {
+                let text = format!("skipped `{}`, because its images could not be pushed", change.name);
+                return Err(Error::new(ErrorClass::Software, text));
+            }
+            if change.backup {
+                report("taking a backup, because the data format changes".to_owned());
+                back_up_before_upgrade(
+                    self.operation.context,
+                    self.operation.frontend,
+                    &change.name,
+                    deployment,
+                )
+                .await?;
+            }
+            self.installer.deploy(change, deployment, &report).await?;
+            Ok("ready")
+        };
+        let mut work = Box::pin(result);
+        let result = tokio::select! {
+            biased;
+            result = &mut work => result,
+            () = self.engine.cancel.wait() => {
+                let text = format!(
+                    "waiting for the step `{id}` to finish or time out; a second Ctrl-C or SIGTERM stops it \
+                     immediately, and the next `castrum apply` repeats it"
+                );
+                events.emit(EventKind::Notice { text });
+                work.await
+            }
+        };
+        let outcome = result.map_err(|error| self.redact(error)).inspect_err(|error| {
+            let (message, hint) = (error.message.clone(), error.hints.first().cloned());
+            events.emit(EventKind::StepFailed {
+                id: id.clone(),
+                message,
+                causes: error.causes.clone(),
+                hint,
+                retry_at: None,
+                not_ready: false,
+            });
+        })?;
+        events.emit(EventKind::StepDone { id: id.clone(), outcome: outcome.to_owned() });
+        Ok(())
+    }
+
+    /// Removes the secrets of all releases from an error, because Helm and a container's log may print them.
+    fn redact(&self, mut error: Error) -> Error {
+        let secrets = self
+            .deployments
+            .values()
+            .flat_map(|deployment| &deployment.secrets)
+            .flat_map(|secret| secret.lines());
+        let mut secrets: Vec<String> = secrets
+            .map(|secret| clean(secret.trim()))
+            .filter(|secret| secret.len() >= MIN_REDACTED_BYTES)
+            .collect();
+        // A secret may contain a shorter one.
+        secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
+        for secret in &secrets {
+            for line in error.causes.iter_mut().chain([&mut error.message]) {
+                *line = line.replace(secret, "(secret)");
+            }
+        }
+        error
+    }
+}

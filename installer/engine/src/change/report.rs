@@ -1,0 +1,99 @@
+//! The plan as it is shown to the user.
+
+use std::collections::BTreeSet;
+
+use castrum_model::names::{ResourcePath, Timestamp};
+use castrum_planner::change::{Change, DeployedVersions, MachineChange};
+use castrum_planner::lock::Lock;
+use castrum_planner::observed::Observed;
+use castrum_planner::plan::{Action, Forecast, Progress};
+use castrum_planner::safety::{DisruptionReport, check_disruption};
+use castrum_planner::software::SoftwarePlan;
+
+use super::safeguards::{refuse_conflicts, refuse_forbidden, refuse_violations};
+use crate::access::preview::Preview;
+use crate::access::site_preflight::{SiteFailure, refuse_failures};
+use crate::error::Error;
+use crate::project::context::Context;
+
+/// The steps that a run would take, and whether they are safe.
+pub struct PlanReport {
+    pub forecast: Forecast,
+    /// Changes to components since they were last applied.
+    pub changes: Vec<Change>,
+    /// Changes to machines since they were created.
+    pub machines: Vec<MachineChange>,
+    pub disruption: DisruptionReport,
+    /// The changes to releases, which follow the steps of `forecast`.
+    pub software: SoftwarePlan,
+    /// Resources whose deletion has to wait, so `forecast` does not list it. The run deletes them if the wait ends.
+    pub blocked_removals: BTreeSet<ResourcePath>,
+    /// The reasons why a cloud cannot create the new machines.
+    pub(crate) preflight: Vec<SiteFailure>,
+    pub observed: Observed,
+    pub now: Timestamp,
+    pub(crate) deployed_versions: DeployedVersions,
+}
+
+impl PlanReport {
+    pub fn has_steps(&self) -> bool {
+        self.forecast.rounds.iter().any(|round| !round.steps.is_empty())
+    }
+
+    /// Whether the cluster differs from the blueprint, including differences that no step can fix.
+    pub fn has_differences(&self) -> bool {
+        let has_failures = self.forecast.rounds.iter().any(|round| !round.failures.is_empty());
+        self.has_steps()
+            || has_failures
+            || !self.software.is_empty()
+            || self.forecast.progress == Progress::Pending
+    }
+
+    /// Fails if the plan contains a forbidden change or an avoidable disruption, or if a cloud cannot create its machines.
+    pub fn check(&self) -> Result<(), Error> {
+        refuse_forbidden(&self.changes)?;
+        refuse_violations(&self.disruption)?;
+        refuse_conflicts(&self.software)?;
+        refuse_failures(&self.preflight)
+    }
+}
+
+/// The resources that the steps of `forecast` delete.
+pub(crate) fn removed_paths(forecast: &Forecast) -> impl Iterator<Item = &ResourcePath> {
+    forecast.rounds.iter().flat_map(|round| &round.steps).filter_map(|step| match &step.action {
+        Action::Remove { path } => Some(path),
+        _ => None,
+    })
+}
+
+impl Preview {
+    /// Forecasts a run and lists unsafe changes without refusing them. `lock` has the last applied settings.
+    pub(crate) fn plan(&self, context: &Context, lock: Option<&Lock>) -> Result<PlanReport, Error> {
+        let (forecast, deployed_versions) = self.forecast_and_compare()?;
+        let changes = context.changes(lock, &self.component_configs, &deployed_versions);
+        let disruption =
+            check_disruption(&self.desired, &self.observed, &forecast, &changes, self.clock.now());
+        let mut blocked_removals = self.removals();
+        for path in removed_paths(&forecast) {
+            blocked_removals.remove(path);
+        }
+        let (machines, report) = (self.machines.clone(), self.report(forecast));
+        Ok(PlanReport { changes, machines, disruption, blocked_removals, deployed_versions, ..report })
+    }
+
+    /// A report that lists only the steps of `forecast`.
+    pub(crate) fn report(&self, forecast: Forecast) -> PlanReport {
+        PlanReport {
+            forecast,
+            changes: Vec::new(),
+            machines: Vec::new(),
+            disruption: DisruptionReport::default(),
+            software: SoftwarePlan::default(),
+            blocked_removals: BTreeSet::new(),
+            preflight: Vec::new(),
+            observed: self.observed.clone(),
+            now: self.clock.now(),
+            deployed_versions: DeployedVersions::default(),
+        }
+    }
+}

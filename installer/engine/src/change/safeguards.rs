@@ -1,0 +1,237 @@
+//! Safety checks that refuse an operation before it changes anything.
+
+use std::collections::BTreeSet;
+
+use castrum_config::blueprint::CommonSettings;
+use castrum_config::document::Problem;
+use castrum_config::overlaps::address_conflict;
+use castrum_config::stack::{ChangeClass, Reversibility};
+use castrum_model::names::{ComponentName, NodeName, ResourceKind};
+use castrum_planner::backup::all_masters_lost;
+use castrum_planner::change::{Change, Difference, ShrunkVolume, shrunk_volume};
+use castrum_planner::lock::Lock;
+use castrum_planner::membership::masters_to_pin;
+use castrum_planner::observed::Observed;
+use castrum_planner::plan::{Action, EnsureStep};
+use castrum_planner::safety::DisruptionReport;
+use castrum_state::keyring::storage_of;
+
+use crate::access::preview::Preview;
+use crate::error::{Error, ErrorClass};
+use crate::notifier::Notifier;
+use crate::project::context::Context;
+use crate::text::{difference_sentence, violation_sentence};
+
+const IMAGE: &str = "image";
+
+impl Context {
+    /// Refuses a shrunk volume, a changed `cidr` of an existing network, and a changed pinned `image`.
+    pub(crate) fn refuse_fixed_settings(&self, lock: Option<&Lock>, preview: &Preview) -> Result<(), Error> {
+        let Some(lock) = lock else { return Ok(()) };
+        if let Some(ShrunkVolume { path, from_gib, to_gib }) =
+            shrunk_volume(lock.state.applied_machines(), &preview.desired, &preview.observed)
+        {
+            let text = format!("the volume `{path}` has {from_gib} GiB and cannot shrink to {to_gib} GiB");
+            return Err(Error::refused(text)
+                .hint("restore the size in `disks`, or declare a new group with the smaller disk and move the data there"));
+        }
+        for (name, site) in &self.blueprint.sites {
+            let Some(pinned) = lock.pins.sites.get(name) else { continue };
+            let cidr_changed = CommonSettings::read(&pinned.settings).cidr != site.common_settings().cidr;
+            let mut resources = preview.observed.resources.keys();
+            if cidr_changed && resources.any(|path| path.site == *name && path.kind == ResourceKind::Network)
+            {
+                let text = format!(
+                    "`sites.{name}.settings.cidr` has changed, but an existing network keeps its address range"
+                );
+                return Err(Error::refused(text)
+                    .hint("revert the setting, or declare a second site with the new range and move the groups there"));
+            }
+            let pins_image = preview.sites.0.get(name).is_some_and(|provider| provider.images().is_some());
+            if pinned.settings.get(IMAGE) != site.settings.get(IMAGE)
+                && pins_image
+                && let Some((_, image)) = lock.pins.images.iter().find(|(key, _)| key.site == *name)
+            {
+                let text = format!(
+                    "`sites.{name}.settings.{IMAGE}` has changed, but the lock file pins the image `{}`",
+                    image.id
+                );
+                return Err(Error::refused(text)
+                    .hint("run `castrum upgrade --images` to pin the new image and replace the machines, or revert the setting"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Copies each site's `image` setting to the lock file, so that `refuse_fixed_settings` accepts it. Only for commands that
+    /// pin images.
+    pub(crate) fn accept_image_settings(&self, lock: &mut Lock) {
+        for (name, site) in &self.blueprint.sites {
+            let Some(pinned) = lock.pins.sites.get_mut(name) else { continue };
+            pinned.settings.remove(IMAGE);
+            pinned.settings.extend(site.settings.get(IMAGE).map(|value| (IMAGE.to_owned(), value.clone())));
+        }
+    }
+}
+
+impl Preview {
+    /// Returns the masters to pin in the lock file. Fails if the existing masters cannot be changed into the
+    /// declared ones.
+    pub(crate) fn masters(&self, lock: Option<&Lock>) -> Result<BTreeSet<NodeName>, Error> {
+        let pinned = lock.map(|lock| lock.state.masters().clone()).unwrap_or_default();
+        masters_to_pin(&pinned, &self.desired, &self.observed)
+            .map_err(|error| Error::from_error(ErrorClass::Refused, &error).hint(error.hint()))
+    }
+
+    /// Refuses if all masters of a bootstrapped cluster are lost, because new masters would start with no
+    /// data.
+    pub(crate) fn refuse_without_masters(&self, lock: Option<&Lock>) -> Result<(), Error> {
+        let bootstrapped = lock.is_some() && self.desired.is_bootstrapped();
+        let desired = self.desired.adjusted_to(&self.observed);
+        if !bootstrapped || all_masters_lost(&desired, &self.observed) != Ok(true) {
+            return Ok(());
+        }
+        let text = "all masters are lost, and with them the data of the quorum store";
+        Err(Error::refused(text)
+            .hint(
+                "run `castrum restore` to create new masters from a backup; `castrum backup list` shows \
+                 the available backups",
+            )
+            .hint("to start over without the data, run `castrum destroy` first"))
+    }
+
+    /// Refuses the command `verb` while a blueprint change that re-creates machines is pending.
+    pub(crate) fn refuse_machine_replacements(&self, verb: &str) -> Result<(), Error> {
+        let Some(change) = self.machines.iter().find(|change| change.class == ChangeClass::Recreate) else {
+            return Ok(());
+        };
+        let text =
+            format!("a pending blueprint change would re-create the machines of group {}", change.group);
+        Err(Error::refused(text).hint(format!(
+            "run `castrum apply` first, or revert the change; `castrum {verb}` does not replace machines"
+        )))
+    }
+
+    /// Refuses the command `verb` if its run would also create or delete a machine, which the user's approval
+    /// does not cover.
+    pub(crate) fn refuse_scaling(&self, verb: &str) -> Result<(), Error> {
+        let forecast = self.forecast()?;
+        let steps = forecast.rounds.iter().flat_map(|round| &round.steps);
+        let mut machines = steps.filter_map(|step| match &step.action {
+            Action::Ensure(EnsureStep { path, create: true, .. }) => Some(("create", path)),
+            Action::Remove { path } => Some(("delete", path)),
+            _ => None,
+        });
+        let Some((action, path)) = machines.find(|(_, path)| path.kind == ResourceKind::Machine) else {
+            return Ok(());
+        };
+        let text = format!("a pending change would {action} the machine of {}", path.name);
+        Err(Error::refused(text).hint(format!(
+            "run `castrum apply` first, or revert the change; `castrum {verb}` does not create or delete machines"
+        )))
+    }
+}
+
+/// Fails if any component change is classified as `Forbidden`, and lists each such difference.
+pub(crate) fn refuse_forbidden(changes: &[Change]) -> Result<(), Error> {
+    let mut refusal = Error::refused("the plan contains a forbidden change");
+    for change in changes {
+        for difference in change.forbidden() {
+            refusal.causes.push(format!("`{}`: {}", change.component, difference_sentence(difference)));
+            refusal.hints.extend(difference.hint.clone());
+        }
+    }
+    if refusal.causes.is_empty() { Ok(()) } else { Err(refusal) }
+}
+
+/// Refuses a plan that breaks an availability rule, such as keeping a quorum, in any of its rounds.
+pub(crate) fn refuse_violations(report: &DisruptionReport) -> Result<(), Error> {
+    if report.is_safe() {
+        return Ok(());
+    }
+    let mut refusal = Error::refused("the plan is refused because it would cause an avoidable disruption");
+    for violation in &report.violations {
+        refusal.causes.push(violation_sentence(violation));
+        refusal.hints.push(violation.hint.clone());
+    }
+    Err(refusal)
+}
+
+/// Refuses irreversible changes that were discovered only after the user approved the plan. `approved` holds
+/// the changes that the user saw.
+pub(crate) fn refuse_unapproved_irreversible(approved: &[Change], changes: &[Change]) -> Result<(), Error> {
+    let approved: Vec<_> = irreversible_differences(approved).collect();
+    let mut refusal =
+        Error::refused("found an irreversible change that was not in the approved plan; nothing was changed");
+    for (name, difference) in irreversible_differences(changes).filter(|found| !approved.contains(found)) {
+        refusal.causes.push(format!("`{name}`: {}", difference_sentence(difference)));
+        refusal.hints.push(format!(
+            "run `castrum upgrade {name}`, which shows the change first and creates a backup where possible"
+        ));
+    }
+    if refusal.causes.is_empty() { Ok(()) } else { Err(refusal) }
+}
+
+/// The differences in `changes` that cannot be undone, each with its component.
+pub(crate) fn irreversible_differences(
+    changes: &[Change],
+) -> impl Iterator<Item = (&ComponentName, &Difference)> {
+    changes
+        .iter()
+        .flat_map(|change| change.differences.iter().map(|difference| (&change.component, difference)))
+        .filter(|(_, difference)| difference.reversibility == Reversibility::Irreversible)
+}
+
+/// Refuses if machines exist but the keyring is missing, because they would not trust a new keyring.
+pub(crate) fn refuse_without_keyring(context: &Context, observed: &Observed) -> Result<(), Error> {
+    match without_keyring(context, observed)? {
+        Some((text, hint)) => Err(Error::refused(text).hint(hint)),
+        None => Ok(()),
+    }
+}
+
+/// Warns if the cluster has machines but its keyring is missing.
+pub fn warn_without_keyring(
+    context: &Context,
+    notifier: &dyn Notifier,
+    observed: &Observed,
+) -> Result<(), Error> {
+    if let Some((text, hint)) = without_keyring(context, observed)? {
+        notifier.note(&format!("warning: {text}\nhint: {hint}\n"));
+    }
+    Ok(())
+}
+
+/// Returns a message and a hint if the cluster has machines but no keyring.
+fn without_keyring(context: &Context, observed: &Observed) -> Result<Option<(String, String)>, Error> {
+    if context.has_keyring()? || !observed.resources.values().any(|resource| resource.machine.is_some()) {
+        return Ok(None);
+    }
+    let keyring = storage_of(&context.project)?;
+    let text = format!("the cluster has machines, but its keyring `{}` is missing", keyring.path().display());
+    let blueprint = context.project.blueprint_path().display();
+    Ok(Some((text, format!("restore the keyring, or create a new one with `castrum recover {blueprint}`"))))
+}
+
+/// Refuses a plan with a release that cannot be deployed safely.
+pub(crate) fn refuse_conflicts(plan: &castrum_planner::software::SoftwarePlan) -> Result<(), Error> {
+    plan.conflicts
+        .first()
+        .map_or(Ok(()), |conflict| Err(Error::refused(conflict.to_string()).hint(conflict.hint())))
+}
+
+impl Context {
+    /// Rejects container ranges that contain the observed address of a node, unless its machine is being replaced.
+    pub(crate) fn refuse_overlaps(&self, preview: &Preview) -> Result<(), Error> {
+        let Preview { desired, observed, .. } = preview;
+        let retained = || desired.nodes.iter().filter(|(name, _)| !desired.state.is_replaced(name));
+        let conflicts = desired.container_ranges.iter().filter_map(|range| {
+            retained().find_map(|(name, node)| {
+                let address = observed.machine(&node.machine)?.address?;
+                range.contains(address).then(|| address_conflict(range, name.as_str(), address))
+            })
+        });
+        let conflicts: Vec<Problem> = conflicts.collect();
+        if conflicts.is_empty() { Ok(()) } else { Err(self.invalid(&conflicts)) }
+    }
+}

@@ -1,0 +1,76 @@
+//! Plans saved in a file. `apply` plans again, and refuses to start if the result differs from the saved one.
+
+use std::fs::File;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+
+use castrum_model::names::Digest;
+use castrum_state::store::is_stream;
+use serde::{Deserialize, Serialize};
+
+use super::report::PlanReport;
+use crate::error::{Error, ErrorClass, WithClass as _};
+use crate::files::{read_blueprint, write_file};
+use crate::project::context::Context;
+
+const KIND: &str = "castrum-plan";
+
+/// A plan saved in a file.
+#[derive(Serialize, Deserialize)]
+pub struct SavedPlan {
+    format_version: u32,
+    kind: String,
+    /// The absolute path of the blueprint.
+    pub blueprint: PathBuf,
+    /// The digest of the blueprint, the lock file and the steps.
+    pub(crate) digest: Digest,
+    /// Whether the plan retries changes that nodes have rolled back.
+    #[serde(default)]
+    pub(crate) retry: bool,
+    #[serde(default)]
+    pub(crate) delete_volumes: bool,
+}
+
+impl SavedPlan {
+    /// Saves the digest of `plan`, not its steps, to `path`. Refuses a plan that fails `PlanReport::check`.
+    pub fn write(context: &Context, plan: &PlanReport, retry: bool, path: &Path) -> Result<(), Error> {
+        plan.check()?;
+        let blueprint = context.project.blueprint_path();
+        let saved = Self {
+            format_version: 1,
+            kind: KIND.to_owned(),
+            blueprint: std::path::absolute(blueprint).unwrap_or_else(|_| blueprint.to_owned()),
+            digest: plan_digest(context, plan)?,
+            retry,
+            delete_volumes: plan.software.delete_volumes,
+        };
+        let text = serde_json::to_vec_pretty(&saved).with_class(ErrorClass::Other)?;
+        write_file(path, &text, 0o600)
+    }
+
+    /// Reads a saved plan. Returns `None` if `file` holds anything else, such as a blueprint.
+    pub fn read(file: &Path) -> Result<Option<Self>, Error> {
+        let mut first = [0];
+        if is_stream(file)
+            || File::open(file).and_then(|mut file| file.read_exact(&mut first)).is_err()
+            || first != *b"{"
+        {
+            return Ok(None);
+        }
+        let text = std::fs::read(file).with_class(ErrorClass::Other)?;
+        let saved = serde_json::from_slice::<Self>(&text).ok();
+        Ok(saved.filter(|saved| saved.kind == KIND && saved.format_version == 1))
+    }
+}
+
+/// The digest of the blueprint with its bases and variables, the lock file and the steps.
+pub(crate) fn plan_digest(context: &Context, plan: &PlanReport) -> Result<Digest, Error> {
+    let project = &context.project;
+    let blueprint = (read_blueprint(project.blueprint_path())?, context.document.data());
+    let lock = project.read_lock()?;
+    let rounds = plan.forecast.rounds.iter();
+    let steps: Vec<Vec<_>> =
+        rounds.map(|round| round.steps.iter().map(|step| &step.action).collect()).collect();
+    let all = serde_json::to_vec(&(blueprint, lock, steps, &plan.software)).with_class(ErrorClass::Other)?;
+    Ok(Digest::of(&all))
+}

@@ -1,0 +1,266 @@
+//! The error of every operation: a class, a message, its causes and hints.
+
+use castrum_config::document::Findings;
+use castrum_model::names::NodeName;
+use castrum_provider::{Failure, FailureClass};
+use castrum_software::ErrorKind;
+use castrum_state::backup::BackupFileError;
+use castrum_state::keyring::KeyringError;
+use castrum_state::store::{ProjectError, StateError};
+
+use crate::pin::PinError;
+use crate::reconcile::EngineError;
+use crate::script::ScriptError;
+
+/// The kind of a failure. The discriminants are stable: the journal records them, and the CLI exits with them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+pub enum ErrorClass {
+    /// A failure that fits no other class.
+    Other = 1,
+    /// The blueprint is invalid.
+    InvalidBlueprint = 10,
+    /// A preflight check failed, or a permission or quota is missing.
+    Preflight = 11,
+    /// Another command holds the cluster's lock or lease.
+    Locked = 12,
+    /// A saved plan, the blueprint or the lock file is out of date.
+    Stale = 13,
+    /// Infrastructure could not be created or observed.
+    Infrastructure = 20,
+    /// Machines did not boot or join.
+    Boot = 21,
+    /// The platform did not become healthy.
+    Platform = 22,
+    /// A health check blocks a change.
+    Health = 23,
+    /// A safety check refused the operation.
+    Refused = 24,
+    /// The platform is healthy, but a release could not be installed, upgraded or removed.
+    Software = 25,
+    /// Some steps failed but most masters are healthy, or a destroy, recover, cordon or drain is incomplete.
+    Partial = 30,
+    /// A timeout expired.
+    TimedOut = 40,
+    /// The request is invalid, for example because it names an unknown node.
+    Usage = 64,
+    /// The user cancelled the operation.
+    Interrupted = 130,
+}
+
+impl ErrorClass {
+    pub fn code(self) -> u8 {
+        self as u8
+    }
+}
+
+/// Why an operation failed.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub struct Error {
+    pub class: ErrorClass,
+    pub message: String,
+    /// The causes, outermost first.
+    pub causes: Vec<String>,
+    pub hints: Vec<String>,
+    /// The blueprint's diagnostics, if it is invalid.
+    pub findings: Option<Box<Findings>>,
+}
+
+impl Error {
+    pub fn new(class: ErrorClass, message: impl Into<String>) -> Self {
+        Self { class, message: message.into(), causes: Vec::new(), hints: Vec::new(), findings: None }
+    }
+
+    pub(crate) fn other(message: impl Into<String>) -> Self {
+        Self::new(ErrorClass::Other, message)
+    }
+
+    pub(crate) fn refused(message: impl Into<String>) -> Self {
+        Self::new(ErrorClass::Refused, message)
+    }
+
+    pub(crate) fn usage(message: impl Into<String>) -> Self {
+        Self::new(ErrorClass::Usage, message)
+    }
+
+    /// The error for a site that cannot be observed at the moment.
+    pub(crate) fn unreachable_site(message: String) -> Self {
+        Self::new(ErrorClass::Infrastructure, message)
+            .hint("run the command again when the site is reachable")
+    }
+
+    pub fn invalid(findings: Findings) -> Self {
+        let message = findings.to_string();
+        Self { findings: Some(Box::new(findings)), ..Self::new(ErrorClass::InvalidBlueprint, message) }
+    }
+
+    /// Converts `error` and its chain of sources.
+    pub fn from_error(class: ErrorClass, error: &dyn std::error::Error) -> Self {
+        let causes = std::iter::successors(error.source(), |cause| cause.source());
+        Self { causes: causes.map(ToString::to_string).collect(), ..Self::new(class, error.to_string()) }
+    }
+
+    #[must_use]
+    pub fn hint(self, hint: impl Into<String>) -> Self {
+        self.with_hints([hint.into()])
+    }
+
+    #[must_use]
+    pub fn with_hints(mut self, hints: impl IntoIterator<Item = String>) -> Self {
+        self.hints.extend(hints);
+        self
+    }
+
+    /// The message, its causes and the first error in the blueprint, as one line.
+    pub fn summary(&self) -> String {
+        let mut findings = self.findings.iter().flat_map(|findings| &findings.list);
+        let first =
+            findings.find(|finding| !finding.code.is_warning()).map(|finding| finding.message.as_str());
+        self.lines().into_iter().chain(first).collect::<Vec<_>>().join(": ")
+    }
+
+    /// The message followed by its causes.
+    pub fn lines(&self) -> Vec<&str> {
+        std::iter::once(&self.message).chain(&self.causes).map(String::as_str).collect()
+    }
+
+    /// The error for a node name that is not among `declared`.
+    pub(crate) fn unknown_node<'a>(node: &NodeName, declared: impl Iterator<Item = &'a NodeName>) -> Self {
+        let known: Vec<_> = declared.take(12).map(NodeName::as_str).collect();
+        Self::new(ErrorClass::Usage, format!("the blueprint declares no node `{node}`"))
+            .hint(format!("its nodes are {}", known.join(", ")))
+    }
+}
+
+/// Converts the error of a `Result` into an operation [`Error`].
+pub(crate) trait WithClass<T> {
+    fn with_class(self, class: ErrorClass) -> Result<T, Error>;
+}
+
+impl<T, E: std::error::Error> WithClass<T> for Result<T, E> {
+    fn with_class(self, class: ErrorClass) -> Result<T, Error> {
+        self.map_err(|source| Error::from_error(class, &source))
+    }
+}
+
+impl From<KeyringError> for Error {
+    fn from(error: KeyringError) -> Self {
+        match error {
+            KeyringError::State(lost @ StateError::LeaseLost(_)) => lost.into(),
+            _ => Self::from_error(ErrorClass::Other, &error).hint(error.hint()),
+        }
+    }
+}
+
+impl From<EngineError> for Error {
+    fn from(error: EngineError) -> Self {
+        Self::from_error(ErrorClass::Other, &error)
+    }
+}
+
+impl From<StateError> for Error {
+    fn from(error: StateError) -> Self {
+        let class =
+            if matches!(error, StateError::LeaseLost(_)) { ErrorClass::Locked } else { ErrorClass::Other };
+        Self::from_error(class, &error).hint(error.hint())
+    }
+}
+
+impl From<ProjectError> for Error {
+    fn from(error: ProjectError) -> Self {
+        match error {
+            ProjectError::State(error) => error.into(),
+            ProjectError::Diverged { ref path, ref backend } => {
+                let hint = format!(
+                    "the shared state in `{backend}` is authoritative: move `{}` elsewhere to use the shared \
+                     state, or give this cluster its own prefix in `state.url`",
+                    path.display()
+                );
+                Self::from_error(ErrorClass::Stale, &error).hint(hint)
+            }
+            ProjectError::OtherCluster { ref locked, .. } => Self::from_error(ErrorClass::Refused, &error)
+                .hint(format!("to manage `{locked}`, set `name: {locked}`; a cluster cannot be renamed"))
+                .hint("to create another cluster, copy only the blueprint to a new directory; if it has a `state.url`, change that too")
+                .hint("for several environments, write one overlay for each; see `castrum explain extends`"),
+            ProjectError::Locked { .. } => Self::from_error(ErrorClass::Locked, &error)
+                .hint("wait for the other command to finish; `castrum events --follow` shows its progress"),
+            ProjectError::Lock { ref source, .. } => Self::from_error(ErrorClass::Other, &error).hint(source.hint()),
+            ProjectError::Write { ref source, .. } if source.kind() == std::io::ErrorKind::StorageFull => {
+                Self::from_error(ErrorClass::Other, &error)
+                    .hint("free up disk space, then run `castrum apply` again; it resumes without repeating \
+                         completed steps")
+            }
+            _ => Self::from_error(ErrorClass::Other, &error),
+        }
+    }
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        let class = match failure.class {
+            FailureClass::Denied | FailureClass::Exhausted | FailureClass::Unsupported => {
+                ErrorClass::Preflight
+            }
+            FailureClass::Invalid => ErrorClass::Other,
+            FailureClass::NotOwned => ErrorClass::Refused,
+            FailureClass::Throttled | FailureClass::Transient | FailureClass::NotReady => {
+                ErrorClass::Infrastructure
+            }
+        };
+        Self::new(class, failure.message).with_hints(failure.hint)
+    }
+}
+
+impl From<PinError> for Error {
+    fn from(error: PinError) -> Self {
+        let hint = match &error {
+            PinError::Artifact(artifact) => artifact.hint(),
+            PinError::Image { source, .. } => source.hint.clone(),
+            PinError::UnknownVersion { available, .. } => {
+                Some(format!("run `castrum upgrade`, or set `stack.version` to one of {available}"))
+            }
+            PinError::AgentArchitecture { architecture, .. } => {
+                Some(format!("set `CASTRUM_AGENT` to a `castrum-agent` for {architecture}"))
+            }
+            PinError::NoProgram { .. } => {
+                Some("install all programs of Castrum, or build them with `make build`".to_owned())
+            }
+            PinError::NoAgent => {
+                Some("build it with `make build`, or set `CASTRUM_AGENT` to its path".to_owned())
+            }
+            PinError::BundleMismatch { component, .. } => Some(format!(
+                "the pinned bundle was built by another version of Castrum; to rebuild it, remove \
+                 `{component}` from the lock file"
+            )),
+        };
+        Self::from_error(ErrorClass::Preflight, &error).with_hints(hint)
+    }
+}
+
+impl From<ScriptError> for Error {
+    fn from(error: ScriptError) -> Self {
+        Self::from_error(ErrorClass::Other, &error).with_hints(error.hint())
+    }
+}
+
+impl From<BackupFileError> for Error {
+    fn from(error: BackupFileError) -> Self {
+        match error {
+            BackupFileError::State(state) => state.into(),
+            _ => Self::from_error(ErrorClass::Other, &error).hint(error.hint()),
+        }
+    }
+}
+
+impl From<castrum_software::Error> for Error {
+    fn from(castrum_software::Error { kind, message, causes, hints }: castrum_software::Error) -> Self {
+        let class = match kind {
+            ErrorKind::Other => ErrorClass::Other,
+            ErrorKind::Api => ErrorClass::Platform,
+            ErrorKind::Refused => ErrorClass::Refused,
+            ErrorKind::Release => ErrorClass::Software,
+        };
+        Self { class, message, causes, hints, findings: None }
+    }
+}

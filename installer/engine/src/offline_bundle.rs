@@ -1,0 +1,423 @@
+//! Offline bundles: one signed file with everything that a blueprint needs on a machine without network access.
+//!
+//! `apply --bundle` verifies the whole file, copies its blobs into the cache, and checks that they cover the blueprint. The
+//! bundle's pins then replace those of the lock file, as in an upgrade.
+
+mod create;
+mod file;
+mod images;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{self, BufReader, Seek as _};
+use std::path::Path;
+
+use castrum_artifacts::{Cache, digest_of};
+use castrum_config::blueprint::Site;
+use castrum_image::{Recipe, Target};
+use castrum_model::names::{Digest, SiteName};
+use castrum_planner::lock::{Lock, LockedComponent, Pins, upgrade_pins};
+use castrum_provider_local::LocalOptions;
+use castrum_software::helm;
+use castrum_software::sources::{Location, satisfies};
+use castrum_state::events::Events;
+use castrum_state::text::{chain, clean};
+use russh::keys::{HashAlg, PublicKey};
+use serde::Serialize;
+
+use crate::access::environment::{cache, is_simulated};
+use crate::error::Error;
+use crate::notifier::Notifier;
+use crate::project::context::Context;
+use crate::software::Software;
+use crate::software::registry::{ArchiveFile, RegistryImage, push_missing};
+use images::Reference;
+
+pub use create::create_bundle;
+pub use file::BundleIndex;
+
+const CASTRUM_VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// A summary of a bundle.
+#[derive(Debug, Serialize)]
+pub struct BundleInfo {
+    /// The OpenSSH public key that signed the bundle.
+    pub signer: String,
+    pub fingerprint: String,
+    pub contents: Vec<BundleContent>,
+    pub index: BundleIndex,
+}
+
+/// One item of a bundle.
+#[derive(Debug, Serialize)]
+pub struct BundleContent {
+    /// `program`, `node-image`, `component`, `chart`, `package-image` or `image`.
+    pub kind: &'static str,
+    pub name: String,
+    pub bytes: u64,
+    pub blobs: Vec<Digest>,
+}
+
+impl BundleInfo {
+    fn new(index: BundleIndex, signer: &PublicKey) -> Self {
+        let fingerprint = signer.fingerprint(HashAlg::Sha256).to_string();
+        Self { signer: without_comment(signer), fingerprint, contents: index.contents(), index }
+    }
+}
+
+impl BundleIndex {
+    fn contents(&self) -> Vec<BundleContent> {
+        let blobs_of = |parts: &[LockedComponent]| -> Vec<Digest> {
+            parts.iter().filter_map(|part| Some(part.bundle.as_ref()?.digest.clone())).collect()
+        };
+        let mut all = vec![("program", "castrum-agent".to_owned(), vec![self.agent.digest.clone()])];
+        all.extend(self.helm.iter().map(|helm| ("program", "helm".to_owned(), vec![helm.clone()])));
+        all.extend(
+            self.node_image
+                .iter()
+                .map(|image| ("node-image", "local".to_owned(), vec![image.archive.clone()])),
+        );
+        all.extend(
+            self.components.iter().map(|(name, locked)| {
+                ("component", name.to_string(), blobs_of(std::slice::from_ref(locked)))
+            }),
+        );
+        all.extend(self.software.charts.values().map(|chart| {
+            ("chart", format!("{} {}", chart.source, chart.version), vec![chart.sha256.clone()])
+        }));
+        all.extend(
+            self.software
+                .images
+                .iter()
+                .map(|(name, image)| ("package-image", name.clone(), blobs_of(&image.layers))),
+        );
+        all.extend(
+            self.images.iter().map(|(name, image)| ("image", name.clone(), vec![image.archive.clone()])),
+        );
+        let content = |(kind, name, blobs): (_, _, Vec<Digest>)| BundleContent {
+            kind,
+            name,
+            bytes: blobs.iter().filter_map(|digest| self.blobs.get(digest)).sum(),
+            blobs,
+        };
+        all.into_iter().map(content).collect()
+    }
+}
+
+/// Verifies every byte of a bundle against its signature, and lists its contents. Does not decide whether to trust the signer.
+pub fn inspect_bundle(path: &Path) -> Result<BundleInfo, Error> {
+    let mut input = open(path)?;
+    let (index, signer) = file::read_index(&mut input).map_err(unreadable(path))?;
+    file::read_blobs(&mut input, &index, |_, content| Ok(digest_of(content)?.0)).map_err(unreadable(path))?;
+    Ok(BundleInfo::new(index, &signer))
+}
+
+/// A verified bundle that covers the blueprint, and whose blobs are in the cache.
+pub(crate) struct OfflineBundle {
+    /// The bundle's index, without the pins that the blueprint does not use.
+    index: BundleIndex,
+    /// The images of other registries that the blueprint needs.
+    images: BTreeMap<Reference, file::ForeignImage>,
+}
+
+impl OfflineBundle {
+    /// Changes nothing but the cache, and that only after the whole file is verified. Does not use the network.
+    pub(crate) async fn load(context: &Context, path: &Path) -> Result<Self, Error> {
+        refuse_simulated(context)?;
+        let mut input = open(path)?;
+        let (mut index, signer) = file::read_index(&mut input).map_err(unreadable(path))?;
+        check_signer(context, &signer)?;
+        let first_blob = input.stream_position().map_err(unreadable(path))?;
+        file::read_blobs(&mut input, &index, |_, content| Ok(digest_of(content)?.0))
+            .map_err(unreadable(path))?;
+        select_pins(context, &mut index)?;
+        input.seek(io::SeekFrom::Start(first_blob)).map_err(unreadable(path))?;
+        import(&mut input, &index, &cache()?).map_err(unreadable(path))?;
+
+        let software = Software::load(context, index.software.clone()).await?;
+        let recipes = software.recipes_of_chosen(context, &BTreeSet::new())?;
+        index.software.images.retain(|name, _| recipes.iter().any(|recipe| recipe.name == *name));
+        if let Some(recipe) = recipes.iter().find(|recipe| recipe.reference(&index.software.images).is_none())
+        {
+            return Err(not_covered(&format!("the package image `{}`", recipe.name)));
+        }
+        let mut images = BTreeMap::new();
+        for reference in images::required(context, &software, &index.stack.version).await? {
+            let image = index
+                .images
+                .get(&reference.to_string())
+                .ok_or_else(|| not_covered(&format!("the image `{reference}`")))?;
+            images.insert(reference, image.clone());
+        }
+        Ok(Self { index, images })
+    }
+
+    /// The cluster's lock file, or a new one, with the bundle's pins.
+    pub(crate) fn next_lock(&self, context: &Context, notifier: &dyn Notifier) -> Result<Lock, Error> {
+        let mut lock = context.project.lock_or_new(&context.blueprint.name)?;
+        let changed = merge_pins(&mut lock.pins, &self.index);
+        if !changed.is_empty() {
+            let names = changed.iter().map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ");
+            notifier.note(&format!("note: the bundle has other versions than the lock file for {names}; applying it is an upgrade\n"));
+        }
+        Ok(lock)
+    }
+
+    /// Adds the node image to the cache of the `local` provider.
+    pub(crate) fn import_node_image(&self, context: &Context) -> Result<(), Error> {
+        if let (Some(recipe), Some(image)) = (node_image_recipe(context)?, &self.index.node_image) {
+            LocalOptions::default().images().unpack(&recipe, &cache()?.blob_path(&image.archive))?;
+        }
+        Ok(())
+    }
+
+    /// Pushes the images of other registries to the masters that lack them.
+    pub(crate) async fn push_images(
+        &self,
+        context: &Context,
+        notifier: &dyn Notifier,
+        events: &Events,
+    ) -> Result<(), Error> {
+        let cache = cache()?;
+        let images = self.images.iter().map(|(reference, image)| {
+            let ((name, tag), path) = (reference.on_masters(), cache.blob_path(&image.archive));
+            let archive = move || Ok(Box::new(path.clone()) as ArchiveFile);
+            RegistryImage { name, tag, digest: image.digest.clone(), archive: Box::new(archive) }
+        });
+        push_missing(context, notifier, &images.collect::<Vec<_>>(), events).await
+    }
+}
+
+/// Copies the blobs that are not cached. They are verified again, because the file may have changed since the first pass.
+fn import(input: &mut BufReader<File>, index: &BundleIndex, cache: &Cache) -> io::Result<()> {
+    file::read_blobs(input, index, |digest, content| {
+        if cache.blob(digest).is_some() {
+            return Ok(digest_of(content)?.0);
+        }
+        Ok(cache.import(content).map_err(|error| io::Error::other(chain(&error)))?.digest)
+    })
+}
+
+/// Fails unless the bundle has the blueprint's stack, node image and remote charts. Drops the pins that it does not use.
+fn select_pins(context: &Context, index: &mut BundleIndex) -> Result<(), Error> {
+    let has_helm = context.stack.kubeconfig.is_none() || index.helm == Some(helm::package().sha256);
+    if index.castrum_version != CASTRUM_VERSION || !has_helm {
+        return Err(Error::refused(format!(
+            "another build of Castrum ({}) created the bundle",
+            clean(&index.castrum_version)
+        ))
+        .hint("create and apply a bundle with the same `castrum` binary"));
+    }
+    let mut pins = context.project.lock_or_new(&context.blueprint.name)?.pins;
+    pins.stack = Some(index.stack.clone());
+    let version = context.stack_version(&pins)?;
+    if index.stack.name != context.stack.name || index.stack.version != version {
+        return Err(not_covered(&format!("version {version} of the stack `{}`", context.stack.name)));
+    }
+    index.stack.digest = context.stack.digest.clone();
+    let sources = context.bundle_sources(&pins)?;
+    index.components.retain(|name, _| sources.contains_key(name));
+    for (name, spec) in &sources {
+        if index.components.get(name).is_none_or(|locked| locked.source != Some(spec.digest())) {
+            return Err(not_covered(&format!("the component `{name}`")));
+        }
+    }
+    let bundled_recipe = index.node_image.as_ref().map(|image| &image.recipe);
+    if node_image_recipe(context)?.is_some_and(|recipe| bundled_recipe != Some(&recipe.digest())) {
+        return Err(not_covered("the node image of the provider `local`"));
+    }
+    if let Some(error) = sites_without_image(context).next() {
+        return Err(error);
+    }
+    let mut bundled = std::mem::take(&mut index.software.charts);
+    for (name, release) in &context.blueprint.software {
+        let Location::Remote { url, name: chart } =
+            Location::of(&release.source, &context.blueprint, &context.base_dir)
+        else {
+            continue;
+        };
+        let pinned = bundled.remove(name);
+        let pinned = pinned.filter(|pinned| {
+            pinned.source == format!("{url}/{chart}")
+                && satisfies(&pinned.version, release.version.as_deref())
+        });
+        index.software.charts.insert(
+            name.clone(),
+            pinned.ok_or_else(|| not_covered(&format!("the chart of `software.{name}`")))?,
+        );
+    }
+    Ok(())
+}
+
+/// Replaces pins with those of the bundle, and keeps the replaced ones for `rollback`. Returns the names of the components,
+/// releases and images whose version changed.
+fn merge_pins(pins: &mut Pins, index: &BundleIndex) -> Vec<String> {
+    let upgraded = upgrade_pins(pins, index.components.clone());
+    let mut merged = pins.software.clone();
+    merged.charts.extend(index.software.charts.clone());
+    merged.images.extend(index.software.images.clone());
+    let replaced = pins.software.replace(merged);
+    let components = upgraded.iter().map(ToString::to_string);
+    let changed: Vec<_> = components
+        .chain(replaced.charts.keys().map(ToString::to_string))
+        .chain(replaced.images.keys().cloned())
+        .collect();
+    let previous_stack = pins.stack.replace(index.stack.clone());
+    if !changed.is_empty() {
+        pins.previous_components.retain(|name, _| upgraded.contains(name));
+        pins.previous_version =
+            previous_stack.map(|stack| stack.version).filter(|version| *version != index.stack.version);
+        pins.previous_software = replaced;
+    }
+    (pins.agent, pins.components) = (Some(index.agent.clone()), index.components.clone());
+    changed
+}
+
+fn refuse_simulated(context: &Context) -> Result<(), Error> {
+    if is_simulated(context) {
+        return Err(Error::usage("a simulated cluster downloads nothing, so it has no bundle")
+            .hint("use a site with another provider"));
+    }
+    Ok(())
+}
+
+fn check_signer(context: &Context, key: &PublicKey) -> Result<(), Error> {
+    let is_key =
+        |line: &String| PublicKey::from_openssh(line).is_ok_and(|listed| listed.key_data() == key.key_data());
+    if context.blueprint.bundle.signers.iter().any(is_key) {
+        return Ok(());
+    }
+    Err(Error::refused(format!(
+        "the signing key {} is not in the blueprint's `bundle.signers`",
+        key.fingerprint(HashAlg::Sha256)
+    ))
+    .hint(format!(
+        "if you trust this key, add it to the blueprint: bundle: {{signers: [\"{}\"]}}",
+        without_comment(key)
+    )))
+}
+
+fn without_comment(key: &PublicKey) -> String {
+    PublicKey::from(key.key_data().clone()).to_openssh().expect("an Ed25519 key has an OpenSSH encoding")
+}
+
+/// The recipe of the image of `local` nodes, if the blueprint has any. Fails if they need several images.
+fn node_image_recipe(context: &Context) -> Result<Option<Recipe>, Error> {
+    let blueprint = &context.blueprint;
+    let local = blueprint.groups.values().filter(|group| blueprint.sites[&group.site].provider == "local");
+    let mut releases = local.map(|group| blueprint.image_of(group).release);
+    let Some(release) = releases.next() else { return Ok(None) };
+    if let Some(other) = releases.find(|other| *other != release) {
+        let text =
+            format!("a bundle holds one image for `local` nodes, but they use `{release}` and `{other}`");
+        return Err(Error::refused(text).hint("give all groups of `local` sites the same `os`"));
+    }
+    Ok(Some(Recipe::new(&release, Target::Container)?))
+}
+
+/// An error for each site that would build or download a disk image, which a bundle does not hold.
+fn sites_without_image(context: &Context) -> impl Iterator<Item = Error> {
+    let blueprint = &context.blueprint;
+    let has_files = move |name: &SiteName| {
+        let mut groups = blueprint.groups.values().filter(|group| group.site == *name);
+        groups.all(|group| blueprint.image_of(group).source.is_some_and(|image| image.path().is_some()))
+    };
+    let needs_network = move |name: &SiteName, site: &Site| match site.provider.as_str() {
+        "libvirt" => !has_files(name),
+        "metal" => !has_files(name) || !site.settings.contains_key("imager"),
+        _ => false,
+    };
+    blueprint.sites.iter().filter(move |(name, site)| needs_network(name, site)).map(|(name, _)| {
+        Error::refused(format!("the bundle does not hold the disk image of the site `{name}`"))
+            .hint("run `castrum image build`, copy its directory along with the bundle, and add the lines that it prints to the site")
+    })
+}
+
+fn not_covered(part: &str) -> Error {
+    Error::refused(format!("the bundle does not hold {part}, which the blueprint needs"))
+        .hint("run `castrum bundle create` with this blueprint on a machine with network access")
+}
+
+fn open(path: &Path) -> Result<BufReader<File>, Error> {
+    File::open(path).map(BufReader::new).map_err(unreadable(path))
+}
+
+fn unreadable(path: &Path) -> impl Fn(io::Error) -> Error {
+    move |error| {
+        if error.kind() != io::ErrorKind::InvalidData {
+            return Error::other(format!("cannot load the bundle `{}`: {error}", path.display()));
+        }
+        Error::refused(format!("`{}` is not an intact bundle: {error}", path.display()))
+            .hint("copy the file again, or create it again with `castrum bundle create`")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use castrum_model::manifest::Blob;
+    use castrum_model::package::LockedPackage;
+    use castrum_planner::lock::{LockedChart, LockedStack, SoftwarePins};
+
+    use super::*;
+
+    fn index(etcd: &str, chart: &str) -> BundleIndex {
+        let digest = Digest::of(etcd.as_bytes());
+        let (name, architecture) = ("etcd".to_owned(), "amd64".to_owned());
+        let package = LockedPackage {
+            name,
+            version: etcd.to_owned(),
+            architecture,
+            sha256: digest.clone(),
+            size: 1,
+            path: None,
+        };
+        let chart = LockedChart {
+            source: "oci://a/b".to_owned(),
+            version: chart.to_owned(),
+            sha256: Digest::of(chart.as_bytes()),
+        };
+        BundleIndex {
+            castrum_version: CASTRUM_VERSION.to_owned(),
+            stack: LockedStack {
+                name: "kubernetes".to_owned(),
+                version: etcd.to_owned(),
+                digest: digest.clone(),
+            },
+            agent: Blob { digest, size: 1 },
+            components: [(
+                "etcd".parse().unwrap(),
+                LockedComponent { packages: vec![package], ..LockedComponent::default() },
+            )]
+            .into(),
+            software: SoftwarePins {
+                charts: [("shop".parse().unwrap(), chart)].into(),
+                ..SoftwarePins::default()
+            },
+            helm: None,
+            node_image: None,
+            images: BTreeMap::new(),
+            blobs: BTreeMap::new(),
+        }
+    }
+
+    #[test]
+    fn bundle_with_other_pins_is_an_upgrade_that_can_be_rolled_back() {
+        let mut pins = Lock::new("0123456789ab".parse().unwrap(), "demo".parse().unwrap()).pins;
+        let (first, second) = (index("1", "1"), index("2", "2"));
+        assert!(merge_pins(&mut pins, &first).is_empty());
+        assert_eq!(merge_pins(&mut pins, &second), ["etcd", "shop"]);
+        assert!(merge_pins(&mut pins, &second).is_empty(), "a repeated apply is no upgrade");
+        assert_eq!((&pins.components, &pins.software), (&second.components, &second.software));
+        assert_eq!(
+            (&pins.previous_components, &pins.previous_software),
+            (&first.components, &first.software)
+        );
+        assert_eq!(pins.previous_version.as_deref(), Some("1"));
+
+        assert_eq!(merge_pins(&mut pins, &index("2", "3")), ["shop"]);
+        assert!(
+            pins.previous_components.is_empty() && pins.previous_version.is_none(),
+            "only the last upgrade is kept"
+        );
+    }
+}

@@ -1,0 +1,130 @@
+//! `bundle create`: pins and downloads what a blueprint needs, and writes it to one signed file.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::BufWriter;
+use std::path::{Path, PathBuf};
+
+use castrum_artifacts::{atomic, digest_of};
+use castrum_model::names::Digest;
+use castrum_provider_local::LocalOptions;
+use castrum_software::helm;
+use russh::keys::{Algorithm, PrivateKey, decode_secret_key};
+use zeroize::Zeroizing;
+
+use super::file::{self, BundleIndex, ForeignImage, NodeImage};
+use super::{
+    BundleInfo, CASTRUM_VERSION, check_signer, images, node_image_recipe, refuse_simulated,
+    sites_without_image,
+};
+use crate::access::environment::{cache, pin_artifacts};
+use crate::error::Error;
+use crate::files::cannot_write;
+use crate::notifier::{Notifier, fetch_events};
+use crate::project::context::Context;
+use crate::software::Software;
+
+const PASSPHRASE_ENV: &str = "CASTRUM_BUNDLE_KEY_PASSPHRASE";
+
+/// Writes the bundle of a blueprint to `out`, signed with the SSH private key in the file `key`. Uses the pins of the lock
+/// file and resolves the missing ones, but changes neither the lock file nor the cluster.
+pub async fn create_bundle(
+    context: &Context,
+    notifier: &dyn Notifier,
+    key: &Path,
+    out: &Path,
+) -> Result<BundleInfo, Error> {
+    refuse_simulated(context)?;
+    let key = read_key(key)?;
+    check_signer(context, key.public_key())?;
+    let dir = atomic::directory_of(out);
+    let scratch = tempfile::Builder::new()
+        .prefix(".castrum-bundle-")
+        .tempdir_in(dir)
+        .map_err(|error| cannot_write(out, &error))?;
+    let (cache, events) = (cache()?, fetch_events(notifier));
+
+    let mut lock = context.project.lock_or_new(&context.blueprint.name)?;
+    let version = context.stack_version(&lock.pins)?;
+    let mut software = Software::load(context, lock.pins.software.clone()).await?;
+    software.pins.charts.retain(|name, _| context.blueprint.software.contains_key(name));
+    // The blobs that are not in the cache.
+    let mut files = BTreeMap::new();
+    let mut foreign = BTreeMap::new();
+    for (number, reference) in images::required(context, &software, version).await?.into_iter().enumerate() {
+        notifier.note(&format!("downloading {reference}\n"));
+        let path = scratch.path().join(format!("image-{number}"));
+        let digest = images::pull(&images::crane(context, version).await?, &reference, &path).await?;
+        foreign.insert(reference.to_string(), ForeignImage { digest, archive: add_file(&mut files, path)? });
+    }
+    let mut node_image = None;
+    if let Some(recipe) = node_image_recipe(context)? {
+        let path = scratch.path().join("node-image");
+        LocalOptions::default()
+            .images()
+            .pack(&recipe, &path, &|activity| notifier.note(&format!("{activity}\n")))?;
+        node_image = Some(NodeImage { recipe: recipe.digest(), archive: add_file(&mut files, path)? });
+    }
+    pin_artifacts(context, &mut lock, &events).await?;
+    software.pin_images(context, &events).await?;
+    let has_helm = context.stack.kubeconfig.is_some();
+    if has_helm {
+        helm::program(&cache, context.blueprint.stack.channel.as_deref()).await?;
+    }
+
+    let mut index = BundleIndex {
+        castrum_version: CASTRUM_VERSION.to_owned(),
+        stack: lock.pins.stack.expect("the stack was pinned"),
+        agent: lock.pins.agent.expect("the node agent was pinned"),
+        components: lock.pins.components,
+        software: software.pins,
+        helm: has_helm.then(|| helm::package().sha256),
+        node_image,
+        images: foreign,
+        blobs: BTreeMap::new(),
+    };
+    // A local chart is not a blob, and stays with the blueprint.
+    index.software.charts.retain(|name, _| !context.charts.contains_key(name));
+    let path_of = |digest: &Digest| files.get(digest).cloned().unwrap_or_else(|| cache.blob_path(digest));
+    for digest in index.contents().into_iter().flat_map(|content| content.blobs) {
+        let path = path_of(&digest);
+        let metadata = fs::metadata(&path)
+            .map_err(|error| Error::other(format!("cannot read `{}`: {error}", path.display())))?;
+        index.blobs.insert(digest, metadata.len());
+    }
+    let write = || {
+        let mut staged = atomic::stage(out, &[], 0o644)?;
+        file::write(&mut BufWriter::new(&mut staged), &index, &key, |digest| File::open(path_of(digest)))?;
+        atomic::persist(staged, out)
+    };
+    write().map_err(|error| cannot_write(out, &error))?;
+    for error in sites_without_image(context) {
+        notifier.note(&format!("note: {}; {}\n", error.message, error.hints.join("; ")));
+    }
+    Ok(BundleInfo::new(index, key.public_key()))
+}
+
+fn read_key(path: &Path) -> Result<PrivateKey, Error> {
+    let failed =
+        |cause: String| Error::usage(format!("cannot sign with the key `{}`: {cause}", path.display()));
+    let hint = "create a key with `ssh-keygen -t ed25519 -f FILE`, and pass the file without `.pub`";
+    let text =
+        Zeroizing::new(fs::read_to_string(path).map_err(|error| failed(error.to_string()).hint(hint))?);
+    let passphrase = std::env::var(PASSPHRASE_ENV).ok().map(Zeroizing::new);
+    let key = decode_secret_key(&text, passphrase.as_deref().map(String::as_str));
+    let key = key.map_err(|error| {
+        failed(error.to_string()).hint(format!("if it has a passphrase, set `{PASSPHRASE_ENV}`")).hint(hint)
+    })?;
+    if key.algorithm() != Algorithm::Ed25519 {
+        return Err(failed("it is not an Ed25519 key".to_owned()).hint(hint));
+    }
+    Ok(key)
+}
+
+fn add_file(files: &mut BTreeMap<Digest, PathBuf>, path: PathBuf) -> Result<Digest, Error> {
+    let hashed = File::open(&path).and_then(|mut file| digest_of(&mut file));
+    let (digest, _) =
+        hashed.map_err(|error| Error::other(format!("cannot read `{}`: {error}", path.display())))?;
+    files.insert(digest.clone(), path);
+    Ok(digest)
+}

@@ -1,0 +1,281 @@
+//! Finds and downloads the container images that come from other registries.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::{fmt, io};
+
+use castrum_artifacts::conda_program;
+use castrum_model::names::Digest;
+use castrum_software::chart::{documents, parse_document, secret_sources, set_value};
+use castrum_software::helm::{self, StagedChart};
+use castrum_state::text::clean;
+use serde_json::{Value, json};
+use tokio::process::Command;
+
+use crate::access::environment::cache;
+use crate::error::{Error, ErrorClass, WithClass as _};
+use crate::files::cannot_write;
+use crate::project::context::Context;
+use crate::software::Software;
+
+/// The component that configures containerd, and its setting that lists the registries which the masters serve.
+const MIRROR: &str = "registry-mirror";
+const MIRROR_SETTING: &str = "bundledRegistries";
+const DOCKER_HUB: &str = "docker.io";
+/// The names of the cluster's own registry, and of the images that every node has.
+const OWN_REGISTRIES: [&str; 2] = ["registry.castrum.internal", "castrum.internal"];
+/// Has the form of a generated password, because a template may check it.
+const SECRET_PLACEHOLDER: &str = "0123456789abcdef0123456789abcdef";
+
+/// A reference to a container image, completed as containerd completes it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Reference {
+    registry: String,
+    repository: String,
+    version: Version,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Version {
+    Tag(String),
+    Digest(Digest),
+}
+
+impl Reference {
+    /// Parses `[HOST/]PATH[:TAG][@sha256:HEX]` (github.com/distribution/reference). A digest overrides a tag.
+    fn parse(text: &str) -> Option<Self> {
+        let (rest, digest) =
+            text.split_once("@sha256:").map_or((text, None), |(rest, digest)| (rest, Some(digest)));
+        let host =
+            rest.split_once('/').filter(|(first, _)| first.contains(['.', ':']) || *first == "localhost");
+        let (registry, rest) = host.unwrap_or((DOCKER_HUB, rest));
+        let registry = if registry == "index.docker.io" { DOCKER_HUB } else { registry };
+        let (path, tag) = rest.split_once(':').unwrap_or((rest, "latest"));
+        let is_word = |word: &str| {
+            word.starts_with(|c: char| c.is_ascii_alphanumeric())
+                && word.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
+        };
+        if !registry.split(':').chain(path.split('/')).chain([tag]).all(is_word) {
+            return None;
+        }
+        let repository = if registry == DOCKER_HUB && !path.contains('/') {
+            format!("library/{path}")
+        } else {
+            path.to_owned()
+        };
+        let version = match digest {
+            Some(digest) => Version::Digest(digest.parse().ok()?),
+            None => Version::Tag(tag.to_owned()),
+        };
+        Some(Self { registry: registry.to_owned(), repository, version })
+    }
+
+    /// The repository and the tag in the masters' registry. The stack's `registry-mirror` sends containerd to the same prefix.
+    pub(super) fn on_masters(&self) -> (String, String) {
+        let tag = match &self.version {
+            Version::Tag(tag) => tag.clone(),
+            Version::Digest(digest) => format!("digest-{digest}"),
+        };
+        (format!("bundled/{}/{}", self.registry.replace(':', "_"), self.repository), tag)
+    }
+}
+
+impl fmt::Display for Reference {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { registry, repository, version } = self;
+        match version {
+            Version::Tag(tag) => write!(f, "{registry}/{repository}:{tag}"),
+            Version::Digest(digest) => write!(f, "{registry}/{repository}@sha256:{digest}"),
+        }
+    }
+}
+
+/// The images of `bundle.images` and of the releases' manifests, except the cluster's own. Fails unless the nodes would
+/// look for all of them on the masters. Reads no secret.
+pub(super) async fn required(
+    context: &Context,
+    software: &Software,
+    stack_version: &str,
+) -> Result<BTreeSet<Reference>, Error> {
+    let mut names = context.blueprint.bundle.images.clone();
+    for (name, chart) in &software.charts {
+        let release = &context.blueprint.software[name];
+        let mut values = release.values.clone();
+        for path in secret_sources(name, release, chart).keys() {
+            set_value(&mut values, path, SECRET_PLACEHOLDER.into());
+        }
+        for recipe in software.recipes_of_chosen(context, &[name.clone()].into())? {
+            set_value(&mut values, &recipe.value, format!("{}/{}", OWN_REGISTRIES[0], recipe.name).into());
+        }
+        let mut command =
+            helm::command(&helm::program(&cache()?, context.blueprint.stack.channel.as_deref()).await?);
+        command.args([
+            "template",
+            name.as_str(),
+            "--namespace",
+            &release.namespace,
+            "--kube-version",
+            stack_version,
+        ]);
+        command.args(["--skip-tests", "--skip-schema-validation"]);
+        let message = format!("failed to render `software.{name}` to find its images");
+        let rendered = StagedChart::new(chart)?
+            .run(command, &values)
+            .await
+            .map_err(|error| Error { message: message.clone(), ..error.into() })?;
+        for document in documents(&rendered) {
+            let object =
+                parse_document(document).map_err(|cause| Error::other(format!("{message}: {cause}")))?;
+            collect_images(&object, &mut names);
+        }
+    }
+    let mut references = BTreeSet::new();
+    for name in &names {
+        let invalid =
+            || Error::other(format!("`{}` is not a valid reference to a container image", clean(name)));
+        let reference = Reference::parse(name)
+            .ok_or_else(|| invalid().hint("use the form `HOST/PATH:TAG` or `HOST/PATH@sha256:HEX`"))?;
+        if !OWN_REGISTRIES.contains(&reference.registry.as_str()) {
+            references.insert(reference);
+        }
+    }
+    check_registries(context, &references)?;
+    Ok(references)
+}
+
+/// Adds the images of all pod specs in `value`, at any depth, so that workloads of every kind are covered.
+fn collect_images(value: &Value, images: &mut BTreeSet<String>) {
+    match value {
+        Value::Array(items) => items.iter().for_each(|item| collect_images(item, images)),
+        Value::Object(fields) => {
+            let containers = ["containers", "initContainers"]
+                .into_iter()
+                .filter_map(|key| fields.get(key)?.as_array())
+                .flatten();
+            images.extend(containers.filter_map(|container| Some(container["image"].as_str()?.to_owned())));
+            fields.values().for_each(|field| collect_images(field, images));
+        }
+        _ => {}
+    }
+}
+
+fn check_registries(context: &Context, references: &BTreeSet<Reference>) -> Result<(), Error> {
+    let Some(first) = references.first() else { return Ok(()) };
+    if let Some(missing) =
+        ["registry", MIRROR].into_iter().find(|name| !context.stack.components.contains_key(*name))
+    {
+        return Err(Error::refused(format!(
+            "a bundle cannot provide the image `{first}` without the component `{missing}`"
+        ))
+        .hint(format!(
+            "use the stack `kubernetes`, and leave `stack.settings.{missing}.enabled` at `true`"
+        )));
+    }
+    let setting = context
+        .blueprint
+        .stack
+        .settings
+        .get(MIRROR)
+        .and_then(|settings| settings.get(MIRROR_SETTING)?.as_array());
+    let mut listed: BTreeSet<&str> = setting.into_iter().flatten().filter_map(Value::as_str).collect();
+    let Some(unlisted) = references.iter().find(|reference| !listed.contains(reference.registry.as_str()))
+    else {
+        return Ok(());
+    };
+    listed.extend(references.iter().map(|reference| reference.registry.as_str()));
+    Err(Error::refused(format!("the nodes would not look for the image `{unlisted}` on the masters")).hint(
+        format!(
+            "add this to the blueprint under `stack.settings`: {MIRROR}: {{{MIRROR_SETTING}: {}}}",
+            json!(listed)
+        ),
+    ))
+}
+
+/// The path of the stack's build of crane, which is downloaded on first use.
+pub(super) async fn crane(context: &Context, stack_version: &str) -> Result<PathBuf, Error> {
+    let package = context.stack.conda_package(stack_version, "crane");
+    let package =
+        package.ok_or_else(|| Error::other("the stack has no package `crane` to download images with"))?;
+    conda_program(&cache()?, context.blueprint.stack.channel.as_deref(), package, "bin/crane")
+        .await
+        .with_class(ErrorClass::Other)
+}
+
+/// Downloads an image into the tar file `archive`, with the user's Docker credentials. Returns the image's digest.
+pub(super) async fn pull(crane: &Path, reference: &Reference, archive: &Path) -> Result<Digest, Error> {
+    let layout = archive.with_extension("layout");
+    let mut command = Command::new(crane);
+    command.args(["pull", "--format=oci"]).kill_on_drop(true);
+    // Docker's credential helpers inherit the environment, which may hold passphrases.
+    command
+        .env_clear()
+        .envs(std::env::vars_os().filter(|(name, _)| !name.as_encoded_bytes().starts_with(b"CASTRUM_")));
+    // A digest may name an index of several platforms, which a registry accepts only with all of them.
+    command.args(matches!(reference.version, Version::Tag(_)).then_some("--platform=linux/amd64"));
+    let output = command.arg(reference.to_string()).arg(&layout).output().await;
+    let output = output.map_err(|error| Error::other(format!("cannot run crane: {error}")))?;
+    if !output.status.success() {
+        let causes =
+            String::from_utf8_lossy(&output.stderr).lines().next_back().map(clean).into_iter().collect();
+        return Err(Error { causes, ..Error::other(format!("failed to download the image `{reference}`")) }
+            .hint("check its name; for a private registry, run `docker login` first"));
+    }
+    let pack = || {
+        let mut builder = tar::Builder::new(File::create(archive)?);
+        builder.mode(tar::HeaderMode::Deterministic);
+        builder.append_dir_all(".", &layout)?;
+        builder.finish()?;
+        let index: Value = serde_json::from_slice(&fs::read(layout.join("index.json"))?)?;
+        fs::remove_dir_all(&layout)?;
+        let digest = index["manifests"][0]["digest"]
+            .as_str()
+            .and_then(|digest| digest.strip_prefix("sha256:")?.parse().ok());
+        digest.ok_or_else(|| io::Error::other("the image has no SHA-256 digest"))
+    };
+    pack().map_err(|error| cannot_write(archive, &error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn references_are_completed_and_mapped_to_the_masters() {
+        let hex = Digest::of(b"");
+        let cases = [
+            (
+                "nginx".to_owned(),
+                "docker.io/library/nginx:latest".to_owned(),
+                "docker.io/library/nginx:latest".to_owned(),
+            ),
+            ("index.docker.io/a/b:1".into(), "docker.io/a/b:1".into(), "docker.io/a/b:1".into()),
+            ("localhost:5000/a:1".into(), "localhost:5000/a:1".into(), "localhost_5000/a:1".into()),
+            (
+                format!("a.org/b:1@sha256:{hex}"),
+                format!("a.org/b@sha256:{hex}"),
+                format!("a.org/b:digest-{hex}"),
+            ),
+        ];
+        for (text, full, on_masters) in cases {
+            let reference = Reference::parse(&text).unwrap();
+            let (name, tag) = reference.on_masters();
+            assert_eq!(
+                (reference.to_string(), format!("{name}:{tag}")),
+                (full, format!("bundled/{on_masters}"))
+            );
+        }
+        for invalid in ["", "--flag", "-a.org/b", "a b", "a:", "a.org/../b", "a@sha256:0"] {
+            assert_eq!(Reference::parse(invalid), None, "{invalid}");
+        }
+    }
+
+    #[test]
+    fn images_are_found_in_nested_pod_specs_only() {
+        let pod = json!({ "containers": [{ "image": "a" }], "initContainers": [{ "image": "b" }] });
+        let cron_job = json!({ "spec": { "jobTemplate": { "spec": { "template": { "spec": pod } } } } });
+        let mut images = BTreeSet::new();
+        collect_images(&json!({ "items": [cron_job, { "data": { "image": "logo.png" } }] }), &mut images);
+        assert_eq!(json!(images), json!(["a", "b"]));
+    }
+}

@@ -1,0 +1,63 @@
+//! Takes, lists and verifies backups of the cluster's replicated stores, such as etcd, and of its releases.
+
+use std::path::Path;
+
+use castrum_state::backup::BackupStore;
+
+use crate::backup::cluster::{
+    BackupList, BackupOptions, back_up_cluster, backup_context, newest, require_data,
+};
+use crate::backup::releases::verify_release;
+use crate::change::frontend::Frontend;
+use crate::change::operation::Operation;
+use crate::error::Error;
+use crate::project::context::Context;
+
+/// Backs up every component and release that supports it, then prunes to `options.keep` backups each. Cancel-safe.
+pub async fn take_backups(
+    context: &Context,
+    frontend: &dyn Frontend,
+    options: BackupOptions<'_>,
+) -> Result<BackupList, Error> {
+    let lock = require_data(context)?;
+    let _operation = Operation::begin(context, frontend, "backup")?;
+    back_up_cluster(context, frontend, lock, options).await
+}
+
+/// Lists the backups in `directory`, or those stored with the project's state.
+pub fn list_backups(context: &Context, directory: Option<&Path>) -> Result<BackupList, Error> {
+    let store = BackupStore::for_project(&context.project, directory);
+    Ok(BackupList { backups: store.list()?, store: store.name() })
+}
+
+/// Test-restores the named backups (default: the newest of each component and declared release), until one fails.
+pub async fn verify_backups(
+    context: &Context,
+    frontend: &dyn Frontend,
+    directory: Option<&Path>,
+    names: &[String],
+) -> Result<BackupList, Error> {
+    let lock = require_data(context)?;
+    let store = BackupStore::for_project(&context.project, directory);
+    let names = if names.is_empty() {
+        newest(context, &lock, &store)?.into_iter().map(|backup| backup.name).collect()
+    } else {
+        names.to_vec()
+    };
+    if names.is_empty() {
+        let text = format!("there is no backup of this cluster in `{}`", store.name());
+        return Err(Error::other(text).hint("create one with `castrum backup`"));
+    }
+    let cluster = backup_context(context, frontend, lock, &store).await?;
+    let mut verified = Vec::new();
+    for name in names {
+        let backup = store.metadata(&name)?;
+        if backup.chart.is_some() {
+            verify_release(context, frontend, &store, &backup).await?;
+        } else {
+            cluster.verify(&name).await?;
+        }
+        verified.push(backup);
+    }
+    Ok(BackupList::new(&store, verified))
+}

@@ -1,0 +1,50 @@
+//! `forget` and `unlock`, which repair a cluster's recorded state without contacting the cluster.
+
+use castrum_state::store::{Lease, describe_lease};
+
+use crate::change::frontend::{Confirmation, Frontend};
+use crate::change::operation::Operation;
+use crate::error::Error;
+use crate::project::context::Context;
+
+/// Stops tracking a site or existing host that was removed from the blueprint and no longer exists. Until it
+/// is forgotten, every run checks it for leftover resources.
+pub fn forget(context: &Context, frontend: &dyn Frontend, name: &str) -> Result<(), Error> {
+    let _operation = Operation::begin(context, frontend, "forget")?;
+    let mut lock = context.existing_lock()?;
+    let former = lock.former(&context.blueprint);
+    if !former.contains(name) {
+        let known: Vec<&str> = former.iter().map(String::as_str).collect();
+        let hint = if known.is_empty() {
+            "no removed sites or hosts are being tracked".to_owned()
+        } else {
+            format!("the names that can be forgotten are {}", known.join(", "))
+        };
+        let text = format!(
+            "cannot forget `{name}`: it is not a site or an existing host that was removed from the blueprint"
+        );
+        return Err(Error::usage(text).hint(hint));
+    }
+    frontend.confirm(Confirmation::Forget(name))?;
+    lock.forget_former(&context.blueprint, name);
+    Ok(context.project.write_lock(&lock)?)
+}
+
+/// Breaks the lease `id` on the remote state and returns it. For a command that died while holding the lease.
+pub fn unlock(context: &Context, id: &str) -> Result<Lease, Error> {
+    let Some(remote) = context.project.remote() else {
+        let text =
+            "this cluster uses local state, whose lock is released when the process that holds it exits";
+        return Err(Error::other(text).hint("stop the process that the lock error named"));
+    };
+    context.project.check_bucket()?;
+    if let Some(lease) = remote.unlock(id)? {
+        return Ok(lease);
+    }
+    let text = format!("`{}` has no lease `{id}`", remote.name());
+    let hint = remote.lease()?.map_or_else(
+        || "the state is not locked, so there is no lease to break".to_owned(),
+        |lease| format!("the current lease is held by {}", describe_lease(&lease)),
+    );
+    Err(Error::refused(text).hint(hint))
+}

@@ -1,0 +1,388 @@
+//! Upgrade and rollback: changes the pinned versions, then applies them like any other change.
+//!
+//! Everything is resolved, downloaded and bundled before the user is asked. The plan therefore shows exactly what will happen, and a
+//! missing package is reported before the cluster is touched.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use castrum_model::names::{ComponentName, NodeName, ReleaseName, SiteName};
+use castrum_planner::change::update_replacement_marks;
+use castrum_planner::lock::{
+    AppliedConfig, ImageKey, Lock, LockedChart, LockedComponent, PinRollbackError, SoftwarePins,
+    roll_back_pins, upgrade_pins,
+};
+use castrum_planner::software::SoftwarePlan;
+use castrum_state::events::Events;
+
+use crate::access::environment::{cache, is_simulated, pin_artifacts};
+use crate::access::preview::{Preview, preview};
+use crate::change::execute::{ApplyResult, Request, converge};
+use crate::change::frontend::Frontend;
+use crate::change::operation::Operation;
+use crate::change::report::PlanReport;
+use crate::change::safeguards::refuse_forbidden;
+use crate::error::{Error, ErrorClass};
+use crate::notifier::fetch_events;
+use crate::pin::{changed_archives, pin_newest_images, resolve_newest};
+use crate::project::context::{Context, lock_with_placeholders};
+use crate::software::Software;
+use crate::software::upgrade::{roll_back_software, upgrade_software};
+
+/// What an upgrade or a rollback changes.
+#[derive(Debug, Clone, Copy)]
+pub enum UpgradeTarget<'a> {
+    /// The packages of these components and releases, or of all if the list is empty.
+    Packages(&'a [String]),
+    /// The machine images. Machines that were created from another image are replaced.
+    Images,
+}
+
+/// The pins that an upgrade changes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PinChanges {
+    /// The old and new version of each package, by component. An added package has no old version, and a
+    /// removed package has no new version.
+    pub packages: BTreeMap<ComponentName, BTreeMap<String, Versions>>,
+    /// The same for the software layer, by release (for its chart) or by image.
+    pub software: BTreeMap<String, BTreeMap<String, Versions>>,
+    /// The old and new image, by site and OS release.
+    pub images: BTreeMap<ImageKey, (String, String)>,
+    /// The nodes whose machines are replaced to use the new images.
+    pub replaced: BTreeSet<NodeName>,
+}
+
+/// The old and the new version.
+type Versions = (Option<String>, Option<String>);
+
+impl PinChanges {
+    fn between(before: &Lock, after: &Lock) -> Self {
+        let components = |lock: &Lock| {
+            lock.pins
+                .components
+                .iter()
+                .map(|(name, locked)| (name.clone(), package_versions([locked])))
+                .collect()
+        };
+        let software = |lock: &Lock| {
+            let SoftwarePins { charts, images } = &lock.pins.software;
+            let version = |chart: &LockedChart| format!("{} ({})", chart.version, chart.sha256.short());
+            let charts = charts
+                .iter()
+                .map(|(name, chart)| (name.to_string(), [(chart.source.clone(), version(chart))].into()));
+            charts
+                .chain(images.iter().map(|(name, image)| (name.clone(), package_versions(&image.layers))))
+                .collect()
+        };
+        let (packages, software) =
+            (changed(&components(before), components(after)), changed(&software(before), software(after)));
+        let images = after.pins.images.iter().filter_map(|(key, image)| {
+            let known = before.pins.images.get(key).filter(|known| known.id != image.id)?;
+            Some((key.clone(), (known.id.clone(), image.id.clone())))
+        });
+        let replaced = after.state.replaced_nodes().into_iter();
+        let replaced = replaced.filter(|node| !before.state.is_replaced(node)).cloned().collect();
+        Self { packages, software, images: images.collect(), replaced }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.packages.is_empty() && self.software.is_empty() && self.images.is_empty()
+    }
+}
+
+/// Versions by package name.
+type PackageVersions = BTreeMap<String, String>;
+
+fn package_versions<'a>(locked: impl IntoIterator<Item = &'a LockedComponent>) -> PackageVersions {
+    let packages = locked.into_iter().flat_map(|locked| &locked.packages);
+    packages.map(|package| (package.name.clone(), package.version.clone())).collect()
+}
+
+/// The packages whose version differs, for each key of `after`.
+fn changed<K: Ord>(
+    before: &BTreeMap<K, PackageVersions>,
+    after: BTreeMap<K, PackageVersions>,
+) -> BTreeMap<K, BTreeMap<String, Versions>> {
+    let differences = after.into_iter().filter_map(|(key, new)| {
+        let old = before.get(&key).cloned().unwrap_or_default();
+        let differing = old.keys().chain(new.keys()).filter(|name| old.get(*name) != new.get(*name));
+        let changed: BTreeMap<_, _> =
+            differing.map(|name| (name.clone(), (old.get(name).cloned(), new.get(name).cloned()))).collect();
+        (!changed.is_empty()).then_some((key, changed))
+    });
+    differences.collect()
+}
+
+/// Computes what [`upgrade`] would do. Fetches package lists but no packages, and changes nothing.
+pub async fn check_upgrade(
+    context: &Context,
+    frontend: &dyn Frontend,
+    target: UpgradeTarget<'_>,
+) -> Result<(PinChanges, PlanReport), Error> {
+    let lock = context.existing_lock()?;
+    let next = pin_newest(context, frontend, &lock, target, &fetch_events(frontend)).await?;
+    let pins = PinChanges::between(&lock, &next);
+    let software = plan_software(context, frontend, &next).await?;
+    let preview = preview(context, frontend, Some(next)).await?;
+    let mut plan = PlanReport { software, ..preview.plan(context, Some(&lock))? };
+    plan.changes.retain(|change| pins.packages.contains_key(&change.component));
+    plan.machines.clear();
+    Ok((pins, plan))
+}
+
+/// Pins the newest versions and rolls them out. Returns `None` if every node is already up to date.
+///
+/// Before any package is pinned, only refreshes the cached package lists, from which the first pins are then resolved.
+pub async fn upgrade(
+    context: &Context,
+    frontend: &dyn Frontend,
+    target: UpgradeTarget<'_>,
+) -> Result<Option<ApplyResult>, Error> {
+    if matches!(target, UpgradeTarget::Packages(_)) && !is_simulated(context) {
+        let lock = context.project.lock_or_new(&context.blueprint.name)?;
+        if lock.pins.components.is_empty() {
+            pin_newest(context, frontend, &lock, target, &fetch_events(frontend)).await?;
+            frontend.note(
+                "The cluster has no pinned packages yet. The next `castrum apply` or `castrum bundle create` on this \
+                 machine pins the newest versions.\n",
+            );
+            return Ok(None);
+        }
+    }
+    let operation = Operation::begin(context, frontend, "upgrade")?;
+    let (lock, events) = (context.existing_lock()?, fetch_events(frontend));
+    let mut next = pin_newest(context, frontend, &lock, target, &events).await?;
+    if PinChanges::between(&lock, &next).is_empty() && next.pins.sites == lock.pins.sites {
+        frontend.note("The pinned versions are already the newest.\n");
+        if is_fully_rolled_out(context, &lock) && plan_software(context, frontend, &lock).await?.is_empty() {
+            return Ok(None);
+        }
+        frontend.note("Some nodes or releases do not run them yet:\n");
+        return converge(&operation, Request::default()).await.map(Some);
+    }
+    refuse_forbidden_version(context, frontend, &lock, &next).await?;
+    pin_artifacts(context, &mut next, &events).await?;
+    converge(&operation, Request { next: Some(next), ..Request::default() }).await.map(Some)
+}
+
+/// The changes to releases that applying `lock` would make.
+async fn plan_software(
+    context: &Context,
+    frontend: &dyn Frontend,
+    lock: &Lock,
+) -> Result<SoftwarePlan, Error> {
+    if context.blueprint.software.is_empty() {
+        return Ok(SoftwarePlan::default());
+    }
+    let software = Software::load(context, lock.pins.software.clone()).await?;
+    software.plan(context, frontend, &preview(context, frontend, Some(lock.clone())).await?, false).await
+}
+
+/// Returns a copy of `lock` that pins the newest versions of `target`.
+async fn pin_newest(
+    context: &Context,
+    frontend: &dyn Frontend,
+    lock: &Lock,
+    target: UpgradeTarget<'_>,
+    events: &Events,
+) -> Result<Lock, Error> {
+    let mut next = lock.clone();
+    match target {
+        UpgradeTarget::Packages(names) => {
+            let (chosen, releases) = chosen(context, names)?;
+            if names.is_empty() || !releases.is_empty() {
+                upgrade_software(context, &mut next.pins, &releases, events).await?;
+            }
+            if names.is_empty() || !chosen.is_empty() {
+                pin_newest_components(context, lock, &mut next, &chosen, events).await?;
+            }
+            // A rollback undoes only the last upgrade, whichever layer that changed.
+            let changes = PinChanges::between(lock, &next);
+            if changes.software.is_empty() && !changes.packages.is_empty() {
+                next.pins.previous_software = SoftwarePins::default();
+            } else if changes.packages.is_empty() && !changes.software.is_empty() {
+                (next.pins.previous_components, next.pins.previous_version) = Default::default();
+            }
+        }
+        UpgradeTarget::Images => {
+            let wanted = ImageKey::all(&context.blueprint);
+            let changed = pin_newest_images(&context.sites(lock).await?, &wanted, &mut next.pins).await?;
+            context.accept_image_settings(&mut next);
+            replace_machines(context, frontend, &mut next, &changed).await?;
+        }
+    }
+    Ok(next)
+}
+
+async fn pin_newest_components(
+    context: &Context,
+    lock: &Lock,
+    next: &mut Lock,
+    chosen: &BTreeSet<ComponentName>,
+    events: &Events,
+) -> Result<(), Error> {
+    let pinned = context.pinned_version(&lock.pins);
+    let newest = context.stack.newest_version(context.blueprint.stack.version.as_deref(), pinned);
+    if let Some(newest) = newest {
+        move_version(context, next, newest, chosen, "upgrade")?;
+    }
+    let sources = context.bundle_sources(&next.pins)?;
+    let mut resolved = changed_archives(&sources, &next.pins);
+    if !is_simulated(context) {
+        let mirror = context.blueprint.stack.debian_mirror.as_deref();
+        resolved.extend(resolve_newest(sources, chosen, mirror, &cache()?, events).await?);
+    }
+    if !upgrade_pins(&mut next.pins, resolved).is_empty() {
+        let previous = pinned.filter(|_| pinned != context.pinned_version(&next.pins));
+        next.pins.previous_version = previous.map(str::to_owned);
+    }
+    Ok(())
+}
+
+/// Pins `version` of the stack, unless the command `verb` is limited to `chosen` components. The components that
+/// the version selects can only move together.
+fn move_version(
+    context: &Context,
+    lock: &mut Lock,
+    version: &str,
+    chosen: &BTreeSet<ComponentName>,
+    verb: &str,
+) -> Result<(), Error> {
+    if chosen.is_empty() {
+        context.pin_stack(&mut lock.pins, version);
+    } else if let Some(name) = chosen.iter().find(|name| context.stack.is_versioned(name))
+        && context.stack_version(&lock.pins).ok() != Some(version)
+    {
+        let text = format!("`{name}` cannot move to version {version} without the stack's other components");
+        return Err(Error::usage(text).hint(format!("run `castrum {verb}` without naming components")));
+    }
+    Ok(())
+}
+
+/// Refuses a forbidden change of the stack's version before its packages are downloaded.
+async fn refuse_forbidden_version(
+    context: &Context,
+    frontend: &dyn Frontend,
+    lock: &Lock,
+    next: &Lock,
+) -> Result<(), Error> {
+    if context.stack.versions.is_empty()
+        || context.pinned_version(&lock.pins) == context.pinned_version(&next.pins)
+    {
+        return Ok(());
+    }
+    refuse_forbidden(
+        &preview(context, frontend, Some(next.clone())).await?.plan(context, Some(lock))?.changes,
+    )
+}
+
+/// Whether the lock file records no older version that nodes may still run, and no pending replacement.
+fn is_fully_rolled_out(context: &Context, lock: &Lock) -> bool {
+    let desired = context.component_configs(&lock_with_placeholders(context, Some(lock.clone())));
+    let is_current = |(name, applied): (&ComponentName, &Vec<AppliedConfig>)| {
+        let Some(desired) = desired.get(name) else { return true };
+        applied.iter().all(|config| config.bundle == desired.bundle && config.versions == desired.versions)
+    };
+    lock.state.replaced_nodes().is_empty() && lock.state.applied_components().iter().all(is_current)
+}
+
+/// Restores the package or image pins from before the last upgrade, and applies them to the cluster.
+pub async fn rollback(
+    context: &Context,
+    frontend: &dyn Frontend,
+    target: UpgradeTarget<'_>,
+) -> Result<ApplyResult, Error> {
+    let operation = Operation::begin(context, frontend, "rollback")?;
+    let lock = context.existing_lock()?;
+    let mut next = lock.clone();
+    match target {
+        UpgradeTarget::Packages(names) => {
+            let (chosen, releases) = chosen(context, names)?;
+            let has_software = (names.is_empty() || !releases.is_empty())
+                && roll_back_software(context, &mut next.pins, &releases).await?;
+            if chosen.is_empty()
+                && has_software
+                && (!names.is_empty() || lock.pins.previous_components.is_empty())
+            {
+                return converge(&operation, Request { next: Some(next), ..Request::default() }).await;
+            }
+            if let Some(previous) = &lock.pins.previous_version {
+                move_version(context, &mut next, previous, &chosen, "rollback")?;
+                next.pins.previous_version.take_if(|_| chosen.is_empty());
+            }
+            let sources = context.bundle_sources(&next.pins)?;
+            let sources = sources.into_iter().map(|(name, spec)| (name, spec.digest())).collect();
+            roll_back_pins(&mut next.pins, &chosen, &sources).map_err(|error| rollback_error(&error))?;
+        }
+        UpgradeTarget::Images => {
+            let sites = next.pins.roll_back_images();
+            if sites.is_empty() {
+                return Err(rollback_error(&PinRollbackError::NoUpgrade));
+            }
+            context.accept_image_settings(&mut next);
+            replace_machines(context, frontend, &mut next, &sites).await?;
+        }
+    }
+    refuse_forbidden_version(context, frontend, &lock, &next).await?;
+    pin_artifacts(context, &mut next, &fetch_events(frontend)).await?;
+    converge(&operation, Request { next: Some(next), ..Request::default() }).await
+}
+
+/// Updates the replacement marks of the nodes in `sites`, to cover the machines that differ from the pins.
+async fn replace_machines(
+    context: &Context,
+    frontend: &dyn Frontend,
+    next: &mut Lock,
+    sites: &BTreeSet<SiteName>,
+) -> Result<(), Error> {
+    if sites.is_empty() {
+        return Ok(());
+    }
+    let Preview { desired, observed, .. } = preview(context, frontend, Some(next.clone())).await?;
+    if let Some(unobserved) = observed.unobserved.iter().find(|unobserved| sites.contains(&unobserved.site)) {
+        let text =
+            format!("cannot observe the machines of the site `{}`: {}", unobserved.site, unobserved.reason);
+        return Err(Error::unreachable_site(text));
+    }
+    let nodes = desired.nodes.iter().filter(|(_, node)| sites.contains(&node.machine.site));
+    update_replacement_marks(&mut next.state, &desired, &observed, nodes.map(|(name, _)| name));
+    Ok(())
+}
+
+fn rollback_error(error: &PinRollbackError) -> Error {
+    match error {
+        PinRollbackError::NoUpgrade => Error::from_error(ErrorClass::Other, error)
+            .hint("to undo a blueprint change, revert it in version control and run `castrum apply`")
+            .hint("to finish an interrupted rollback, run `castrum apply`"),
+        PinRollbackError::NotUpgraded { .. } => Error::from_error(ErrorClass::Usage, error).hint(
+            "name only components that the last upgrade changed, or name none to roll back all of them",
+        ),
+        PinRollbackError::SourceChanged { .. } => Error::from_error(ErrorClass::Refused, error).hint(
+            "also revert the stack, `stack.version` and `stack.sources` in version control, or name only components whose source is unchanged",
+        ),
+    }
+}
+
+/// Splits names into those of components and of releases, and fails on unknown ones.
+fn chosen(
+    context: &Context,
+    names: &[String],
+) -> Result<(BTreeSet<ComponentName>, BTreeSet<ReleaseName>), Error> {
+    let (components, releases) = (&context.stack.components, &context.blueprint.software);
+    let mut chosen = (BTreeSet::new(), BTreeSet::new());
+    for name in names {
+        let (component, release) =
+            (components.get_key_value(name.as_str()), releases.get_key_value(name.as_str()));
+        if component.is_none() && release.is_none() {
+            let all: Vec<&str> = components
+                .keys()
+                .map(ComponentName::as_str)
+                .chain(releases.keys().map(ReleaseName::as_str))
+                .collect();
+            return Err(Error::usage(format!("the cluster has no component or release `{name}`"))
+                .hint(format!("valid names are {}", all.join(", "))));
+        }
+        chosen.0.extend(component.map(|(name, _)| name.clone()));
+        chosen.1.extend(release.map(|(name, _)| name.clone()));
+    }
+    Ok(chosen)
+}

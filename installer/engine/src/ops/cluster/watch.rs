@@ -1,0 +1,434 @@
+//! The passes of `apply --watch`. Each pass repairs drift, replaces at most one dead agent, and takes a backup if
+//! one is due. A pass that finds nothing to do starts no run, so it adds nothing to the journal.
+
+mod policy;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use castrum_model::names::{ComponentName, NodeName};
+use castrum_planner::health::{ClusterHealth, ObservedApi};
+use castrum_planner::lock::{Lock, NodeLifecycle, StateChange};
+use castrum_planner::plan::Action;
+use castrum_planner::software::{ReleaseAction, SoftwarePlan};
+use castrum_provider::Clock as _;
+use castrum_state::backup::BackupStore;
+use castrum_state::clock::SystemClock;
+
+use crate::access::health::observe_api;
+use crate::access::preview::{Preview, preview};
+use crate::backup::cluster::{BackupOptions, back_up_cluster, newest, require_data};
+use crate::change::applied::unapplied_input;
+use crate::change::execute::{Request, converge};
+use crate::change::frontend::Frontend;
+use crate::change::operation::Operation;
+use crate::change::report::PlanReport;
+use crate::error::{Error, ErrorClass};
+use crate::project::context::Context;
+use crate::project::variables::refuse_omitted_variables;
+use crate::software::Software;
+use policy::WatchedNode;
+
+pub use policy::MaxUnhealthy;
+
+/// After repeated failures, a repair or a backup is retried every 2 to the power of this many passes.
+const MAX_BACKOFF_EXPONENT: u32 = 6;
+
+#[derive(Debug, Clone, Copy)]
+pub struct WatchOptions {
+    /// `None` takes no backups.
+    pub backup_every: Option<Duration>,
+    /// How many backups of each component and release to keep. `None` keeps all.
+    pub keep: Option<u32>,
+    /// How long an agent must be down before its machine is replaced. `None` replaces none.
+    pub replace_after: Option<Duration>,
+    /// Also replace agents whose machines may hold workload data.
+    pub allow_data_loss: bool,
+    pub max_unhealthy: MaxUnhealthy,
+}
+
+/// A condition that may need a person.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum WatchAlert {
+    Paused,
+    Waiting,
+    NodeDown(NodeName),
+    NodeUnhealthy(NodeName),
+    ComponentUnhealthy(NodeName, ComponentName),
+    ApiUnavailable,
+    ReleaseUnhealthy(String),
+    RepairFailed,
+    BackupFailed,
+    CheckFailed,
+}
+
+impl WatchAlert {
+    /// The stable name for scripts.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Paused => "paused",
+            Self::Waiting => "waiting",
+            Self::NodeDown(_) => "node-down",
+            Self::ComponentUnhealthy(..) => "component-unhealthy",
+            Self::NodeUnhealthy(_) => "node-unhealthy",
+            Self::ApiUnavailable => "api-unavailable",
+            Self::ReleaseUnhealthy(_) => "release-unhealthy",
+            Self::RepairFailed => "repair-failed",
+            Self::BackupFailed => "backup-failed",
+            Self::CheckFailed => "check-failed",
+        }
+    }
+}
+
+/// The result of one pass.
+#[derive(Debug, Default)]
+pub struct WatchPass {
+    /// One sentence for each completed action.
+    pub actions: Vec<String>,
+    /// The conditions that hold now, with their messages.
+    pub alerts: BTreeMap<WatchAlert, String>,
+    /// Whether every condition was checked. If not, an alert that is absent may still hold.
+    pub is_complete: bool,
+    /// Whether the health of the nodes and their components was checked.
+    pub has_checked_nodes: bool,
+    /// Whether the health of the Node objects and the releases was checked.
+    pub has_checked_api: bool,
+    /// The health problems that this pass saw, including those that need a second pass to become alerts.
+    pub problems: BTreeSet<WatchAlert>,
+}
+
+/// The state that `apply --watch` keeps between passes.
+pub struct Watch {
+    options: WatchOptions,
+    /// The incarnation of each unreachable machine, and when a pass first found it unreachable.
+    down_since: BTreeMap<NodeName, (String, Instant)>,
+    /// The health problems in the last pass that checked the nodes.
+    unhealthy: BTreeSet<WatchAlert>,
+    repairs: Backoff,
+    backups: Backoff,
+}
+
+/// Consecutive failures. Retries back off, because each one holds the lock and adds a run or a partial set of backups.
+#[derive(Default)]
+struct Backoff {
+    /// The last error, until an attempt succeeds.
+    failure: Option<String>,
+    count: u32,
+    passes_to_skip: u32,
+}
+
+impl Backoff {
+    /// Counts one pass, and returns whether it may make an attempt.
+    fn take_turn(&mut self) -> bool {
+        let is_due = self.passes_to_skip == 0;
+        self.passes_to_skip = self.passes_to_skip.saturating_sub(1);
+        is_due
+    }
+
+    fn record_failure(&mut self, error: &Error) {
+        self.failure = Some(error.summary());
+        self.passes_to_skip = (1 << self.count.min(MAX_BACKOFF_EXPONENT)) - 1;
+        self.count += 1;
+    }
+}
+
+/// The work for one run.
+enum Repair {
+    Platform,
+    Software,
+    Replace(NodeName),
+}
+
+impl Watch {
+    /// Fails if the cluster does not exist, if an applied variable is not set, or if backups are requested for a simulated one.
+    pub fn new(context: &Context, options: WatchOptions) -> Result<Self, Error> {
+        let lock =
+            if options.backup_every.is_some() { require_data(context) } else { context.existing_lock() }?;
+        refuse_omitted_variables(&context.document, &lock.pins)?;
+        Ok(Self {
+            options,
+            down_since: BTreeMap::new(),
+            unhealthy: BTreeSet::new(),
+            repairs: Backoff::default(),
+            backups: Backoff::default(),
+        })
+    }
+
+    /// Runs one pass, or does nothing if another command holds the cluster's lock. Errors become alerts.
+    pub async fn pass(&mut self, context: &Context, frontend: &dyn Frontend) -> WatchPass {
+        let mut pass = WatchPass::default();
+        // The timers survive only a pass that sees the nodes down again.
+        let down_since = std::mem::take(&mut self.down_since);
+        match Box::pin(self.check_and_repair(context, frontend, &down_since, &mut pass)).await {
+            Ok(()) => pass.is_complete = true,
+            Err(error) if matches!(error.class, ErrorClass::Locked | ErrorClass::Interrupted) => return pass,
+            Err(error) => drop(pass.alerts.insert(WatchAlert::CheckFailed, error.summary())),
+        }
+        let cancel = frontend.cancellation();
+        let backup = tokio::select! {
+            biased;
+            () = cancel.wait() => Err(Error::new(ErrorClass::Interrupted, "interrupted")),
+            result = Box::pin(self.back_up_if_due(context, frontend)) => result,
+        };
+        match backup {
+            Ok(names) => pass.actions.extend(names.iter().map(|name| format!("created backup {name}"))),
+            Err(error) if matches!(error.class, ErrorClass::Locked | ErrorClass::Interrupted) => {
+                pass.is_complete = false;
+            }
+            Err(error) => self.backups.record_failure(&error),
+        }
+        pass.alerts.extend(self.backups.failure.clone().map(|message| (WatchAlert::BackupFailed, message)));
+        pass
+    }
+
+    async fn check_and_repair(
+        &mut self,
+        context: &Context,
+        frontend: &dyn Frontend,
+        down_since: &BTreeMap<NodeName, (String, Instant)>,
+        pass: &mut WatchPass,
+    ) -> Result<(), Error> {
+        let operation = Operation::begin(context, frontend, "apply --watch")?;
+        let lock = context.existing_lock()?;
+        if let Some(input) = unapplied_input(context, &lock)? {
+            pass.alerts.extend([waiting(input)]);
+            return Ok(());
+        }
+        let preview = preview(context, frontend, Some(lock.clone())).await?;
+        let (nodes, plan) = (watched_nodes(&preview), preview.plan(context, Some(&lock))?);
+        pass.alerts.extend(hold(&preview, &plan, &nodes, self.options.max_unhealthy));
+        if pass.alerts.contains_key(&WatchAlert::Paused) {
+            return Ok(());
+        }
+
+        let api = observe_api(context, &preview.desired, &preview.observed, plan.now).await;
+        let health = ClusterHealth::new(&preview.desired, &preview.observed, &api, plan.now);
+        pass.alerts.extend(policy::health_alerts(&health, &mut self.unhealthy));
+        pass.has_checked_api = health.api_error.is_none();
+        pass.problems.clone_from(&self.unhealthy);
+
+        let dead_agent = self.dead_agent(&preview, &nodes, down_since, pass);
+        pass.has_checked_nodes = true;
+        if pass.alerts.contains_key(&WatchAlert::Waiting) {
+            return Ok(());
+        }
+        let repair = if let Some(node) = dead_agent {
+            Repair::Replace(node)
+        } else if has_possible_steps(&preview, &plan, &nodes) {
+            Repair::Platform
+        } else {
+            let software = Software::load(context, lock.pins.software.clone()).await?;
+            let software = software.plan(context, frontend, &preview, false).await?;
+            if let Some(alert) = software_hold(&software) {
+                pass.alerts.extend([alert]);
+                return Ok(());
+            }
+            if software.changes.is_empty() {
+                self.repairs = Backoff::default();
+                return Ok(());
+            }
+            Repair::Software
+        };
+        // A simulated site saves its state when it is dropped, which after the run would undo the repair.
+        drop(preview);
+        if self.repairs.take_turn() {
+            match self.run(&operation, lock, &repair).await {
+                Ok(action) => {
+                    self.repairs = Backoff::default();
+                    pass.actions.push(action);
+                }
+                Err(error) if error.class == ErrorClass::Interrupted => return Err(error),
+                Err(error) => self.repairs.record_failure(&error),
+            }
+        }
+        pass.alerts.extend(self.repairs.failure.clone().map(|message| (WatchAlert::RepairFailed, message)));
+        Ok(())
+    }
+
+    /// Raises an alert for each node that is down, and returns the first one that is due for replacement.
+    fn dead_agent(
+        &mut self,
+        preview: &Preview,
+        nodes: &[WatchedNode],
+        down_since: &BTreeMap<NodeName, (String, Instant)>,
+        pass: &mut WatchPass,
+    ) -> Option<NodeName> {
+        let mut due = None;
+        for node in nodes.iter().filter(|node| node.is_down) {
+            let mut message = format!("{} is down", node.name);
+            let machine = preview.observed.machine(&preview.desired.nodes[&node.name].machine);
+            if let Some((machine, limit)) = machine.zip(self.options.replace_after) {
+                let earlier = down_since.get(&node.name).filter(|(seen, _)| *seen == machine.incarnation);
+                let since = earlier.map_or_else(Instant::now, |(_, since)| *since);
+                self.down_since.insert(node.name.clone(), (machine.incarnation.clone(), since));
+                let is_waiting = pass.alerts.contains_key(&WatchAlert::Waiting);
+                let obstacle = policy::replacement_obstacle(node, nodes, self.options.allow_data_loss)
+                    .or_else(|| is_waiting.then(|| "repairs wait for `castrum apply`".to_owned()));
+                match obstacle {
+                    Some(obstacle) => message = format!("{message} and is not replaced: {obstacle}"),
+                    None if since.elapsed() >= limit => due = due.or_else(|| Some(node.name.clone())),
+                    None => {}
+                }
+            }
+            pass.alerts.insert(WatchAlert::NodeDown(node.name.clone()), message);
+        }
+        due
+    }
+
+    /// Runs a repair, and returns a sentence that describes it.
+    async fn run(&self, operation: &Operation<'_>, mut lock: Lock, repair: &Repair) -> Result<String, Error> {
+        let (replaced, action) = match repair {
+            Repair::Platform => (None, "repaired the cluster".to_owned()),
+            Repair::Software => (None, "repaired the software".to_owned()),
+            Repair::Replace(node) => {
+                lock.state.apply(StateChange::MarkForReplacement { node: node.clone(), requested: true });
+                (Some(node), format!("replaced {node}"))
+            }
+        };
+        // The run observes the cluster again, so the same rules must hold for its own plan.
+        let limit = self.options.max_unhealthy;
+        let guard = |preview: &Preview, plan: &PlanReport| {
+            let nodes = watched_nodes(preview);
+            if let Some(node) = nodes.iter().find(|node| Some(&node.name) == replaced && !node.is_down) {
+                return Err(Error::refused(format!("{} is reachable again and was not replaced", node.name)));
+            }
+            let alert = hold(preview, plan, &nodes, limit).or_else(|| software_hold(&plan.software));
+            alert.map_or(Ok(()), |(_, message)| Err(Error::refused(message)))
+        };
+        let request = Request {
+            approved: true,
+            skip_software: !matches!(repair, Repair::Software),
+            next: Some(lock),
+            unattended: Some(&guard),
+            ..Request::default()
+        };
+        let result = converge(operation, request).await?;
+        let Some(class) = result.run.failure else { return Ok(action) };
+        let platform = result.run.outcome.plan.failures.iter();
+        let platform = platform.map(|failure| format!("{}: {}", failure.subject, failure.reason));
+        let software = result.errors.iter().map(Error::summary);
+        let causes = platform.chain(software).take(1).collect();
+        Err(Error { causes, ..Error::new(class, "the repair did not complete") })
+    }
+
+    /// Returns the names of the new backups. The schedule follows the newest backup, so it survives a restart.
+    async fn back_up_if_due(
+        &mut self,
+        context: &Context,
+        frontend: &dyn Frontend,
+    ) -> Result<Vec<String>, Error> {
+        let Some(every) = self.options.backup_every else { return Ok(Vec::new()) };
+        if !self.backups.take_turn() {
+            return Ok(Vec::new());
+        }
+        let store = BackupStore::for_project(&context.project, None);
+        let backups = newest(context, &context.existing_lock()?, &store)?;
+        // The last backup of a component that was since removed must not keep a backup due forever.
+        let current = backups.iter().filter(|backup| {
+            backup.chart.is_none() && context.stack.components.contains_key(&backup.component)
+        });
+        let last = current.map(|backup| backup.taken_at).min();
+        let is_recent = last.is_some_and(|last| Duration::from_millis(SystemClock.now().since(last)) < every);
+        // A failed attempt may have saved some of the backups.
+        if is_recent && self.backups.failure.is_none() {
+            return Ok(Vec::new());
+        }
+        let options = BackupOptions { directory: None, keep: self.options.keep, verify: true };
+        let _operation = Operation::begin(context, frontend, "backup")?;
+        let created = back_up_cluster(context, frontend, require_data(context)?, options).await?;
+        self.backups = Backoff::default();
+        Ok(created.backups.into_iter().map(|backup| backup.name).collect())
+    }
+}
+
+fn watched_nodes(preview: &Preview) -> Vec<WatchedNode> {
+    let Preview { desired, observed, clock, .. } = preview;
+    let health = ClusterHealth::new(desired, observed, &ObservedApi::Skipped, clock.now());
+    let nodes = desired.nodes.iter().map(|(name, node)| WatchedNode {
+        name: name.clone(),
+        role: node.role,
+        is_down: health.nodes[name].is_down(),
+        is_cordoned: desired.state.cordons().contains_key(name),
+        is_being_replaced: desired.state.lifecycles().get(name).is_some_and(NodeLifecycle::is_requested),
+        is_replaceable: !desired.is_existing_host(node) && !desired.warnings.contains_key(&node.machine),
+        data_loss: desired.data_loss(&node.machine),
+    });
+    nodes.collect()
+}
+
+/// Whether `plan` has steps other than those for SSH hosts that do not answer. A run for those would fail in every
+/// pass, and its backoff would delay later repairs.
+fn has_possible_steps(preview: &Preview, plan: &PlanReport, nodes: &[WatchedNode]) -> bool {
+    let is_unreachable_host = |health: &&WatchedNode| {
+        let node = &preview.desired.nodes[&health.name];
+        preview.desired.is_existing_host(node)
+            && preview.observed.resources.get(&node.machine).is_some_and(|host| !host.ready)
+    };
+    let unreachable: Vec<_> = nodes.iter().filter(is_unreachable_host).collect();
+    // Later rounds assume that the steps of the first one succeeded.
+    let first_round = plan.forecast.rounds.iter().find(|round| !round.steps.is_empty());
+    first_round.into_iter().flat_map(|round| &round.steps).any(|step| {
+        let name = step.action.node();
+        // A node agent that still reports can receive a new certificate or manifest without SSH.
+        let host = unreachable.iter().find(|host| Some(&host.name) == name.as_ref());
+        host.is_none_or(|host| !host.is_down && !matches!(step.action, Action::Ensure(_)))
+    })
+}
+
+fn waiting(reason: &str) -> (WatchAlert, String) {
+    (WatchAlert::Waiting, format!("waiting for `castrum apply`: {reason}"))
+}
+
+/// The alert that explains why `plan` must not run unattended.
+fn hold(
+    preview: &Preview,
+    plan: &PlanReport,
+    nodes: &[WatchedNode],
+    limit: MaxUnhealthy,
+) -> Option<(WatchAlert, String)> {
+    let site = preview.observed.unobserved.first();
+    let site = site.map(|site| format!("site `{}` cannot be observed: {}", site.site, site.reason));
+    if let Some(reason) = site.or_else(|| policy::pause_reason(nodes, limit)) {
+        return Some((WatchAlert::Paused, format!("repairs are paused: {reason}")));
+    }
+    if !preview.desired.state.restores().is_empty() {
+        return Some(waiting("a restore is not finished"));
+    }
+    if let Some(path) = plan.blocked_removals.iter().find(|path| !policy::may_delete(path.node(), nodes)) {
+        return Some(waiting(&format!("the deletion of {path} needs approval")));
+    }
+    let mut steps = plan.forecast.rounds.iter().flat_map(|round| &round.steps);
+    let step = steps.find(|step| policy::needs_approval(step, nodes))?;
+    Some(waiting(&format!("the step `{}` needs approval", step.id)))
+}
+
+/// Like [`hold`], for releases.
+fn software_hold(plan: &SoftwarePlan) -> Option<(WatchAlert, String)> {
+    if let Some(reason) = &plan.unobserved {
+        return Some((WatchAlert::CheckFailed, format!("the software cannot be observed: {reason}")));
+    }
+    // Someone may have stopped a database on purpose, for example to restore its files.
+    let change = plan
+        .changes
+        .iter()
+        .find(|change| change.action != ReleaseAction::Repair || !change.scaled_down.is_empty())?;
+    Some(waiting(&format!("the {} of the release `{}` needs approval", change.action.as_str(), change.name)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failure_stays_reported_while_its_retries_back_off() {
+        let (mut backoff, mut attempts) = (Backoff::default(), Vec::new());
+        for pass in 0..200 {
+            if backoff.take_turn() {
+                attempts.push(pass);
+                backoff.record_failure(&Error::other("the disk is full"));
+            }
+            assert!(backoff.failure.is_some());
+        }
+        assert_eq!(attempts, [0, 1, 3, 7, 15, 31, 63, 127, 191]);
+    }
+}

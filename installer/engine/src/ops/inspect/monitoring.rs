@@ -1,0 +1,205 @@
+//! Reads resource usage from the stack's Prometheus, and alerts from its Alertmanager, through the admin router.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use castrum_model::trust::node_dns;
+use castrum_state::keyring::trust::unix_seconds;
+use futures_util::future::{select_ok, try_join, try_join3};
+use reqwest::{Certificate, Client, Identity, Url};
+use ring::rand::SystemRandom;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
+
+use crate::access::admin_cert::{issuing_keyring, router_endpoints};
+use crate::access::environment::is_simulated;
+use crate::error::{Error, ErrorClass, WithClass as _};
+use crate::project::context::Context;
+
+/// The name and the lifetime in seconds of the client certificate, which exists only in memory.
+const CERTIFICATE_USER: &str = "castrum-monitoring";
+const CERTIFICATE_TTL: u32 = 600;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+const HISTORY_SECONDS: u64 = 30 * 60;
+const HISTORY_STEP_SECONDS: u64 = 30;
+
+/// `irate` needs only two samples, so it works with every scrape interval, and soon after a node has joined.
+const CPU_USED: &str =
+    r#"sum by (node) (clamp_min(1 - irate(node_cpu_seconds_total{job="node",mode="idle"}[5m]), 0))"#;
+const CPU_TOTAL: &str = r#"count by (node) (node_cpu_seconds_total{job="node",mode="idle"})"#;
+const MEMORY_USED: &str =
+    r#"sum by (node) (node_memory_MemTotal_bytes{job="node"} - node_memory_MemAvailable_bytes)"#;
+const MEMORY_TOTAL: &str = r#"sum by (node) (node_memory_MemTotal_bytes{job="node"})"#;
+
+#[derive(Debug, Serialize)]
+pub struct ClusterUsage {
+    /// In cores.
+    pub cpu: Usage,
+    /// In bytes.
+    pub memory: Usage,
+}
+
+/// The use of one resource. It lacks the nodes that Prometheus has not scraped recently.
+#[derive(Debug, Serialize)]
+pub struct Usage {
+    pub nodes: BTreeMap<String, NodeUsage>,
+    /// The used fraction of the whole cluster in the last 30 minutes, by Unix time in seconds.
+    pub history: Vec<(f64, f64)>,
+}
+
+#[derive(Debug, Serialize)]
+pub struct NodeUsage {
+    pub used: f64,
+    pub total: f64,
+}
+
+/// The fields of Alertmanager's `gettableAlert`: <https://github.com/prometheus/alertmanager/blob/main/api/v2/openapi.yaml>.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all(deserialize = "camelCase"))]
+pub struct Alert {
+    pub fingerprint: String,
+    pub labels: BTreeMap<String, String>,
+    pub annotations: BTreeMap<String, String>,
+    pub starts_at: jiff::Timestamp,
+    pub status: AlertStatus,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct AlertStatus {
+    /// `active`, `suppressed` or `unprocessed`.
+    pub state: String,
+}
+
+pub async fn cluster_usage(context: &Context) -> Result<ClusterUsage, Error> {
+    let router = AdminRouter::connect(context, &["prometheus", "node-exporter"]).await?;
+    let (cpu, memory) =
+        try_join(router.usage(CPU_USED, CPU_TOTAL), router.usage(MEMORY_USED, MEMORY_TOTAL)).await?;
+    Ok(ClusterUsage { cpu, memory })
+}
+
+/// The alerts that are firing, including silenced and inhibited ones.
+pub async fn list_alerts(context: &Context) -> Result<Vec<Alert>, Error> {
+    AdminRouter::connect(context, &["alertmanager"]).await?.get("/alertmanager/api/v2/alerts", &[]).await
+}
+
+/// A response of Prometheus: <https://prometheus.io/docs/prometheus/latest/querying/api/#expression-query-result-formats>.
+#[derive(Deserialize)]
+struct QueryResponse {
+    data: QueryData,
+}
+
+#[derive(Deserialize)]
+struct QueryData {
+    result: Vec<Series>,
+}
+
+#[derive(Deserialize)]
+struct Series {
+    metric: BTreeMap<String, String>,
+    value: Option<(f64, String)>,
+    #[serde(default)]
+    values: Vec<(f64, String)>,
+}
+
+/// A client of the admin routers of all masters.
+struct AdminRouter {
+    client: Client,
+    urls: Vec<String>,
+}
+
+impl AdminRouter {
+    /// Fails if the cluster does not run all of `components`.
+    async fn connect(context: &Context, components: &[&str]) -> Result<Self, Error> {
+        if is_simulated(context) {
+            return Err(Error::usage("simulated nodes have no metrics and no alerts"));
+        }
+        let runs = |wanted: &str| context.stack.components.keys().any(|name| name.as_str() == wanted);
+        if let Some(missing) = components.iter().find(|name| !runs(name)) {
+            let stack = &context.stack.name;
+            return Err(Error::usage(format!(
+                "this needs `{missing}`, which is disabled or not part of the stack `{stack}`"
+            )));
+        }
+        let lock = context.existing_lock()?;
+        let endpoints = router_endpoints(context, &lock).await?;
+        if endpoints.is_empty() {
+            return Err(Error::new(ErrorClass::Platform, "no master runs the admin router")
+                .hint("enable it in `stack.settings` if it is disabled, and run `castrum apply`"));
+        }
+        let keyring = issuing_keyring(context, &lock)?;
+        let authorities = keyring.keys().with_class(ErrorClass::Other)?.authorities.concat();
+        let issued =
+            keyring.issue_admin(CERTIFICATE_USER, CERTIFICATE_TTL, unix_seconds(), &SystemRandom::new());
+        let issued = issued.with_class(ErrorClass::Other)?;
+        let identity =
+            Zeroizing::new(format!("{}{}", issued.certificate.pem, issued.private_key_pem().as_str()));
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let mut builder = Client::builder()
+            .no_proxy()
+            .connect_timeout(CONNECT_TIMEOUT)
+            .timeout(REQUEST_TIMEOUT)
+            .tls_certs_only(
+                Certificate::from_pem_bundle(authorities.as_bytes()).with_class(ErrorClass::Other)?,
+            )
+            .identity(Identity::from_pem(identity.as_bytes()).with_class(ErrorClass::Other)?);
+        let mut urls = Vec::new();
+        for (master, port) in endpoints {
+            let host = node_dns(&master.peer.name);
+            builder = builder.resolve(&host, SocketAddr::new(master.address, port));
+            urls.push(format!("https://{host}:{port}"));
+        }
+        Ok(Self { client: builder.build().with_class(ErrorClass::Other)?, urls })
+    }
+
+    /// Asks all masters, and returns the first successful response.
+    async fn get<T: DeserializeOwned>(&self, path: &str, query: &[(&str, &str)]) -> Result<T, Error> {
+        let unanswered = |error: reqwest::Error| {
+            let causes = Error::from_error(ErrorClass::Platform, &error.without_url()).lines().join(": ");
+            let error = Error::new(ErrorClass::Platform, "no master answered through its admin router");
+            Error { causes: vec![causes], ..error }
+                .hint("check the masters with `castrum status`, and that this machine can reach the router's port directly")
+        };
+        let requests = self.urls.iter().map(|base| {
+            Box::pin(async move {
+                let url =
+                    Url::parse_with_params(&format!("{base}{path}"), query).with_class(ErrorClass::Other)?;
+                let response =
+                    self.client.get(url).send().await.and_then(reqwest::Response::error_for_status);
+                let body = response.map_err(unanswered)?.bytes().await.map_err(unanswered)?;
+                serde_json::from_slice::<T>(&body).with_class(ErrorClass::Platform)
+            })
+        });
+        Ok(select_ok(requests).await?.0)
+    }
+
+    async fn usage(&self, used: &str, total: &str) -> Result<Usage, Error> {
+        let history = self.history(format!("sum({used}) / sum({total})"));
+        let (used, total, history) = try_join3(self.by_node(used), self.by_node(total), history).await?;
+        let nodes = used.into_iter().filter_map(|(node, used)| {
+            let total = *total.get(&node)?;
+            Some((node, NodeUsage { used, total }))
+        });
+        Ok(Usage { nodes: nodes.collect(), history })
+    }
+
+    async fn by_node(&self, query: &str) -> Result<BTreeMap<String, f64>, Error> {
+        let response: QueryResponse = self.get("/prometheus/api/v1/query", &[("query", query)]).await?;
+        let sample =
+            |mut series: Series| Some((series.metric.remove("node")?, series.value?.1.parse().ok()?));
+        Ok(response.data.result.into_iter().filter_map(sample).collect())
+    }
+
+    async fn history(&self, query: String) -> Result<Vec<(f64, f64)>, Error> {
+        // Aligned times keep the earlier points the same from one call to the next.
+        let end = unix_seconds() / HISTORY_STEP_SECONDS * HISTORY_STEP_SECONDS;
+        let [start, end, step] =
+            [end - HISTORY_SECONDS, end, HISTORY_STEP_SECONDS].map(|seconds| seconds.to_string());
+        let parameters = [("query", query.as_str()), ("start", &start), ("end", &end), ("step", &step)];
+        let response: QueryResponse = self.get("/prometheus/api/v1/query_range", &parameters).await?;
+        let points = response.data.result.into_iter().flat_map(|series| series.values);
+        Ok(points.filter_map(|(time, value)| Some((time, value.parse().ok()?))).collect())
+    }
+}

@@ -1,0 +1,238 @@
+//! Finds the cluster again after `.castrum/` was lost, and installs a new keyring on its nodes.
+//!
+//! ```text
+//! labels, agents' answers ──▶ findings ──▶ nothing to do
+//!                                │  └────▶ ambiguous: refused
+//!                                ▼
+//!                keyring missing, or not on every node ──▶ plan ──▶ approval ──▶ new keyring ──▶ readmit each node
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use castrum_model::names::{Digest, ResourcePath};
+use castrum_model::resource::PowerState;
+use castrum_planner::desired::Desired;
+use castrum_planner::lock::Lock;
+use castrum_planner::observed::Observed;
+use castrum_planner::recover::{
+    Confidence, Finding, OldCaNodes, ProbeResult, ProbeResults, assess, forecast_recover, is_refused,
+    old_ca_nodes,
+};
+use castrum_provider::{Fleet, NodeEndpoint};
+use castrum_provider_ssh::SshOptions;
+use castrum_state::keyring::Seeds;
+use castrum_state::keyring::trust::{Trust, unix_seconds};
+use ring::rand::SystemRandom;
+
+use crate::access::environment::{cache, is_simulated, real_fleet, simulated_fleet};
+use crate::access::preview::{Preview, preview};
+use crate::change::frontend::{Confirmation, Frontend, Report};
+use crate::change::operation::{Operation, RunResult, classify_progress};
+use crate::error::Error;
+use crate::fleet::identify::{
+    IdentifyOptions, IdentifyResults, fingerprint, identify_all, identity_from_status,
+};
+use crate::pin::pin_agent;
+use crate::project::context::{Context, lock_with_placeholders};
+use crate::project::providers::ssh_options;
+use crate::reconcile::reach;
+
+/// The state collected while identifying the cluster's machines.
+struct Discovery<'a> {
+    context: &'a Context,
+    /// The user's own SSH login. `None` for simulated machines, which have no SSH server.
+    login: Option<SshOptions>,
+    lock: Lock,
+    preview: Preview,
+    trust: Option<Arc<Trust>>,
+    responses: ProbeResults,
+    identified: IdentifyResults,
+}
+
+/// Re-enrolls the nodes that trust a lost keyring, creating a new one if needed. `None` if there is no work.
+pub async fn recover(context: &Context, frontend: &dyn Frontend) -> Result<Option<RunResult>, Error> {
+    let discovery = Discovery::begin(context, frontend, context.existing_lock()?).await?;
+    let (desired, observed) = (&discovery.preview.desired, &discovery.preview.observed);
+    let findings = assess(desired, observed, &discovery.responses);
+    let to_readmit = old_ca_nodes(desired, observed, &discovery.responses);
+    let is_ambiguous = is_refused(desired, &findings);
+    let is_intact = discovery.trust.is_some() && to_readmit.reachable.is_empty();
+    frontend.report(Report::Recovery {
+        findings: &findings,
+        has_keyring: discovery.trust.is_some(),
+        is_final: is_ambiguous || is_intact,
+        now: discovery.preview.clock.now(),
+    });
+    if is_ambiguous {
+        return Err(ambiguity_error(&findings));
+    }
+    if is_intact {
+        frontend.note("nothing to recover: the keyring exists, and every reachable node trusts it\n");
+        return Ok(None);
+    }
+    if discovery.trust.is_none() && !observed.resources.values().any(|entry| entry.machine.is_some()) {
+        frontend
+            .note("the cluster has no machines; `castrum apply` creates them together with a new keyring\n");
+        return Ok(None);
+    }
+    discovery.check_access(&to_readmit)?;
+    discovery.readmit(frontend, &to_readmit).await.map(Some)
+}
+
+fn ambiguity_error(findings: &[Finding]) -> Error {
+    let ambiguous = findings.iter().filter(|finding| finding.confidence == Confidence::Ambiguous);
+    let mut error =
+        Error::refused("recovery is refused because some resources are ambiguous; nothing was changed");
+    for finding in ambiguous {
+        error.causes.push(format!("{}: {}", finding.resource, finding.evidence));
+        error.hints.extend(finding.hint.clone());
+    }
+    error
+}
+
+impl<'a> Discovery<'a> {
+    async fn begin(context: &'a Context, frontend: &dyn Frontend, lock: Lock) -> Result<Self, Error> {
+        let preview = preview(context, frontend, Some(lock.clone())).await?;
+        let trust = context.has_keyring()?.then(|| context.trust(&lock.pins.cluster_id)).transpose()?;
+        let authority = trust.as_ref().and_then(|trust| fingerprint(&trust.ca_pem()));
+        let mut discovery = Self {
+            responses: ProbeResults { answers: BTreeMap::new(), authority },
+            identified: IdentifyResults::default(),
+            login: (!is_simulated(context)).then(|| ssh_options(context.base_dir.clone())).transpose()?,
+            context,
+            lock,
+            preview,
+            trust,
+        };
+        discovery.record_reachable_nodes();
+        discovery.identify_over_ssh(&BTreeMap::new()).await;
+        let unknown = discovery.identified.unknown_host_keys.clone();
+        if !unknown.is_empty() && frontend.accept_host_keys(&fingerprints(&unknown))? {
+            discovery.identify_over_ssh(&unknown).await;
+        }
+        Ok(discovery)
+    }
+
+    /// Records the identity of nodes that already report their status.
+    fn record_reachable_nodes(&mut self) {
+        let (desired, observed) = (&self.preview.desired, &self.preview.observed);
+        for (name, node) in desired.nodes.iter() {
+            let entry = observed.heartbeat(name);
+            let is_on = power(observed, &node.machine) == Some(PowerState::On);
+            if let Some(heartbeat) = entry.filter(|_| is_on) {
+                let answer = identity_from_status(&heartbeat.status, self.responses.authority.as_ref());
+                self.responses.answers.insert(node.machine.clone(), answer);
+            }
+        }
+    }
+
+    /// Identifies over SSH every machine that is still unidentified and not known to be off or paused.
+    async fn identify_over_ssh(&mut self, accepted: &BTreeMap<ResourcePath, String>) {
+        let Some(ssh) = &self.login else { return };
+        let mut machines = endpoints(&self.preview.desired, &self.preview.observed);
+        machines
+            .retain(|path, _| !matches!(self.responses.answers.get(path), Some(ProbeResult::Identified(_))));
+        let trust = self.trust.as_deref();
+        let bastions = self.context.bastions(&self.lock);
+        let options = IdentifyOptions { cluster: &self.lock.pins.cluster_id, ssh, bastions, trust, accepted };
+        let identified = identify_all(&options, &machines).await;
+        self.responses.answers.extend(identified.answers.clone());
+        self.identified.sessions.extend(identified.sessions);
+        self.identified.node_states.extend(identified.node_states);
+        self.identified.authorities.extend(identified.authorities);
+        self.identified.seeds.extend(identified.seeds);
+        self.identified.unknown_host_keys = identified.unknown_host_keys;
+    }
+
+    /// Fails if a machine's SSH host key is unverified, or if the keyring is missing and no node can be
+    /// reached to install a new one, or no master to read the seeds from.
+    fn check_access(&self, to_readmit: &OldCaNodes) -> Result<(), Error> {
+        if !self.identified.unknown_host_keys.is_empty() {
+            let text = "some machines have unknown SSH host keys; nothing was changed";
+            return Err(Error::refused(text).hint(
+                "compare the fingerprints above with those on the machines, then pass `--accept-host-keys`",
+            ));
+        }
+        if self.login.is_some() && self.trust.is_none() && to_readmit.reachable.is_empty() {
+            let text = "SSH login failed on every machine, so a new keyring cannot be installed";
+            return Err(Error::refused(text)
+                .hint("make a key from `access.authorizedKeys` available in `ssh-agent` or `~/.ssh`"));
+        }
+        let needs_seeds =
+            self.login.is_some() && self.trust.is_none() && self.context.stack.has_credentials();
+        if needs_seeds && self.identified.seeds.is_empty() {
+            let text = "the keys of the stack's CAs and secrets could not be read from any master; nothing was changed";
+            return Err(Error::refused(text)
+                .hint("start a master and make it reachable over SSH, or restore `.castrum/keyring` from a copy")
+                .hint("if all masters are lost too, run `castrum destroy` and create a new cluster"));
+        }
+        Ok(())
+    }
+
+    /// Creates the keyring if necessary, and re-enrolls the nodes that do not trust it yet.
+    async fn readmit(mut self, frontend: &dyn Frontend, to_readmit: &OldCaNodes) -> Result<RunResult, Error> {
+        let operation = Operation::begin(self.context, frontend, "recover")?;
+        let seeds = Seeds::most_recent(std::mem::take(&mut self.identified.seeds));
+        let Preview { desired, observed, clock, .. } = &self.preview;
+        let plan = self.preview.report(forecast_recover(desired, observed, to_readmit, clock.now()));
+        frontend.report(Report::Plan { plan: &plan, for_approval: true });
+        if seeds.is_none() && self.trust.is_none() && !self.context.blueprint.software.is_empty() {
+            frontend.note("warning: the masters of this stack keep no copy of the keyring's seeds, so every `generated:` password changes\n");
+        }
+        frontend.confirm(Confirmation::Recover)?;
+        let trust = self.new_keyring(seeds)?;
+        let events = operation.start_run(&self.lock.pins.cluster_id, clock)?;
+        // Use the local node agent binary, because the installed ones may be too old to switch keyrings.
+        let Self { context, mut lock, preview, identified, .. } = self;
+        if !is_simulated(context) {
+            pin_agent(&mut lock.pins, &cache()?)?;
+        }
+        let lock = lock_with_placeholders(context, Some(lock));
+        let desired = context.desired(&lock, &preview.sites)?;
+        let fleet: Arc<dyn Fleet> = if let Some(fleet) = simulated_fleet(&preview.sites) {
+            fleet
+        } else {
+            let fleet = real_fleet(context, &lock, &trust)?;
+            fleet.adopt_sessions(identified.sessions, identified.node_states).await;
+            Arc::new(fleet)
+        };
+        let engine = operation.engine(preview.sites, fleet, Some(trust), events);
+        let outcome = operation.run(&engine, engine.recover(desired, to_readmit)).await?;
+        let failure = classify_progress(&outcome);
+        Ok(RunResult::finish(&engine, outcome, failure))
+    }
+
+    /// Opens the keyring, creating it if it is missing. Components keep trusting the CAs of the lost keyring.
+    fn new_keyring(&self, seeds: Option<Seeds>) -> Result<Arc<Trust>, Error> {
+        if self.trust.is_none() {
+            let agreed: BTreeSet<Digest> = self.responses.accepted_cas(&self.lock.pins.cluster_id);
+            let former = agreed.iter().filter_map(|known| self.identified.authorities.get(known).cloned());
+            let file = self.context.keyring(&self.lock.pins.cluster_id)?;
+            file.create_replacement(former.collect(), seeds, unix_seconds(), &SystemRandom::new())?;
+        }
+        self.context.trust(&self.lock.pins.cluster_id)
+    }
+}
+
+fn power(observed: &Observed, machine: &ResourcePath) -> Option<PowerState> {
+    Some(observed.machine(machine)?.power)
+}
+
+/// The SSH endpoints of the machines that may be running.
+fn endpoints(desired: &Desired, observed: &Observed) -> BTreeMap<ResourcePath, NodeEndpoint> {
+    let may_run = |machine| matches!(power(observed, machine), Some(PowerState::On | PowerState::Unknown));
+    let nodes = desired.nodes.iter().filter(|(_, node)| may_run(&node.machine));
+    nodes
+        .filter_map(|(name, node)| Some((node.machine.clone(), reach(name, node, desired, observed)?)))
+        .collect()
+}
+
+/// The fingerprint of each host key, or the key itself if it cannot be parsed.
+fn fingerprints(keys: &BTreeMap<ResourcePath, String>) -> BTreeMap<ResourcePath, String> {
+    let to_fingerprint = |line: &String| {
+        let key = castrum_transport::parse_public_key(line);
+        key.map_or_else(|_| line.clone(), |key| castrum_transport::fingerprint(&key))
+    };
+    keys.iter().map(|(path, line)| (path.clone(), to_fingerprint(line))).collect()
+}

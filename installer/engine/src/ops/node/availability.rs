@@ -1,0 +1,131 @@
+//! Cordon, drain and uncordon: records the desired availability of one node, then reconciles only that node.
+
+use castrum_model::availability::{Availability, PinnedAvailability};
+use castrum_model::names::{NodeName, Role, Timestamp};
+use castrum_planner::lock::{Lock, StateChange};
+
+use crate::access::environment::run_fleet;
+use crate::access::preview::{Preview, preview};
+use crate::change::frontend::{Confirmation, Frontend, Report};
+use crate::change::operation::{Operation, RunResult, classify};
+use crate::change::safeguards::refuse_without_keyring;
+use crate::error::{Error, ErrorClass};
+use crate::fleet::ManifestSyncScope;
+use crate::project::context::{Context, lock_with_placeholders};
+use crate::reconcile::Outcome;
+
+/// The availability to give a node.
+pub struct AvailabilityOptions {
+    pub node: NodeName,
+    pub want: Availability,
+    /// A note that `status` shows later.
+    pub reason: Option<String>,
+    /// How many seconds a drain may take. `None` uses the blueprint's limit.
+    pub timeout: Option<u32>,
+    /// Count a drain as complete even if workload remains after the timeout.
+    pub force: bool,
+}
+
+impl AvailabilityOptions {
+    fn record(&self, lock: &mut Lock, now: Timestamp) {
+        if self.want.is_active() {
+            lock.state.apply(StateChange::Uncordon(self.node.clone()));
+            return;
+        }
+        let cordon = PinnedAvailability {
+            desired: self.want,
+            since: now,
+            reason: self.reason.clone(),
+            timeout_seconds: self.timeout,
+            force: self.force,
+        };
+        lock.state.apply(StateChange::Cordon { node: self.node.clone(), cordon });
+    }
+
+    /// Whether the node reports that it has reached this availability.
+    pub fn is_reached(&self, outcome: &Outcome) -> bool {
+        let heartbeat = outcome.observed.heartbeat(&self.node);
+        heartbeat.is_some_and(|heartbeat| match &heartbeat.status.availability {
+            None => self.want.is_active(),
+            Some(reported) => reported.desired == self.want && reported.reached,
+        })
+    }
+
+    /// Rejects an unknown node, an unschedulable master, a node with no drainable component, and one without a machine.
+    fn check(&self, current: &Preview) -> Result<(), Error> {
+        let (desired, node) = (&current.desired, &self.node);
+        let Some(declared) = desired.nodes.get(node) else {
+            return Err(Error::unknown_node(node, desired.nodes.keys()));
+        };
+        if declared.role == Role::Master && !declared.schedulable {
+            return Err(Error::refused(format!("{node} is a master that runs no workloads"))
+                .hint("a master can be cordoned and drained only if its group is `schedulable`"));
+        }
+        if desired.drainable_components(declared).next().is_none() {
+            return Err(Error::refused("no component of the stack has workloads that can be moved")
+                .hint("a component supports cordon and drain by declaring `availability` in the stack"));
+        }
+        if current.observed.resources.contains_key(&declared.machine) {
+            return Ok(());
+        }
+        Err(Error::new(ErrorClass::Infrastructure, format!("the machine of {node} was not found"))
+            .hint("run `castrum status` to see the cluster's machines"))
+    }
+}
+
+/// Records the wanted availability in the lock file, and waits until the node reaches it or the run fails.
+pub async fn set_availability(
+    context: &Context,
+    frontend: &dyn Frontend,
+    options: &AvailabilityOptions,
+) -> Result<RunResult, Error> {
+    let node = &options.node;
+    let verb = match options.want {
+        Availability::Active => "node uncordon",
+        Availability::Cordoned => "node cordon",
+        Availability::Drained => "node drain",
+    };
+    let operation = Operation::begin(context, frontend, verb)?;
+    let mut lock = context.existing_lock()?;
+    let mut current = preview(context, frontend, Some(lock.clone())).await?;
+    options.check(&current)?;
+    refuse_without_keyring(context, &current.observed)?;
+    options.record(&mut lock, current.clock.now());
+    let pinned = context.desired(&as_pinned(context, &lock), &current.sites)?;
+    let keys = (*current.desired.keys).clone();
+    current.desired = pinned.with_keys(keys).only(node.clone());
+    let (forecast, deployed) = current.forecast_and_compare()?;
+    let plan = current.report(forecast);
+    // Refuse if the node has other pending changes, because its next manifest would include them.
+    if let Some(component) = deployed.differing_on(node).next() {
+        let text = format!(
+            "`{component}` has an unapplied change on {node}, which this command would also roll out"
+        );
+        return Err(Error::refused(text).hint("run `castrum apply` first, or revert the change"));
+    }
+    if plan.has_steps() {
+        frontend.report(Report::Plan { plan: &plan, for_approval: false });
+        if options.want == Availability::Drained {
+            frontend.confirm(Confirmation::Drain(node))?;
+        }
+    }
+    context.project.write_lock(&lock)?;
+    let trust = context.trust(&lock.pins.cluster_id)?;
+    let fleet = run_fleet(context, &lock, &current.sites, &trust, ManifestSyncScope::Node(node.clone()))?;
+    let events = operation.start_run(&lock.pins.cluster_id, &current.clock)?;
+    let engine = operation.engine(current.sites, fleet, Some(trust), events);
+    let outcome = operation.run(&engine, engine.converge(current.desired.clone())).await??;
+    // Check the node's availability itself: a run also converges if the node is powered off.
+    let is_pending = !options.is_reached(&outcome) && !options.force;
+    let failure = classify(&outcome, &current.desired).or(is_pending.then_some(ErrorClass::Partial));
+    Ok(RunResult::finish(&engine, outcome, failure))
+}
+
+/// Like `lock_with_placeholders`, but keeps every pinned bundle, so that the node keeps its versions even if
+/// the stack's sources have changed.
+fn as_pinned(context: &Context, lock: &Lock) -> Lock {
+    let mut assumed = lock_with_placeholders(context, Some(lock.clone()));
+    let pinned = lock.pins.components.iter().filter(|(_, component)| component.bundle.is_some());
+    assumed.pins.components.extend(pinned.map(|(name, component)| (name.clone(), component.clone())));
+    assumed
+}

@@ -1,0 +1,80 @@
+//! Replaces the machine of a node.
+
+use castrum_model::membership::{MemberChange, MemberList};
+use castrum_model::names::{NodeName, Role};
+use castrum_planner::change::matches_desired_spec;
+use castrum_planner::lock::{Lock, NodeLifecycle, StateChange, declared_nodes};
+
+use crate::access::moved_hosts::follow_moved_hosts;
+use crate::access::preview::{Preview, preview};
+use crate::change::execute::{ApplyResult, Request, converge};
+use crate::change::frontend::Frontend;
+use crate::change::operation::Operation;
+use crate::error::Error;
+use crate::project::context::Context;
+
+/// Marks a node for replacement and applies the whole blueprint, which drains it and re-creates its machine.
+pub async fn replace_node(
+    context: &Context,
+    frontend: &dyn Frontend,
+    node: &NodeName,
+) -> Result<ApplyResult, Error> {
+    let operation = Operation::begin(context, frontend, "node replace")?;
+    let mut next = context.existing_lock()?;
+    next.state.apply(StateChange::MarkForReplacement { node: node.clone(), requested: true });
+    follow_moved_hosts(context, frontend, Some(&mut next)).await?;
+    require_declared(context, &next, node)?;
+    converge(&operation, Request { next: Some(next), ..Request::default() }).await
+}
+
+/// Cancels a node's pending replacement; `false` if none. Fails if it has begun or the blueprint requires it.
+pub async fn cancel_replacement(
+    context: &Context,
+    frontend: &dyn Frontend,
+    node: &NodeName,
+) -> Result<bool, Error> {
+    let _operation = Operation::begin(context, frontend, "node replace")?;
+    let mut lock = context.existing_lock()?;
+    require_declared(context, &lock, node)?;
+    let Preview { desired, observed, .. } = preview(context, frontend, Some(lock.clone())).await?;
+    let machine = &desired.nodes[node].machine;
+    if let Some(unobserved) = observed.unobserved.iter().find(|unobserved| unobserved.site == machine.site) {
+        let text = format!("cannot observe the machine of {node}: {}", unobserved.reason);
+        return Err(Error::unreachable_site(text));
+    }
+    let finish_hint = "run `castrum apply` to finish the replacement";
+    if !observed.resources.contains_key(machine) {
+        let text = format!("the machine of {node} was already deleted, or its replacement is being created");
+        return Err(Error::refused(text).hint(finish_hint));
+    }
+    let is_pending = lock.state.is_replaced(node);
+    let has_started = matches!(lock.state.lifecycles().get(node), Some(NodeLifecycle::Replacing { .. }));
+    if has_started || (is_pending && is_leaving_membership(&lock, desired.nodes[node].role, node)) {
+        return Err(Error::refused(format!("{node} is already being decommissioned")).hint(finish_hint));
+    }
+    if is_pending && matches_desired_spec(node, &desired, &observed) == Some(false) {
+        let text = format!("the machine of {node} does not match the current blueprint and pinned image");
+        return Err(
+            Error::refused(text).hint("revert the blueprint change, or run `castrum rollback --images`")
+        );
+    }
+    if is_pending {
+        lock.state.apply(StateChange::CancelReplacement { node: node.clone(), at: observed.taken_at });
+        context.project.write_lock(&lock)?;
+    }
+    Ok(is_pending)
+}
+
+/// Whether `node` is a master that some component's member list lacks or is about to remove.
+fn is_leaving_membership(lock: &Lock, role: Role, node: &NodeName) -> bool {
+    let leaves = |members: &MemberList| {
+        let removal = members.change.as_ref().filter(|change| change.kind == MemberChange::Remove);
+        !members.members.contains_key(node) || removal.is_some_and(|change| change.node == *node)
+    };
+    role == Role::Master && lock.state.members().values().any(leaves)
+}
+
+fn require_declared(context: &Context, lock: &Lock, node: &NodeName) -> Result<(), Error> {
+    let nodes = declared_nodes(&context.blueprint, &lock.pins.sites);
+    if nodes.contains(node) { Ok(()) } else { Err(Error::unknown_node(node, nodes.iter())) }
+}

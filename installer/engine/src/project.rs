@@ -1,0 +1,14 @@
+//! Loads and validates a blueprint. The result is a [`context::Context`]. Nothing here contacts a cluster.
+
+pub(crate) mod blueprint_edit;
+pub(crate) mod context;
+pub(crate) mod host_files;
+pub(crate) mod problems;
+pub(crate) mod providers;
+pub(crate) mod settings_schema;
+pub(crate) mod site_networks;
+pub(crate) mod software_validation;
+pub(crate) mod stack_secrets;
+pub(crate) mod stack_settings;
+pub(crate) mod validation;
+pub(crate) mod variables;

@@ -1,0 +1,374 @@
+//! Loads and validates a blueprint with its stack, and gives access to its lock file and keyring.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+
+use castrum_artifacts::{ArtifactSpec, artifact_specs};
+use castrum_config::blueprint::Blueprint;
+use castrum_config::document::{Document, Findings, Problem};
+use castrum_config::stack::{Stack, StackFiles, custom_check_file};
+use castrum_config::{check, stacks};
+use castrum_model::manifest::Blob;
+use castrum_model::names::{ClusterId, ComponentName, Digest};
+use castrum_model::os::SUITE;
+use castrum_planner::change::{Change, DeployedVersions, changes};
+use castrum_planner::desired::{Desired, renderer, resolve};
+use castrum_planner::lock::{
+    AppliedConfig, AppliedConfigs, ImageKey, Lock, LockedImage, LockedStack, Pins, component_configs,
+};
+use castrum_software::sources::Charts;
+use castrum_state::keyring::trust::Trust;
+use castrum_state::keyring::{KeyringFile, Unlock, storage_of};
+use castrum_state::store::{Project, is_stream};
+
+use super::host_files::read_host_files;
+use super::problems::unknown_reference;
+use super::site_networks::complete_node_ranges;
+use super::variables::{composed_document, refuse_omitted_variables};
+use super::{software_validation, validation};
+use crate::error::{Error, ErrorClass, WithClass as _};
+use crate::files::read_blueprint;
+use crate::fleet::Bastions;
+use crate::pin::PinError;
+use crate::reconcile::Sites;
+
+/// A validated blueprint with its stack and project.
+pub struct Context {
+    pub project: Arc<Project>,
+    pub blueprint: Blueprint,
+    /// The absolute path of the blueprint's directory.
+    pub(crate) base_dir: PathBuf,
+    /// The stack's files and the scripts of the blueprint's custom checks.
+    files: StackFiles,
+    pub stack: Stack,
+    /// The charts of the releases, except those that must be downloaded.
+    pub(crate) charts: Charts,
+    /// The blueprint's warnings, rendered as text.
+    pub warnings: String,
+    /// Every warning, including those about sites whose provider could not validate their settings.
+    pub findings: Findings,
+    pub(crate) document: Document,
+    pub(crate) bastions: OnceLock<Bastions>,
+    pub(crate) is_observer: bool,
+}
+
+impl Context {
+    /// Reads and validates a blueprint file (not a pipe) and its stack, and attaches its state backend.
+    pub fn load(path: &Path) -> Result<Self, Error> {
+        if is_stream(path) {
+            let text = format!(
+                "this command cannot read the blueprint from `{}`: the lock file and `.castrum/` are kept next to the \
+                 blueprint file",
+                path.display()
+            );
+            let hint = "save the blueprint to a file; only `validate` and `fmt` read from a pipe";
+            return Err(Error::usage(text).hint(hint));
+        }
+        let bytes = read_blueprint(path).map_err(|error| {
+            if path.exists() {
+                error
+            } else {
+                error.hint("create a blueprint with `castrum init`, or pass another file")
+            }
+        })?;
+        Self::from_bytes(path, &bytes)
+    }
+
+    /// Like [`Self::load`], but uses `bytes` as the content of the file at `path`.
+    pub(crate) fn from_bytes(path: &Path, bytes: &[u8]) -> Result<Self, Error> {
+        let context = Self::validated(path, bytes)?;
+        let project = Project::for_blueprint(path).for_cluster(&context.blueprint.name)?;
+        let project = project.with_state(context.blueprint.state.as_ref())?;
+        Ok(Self { project: Arc::new(project), ..context })
+    }
+
+    /// Validates a blueprint, which may be a pipe, checks that its local lock file belongs to it, and renders the
+    /// stack's templates for sample nodes. Needs no credentials.
+    pub fn validate(path: &Path) -> Result<Self, Error> {
+        let context = Self::validated(path, &read_blueprint(path)?)?;
+        if !is_stream(path) {
+            Project::for_blueprint(path).for_cluster(&context.blueprint.name)?;
+        }
+        let lock = lock_with_placeholders(&context, None);
+        renderer(&context.blueprint, &context.stack, &lock)
+            .and_then(|renderer| renderer.check_templates(&context.blueprint))
+            .with_class(ErrorClass::InvalidBlueprint)?;
+        Ok(context)
+    }
+
+    /// Validates a blueprint without opening its remote state, so no credentials are needed.
+    fn validated(path: &Path, bytes: &[u8]) -> Result<Self, Error> {
+        // Relative paths in a piped blueprint start at the working directory.
+        let project = Project::for_blueprint(if is_stream(path) { Path::new("-") } else { path });
+        let document = composed_document(path, bytes);
+        let checked = check::check(&document).map_err(Error::invalid)?;
+        let mut blueprint = checked.blueprint;
+        let base_dir = std::path::absolute(project.dir().join(".")).with_class(ErrorClass::Other)?;
+        resolve_image_paths(&mut blueprint, &base_dir);
+        read_host_files(&document, &mut blueprint, &base_dir)?;
+        let mut files = stack_files(&document, &blueprint, &project)?;
+        let stack = Stack::read(&files).map(|stack| stack.without_disabled(&blueprint.stack));
+        let stack = stack.and_then(|stack| stack.with_host_settings(&blueprint));
+        let stack = stack.and_then(|stack| stack.with_checks(&blueprint.checks));
+        let stack = stack.with_class(ErrorClass::InvalidBlueprint)?;
+        files.append(&mut custom_check_scripts(&document, &blueprint, project.dir())?);
+        let (mut problems, answers) = validation::check(&blueprint, &stack);
+        let mut software_problems = Vec::new();
+        let charts = software_validation::check(&blueprint, &stack, &base_dir, &mut software_problems);
+        let warnings = checked.warnings.render() + &document.findings_with(&software_problems).render();
+        problems.extend(software_problems);
+        complete_node_ranges(&mut blueprint, &answers);
+        let mut findings = document.findings_with(&problems);
+        findings.list.extend(checked.warnings.list);
+        findings.hide_secrets();
+        findings.list.sort_by_key(|finding| (finding.file.clone(), finding.line, finding.column));
+        if problems.iter().any(|problem| !problem.code.is_warning()) {
+            return Err(Error::invalid(findings));
+        }
+        let context = Self {
+            project: Arc::new(project),
+            blueprint,
+            base_dir,
+            files,
+            stack,
+            charts,
+            warnings,
+            findings,
+            document,
+            bastions: OnceLock::new(),
+            is_observer: false,
+        };
+        // Parse every template now, so that a syntax error is found before anything is created.
+        let lock = lock_with_placeholders(&context, None);
+        renderer(&context.blueprint, &context.stack, &lock).with_class(ErrorClass::InvalidBlueprint)?;
+        Ok(context)
+    }
+
+    /// For observing a cluster while another command may be changing it: simulated sites do not save their state.
+    #[must_use]
+    pub fn observer(self) -> Self {
+        Self { is_observer: true, ..self }
+    }
+
+    /// The lock file; `None` if nothing was ever applied.
+    pub fn lock(&self) -> Result<Option<Lock>, Error> {
+        Ok(self.project.read_lock()?)
+    }
+
+    /// The lock file of a cluster that must exist.
+    pub fn existing_lock(&self) -> Result<Lock, Error> {
+        self.lock()?.ok_or_else(|| {
+            let path = self.project.blueprint_path().display().to_string();
+            Error::other(format!("the cluster of `{path}` does not exist yet: there is no lock file"))
+                .hint(format!("create it with `castrum apply {path}`"))
+        })
+    }
+
+    pub(crate) fn desired(&self, lock: &Lock, sites: &Sites) -> Result<Desired, Error> {
+        refuse_omitted_variables(&self.document, &lock.pins)?;
+        resolve(&self.blueprint, &self.stack, lock, &sites.capabilities())
+            .with_class(ErrorClass::InvalidBlueprint)
+    }
+
+    /// The providers and the desired cluster, with placeholders for anything that `lock` does not pin yet.
+    pub async fn resolve(&self, lock: Option<Lock>) -> Result<(Sites, Desired), Error> {
+        let lock = lock_with_placeholders(self, lock);
+        let sites = self.sites(&lock).await?;
+        let desired = self.desired(&lock, &sites)?;
+        Ok((sites, desired))
+    }
+
+    /// The version in `pins`, unless they are for another stack.
+    pub(crate) fn pinned_version<'a>(&self, pins: &'a Pins) -> Option<&'a str> {
+        pins.stack.as_ref().filter(|stack| stack.name == self.stack.name).map(|stack| stack.version.as_str())
+    }
+
+    /// The version of the stack that `apply` installs.
+    pub(crate) fn stack_version(&self, pins: &Pins) -> Result<&str, PinError> {
+        let pinned = self.pinned_version(pins);
+        self.stack.current_version(self.blueprint.stack.version.as_deref(), pinned).ok_or_else(|| {
+            let available = self.stack.available_versions().join(", ");
+            PinError::UnknownVersion { pinned: pinned.unwrap_or_default().to_owned(), available }
+        })
+    }
+
+    pub(crate) fn pin_stack(&self, pins: &mut Pins, version: &str) {
+        let (name, digest) = (self.stack.name.clone(), self.stack.digest.clone());
+        pins.stack = Some(LockedStack { name, version: version.to_owned(), digest });
+    }
+
+    pub(crate) fn bundle_sources(
+        &self,
+        pins: &Pins,
+    ) -> Result<BTreeMap<ComponentName, ArtifactSpec>, PinError> {
+        Ok(artifact_specs(&self.stack, &self.files, &self.blueprint.stack, self.stack_version(pins)?)?)
+    }
+
+    /// Returns a note for each component that is pinned from a different release than the blueprint names.
+    pub(crate) fn release_mismatch_notes(&self, lock: Option<&Lock>) -> String {
+        let mut text = String::new();
+        let Some(pins) = lock.map(|lock| &lock.pins) else { return text };
+        for (name, spec) in self.bundle_sources(pins).unwrap_or_default() {
+            let Some(locked) = pins.components.get(&name).filter(|_| spec.is_deb()) else { continue };
+            let (named, pinned) = (spec.release.as_deref(), locked.release.as_deref());
+            if named != pinned && !locked.packages.is_empty() {
+                let (named, pinned) = (named.unwrap_or(SUITE), pinned.unwrap_or(SUITE));
+                let _ = writeln!(
+                    text,
+                    "note: `{name}` is pinned from release `{pinned}`, but the blueprint names `{named}`; \
+                     run `castrum upgrade` to switch"
+                );
+            }
+        }
+        text
+    }
+
+    /// The desired configuration of each component: the blueprint's settings with the pins of `lock`.
+    pub(crate) fn component_configs(&self, lock: &Lock) -> BTreeMap<ComponentName, AppliedConfig> {
+        component_configs(&self.stack, &self.blueprint.stack, &self.blueprint.groups, &lock.pins)
+    }
+
+    /// Differences between the desired configuration and the applied configurations that nodes may still run.
+    pub(crate) fn changes(
+        &self,
+        lock: Option<&Lock>,
+        configs: &BTreeMap<ComponentName, AppliedConfig>,
+        deployed: &DeployedVersions,
+    ) -> Vec<Change> {
+        let none = AppliedConfigs::new();
+        changes(lock.map_or(&none, |lock| lock.state.applied_components()), &self.stack, configs, deployed)
+    }
+
+    pub(crate) fn keyring(&self, cluster: &ClusterId) -> Result<KeyringFile, Error> {
+        let unlock = Unlock::from_env(cluster, &|name| std::env::var_os(name))?;
+        Ok(KeyringFile::at(storage_of(&self.project)?, cluster.clone(), unlock))
+    }
+
+    /// Opens the keyring, which must exist.
+    pub(crate) fn trust(&self, cluster: &ClusterId) -> Result<Arc<Trust>, Error> {
+        let trust = Trust::open(self.keyring(cluster)?, self.blueprint.access.authorized_keys.clone())?;
+        Ok(Arc::new(trust.with_base_dir(&self.base_dir)))
+    }
+
+    pub(crate) fn has_keyring(&self) -> Result<bool, Error> {
+        Ok(storage_of(&self.project)?.exists()?)
+    }
+
+    /// Adds a warning to `findings`.
+    pub(crate) fn warn(&mut self, problem: Problem) {
+        self.findings.list.extend(self.document.findings_with(&[problem]).list);
+    }
+
+    /// Builds an invalid-blueprint error that shows the source position of each problem.
+    pub(crate) fn invalid(&self, problems: &[Problem]) -> Error {
+        Error::invalid(self.document.findings_with(problems))
+    }
+}
+
+/// The placeholder that previews use for an image that is not pinned yet. The OS release follows it.
+pub(crate) const UNPINNED_IMAGE: &str = "not-pinned-yet:";
+
+/// Returns the lock file with placeholders for anything that is unpinned or whose source has changed. For
+/// previews and simulations; `apply` on a real cluster pins the real values.
+pub(crate) fn lock_with_placeholders(context: &Context, lock: Option<Lock>) -> Lock {
+    let placeholder =
+        |label: &str| Blob { digest: Digest::of(format!("not pinned yet: {label}").as_bytes()), size: 0 };
+    let mut lock =
+        lock.unwrap_or_else(|| Lock::new(ClusterId::from_bytes([0; 6]), context.blueprint.name.clone()));
+    lock.pins.agent.get_or_insert_with(|| placeholder("agent"));
+    for key in ImageKey::all(&context.blueprint) {
+        let image =
+            LockedImage { release: key.release.clone(), id: format!("{UNPINNED_IMAGE}{}", key.release) };
+        lock.pins.images.entry(key).or_insert(image);
+    }
+    // Ignore missing stack files here; `apply` reports them.
+    for (name, spec) in context.bundle_sources(&lock.pins).unwrap_or_default() {
+        let (source, locked) = (spec.digest(), lock.pins.components.entry(name.clone()).or_default());
+        if locked.bundle.is_none() || locked.source.as_ref() != Some(&source) {
+            locked.bundle = Some(placeholder(&format!("{name} of {source}")));
+        }
+    }
+    lock
+}
+
+/// Makes the paths of the images absolute. The files need not exist, because only `ensure` reads them.
+fn resolve_image_paths(blueprint: &mut Blueprint, base_dir: &Path) {
+    let of_groups = blueprint.groups.values_mut().filter_map(|group| group.image.as_mut());
+    for image in blueprint.sites.values_mut().filter_map(|site| site.image.as_mut()).chain(of_groups) {
+        let Some(path) = image.path() else { continue };
+        let in_home = path.strip_prefix("~/").and_then(|rest| Some(std::env::home_dir()?.join(rest)));
+        image.location = in_home.unwrap_or_else(|| base_dir.join(path)).display().to_string();
+    }
+}
+
+fn stack_files(document: &Document, blueprint: &Blueprint, project: &Project) -> Result<StackFiles, Error> {
+    let name = &blueprint.stack.name;
+    let (read, hint) = if name.contains('/') {
+        let root = project.dir().join(name);
+        let mut files = StackFiles::new();
+        let read = read_files_recursively(&root, &root, &mut files).map(|()| files);
+        (read.map_err(|error| format!("cannot read the directory `{}`: {error}", root.display())), None)
+    } else {
+        let known = stacks::NAMES.join("`, `");
+        let hint = format!("use `{known}`, or the path of a directory that contains `stack.yaml`");
+        let message = match name.as_str() {
+            "swarm" => {
+                "the stack `swarm` was removed, because Castrum no longer supports Docker Swarm".to_owned()
+            }
+            _ => format!("unknown stack `{name}`"),
+        };
+        (stacks::files(name).ok_or(message), Some(hint))
+    };
+    read.map_err(|message| {
+        Error::invalid(document.findings_with(&[unknown_reference(&["stack", "name"], message, hint)]))
+    })
+}
+
+/// Reads the scripts of the blueprint's custom checks, keyed like stack files.
+fn custom_check_scripts(document: &Document, blueprint: &Blueprint, dir: &Path) -> Result<StackFiles, Error> {
+    let (mut files, mut problems) = (StackFiles::new(), Vec::new());
+    for (name, check) in &blueprint.checks {
+        match read_script(dir, &check.run) {
+            Ok(text) => {
+                files.insert(custom_check_file(name), text);
+            }
+            Err(message) => {
+                let hint = "use a script that is inside the blueprint's directory and starts with `#!`";
+                problems.push(unknown_reference(&["checks", name, "run"], message, Some(hint.to_owned())));
+            }
+        }
+    }
+    if problems.is_empty() { Ok(files) } else { Err(Error::invalid(document.findings_with(&problems))) }
+}
+
+/// The size limit of a check script in bytes. Scripts are part of the planner's input.
+const SCRIPT_LIMIT: u64 = 256 * 1024;
+
+fn read_script(dir: &Path, run: &str) -> Result<String, String> {
+    let read_error = |error: std::io::Error| format!("cannot read the script `{run}`: {error}");
+    let (root, path) = (dir.canonicalize().map_err(read_error)?, dir.join(run));
+    let path = path.canonicalize().map_err(read_error)?;
+    if !path.starts_with(&root) {
+        return Err(format!("the script `{run}` is outside the blueprint's directory"));
+    }
+    let metadata = path.metadata().map_err(read_error)?;
+    if !metadata.is_file() || metadata.len() > SCRIPT_LIMIT {
+        return Err(format!("`{run}` must be a regular file of at most {} KiB", SCRIPT_LIMIT >> 10));
+    }
+    let text = std::fs::read_to_string(&path).map_err(read_error)?;
+    if text.starts_with("#!") { Ok(text) } else { Err(format!("`{run}` does not begin with `#!`")) }
+}
+
+fn read_files_recursively(root: &Path, dir: &Path, files: &mut StackFiles) -> std::io::Result<()> {
+    for entry in std::fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            read_files_recursively(root, &path, files)?;
+        } else if let Ok(relative) = path.strip_prefix(root) {
+            files.insert(relative.to_string_lossy().into_owned(), std::fs::read_to_string(&path)?);
+        }
+    }
+    Ok(())
+}

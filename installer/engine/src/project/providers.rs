@@ -1,0 +1,108 @@
+//! Opens a provider by name: a built-in one, or an executable `castrum-provider-NAME`.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use castrum_provider::conformance::ProviderInstance;
+use castrum_provider::{CallTimeouts, EXECUTABLE_PREFIX, Executable, Failure, Hello, ProcessProvider};
+use castrum_provider_local::{LocalOptions, LocalProvider};
+use castrum_provider_sim::{Sim, World};
+use castrum_provider_ssh::{ExistingHosts, SshOptions, SshProvider};
+use castrum_transport::Bastion;
+
+use crate::error::{Error, ErrorClass, WithClass as _};
+use crate::reconcile::HOST_DEADLINE;
+
+/// The name of the provider whose time is virtual.
+pub(crate) const SIM: &str = "sim";
+/// The built-in providers. They take precedence over executables with the same name.
+pub(crate) const BUILT_IN: [&str; 3] = ["local", SIM, "ssh"];
+
+/// An error from opening a provider.
+pub(crate) enum OpenError {
+    /// There is no such provider. Holds the error message.
+    Missing(String),
+    /// The provider failed to start or rejected the site.
+    Failed(Failure),
+    Other(Error),
+}
+
+impl OpenError {
+    /// Converts to an operation error. `prefix` says what the provider was needed for.
+    pub(crate) fn into_error(self, prefix: &str) -> Error {
+        match self {
+            Self::Missing(missing) => Error::other(format!("{prefix}{missing}")).hint(missing_hint()),
+            Self::Failed(failure) => {
+                Error::from(Failure { message: format!("{prefix}{}", failure.message), ..failure })
+            }
+            Self::Other(error) => error,
+        }
+    }
+}
+
+pub(crate) fn missing_hint() -> String {
+    format!(
+        "use {}, or put the executable next to `castrum` or in a directory on `PATH`; see `castrum provider list`",
+        BUILT_IN.map(|name| format!("`{name}`")).join(", ")
+    )
+}
+
+/// The directories to search for provider executables: next to this executable, then `PATH`. Relative `PATH`
+/// entries are skipped because they are not trustworthy.
+pub(crate) fn search_dirs() -> Vec<PathBuf> {
+    let own = std::env::current_exe().ok().and_then(|executable| Some(executable.parent()?.to_owned()));
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let mut dirs: Vec<PathBuf> = own.into_iter().collect();
+    for dir in std::env::split_paths(&path).filter(|dir| dir.is_absolute()) {
+        if !dirs.contains(&dir) {
+            dirs.push(dir);
+        }
+    }
+    dirs
+}
+
+/// Opens the provider `name` for the site of `hello`. All simulated sites of a cluster must share one `world`.
+pub(crate) async fn open(
+    name: &str,
+    hello: Hello,
+    hosts: ExistingHosts,
+    bastion: Option<Arc<Bastion>>,
+    world: &Arc<World>,
+) -> Result<ProviderInstance, OpenError> {
+    let (cluster, site) = (hello.cluster.clone(), hello.site.clone());
+    match name {
+        "local" => {
+            Ok(ProviderInstance::in_process(LocalProvider::new(cluster, site, LocalOptions::default())))
+        }
+        "ssh" => {
+            let options = ssh_options(hello.base_dir.unwrap_or_default()).map_err(OpenError::Other)?;
+            let options = SshOptions { bastion, ..options };
+            Ok(ProviderInstance::in_process(SshProvider { cluster, hosts, options }))
+        }
+        SIM => {
+            let sim = Sim::new(world, site, &hello.settings).with_class(ErrorClass::InvalidBlueprint);
+            Ok(ProviderInstance::in_process(sim.map_err(OpenError::Other)?))
+        }
+        _ => {
+            let dirs = search_dirs();
+            let Some(executable) = Executable::find(name, &dirs) else {
+                let dirs: Vec<_> = dirs.iter().map(|dir| format!("`{}`", dir.display())).collect();
+                return Err(OpenError::Missing(format!(
+                    "unknown provider `{name}`: `{EXECUTABLE_PREFIX}{name}` was not found in {}",
+                    dirs.join(", ")
+                )));
+            };
+            let mut timeouts = CallTimeouts::default();
+            if !hello.hosts.is_empty() {
+                timeouts.mutation = HOST_DEADLINE;
+            }
+            let started = ProcessProvider::start(executable, hello, timeouts).await;
+            Ok(ProviderInstance::process(started.map_err(OpenError::Failed)?))
+        }
+    }
+}
+
+/// The user's SSH configuration and identities, for the blueprint in `base_dir`.
+pub(crate) fn ssh_options(base_dir: PathBuf) -> Result<SshOptions, Error> {
+    SshOptions::from_environment(base_dir).with_class(ErrorClass::Other)
+}

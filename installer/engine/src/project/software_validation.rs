@@ -1,0 +1,323 @@
+//! Validates the blueprint's releases against the stack and against their charts.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use castrum_config::blueprint::Blueprint;
+use castrum_config::document::{Code, Problem};
+use castrum_config::software::{Release, ReleaseSource, SecretSource};
+use castrum_config::stack::{CommandKind, Component, Stack};
+use castrum_model::diagnostic::{did_you_mean, quote};
+use castrum_model::names::{ReleaseName, Role};
+use castrum_software::chart::{Chart, recipes_of, secret_sources, set_value, value_at};
+use castrum_software::sources::{Charts, Location, is_constraint, satisfies};
+use castrum_state::text::clean;
+use serde_json::{Map, Value};
+
+use super::problems::below;
+use super::settings_schema::{Schema, SchemaChecker, UNKNOWN_STRING};
+use crate::error::Error;
+
+/// Checks everything that needs no download, and returns the local charts. Releases of one chart share it.
+pub(crate) fn check(
+    blueprint: &Blueprint,
+    stack: &Stack,
+    base_dir: &Path,
+    problems: &mut Vec<Problem>,
+) -> Charts {
+    let mut by_location: BTreeMap<Location, Vec<(&ReleaseName, &Release)>> = BTreeMap::new();
+    for (name, release) in &blueprint.software {
+        match check_stack(name, release, stack).or_else(|| check_constraint(name, release)) {
+            Some(problem) => problems.push(problem),
+            None => by_location
+                .entry(Location::of(&release.source, blueprint, base_dir))
+                .or_default()
+                .push((name, release)),
+        }
+    }
+    let (mut charts, mut catalog) = (Charts::new(), BTreeMap::new());
+    for (location, releases) in by_location {
+        let chart = match location.read().map_err(Error::from) {
+            Ok(Some(chart)) => Arc::new(chart),
+            Ok(None) => continue,
+            Err(error) => {
+                problems
+                    .extend(releases.iter().map(|(name, release)| unusable_source(name, release, &error)));
+                continue;
+            }
+        };
+        problems.extend(check_chart(&chart, &releases));
+        for (name, release) in releases {
+            problems.extend(check_version(name, release, &chart));
+            problems.extend(check_registry(name, release, &chart, stack));
+            problems.extend(plaintext_secrets(name, release, &chart));
+            if matches!(location, Location::Catalog(_)) {
+                catalog.insert(name, release);
+                problems.extend(check_host(name, release, blueprint));
+            }
+            charts.insert(name.clone(), Arc::clone(&chart));
+        }
+    }
+    problems.extend(check_duplicate_hosts(&catalog));
+    problems.extend(check_secret_namespaces(&catalog));
+    problems.extend(check_shared_passwords(blueprint, &charts));
+    charts
+}
+
+/// Checks a release against its chart, and its values against the chart's `values.schema.json`.
+pub(crate) fn check_values(name: &ReleaseName, release: &Release, chart: &Chart) -> Vec<Problem> {
+    check_chart(chart, &[(name, release)])
+}
+
+/// A problem with the field `keys` of the release `name`.
+fn problem(name: &ReleaseName, keys: &[&str], code: Code, message: String, hint: &str) -> Problem {
+    let keys = ["software", name.as_str()].iter().chain(keys).map(|key| (*key).to_owned()).collect();
+    Problem { keys, code, message, hint: Some(hint.to_owned()) }
+}
+
+fn source_key(release: &Release) -> &'static str {
+    match release.source {
+        ReleaseSource::Chart(_) => "chart",
+        ReleaseSource::Manifests(_) => "manifests",
+    }
+}
+
+fn unusable_source(name: &ReleaseName, release: &Release, error: &Error) -> Problem {
+    let hint = error
+        .hints
+        .first()
+        .map_or("check the files; a relative path starts at the blueprint's directory", String::as_str);
+    problem(name, &[source_key(release)], Code::BadValue, clean(&error.lines().join(": ")), hint)
+}
+
+fn check_stack(name: &ReleaseName, release: &Release, stack: &Stack) -> Option<Problem> {
+    if stack.kubeconfig.is_some() {
+        return None;
+    }
+    let hint = "releases need a Kubernetes API; use the stack `kubernetes`, or remove the release";
+    let key = source_key(release);
+    Some(problem(
+        name,
+        &[key],
+        Code::Conflict,
+        format!("the stack `{}` does not support `{key}`", stack.name),
+        hint,
+    ))
+}
+
+fn check_constraint(name: &ReleaseName, release: &Release) -> Option<Problem> {
+    let constraint = release.version.as_deref().filter(|constraint| !is_constraint(constraint))?;
+    let message = format!("{} is not a version constraint", quote(constraint));
+    let hint = "write a version such as `1.2.3`, or a range such as `1.x`, `>=1.2, <2` or `1.x || 2.x`";
+    Some(problem(name, &["version"], Code::BadValue, message, hint))
+}
+
+fn check_version(name: &ReleaseName, release: &Release, chart: &Chart) -> Option<Problem> {
+    let version = &chart.metadata.version;
+    let constraint = release.version.as_deref().filter(|constraint| !satisfies(version, Some(constraint)))?;
+    let message =
+        format!("the chart's version is {}, which does not satisfy {}", quote(version), quote(constraint));
+    let hint = "change or remove `version`; it selects the version of the chart, not of the application";
+    Some(problem(name, &["version"], Code::Conflict, message, hint))
+}
+
+/// Checks that the cluster has a registry for the images that Castrum builds for the release.
+fn check_registry(name: &ReleaseName, release: &Release, chart: &Chart, stack: &Stack) -> Option<Problem> {
+    let is_registry = |component: &Component| component.commands.template(CommandKind::PushImage).is_some();
+    if stack.components.values().any(is_registry) {
+        return None;
+    }
+    let value = &recipes_of(release, chart).ok()?.into_iter().next()?.value;
+    let advice = match stack.disabled.iter().find(|(_, component)| is_registry(component)) {
+        Some((registry, _)) => format!("enable it under `stack.settings.{registry}`"),
+        None => "use a stack that has a registry".to_owned(),
+    };
+    let message = format!("the images of `{}` need the cluster's registry", release.source);
+    Some(problem(
+        name,
+        &["chart"],
+        Code::Conflict,
+        message,
+        &format!("{advice}, or set the value `{value}` to your own image"),
+    ))
+}
+
+fn check_host(name: &ReleaseName, release: &Release, blueprint: &Blueprint) -> Option<Problem> {
+    let host = release.values.get("host")?.as_str().filter(|host| !host.is_empty())?;
+    if blueprint.groups.values().any(|group| group.role == Role::PublicAgent && group.count > 0) {
+        return None;
+    }
+    let message = format!("{} is not reachable, because the cluster has no public agent", quote(host));
+    Some(problem(name, &["values", "host"], Code::Advice, message, "add a group with `role: public-agent`"))
+}
+
+/// Finds catalog releases with the same `host`. Each of them routes the path `/`, so only one would get requests.
+fn check_duplicate_hosts(catalog: &BTreeMap<&ReleaseName, &Release>) -> Vec<Problem> {
+    let (mut owners, mut problems) = (BTreeMap::new(), Vec::new());
+    for (name, release) in catalog {
+        let host = release.values.get("host").and_then(Value::as_str);
+        let Some(host) = host.filter(|host| !host.is_empty()) else { continue };
+        let owner = *owners.entry(host).or_insert(name);
+        if owner != name {
+            let message = format!("the release `{owner}` already uses the host {}", quote(host));
+            let hint = "give each release its own `host`";
+            problems.push(problem(name, &["values", "host"], Code::DuplicateValue, message, hint));
+        }
+    }
+    problems
+}
+
+/// Finds entries of `envFromSecrets` that name a catalog release in another namespace.
+fn check_secret_namespaces(catalog: &BTreeMap<&ReleaseName, &Release>) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for (name, release) in catalog {
+        let secrets = release.values.get("envFromSecrets").and_then(Value::as_array).into_iter().flatten();
+        for (index, secret) in secrets.enumerate() {
+            let owner = catalog.iter().find(|(owner, _)| secret.as_str() == Some(owner.as_str()));
+            if let Some((owner, other)) = owner.filter(|(_, other)| other.namespace != release.namespace) {
+                let message = format!(
+                    "the Secret `{owner}` is in the namespace `{}`, but `{name}` can only read Secrets in `{}`",
+                    other.namespace, release.namespace
+                );
+                let hint = "give both releases the same `namespace`, or pass the password under `secrets`";
+                let keys = ["values", "envFromSecrets", &index.to_string()];
+                problems.push(problem(name, &keys, Code::Conflict, message, hint));
+            }
+        }
+    }
+    problems
+}
+
+/// Warns about each value that is a secret of the package, or that the chart's schema marks as `writeOnly`.
+pub(crate) fn plaintext_secrets(name: &ReleaseName, release: &Release, chart: &Chart) -> Vec<Problem> {
+    // `check_chart` reports a schema that cannot be read.
+    let root = chart.schema().ok().flatten().unwrap_or_default();
+    let values = Value::Object(release.values.clone());
+    let mut queue = vec![(vec!["values"], &values, Some(Schema::new(&root)), false)];
+    let mut problems = Vec::new();
+    while let Some((keys, value, schema, is_in_secret)) = queue.pop() {
+        let path = keys[1..].join(".");
+        let is_secret = is_in_secret
+            || chart.package.secrets.contains(&path)
+            || schema.is_some_and(|schema| schema.get("writeOnly") == Some(&Value::Bool(true)));
+        if let Value::Object(map) = value {
+            queue.extend(map.iter().map(|(key, value)| {
+                let schema = schema.and_then(|schema| schema.child(key)).map(|child| child.schema);
+                ([keys.as_slice(), &[key.as_str()]].concat(), value, schema, is_secret)
+            }));
+        } else if is_secret && !value.is_null() && value.as_str() != Some("") {
+            let message = format!("the secret {} is stored in the blueprint as plain text", quote(&path));
+            let reference = quote(&format!("{path}: \"env:NAME\""));
+            let hint = format!("remove it from `values`, and add {reference} to the release's `secrets`");
+            problems.push(problem(name, &keys, Code::PlaintextSecret, message, &hint));
+        }
+    }
+    problems
+}
+
+/// Finds references such as `generated:db.password` that the release `db` does not use itself. Such a reference would
+/// silently yield another password.
+fn check_shared_passwords(blueprint: &Blueprint, charts: &Charts) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for (name, release) in &blueprint.software {
+        for (path, source) in &release.secrets {
+            let SecretSource::Generated(password) = source else { continue };
+            let owner = password.split_once('.').and_then(|(owner, _)| charts.get_key_value(owner));
+            let Some((owner, chart)) = owner else { continue };
+            let used: Vec<String> = generated_names(owner, &blueprint.software[owner], chart).collect();
+            if !used.contains(password) {
+                let hint = did_you_mean(password, used.iter().map(String::as_str)).unwrap_or_else(|| {
+                    format!(
+                        "use the same reference as `{owner}`, or a name that does not begin with `{owner}.`"
+                    )
+                });
+                let message =
+                    format!("the release `{owner}` does not use the generated password `{password}`");
+                problems.push(problem(name, &["secrets", path], Code::UnknownReference, message, &hint));
+            }
+        }
+    }
+    problems
+}
+
+/// The names of the generated passwords that a release uses.
+pub(crate) fn generated_names(
+    name: &ReleaseName,
+    release: &Release,
+    chart: &Chart,
+) -> impl Iterator<Item = String> + use<> {
+    let sources = secret_sources(name, release, chart).into_values();
+    sources.filter_map(|source| if let SecretSource::Generated(name) = source { Some(name) } else { None })
+}
+
+/// Checks the chart's own files, and the values of all its `releases` with one compiled schema.
+fn check_chart(chart: &Chart, releases: &[(&ReleaseName, &Release)]) -> Vec<Problem> {
+    let schema = check_hooks(chart).and_then(|()| Ok(chart.schema()?));
+    let schema = match schema {
+        Ok(Some(schema)) => schema,
+        Ok(None) => return Vec::new(),
+        Err(error) => {
+            return releases.iter().map(|(name, release)| unusable_source(name, release, &error)).collect();
+        }
+    };
+    // A schema that does not compile here, such as one with a remote `$ref`, is left to Helm.
+    let Some(checker) = SchemaChecker::for_chart(&chart.metadata.name, &schema) else { return Vec::new() };
+    let mut problems = Vec::new();
+    for (name, release) in releases {
+        match effective_values(name, release, chart) {
+            Ok(values) => problems.extend(schema_problems(name, release, chart, checker.check(&values))),
+            Err(error) => problems.push(unusable_source(name, release, &error)),
+        }
+    }
+    problems
+}
+
+fn check_hooks(chart: &Chart) -> Result<(), Error> {
+    let mut paths =
+        chart.package.backup.iter().flat_map(|hooks| [&hooks.take, &hooks.verify, &hooks.restore]);
+    paths.find(|path| !chart.files.contains_key(*path)).map_or(Ok(()), |path| {
+        let text = format!("the chart `{}` lacks its backup hook `{path}`", chart.metadata.name);
+        Err(Error::other(text).hint("add the file, or correct `backup` in the chart's `castrum.yaml`"))
+    })
+}
+
+/// The values that Helm validates, with placeholders for secrets and image references.
+fn effective_values(
+    name: &ReleaseName,
+    release: &Release,
+    chart: &Chart,
+) -> Result<Map<String, Value>, Error> {
+    let mut values = chart.with_defaults(&release.values)?;
+    // All recipes count, so that a value that selects none of them is the only error.
+    let images = chart.package.images.iter().map(|recipe| recipe.value.clone());
+    let images = images.filter(|path| value_at(&release.values, path).is_none());
+    for path in images.chain(secret_sources(name, release, chart).into_keys()) {
+        set_value(&mut values, &path, UNKNOWN_STRING.into());
+    }
+    Ok(values)
+}
+
+/// Moves the violations of the schema to their place in the blueprint: under `secrets` or under `values`.
+fn schema_problems(
+    name: &ReleaseName,
+    release: &Release,
+    chart: &Chart,
+    mut problems: Vec<Problem>,
+) -> Vec<Problem> {
+    // Helm adds the defaults of subcharts before it validates.
+    if chart.files.keys().any(|path| path.starts_with("charts/")) {
+        problems.retain(|problem| problem.code != Code::MissingKey);
+    }
+    for problem in &mut problems {
+        let path = problem.keys.join(".");
+        let is_below = |secret: &&String| **secret == path || secret.starts_with(&format!("{path}."));
+        let secret =
+            release.secrets.keys().find(is_below).filter(|_| value_at(&release.values, &path).is_none());
+        match secret {
+            Some(secret) => problem.keys = vec!["secrets".to_owned(), secret.clone()],
+            None => problem.keys.insert(0, "values".to_owned()),
+        }
+    }
+    below(&["software", name.as_str()], problems)
+}

@@ -1,0 +1,260 @@
+//! Validation that needs more than the blueprint's text: stack settings, provider settings and address overlaps.
+//! It uses neither credentials nor the network.
+
+use std::collections::BTreeMap;
+
+use castrum_config::blueprint::{Blueprint, Group, Site};
+use castrum_config::document::{Code, Problem};
+use castrum_config::overlaps::overlaps;
+use castrum_config::scheduling::check_scheduling;
+use castrum_config::settings::{check_site, check_stack, locate};
+use castrum_config::stack::Stack;
+use castrum_model::names::{GroupName, SiteName};
+use castrum_model::network::parse_cidr;
+use castrum_model::resource::ListedHost;
+use castrum_model::settings::{SettingProblem, Settings};
+use castrum_provider::{EXECUTABLE_PREFIX, Executable, Validation, ValidationRequest};
+use serde_json::{Value, json};
+
+use super::problems::below;
+use super::settings_schema::SchemaChecker;
+use super::{providers, site_networks, stack_settings};
+use crate::error::{Error, ErrorClass};
+
+const SSH_HOSTS_HINT: &str = "list the existing hosts: `machines: [{ address: 10.0.0.5 }]`";
+const NAMED_HOSTS_HINT: &str = "list the hosts by name: `machines: [{ name: rack1-u07, settings: { ... } }]`";
+
+/// Every error in the blueprint's settings, and a warning (`Code::Advice`) for each site that could not be checked.
+/// Also returns the answers of the providers, by site.
+pub(crate) fn check(blueprint: &Blueprint, stack: &Stack) -> (Vec<Problem>, BTreeMap<SiteName, Validation>) {
+    let mut problems = check_stack(&blueprint.stack, stack);
+    problems.extend(stack_settings::check_schemas(&blueprint.stack, stack));
+    problems.extend(check_scheduling(blueprint, stack));
+    let (mut default_pools, mut answers) = (BTreeMap::new(), BTreeMap::new());
+    for (name, site) in &blueprint.sites {
+        let answer = ask_provider(&site.provider, name, &request_for(blueprint, name, site));
+        let has_inventory = answer.as_ref().ok().map(|validation| validation.schema.host.is_some());
+        let groups = groups_of(blueprint, name);
+        problems.extend(
+            groups.filter_map(|(name, group)| check_machines(&site.provider, has_inventory, name, group)),
+        );
+        let checked = answer
+            .and_then(|validation| Ok((check_settings(blueprint, name, site, &validation)?, validation)));
+        let (validation, skipped) = match checked {
+            Ok((found, validation)) => {
+                problems.extend(found);
+                (validation, None)
+            }
+            Err(reason) => {
+                let parent = ["sites", name.as_str(), "settings"];
+                problems
+                    .extend(check_site(&site.settings).into_iter().map(|problem| locate(problem, &parent)));
+                (Validation::default(), Some(reason))
+            }
+        };
+        problems.extend(skipped.map(|reason| Problem {
+            keys: ["sites", name.as_str(), "provider"].map(str::to_owned).into(),
+            code: Code::Advice,
+            message: format!("the settings of site `{name}` were not fully validated: {reason}"),
+            hint: Some("`castrum provider list` shows the installed providers".to_owned()),
+        }));
+        if let Some(pool) = validation.default_pool.as_deref().and_then(parse_cidr) {
+            default_pools.insert(name.clone(), pool);
+        }
+        answers.insert(name.clone(), validation);
+    }
+    problems.extend(overlaps(blueprint, stack, &default_pools));
+    problems.extend(site_networks::check(blueprint, &answers));
+    (problems, answers)
+}
+
+/// Rejects invalid `--setting` arguments of `provider check`.
+pub(crate) fn check_arguments(
+    provider: &str,
+    site: &SiteName,
+    request: &ValidationRequest,
+) -> Result<(), Error> {
+    // Opening the provider reports why it gave no answer.
+    let Ok(validation) = ask_provider(provider, site, request) else { return Ok(()) };
+    if validation.schema.host.is_some() {
+        let error = Error::usage(format!("provider `{provider}` needs hosts to run the checks on"));
+        return Err(error.hint("list two hosts in a blueprint, and pass `--blueprint FILE --site NAME`"));
+    }
+    let problems = site_problems(provider, &request.settings, &validation).map_err(Error::other)?;
+    if problems.is_empty() {
+        return Ok(());
+    }
+    let lines: Vec<&str> = problems.iter().map(|problem| problem.message.as_str()).collect();
+    let error = Error::new(ErrorClass::InvalidBlueprint, lines.join("; "));
+    Err(error.with_hints(problems.into_iter().filter_map(|problem| problem.hint)))
+}
+
+fn groups_of<'a>(
+    blueprint: &'a Blueprint,
+    site: &'a SiteName,
+) -> impl Iterator<Item = (&'a GroupName, &'a Group)> {
+    blueprint.groups.iter().filter(move |(_, group)| group.site == *site)
+}
+
+fn request_for(blueprint: &Blueprint, name: &SiteName, site: &Site) -> ValidationRequest {
+    let hosts = groups_of(blueprint, name).flat_map(|(_, group)| &group.machines);
+    ValidationRequest {
+        settings: site.settings.clone(),
+        zones: blueprint.zones(name),
+        groups: groups_of(blueprint, name)
+            .map(|(name, group)| (name.clone(), group.settings.clone()))
+            .collect(),
+        hosts: hosts.filter_map(ListedHost::inventory).cloned().collect(),
+    }
+}
+
+/// Checks the settings of a site, its groups and its hosts. Fails if one of the provider's schemas is invalid.
+fn check_settings(
+    blueprint: &Blueprint,
+    name: &SiteName,
+    site: &Site,
+    validation: &Validation,
+) -> Result<Vec<Problem>, String> {
+    let (provider, schemas) = (site.provider.as_str(), &validation.schema);
+    let mut problems =
+        below(&["sites", name.as_str(), "settings"], site_problems(provider, &site.settings, validation)?);
+    let images = groups_of(blueprint, name).map(|(name, group)| ("groups", name.as_str(), &group.image));
+    let images = images.chain([("sites", name.as_str(), &site.image)]);
+    for (section, name, _) in images.filter(|(.., image)| image.is_some() && !validation.image_sources) {
+        problems.push(Problem {
+            keys: [section, name, "image"].map(str::to_owned).into(),
+            code: Code::Conflict,
+            message: format!("provider `{provider}` cannot boot machines from an image file"),
+            hint: Some(
+                "remove `image`, or use a provider that supports it, such as `libvirt` or `metal`".to_owned(),
+            ),
+        });
+    }
+    let none = no_settings();
+    let group_checker = SchemaChecker::new(
+        format!("provider `{provider}`"),
+        "group setting",
+        schemas.group.as_ref().unwrap_or(&none),
+    )?;
+    let host_checker = schemas
+        .host
+        .as_ref()
+        .map(|schema| SchemaChecker::new(format!("provider `{provider}`"), "host setting", schema))
+        .transpose()?;
+    for (name, group) in groups_of(blueprint, name) {
+        problems.extend(below(&["groups", name.as_str(), "settings"], group_checker.check(&group.settings)));
+        for (index, host) in group.machines.iter().enumerate() {
+            let (Some(host), Some(checker)) = (host.inventory(), &host_checker) else { continue };
+            let mut found = checker.check(&host.settings);
+            add_unreported(
+                &mut found,
+                validation.host_problems.get(&host.name).into_iter().flatten().cloned(),
+            );
+            problems
+                .extend(below(&["groups", name.as_str(), "machines", &index.to_string(), "settings"], found));
+        }
+    }
+    Ok(problems)
+}
+
+/// The problems in a site's settings, with keys that start below the `settings` map.
+fn site_problems(
+    provider: &str,
+    settings: &Settings,
+    validation: &Validation,
+) -> Result<Vec<Problem>, String> {
+    let none = no_settings();
+    let schema = validation.schema.site.as_ref().unwrap_or(&none);
+    let mut problems =
+        SchemaChecker::new(format!("provider `{provider}`"), "setting", schema)?.check(settings);
+    add_unreported(&mut problems, validation.problems.iter().cloned());
+    add_unreported(&mut problems, check_site(settings));
+    Ok(problems)
+}
+
+/// The schema that applies if a provider publishes none.
+fn no_settings() -> Value {
+    json!({ "additionalProperties": false })
+}
+
+/// Adds the problems in `more` that concern a value without a problem in `problems`.
+fn add_unreported(problems: &mut Vec<Problem>, more: impl IntoIterator<Item = SettingProblem>) {
+    let overlap = |one: &[String], other: &[String]| {
+        !one.is_empty() && !other.is_empty() && (one.starts_with(other) || other.starts_with(one))
+    };
+    let is_new = |new: &SettingProblem| !problems.iter().any(|known| overlap(&known.keys, &new.path));
+    let added: Vec<Problem> = more.into_iter().filter(is_new).map(|problem| locate(problem, &[])).collect();
+    problems.extend(added);
+}
+
+/// Checks that a group lists the kind of `machines` that its provider needs. `has_inventory` is `None` if the provider
+/// could not be asked.
+fn check_machines(
+    provider: &str,
+    has_inventory: Option<bool>,
+    name: &GroupName,
+    group: &Group,
+) -> Option<Problem> {
+    let (code, message, hint) = match (group.machines.first(), provider == "ssh", has_inventory) {
+        (Some(ListedHost::Ssh(_)), true, _)
+        | (Some(ListedHost::Inventory(_)), false, Some(true) | None)
+        | (None, false, Some(false) | None) => return None,
+        (None, is_ssh, _) => (
+            Code::MissingKey,
+            format!("`groups.{name}` needs `machines`, because provider `{provider}` does not create any"),
+            if is_ssh { SSH_HOSTS_HINT } else { NAMED_HOSTS_HINT },
+        ),
+        (Some(_), true, _) => {
+            (Code::Conflict, "provider `ssh` needs the `address` of each host".to_owned(), SSH_HOSTS_HINT)
+        }
+        (Some(_), false, Some(true)) => (
+            Code::Conflict,
+            format!("provider `{provider}` needs the `name` and `settings` of each host, not an `address`"),
+            NAMED_HOSTS_HINT,
+        ),
+        (Some(_), false, Some(false)) => (
+            Code::Conflict,
+            format!("provider `{provider}` creates its own machines and does not accept `machines`"),
+            "remove `machines`, or use a site whose provider takes a list of hosts, such as `ssh` or `metal`",
+        ),
+        (Some(_), false, None) => (
+            Code::Conflict,
+            format!("provider `{provider}` does not accept `machines` with an `address`"),
+            "remove `machines`, or use a site with `provider: ssh`",
+        ),
+    };
+    let keys = ["groups", name.as_str(), "machines"].map(str::to_owned).into();
+    Some(Problem { keys, code, message, hint: Some(hint.to_owned()) })
+}
+
+/// Asks a provider for its schemas and its own verdict on a site. The error says why the provider gave no answer.
+pub(crate) fn ask_provider(
+    provider: &str,
+    site: &SiteName,
+    request: &ValidationRequest,
+) -> Result<Validation, String> {
+    match provider {
+        "local" => Ok(castrum_provider_local::validate(request)),
+        "ssh" => Ok(castrum_provider_ssh::validate(request)),
+        providers::SIM => Ok(castrum_provider_sim::validate(request)),
+        _ => validate_with_executable(provider, site, request),
+    }
+}
+
+fn validate_with_executable(
+    provider: &str,
+    site: &SiteName,
+    request: &ValidationRequest,
+) -> Result<Validation, String> {
+    let executable = Executable::find(provider, &providers::search_dirs())
+        .ok_or_else(|| format!("`{EXECUTABLE_PREFIX}{provider}` is not installed"))?;
+    let validate = || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = runtime.map_err(|error| error.to_string())?;
+        let verdict = runtime.block_on(castrum_provider::validate(&executable, site, request));
+        verdict.map_err(|failure| failure.message)
+    };
+    // Use a new thread, because the caller may be inside a Tokio runtime, possibly with simulated time.
+    std::thread::scope(|scope| scope.spawn(validate).join())
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}

@@ -1,0 +1,78 @@
+//! Reads a blueprint with its bases and variables, and refuses a command that omits a value of the last `apply`.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+
+use castrum_config::document::{Document, ENV_PREFIX, Variable, VariableInputs, compose};
+use castrum_model::names::Digest;
+use castrum_planner::lock::Pins;
+use castrum_state::store::{is_stream, read_blueprint};
+use serde_json::Value;
+
+use crate::error::Error;
+
+static INPUTS: OnceLock<VariableInputs> = OnceLock::new();
+
+/// Sets the variables of every blueprint that this process loads, from the environment, `files` and `arguments`.
+/// Only the first call has an effect.
+pub fn set_variables(files: &[PathBuf], arguments: &[(String, String)]) -> Result<(), Error> {
+    let read = |path: &PathBuf| match read_blueprint(path) {
+        Ok(bytes) => Ok((path.display().to_string(), bytes)),
+        Err(error) => {
+            Err(Error::usage(format!("cannot read the variable file `{}`: {}", path.display(), error.source)))
+        }
+    };
+    let files = files.iter().map(read).collect::<Result<_, _>>()?;
+    let environment = std::env::vars_os().filter_map(|(name, value)| {
+        Some((name.to_str()?.strip_prefix(ENV_PREFIX)?.to_owned(), value.to_string_lossy().into_owned()))
+    });
+    INPUTS.get_or_init(|| VariableInputs {
+        environment: environment.collect(),
+        files,
+        arguments: arguments.to_vec(),
+    });
+    Ok(())
+}
+
+/// Parses `bytes` as the blueprint at `path`, merges it into its bases and expands its variables.
+pub(crate) fn composed_document(path: &Path, bytes: &[u8]) -> Document {
+    let read_base = |base: &Path| {
+        if is_stream(base) {
+            return Err(io::Error::other("it is not a regular file"));
+        }
+        read_blueprint(base).map_err(|error| error.source)
+    };
+    compose(path, bytes, INPUTS.get().unwrap_or(&VariableInputs::default()), &read_base)
+}
+
+/// The lock file is committed, so it records no value.
+fn value_digest(pins: &Pins, value: &Value) -> Digest {
+    Digest::of_json(&(&pins.cluster_id, value))
+}
+
+/// The digests of the inputs that differ from their variable's default, for the lock file.
+pub(crate) fn overridden_variables(document: &Document, pins: &Pins) -> BTreeMap<String, Digest> {
+    let overridden = document.variables.iter().filter(|(_, variable)| variable.input != variable.default);
+    overridden
+        .filter_map(|(name, variable)| Some((name.clone(), value_digest(pins, variable.input.as_ref()?))))
+        .collect()
+}
+
+/// Fails if a variable would return to its default only because the command gives no value for it.
+pub(crate) fn refuse_omitted_variables(document: &Document, pins: &Pins) -> Result<(), Error> {
+    for (name, applied) in &pins.variables {
+        if let Some(Variable { default: Some(default), input: None }) = document.variables.get(name)
+            && value_digest(pins, default) != *applied
+        {
+            let text = format!(
+                "the cluster was applied with a value for the variable `{name}`, but this command does not set it"
+            );
+            return Err(Error::refused(text)
+                .hint(format!("to keep the value, pass it again with `--var`, `--var-file` or `{ENV_PREFIX}{name}`, or make it the default"))
+                .hint("to return to the default, pass the default value to `castrum apply` once"));
+        }
+    }
+    Ok(())
+}

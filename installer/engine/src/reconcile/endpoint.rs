@@ -1,0 +1,35 @@
+//! Finds the address and the login with which a node is reached.
+
+use castrum_model::manifest::Peer;
+use castrum_model::names::{NodeName, Role};
+use castrum_model::resource::{ExistingMachine, ListedHost, ResourceSpec};
+use castrum_planner::desired::{Desired, DesiredNode};
+use castrum_planner::observed::Observed;
+use castrum_provider::{NodeEndpoint, ObservedResource};
+
+/// Returns the endpoint of a node, or `None` until its machine has an address.
+pub fn reach(
+    name: &NodeName,
+    node: &DesiredNode,
+    desired: &Desired,
+    observed: &Observed,
+) -> Option<NodeEndpoint> {
+    let existing = match desired.resources.get(&node.machine) {
+        Some(ResourceSpec::Machine(spec)) => spec.existing.clone(),
+        _ => desired.undeclared_hosts.get(&node.machine).and_then(ListedHost::ssh).cloned(),
+    };
+    machine_endpoint(name, node.role, observed.resources.get(&node.machine)?, existing)
+}
+
+/// The endpoint of the node `name` on the machine `resource`. `None` until the machine has an address.
+pub(super) fn machine_endpoint(
+    name: &NodeName,
+    role: Role,
+    resource: &ObservedResource,
+    existing: Option<ExistingMachine>,
+) -> Option<NodeEndpoint> {
+    let machine = resource.machine.as_ref()?;
+    let peer = Peer { name: name.clone(), address: machine.address? };
+    let (site, address) = (resource.path.site.clone(), machine.public_address.unwrap_or(peer.address));
+    Some(NodeEndpoint { peer, role, site, address, existing })
+}

@@ -1,0 +1,290 @@
+//! Plans and applies the blueprint's `software`. Releases change in the same run as the platform, normally after it.
+
+pub(crate) mod images;
+pub(crate) mod registry;
+pub(crate) mod upgrade;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use castrum_config::software::SecretSource;
+use castrum_model::names::{Digest, ReleaseName};
+use castrum_planner::lock::{Pins, SoftwarePins};
+use castrum_planner::software::{
+    DesiredRelease, ObservedRelease, ReleaseAction, ReleaseChange, SoftwarePlan, ValueDigests, plan_software,
+};
+use castrum_provider::SecretRef;
+use castrum_software::Deployment;
+use castrum_software::chart::{Chart, recipes_of, secret_sources, set_value, value_at};
+use castrum_software::sources::{self, Charts, Location};
+use castrum_state::events::Events;
+use castrum_state::keyring::Keyring;
+use futures_util::future::try_join_all;
+use serde_json::{Map, Value};
+
+use crate::access::environment::{cache, is_simulated};
+use crate::access::kubernetes::kubernetes;
+use crate::access::preview::Preview;
+use crate::error::{Error, ErrorClass};
+use crate::notifier::Notifier;
+use crate::project::context::Context;
+use crate::project::software_validation;
+use images::ImageBuilder;
+
+/// The charts of a blueprint's releases, with their pins.
+pub(crate) struct Software {
+    pub(crate) charts: Charts,
+    pub(crate) pins: SoftwarePins,
+}
+
+impl Software {
+    /// Downloads the charts that are not cached, and validates the releases' values against them. Writes no lock file.
+    pub(crate) async fn load(context: &Context, mut pins: SoftwarePins) -> Result<Self, Error> {
+        let mut charts = Charts::new();
+        if !context.blueprint.software.is_empty() {
+            let (cache, channel) = (&cache()?, context.blueprint.stack.channel.as_deref());
+            let resolved = context.blueprint.software.iter().map(async |(name, release)| {
+                let location = Location::of(&release.source, &context.blueprint, &context.base_dir);
+                let (local, pinned) = (context.charts.get(name), pins.charts.get(name));
+                Ok::<_, Error>((
+                    name,
+                    sources::resolve(release, &location, local, pinned, cache, channel).await?,
+                ))
+            });
+            for (name, (chart, pin)) in try_join_all(resolved).await? {
+                charts.insert(name.clone(), chart);
+                pins.charts.insert(name.clone(), pin);
+            }
+        }
+        let remote = charts.iter().filter(|(name, _)| !context.charts.contains_key(*name));
+        let problems: Vec<_> = remote
+            .flat_map(|(name, chart)| {
+                software_validation::check_values(name, &context.blueprint.software[name], chart)
+            })
+            .collect();
+        if problems.is_empty() { Ok(Self { charts, pins }) } else { Err(context.invalid(&problems)) }
+    }
+
+    /// Builds and pins the images that are missing. A simulation builds none.
+    pub(crate) async fn pin_images(&mut self, context: &Context, events: &Events) -> Result<(), Error> {
+        if is_simulated(context) {
+            return Ok(());
+        }
+        let (recipes, channel) =
+            (self.recipes_of_chosen(context, &BTreeSet::new())?, context.blueprint.stack.channel.as_deref());
+        let mirror = context.blueprint.stack.debian_mirror.as_deref();
+        ImageBuilder { cache: &cache()?, channel, mirror, events }.pin(&recipes, &mut self.pins.images).await
+    }
+
+    /// Writes the pins to `pins`. A rollback can no longer return a release to an older chart if the blueprint has moved on.
+    pub(crate) fn record(&self, context: &Context, pins: &mut Pins) {
+        let before = std::mem::replace(&mut pins.software, self.pins.clone());
+        pins.previous_software.charts.retain(|name, _| {
+            context.blueprint.software.contains_key(name)
+                && before.charts.get(name) == self.pins.charts.get(name)
+        });
+    }
+
+    /// Reads the secrets, and completes the values. Without a keyring, generated passwords are placeholders, and so
+    /// are the references of images that are not built yet.
+    pub(crate) fn deployments(
+        &self,
+        context: &Context,
+        keyring: Option<&Keyring>,
+    ) -> Result<BTreeMap<ReleaseName, Deployment>, Error> {
+        let deployment = |(name, chart): (&ReleaseName, &Arc<Chart>)| {
+            let release = context.blueprint.software[name].clone();
+            let (mut values, mut secrets) = (release.values.clone(), Vec::new());
+            for (path, source) in secret_sources(name, &release, chart) {
+                let secret = read_secret(context, keyring, &source).map_err(|error| Error {
+                    message: format!("`software.{name}`: {}", error.message),
+                    ..error
+                })?;
+                set_value(&mut values, &path, secret.as_str().into());
+                secrets.push(secret);
+            }
+            for recipe in recipes_of(&release, chart)? {
+                let reference = recipe.reference(&self.pins.images).unwrap_or_else(|| PLACEHOLDER.to_owned());
+                set_value(&mut values, &recipe.value, reference.into());
+            }
+            let is_known =
+                |path: &&String| value_at(&values, path).and_then(Value::as_str) != Some(PLACEHOLDER);
+            let desired = DesiredRelease {
+                namespace: release.namespace.clone(),
+                chart: chart.metadata.name.clone(),
+                version: chart.metadata.version.clone(),
+                digest: Digest::of_json(&(&self.pins.charts[name].sha256, &release.values)),
+                values: ValueDigests::of(&values),
+                defaults: ValueDigests::of(&chart.with_defaults(&Map::new())?),
+                immutable: chart.package.immutable.iter().filter(is_known).cloned().collect(),
+                needs: release.needs.clone(),
+                data_format: data_format(chart, &release.values)?,
+            };
+            Ok((name.clone(), Deployment { release, chart: Arc::clone(chart), desired, values, secrets }))
+        };
+        let mut deployments = self.charts.iter().map(deployment).collect::<Result<_, Error>>()?;
+        add_secrets_digests(&mut deployments);
+        Ok(deployments)
+    }
+
+    /// Compares the releases with those in the cluster of `preview`.
+    pub(crate) async fn plan(
+        &self,
+        context: &Context,
+        notifier: &dyn Notifier,
+        preview: &Preview,
+        delete_volumes: bool,
+    ) -> Result<SoftwarePlan, Error> {
+        if self.pins.charts.is_empty() {
+            return Ok(SoftwarePlan::default());
+        }
+        if is_simulated(context) {
+            notifier
+                .note("note: `software` is validated but not installed, because the cluster is simulated\n");
+            return Ok(SoftwarePlan::default());
+        }
+        let has_machines = !preview.observed.resources.is_empty() || !preview.observed.unobserved.is_empty();
+        let lock = context.lock()?.filter(|_| has_machines);
+        let keyring = match &lock {
+            Some(lock) if context.has_keyring()? => Some(context.keyring(&lock.pins.cluster_id)?.open()?),
+            _ => None,
+        };
+        let deployments = self.deployments(context, keyring.as_ref())?;
+        let observed = if lock.is_some() { observe(context).await } else { Ok(Vec::new()) };
+        let plan = match observed {
+            Ok(observed) => SoftwarePlan { delete_volumes, ..plan_deployments(&deployments, &observed) },
+            Err(error) => {
+                SoftwarePlan { unobserved: Some(error.lines().join(": ")), ..SoftwarePlan::default() }
+            }
+        };
+        Ok(plan)
+    }
+}
+
+/// Gives each `castrum/app` a variable with a digest of the secrets of the releases in its `envFromSecrets`, so that a new
+/// password rolls its pods. Only releases in `needs` count, because another one could update its Secret after the restart.
+fn add_secrets_digests(deployments: &mut BTreeMap<ReleaseName, Deployment>) {
+    let digests: BTreeMap<_, _> =
+        deployments.iter().map(|(name, source)| (name.clone(), Digest::of_json(&source.secrets))).collect();
+    for app in deployments.values_mut().filter(|app| app.release.source.to_string() == "castrum/app") {
+        let names = app.release.values.get("envFromSecrets").and_then(Value::as_array).into_iter().flatten();
+        let needed = names.filter_map(Value::as_str).filter(|name| app.release.needs.contains(*name));
+        let sources: Vec<_> = needed.filter_map(|name| digests.get(name)).collect();
+        if !sources.is_empty() {
+            set_value(
+                &mut app.values,
+                "env.CASTRUM_SECRETS_DIGEST",
+                Digest::of_json(&sources).short().into(),
+            );
+            app.desired.values = ValueDigests::of(&app.values);
+        }
+    }
+}
+
+/// Removes the uninstalls and data format changes that `approved` does not list, and returns an error for each.
+pub(crate) fn skip_unapproved(plan: &mut SoftwarePlan, approved: &SoftwarePlan) -> Vec<Error> {
+    let is_unapproved = |change: &mut ReleaseChange| {
+        let is_same = |known: &ReleaseChange| {
+            (&known.name, &known.volumes, known.backup) == (&change.name, &change.volumes, change.backup)
+        };
+        (change.action == ReleaseAction::Uninstall || change.backup) && !approved.changes.iter().any(is_same)
+    };
+    let skipped = plan.changes.extract_if(.., is_unapproved).map(|change| {
+        let text = format!(
+            "did not {} `{}`, because the approved plan did not list that",
+            change.action.as_str(),
+            change.name
+        );
+        Error::new(ErrorClass::Software, text).hint("run `castrum apply` again to review it")
+    });
+    skipped.collect()
+}
+
+/// Stands for a value that is only known once the cluster's keyring or an image exists.
+const PLACEHOLDER: &str = "known-after-apply";
+
+pub(crate) async fn observe(context: &Context) -> Result<Vec<ObservedRelease>, Error> {
+    Ok(kubernetes(context).await?.observe().await?)
+}
+
+pub(crate) fn plan_deployments(
+    deployments: &BTreeMap<ReleaseName, Deployment>,
+    observed: &[ObservedRelease],
+) -> SoftwarePlan {
+    let desired = deployments.iter().map(|(name, deployment)| (name.clone(), deployment.desired.clone()));
+    plan_software(&desired.collect(), observed)
+}
+
+fn read_secret(context: &Context, keyring: Option<&Keyring>, source: &SecretSource) -> Result<String, Error> {
+    let reference = match source {
+        SecretSource::Generated(name) => {
+            return Ok(
+                keyring.map_or_else(|| PLACEHOLDER.to_owned(), |keyring| keyring.seeds().password(name))
+            );
+        }
+        SecretSource::Env(name) => SecretRef::Env(name.clone()),
+        SecretSource::File(path) => SecretRef::File(path.into()),
+    };
+    let secret = reference
+        .resolve(&context.base_dir)
+        .map_err(|failure| Error { class: ErrorClass::Preflight, ..failure.into() })?;
+    Ok(secret.expose().to_owned())
+}
+
+fn data_format(chart: &Chart, values: &Map<String, Value>) -> Result<Option<String>, Error> {
+    let Some(hooks) = &chart.package.backup else { return Ok(None) };
+    let Some(path) = &hooks.format_value else { return Ok(Some(chart.metadata.app_version.clone())) };
+    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    Ok(value_at(&chart.with_defaults(values)?, path).map(text))
+}
+
+#[cfg(test)]
+mod tests {
+    use castrum_planner::lock::LockedChart;
+
+    use super::*;
+
+    #[test]
+    fn uninstall_that_was_not_approved_is_skipped_and_reported() {
+        let uninstall = |names: &[&str]| {
+            let installed = |name: &&str| ObservedRelease {
+                name: (*name).to_owned(),
+                digest: Some("0".to_owned()),
+                ..ObservedRelease::default()
+            };
+            plan_software(&BTreeMap::new(), &names.iter().map(installed).collect::<Vec<_>>())
+        };
+        let (mut plan, approved) = (uninstall(&["cache", "db"]), uninstall(&["cache"]));
+        let errors: Vec<_> =
+            skip_unapproved(&mut plan, &approved).into_iter().map(|error| error.message).collect();
+        assert_eq!(errors, ["did not uninstall `db`, because the approved plan did not list that"]);
+        assert_eq!(plan, approved);
+    }
+
+    #[test]
+    fn new_password_changes_the_apps_that_need_and_read_its_secret() {
+        let blueprint = r#"
+apiVersion: castrum/v1
+name: small
+sites: { here: { provider: sim } }
+groups: { masters: { role: master, schedulable: true } }
+software:
+  db: { chart: castrum/postgresql, secrets: { password: "file:password" } }
+  reader: { chart: castrum/app, needs: [db], values: { image: a, envFromSecrets: [db] } }
+  other: { chart: castrum/app, needs: [db], values: { image: a } }
+  migration: { chart: castrum/job, needs: [db], values: { image: a, envFromSecrets: [db] } }
+"#;
+        let dir = tempfile::tempdir().unwrap();
+        let [before, after] = ["first-password", "second-password"].map(|password| {
+            std::fs::write(dir.path().join("password"), password).unwrap();
+            let context =
+                Context::from_bytes(&dir.path().join("cluster.yaml"), blueprint.as_bytes()).unwrap();
+            let pin = LockedChart { source: String::new(), version: String::new(), sha256: Digest::of(b"") };
+            let charts = context.charts.keys().map(|name| (name.clone(), pin.clone())).collect();
+            let pins = SoftwarePins { charts, ..SoftwarePins::default() };
+            Software { charts: context.charts.clone(), pins }.deployments(&context, None).unwrap()
+        });
+        let changed = before.keys().filter(|name| before[*name].desired != after[*name].desired);
+        assert_eq!(changed.map(ReleaseName::as_str).collect::<Vec<_>>(), ["db", "reader"]);
+    }
+}

@@ -1,0 +1,144 @@
+//! Pushes container images to the registries on the masters.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use castrum_config::stack::CommandKind;
+use castrum_model::names::{Digest, NodeName};
+use castrum_planner::event::EventKind;
+use castrum_planner::lock::LockedContainerImage;
+use castrum_planner::plan::{StepId, StepReason};
+use castrum_software::recipe::{repository_and_tag, split_image};
+use castrum_state::events::Events;
+use castrum_state::text::clean;
+use serde::Serialize;
+
+use super::images;
+use crate::access::environment::cache;
+use crate::access::master_command::{Masters, open};
+use crate::error::Error;
+use crate::notifier::Notifier;
+use crate::project::context::Context;
+
+#[derive(Debug, Serialize)]
+pub struct PushedImage {
+    /// The reference for workloads, with its digest.
+    pub reference: String,
+    /// The masters that stored the image.
+    pub masters: Vec<NodeName>,
+}
+
+/// A file with an OCI archive. It may be temporary, and is kept until it is dropped.
+pub(crate) type ArchiveFile = Box<dyn AsRef<Path>>;
+
+/// An image that the cluster's registry must have.
+pub(crate) struct RegistryImage {
+    /// The repository, without the registry's host name.
+    pub(crate) name: String,
+    pub(crate) tag: String,
+    /// The digest of the image's manifest.
+    pub(crate) digest: Digest,
+    /// Called only if a master lacks the image.
+    pub(crate) archive: Box<dyn Fn() -> Result<ArchiveFile, Error>>,
+}
+
+impl RegistryImage {
+    fn reference(&self) -> String {
+        format!("{}:{}@sha256:{}", self.name, self.tag, self.digest)
+    }
+}
+
+/// Streams `archive` to every reachable master, as the image `NAME[:TAG]`.
+pub async fn push_image(
+    context: &Context,
+    notifier: &dyn Notifier,
+    archive: &Path,
+    image: &str,
+) -> Result<PushedImage, Error> {
+    let (name, tag) = split_image(image).ok_or_else(|| {
+        Error::usage(format!("`{image}` is not a valid image name"))
+            .hint("use a lowercase name without a registry, and an optional tag, such as `team/shop:1.4`")
+    })?;
+    if !archive.is_file() {
+        let problem = match archive.try_exists() {
+            Ok(true) => "is not a regular file".to_owned(),
+            Ok(false) => "does not exist".to_owned(),
+            Err(error) => format!("cannot be read: {error}"),
+        };
+        return Err(Error::usage(format!("`{}` {problem}", archive.display()))
+            .hint("create an archive with `docker save --output FILE IMAGE`"));
+    }
+    let masters = Masters::connect(context, notifier, CommandKind::PushImage).await?;
+    push(&masters, |_| true, name, tag, archive).await
+}
+
+/// Pushes the built images of packages to the masters that lack them.
+pub(crate) async fn push_package_images(
+    context: &Context,
+    notifier: &dyn Notifier,
+    pins: &BTreeMap<String, LockedContainerImage>,
+    events: &Events,
+) -> Result<(), Error> {
+    let built = pins.iter().filter_map(|(image, pin)| {
+        let repository = repository_and_tag(image);
+        let (name, tag) = split_image(&repository)?;
+        let (digest, image, pin) = (pin.digest.clone()?, image.clone(), pin.clone());
+        let archive = move || Ok(Box::new(images::archive(&image, &pin, &cache()?)?) as ArchiveFile);
+        Some(RegistryImage { name: name.to_owned(), tag: tag.to_owned(), digest, archive: Box::new(archive) })
+    });
+    push_missing(context, notifier, &built.collect::<Vec<_>>(), events).await
+}
+
+/// Asks each reachable master once which of `images` it lacks, and pushes those.
+pub(crate) async fn push_missing(
+    context: &Context,
+    notifier: &dyn Notifier,
+    images: &[RegistryImage],
+    events: &Events,
+) -> Result<(), Error> {
+    if images.is_empty() {
+        return Ok(());
+    }
+    let masters = Masters::connect(context, notifier, CommandKind::MissingImages).await?;
+    let list: String = images.iter().map(|image| image.reference() + "\n").collect();
+    let missing = masters.run(CommandKind::MissingImages, |_| true, &[], || Ok(list.as_str().into())).await?;
+    for image in images {
+        let reference = image.reference();
+        let lacks_image = |node: &NodeName| {
+            missing.get(node).is_some_and(|list| list.lines().any(|line| line == reference))
+        };
+        if !missing.keys().any(lacks_image) {
+            continue;
+        }
+        let id = StepId::PushImage { name: format!("{}:{}", image.name, image.tag) };
+        events.emit(EventKind::StepStarted { id: id.clone(), reason: StepReason::ImageNotInRegistry });
+        let archive = (image.archive)()?;
+        let pushed = push(&masters, lacks_image, &image.name, &image.tag, (*archive).as_ref()).await?;
+        if !pushed.reference.trim_end().ends_with(&reference) {
+            return Err(Error::other(format!("the registry stored `{reference}` as `{}`", pushed.reference))
+                .hint("check that the stack's `pushImage` command stores the manifest unchanged"));
+        }
+        let names: Vec<_> = pushed.masters.iter().map(NodeName::as_str).collect();
+        events.emit(EventKind::StepDone { id, outcome: format!("stored on {}", names.join(", ")) });
+    }
+    Ok(())
+}
+
+/// `is_chosen` must select at least one of the masters.
+async fn push(
+    masters: &Masters<'_>,
+    is_chosen: impl Fn(&NodeName) -> bool,
+    name: &str,
+    tag: &str,
+    archive: &Path,
+) -> Result<PushedImage, Error> {
+    let pushed = jiff::Timestamp::now().as_millisecond().to_string();
+    let variables = [("NAME", name), ("TAG", tag), ("PUSHED", pushed.as_str())];
+    let outputs = masters.run(CommandKind::PushImage, is_chosen, &variables, || open(Some(archive))).await?;
+    let reference = outputs.values().next().expect("at least one master succeeded");
+    if outputs.values().any(|other| other != reference) {
+        return Err(Error::other("the masters computed different digests for the image")
+            .hint("run `castrum apply` so that all masters run the same versions, then push again"));
+    }
+    Ok(PushedImage { reference: clean(reference), masters: outputs.keys().cloned().collect() })
+}

@@ -1,0 +1,371 @@
+//! Helm charts in memory, and the optional `castrum.yaml` that makes a chart a package.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Read as _};
+use std::path::{Component, Path};
+use std::{fs, str};
+
+use castrum_config::software::{Release, SecretSource};
+use castrum_model::names::{Digest, ReleaseName};
+use include_dir::{Dir, DirEntry, include_dir};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use crate::Error;
+use crate::recipe::ImageRecipe;
+
+static CATALOG: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/../../blueprints/catalog");
+
+/// Helm's own limit on an unpacked chart, in bytes.
+const MAX_CHART_BYTES: u64 = 100 << 20;
+
+/// File contents by relative path.
+pub type Files = BTreeMap<String, Vec<u8>>;
+
+#[derive(Debug)]
+pub struct Chart {
+    pub files: Files,
+    pub metadata: Metadata,
+    pub package: Package,
+}
+
+/// The fields of `Chart.yaml` that Castrum reads.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Metadata {
+    pub name: String,
+    pub version: String,
+    pub app_version: String,
+    pub description: String,
+    pub keywords: Vec<String>,
+}
+
+/// `castrum.yaml`.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+pub struct Package {
+    /// The kind of service, such as `database`.
+    pub category: Option<String>,
+    pub images: Vec<ImageRecipe>,
+    /// The paths of the values that get a generated password, unless the blueprint sets them.
+    pub secrets: BTreeSet<String>,
+    /// The paths of the values that cannot change after the installation.
+    pub immutable: BTreeSet<String>,
+    pub backup: Option<BackupHooks>,
+}
+
+/// The paths in the chart of the scripts that back up a release. They run in one of its containers.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub struct BackupHooks {
+    pub container: String,
+    pub take: String,
+    pub verify: String,
+    pub restore: String,
+    /// The path of the value that selects the data format. Without it, the format is the chart's `appVersion`.
+    pub format_value: Option<String>,
+}
+
+impl Chart {
+    /// `origin` names the chart in errors.
+    pub fn new(origin: &str, files: Files) -> Result<Self, Error> {
+        let invalid = |cause| Error::other(format!("the chart `{origin}` is not valid: {cause}"));
+        let metadata = parse_yaml(&files, "Chart.yaml").map_err(invalid)?;
+        let metadata = metadata.ok_or_else(|| invalid("it has no `Chart.yaml`".to_owned()))?;
+        let package = parse_yaml(&files, "castrum.yaml").map_err(invalid)?.unwrap_or_default();
+        Ok(Self { files, metadata, package })
+    }
+
+    /// The package `name` of the built-in catalog.
+    pub fn built_in(name: &str) -> Option<Self> {
+        fn collect(dir: &Dir<'_>, root: &Path, files: &mut Files) {
+            for entry in dir.entries() {
+                match entry {
+                    DirEntry::Dir(inner) => collect(inner, root, files),
+                    DirEntry::File(file) => {
+                        drop(files.insert(relative(file.path(), root), file.contents().to_vec()));
+                    }
+                }
+            }
+        }
+        let dir = CATALOG.get_dir(name).filter(|_| Self::built_in_names().any(|known| known == name))?;
+        let mut files = Files::new();
+        collect(dir, dir.path(), &mut files);
+        Some(Self::new(name, files).expect("a test loads every package of the catalog"))
+    }
+
+    pub fn built_in_names() -> impl Iterator<Item = &'static str> {
+        let charts = CATALOG.dirs().filter(|dir| dir.contains(dir.path().join("Chart.yaml")));
+        charts.filter_map(|dir| dir.path().to_str())
+    }
+
+    /// Reads a chart directory, or an archive from `helm package`.
+    pub fn read(path: &Path) -> Result<Self, Error> {
+        let files = if path.is_dir() { read_directory(path) } else { read_archive(path) };
+        let origin = path.display().to_string();
+        Self::new(
+            &origin,
+            files.map_err(|error| Error::other(format!("cannot read the chart `{origin}`: {error}")))?,
+        )
+    }
+
+    /// Wraps the YAML and JSON files of a directory in a chart that installs them unchanged.
+    pub fn from_manifests(dir: &Path) -> Result<Self, Error> {
+        let origin = dir.display().to_string();
+        let failed =
+            |cause: String| Error::other(format!("cannot read the manifests in `{origin}`: {cause}"));
+        let is_manifest =
+            |path: &str| path.rsplit_once('.').is_some_and(|(_, end)| matches!(end, "yaml" | "yml" | "json"));
+        let mut found = read_directory(dir).map_err(|error| failed(error.to_string()))?;
+        found.retain(|path, _| is_manifest(path));
+        if found.is_empty() {
+            return Err(failed("the directory has no `.yaml`, `.yml` or `.json` file".to_owned()));
+        }
+        let mut files =
+            Files::from([("Chart.yaml".into(), b"{apiVersion: v2, name: manifests, version: 0.0.0}".into())]);
+        for (path, content) in found {
+            let text = String::from_utf8_lossy(&content);
+            // Helm must know a custom resource's definition before it can read the other objects.
+            let (definitions, others): (Vec<_>, Vec<_>) = documents(&text)
+                .partition(|document| kind_of(document).as_deref() == Some("CustomResourceDefinition"));
+            if !definitions.is_empty() {
+                files.insert(format!("crds/{path}"), definitions.join("\n---\n").into());
+            }
+            // As a plain file, the text is not treated as a template.
+            let source = format!("objects/{path}");
+            let template = format!("{{{{ .Files.Get {} }}}}", Value::from(source.as_str()));
+            files.insert(format!("templates/{path}/objects.yaml"), template.into());
+            files.insert(source, others.join("\n---\n").into());
+        }
+        Self::new(&origin, files)
+    }
+
+    /// The digest of all paths and contents.
+    pub fn digest(&self) -> Digest {
+        Digest::of_json(
+            &self.files.iter().map(|(path, content)| (path, Digest::of(content))).collect::<Vec<_>>(),
+        )
+    }
+
+    /// `values` over the defaults in `values.yaml`, merged as Helm does: maps by key, and null removes a default.
+    pub fn with_defaults(&self, values: &Map<String, Value>) -> Result<Map<String, Value>, Error> {
+        fn merge(base: &mut Map<String, Value>, values: &Map<String, Value>) {
+            for (key, value) in values {
+                match (base.get_mut(key), value) {
+                    (Some(Value::Object(base)), Value::Object(inner)) => merge(base, inner),
+                    (Some(_), Value::Null) => drop(base.remove(key)),
+                    _ => drop(base.insert(key.clone(), value.clone())),
+                }
+            }
+        }
+        let defaults: Option<Option<Map<_, _>>> =
+            parse_yaml(&self.files, "values.yaml").map_err(|cause| {
+                Error::other(format!("the chart `{}` is not valid: {cause}", self.metadata.name))
+            })?;
+        let mut merged = defaults.flatten().unwrap_or_default();
+        merge(&mut merged, values);
+        Ok(merged)
+    }
+
+    /// The content of `values.schema.json`, if the chart has one.
+    pub fn schema(&self) -> Result<Option<Value>, Error> {
+        let parsed =
+            self.files.get("values.schema.json").map(|bytes| serde_json::from_slice(bytes)).transpose();
+        parsed.map_err(|cause| {
+            Error::other(format!(
+                "the chart `{}` is not valid: `values.schema.json`: {cause}",
+                self.metadata.name
+            ))
+        })
+    }
+
+    pub fn write_to(&self, dir: &Path) -> io::Result<()> {
+        for (path, content) in &self.files {
+            let path = dir.join(path);
+            fs::create_dir_all(path.parent().unwrap_or(dir))?;
+            fs::write(path, content)?;
+        }
+        Ok(())
+    }
+}
+
+/// The value at a dotted path.
+pub fn value_at<'a>(values: &'a Map<String, Value>, path: &str) -> Option<&'a Value> {
+    match path.split_once('.') {
+        Some((key, rest)) => value_at(values.get(key)?.as_object()?, rest),
+        None => values.get(path),
+    }
+}
+
+/// Sets the value at a dotted path, and creates the maps above it.
+pub fn set_value(values: &mut Map<String, Value>, path: &str, value: Value) {
+    let Some((key, rest)) = path.split_once('.') else { return drop(values.insert(path.to_owned(), value)) };
+    let mut inner = if let Some(Value::Object(inner)) = values.remove(key) { inner } else { Map::new() };
+    set_value(&mut inner, rest, value);
+    values.insert(key.to_owned(), inner.into());
+}
+
+/// The documents of a YAML stream, without their separators.
+pub fn documents(stream: &str) -> impl Iterator<Item = &str> {
+    let (mut documents, mut start, mut at) = (Vec::new(), 0, 0);
+    for line in stream.split_inclusive('\n') {
+        if line
+            .strip_prefix("---")
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with(char::is_whitespace))
+        {
+            documents.push(&stream[start..at]);
+            start = at + "---".len();
+        }
+        at += line.len();
+    }
+    documents.push(&stream[start..]);
+    documents.into_iter().filter(|document| !document.trim().is_empty())
+}
+
+/// Parses one YAML document as leniently as Helm: a later duplicate key wins, and CRDs may be very large.
+pub fn parse_document<T: DeserializeOwned>(document: &str) -> Result<T, String> {
+    let mut options = serde_saphyr::Options::default();
+    (options.budget, options.duplicate_keys) = (None, serde_saphyr::DuplicateKeyPolicy::LastWins);
+    // A snippet could show a secret.
+    options.with_snippet = false;
+    serde_saphyr::from_str_with_options(document, options).map_err(|error| error.to_string())
+}
+
+/// The `kind` of a Kubernetes object.
+pub fn kind_of(document: &str) -> Option<String> {
+    Some(parse_document::<Value>(document).ok()?["kind"].as_str()?.to_owned())
+}
+
+/// `None` if there is no such file.
+fn parse_yaml<T: DeserializeOwned>(files: &Files, path: &str) -> Result<Option<T>, String> {
+    let parse = |bytes: &Vec<u8>| parse_document(str::from_utf8(bytes).map_err(|error| error.to_string())?);
+    files.get(path).map(parse).transpose().map_err(|cause| format!("`{path}`: {cause}"))
+}
+
+fn relative(path: &Path, root: &Path) -> String {
+    path.strip_prefix(root).unwrap_or(path).to_string_lossy().into_owned()
+}
+
+/// Follows symbolic links, as Helm does, and skips hidden directories such as `.git`.
+fn read_directory(root: &Path) -> io::Result<Files> {
+    let (mut files, mut dirs, mut size) = (Files::new(), vec![root.to_owned()], 0);
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(dir)? {
+            let entry = entry?;
+            let (path, metadata) = (entry.path(), fs::metadata(entry.path())?);
+            if metadata.is_file() {
+                size += metadata.len();
+                check_size(size)?;
+                files.insert(relative(&path, root), fs::read(&path)?);
+            } else if metadata.is_dir() && !entry.file_name().to_string_lossy().starts_with('.') {
+                dirs.push(path);
+            }
+        }
+    }
+    Ok(files)
+}
+
+fn read_archive(path: &Path) -> io::Result<Files> {
+    let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(fs::File::open(path)?));
+    let (mut files, mut size) = (Files::new(), 0);
+    for entry in archive.entries()? {
+        let mut entry = entry?;
+        if !entry.header().entry_type().is_file() {
+            continue;
+        }
+        let path = entry.path()?.into_owned();
+        let Some(inner) = below_top_directory(&path) else {
+            return Err(io::Error::other(format!("the entry `{}` is outside the chart", path.display())));
+        };
+        size += entry.size();
+        check_size(size)?;
+        entry.read_to_end(files.entry(inner).or_default())?;
+    }
+    Ok(files)
+}
+
+fn below_top_directory(path: &Path) -> Option<String> {
+    let is_plain = path.components().all(|part| matches!(part, Component::Normal(_)));
+    Some(path.to_str()?.split_once('/')?.1.trim_start_matches('/').to_owned()).filter(|_| is_plain)
+}
+
+fn check_size(bytes: u64) -> io::Result<()> {
+    if bytes > MAX_CHART_BYTES {
+        return Err(io::Error::other(format!("it is larger than {} MiB", MAX_CHART_BYTES >> 20)));
+    }
+    Ok(())
+}
+
+/// The recipes that apply to a release's values, except those for which the blueprint names its own image.
+pub fn recipes_of<'a>(release: &Release, chart: &'a Chart) -> Result<Vec<&'a ImageRecipe>, Error> {
+    let mut recipes: Vec<_> = chart
+        .package
+        .images
+        .iter()
+        .filter(|recipe| value_at(&release.values, &recipe.value).is_none())
+        .collect();
+    if recipes.iter().any(|recipe| !recipe.when.is_empty()) {
+        let values = chart.with_defaults(&release.values)?;
+        recipes.retain(|recipe| {
+            recipe.when.iter().all(|(path, wanted)| value_at(&values, path) == Some(wanted))
+        });
+    }
+    Ok(recipes)
+}
+
+/// The blueprint's secrets, and a generated one for each secret of the package that the blueprint does not set.
+pub fn secret_sources(
+    name: &ReleaseName,
+    release: &Release,
+    chart: &Chart,
+) -> BTreeMap<String, SecretSource> {
+    let unset = chart.package.secrets.iter().filter(|path| value_at(&release.values, path).is_none());
+    let generated = unset.map(|path| (path.clone(), SecretSource::Generated(format!("{name}.{path}"))));
+    generated.chain(release.secrets.clone()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn every_package_of_the_catalog_is_valid() {
+        assert!(Chart::built_in_names().any(|name| name == "postgresql"));
+        for name in Chart::built_in_names() {
+            let chart = Chart::built_in(name).unwrap();
+            assert_eq!(chart.metadata.name, name);
+            assert!(
+                chart.package.category.is_some() && chart.files.contains_key("values.schema.json"),
+                "{name}"
+            );
+            let has_storage = chart.with_defaults(&Map::new()).unwrap().contains_key("storage");
+            assert_eq!(chart.package.immutable.contains("storage"), has_storage, "{name}");
+        }
+    }
+
+    #[test]
+    fn values_are_merged_over_the_defaults() {
+        let files = [
+            ("Chart.yaml", "{name: a, version: 1.10}"),
+            ("values.yaml", "{a: {b: 1, c: 2}, list: [1], d: 4}"),
+        ];
+        let chart = Chart::new("a", files.map(|(path, text)| (path.to_owned(), text.into())).into()).unwrap();
+        assert_eq!(chart.metadata.version, "1.10");
+        let mut values = json!({ "list": [2], "d": null }).as_object().unwrap().clone();
+        set_value(&mut values, "a.b", 5.into());
+        let merged = chart.with_defaults(&values).unwrap();
+        assert_eq!(value_at(&merged, "a.c"), Some(&json!(2)));
+        assert_eq!(Value::from(merged), json!({ "a": { "b": 5, "c": 2 }, "list": [2] }));
+    }
+
+    #[test]
+    fn archive_entries_cannot_leave_the_chart() {
+        let inner = |path| below_top_directory(Path::new(path));
+        assert_eq!(inner("a/templates/b.yaml").as_deref(), Some("templates/b.yaml"));
+        assert_eq!(inner("a//etc/passwd").as_deref(), Some("etc/passwd"));
+        assert_eq!([inner("a/../../b"), inner("/a/b"), inner("a")], [None, None, None]);
+    }
+}

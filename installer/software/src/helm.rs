@@ -1,0 +1,201 @@
+//! Runs the `helm` program on this machine.
+
+use std::fs::{self, File};
+use std::io::{self, Read as _, Seek as _, Write as _};
+use std::os::fd::AsRawFd as _;
+use std::path::{Path, PathBuf};
+
+use castrum_artifacts::{Cache, conda_program};
+use castrum_config::stack::CondaPackage;
+use castrum_model::names::Digest;
+use castrum_state::text::clean;
+use rustix::io::{FdFlags, fcntl_setfd};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Map, Value, json};
+use tempfile::TempDir;
+use tokio::process::{Child, Command};
+
+use crate::chart::Chart;
+use crate::{Error, post_render};
+
+/// The name of the Helm plugin that runs [`post_render`].
+const POST_RENDERER: &str = "castrum-keep-data";
+const MAX_ERROR_LINES: usize = 12;
+
+/// The build of Helm that Castrum runs.
+pub fn package() -> CondaPackage {
+    let sha256 =
+        "3ffe57d53a8e727ac8c896efad0c2cd334bda2aa9d79332a0b63beccbbff693b".parse().expect("a digest");
+    CondaPackage { file: "kubernetes-helm-4.2.0-h519d9b9_0.conda".to_owned(), sha256 }
+}
+
+/// The path of the program, which is downloaded from the conda `channel` on first use.
+pub async fn program(cache: &Cache, channel: Option<&str>) -> Result<PathBuf, Error> {
+    let found = conda_program(cache, channel, &package(), "bin/helm").await;
+    found.map_err(|error| Error { message: "failed to download Helm".to_owned(), ..with_cause(&error) })
+}
+
+fn with_cause(error: &dyn std::error::Error) -> Error {
+    let error = Error::from_error(error);
+    Error { causes: error.lines().into_iter().map(str::to_owned).collect(), ..error }
+}
+
+/// Downloads the newest version of a chart that satisfies `version` into the cache, with the user's own Helm
+/// credentials. `url` is that of a Helm repository or an OCI registry. Returns the digest of the archive.
+pub async fn pull(
+    cache: &Cache,
+    channel: Option<&str>,
+    url: &str,
+    name: &str,
+    version: Option<&str>,
+) -> Result<Digest, Error> {
+    let dir = TempDir::new().map_err(cannot_run)?;
+    let mut command = command(&program(cache, channel).await?);
+    command
+        .arg("pull")
+        .arg("--destination")
+        .arg(dir.path())
+        .args(version.map(|version| format!("--version={version}")));
+    if let Some(registry) = url.strip_prefix("oci://") {
+        // As in Docker, a registry on this machine needs no TLS.
+        let is_loopback = matches!(registry.split([':', '/']).next(), Some("localhost" | "127.0.0.1"));
+        command.args(is_loopback.then_some("--plain-http")).arg(format!("{url}/{name}"));
+    } else {
+        command.args(["--repo", url, "--", name]);
+    }
+    run(command, &[]).await.map_err(|error| Error {
+        message: format!("failed to download the chart `{name}` from {url}"),
+        ..error.hint("check its name and `version`; for a private registry, run `helm registry login` first")
+    })?;
+    let archive =
+        fs::read_dir(dir.path()).and_then(|mut files| files.next().transpose()).map_err(cannot_run)?;
+    let archive =
+        archive.ok_or_else(|| Error::other(format!("Helm downloaded no file for the chart `{name}`")))?;
+    Ok(cache.import_file(&archive.path()).map_err(|error| with_cause(&error))?.digest)
+}
+
+/// A chart that is written to a temporary directory for Helm.
+pub struct StagedChart(TempDir);
+
+impl StagedChart {
+    pub fn new(chart: &Chart) -> Result<Self, Error> {
+        let stage = || {
+            let staged = Self(TempDir::new()?);
+            chart.write_to(&staged.path())?;
+            let plugin = json!({
+                "apiVersion": "v1",
+                "type": "postrenderer/v1",
+                "name": POST_RENDERER,
+                "version": "1.0.0",
+                "runtime": "subprocess",
+                "runtimeConfig": {
+                    "platformCommand": [{ "command": std::env::current_exe()?, "args": [post_render::COMMAND] }],
+                },
+            });
+            let dir = staged.plugins().join(POST_RENDERER);
+            fs::create_dir_all(&dir)?;
+            fs::write(dir.join("plugin.yaml"), plugin.to_string())?;
+            Ok(staged)
+        };
+        stage().map_err(cannot_run)
+    }
+
+    pub fn path(&self) -> PathBuf {
+        self.0.path().join("chart")
+    }
+
+    fn plugins(&self) -> PathBuf {
+        self.0.path().join("plugins")
+    }
+
+    /// Runs `command`, which is `upgrade NAME` or `template NAME`, on this chart with `values`.
+    pub async fn run(&self, mut command: Command, values: &Map<String, Value>) -> Result<String, Error> {
+        command
+            .arg(self.path())
+            .args(["--values=-", "--post-renderer", POST_RENDERER])
+            .env("HELM_PLUGINS", self.plugins());
+        run(command, json!(values).to_string().as_bytes()).await
+    }
+}
+
+/// A command for Helm that is unaffected by the user's choice of cluster, and does not see the keyring's passphrase.
+pub fn command(program: &Path) -> Command {
+    let mut command = Command::new(program);
+    for (name, _) in std::env::vars_os() {
+        if ["CASTRUM_", "HELM_KUBE", "HELM_DRIVER", "HELM_DEBUG"]
+            .iter()
+            .any(|prefix| name.to_string_lossy().starts_with(prefix))
+        {
+            command.env_remove(name);
+        }
+    }
+    command.env("KUBECONFIG", "/dev/null");
+    command
+}
+
+/// A file in memory that child processes can open as [`inherited_path`].
+pub fn inheritable_file(content: &[u8]) -> io::Result<File> {
+    let file = memory_file(content)?;
+    fcntl_setfd(&file, FdFlags::empty())?;
+    Ok(file)
+}
+
+pub fn inherited_path(file: &File) -> String {
+    format!("/dev/fd/{}", file.as_raw_fd())
+}
+
+/// A file without a name. Only Linux keeps it off the disk.
+fn memory_file(content: &[u8]) -> io::Result<File> {
+    #[cfg(target_os = "linux")]
+    let mut file = File::from(rustix::fs::memfd_create("castrum", rustix::fs::MemfdFlags::CLOEXEC)?);
+    #[cfg(not(target_os = "linux"))]
+    let mut file = tempfile::tempfile()?;
+    file.write_all(content)?;
+    file.rewind()?;
+    Ok(file)
+}
+
+/// Runs Helm with `input`, and returns its output. The causes of an error are the lines of Helm's error.
+///
+/// Helm has its own process group and no pipes, so it finishes the operation even if Castrum is killed. If the future
+/// is dropped, Helm is asked to stop, and marks the release as failed.
+pub async fn run(mut command: Command, input: &[u8]) -> Result<String, Error> {
+    let run = async {
+        let (mut stdout, mut stderr) = (memory_file(&[])?, memory_file(&[])?);
+        command.stdin(memory_file(input)?).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
+        let status = StopOnDrop(command.process_group(0).spawn()?).0.wait().await?;
+        let (file, mut bytes) = (if status.success() { &mut stdout } else { &mut stderr }, Vec::new());
+        file.rewind()?;
+        file.read_to_end(&mut bytes)?;
+        Ok((status, String::from_utf8_lossy(&bytes).into_owned()))
+    };
+    let (status, output) = run.await.map_err(cannot_run)?;
+    if status.success() {
+        return Ok(output);
+    }
+    let output = output.find("Error: ").map_or(output.as_str(), |at| &output[at + "Error: ".len()..]);
+    let mut lines =
+        output.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with("Use --debug"));
+    // Helm reports a timeout in the last line, after one line for each unready object.
+    let last = lines.next_back();
+    Err(Error {
+        causes: lines.take(MAX_ERROR_LINES - 1).chain(last).map(clean).collect(),
+        ..Error::other(format!("Helm failed ({status})"))
+    })
+}
+
+struct StopOnDrop(Child);
+
+impl Drop for StopOnDrop {
+    fn drop(&mut self) {
+        // The id is `None` once the process has been waited for.
+        if let Some(pid) = self.0.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
+            let _ = kill_process(pid, Signal::TERM);
+        }
+    }
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "the function is passed to `map_err`")]
+pub fn cannot_run(error: io::Error) -> Error {
+    Error::other(format!("cannot run Helm: {error}"))
+}

@@ -1,0 +1,371 @@
+//! Installs releases on Kubernetes with Helm.
+
+pub mod api;
+mod diagnosis;
+pub mod health;
+mod objects;
+pub mod probe;
+mod releases;
+
+use std::fs::File;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use castrum_artifacts::Cache;
+use castrum_planner::software::{ObservedRelease, ReleaseAction, ReleaseChange, ReleaseStatus, ScaledDown};
+use futures_util::future::try_join;
+use serde_json::Value;
+use tokio::process::Command;
+use tokio::sync::OnceCell;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use crate::chart::{documents, parse_document};
+use crate::helm::{self, StagedChart};
+use crate::{Deployment, Error, ErrorKind, Reporter};
+use api::{Api, has_condition, string};
+use objects::AnyObject;
+use releases::{DATA_FORMAT_LABEL, DIGEST_LABEL, LiveObjects, Revision};
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const DELETION_TIMEOUT: Duration = Duration::from_mins(5);
+const CRD_TIMEOUT: Duration = Duration::from_mins(1);
+/// How long a rollback waits at least, because the release's own `timeout` may be why it failed.
+const MIN_ROLLBACK_SECONDS: u32 = 300;
+
+/// An administrator's connection to the Kubernetes API.
+pub struct Kubernetes {
+    pub api: Api,
+    /// An inheritable file with the kubeconfig.
+    pub kubeconfig: File,
+    /// The tasks that forward the connection through SSH, if this machine cannot reach the API.
+    pub tunnel: JoinSet<()>,
+    pub cache: Cache,
+    /// The conda channel from which Helm is downloaded.
+    pub channel: Option<String>,
+    pub helm: OnceCell<PathBuf>,
+}
+
+impl Kubernetes {
+    async fn helm(&self, namespace: &str) -> Result<Command, Error> {
+        let program =
+            self.helm.get_or_try_init(|| helm::program(&self.cache, self.channel.as_deref())).await?;
+        let mut command = helm::command(program);
+        command
+            .env("KUBECONFIG", helm::inherited_path(&self.kubeconfig))
+            .env("NO_PROXY", "*")
+            .args(["--namespace", namespace]);
+        Ok(command)
+    }
+
+    /// Helm itself installs the CRDs in `crds/` only once, and never upgrades them.
+    async fn apply_crds(&self, deployment: &Deployment, chart: &StagedChart) -> Result<(), Error> {
+        if !deployment.chart.files.keys().any(|path| path.starts_with("crds/") || path.starts_with("charts/"))
+        {
+            return Ok(());
+        }
+        let mut command = self.helm(&deployment.release.namespace).await?;
+        command.args(["show", "crds"]).arg(chart.path());
+        for document in documents(&helm::run(command, &[]).await?) {
+            let definition: Value = parse_document(document)
+                .map_err(|cause| Error::other(format!("a CRD is not valid: {cause}")))?;
+            if definition["kind"] != "CustomResourceDefinition" {
+                continue;
+            }
+            let name = string(&definition, "/metadata/name");
+            let path = format!("/apis/apiextensions.k8s.io/v1/customresourcedefinitions/{name}");
+            let establish = async {
+                let mut current = self.api.apply(&path, document).await?;
+                while !has_condition(&current, "Established") {
+                    sleep(POLL_INTERVAL).await;
+                    current = self.api.get(&path).await?;
+                }
+                Ok::<(), Error>(())
+            };
+            let late = |_| Error::other(format!("the API did not start serving the CRD `{name}`"));
+            timeout(CRD_TIMEOUT, establish).await.map_err(late)??;
+        }
+        Ok(())
+    }
+
+    /// Deletes a release's admission webhooks if one of its workloads is gone or has no ready pod. A webhook without a
+    /// server can reject the uninstall. A working one stays, because it may protect data.
+    async fn delete_dead_webhooks(&self, change: &ReleaseChange, revision: &Revision) -> Result<(), Error> {
+        let live = LiveObjects::of(&self.api, std::slice::from_ref(revision)).await?;
+        if !revision.has_stopped_workload(&live) {
+            return Ok(());
+        }
+
+        for kind in ["mutating", "validating"] {
+            let path = format!("/apis/admissionregistration.k8s.io/v1/{kind}webhookconfigurations");
+            for AnyObject { metadata } in self.api.list_as(&path, &[]).await? {
+                let annotation = |key: &str| metadata.annotations.get(key).map(String::as_str);
+                if annotation("meta.helm.sh/release-name") == Some(change.name.as_str())
+                    && annotation("meta.helm.sh/release-namespace") == Some(change.namespace.as_str())
+                    && annotation("helm.sh/resource-policy") != Some("keep")
+                {
+                    self.api.delete(&format!("{path}/{}", metadata.name)).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Helm restores the replicas only of a workload whose manifest states them.
+    async fn restore_replicas(&self, workloads: &[ScaledDown]) -> Result<(), Error> {
+        for ScaledDown { workload, declared, .. } in workloads {
+            let kind = workload.kind.to_lowercase();
+            let path =
+                format!("/apis/apps/v1/namespaces/{}/{kind}s/{}/scale", workload.namespace, workload.name);
+            let spec = Value::from_iter([("replicas", *declared)]);
+            self.api.patch(&path, &Value::from_iter([("spec", spec)])).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs `helm upgrade --install`, and reports what it is waiting for.
+    async fn upgrade(
+        &self,
+        change: &ReleaseChange,
+        deployment: &Deployment,
+        report: Reporter<'_>,
+    ) -> Result<(), Error> {
+        let (name, namespace) = (change.name.as_str(), change.namespace.as_str());
+        let chart = StagedChart::new(&deployment.chart)?;
+        self.apply_crds(deployment, &chart).await?;
+        let mut command = self.helm(namespace).await?;
+        command.args([
+            "upgrade",
+            name,
+            "--install",
+            "--create-namespace",
+            "--reset-values",
+            "--force-conflicts",
+            "--skip-crds",
+        ]);
+        command.args([
+            "--wait",
+            "--wait-for-jobs",
+            &format!("--timeout={}s", deployment.release.timeout_seconds),
+        ]);
+        command.arg(format!("--labels={DIGEST_LABEL}={}", deployment.desired.digest.short()));
+        command.args(
+            deployment
+                .desired
+                .data_format
+                .iter()
+                .map(|format| format!("--labels={DATA_FORMAT_LABEL}={format}")),
+        );
+        let watch = async {
+            let mut last = String::new();
+            loop {
+                sleep(PROGRESS_INTERVAL).await;
+                let unready = diagnosis::unready(&self.api, namespace, name).await.unwrap_or_default();
+                let waiting =
+                    unready.iter().map(|workload| workload.summary.as_str()).collect::<Vec<_>>().join(", ");
+                if !waiting.is_empty() && waiting != last {
+                    report(format!("waiting for {waiting}"));
+                }
+                last = waiting;
+            }
+        };
+        tokio::select! {
+            result = chart.run(command, &deployment.values) => result.map(drop),
+            never = watch => never,
+        }
+    }
+
+    /// Returns a release to its last deployed revision, or uninstalls it if it has none. Describes what it did.
+    async fn roll_back(
+        &self,
+        change: &ReleaseChange,
+        seconds: u32,
+        stuck_pods: &[String],
+    ) -> Result<String, Error> {
+        let (name, namespace) = (change.name.as_str(), change.namespace.as_str());
+        let selector = format!("owner=helm,name={name},status in (deployed,superseded)");
+        let path = format!("/api/v1/namespaces/{namespace}/secrets");
+        let history = self.api.list_metadata(&path, &[("labelSelector", &selector)]).await?;
+        let Some(revision) = history
+            .iter()
+            .filter_map(|secret| string(secret, "/metadata/labels/version").parse::<u32>().ok())
+            .max()
+        else {
+            self.uninstall(change, false).await?;
+            return Ok("was uninstalled again".to_owned());
+        };
+        let mut command = self.helm(namespace).await?;
+        command.args(["rollback", name, &revision.to_string(), "--force-conflicts", "--cleanup-on-fail"]);
+        let seconds = seconds.max(MIN_ROLLBACK_SECONDS);
+        command.arg(format!("--timeout={seconds}s"));
+        helm::run(command, &[]).await?;
+        for pod in stuck_pods {
+            self.api.delete(pod).await?;
+        }
+        let settle = async {
+            // The first wait lets the controllers notice the rollback.
+            loop {
+                sleep(Duration::from_secs(2)).await;
+                if diagnosis::unready(&self.api, namespace, name)
+                    .await
+                    .is_ok_and(|unready| unready.is_empty())
+                {
+                    break;
+                }
+            }
+        };
+        let is_ready = timeout(Duration::from_secs(seconds.into()), settle).await.is_ok();
+        Ok(format!(
+            "was rolled back to revision {revision}{}",
+            if is_ready { "" } else { ", which is not ready either" }
+        ))
+    }
+
+    /// The next steps after Helm failed with `causes`. Must run before the rollback.
+    async fn failure_hints(
+        &self,
+        change: &ReleaseChange,
+        causes: &[String],
+        workloads_ready: bool,
+    ) -> Vec<String> {
+        let name = change.name.as_str();
+        let timed_out = causes.iter().any(|line| line.contains("context deadline exceeded"));
+        // The claim of a pod that cannot be scheduled is unbound too.
+        if timed_out
+            && workloads_ready
+            && let Ok(claims) = diagnosis::unused_claims(&self.api, &change.namespace, name).await
+            && !claims.is_empty()
+        {
+            return vec![format!(
+                "Helm waits until every PersistentVolumeClaim is bound, but the StorageClass binds a claim only on first \
+                 use, and no pod mounts {}. Mount each claim once, with `replicas: 1` or from a Job in `software.{name}`, \
+                 or remove it from the release; then run `castrum apply` again",
+                claims.join(", ")
+            )];
+        }
+        let or_wait = if timed_out { ", or raise its `timeout`," } else { "" };
+        vec![format!("correct `software.{name}` in the blueprint{or_wait} and run `castrum apply` again")]
+    }
+
+    /// Marks the release's latest revision as failed if it is pending, and returns its number.
+    async fn fail_pending_revision(&self, change: &ReleaseChange) -> Result<Option<u32>, Error> {
+        let latest =
+            Revision::latest(&self.api, Some((&change.namespace, change.name.as_str()))).await?.pop();
+        let number = latest.as_ref().map(Revision::number);
+        if let Some(pending) = latest.filter(|revision| revision.status() == ReleaseStatus::Pending) {
+            pending.mark_failed(&self.api).await?;
+        }
+        Ok(number)
+    }
+
+    /// All releases in the cluster, including those of other owners.
+    pub async fn observe(&self) -> Result<Vec<ObservedRelease>, Error> {
+        let claims = self.api.list_metadata("/api/v1/persistentvolumeclaims", &[]);
+        let (revisions, claims) = try_join(Revision::latest(&self.api, None), claims).await?;
+        let live = LiveObjects::of(&self.api, &revisions).await?;
+        let workloads: Vec<_> =
+            revisions.iter().map(|revision| revision.workloads(&live)).collect::<Result<_, _>>()?;
+        let namespaces = health::Namespaces::of(&self.api, &workloads).await?;
+
+        let mut releases = Vec::new();
+        for (revision, workloads) in revisions.iter().zip(workloads) {
+            let mut release = revision.observed(&live, &claims);
+            for workload in workloads {
+                namespaces.inspect(&self.api, workload, &mut release).await?;
+            }
+            releases.push(release);
+        }
+        Ok(releases)
+    }
+
+    /// Installs, upgrades or repairs a release, and waits until it is ready. If it does not become ready, rolls it back
+    /// and returns an error whose causes have the events and log lines of its containers.
+    pub async fn deploy(
+        &self,
+        change: &ReleaseChange,
+        deployment: &Deployment,
+        report: Reporter<'_>,
+    ) -> Result<(), Error> {
+        let before = self.fail_pending_revision(change).await?;
+        if change.action == ReleaseAction::Repair {
+            self.restore_replicas(&change.scaled_down).await?;
+        }
+        let Err(mut error) = self.upgrade(change, deployment, report).await else { return Ok(()) };
+        let failed = format!("failed to {} `{}`", change.action.as_str(), change.name);
+        error.causes.extend(error.causes.is_empty().then(|| error.message.clone()));
+        match self.fail_pending_revision(change).await {
+            Ok(after) if after == before => {
+                return Err(Error { message: format!("{failed}; no new revision was created"), ..error });
+            }
+            Ok(_) => {}
+            Err(unreachable) => {
+                error.causes.push(unreachable.message);
+                return Err(Error {
+                    message: format!("{failed}; it could not be rolled back"),
+                    hints: unreachable.hints,
+                    ..error
+                });
+            }
+        }
+        // Helm's own `--rollback-on-failure` would delete the pods before their logs can be read.
+        let unready =
+            diagnosis::unready(&self.api, &change.namespace, change.name.as_str()).await.unwrap_or_default();
+        let hints = self.failure_hints(change, &error.causes, unready.is_empty()).await;
+        let mut causes = error.causes;
+        for workload in &unready {
+            causes.extend(workload.explain(&self.api).await.unwrap_or_else(|error| vec![error.message]));
+        }
+        report("rolling back".to_owned());
+        let stuck_pods: Vec<String> = unready.iter().flat_map(diagnosis::Unready::stuck_pods).collect();
+        let outcome = self
+            .roll_back(change, deployment.release.timeout_seconds, &stuck_pods)
+            .await
+            .unwrap_or_else(|error| {
+                causes.extend(error.lines().iter().map(|line| format!("rollback: {line}")));
+                "could not be rolled back".to_owned()
+            });
+        Err(Error { causes, hints, ..Error::new(ErrorKind::Release, format!("{failed}; it {outcome}")) })
+    }
+
+    /// Removes a release. Deletes `change.volumes` only if `delete_volumes`.
+    pub async fn uninstall(&self, change: &ReleaseChange, delete_volumes: bool) -> Result<(), Error> {
+        let revisions = Revision::latest(&self.api, Some((&change.namespace, change.name.as_str()))).await?;
+        if let Some(revision) = revisions.first() {
+            self.delete_dead_webhooks(change, revision).await?;
+        }
+        let mut command = self.helm(&change.namespace).await?;
+        command.args(["uninstall", change.name.as_str(), "--ignore-not-found", "--cascade=foreground"]);
+        helm::run(command, &[])
+            .await
+            .map_err(|error| Error { message: format!("failed to uninstall `{}`", change.name), ..error })?;
+        // Helm's own `--wait` sometimes fails at once on an object that is still terminating.
+        let deleted = async {
+            while let Some(revision) = revisions.first()
+                && revision.is_terminating(&LiveObjects::of(&self.api, &revisions).await?)
+            {
+                sleep(POLL_INTERVAL).await;
+            }
+            Ok::<(), Error>(())
+        };
+        timeout(DELETION_TIMEOUT, deleted).await.map_err(|_| {
+            Error::new(
+                ErrorKind::Release,
+                format!("`{}` is uninstalled, but some of its objects are still terminating", change.name),
+            )
+            .hint(format!(
+                "look for finalizers and unreachable nodes in the namespace `{}`; no volume was deleted",
+                change.namespace
+            ))
+        })??;
+        for volume in change.volumes.iter().filter(|_| delete_volumes) {
+            self.api
+                .delete(&format!(
+                    "/api/v1/namespaces/{}/persistentvolumeclaims/{}",
+                    volume.namespace, volume.name
+                ))
+                .await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,385 @@
+//! Reads Helm's releases from the Secrets in which it stores them, and looks up their objects.
+//!
+//! A Secret holds one revision as JSON, compressed with gzip and encoded in base64 (Helm, `pkg/storage/driver/util.go`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{Read as _, Write as _};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use castrum_model::names::Timestamp;
+use castrum_planner::software::{ObservedRelease, ReleaseStatus, ValueDigests, Volume, Workload};
+use flate2::Compression;
+use flate2::read::GzDecoder;
+use flate2::write::GzEncoder;
+use futures_util::future::{join_all, try_join_all};
+use serde_json::{Value, json};
+
+use super::api::{Api, list, parse, string};
+use super::health::LiveWorkload;
+use crate::Error;
+use crate::chart::{documents, parse_document};
+
+/// The label that marks a release as Castrum's. Its value is the digest of the chart and the blueprint's values.
+pub const DIGEST_LABEL: &str = "castrum.internal/digest";
+pub const DATA_FORMAT_LABEL: &str = "castrum.internal/data-format";
+
+const WORKLOAD_KINDS: [&str; 5] = ["Deployment", "StatefulSet", "DaemonSet", "Job", "CronJob"];
+
+/// The latest revision of a release.
+pub struct Revision {
+    secret: Value,
+    /// Helm's record; null for a release of another owner.
+    record: Value,
+    /// The data format of the last revision that was deployed. A failed upgrade has not changed the data.
+    data_format: Option<String>,
+    /// The objects in the release's manifest.
+    pub objects: Vec<Value>,
+}
+
+/// The objects in the cluster that Helm manages.
+#[derive(Default)]
+pub struct LiveObjects {
+    /// By kind, namespace and name.
+    objects: BTreeMap<(String, String, String), Value>,
+    /// The error of each API version that could not be listed.
+    errors: BTreeMap<String, String>,
+}
+
+impl Revision {
+    /// The latest revision of every release, or only of the release with this namespace and name.
+    pub async fn latest(api: &Api, only: Option<(&str, &str)>) -> Result<Vec<Self>, Error> {
+        let mut selector = "owner=helm,status notin (superseded,uninstalled)".to_owned();
+        let mut path = "/api/v1/secrets".to_owned();
+        if let Some((namespace, name)) = only {
+            selector.extend([",name=", name]);
+            path = format!("/api/v1/namespaces/{namespace}/secrets");
+        }
+        let secrets = api.list(&path, &[("labelSelector", &selector)]).await?;
+        let mut all = Self::latest_of(secrets);
+        for revision in all.iter_mut().filter(|revision| revision.label(DIGEST_LABEL).is_some()) {
+            revision.record = decode(string(&revision.secret, "/data/release")).ok_or_else(|| {
+                Error::other(format!(
+                    "cannot decode Helm's Secret `{}`",
+                    string(&revision.secret, "/metadata/name")
+                ))
+            })?;
+            let objects =
+                documents(string(&revision.record, "/manifest")).filter_map(|text| parse_document(text).ok());
+            revision.objects = objects.filter(Value::is_object).collect();
+        }
+        Ok(all)
+    }
+
+    /// The latest revision of each release in `secrets`, without its record and objects.
+    fn latest_of(secrets: Vec<Value>) -> Vec<Self> {
+        let mut all: Vec<Self> = secrets
+            .into_iter()
+            .map(|secret| Self { secret, record: Value::Null, data_format: None, objects: Vec::new() })
+            .collect();
+        all.sort_by_key(|revision| (revision.key(), std::cmp::Reverse(revision.number())));
+        for revision in all.iter_mut().filter(|revision| revision.status() == ReleaseStatus::Deployed) {
+            revision.data_format = revision.label(DATA_FORMAT_LABEL).map(str::to_owned);
+        }
+        all.dedup_by(|older, latest| {
+            let is_same = older.key() == latest.key();
+            if is_same && latest.data_format.is_none() {
+                latest.data_format = older.data_format.take();
+            }
+            is_same
+        });
+        all
+    }
+
+    fn label(&self, name: &str) -> Option<&str> {
+        self.secret["metadata"]["labels"][name].as_str()
+    }
+
+    fn key(&self) -> (String, String) {
+        (self.namespace().to_owned(), self.label("name").unwrap_or_default().to_owned())
+    }
+
+    fn namespace(&self) -> &str {
+        string(&self.secret, "/metadata/namespace")
+    }
+
+    pub fn number(&self) -> u32 {
+        self.label("version").and_then(|number| number.parse().ok()).unwrap_or_default()
+    }
+
+    pub fn status(&self) -> ReleaseStatus {
+        match self.label("status") {
+            Some("deployed") => ReleaseStatus::Deployed,
+            Some("failed") => ReleaseStatus::Failed,
+            _ => ReleaseStatus::Pending,
+        }
+    }
+
+    /// Ends an operation whose Helm process has died. Helm refuses to change a release that is pending.
+    pub async fn mark_failed(mut self, api: &Api) -> Result<(), Error> {
+        self.record["info"]["status"] = "failed".into();
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+        let compressed =
+            encoder.write_all(self.record.to_string().as_bytes()).and_then(|()| encoder.finish());
+        let release = BASE64.encode(BASE64.encode(compressed.expect("writing to memory succeeds")));
+        let path = format!(
+            "/api/v1/namespaces/{}/secrets/{}",
+            self.namespace(),
+            string(&self.secret, "/metadata/name")
+        );
+        api.patch(
+            &path,
+            &json!({ "metadata": { "labels": { "status": "failed" } }, "data": { "release": release } }),
+        )
+        .await
+    }
+
+    /// The live version of one of `objects`.
+    pub fn find<'a>(&self, object: &Value, live: &'a LiveObjects) -> Option<&'a Value> {
+        let (kind, name) = (string(object, "/kind"), string(object, "/metadata/name"));
+        // An object without a namespace may also be cluster-scoped.
+        [self.namespace_of(object), ""]
+            .iter()
+            .find_map(|namespace| live.objects.get(&(kind.into(), (*namespace).into(), name.into())))
+    }
+
+    /// Whether a workload that should keep running is gone or has no ready pod.
+    pub fn has_stopped_workload(&self, live: &LiveObjects) -> bool {
+        self.objects.iter().any(|object| {
+            let kind = string(object, "/kind");
+            let counts = self.find(object, live).and_then(|found| workload(kind, found));
+            let should_run = match kind {
+                "Deployment" | "StatefulSet" => object["spec"]["replicas"] != 0,
+                "DaemonSet" => counts.as_ref().is_none_or(|counts| counts.desired > 0),
+                _ => false,
+            };
+            should_run && counts.is_none_or(|counts| counts.ready == 0)
+        })
+    }
+
+    /// Whether one of `objects` is being deleted.
+    pub fn is_terminating(&self, live: &LiveObjects) -> bool {
+        self.objects
+            .iter()
+            .filter_map(|object| self.find(object, live))
+            .any(|found| !found["metadata"]["deletionTimestamp"].is_null())
+    }
+
+    pub fn namespace_of<'a>(&'a self, object: &'a Value) -> &'a str {
+        Some(string(object, "/metadata/namespace")).filter(|own| !own.is_empty()).unwrap_or(self.namespace())
+    }
+
+    /// The release's workloads that exist. Other API groups may have kinds with the same names.
+    pub fn workloads(&self, live: &LiveObjects) -> Result<Vec<LiveWorkload>, Error> {
+        let mut workloads = Vec::new();
+        for declared in self.objects.iter().filter(|object| !is_extension(string(object, "/apiVersion"))) {
+            let Some(found) = self.find(declared, live) else { continue };
+            let Some(counts) = workload(string(declared, "/kind"), found) else { continue };
+            let declared = declared.pointer("/spec/replicas").and_then(Value::as_u64).unwrap_or(1);
+            workloads.push(LiveWorkload { counts, object: parse(found)?, declared });
+        }
+        Ok(workloads)
+    }
+
+    /// The release without its workloads. `claims` are all `PersistentVolumeClaim`s of the cluster.
+    pub fn observed(&self, live: &LiveObjects, claims: &[Value]) -> ObservedRelease {
+        let (namespace, name) = self.key();
+        let mut release = ObservedRelease {
+            name,
+            namespace,
+            chart: string(&self.record, "/chart/metadata/name").to_owned(),
+            version: string(&self.record, "/chart/metadata/version").to_owned(),
+            revision: self.number(),
+            status: self.status(),
+            digest: self.label(DIGEST_LABEL).map(str::to_owned),
+            values: self.record["config"].as_object().map(ValueDigests::of).unwrap_or_default(),
+            defaults: self.record["chart"]["values"].as_object().map(ValueDigests::of).unwrap_or_default(),
+            data_format: self.data_format.clone(),
+            installed_at: timestamp(&self.record, "/info/first_deployed"),
+            ..ObservedRelease::default()
+        };
+        for object in &self.objects {
+            let (kind, name) = (string(object, "/kind"), string(object, "/metadata/name"));
+            // Kubernetes itself deletes such a Job.
+            let may_be_gone = object.pointer("/spec/ttlSecondsAfterFinished").is_some() || name.is_empty();
+            if let Some(error) = live.errors.get(string(object, "/apiVersion")) {
+                release.unreadable = Some(error.clone());
+            } else if !may_be_gone && self.find(object, live).is_none() {
+                release.missing.push(format!("{kind}/{name}"));
+            }
+            let namespace = self.namespace_of(object);
+            let names = claims.iter().filter(|claim| string(claim, "/metadata/namespace") == namespace);
+            let names =
+                names.map(|claim| string(claim, "/metadata/name")).filter(|claim| owns_claim(object, claim));
+            release
+                .volumes
+                .extend(names.map(|claim| Volume { namespace: namespace.into(), name: claim.into() }));
+            if kind == "Ingress" {
+                release.urls.extend(urls(object));
+            }
+        }
+        release
+    }
+}
+
+impl LiveObjects {
+    /// Sends one request for each API version and each kind in `revisions`, however many releases there are.
+    pub async fn of(api: &Api, revisions: &[Revision]) -> Result<Self, Error> {
+        let mut kinds: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+        for object in revisions.iter().flat_map(|revision| &revision.objects) {
+            kinds.entry(string(object, "/apiVersion")).or_default().insert(string(object, "/kind"));
+        }
+        let lists = join_all(kinds.iter().map(|(version, kinds)| list_kinds(api, version, kinds))).await;
+
+        let mut live = Self::default();
+        let mut found = Vec::new();
+        for (version, list) in kinds.into_keys().zip(lists) {
+            match list {
+                Ok(list) => found.extend(list),
+                // A broken release must not hide all releases, or nothing could repair or uninstall it.
+                Err(error) if is_extension(version) => {
+                    live.errors.insert(version.to_owned(), error.message);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        for (kind, objects) in found {
+            for object in objects {
+                let [namespace, name] =
+                    ["/metadata/namespace", "/metadata/name"].map(|at| string(&object, at).to_owned());
+                live.objects.insert((kind.clone(), namespace, name), object);
+            }
+        }
+        Ok(live)
+    }
+}
+
+/// Whether a pod may serve this API version, as an aggregated API or through a conversion webhook. The names of such
+/// groups have a dot.
+fn is_extension(version: &str) -> bool {
+    version.contains('.')
+}
+
+async fn list_kinds(
+    api: &Api,
+    version: &str,
+    kinds: &BTreeSet<&str>,
+) -> Result<Vec<(String, Vec<Value>)>, Error> {
+    let base = &format!("/{}/{version}", if version.contains('/') { "apis" } else { "api" });
+    let discovery = api.get(base).await?;
+    let resources = list(&discovery, "/resources")
+        .iter()
+        .map(|resource| (string(resource, "/kind"), string(resource, "/name")));
+    let lists = resources.filter(|(kind, name)| kinds.contains(kind) && !name.contains('/')).map(
+        |(kind, name)| async move {
+            let (path, query) =
+                (format!("{base}/{name}"), [("labelSelector", "app.kubernetes.io/managed-by=Helm")]);
+            let objects = if WORKLOAD_KINDS.contains(&kind) {
+                api.list(&path, &query).await
+            } else {
+                api.list_metadata(&path, &query).await
+            };
+            Ok((kind.to_owned(), objects?))
+        },
+    );
+    try_join_all(lists.collect::<Vec<_>>()).await
+}
+
+/// The status of a live object; `None` if it is not a workload.
+pub fn workload(kind: &str, object: &Value) -> Option<Workload> {
+    let count = |pointer: &str| object.pointer(pointer).and_then(Value::as_u64);
+    // With these strategies, pods of an older revision stay on purpose.
+    let keeps_old_pods = string(object, "/spec/updateStrategy/type") == "OnDelete"
+        || count("/spec/updateStrategy/rollingUpdate/partition") > Some(0);
+    let ready = |ready: &str, updated: &str| {
+        if keeps_old_pods { count(ready) } else { count(ready).min(count(updated)) }.unwrap_or(0)
+    };
+    let (ready, desired) = match kind {
+        "Deployment" | "StatefulSet" => {
+            (ready("/status/readyReplicas", "/status/updatedReplicas"), count("/spec/replicas"))
+        }
+        "DaemonSet" => (
+            ready("/status/numberReady", "/status/updatedNumberScheduled"),
+            count("/status/desiredNumberScheduled"),
+        ),
+        "Job" => (count("/status/succeeded").unwrap_or(0), count("/spec/completions")),
+        "CronJob" => (0, Some(0)),
+        _ => return None,
+    };
+    Some(Workload {
+        kind: kind.to_owned(),
+        name: string(object, "/metadata/name").to_owned(),
+        ready,
+        desired: desired.unwrap_or(1),
+        schedule: object["spec"]["schedule"].as_str().map(str::to_owned),
+        last_success: timestamp(object, "/status/lastSuccessfulTime")
+            .or(timestamp(object, "/status/completionTime")),
+    })
+}
+
+/// Whether `object` is the claim, or a `StatefulSet` whose claims have the names `TEMPLATE-NAME-ORDINAL`.
+fn owns_claim(object: &Value, claim: &str) -> bool {
+    let name = string(object, "/metadata/name");
+    let is_from = |template: &Value| {
+        let ordinal = claim.strip_prefix(&format!("{}-{name}-", string(template, "/metadata/name")));
+        ordinal.is_some_and(|ordinal| ordinal.parse::<u32>().is_ok())
+    };
+    match string(object, "/kind") {
+        "PersistentVolumeClaim" => name == claim,
+        "StatefulSet" => list(object, "/spec/volumeClaimTemplates").iter().any(is_from),
+        _ => false,
+    }
+}
+
+fn urls(ingress: &Value) -> impl Iterator<Item = String> {
+    let scheme = if list(ingress, "/spec/tls").is_empty() { "http" } else { "https" };
+    list(ingress, "/spec/rules").iter().map(move |rule| {
+        let host = rule["host"].as_str().filter(|host| !host.is_empty()).unwrap_or("*");
+        format!("{scheme}://{host}/{}", string(rule, "/http/paths/0/path").trim_start_matches('/'))
+    })
+}
+
+fn timestamp(object: &Value, pointer: &str) -> Option<Timestamp> {
+    string(object, pointer).parse::<jiff::Timestamp>().ok()?.as_millisecond().try_into().ok().map(Timestamp)
+}
+
+fn decode(data: &str) -> Option<Value> {
+    let (compressed, mut json) = (BASE64.decode(BASE64.decode(data).ok()?).ok()?, Vec::new());
+    GzDecoder::new(compressed.as_slice()).read_to_end(&mut json).ok()?;
+    serde_json::from_slice(&json).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn claims_of_a_release_with_a_longer_name_belong_to_that_release() {
+        let templates = json!([{ "metadata": { "name": "data" } }]);
+        let set = json!({ "kind": "StatefulSet", "metadata": { "name": "db" }, "spec": { "volumeClaimTemplates": templates } });
+        let owned = ["data-db-0", "data-db-12", "data-db-2-0", "data-db-old-0", "db"]
+            .map(|claim| owns_claim(&set, claim));
+        assert_eq!(owned, [true, true, false, false, false]);
+    }
+
+    #[test]
+    fn data_format_is_that_of_the_last_deployed_revision() {
+        let secrets = [
+            ("db", "9", "deployed", "15"),
+            ("db", "11", "pending-upgrade", "17"),
+            ("db", "10", "failed", "17"),
+            ("new", "1", "failed", "17"),
+            ("upgraded", "1", "failed", "15"),
+            ("upgraded", "2", "deployed", "17"),
+        ]
+        .map(|(name, version, status, format)| {
+            let labels =
+                json!({ "name": name, "version": version, "status": status, DATA_FORMAT_LABEL: format });
+            json!({ "metadata": { "namespace": "default", "labels": labels } })
+        });
+        let latest = Revision::latest_of(secrets.into());
+        let found: Vec<_> =
+            latest.iter().map(|revision| (revision.number(), revision.data_format.as_deref())).collect();
+        assert_eq!(found, [(11, Some("15")), (1, None), (2, Some("17"))]);
+    }
+}

@@ -1,0 +1,113 @@
+//! The container images that packages declare in `castrum.yaml`, and their names.
+
+use std::collections::BTreeMap;
+
+use castrum_artifacts::Layer;
+use castrum_model::names::Digest;
+use castrum_planner::lock::LockedContainerImage;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer};
+use serde_json::Value;
+
+/// The name under which nodes reach the cluster's registry.
+pub const REGISTRY: &str = "registry.castrum.internal";
+
+/// Pins by the `name` of their recipe.
+pub type ImagePins = BTreeMap<String, LockedContainerImage>;
+
+/// Describes how to build one image of a package.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ImageRecipe {
+    /// `NAME:TAG`. Recipes with the same name must have the same layers.
+    #[serde(deserialize_with = "checked_name")]
+    pub name: String,
+    /// The dotted path of the value that receives the image's reference.
+    pub value: String,
+    /// The recipe applies only if the release has these values, by dotted path.
+    #[serde(default)]
+    pub when: BTreeMap<String, Value>,
+    /// Lowest first.
+    #[serde(deserialize_with = "checked_layers")]
+    pub layers: Vec<Layer>,
+}
+
+impl ImageRecipe {
+    /// The reference for workloads, with its digest. `None` unless an image of this very recipe is pinned and built.
+    pub fn reference(&self, pins: &ImagePins) -> Option<String> {
+        let digest = self.current_pin(pins)?.digest.as_ref()?;
+        Some(format!("{REGISTRY}/{}@sha256:{digest}", repository_and_tag(&self.name)))
+    }
+
+    pub fn digest(&self) -> Digest {
+        Digest::of_json(&self.layers)
+    }
+
+    pub fn current_pin<'a>(&self, pins: &'a ImagePins) -> Option<&'a LockedContainerImage> {
+        pins.get(&self.name)
+            .filter(|pin| pin.recipe == self.digest() && pin.layers.len() == self.layers.len())
+    }
+}
+
+fn checked_name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    let name = String::deserialize(deserializer)?;
+    if name.contains(':') && split_image(&repository_and_tag(&name)).is_some() {
+        return Ok(name);
+    }
+    Err(D::Error::custom(format!("the image name `{}` is not a lowercase `NAME:TAG`", name.escape_debug())))
+}
+
+fn checked_layers<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Layer>, D::Error> {
+    let layers = Vec::<Layer>::deserialize(deserializer)?;
+    if layers.is_empty() {
+        return Err(D::Error::custom("an image needs at least one layer"));
+    }
+    layers.iter().try_for_each(Layer::check).map_err(D::Error::custom)?;
+    Ok(layers)
+}
+
+/// `REPOSITORY:TAG` in the cluster's registry for the recipe `name`.
+pub fn repository_and_tag(name: &str) -> String {
+    format!("castrum/{name}")
+}
+
+/// The OCI distribution specification allows 128 characters. The rest is left for the stack's own bookkeeping.
+const MAX_TAG_CHARS: usize = 100;
+
+/// Splits `NAME[:TAG]`. Returns `None` if a part has characters that the OCI distribution specification forbids.
+pub fn split_image(image: &str) -> Option<(&str, &str)> {
+    let (name, tag) = image.split_once(':').unwrap_or((image, "latest"));
+    let is_word = |text: &str| {
+        text.starts_with(|c: char| c.is_ascii_alphanumeric())
+            && text.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
+    };
+    // As in Docker, a first part with a dot is a registry's host name.
+    let has_registry = name.split_once('/').is_some_and(|(first, _)| first.contains('.'));
+    let is_name =
+        !has_registry && name.split('/').all(is_word) && !name.contains(|c: char| c.is_ascii_uppercase());
+    (is_name && is_word(tag) && tag.len() <= MAX_TAG_CHARS).then_some((name, tag))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn image_is_a_path_with_an_optional_tag() {
+        assert_eq!(split_image("shop"), Some(("shop", "latest")));
+        assert_eq!(split_image("team/shop:V1.4"), Some(("team/shop", "V1.4")));
+        for invalid in [
+            "",
+            "Shop",
+            "../shop",
+            "shop:",
+            "shop:_1",
+            "host:5000/shop",
+            "example.org/shop",
+            "shop@sha256:0",
+            "a b",
+        ] {
+            assert_eq!(split_image(invalid), None, "{invalid}");
+        }
+    }
+}

@@ -1,0 +1,223 @@
+//! Finds the chart of each release, and pins it.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use castrum_artifacts::Cache;
+use castrum_config::blueprint::Blueprint;
+use castrum_config::software::{CATALOG, ChartRef, Release, ReleaseSource};
+use castrum_model::names::ReleaseName;
+use castrum_planner::lock::LockedChart;
+use semver::{Comparator, Op, Version, VersionReq};
+
+use crate::chart::Chart;
+use crate::{Error, ErrorKind, helm};
+
+pub type Charts = BTreeMap<ReleaseName, Arc<Chart>>;
+
+/// Where the files of a release are, with its repository looked up.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Location {
+    Catalog(String),
+    Path(PathBuf),
+    Manifests(PathBuf),
+    /// The chart `name` in the Helm repository or OCI registry at `url`.
+    Remote {
+        url: String,
+        name: String,
+    },
+}
+
+impl Location {
+    /// Looks up the repository of `source`, which must be the catalog or one of the blueprint's.
+    pub fn of(source: &ReleaseSource, blueprint: &Blueprint, base_dir: &Path) -> Self {
+        Self::in_repositories(source, &blueprint.repositories, base_dir)
+    }
+
+    /// Like [`Self::of`], with the URL or directory of each repository by name.
+    pub fn in_repositories(
+        source: &ReleaseSource,
+        repositories: &BTreeMap<String, String>,
+        base_dir: &Path,
+    ) -> Self {
+        let remote =
+            |url: &str, name: &str| Self::Remote { url: url.trim_end_matches('/').into(), name: name.into() };
+        match source {
+            ReleaseSource::Manifests(path) => Self::Manifests(base_dir.join(path)),
+            ReleaseSource::Chart(ChartRef::Path(path)) => Self::Path(base_dir.join(path)),
+            ReleaseSource::Chart(ChartRef::Oci(url)) => {
+                let (url, name) = url.rsplit_once('/').unwrap_or((url, ""));
+                remote(url, name)
+            }
+            ReleaseSource::Chart(ChartRef::Repository { repository, name }) => {
+                match repositories.get(repository) {
+                    Some(url) if url.contains("://") => remote(url, name),
+                    Some(dir) => Self::Path(base_dir.join(dir).join(name)),
+                    None => Self::Catalog(name.clone()),
+                }
+            }
+        }
+    }
+
+    /// Reads the chart without the network. Returns `None` for a remote chart.
+    pub fn read(&self) -> Result<Option<Chart>, Error> {
+        Ok(Some(match self {
+            Self::Catalog(name) => Chart::built_in(name).ok_or_else(|| {
+                let names = Chart::built_in_names().collect::<Vec<_>>().join(", ");
+                Error::other(format!("the catalog has no package `{CATALOG}/{name}`"))
+                    .hint(format!("its packages are {names}"))
+            })?,
+            Self::Path(path) => Chart::read(path)?,
+            Self::Manifests(dir) => Chart::from_manifests(dir)?,
+            Self::Remote { .. } => return Ok(None),
+        }))
+    }
+}
+
+/// Whether `version` satisfies a constraint. As in Helm, a full version without an operator must match exactly.
+pub fn satisfies(version: &str, constraint: Option<&str>) -> bool {
+    let Some(constraint) = constraint else { return true };
+    let parse = |text: &str| Version::parse(text.trim_start_matches('v'));
+    let Ok(parsed) = parse(version) else { return version == constraint };
+    if let Some(exact) = parse(constraint).ok().filter(|exact| !exact.build.is_empty()) {
+        return parsed == exact;
+    }
+    // `semver` accepts a prerelease only if a comparator names the same version. Helm accepts every prerelease in a
+    // range that names any.
+    let Version { major, minor, patch, pre, .. } = parsed.clone();
+    let itself = Comparator { op: Op::Exact, major, minor: Some(minor), patch: Some(patch), pre };
+    let holds = |term: &Term| {
+        VersionReq { comparators: vec![term.comparator.clone(), itself.clone()] }.matches(&parsed)
+            != term.is_negated
+    };
+    constraint.split("||").filter_map(parse_range).any(|terms| {
+        (parsed.pre.is_empty() || terms.iter().any(|term| !term.comparator.pre.is_empty()))
+            && terms.iter().all(holds)
+    })
+}
+
+/// Whether [`satisfies`] understands `text`.
+pub fn is_constraint(text: &str) -> bool {
+    text.split("||").all(|range| parse_range(range).is_some())
+}
+
+/// One comparison of a range, such as `>=1.2` or `!=1.2.3`.
+struct Term {
+    comparator: Comparator,
+    is_negated: bool,
+}
+
+/// Parses comparisons that are separated by spaces or commas, in Helm's syntax:
+/// <https://github.com/Masterminds/semver#checking-version-constraints>.
+fn parse_range(range: &str) -> Option<Vec<Term>> {
+    let mut words = range.split([' ', ',']).filter(|word| !word.is_empty()).peekable();
+    let mut terms = Vec::new();
+    while let Some(word) = words.next() {
+        let version = word.trim_start_matches(['=', '!', '<', '>', '~', '^']);
+        let operator = word.strip_suffix(version)?;
+        let version = if version.is_empty() { words.next()? } else { version };
+        if operator.is_empty() && words.next_if_eq(&"-").is_some() {
+            terms.extend([parse_term(">=", version)?, parse_term("<=", words.next()?)?]);
+        } else {
+            terms.push(parse_term(operator, version)?);
+        }
+    }
+    (!terms.is_empty()).then_some(terms)
+}
+
+fn parse_term(operator: &str, version: &str) -> Option<Term> {
+    let version = version.trim_start_matches('v');
+    let is_any = version.split('.').all(|part| matches!(part, "*" | "x" | "X"));
+    let text = match operator {
+        "" | "=" | ">=" if is_any => ">=0".to_owned(),
+        "" | "!=" => format!("={version}"),
+        "=>" => format!(">={version}"),
+        "=<" => format!("<={version}"),
+        "~>" => format!("~{version}"),
+        _ => format!("{operator}{version}"),
+    };
+    Some(Term { comparator: text.parse().ok()?, is_negated: operator == "!=" })
+}
+
+/// Returns the chart of a release and its pin. A remote chart stays at `pinned` while that satisfies the blueprint;
+/// otherwise the newest matching version is downloaded. `local` is the chart if it was already read.
+pub async fn resolve(
+    release: &Release,
+    location: &Location,
+    local: Option<&Arc<Chart>>,
+    pinned: Option<&LockedChart>,
+    cache: &Cache,
+    channel: Option<&str>,
+) -> Result<(Arc<Chart>, LockedChart), Error> {
+    let pin = |chart: Arc<Chart>, source, sha256| {
+        let version = chart.metadata.version.clone();
+        (chart, LockedChart { source, version, sha256 })
+    };
+    let Location::Remote { url, name } = location else {
+        let chart = local.expect("validation has read every local chart");
+        return Ok(pin(Arc::clone(chart), release.source.to_string(), chart.digest()));
+    };
+    let (source, wanted) = (format!("{url}/{name}"), release.version.as_deref());
+    let pinned = pinned.filter(|pinned| pinned.source == source && satisfies(&pinned.version, wanted));
+    let sha256 = match pinned {
+        Some(pinned) if cache.blob(&pinned.sha256).is_some() => pinned.sha256.clone(),
+        _ => {
+            helm::pull(cache, channel, url, name, pinned.map(|pinned| pinned.version.as_str()).or(wanted))
+                .await?
+        }
+    };
+    if let Some(pinned) = pinned.filter(|pinned| pinned.sha256 != sha256) {
+        let LockedChart { version, sha256: expected, .. } = pinned;
+        let text = format!(
+            "version {version} of `{source}` has the digest {sha256}, but the lock file pins {expected}"
+        );
+        return Err(Error::new(ErrorKind::Refused, text).hint(
+            "the publisher replaced this version; if you trust the new content, run `castrum upgrade`",
+        ));
+    }
+    Ok(pin(Arc::new(Chart::read(&cache.blob_path(&sha256))?), source, sha256))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn constraints_have_the_meaning_that_helm_gives_them() {
+        for constraint in
+            ["1.2.3", "v1.2.3", "1.2", "1", "1.x", "^1.0.0", "~1.2.0", ">=1.0, <2", "0.x || 1.x"]
+        {
+            assert!(satisfies("v1.2.3", Some(constraint)), "{constraint}");
+        }
+        for constraint in ["1.2.0", "1.1", "2.x", ">1.2.3", "latest"] {
+            assert!(!satisfies("1.2.3", Some(constraint)), "{constraint}");
+        }
+    }
+
+    #[test]
+    fn ranges_have_the_syntax_of_helm() {
+        for (constraint, inside, outside) in [
+            (">=1.2.0 <2.0.0", "1.9.0", "2.0.0"),
+            (">= v1.2, < v2", "1.2.0", "1.1.9"),
+            ("1.2.3 || >=2 <3", "2.5.0", "1.2.4"),
+            ("1.2 - 1.4.5", "1.4.5", "1.4.6"),
+            ("1.2.3 - 1.4", "1.4.9", "1.2.2"),
+            ("1.2.x", "1.2.9", "1.3.0"),
+            ("<=2.x", "2.9.0", "3.0.0"),
+            ("~>1.2.3", "1.2.9", "1.3.0"),
+            ("1.x !=1.2.3", "1.2.4", "1.2.3"),
+            ("*", "0.1.0", "1.0.0-rc.1"),
+            (">=1.0.0-0", "1.5.0-rc.1", "0.9.0"),
+            ("1.2.3", "1.2.3+a", "1.2.4"),
+            ("1.2.3+a", "1.2.3+a", "1.2.3+b"),
+        ] {
+            assert!(is_constraint(constraint), "{constraint}");
+            let found = [inside, outside].map(|version| satisfies(version, Some(constraint)));
+            assert_eq!(found, [true, false], "{constraint}");
+        }
+        for text in ["", "latest", ">=", "1.2 -", "1.x ||", "<>1"] {
+            assert!(!is_constraint(text), "{text}");
+        }
+    }
+}

@@ -1,0 +1,13 @@
+//! Encrypted backup files, and the directory or bucket that stores them.
+
+mod error;
+mod file;
+mod snapshots;
+mod store;
+#[cfg(test)]
+pub(crate) mod tests;
+
+pub use error::BackupFileError;
+pub use file::{BackupReader, BackupWriter, Checksum, authenticate, unlocks};
+pub use snapshots::Snapshots;
+pub use store::{BackupEntry, BackupStore, backup_name};

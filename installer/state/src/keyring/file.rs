@@ -1,0 +1,192 @@
+//! The keyring file: the keyring as JSON, encrypted with age (see [`super::encryption`]).
+//!
+//! An update holds an exclusive lock from reading to writing, and replaces the file atomically.
+
+use std::io::{self, Read as _, Write as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fmt, slice};
+
+use castrum_model::names::ClusterId;
+use ring::rand::SecureRandom;
+use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
+
+use super::contents::Contents;
+use super::encryption::{EncryptedFile, FileKind};
+use super::encryption_key::EncryptionKey;
+use super::storage::Storage;
+use super::{Keyring, KeyringError, Seeds, Unlock};
+
+/// How long to wait for another writer. An update takes about a second at most.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The clear-text metadata of a keyring file.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Metadata {
+    cluster: ClusterId,
+    /// The length of the plaintext, which distinguishes a truncated file from a modified one.
+    size: u32,
+}
+
+impl Metadata {
+    /// The length of the age payload: a 16-byte nonce, then chunks of 64 KiB with a 16-byte tag each.
+    fn payload_len(&self) -> usize {
+        let size = self.size as usize;
+        16 + size + 16 * size.div_ceil(64 * 1024)
+    }
+}
+
+/// An encrypted keyring, in a local file or in the state bucket.
+pub struct KeyringFile {
+    storage: Storage,
+    cluster: ClusterId,
+    unlock: Unlock,
+    pub(super) lock_timeout: Duration,
+}
+
+impl KeyringFile {
+    /// The keyring of `cluster` at `path` (`.castrum/keyring`). Nothing is read yet.
+    pub fn new(path: impl Into<PathBuf>, cluster: ClusterId, unlock: Unlock) -> Self {
+        Self::at(Storage::File(path.into()), cluster, unlock)
+    }
+
+    /// The keyring of `cluster` in `storage`. Nothing is read yet.
+    pub fn at(storage: Storage, cluster: ClusterId, unlock: Unlock) -> Self {
+        Self { storage, cluster, unlock, lock_timeout: LOCK_TIMEOUT }
+    }
+
+    pub fn path(&self) -> &Path {
+        self.storage.path()
+    }
+
+    /// Whether the keyring exists, even if it cannot be read.
+    pub fn exists(&self) -> Result<bool, KeyringError> {
+        self.storage.exists()
+    }
+
+    /// Creates the keyring of a new cluster, and its key file if needed. Fails if a keyring already exists.
+    pub fn create(&self, now: u64, rng: &dyn SecureRandom) -> Result<Keyring, KeyringError> {
+        self.create_replacement(Vec::new(), None, now, rng)
+    }
+
+    /// Creates a new keyring that records the CA certificates of lost ones, `former_cas`, so that components
+    /// keep trusting them. It takes over the `seeds` of the lost keyring, if given. Fails if a keyring already exists.
+    pub fn create_replacement(
+        &self,
+        former_cas: Vec<String>,
+        seeds: Option<Seeds>,
+        now: u64,
+        rng: &dyn SecureRandom,
+    ) -> Result<Keyring, KeyringError> {
+        let _lock = self.storage.lock(self.lock_timeout)?;
+        if self.exists()? {
+            return Err(KeyringError::Exists { path: self.path().to_path_buf() });
+        }
+        let mut keyring = Keyring::generate(self.cluster.clone(), now, rng)?;
+        keyring.contents.former_cas = former_cas;
+        if let Some(seeds) = seeds {
+            keyring.contents.seeds = seeds;
+        }
+        self.save(&keyring, &self.unlock.initial_key()?)?;
+        Ok(keyring)
+    }
+
+    /// Opens the keyring as it is now. Changes to the result are not saved; see [`KeyringFile::update`].
+    pub fn open(&self) -> Result<Keyring, KeyringError> {
+        self.load().map(|(keyring, _)| keyring)
+    }
+
+    /// Opens the keyring, or creates it if it is missing. Use this only for a cluster without nodes, because
+    /// existing nodes do not trust new keys.
+    pub fn open_or_create(&self, now: u64, rng: &dyn SecureRandom) -> Result<Keyring, KeyringError> {
+        if self.exists()? {
+            return self.open();
+        }
+        match self.create(now, rng) {
+            // Open the keyring that another process has just created.
+            Err(KeyringError::Exists { .. }) => self.open(),
+            other => other,
+        }
+    }
+
+    /// Reads, changes and saves the keyring under an exclusive lock. Saves nothing if `change` fails. Returns
+    /// the result of `change` only after the write is durable.
+    pub fn update<T, E: From<KeyringError>>(
+        &self,
+        change: impl FnOnce(&mut Keyring) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let _lock = self.storage.lock(self.lock_timeout)?;
+        let (mut keyring, key) = self.load()?;
+        let result = change(&mut keyring)?;
+        self.save(&keyring, &key)?;
+        Ok(result)
+    }
+
+    /// Encrypts the keyring with a new key, which `to` protects: a new passphrase or a key file.
+    pub fn reseal(&mut self, to: Unlock) -> Result<(), KeyringError> {
+        let _lock = self.storage.lock(self.lock_timeout)?;
+        // Write the key, then the keyring. A crash in between is safe, because a key file keeps old keys.
+        self.save(&self.open()?, &to.new_key()?)?;
+        self.unlock = to;
+        Ok(())
+    }
+
+    /// The passphrase or key file that unlocks the keyring.
+    pub fn unlock(&self) -> &Unlock {
+        &self.unlock
+    }
+
+    /// Decrypts the keyring. Also returns the key that it is encrypted with.
+    pub(crate) fn load(&self) -> Result<(Keyring, EncryptionKey), KeyringError> {
+        let path = || self.path().to_path_buf();
+        let bytes = self.storage.read()?;
+        let file = EncryptedFile::<_, Metadata>::open(FileKind::Keyring, self.path(), bytes.as_slice())?;
+        if file.metadata.cluster != self.cluster {
+            let (found, expected) = (file.metadata.cluster, self.cluster.clone());
+            return Err(KeyringError::OtherCluster { path: path(), found, expected });
+        }
+        if bytes.len() < file.header_len() + file.metadata.payload_len() {
+            return Err(KeyringError::Truncated { path: path() });
+        }
+        let (key, mut plaintext) = file.decrypt(slice::from_ref(&self.unlock))?;
+        let mut json = Zeroizing::new(Vec::with_capacity(bytes.len()));
+        plaintext.read_to_end(&mut json).map_err(|_| KeyringError::Altered { path: path() })?;
+        // The serde error is dropped because it could quote a secret.
+        let contents = serde_json::from_slice::<Contents>(&json).ok();
+        let contents = contents.filter(|contents| contents.cluster == self.cluster);
+        Ok((Keyring::from_contents(contents.ok_or_else(|| KeyringError::Unreadable { path: path() })?)?, key))
+    }
+
+    fn save(&self, keyring: &Keyring, key: &EncryptionKey) -> Result<(), KeyringError> {
+        // Preallocate, because reallocating would leave copies of secrets in memory.
+        let mut json = Zeroizing::new(Vec::with_capacity(16384 + 4096 * keyring.contents.enrollments.len()));
+        serde_json::to_writer(&mut *json, &keyring.contents)
+            .map_err(|error| KeyringError::Write { path: self.path().to_path_buf(), source: error.into() })?;
+        self.save_json(&json, key)
+    }
+
+    pub(super) fn save_json(&self, json: &[u8], key: &EncryptionKey) -> Result<(), KeyringError> {
+        let encrypt = || -> io::Result<Vec<u8>> {
+            let size = json.len().try_into().map_err(io::Error::other)?;
+            let metadata = Metadata { cluster: self.cluster.clone(), size };
+            let mut writer = key.encrypt(FileKind::Keyring, &metadata, Vec::new())?;
+            writer.write_all(json)?;
+            writer.finish()
+        };
+        let bytes =
+            encrypt().map_err(|source| KeyringError::Write { path: self.path().to_path_buf(), source })?;
+        self.storage.write(&bytes)
+    }
+}
+
+impl fmt::Debug for KeyringFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("KeyringFile")
+            .field("path", &self.path())
+            .field("cluster", &self.cluster)
+            .field("unlock", &self.unlock)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,187 @@
+//! The keyring, which holds all secrets of a cluster.
+//!
+//! It contains the cluster CA, the manifest signing key, the key that join tokens are derived from, the SSH
+//! key for nodes, the seeds of the stack's CAs and secrets, and the record of which key pair joined as which node. [`Keyring`] is the decrypted form in
+//! memory, and [`KeyringFile`] is the encrypted file.
+
+mod authority;
+mod certificate;
+mod contents;
+pub mod encryption;
+mod encryption_key;
+mod enrollment;
+mod error;
+mod file;
+mod rotation;
+mod secret;
+mod secret_files;
+mod seeds;
+mod storage;
+pub mod tls;
+pub mod trust;
+mod unlock;
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use castrum_model::names::{ClusterId, NodeName};
+use castrum_model::trust::{Signature, VerifyingKey, signing_input};
+use ring::rand::SecureRandom;
+use ring::signature::{Ed25519KeyPair, KeyPair as _};
+use russh::keys::PrivateKey;
+use russh::keys::ssh_key::LineEnding;
+use russh::keys::ssh_key::private::Ed25519Keypair;
+use rustls_pki_types::CertificateDer;
+use zeroize::Zeroizing;
+
+use contents::{Contents, NextKeys, Rotation};
+use secret::Secret;
+
+pub use certificate::{ClientIdentity, IssuedCertificate, NodeIdentity};
+pub use contents::{EnrolledKey, EnrollmentRecord};
+pub use error::{EnrollError, IssueError, KeyringError};
+pub use file::KeyringFile;
+pub use rotation::{KeyInfo, KeyUse};
+pub use seeds::Seeds;
+pub use storage::{Storage, storage_of};
+pub use unlock::{Passphrase, Unlock};
+
+/// The decrypted keyring of one cluster.
+pub struct Keyring {
+    contents: Contents,
+    signer: Ed25519KeyPair,
+}
+
+impl Keyring {
+    /// Generates a keyring for `cluster` with keys from `rng`. `now` is in Unix seconds.
+    pub fn generate(cluster: ClusterId, now: u64, rng: &dyn SecureRandom) -> Result<Self, IssueError> {
+        let NextKeys { ca_key, ca_certificate, ca_not_after, signing_key } =
+            NextKeys::generate(&cluster, now, rng)?;
+        Self::from_contents(Contents {
+            created: now,
+            ca_key,
+            ca_certificate,
+            ca_not_after,
+            signing_key,
+            join_key: Secret::random(rng)?,
+            tokens: BTreeMap::new(),
+            ssh_seed: Secret::random(rng)?,
+            seeds: Seeds::generate(now, rng)?,
+            former_cas: Vec::new(),
+            rotation: None,
+            rotations: 0,
+            enrollments: BTreeMap::new(),
+            cluster,
+        })
+    }
+
+    fn from_contents(contents: Contents) -> Result<Self, IssueError> {
+        let signer = signer(&contents.signing_key)?;
+        // Serde does not check these lengths. Fail now rather than when the first node joins.
+        contents.join_key.array().ok_or(IssueError::KeyLength)?;
+        contents.ssh_seed.array().ok_or(IssueError::KeyLength)?;
+        Ok(Self { contents, signer })
+    }
+
+    pub fn cluster(&self) -> &ClusterId {
+        &self.contents.cluster
+    }
+
+    /// The cluster's CA certificate in DER.
+    pub fn ca_der(&self) -> CertificateDer<'static> {
+        CertificateDer::from(self.contents.ca_certificate.clone())
+    }
+
+    /// The CA certificate in PEM, for user data and component files. Not a secret.
+    pub fn ca_pem(&self) -> String {
+        certificate::pem("CERTIFICATE", &self.contents.ca_certificate)
+    }
+
+    /// The CA certificates of keyrings that were lost, in PEM.
+    pub fn former_cas(&self) -> &[String] {
+        &self.contents.former_cas
+    }
+
+    pub fn seeds(&self) -> &Seeds {
+        &self.contents.seeds
+    }
+
+    /// Signs `bytes` with Ed25519. `kind`, such as `"manifest"`, separates signatures by purpose; see
+    /// [`signing_input`].
+    pub fn sign(&self, kind: &str, bytes: &[u8]) -> Signature {
+        let signature = self.signer.sign(&signing_input(kind, bytes));
+        let mut raw = [0; 64];
+        raw.copy_from_slice(signature.as_ref());
+        Signature::from_bytes(raw)
+    }
+
+    /// The public key that verifies signatures from [`Keyring::sign`]. Nodes receive it in their user data.
+    pub fn verifying_key(&self) -> VerifyingKey {
+        verifying_key(&self.signer)
+    }
+
+    /// The active private SSH key for logging in to the machines that Castrum created.
+    pub fn ssh_key(&self) -> Result<PrivateKey, IssueError> {
+        self.ssh_key_of(&self.contents.ssh_seed)
+    }
+
+    /// The SSH keys to log in with: the active key, then the old one if a rotation has switched keys.
+    pub fn ssh_keys(&self) -> Result<Vec<PrivateKey>, IssueError> {
+        let former = match &self.contents.rotation {
+            Some(Rotation::Reissue { former_ssh, .. }) => former_ssh.as_ref(),
+            Some(Rotation::Overlap { .. }) | None => None,
+        };
+        std::iter::once(&self.contents.ssh_seed).chain(former).map(|seed| self.ssh_key_of(seed)).collect()
+    }
+
+    fn ssh_key_of(&self, seed: &Secret) -> Result<PrivateKey, IssueError> {
+        let seed = Zeroizing::new(seed.array().ok_or(IssueError::KeyLength)?);
+        let pair = Ed25519Keypair::from_seed(&seed);
+        PrivateKey::new(pair.into(), format!("castrum-{}", self.contents.cluster)).map_err(IssueError::SshKey)
+    }
+
+    /// [`Keyring::ssh_key`] as an OpenSSH private key file.
+    pub fn ssh_key_openssh(&self) -> Result<Zeroizing<String>, IssueError> {
+        self.ssh_key()?.to_openssh(LineEnding::LF).map_err(IssueError::SshKey)
+    }
+
+    fn public_line_of(&self, seed: &Secret) -> Result<String, IssueError> {
+        self.ssh_key_of(seed)?.public_key().to_openssh().map_err(IssueError::SshKey)
+    }
+
+    pub fn enrollment(&self, node: &NodeName) -> Option<&EnrollmentRecord> {
+        self.contents.enrollments.get(node)
+    }
+
+    /// The key that `node` joined with. `None` if the node has not joined.
+    pub fn enrolled_key(&self, node: &NodeName) -> Option<&EnrolledKey> {
+        self.enrollment(node)?.key.as_ref()
+    }
+
+    /// Returns the enrollment records of all nodes that were issued a token, sorted by name.
+    pub fn enrollments(&self) -> impl Iterator<Item = (&NodeName, &EnrollmentRecord)> {
+        self.contents.enrollments.iter()
+    }
+}
+
+fn verifying_key(signer: &Ed25519KeyPair) -> VerifyingKey {
+    let mut raw = [0; 32];
+    raw.copy_from_slice(signer.public_key().as_ref());
+    VerifyingKey::from_bytes(raw)
+}
+
+fn signer(key: &Secret) -> Result<Ed25519KeyPair, IssueError> {
+    Ed25519KeyPair::from_pkcs8(key.bytes()).map_err(|_| IssueError::SigningKey)
+}
+
+impl fmt::Debug for Keyring {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Keyring")
+            .field("cluster", &self.contents.cluster)
+            .field("enrollments", &self.contents.enrollments.len())
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,337 @@
+//! Project state: the blueprint, `castrum.lock`, and `.castrum/` with the journal, the keyring and the
+//! command lock.
+//!
+//! Files are written atomically. Deleting `.castrum/` loses the history and the keyring, but never the
+//! cluster.
+//!
+//! A blueprint may name an object store for its state. The lease, the keyring, the journal and the
+//! authoritative lock file are then stored there (see [`RemoteState`]), and the local `castrum.lock` is a
+//! copy for version control.
+
+mod backend;
+mod blueprint_file;
+mod bucket;
+mod file_lock;
+mod journal;
+mod lease;
+mod lease_guard;
+mod lease_renewal;
+mod remote;
+mod remote_journal;
+#[cfg(test)]
+mod tests;
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::{fs, io};
+
+use castrum_artifacts::atomic;
+use castrum_config::blueprint::StateBackendConfig;
+use castrum_model::names::{ClusterId, ClusterName, Digest};
+use castrum_planner::event::{Event, EventKind};
+use castrum_planner::lock::{Lock, LockError};
+use castrum_provider::Clock as _;
+use ring::rand::{SecureRandom, SystemRandom};
+
+use crate::clock::SystemClock;
+
+pub use backend::{BackendError, ObjectVersion, StateBackend, StoredObject, WriteCondition};
+pub use blueprint_file::{ReadBlueprintError, is_stream, read_blueprint};
+pub use bucket::Bucket;
+pub use file_lock::{CommandLock, LockHolder};
+pub use journal::{Journal, read_journal, runs};
+pub use lease::Lease;
+pub(crate) use lease::StateFile;
+pub use lease_guard::{LeaseGuard, LeaseLost};
+pub use lease_renewal::{AcquireLeaseError, describe_lease};
+pub use remote::RemoteState;
+
+/// An error from reading or writing a project's state.
+#[derive(Debug, thiserror::Error)]
+pub enum ProjectError {
+    #[error("cannot read `{}`", path.display())]
+    Read { path: PathBuf, source: io::Error },
+    #[error("cannot write `{}`", path.display())]
+    Write { path: PathBuf, source: io::Error },
+    #[error("cannot use the lock file `{}`", path.display())]
+    Lock { path: PathBuf, source: LockError },
+    #[error("the lock file `{}` belongs to the cluster `{locked}`, but the blueprint declares `{declared}`", path.display())]
+    OtherCluster {
+        /// The lock file, in the project directory or in the state bucket.
+        path: PathBuf,
+        locked: ClusterName,
+        declared: ClusterName,
+    },
+    #[error("another command is changing this cluster: {holder}")]
+    Locked { holder: String },
+    #[error("failed to generate random bytes")]
+    Random,
+    #[error(transparent)]
+    State(#[from] StateError),
+    #[error("`{}` has diverged from the lock file in `{backend}`", path.display())]
+    Diverged { path: PathBuf, backend: String },
+}
+
+/// An error from the remote state.
+#[derive(Debug, thiserror::Error)]
+pub enum StateError {
+    #[error(transparent)]
+    Backend(#[from] BackendError),
+    #[error(transparent)]
+    LeaseLost(#[from] LeaseLost),
+    #[error("cannot write to `{backend}` without holding its lease")]
+    NoLease { backend: String },
+    #[error("failed to start the thread for the state backend")]
+    Thread(#[source] io::Error),
+}
+
+impl StateError {
+    pub fn hint(&self) -> String {
+        match self {
+            Self::Backend(error) => error.hint().to_owned(),
+            Self::LeaseLost(_) => {
+                "wait for any other command to finish, then run `castrum apply` to continue".to_owned()
+            }
+            Self::NoLease { .. } | Self::Thread(_) => "run the command again".to_owned(),
+        }
+    }
+}
+
+/// Draws bytes from the system's secure random number generator.
+pub fn random_bytes<const N: usize>() -> Result<[u8; N], ProjectError> {
+    let mut bytes = [0; N];
+    SystemRandom::new().fill(&mut bytes).map_err(|_| ProjectError::Random)?;
+    Ok(bytes)
+}
+
+/// A project: a blueprint and the state that belongs to it.
+#[derive(Debug)]
+pub struct Project {
+    blueprint: PathBuf,
+    dir: PathBuf,
+    writing: Mutex<()>,
+    remote: Option<Arc<RemoteState>>,
+    /// The cluster name in the blueprint, once that is parsed.
+    name: Option<ClusterName>,
+}
+
+impl Project {
+    /// Creates the project for a blueprint file. All other files are in the blueprint's directory.
+    pub fn for_blueprint(blueprint: &Path) -> Self {
+        let dir = atomic::directory_of(blueprint).to_owned();
+        Self { blueprint: blueprint.to_owned(), dir, writing: Mutex::new(()), remote: None, name: None }
+    }
+
+    /// Binds the project to the cluster `name`: reading the lock file of another cluster is an error from now on. The local
+    /// lock file is checked immediately, and the one in a state bucket when the bucket is first used.
+    pub fn for_cluster(self, name: &ClusterName) -> Result<Self, ProjectError> {
+        let project = Self { name: Some(name.clone()), ..self };
+        match project.local_lock() {
+            Err(error @ ProjectError::OtherCluster { .. }) => Err(error),
+            // Ignore other errors here. Commands that need the lock file report them when they read it.
+            _ => Ok(project),
+        }
+    }
+
+    /// Fails if the state bucket is unreachable or holds the lock file of another cluster.
+    pub fn check_bucket(&self) -> Result<(), ProjectError> {
+        match self.remote.as_ref().map(|remote| self.lock_in_bucket(remote)) {
+            // Ignore a damaged lock file, so that `unlock` and `events` still work.
+            None | Some(Ok(_) | Err(ProjectError::Lock { .. })) => Ok(()),
+            Some(Err(error)) => Err(error),
+        }
+    }
+
+    /// Attaches the state backend that the blueprint names. Sends no request.
+    pub fn with_state(self, state: Option<&StateBackendConfig>) -> Result<Self, StateError> {
+        let Some(state) = state else { return Ok(self) };
+        let bucket = Arc::new(Bucket::open(state)?);
+        let remote =
+            RemoteState::new(bucket, u64::from(state.lease_seconds) * 1000).map_err(StateError::Thread)?;
+        Ok(Self { remote: Some(Arc::new(remote)), ..self })
+    }
+
+    /// The remote state. `None` if the state is local.
+    pub fn remote(&self) -> Option<&Arc<RemoteState>> {
+        self.remote.as_ref()
+    }
+
+    pub fn blueprint_path(&self) -> &Path {
+        &self.blueprint
+    }
+
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    pub fn backup_dir(&self) -> PathBuf {
+        self.work_dir().join("backups")
+    }
+
+    /// The blueprint's file name without its extension. `None` for `cluster` and `castrum`, which use the default paths.
+    fn custom_stem(&self) -> Option<&str> {
+        self.blueprint.file_stem()?.to_str().filter(|stem| !matches!(*stem, "cluster" | "castrum"))
+    }
+
+    /// The path of the lock file: `castrum.lock` for `cluster.yaml`, or `NAME.castrum.lock` for `NAME.yaml`.
+    pub fn lock_path(&self) -> PathBuf {
+        let prefix = self.custom_stem().map(|stem| format!("{stem}.")).unwrap_or_default();
+        self.dir.join(format!("{prefix}castrum.lock"))
+    }
+
+    /// The directory for files that stay out of version control. Each blueprint in a directory has its own.
+    pub fn work_dir(&self) -> PathBuf {
+        let mut dir = self.dir.join(".castrum");
+        dir.extend(self.custom_stem());
+        dir
+    }
+
+    pub fn keyring_path(&self) -> PathBuf {
+        self.work_dir().join("keyring")
+    }
+
+    pub fn journal_path(&self) -> PathBuf {
+        self.work_dir().join("journal.jsonl")
+    }
+
+    /// Uploads the local lock file and keyring if the state backend has none yet, and updates the
+    /// local lock file. Requires the lease.
+    pub fn sync_with_backend(&self) -> Result<(), ProjectError> {
+        let Some(remote) = &self.remote else { return Ok(()) };
+        if self.local_lock()? != self.lock_in_bucket(remote)?
+            && let Some(lock) = self.read_lock()?
+        {
+            self.write_lock(&lock)?;
+        }
+        let path = self.keyring_path();
+        if path.exists() && remote.pinned(StateFile::Keyring)?.is_none() {
+            let encrypted = fs::read(&path).map_err(|source| ProjectError::Read { path, source })?;
+            remote.pin(StateFile::Keyring, &encrypted)?;
+        }
+        Ok(())
+    }
+
+    /// Every event of the journal, and how many lines of it cannot be read.
+    pub fn events(&self) -> Result<(Vec<Event>, usize), ProjectError> {
+        self.read_events(false)
+    }
+
+    /// The events of the last run, possibly preceded by those of earlier runs.
+    pub fn last_events(&self) -> Result<Vec<Event>, ProjectError> {
+        Ok(self.read_events(true)?.0)
+    }
+
+    fn read_events(&self, last_run_only: bool) -> Result<(Vec<Event>, usize), ProjectError> {
+        if let Some(remote) = &self.remote {
+            self.check_bucket()?;
+            return Ok(journal::parse_journal(&remote.journal(last_run_only)?));
+        }
+        let path = self.journal_path();
+        read_journal(&path).map_err(|source| ProjectError::Read { path, source })
+    }
+
+    /// Whether the last run in `events` has not finished and still holds the file lock or an unexpired lease.
+    pub fn is_run_in_progress(&self, events: &[Event]) -> bool {
+        let is_start = |event: &&Event| matches!(event.kind, EventKind::RunStarted { .. });
+        let Some(Event { run, .. }) = events.iter().rev().find(is_start) else { return false };
+        if events.iter().any(|event| event.run == *run && matches!(event.kind, EventKind::RunFinished { .. }))
+        {
+            return false;
+        }
+        // The lease of a killed process remains until it is taken over, so check its expiry.
+        let is_live = |lease: &Lease| lease.holder.run == *run && lease.expires_at > SystemClock.now();
+        let elsewhere = || self.remote.as_ref()?.lease().ok()?.filter(is_live);
+        CommandLock::is_held_by(&self.work_dir(), run) || elsewhere().is_some()
+    }
+
+    /// Reads the authoritative lock file. Returns `None` if there is none.
+    ///
+    /// With remote state, the bucket's copy wins if the local copy is missing, equal, or an earlier version from the
+    /// bucket (a stale checkout). The local copy wins only if the bucket has none yet. Any other difference is an error.
+    pub fn read_lock(&self) -> Result<Option<Lock>, ProjectError> {
+        let local = self.local_lock()?;
+        let Some(remote) = &self.remote else { return Ok(local) };
+        let Some(stored) = self.lock_in_bucket(remote)? else { return Ok(local) };
+        if let Some(local) = local.filter(|local| *local != stored) {
+            let digest = Digest::of(local.to_text().as_bytes());
+            if local.pins.cluster_id != stored.pins.cluster_id
+                || !remote.was_pinned(StateFile::Lock, &digest)?
+            {
+                return Err(ProjectError::Diverged { path: self.lock_path(), backend: remote.name() });
+            }
+        }
+        Ok(Some(stored))
+    }
+
+    fn parse_lock(&self, text: &str, path: PathBuf) -> Result<Lock, ProjectError> {
+        match (Lock::from_text(text), &self.name) {
+            (Ok(lock), Some(name)) if lock.pins.cluster_name != *name => Err(ProjectError::OtherCluster {
+                path,
+                locked: lock.pins.cluster_name,
+                declared: name.clone(),
+            }),
+            (parsed, _) => parsed.map_err(|source| ProjectError::Lock { path, source }),
+        }
+    }
+
+    fn lock_in_bucket(&self, remote: &RemoteState) -> Result<Option<Lock>, ProjectError> {
+        let Some(bytes) = remote.pinned(StateFile::Lock)? else { return Ok(None) };
+        let path = PathBuf::from(format!("{}/lock", remote.name()));
+        self.parse_lock(&String::from_utf8_lossy(&bytes), path).map(Some)
+    }
+
+    fn local_lock(&self) -> Result<Option<Lock>, ProjectError> {
+        let path = self.lock_path();
+        match fs::read_to_string(&path) {
+            Ok(text) => self.parse_lock(&text, path).map(Some),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(source) => Err(ProjectError::Read { path, source }),
+        }
+    }
+
+    /// Writes the lock file if it has changed. With remote state, commits it to the backend first.
+    pub fn write_lock(&self, lock: &Lock) -> Result<(), ProjectError> {
+        let path = self.lock_path();
+        let text = lock.to_text();
+        if let Some(remote) = &self.remote {
+            remote.pin(StateFile::Lock, text.as_bytes())?;
+        }
+        if fs::read_to_string(&path).is_ok_and(|current| current == text) {
+            return Ok(());
+        }
+        atomic::write(&path, text.as_bytes(), 0o644).map_err(|source| ProjectError::Write { path, source })
+    }
+
+    /// Reads, changes and writes the lock file, which must exist. Serialized only within this process.
+    pub fn update_lock<T>(&self, change: impl FnOnce(&mut Lock) -> T) -> Result<T, ProjectError> {
+        let _writing = self.writing.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let path = self.lock_path();
+        let missing = || ProjectError::Read { path, source: io::ErrorKind::NotFound.into() };
+        let mut lock = self.read_lock()?.ok_or_else(missing)?;
+        let changed = change(&mut lock);
+        self.write_lock(&lock).map(|()| changed)
+    }
+
+    /// Reads the lock file, or returns a new one with a random cluster ID.
+    pub fn lock_or_new(&self, name: &ClusterName) -> Result<Lock, ProjectError> {
+        if let Some(lock) = self.read_lock()? {
+            return Ok(lock);
+        }
+        Ok(Lock::new(ClusterId::from_bytes(random_bytes()?), name.clone()))
+    }
+
+    /// Creates the work directory with mode 0700, and excludes it from version control.
+    pub fn create_work_dir(&self) -> Result<(), ProjectError> {
+        use std::os::unix::fs::DirBuilderExt as _;
+        let dir = self.work_dir();
+        let create = || -> io::Result<()> {
+            fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
+            let ignore = self.dir.join(".castrum/.gitignore");
+            if !ignore.exists() {
+                atomic::write(&ignore, b"*\n", 0o644)?;
+            }
+            Ok(())
+        };
+        create().map_err(|source| ProjectError::Write { path: dir.clone(), source })
+    }
+}
