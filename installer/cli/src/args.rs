@@ -98,6 +98,30 @@ pub struct BlueprintOption {
     pub file: PathBuf,
 }
 
+/// The flag of every command that changes something.
+#[derive(Debug, Clone, Copy, Default, Args)]
+pub struct DryRun {
+    /// Run all checks and show the change, but change nothing
+    #[arg(id = "dry_run", long = "dry-run")]
+    pub is_set: bool,
+}
+
+/// The flags of a command that asks for confirmation.
+#[derive(Debug, Clone, Copy, Default, Args)]
+pub struct Approval {
+    /// Skip the confirmation prompt
+    #[arg(short, long, visible_alias = "auto-approve")]
+    pub yes: bool,
+    #[command(flatten)]
+    pub dry_run: DryRun,
+}
+
+impl From<DryRun> for Approval {
+    fn from(dry_run: DryRun) -> Self {
+        Self { yes: false, dry_run }
+    }
+}
+
 /// The subcommands of `castrum`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
@@ -261,9 +285,8 @@ pub struct Apply {
     /// Path of the blueprint file, or of a plan saved with `plan --out`
     #[arg(value_name = "BLUEPRINT", default_value = "cluster.yaml", env = "CASTRUM_BLUEPRINT")]
     pub file: PathBuf,
-    /// Skip the confirmation prompt
-    #[arg(short, long, visible_alias = "auto-approve")]
-    pub yes: bool,
+    #[command(flatten)]
+    pub approval: Approval,
     /// Retry changes that nodes rolled back
     #[arg(long)]
     pub retry: bool,
@@ -289,9 +312,8 @@ pub struct Upgrade {
     pub blueprint: BlueprintOption,
     #[command(flatten)]
     pub preview: UpgradeCheck,
-    /// Skip the confirmation prompt
-    #[arg(short, long, visible_alias = "auto-approve")]
-    pub yes: bool,
+    #[command(flatten)]
+    pub approval: Approval,
 }
 
 /// Options for previewing an upgrade without applying it.
@@ -313,9 +335,8 @@ pub struct Scale {
     pub groups: Vec<(String, u32)>,
     #[command(flatten)]
     pub blueprint: BlueprintOption,
-    /// Skip the confirmation prompt
-    #[arg(short, long, visible_alias = "auto-approve")]
-    pub yes: bool,
+    #[command(flatten)]
+    pub approval: Approval,
 }
 
 fn parse_group_size(text: &str) -> Result<(String, u32), String> {
@@ -334,9 +355,8 @@ pub struct Rollback {
     pub images: bool,
     #[command(flatten)]
     pub blueprint: BlueprintOption,
-    /// Skip the confirmation prompt
-    #[arg(short, long, visible_alias = "auto-approve")]
-    pub yes: bool,
+    #[command(flatten)]
+    pub approval: Approval,
 }
 
 /// Arguments of `castrum recover`.
@@ -347,9 +367,8 @@ pub struct Recover {
     /// Trust unverified SSH host keys; compare the printed fingerprints with the machines first
     #[arg(long)]
     pub accept_host_keys: bool,
-    /// Create and install a new keyring without prompting
-    #[arg(short, long, visible_alias = "auto-approve")]
-    pub yes: bool,
+    #[command(flatten)]
+    pub approval: Approval,
 }
 
 /// Arguments of `castrum status`.
@@ -476,7 +495,12 @@ pub enum Node {
     #[command(subcommand)]
     Power(Power),
     /// Stop scheduling new workloads on a node; running workloads stay
-    Cordon(Cordon),
+    Cordon {
+        #[command(flatten)]
+        cordon: Cordon,
+        #[command(flatten)]
+        dry_run: DryRun,
+    },
     /// Cordon a node and move its workloads to other nodes
     Drain(Drain),
     /// Drain a node and replace its machine with a new one
@@ -487,6 +511,8 @@ pub enum Node {
         node: String,
         #[command(flatten)]
         blueprint: BlueprintOption,
+        #[command(flatten)]
+        dry_run: DryRun,
     },
 }
 
@@ -512,9 +538,8 @@ pub struct Replace {
     pub cancel: bool,
     #[command(flatten)]
     pub blueprint: BlueprintOption,
-    /// Skip the confirmation prompt
-    #[arg(short, long, visible_alias = "auto-approve")]
-    pub yes: bool,
+    #[command(flatten)]
+    pub approval: Approval,
 }
 
 /// Arguments of `castrum node drain`.
@@ -528,9 +553,8 @@ pub struct Drain {
     /// Treat the node as drained even if workloads do not stop in time
     #[arg(long)]
     pub force: bool,
-    /// Skip the confirmation prompt
-    #[arg(short, long, visible_alias = "auto-approve")]
-    pub yes: bool,
+    #[command(flatten)]
+    pub approval: Approval,
 }
 
 /// Subcommands of `castrum provider`.
@@ -563,9 +587,8 @@ pub struct ProviderCheck {
     /// Run only this check; can be repeated
     #[arg(long = "check", value_name = "NAME")]
     pub checks: Vec<String>,
-    /// Skip the prompt for the provider's name
-    #[arg(short, long, visible_alias = "auto-approve")]
-    pub yes: bool,
+    #[command(flatten)]
+    pub approval: Approval,
 }
 
 /// Arguments of `castrum unlock`.
@@ -575,6 +598,8 @@ pub struct Unlock {
     pub id: String,
     #[command(flatten)]
     pub blueprint: BlueprintOption,
+    #[command(flatten)]
+    pub dry_run: DryRun,
 }
 
 /// Arguments of `castrum forget`.
@@ -584,9 +609,8 @@ pub struct Forget {
     pub name: String,
     #[command(flatten)]
     pub blueprint: BlueprintOption,
-    /// Skip the confirmation prompt
-    #[arg(short, long, visible_alias = "auto-approve")]
-    pub yes: bool,
+    #[command(flatten)]
+    pub approval: Approval,
 }
 
 /// Arguments of `castrum destroy`.
@@ -594,9 +618,8 @@ pub struct Forget {
 pub struct Destroy {
     #[command(flatten)]
     pub blueprint: Blueprint,
-    /// Skip the prompt for the cluster's name
-    #[arg(short, long, visible_alias = "auto-approve")]
-    pub yes: bool,
+    #[command(flatten)]
+    pub approval: Approval,
 }
 
 impl Node {
@@ -608,7 +631,7 @@ impl Node {
             Self::Console(console) => &console.blueprint.file,
             Self::Power(power) => &power.target().blueprint.file,
             Self::Replace(replace) => &replace.blueprint.file,
-            Self::Cordon(cordon) | Self::Drain(Drain { cordon, .. }) => &cordon.blueprint.file,
+            Self::Cordon { cordon, .. } | Self::Drain(Drain { cordon, .. }) => &cordon.blueprint.file,
         }
     }
 }

@@ -16,6 +16,10 @@ pub const DIFFERENCES: u8 = 2;
 
 /// Prints `error` and returns its exit code.
 pub fn fail(error: &Error, global: &Global) -> u8 {
+    if error.class == ErrorClass::DryRun {
+        note(&format!("{}\n", error.message));
+        return SUCCESS;
+    }
     // Print no error for an interruption, because the signal handler has already printed a message.
     if error.class != ErrorClass::Interrupted {
         note(&error_text(error));

@@ -6,19 +6,19 @@ use std::sync::Arc;
 
 use castrum_engine::cancel::Cancel;
 use castrum_engine::ops::{
-    Activity, Confirmation, Error, ErrorClass, Frontend, Notifier, PowerAction, Report,
+    Activity, Confirmation, Error, ErrorClass, Frontend, Notifier, PlanReport, PowerAction, Report,
 };
 use castrum_model::names::ResourcePath;
 use castrum_provider::Clock;
 use castrum_state::clock::SystemClock;
 use castrum_state::events::Listener;
 
-use crate::args::{Format, Global};
+use crate::args::{Approval, Format, Global};
 use crate::interrupt::{STOPPING, interruptible};
 use crate::output::{self, note, note_opts, opts, print, print_json};
 use crate::view::approval::{blocked_removals_text, inventory_text, reencrypt_text, rotation_text};
-use crate::view::changes::{Changes, accompanying_changes_text};
-use crate::view::plan::plan_text;
+use crate::view::changes::Changes;
+use crate::view::plan::{plan_json, plan_text};
 use crate::view::progress::HumanScreen;
 use crate::view::provider::checked_line;
 use crate::view::recover::{findings_json, findings_text};
@@ -31,6 +31,7 @@ pub struct Terminal<'a> {
     pub global: &'a Global,
     /// Approve changes without prompting.
     pub yes: bool,
+    pub dry_run: bool,
     /// Trust unknown SSH host keys without prompting.
     pub accept_host_keys: bool,
     /// The message to print at the first Ctrl-C.
@@ -40,12 +41,11 @@ pub struct Terminal<'a> {
 impl<'a> Terminal<'a> {
     /// A terminal that prompts for every approval.
     pub fn new(global: &'a Global) -> Self {
-        Self { global, yes: false, accept_host_keys: false, interrupt_message: STOPPING }
+        Self { global, yes: false, dry_run: false, accept_host_keys: false, interrupt_message: STOPPING }
     }
 
-    /// A terminal that skips the approval prompts if `yes` is set.
-    pub fn approving(global: &'a Global, yes: bool) -> Self {
-        Self { yes, ..Self::new(global) }
+    pub fn approving(global: &'a Global, approval: Approval) -> Self {
+        Self { yes: approval.yes, dry_run: approval.dry_run.is_set, ..Self::new(global) }
     }
 
     fn is_table(&self) -> bool {
@@ -57,13 +57,25 @@ impl<'a> Terminal<'a> {
         self.prompt_for(&format!("{question} Type `yes` to continue: "), "yes")
     }
 
+    /// Asks for the approval of a change that `sentence` describes in full. A dry run prints only the sentence.
+    fn confirm_action(&self, sentence: &str) -> Result<(), Error> {
+        self.describe_in_dry_run(sentence);
+        self.prompt_yes(sentence)
+    }
+
+    fn describe_in_dry_run(&self, sentence: &str) {
+        if self.dry_run {
+            note(&format!("{sentence}\n"));
+        }
+    }
+
     fn prompt_for_name(&self, cluster: &str) -> Result<(), Error> {
         self.prompt_for(&format!("Type the name of the cluster, `{cluster}`, to continue: "), cluster)
     }
 
     /// Unless `--yes` was given, prompts once. Fails if the answer is not `expected` or stdin is no terminal.
     fn prompt_for(&self, prompt: &str, expected: &str) -> Result<(), Error> {
-        if self.yes {
+        if self.yes || self.dry_run {
             return Ok(());
         }
         if !std::io::stdin().is_terminal() {
@@ -104,13 +116,14 @@ impl Frontend for Terminal<'_> {
     fn report(&self, report: Report<'_>) {
         let global = self.global;
         match report {
+            Report::Plan { plan, .. } if self.dry_run => print_plan(plan, global),
             // A user who is prompted must see the change, whatever the output format.
             Report::Plan { plan, for_approval } if self.is_table() || (for_approval && !self.yes) => {
                 let opts = note_opts(global, plan.now);
                 note(&plan_text(&plan.forecast, Changes::of(plan), &plan.observed, &opts));
                 note(&blocked_removals_text(&plan.blocked_removals));
             }
-            Report::Inventory { observed, lock } if self.is_table() || !self.yes => {
+            Report::Inventory { observed, lock } if self.is_table() || !self.yes || self.dry_run => {
                 note(&inventory_text(observed, lock));
             }
             Report::Recovery { findings, has_keyring, is_final, now } => match global.output {
@@ -129,23 +142,26 @@ impl Frontend for Terminal<'_> {
     fn confirm(&self, request: Confirmation<'_>) -> Result<(), Error> {
         let opts = note_opts(self.global, SystemClock.now());
         match request {
+            Confirmation::Implied(sentence) => {
+                self.describe_in_dry_run(sentence);
+                Ok(())
+            }
             Confirmation::Apply => self.prompt_yes("Apply these changes?"),
             Confirmation::Destroy(name) => self.prompt_for(
                 &format!("This deletes the cluster `{name}` and all its data. Type its name to continue: "),
                 name.as_str(),
             ),
-            Confirmation::Drain(node) => self.prompt_yes(&format!("This stops the workloads on {node}.")),
+            Confirmation::Drain(node) => self.confirm_action(&format!("This stops the workloads on {node}.")),
             Confirmation::Power(options) => {
                 let stops = if options.force { "cuts the power of" } else { "shuts down" };
                 let starts = if options.action == PowerAction::Cycle { " and starts it again" } else { "" };
-                self.prompt_yes(&format!("This {stops} {}{starts}, without draining it.", options.node))
+                self.confirm_action(&format!("This {stops} {}{starts}, without draining it.", options.node))
             }
-            Confirmation::Forget(name) => self.prompt_yes(&format!(
+            Confirmation::Forget(name) => self.confirm_action(&format!(
                 "Castrum will stop tracking any cluster resources that remain in `{name}`."
             )),
-            Confirmation::RotateKeys { nodes, unreachable, changes } => {
+            Confirmation::RotateKeys { nodes, unreachable } => {
                 note(&rotation_text(nodes, unreachable));
-                note(&accompanying_changes_text(changes, &opts));
                 self.prompt_yes("Rotate the keys?")
             }
             Confirmation::Reseal(next) => {
@@ -155,10 +171,13 @@ impl Frontend for Terminal<'_> {
             Confirmation::Recover => {
                 self.prompt_yes("Create a new keyring and install its keys on these nodes?")
             }
-            Confirmation::Restore { .. } | Confirmation::RestoreReleases { .. } if self.yes => Ok(()),
-            Confirmation::Restore { cluster, preview, changes } => {
+            Confirmation::Restore { .. } | Confirmation::RestoreReleases { .. }
+                if self.yes && !self.dry_run =>
+            {
+                Ok(())
+            }
+            Confirmation::Restore { cluster, preview } => {
                 note(&restore_text(preview, opts.now));
-                note(&accompanying_changes_text(changes, &opts));
                 self.prompt_for_name(cluster.as_str())
             }
             Confirmation::RestoreReleases { cluster, backups } => {
@@ -173,6 +192,10 @@ impl Frontend for Terminal<'_> {
                 name,
             ),
         }
+    }
+
+    fn is_dry_run(&self) -> bool {
+        self.dry_run
     }
 
     fn accept_host_keys(&self, fingerprints: &BTreeMap<ResourcePath, String>) -> Result<bool, Error> {
@@ -202,4 +225,15 @@ async fn tick(screen: HumanScreen, clock: Arc<dyn Clock>) {
         clock.sleep_until(next).await;
         screen.tick(next);
     }
+}
+
+/// Prints a plan as the result of a command.
+pub fn print_plan(plan: &PlanReport, global: &Global) {
+    let changes = Changes::of(plan);
+    let opts = opts(global, plan.now);
+    match global.output {
+        Format::Table => print(&plan_text(&plan.forecast, changes, &plan.observed, &opts)),
+        format => print_json(&plan_json(&plan.forecast, changes, &plan.observed), format),
+    }
+    note(&blocked_removals_text(&plan.blocked_removals));
 }

@@ -1,10 +1,42 @@
 //! The path that every change to a cluster takes.
+//!
+//! ```text
+//! Intent ──prepare──▶ Plan ──check──▶ CheckedPlan ──approve──▶ ApprovedPlan ──execute──▶ ApplyResult
+//! ```
+//!
+//! An operation that does not roll out the blueprint, such as `node power`, uses only [`approve::approve`].
 
 pub(crate) mod applied;
+pub(crate) mod approve;
+pub(crate) mod check;
 pub(crate) mod execute;
 pub(crate) mod frontend;
+pub(crate) mod intent;
 pub(crate) mod operation;
+pub(crate) mod prepare;
 pub(crate) mod releases;
 pub(crate) mod report;
 pub(crate) mod safeguards;
 pub(crate) mod saved_plan;
+
+use crate::error::Error;
+use check::CheckedPlan;
+use execute::ApplyResult;
+use frontend::Confirmation;
+use intent::Intent;
+use operation::Operation;
+
+/// Runs the first two stages, for an operation that has its own question or its own work after approval.
+pub(crate) async fn checked_plan<'a>(
+    operation: &Operation<'a>,
+    intent: Intent<'a>,
+) -> Result<CheckedPlan<'a>, Error> {
+    let plan = Box::pin(prepare::prepare(operation.context, operation.frontend, intent)).await?;
+    Box::pin(plan.check()).await
+}
+
+/// Runs all four stages.
+pub(crate) async fn converge(operation: &Operation<'_>, intent: Intent<'_>) -> Result<ApplyResult, Error> {
+    let approved = checked_plan(operation, intent).await?.approve(operation.frontend, Confirmation::Apply)?;
+    Box::pin(approved.execute(operation)).await
+}

@@ -16,6 +16,8 @@ use crate::script::ScriptError;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum ErrorClass {
+    /// Not a failure: a dry run has reached the point at which it would change something.
+    DryRun = 0,
     /// A failure that fits no other class.
     Other = 1,
     /// The blueprint is invalid.

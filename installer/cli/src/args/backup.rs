@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 
-use super::BlueprintOption;
+use super::{Approval, BlueprintOption, DryRun};
 
 /// Arguments of `castrum backup`.
 #[derive(Debug, Args)]
@@ -31,6 +31,8 @@ pub struct BackupCreate {
     /// Skip the test restore that verifies the backup
     #[arg(long)]
     pub no_verify: bool,
+    #[command(flatten)]
+    pub dry_run: DryRun,
 }
 
 /// Subcommands of `castrum backup`.
@@ -78,9 +80,8 @@ pub struct Restore {
     /// Also accept backups taken from the cluster with this ID
     #[arg(long, value_name = "ID")]
     pub from_cluster: Option<String>,
-    /// Skip the prompt for the cluster's name
-    #[arg(short, long, visible_alias = "auto-approve")]
-    pub yes: bool,
+    #[command(flatten)]
+    pub approval: Approval,
 }
 
 impl Backup {

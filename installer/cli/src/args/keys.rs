@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use super::BlueprintOption;
+use super::{Approval, BlueprintOption};
 
 /// Arguments of `castrum keys`.
 #[derive(Debug, Args)]
@@ -34,9 +34,8 @@ pub enum KeysCommand {
 pub struct KeysChange {
     #[command(flatten)]
     pub blueprint: BlueprintOption,
-    /// Skip the confirmation prompt
-    #[arg(short, long, visible_alias = "auto-approve")]
-    pub yes: bool,
+    #[command(flatten)]
+    pub approval: Approval,
 }
 
 impl Keys {

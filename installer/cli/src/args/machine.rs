@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::BlueprintOption;
+use super::{Approval, BlueprintOption, DryRun};
 
 /// Subcommands of `castrum image`.
 #[derive(Debug, Subcommand)]
@@ -25,6 +25,8 @@ pub struct ImagePush {
     pub image: String,
     #[command(flatten)]
     pub blueprint: BlueprintOption,
+    #[command(flatten)]
+    pub dry_run: DryRun,
 }
 
 /// Arguments of `castrum image build`.
@@ -59,6 +61,8 @@ pub enum Power {
         target: PowerTarget,
         #[command(flatten)]
         start: PowerStart,
+        #[command(flatten)]
+        dry_run: DryRun,
     },
     /// Shut down a node's machine; the next `apply` powers it on again
     Off {
@@ -111,9 +115,8 @@ pub struct PowerStop {
     /// Stop a master even if a quorum store (such as etcd) then loses its majority
     #[arg(long)]
     pub allow_quorum_loss: bool,
-    /// Skip the confirmation prompt
-    #[arg(short, long, visible_alias = "auto-approve")]
-    pub yes: bool,
+    #[command(flatten)]
+    pub approval: Approval,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use super::BlueprintOption;
+use super::{Approval, BlueprintOption};
 
 /// Subcommands of `castrum package`.
 #[derive(Debug, Subcommand)]
@@ -87,10 +87,6 @@ pub struct PackageInstall {
 pub struct EditOptions {
     #[command(flatten)]
     pub blueprint: BlueprintOption,
-    /// Only show the edit and the plan
-    #[arg(long, conflicts_with = "yes")]
-    pub dry_run: bool,
-    /// Skip the confirmation prompt
-    #[arg(short, long, visible_alias = "auto-approve")]
-    pub yes: bool,
+    #[command(flatten)]
+    pub approval: Approval,
 }

@@ -7,7 +7,7 @@ use clap::Args;
 
 /// The options for running unattended.
 #[derive(Debug, Args)]
-#[group(conflicts_with_all = ["yes", "retry", "delete_volumes", "bundle"])]
+#[group(conflicts_with_all = ["yes", "dry_run", "retry", "delete_volumes", "bundle"])]
 pub struct Watch {
     /// Keep running: repair drift and renew certificates, but never apply a change that needs confirmation
     #[arg(id = "watch", long = "watch")]

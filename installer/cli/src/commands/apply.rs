@@ -9,11 +9,9 @@ use super::{block_on, load};
 use crate::args::{self, Format, Global};
 use crate::exit;
 use crate::output::{note, note_opts, opts, print, print_json, print_lines};
-use crate::terminal::Terminal;
-use crate::view::approval::blocked_removals_text;
+use crate::terminal::{Terminal, print_plan};
 use crate::view::changes::{Changes, upgrade_json, upgrade_text};
 use crate::view::diagnosis::diagnosis_text;
-use crate::view::plan::{plan_json, plan_text};
 use crate::view::run_summary::{RunSummary, destroyed_text, finish_text, software_finish_text};
 use crate::view::software::failures_text;
 use crate::view::style::json_line;
@@ -27,14 +25,8 @@ pub async fn plan(args: &args::Plan, global: &Global) -> Result<u8, Error> {
         bundle: args.bundle.clone(),
         saved: None,
     };
-    let plan = ops::plan(&context, &Terminal::new(global), &options).await?;
-    let changes = Changes::of(&plan);
-    let opts = opts(global, plan.now);
-    match global.output {
-        Format::Table => print(&plan_text(&plan.forecast, changes, &plan.observed, &opts)),
-        format => print_json(&plan_json(&plan.forecast, changes, &plan.observed), format),
-    }
-    note(&blocked_removals_text(&plan.blocked_removals));
+    let plan = ops::plan(&context, &Terminal::new(global), options).await?;
+    print_plan(&plan, global);
     plan.check()?;
     if let Some(path) = &args.out {
         SavedPlan::write(&context, &plan, args.retry, path)?;
@@ -55,7 +47,7 @@ pub fn apply(args: &args::Apply, global: &Global) -> Result<u8, Error> {
             delete_volumes: args.delete_volumes,
             bundle: args.bundle.clone(),
         };
-        let result = ops::apply(&context, &Terminal::approving(global, args.yes), options).await?;
+        let result = ops::apply(&context, &Terminal::approving(global, args.approval), options).await?;
         Ok(summarize(&context, &result, global))
     })
 }
@@ -64,13 +56,15 @@ pub async fn scale(args: &args::Scale, global: &Global) -> Result<u8, Error> {
     let edit =
         BlueprintEdit::scale(&Context::load(&args.blueprint.file)?, &args.groups.iter().cloned().collect())?;
     note(&edit.context.warnings);
-    let result = edit.apply(&Terminal::approving(global, args.yes), "scale", ApplyOptions::default()).await?;
+    let result =
+        edit.apply(&Terminal::approving(global, args.approval), "scale", ApplyOptions::default()).await?;
     Ok(summarize(&edit.context, &result, global))
 }
 
 pub async fn upgrade(args: &args::Upgrade, global: &Global) -> Result<u8, Error> {
     let context = load(&args.blueprint.file)?;
-    let (terminal, target) = (Terminal::approving(global, args.yes), target(args.images, &args.components));
+    let (terminal, target) =
+        (Terminal::approving(global, args.approval), target(args.images, &args.components));
     if !args.preview.check {
         if let Some(result) = ops::upgrade(&context, &terminal, target).await? {
             return Ok(summarize(&context, &result, global));
@@ -93,7 +87,8 @@ pub async fn upgrade(args: &args::Upgrade, global: &Global) -> Result<u8, Error>
 
 pub async fn rollback(args: &args::Rollback, global: &Global) -> Result<u8, Error> {
     let context = load(&args.blueprint.file)?;
-    let (terminal, target) = (Terminal::approving(global, args.yes), target(args.images, &args.components));
+    let (terminal, target) =
+        (Terminal::approving(global, args.approval), target(args.images, &args.components));
     Ok(summarize(&context, &ops::rollback(&context, &terminal, target).await?, global))
 }
 
@@ -103,7 +98,7 @@ fn target(images: bool, components: &[String]) -> UpgradeTarget<'_> {
 
 pub async fn destroy(args: &args::Destroy, global: &Global) -> Result<u8, Error> {
     let context = Context::load(&args.blueprint.file)?;
-    let Some(run) = ops::destroy(&context, &Terminal::approving(global, args.yes)).await? else {
+    let Some(run) = ops::destroy(&context, &Terminal::approving(global, args.approval)).await? else {
         note("nothing to destroy: no cluster was created from this blueprint\n");
         return Ok(exit::SUCCESS);
     };

@@ -38,7 +38,12 @@ async fn run_interruptible(work: impl Future<Output = Result<(), Error>>) -> Res
 
 async fn create(args: &args::BackupCreate, global: &Global) -> Result<(), Error> {
     let options = BackupOptions { directory: args.to.as_deref(), keep: args.keep, verify: !args.no_verify };
-    let backups = ops::take_backups(&load(&args.blueprint.file)?, &Terminal::new(global), options).await?;
+    let backups = ops::take_backups(
+        &load(&args.blueprint.file)?,
+        &Terminal::approving(global, args.dry_run.into()),
+        options,
+    )
+    .await?;
     show(&backups, global);
     Ok(())
 }
@@ -65,7 +70,7 @@ pub async fn restore(args: &args::Restore, global: &Global) -> Result<u8, Error>
     let context = load(&args.blueprint.file)?;
     let (backups, from) = (args.backups.clone(), args.from.clone());
     let options = RestoreOptions { backups, from, from_cluster: args.from_cluster.clone() };
-    match Box::pin(ops::restore(&context, &Terminal::approving(global, args.yes), &options)).await? {
+    match Box::pin(ops::restore(&context, &Terminal::approving(global, args.approval), &options)).await? {
         Restored::Components(result) => return Ok(summarize(&context, &result, global)),
         Restored::Releases(_) if global.output == Format::Table => {}
         // Print a single line, because the restore of a component prints one event per line.

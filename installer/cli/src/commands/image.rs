@@ -27,7 +27,13 @@ pub fn build(args: &ImageBuild, global: &Global) -> Result<u8, Error> {
 
 pub async fn push(args: &ImagePush, global: &Global) -> Result<u8, Error> {
     let context = Context::load(&args.blueprint.file)?;
-    let pushed = ops::push_image(&context, &Terminal::new(global), &args.archive, &args.image).await?;
+    let pushed = ops::push_image(
+        &context,
+        &Terminal::approving(global, args.dry_run.into()),
+        &args.archive,
+        &args.image,
+    )
+    .await?;
     match global.output {
         Format::Table => print(&format!("{}\n", pushed.reference)),
         format => print_json(&document("pushed_image", json!(pushed)), format),

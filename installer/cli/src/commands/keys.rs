@@ -18,11 +18,11 @@ pub async fn keys(args: &args::Keys, global: &Global) -> Result<u8, Error> {
         None => list(&Context::load(args.file())?, global).await,
         Some(args::KeysCommand::Rotate(rotate)) => {
             let context = load(args.file())?;
-            let result = ops::rotate_keys(&context, &Terminal::approving(global, rotate.yes)).await?;
+            let result = ops::rotate_keys(&context, &Terminal::approving(global, rotate.approval)).await?;
             Ok(summarize(&context, &result, global))
         }
         Some(args::KeysCommand::Reseal(reseal)) => {
-            ops::reseal_keyring(&Context::load(args.file())?, &Terminal::approving(global, reseal.yes))?;
+            ops::reseal_keyring(&Context::load(args.file())?, &Terminal::approving(global, reseal.approval))?;
             match global.output {
                 Format::Table => note("re-encrypted the keyring\n"),
                 format => print_json(&document("reseal", json!({ "changed": true })), format),

@@ -15,7 +15,9 @@ use crate::view::style::json_line;
 
 pub async fn power(args: &Power, global: &Global) -> Result<u8, Error> {
     let (action, stop, start) = match args {
-        Power::On { start, .. } => (PowerAction::On, PowerStop::default(), *start),
+        Power::On { start, dry_run, .. } => {
+            (PowerAction::On, PowerStop { approval: (*dry_run).into(), ..PowerStop::default() }, *start)
+        }
         Power::Off { stop, .. } => (PowerAction::Off, *stop, PowerStart::default()),
         Power::Cycle { stop, start, .. } => (PowerAction::Cycle, *stop, *start),
     };
@@ -31,7 +33,7 @@ pub async fn power(args: &Power, global: &Global) -> Result<u8, Error> {
         allow_quorum_loss: stop.allow_quorum_loss,
     };
     let context = Context::load(&args.target().blueprint.file)?;
-    let change = ops::set_power(&context, &Terminal::approving(global, stop.yes), &options).await?;
+    let change = ops::set_power(&context, &Terminal::approving(global, stop.approval), &options).await?;
     if global.output == Format::Table {
         note(&power_text(&options, &change));
     } else {

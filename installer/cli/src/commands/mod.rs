@@ -64,7 +64,7 @@ pub fn run(cli: &Cli) -> Result<u8, Error> {
         Command::Upgrade(args) => block_on(&args.blueprint.file, apply::upgrade(args, global)),
         Command::Rollback(args) => block_on(&args.blueprint.file, apply::rollback(args, global)),
         Command::Destroy(args) => block_on(&args.blueprint.file, apply::destroy(args, global)),
-        Command::Unlock(args) => repair::unlock(args),
+        Command::Unlock(args) => repair::unlock(args, global),
         Command::Forget(args) => block_on(&args.blueprint.file, async { repair::forget(args, global) }),
         Command::Recover(args) => block_on(&args.blueprint.file, repair::recover(args, global)),
         Command::Backup(args) => block_on(args.file(), backup::backup(args, global)),

@@ -45,17 +45,22 @@ pub async fn run(args: &Node, global: &Global) -> Result<u8, Error> {
         }
         Node::Console(args) => machine::console(args, global).await,
         Node::Power(args) => Box::pin(machine::power(args, global)).await,
-        Node::Cordon(args) => {
+        Node::Cordon { cordon: args, dry_run } => {
             let options = options(&args.node, Availability::Cordoned, &args.reason)?;
-            set_availability(file, &options, Terminal::new(global)).await
+            set_availability(file, &options, Terminal::approving(global, (*dry_run).into())).await
         }
         Node::Drain(args) => {
             let options = options(&args.cordon.node, Availability::Drained, &args.cordon.reason)?;
             let options = AvailabilityOptions { timeout: args.timeout, force: args.force, ..options };
-            set_availability(file, &options, Terminal::approving(global, args.yes)).await
+            set_availability(file, &options, Terminal::approving(global, args.approval)).await
         }
-        Node::Uncordon { node, .. } => {
-            set_availability(file, &options(node, Availability::Active, &None)?, Terminal::new(global)).await
+        Node::Uncordon { node, dry_run, .. } => {
+            set_availability(
+                file,
+                &options(node, Availability::Active, &None)?,
+                Terminal::approving(global, (*dry_run).into()),
+            )
+            .await
         }
         Node::Replace(args) => Box::pin(replace(args, global)).await,
     }
@@ -113,7 +118,7 @@ fn exit_code(status: Result<ExitStatus, shell::ShellError>) -> Result<u8, Error>
 async fn replace(args: &args::Replace, global: &Global) -> Result<u8, Error> {
     let context = load(&args.blueprint.file)?;
     let node: NodeName = parse(&args.node)?;
-    let terminal = Terminal::approving(global, args.yes);
+    let terminal = Terminal::approving(global, args.approval);
     if !args.cancel {
         return Ok(summarize(&context, &ops::replace_node(&context, &terminal, &node).await?, global));
     }

@@ -93,13 +93,14 @@ async fn apply_edit(
     global: &Global,
 ) -> Result<u8, Error> {
     note(&edit.context.warnings);
-    let (terminal, diff, file) = (Terminal::approving(global, args.yes), edit.diff(), &args.blueprint.file);
-    if !args.dry_run {
+    let (terminal, diff, file) =
+        (Terminal::approving(global, args.approval), edit.diff(), &args.blueprint.file);
+    if !terminal.dry_run {
         note(&edit_text(file, &diff, &note_opts(global, SystemClock.now())));
         let result = edit.apply(&terminal, verb, options).await?;
         return Ok(summarize(&edit.context, &result, global));
     }
-    let plan = ops::plan(&edit.context, &terminal, &options).await?;
+    let plan = ops::plan(&edit.context, &terminal, options).await?;
     let (changes, opts) = (Changes::of(&plan), opts(global, plan.now));
     match global.output {
         Format::Table => print(

@@ -32,7 +32,7 @@ pub async fn check(args: &args::ProviderCheck, global: &Global) -> Result<u8, Er
         checks: &args.checks,
     };
     let stopping = "\nstopping: deleting the test resources; press Ctrl-C again to exit immediately\n";
-    let terminal = Terminal { interrupt_message: stopping, ..Terminal::approving(global, args.yes) };
+    let terminal = Terminal { interrupt_message: stopping, ..Terminal::approving(global, args.approval) };
     let ProviderCheckResult { outcomes, cleanup } = ops::check_provider(&terminal, options).await?;
     let Some(outcomes) = outcomes else {
         note("\nstopped; cleaning up the test resources\n");

@@ -13,7 +13,7 @@ use crate::view::recover::recovered_text;
 pub async fn recover(args: &args::Recover, global: &Global) -> Result<u8, Error> {
     let context = load(&args.blueprint.file)?;
     let terminal =
-        Terminal { accept_host_keys: args.accept_host_keys, ..Terminal::approving(global, args.yes) };
+        Terminal { accept_host_keys: args.accept_host_keys, ..Terminal::approving(global, args.approval) };
     let Some(run) = ops::recover(&context, &terminal).await? else { return Ok(exit::SUCCESS) };
     if global.output == Format::Table {
         let blueprint = args.blueprint.file.display().to_string();
@@ -24,13 +24,21 @@ pub async fn recover(args: &args::Recover, global: &Global) -> Result<u8, Error>
 }
 
 pub fn forget(args: &args::Forget, global: &Global) -> Result<u8, Error> {
-    ops::forget(&Context::load(&args.blueprint.file)?, &Terminal::approving(global, args.yes), &args.name)?;
+    ops::forget(
+        &Context::load(&args.blueprint.file)?,
+        &Terminal::approving(global, args.approval),
+        &args.name,
+    )?;
     note(&format!("`{}` is no longer tracked.\n", args.name));
     Ok(exit::SUCCESS)
 }
 
-pub fn unlock(args: &args::Unlock) -> Result<u8, Error> {
-    let lease = ops::unlock(&Context::load(&args.blueprint.file)?, &args.id)?;
+pub fn unlock(args: &args::Unlock, global: &Global) -> Result<u8, Error> {
+    let lease = ops::unlock(
+        &Context::load(&args.blueprint.file)?,
+        &Terminal::approving(global, args.dry_run.into()),
+        &args.id,
+    )?;
     note(&format!("broke the lease of {}\n", describe_lease(&lease)));
     Ok(exit::SUCCESS)
 }

@@ -137,7 +137,7 @@ impl Reporter<'_> {
     }
 }
 
-/// A frontend that approves nothing and shows only runs, so that a pass without work prints nothing.
+/// A frontend that answers no question and shows only runs, so that a pass without work prints nothing.
 struct Unattended<'a> {
     global: &'a Global,
     cancel: Cancel,
@@ -159,8 +159,14 @@ impl Frontend for Unattended<'_> {
         Terminal::new(self.global).report(report);
     }
 
-    fn confirm(&self, _: Confirmation<'_>) -> Result<(), Error> {
-        Err(Error::new(ErrorClass::Refused, "this change needs confirmation").hint("run `castrum apply`"))
+    fn confirm(&self, request: Confirmation<'_>) -> Result<(), Error> {
+        match request {
+            Confirmation::Implied(_) => Ok(()),
+            _ => {
+                Err(Error::new(ErrorClass::Refused, "this change needs confirmation")
+                    .hint("run `castrum apply`"))
+            }
+        }
     }
 
     fn accept_host_keys(&self, _: &BTreeMap<ResourcePath, String>) -> Result<bool, Error> {

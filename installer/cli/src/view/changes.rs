@@ -70,14 +70,6 @@ fn change_lines(text: &mut Text, components: &[Change], machines: &[MachineChang
     }
 }
 
-/// Renders the pending component changes that a requested operation would also apply. Empty if there are
-/// none.
-pub fn accompanying_changes_text(components: &[Change], opts: &Opts) -> String {
-    let mut text = Text::new(opts);
-    change_lines(&mut text, components, &[]);
-    text.out
-}
-
 fn impact_line<'a>(
     text: &mut Text,
     subject: &str,

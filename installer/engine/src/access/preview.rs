@@ -7,7 +7,6 @@ use castrum_model::names::{ComponentName, ResourcePath};
 use castrum_planner::change::{DeployedVersions, MachineChange, MachineDiff};
 use castrum_planner::deployed;
 use castrum_planner::desired::Desired;
-use castrum_planner::forecast::forecast;
 use castrum_planner::lock::{AppliedConfig, Lock, machine_configs};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::Forecast;
@@ -101,9 +100,5 @@ impl Preview {
     pub(crate) fn forecast_and_compare(&self) -> Result<(Forecast, DeployedVersions), Error> {
         deployed::forecast_and_compare(&self.desired, &self.observed, self.clock.now())
             .with_class(ErrorClass::InvalidBlueprint)
-    }
-
-    pub(crate) fn forecast(&self) -> Result<Forecast, Error> {
-        forecast(&self.desired, &self.observed, self.clock.now()).with_class(ErrorClass::InvalidBlueprint)
     }
 }

@@ -1,7 +1,5 @@
-//! `plan` and `apply`, and the sequence that every change to a cluster shares: preview, safety checks, approval, backup, pinning
-//! and the reconcile loop.
+//! The last stage of a change: backups, pinning, the reconcile loop, the software steps and the final health check.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use castrum_model::names::Timestamp;
@@ -11,7 +9,7 @@ use castrum_planner::change::{
 use castrum_planner::desired::Desired;
 use castrum_planner::event::Event;
 use castrum_planner::health::{ClusterHealth, ObservedApi};
-use castrum_planner::lock::{ImageKey, Lock, SoftwarePins, StateChange, machine_configs};
+use castrum_planner::lock::{ImageKey, Lock, StateChange, machine_configs};
 use castrum_planner::plan::Progress;
 use castrum_state::backup::BackupStore;
 use castrum_state::keyring::trust::unix_seconds;
@@ -19,22 +17,20 @@ use castrum_state::store::{read_journal, runs};
 use ring::rand::SystemRandom;
 
 use super::applied::record_applied;
-use super::frontend::{Confirmation, Frontend, Report};
+use super::approve::{Approval, ApprovedPlan};
+use super::frontend::Frontend;
+use super::intent::Goal;
 use super::operation::{Operation, RunResult, classify};
+use super::prepare::Plan;
 use super::releases::ReleaseScope;
 use super::report::PlanReport;
-use super::safeguards::{
-    irreversible_differences, refuse_forbidden, refuse_unapproved_irreversible, refuse_without_keyring,
-};
-use super::saved_plan::{SavedPlan, plan_digest};
+use super::safeguards::{refuse_forbidden, refuse_unapproved_irreversible};
 use crate::access::boot::report_failed_boots;
 use crate::access::diagnose::{Diagnosis, diagnose_nodes};
-use crate::access::environment::{is_simulated, lock_with_local_programs, pin_artifacts, run_fleet};
+use crate::access::environment::{is_simulated, pin_artifacts, run_fleet};
 use crate::access::health::{await_health, observe_api, repeat_probes};
-use crate::access::moved_hosts::follow_moved_hosts;
-use crate::access::preview::{Preview, preview};
 use crate::access::site_identity::pin_identities;
-use crate::access::site_preflight::{NewImages, preflight};
+use crate::access::site_preflight::NewImages;
 use crate::backup::cluster::back_up_all;
 use crate::error::{Error, ErrorClass};
 use crate::files::{read_blueprint, write_blueprint};
@@ -44,25 +40,13 @@ use crate::pin::pin_images;
 use crate::project::blueprint_edit::BlueprintEdit;
 use crate::project::context::{Context, lock_with_placeholders};
 use crate::project::stack_secrets::pin_secrets;
+use crate::project::variables::overridden_variables;
 use crate::reconcile::{Engine, Outcome, Sites};
 use crate::software::Software;
-use crate::text::difference_sentence;
 
 /// How long `apply` waits at least for Nodes and releases to become healthy, after a change and without one.
 const HEALTH_TIMEOUT_AFTER_CHANGE: Duration = Duration::from_mins(1);
 const HEALTH_TIMEOUT_WITHOUT_CHANGE: Duration = Duration::from_secs(15);
-
-#[derive(Default)]
-pub struct ApplyOptions {
-    /// Retry changes that nodes have rolled back.
-    pub retry: bool,
-    /// The saved plan to apply. The operation fails if the current plan differs from it.
-    pub saved: Option<SavedPlan>,
-    /// Delete the volumes of the releases that are uninstalled.
-    pub delete_volumes: bool,
-    /// The offline bundle to take all pins and files from.
-    pub bundle: Option<PathBuf>,
-}
 
 /// The result of applying a blueprint.
 pub struct ApplyResult {
@@ -83,144 +67,51 @@ pub struct ApplyResult {
     pub diagnoses: Vec<Diagnosis>,
 }
 
-pub(crate) fn software_pins(lock: Option<&Lock>) -> SoftwarePins {
-    lock.map(|lock| lock.pins.software.clone()).unwrap_or_default()
-}
+impl<'a> ApprovedPlan<'a> {
+    /// Reconciles until the cluster matches the plan, or cannot progress.
+    pub(crate) async fn execute(self, operation: &'a Operation<'a>) -> Result<ApplyResult, Error> {
+        let (checked, approval) = self.into_parts();
+        let (mut plan, images) = checked.into_parts();
+        let context = operation.context;
 
-/// The options of [`converge`]. The default is a plain `apply`.
-#[derive(Default)]
-pub(crate) struct Request<'a> {
-    /// Whether the user has already approved the operation, so that the plan needs no confirmation.
-    pub(crate) approved: bool,
-    /// Whether to leave the releases and their pins alone, as a repair of the platform must.
-    pub(crate) skip_software: bool,
-    pub(crate) options: ApplyOptions,
-    /// A changed lock file, which is written only after approval.
-    pub(crate) next: Option<Lock>,
-    /// A change to the blueprint file, which is written only after approval.
-    pub(crate) edit: Option<&'a BlueprintEdit>,
-    /// The offline bundle whose pins are in `next`.
-    pub(crate) bundle: Option<&'a OfflineBundle>,
-    /// The check that takes the place of a person's approval in `apply --watch`.
-    pub(crate) unattended: Option<&'a PlanGuard<'a>>,
-}
-
-/// Fails if a plan must not run.
-type PlanGuard<'a> = dyn Fn(&Preview, &PlanReport) -> Result<(), Error> + Sync + 'a;
-
-/// Observes the cluster. Refuses site renames, range overlaps, changed fixed settings and invalid masters.
-pub(crate) async fn checked_preview(
-    context: &Context,
-    frontend: &dyn Frontend,
-    lock: Option<&Lock>,
-    retry: bool,
-) -> Result<Preview, Error> {
-    if let Some(lock) = lock {
-        context.stack_version(&lock.pins)?;
-    }
-    let mut current = lock.cloned();
-    if let Some(current) = &mut current {
-        pin_secrets(context, &mut current.pins)?;
-    }
-    let mut preview = preview(context, frontend, current).await?;
-    if retry {
-        preview.desired = preview.desired.with_retries(&preview.observed);
-    }
-    context.refuse_renamed(lock)?;
-    context.refuse_overlaps(&preview)?;
-    context.refuse_fixed_settings(lock, &preview)?;
-    preview.masters(lock)?;
-    Ok(preview)
-}
-
-/// Returns the lock file to plan with, and the changed lock file to write after approval. Both follow moved hosts.
-async fn planned_locks(
-    context: &Context,
-    frontend: &dyn Frontend,
-    mut next: Option<Lock>,
-) -> Result<(Option<Lock>, Option<Lock>), Error> {
-    let mut lock = if next.is_some() { next.clone() } else { lock_with_local_programs(context)? };
-    for host in follow_moved_hosts(context, frontend, lock.as_mut()).await? {
-        let mut changed = next.map_or_else(|| context.existing_lock(), Ok)?;
-        host.record(&mut changed);
-        next = Some(changed);
-    }
-    Ok((lock, next))
-}
-
-/// Plans, checks the plan, asks for approval, and reconciles until the cluster matches the blueprint.
-pub(crate) async fn converge(operation: &Operation<'_>, request: Request<'_>) -> Result<ApplyResult, Error> {
-    // The future takes about 16 KiB, which the future of every caller would otherwise contain.
-    Box::pin(plan_and_reconcile(operation, request)).await
-}
-
-async fn plan_and_reconcile(operation: &Operation<'_>, request: Request<'_>) -> Result<ApplyResult, Error> {
-    let (context, frontend) = (operation.context, operation.frontend);
-    let Request { approved, skip_software, options, next, edit, bundle, unattended } = request;
-    let retry = options.retry || options.saved.as_ref().is_some_and(|saved| saved.retry);
-    let delete_volumes = options.saved.as_ref().map_or(options.delete_volumes, |saved| saved.delete_volumes);
-    let blueprint = context.project.blueprint_path();
-    // Following a moved host needs a person's approval.
-    let (lock, next) = if unattended.is_some() {
-        (next.clone(), next)
-    } else {
-        planned_locks(context, frontend, next).await?
-    };
-    let mut software =
-        if skip_software { None } else { Some(Software::load(context, software_pins(lock.as_ref())).await?) };
-    let preview = checked_preview(context, frontend, lock.as_ref(), retry).await?;
-    preview.refuse_without_masters(lock.as_ref())?;
-    let mut plan = preview.plan(context, lock.as_ref())?;
-    if let Some(software) = &software {
-        plan.software = software.plan(context, frontend, &preview, delete_volumes).await?;
-    }
-    let current_digest = || plan_digest(context, &plan).ok();
-    if options.saved.is_some_and(|saved| current_digest() != Some(saved.digest)) {
-        let text = "the saved plan is stale: the blueprint, the lock file or the cluster has changed";
-        return Err(Error::new(ErrorClass::Stale, text)
-            .hint(format!("create a new plan with `castrum plan {} --out ...`", blueprint.display())));
-    }
-    frontend.note(&context.release_mismatch_notes(lock.as_ref()));
-    plan.check()?;
-    unattended.map_or(Ok(()), |guard| guard(&preview, &plan))?;
-    let images = preflight(&preview).await?;
-    refuse_without_keyring(context, &preview.observed)?;
-    // Also ask for approval if the forecast ends in a wait, because unlisted steps may follow it.
-    let may_change = plan.has_steps()
-        || plan.forecast.progress == Progress::Pending
-        || !plan.blocked_removals.is_empty()
-        || !plan.software.is_empty();
-    if may_change {
-        frontend.report(Report::Plan { plan: &plan, for_approval: !approved });
-    }
-    for (component, difference) in irreversible_differences(&plan.changes) {
-        let description = difference_sentence(difference);
-        frontend.note(&format!("warning: irreversible change to `{component}`: {description}\n"));
-    }
-    if (may_change || edit.is_some()) && !approved {
-        frontend.confirm(Confirmation::Apply)?;
-    }
-    if let Some(edit) = edit {
-        if read_blueprint(blueprint)? != edit.before.as_bytes() {
-            let text = "the blueprint was modified while this command was running; nothing was changed";
-            return Err(Error::new(ErrorClass::Stale, text).hint("run the same command again"));
+        let Plan { intent, report, .. } = &mut plan;
+        if let Some(edit) = intent.edit {
+            write_edit(context, edit)?;
         }
-        write_blueprint(blueprint, &edit.after)?;
-    }
-    let next = back_up_before(context, frontend, next, &plan.changes, &plan.deployed_versions).await?;
-    let (engine, desired, lock) =
-        start(operation, preview, &plan.deployed_versions, next, images, software.as_mut(), bundle.is_some())
-            .await?;
-    // The other operations have a narrower goal, which an unhealthy release does not defeat.
-    let requires_health = !skip_software && unattended.is_none();
-    let execution = Execution { operation, engine, plan: &plan, software, bundle, requires_health };
-    let result = Box::pin(execution.run(desired, lock)).await?;
+        let backup = back_up_before(
+            context,
+            operation.frontend,
+            intent.next.take(),
+            &report.changes,
+            &report.deployed_versions,
+        );
+        intent.next = Box::pin(backup).await?;
+        let (engine, desired, lock) = Box::pin(start(operation, &approval, &mut plan, images)).await?;
 
-    // `--watch` must not resume a change that a person has interrupted.
-    if unattended.is_some() || result.run.failure != Some(ErrorClass::Interrupted) {
-        record_applied(context, &result.lock);
+        let Plan { intent, preview, software, report, .. } = plan;
+        // A simulated site saves its state when it is dropped, which after the run would undo the change.
+        drop(preview);
+        // The other goals are narrower, so an unhealthy release does not defeat them.
+        let requires_health = intent.goal == Goal::Apply;
+        let execution =
+            Execution { operation, engine, plan: &report, software, bundle: intent.bundle, requires_health };
+        let result = Box::pin(execution.run(desired, lock)).await?;
+
+        // `--watch` must not resume a change that a person has interrupted.
+        if intent.goal.is_unattended() || result.run.failure != Some(ErrorClass::Interrupted) {
+            record_applied(context, &result.lock);
+        }
+        Ok(result)
     }
-    Ok(result)
+}
+
+fn write_edit(context: &Context, edit: &BlueprintEdit) -> Result<(), Error> {
+    let path = context.project.blueprint_path();
+    if read_blueprint(path)? != edit.before.as_bytes() {
+        let text = "the blueprint was modified while this command was running; nothing was changed";
+        return Err(Error::new(ErrorClass::Stale, text).hint("run the same command again"));
+    }
+    write_blueprint(path, &edit.after)
 }
 
 /// An approved plan, with everything that is needed to run it.
@@ -359,19 +250,17 @@ impl Execution<'_> {
 /// Starts the run: creates the keyring if it is missing, pins what is unpinned, and builds the engine.
 async fn start(
     operation: &Operation<'_>,
-    preview: Preview,
-    deployed: &DeployedVersions,
-    next: Option<Lock>,
+    approval: &Approval,
+    plan: &mut Plan<'_>,
     images: NewImages,
-    software: Option<&mut Software>,
-    has_bundle: bool,
 ) -> Result<(Engine, Desired, Lock), Error> {
-    let context = operation.context;
-    let (project, removals) = (&context.project, preview.removals());
-    let mut lock = next.map_or_else(|| project.lock_or_new(&context.blueprint.name), Ok)?;
+    let Plan { context, intent, preview, software, report, .. } = plan;
+    let project = &context.project;
+    let deployed = &report.deployed_versions;
+    let mut lock = intent.next.take().map_or_else(|| project.lock_or_new(&context.blueprint.name), Ok)?;
     let masters = preview.masters(Some(&lock))?;
     lock.state.apply(StateChange::SetMasters(masters));
-    lock.pins.variables = crate::project::variables::overridden_variables(&context.document, &lock.pins);
+    lock.pins.variables = overridden_variables(&context.document, &lock.pins);
     lock.pins.pin_sites(&context.blueprint, &preview.observed);
     project.write_lock(&lock)?;
     context.keyring(&lock.pins.cluster_id)?.open_or_create(unix_seconds(), &SystemRandom::new())?;
@@ -381,7 +270,7 @@ async fn start(
     lock.pins.images.extend(images);
     pin_images(&preview.sites, &ImageKey::all(&context.blueprint), &mut lock.pins).await?;
     // A bundle has pinned everything, including its own node agent.
-    if !has_bundle {
+    if intent.bundle.is_none() {
         pin_artifacts(context, &mut lock, &events).await?;
     }
     if let Some(software) = software {
@@ -399,11 +288,11 @@ async fn start(
     begin_decommissions(&mut lock.state, &preview.desired, &preview.observed);
     pin_identities(&preview.sites, &mut lock).await?;
     project.write_lock(&lock)?;
-    let sites = context.sites(&lock).await?.removing_only(&removals);
-    let desired = Desired { retry: preview.desired.retry, ..context.desired(&lock, &sites)? };
+    let sites = context.sites(&lock).await?;
+    let desired = Desired { retry: preview.desired.retry.clone(), ..context.desired(&lock, &sites)? };
     let desired = desired.with_keys(trust.keys()?);
     let fleet = run_fleet(context, &lock, &sites, &trust, ManifestSyncScope::All)?;
-    Ok((operation.engine(sites, fleet, Some(trust), events), desired, lock))
+    Ok((operation.engine(approval, sites, fleet, Some(trust), events), desired, lock))
 }
 
 /// Backs up all components that support it, and verifies the backups, if an irreversible change puts their

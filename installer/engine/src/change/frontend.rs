@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{ClusterName, NodeName, ResourcePath, Timestamp};
 use castrum_planner::backup::Backup;
-use castrum_planner::change::Change;
 use castrum_planner::lock::Lock;
 use castrum_planner::observed::Observed;
 use castrum_planner::recover::Finding;
@@ -24,6 +23,11 @@ pub trait Frontend: Notifier {
 
     /// Asks for approval. An error aborts the operation before it changes the cluster.
     fn confirm(&self, request: Confirmation<'_>) -> Result<(), Error>;
+
+    /// Whether the user only wants to see the change. The operation then ends after [`Self::confirm`].
+    fn is_dry_run(&self) -> bool {
+        false
+    }
 
     /// Asks whether to trust unknown SSH host keys, given as fingerprints by machine.
     fn accept_host_keys(&self, fingerprints: &BTreeMap<ResourcePath, String>) -> Result<bool, Error>;
@@ -63,6 +67,8 @@ pub enum Report<'a> {
 /// A change that needs the user's approval.
 #[derive(Clone, Copy)]
 pub enum Confirmation<'a> {
+    /// A change for which running the command is approval enough, in one sentence.
+    Implied(&'a str),
     /// Run the reported plan.
     Apply,
     Destroy(&'a ClusterName),
@@ -77,8 +83,6 @@ pub enum Confirmation<'a> {
         nodes: usize,
         /// The unreachable nodes, for which the rotation will wait.
         unreachable: &'a [NodeName],
-        /// Pending changes that are applied together with the rotation.
-        changes: &'a [Change],
     },
     /// Encrypt the keyring with this new secret.
     Reseal(&'a Unlock),
@@ -88,8 +92,6 @@ pub enum Confirmation<'a> {
     Restore {
         cluster: &'a ClusterName,
         preview: &'a RestorePreview<'a>,
-        /// Pending changes that are applied together with the restore.
-        changes: &'a [Change],
     },
     /// Replace the data of running releases with backups.
     RestoreReleases {

@@ -15,6 +15,7 @@ use castrum_state::store::{
     AcquireLeaseError, CommandLock, Journal, Lease, LockHolder, Project, describe_lease,
 };
 
+use super::approve::Approval;
 use super::frontend::Frontend;
 use crate::access::environment::clock;
 use crate::cancel::Cancel;
@@ -31,7 +32,8 @@ pub(crate) struct Operation<'a> {
     /// The command's name in the journal and in the lock.
     verb: &'static str,
     run_id: String,
-    _guard: CommandLock,
+    /// `None` in a dry run, which blocks no other command.
+    lock: Option<CommandLock>,
 }
 
 /// How a run of the engine ended.
@@ -93,10 +95,13 @@ impl<'a> Operation<'a> {
     ) -> Result<Self, Error> {
         let (project, run_id) = (&context.project, format!("{:x}-{:x}", unix_seconds(), std::process::id()));
         project.check_bucket()?;
+        if frontend.is_dry_run() {
+            return Ok(Self { context, frontend, verb, run_id, lock: None });
+        }
         project.create_work_dir()?;
         let holder = LockHolder { run: run_id.clone(), pid: std::process::id(), verb: verb.to_owned() };
         let guard = CommandLock::take(&project.work_dir(), &holder)?;
-        let operation = Self { context, frontend, verb, run_id, _guard: guard };
+        let operation = Self { context, frontend, verb, run_id, lock: Some(guard) };
         if let Some(remote) = project.remote() {
             let wait = |lease: &Lease| {
                 frontend.note(&format!(
@@ -131,6 +136,7 @@ impl<'a> Operation<'a> {
     /// enroll nodes nor change the lock file.
     pub(crate) fn engine(
         &self,
+        approval: &Approval,
         sites: Sites,
         fleet: Arc<dyn Fleet>,
         trust: Option<Arc<Trust>>,
@@ -142,6 +148,7 @@ impl<'a> Operation<'a> {
         };
         let lease = self.context.project.remote().and_then(|remote| remote.lease_guard());
         let cancel = self.frontend.cancellation().with_lease_guard(lease);
+        let sites = sites.removing_only(approval.removals());
         Engine { clock: clock(&sites), sites, fleet, project, events, cancel }
     }
 
@@ -158,7 +165,9 @@ impl<'a> Operation<'a> {
 
 impl Drop for Operation<'_> {
     fn drop(&mut self) {
-        if let Some(remote) = self.context.project.remote() {
+        if self.lock.is_some()
+            && let Some(remote) = self.context.project.remote()
+        {
             remote.release();
         }
     }

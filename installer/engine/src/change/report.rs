@@ -40,6 +40,14 @@ impl PlanReport {
         self.forecast.rounds.iter().any(|round| !round.steps.is_empty())
     }
 
+    /// Whether a run could change anything. Unlisted steps may follow a wait at the end of the forecast.
+    pub(super) fn may_change(&self) -> bool {
+        self.has_steps()
+            || self.forecast.progress == Progress::Pending
+            || !self.blocked_removals.is_empty()
+            || !self.software.is_empty()
+    }
+
     /// Whether the cluster differs from the blueprint, including differences that no step can fix.
     pub fn has_differences(&self) -> bool {
         let has_failures = self.forecast.rounds.iter().any(|round| !round.failures.is_empty());

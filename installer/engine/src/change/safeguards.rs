@@ -12,7 +12,6 @@ use castrum_planner::change::{Change, Difference, ShrunkVolume, shrunk_volume};
 use castrum_planner::lock::Lock;
 use castrum_planner::membership::masters_to_pin;
 use castrum_planner::observed::Observed;
-use castrum_planner::plan::{Action, EnsureStep};
 use castrum_planner::safety::DisruptionReport;
 use castrum_state::keyring::storage_of;
 
@@ -109,25 +108,6 @@ impl Preview {
             format!("a pending blueprint change would re-create the machines of group {}", change.group);
         Err(Error::refused(text).hint(format!(
             "run `castrum apply` first, or revert the change; `castrum {verb}` does not replace machines"
-        )))
-    }
-
-    /// Refuses the command `verb` if its run would also create or delete a machine, which the user's approval
-    /// does not cover.
-    pub(crate) fn refuse_scaling(&self, verb: &str) -> Result<(), Error> {
-        let forecast = self.forecast()?;
-        let steps = forecast.rounds.iter().flat_map(|round| &round.steps);
-        let mut machines = steps.filter_map(|step| match &step.action {
-            Action::Ensure(EnsureStep { path, create: true, .. }) => Some(("create", path)),
-            Action::Remove { path } => Some(("delete", path)),
-            _ => None,
-        });
-        let Some((action, path)) = machines.find(|(_, path)| path.kind == ResourceKind::Machine) else {
-            return Ok(());
-        };
-        let text = format!("a pending change would {action} the machine of {}", path.name);
-        Err(Error::refused(text).hint(format!(
-            "run `castrum apply` first, or revert the change; `castrum {verb}` does not create or delete machines"
         )))
     }
 }

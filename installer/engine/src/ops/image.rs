@@ -1,11 +1,17 @@
-//! Builds a node image and writes it to a directory.
+//! Builds a node image or pushes a container image.
 
 use std::path::Path;
 
+use castrum_config::stack::CommandKind;
 use castrum_image::{ExportedImage, ImageCache, Recipe, Target};
+use castrum_software::recipe::split_image;
 
-use crate::change::frontend::Frontend;
+use crate::access::master_command::Masters;
+use crate::change::approve::approve;
+use crate::change::frontend::{Confirmation, Frontend};
 use crate::error::Error;
+use crate::project::context::Context;
+use crate::software::registry::{PushedImage, push};
 
 /// Options of [`build_image`].
 pub struct ImageOptions<'a> {
@@ -35,4 +41,34 @@ fn is_package_name(name: &str) -> bool {
     let is_alphanumeric = |char: char| char.is_ascii_lowercase() || char.is_ascii_digit();
     name.starts_with(is_alphanumeric)
         && name.chars().all(|char| is_alphanumeric(char) || "+-.".contains(char))
+}
+
+/// Streams `archive` to every reachable master, as the image `NAME[:TAG]`.
+pub async fn push_image(
+    context: &Context,
+    frontend: &dyn Frontend,
+    archive: &Path,
+    image: &str,
+) -> Result<PushedImage, Error> {
+    let (name, tag) = split_image(image).ok_or_else(|| {
+        Error::usage(format!("`{image}` is not a valid image name"))
+            .hint("use a lowercase name without a registry, and an optional tag, such as `team/shop:1.4`")
+    })?;
+    if !archive.is_file() {
+        let problem = match archive.try_exists() {
+            Ok(true) => "is not a regular file".to_owned(),
+            Ok(false) => "does not exist".to_owned(),
+            Err(error) => format!("cannot be read: {error}"),
+        };
+        return Err(Error::usage(format!("`{}` {problem}", archive.display()))
+            .hint("create an archive with `docker save --output FILE IMAGE`"));
+    }
+    let masters = Masters::connect(context, frontend, CommandKind::PushImage).await?;
+    approve(
+        frontend,
+        Confirmation::Implied(&format!(
+            "This stores the image as `{name}:{tag}`, in place of any other with that tag."
+        )),
+    )?;
+    push(&masters, |_| true, name, tag, archive).await
 }

@@ -53,10 +53,11 @@ pub use crate::access::node::{log_command, node_session};
 pub use crate::access::preview::Preview;
 pub use crate::access::site_preflight::SiteFailure;
 pub use crate::backup::cluster::{BackupList, BackupOptions};
-pub use crate::change::execute::{ApplyOptions, ApplyResult};
+pub use crate::change::execute::ApplyResult;
 pub use crate::change::frontend::{
     Confirmation, Frontend, PowerAction, PowerOptions, Report, RestorePreview,
 };
+pub use crate::change::intent::ApplyOptions;
 pub use crate::change::operation::RunResult;
 pub use crate::change::report::PlanReport;
 pub use crate::change::safeguards::warn_without_keyring;
@@ -68,4 +69,5 @@ pub use crate::offline_bundle::{BundleContent, BundleIndex, BundleInfo, create_b
 pub use crate::project::blueprint_edit::BlueprintEdit;
 pub use crate::project::context::Context;
 pub use crate::project::variables::set_variables;
-pub use crate::software::registry::{PushedImage, push_image};
+pub use crate::software::registry::PushedImage;
+pub use image::push_image;

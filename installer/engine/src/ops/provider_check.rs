@@ -25,6 +25,7 @@ use castrum_transport::Bastion;
 use futures_util::future::join_all;
 use serde_json::Value;
 
+use crate::change::approve::approve;
 use crate::change::frontend::{Confirmation, Frontend, Report};
 use crate::change::operation::unless_forced;
 use crate::error::{Error, ErrorClass, WithClass as _};
@@ -303,7 +304,7 @@ pub async fn check_provider(
     for host in config.hosts.values() {
         frontend.note(&format!("warning: the checks overwrite the root disk of host `{}`\n", host.name));
     }
-    frontend.confirm(Confirmation::CheckProvider(&candidate.name))?;
+    approve(frontend, Confirmation::CheckProvider(&candidate.name))?;
     let suite = Suite::new(&candidate, &config).only(&checks);
     let mut report = |outcome: &CheckReport| frontend.report(Report::ProviderCheck(outcome));
     let cancel = frontend.cancellation();

@@ -20,14 +20,6 @@ use crate::error::Error;
 use crate::notifier::Notifier;
 use crate::project::context::Context;
 
-#[derive(Debug, Serialize)]
-pub struct PushedImage {
-    /// The reference for workloads, with its digest.
-    pub reference: String,
-    /// The masters that stored the image.
-    pub masters: Vec<NodeName>,
-}
-
 /// A file with an OCI archive. It may be temporary, and is kept until it is dropped.
 pub(crate) type ArchiveFile = Box<dyn AsRef<Path>>;
 
@@ -46,30 +38,6 @@ impl RegistryImage {
     fn reference(&self) -> String {
         format!("{}:{}@sha256:{}", self.name, self.tag, self.digest)
     }
-}
-
-/// Streams `archive` to every reachable master, as the image `NAME[:TAG]`.
-pub async fn push_image(
-    context: &Context,
-    notifier: &dyn Notifier,
-    archive: &Path,
-    image: &str,
-) -> Result<PushedImage, Error> {
-    let (name, tag) = split_image(image).ok_or_else(|| {
-        Error::usage(format!("`{image}` is not a valid image name"))
-            .hint("use a lowercase name without a registry, and an optional tag, such as `team/shop:1.4`")
-    })?;
-    if !archive.is_file() {
-        let problem = match archive.try_exists() {
-            Ok(true) => "is not a regular file".to_owned(),
-            Ok(false) => "does not exist".to_owned(),
-            Err(error) => format!("cannot be read: {error}"),
-        };
-        return Err(Error::usage(format!("`{}` {problem}", archive.display()))
-            .hint("create an archive with `docker save --output FILE IMAGE`"));
-    }
-    let masters = Masters::connect(context, notifier, CommandKind::PushImage).await?;
-    push(&masters, |_| true, name, tag, archive).await
 }
 
 /// Pushes the built images of packages to the masters that lack them.
@@ -125,7 +93,7 @@ pub(crate) async fn push_missing(
 }
 
 /// `is_chosen` must select at least one of the masters.
-async fn push(
+pub(crate) async fn push(
     masters: &Masters<'_>,
     is_chosen: impl Fn(&NodeName) -> bool,
     name: &str,
@@ -141,4 +109,12 @@ async fn push(
             .hint("run `castrum apply` so that all masters run the same versions, then push again"));
     }
     Ok(PushedImage { reference: clean(reference), masters: outputs.keys().cloned().collect() })
+}
+
+#[derive(Debug, Serialize)]
+pub struct PushedImage {
+    /// The reference for workloads, with its digest.
+    pub reference: String,
+    /// The masters that stored the image.
+    pub masters: Vec<NodeName>,
 }

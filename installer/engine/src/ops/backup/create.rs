@@ -8,7 +8,8 @@ use crate::backup::cluster::{
     BackupList, BackupOptions, back_up_cluster, backup_context, newest, require_data,
 };
 use crate::backup::releases::verify_release;
-use crate::change::frontend::Frontend;
+use crate::change::approve::approve;
+use crate::change::frontend::{Confirmation, Frontend};
 use crate::change::operation::Operation;
 use crate::error::Error;
 use crate::project::context::Context;
@@ -21,6 +22,17 @@ pub async fn take_backups(
 ) -> Result<BackupList, Error> {
     let lock = require_data(context)?;
     let _operation = Operation::begin(context, frontend, "backup")?;
+    let store = BackupStore::for_project(&context.project, options.directory).name();
+    let pruning = options
+        .keep
+        .map(|keep| format!(", and deletes all but the newest {keep} of each component and release"));
+    approve(
+        frontend,
+        Confirmation::Implied(&format!(
+            "This stores new backups in `{store}`{}.",
+            pruning.unwrap_or_default()
+        )),
+    )?;
     back_up_cluster(context, frontend, lock, options).await
 }
 

@@ -1,4 +1,4 @@
-//! Replaces the data of replicated stores, such as etcd, with backups. `software_backup` restores releases.
+//! Replaces the data of replicated stores, such as etcd, with backups. Also restores releases.
 //!
 //! ```text
 //! verify the files ──▶ safety checks ──▶ approval ──▶ copy to the backup store ──▶ record in the lock file ──▶ apply
@@ -21,14 +21,15 @@ use castrum_state::store::random_bytes;
 use castrum_state::text::utc;
 
 use crate::access::preview::{Preview, preview_with};
-use crate::access::site_preflight::preflight;
 use crate::backup::cluster::{BackupList, newest, require_data};
 use crate::backup::releases::{Releases, charts};
-use crate::change::execute::{ApplyResult, Request, converge};
+use crate::change::approve::approve;
+use crate::change::checked_plan;
+use crate::change::execute::ApplyResult;
 use crate::change::frontend::{Confirmation, Frontend, RestorePreview};
+use crate::change::intent::{Goal, Intent};
 use crate::change::operation::Operation;
 use crate::change::report::removed_paths;
-use crate::change::safeguards::{refuse_forbidden, refuse_violations, refuse_without_keyring};
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::project::context::Context;
 use crate::reconcile::Engine;
@@ -98,7 +99,7 @@ async fn restore_components(
     let pinned = context.existing_lock()?;
     // Observe with retries, because a master whose machine is not observed now is permanently removed from the
     // membership.
-    let mut preview = preview_with(context, frontend, Some(pinned.clone()), Engine::observe_for_run).await?;
+    let preview = preview_with(context, frontend, Some(pinned.clone()), Engine::observe_for_run).await?;
     let mut lock = pinned.clone();
     let abandoned = abandoned_restores(&preview.desired, &preview.observed);
     end_superseded_restores(frontend, &mut lock, &found, &abandoned);
@@ -107,9 +108,8 @@ async fn restore_components(
     }
     let (in_progress, new): (Vec<_>, Vec<_>) =
         found.into_iter().partition(|(metadata, _)| lock.state.restores().contains_key(&metadata.component));
-    for (metadata, external_file) in in_progress {
+    for (metadata, _) in &in_progress {
         frontend.note(&format!("resuming the restore of {}\n", metadata.component));
-        import_backup(context, &metadata, external_file)?;
     }
     preview.masters(Some(&lock))?;
     // Refuse undeclared masters, which would keep running the old etcd after the restore.
@@ -117,41 +117,32 @@ async fn restore_components(
         return Err(Error::refused("the masters in the blueprint differ from the existing masters")
             .hint("run `castrum apply` first, or revert the blueprint change"));
     }
-    preview.refuse_machine_replacements("restore")?;
     let (mut effects, state_changes) = plan_restores(&new, &lock, &preview)?;
-    // The safety checks cover all pending blueprint changes, because a node receives those together with the restore.
-    for change in &state_changes {
-        preview.desired.state.apply(change.clone());
-    }
-    let plan = preview.plan(context, Some(&pinned))?;
-    refuse_forbidden(&plan.changes)?;
-    refuse_violations(&plan.disruption).map_err(|error| {
-        error.hint("run `castrum apply` first to apply the pending blueprint changes, or revert them")
-    })?;
-    effects.removed = removed_paths(&plan.forecast)
-        .filter(|path| path.kind == ResourceKind::Machine && !preview.desired.resources.contains_key(*path))
-        .map(|path| path.name.clone())
-        .collect();
-    context.refuse_fixed_settings(Some(&lock), &preview)?;
-    preflight(&preview).await?;
-    refuse_without_keyring(context, &preview.observed)?;
+    drop(preview);
+
+    let checked =
+        checked_plan(operation, Intent { goal: Goal::Restore, state_changes, ..Intent::default() }).await?;
     for (metadata, _) in &new {
         refuse_unknown_encryption_key(context, &lock, metadata)?;
     }
-    // Confirm new restores here. If all are only resumed, `converge` asks for approval instead.
-    let approved = !new.is_empty();
-    if approved {
-        let cluster = &lock.pins.cluster_name;
-        frontend.confirm(Confirmation::Restore { cluster, preview: &effects, changes: &plan.changes })?;
-    }
-    for (metadata, external_file) in new {
+    let plan = checked.plan();
+    effects.removed = removed_paths(&plan.report.forecast)
+        .filter(|path| {
+            path.kind == ResourceKind::Machine && !plan.preview.desired.resources.contains_key(*path)
+        })
+        .map(|path| path.name.clone())
+        .collect();
+    let request = if new.is_empty() {
+        Confirmation::Apply
+    } else {
+        Confirmation::Restore { cluster: &lock.pins.cluster_name, preview: &effects }
+    };
+    let approved = checked.approve(frontend, request)?;
+
+    for (metadata, external_file) in in_progress.into_iter().chain(new) {
         import_backup(context, &metadata, external_file)?;
     }
-    context
-        .project
-        .update_lock(|lock| state_changes.into_iter().for_each(|change| lock.state.apply(change)))?;
-    drop(preview);
-    converge(operation, Request { approved, skip_software: true, ..Request::default() }).await
+    Box::pin(approved.execute(operation)).await
 }
 
 /// Fails if the backup's data was encrypted with keys that this cluster's keyring cannot derive.
@@ -326,7 +317,7 @@ pub(crate) async fn restore_releases(
     for backup in &backups {
         targets.push(releases.target_of(backup, &charts).await?);
     }
-    frontend.confirm(Confirmation::RestoreReleases { cluster: &pins.cluster_name, backups: &backups })?;
+    approve(frontend, Confirmation::RestoreReleases { cluster: &pins.cluster_name, backups: &backups })?;
     for ((backup, file), release) in backups.iter().zip(files).zip(targets) {
         let file = match file {
             Some(file) => file,

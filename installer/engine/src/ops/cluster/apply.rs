@@ -1,36 +1,34 @@
 //! `plan` and `apply`.
 
-use crate::access::environment::{is_simulated, lock_with_local_programs};
-use crate::access::moved_hosts::follow_moved_hosts;
+use crate::access::environment::is_simulated;
 use crate::access::site_preflight::is_cloud;
-use crate::change::execute::{ApplyOptions, ApplyResult, Request, checked_preview, converge, software_pins};
+use crate::change::converge;
+use crate::change::execute::ApplyResult;
 use crate::change::frontend::Frontend;
+use crate::change::intent::{ApplyOptions, Intent};
 use crate::change::operation::Operation;
+use crate::change::prepare::{Plan, prepare};
 use crate::change::report::PlanReport;
 use crate::change::safeguards::warn_without_keyring;
 use crate::error::Error;
 use crate::offline_bundle::OfflineBundle;
 use crate::project::blueprint_edit::BlueprintEdit;
 use crate::project::context::Context;
-use crate::software::Software;
 
 /// Computes what [`apply`] would do. An unsafe plan is returned too, so that it can be shown:
 /// see [`PlanReport::check`].
 pub async fn plan(
     context: &Context,
     frontend: &dyn Frontend,
-    options: &ApplyOptions,
+    options: ApplyOptions,
 ) -> Result<PlanReport, Error> {
-    let mut lock = match &options.bundle {
+    let next = match &options.bundle {
         Some(path) => Some(OfflineBundle::load(context, path).await?.next_lock(context, frontend)?),
-        None => lock_with_local_programs(context)?,
+        None => None,
     };
-    follow_moved_hosts(context, frontend, lock.as_mut()).await?;
-    let software = Software::load(context, software_pins(lock.as_ref())).await?;
-    let preview = checked_preview(context, frontend, lock.as_ref(), options.retry).await?;
+    let intent = Intent { options, next, ..Intent::default() };
+    let Plan { lock, preview, report, .. } = Box::pin(prepare(context, frontend, intent)).await?;
     warn_without_keyring(context, frontend, &preview.observed)?;
-    let plan = preview.plan(context, lock.as_ref())?;
-    frontend.note(&context.release_mismatch_notes(lock.as_ref()));
     if lock.is_none() && !is_simulated(context) {
         for (site, _) in preview.sites.0.iter().filter(|(_, provider)| !is_cloud(provider.as_ref())) {
             frontend.note(&format!(
@@ -38,8 +36,7 @@ pub async fn plan(
             ));
         }
     }
-    let software = software.plan(context, frontend, &preview, options.delete_volumes).await?;
-    Ok(PlanReport { software, preflight: preview.cloud_preflight().await, ..plan })
+    Ok(PlanReport { preflight: preview.cloud_preflight().await, ..report })
 }
 
 /// Makes the cluster match its blueprint.
@@ -49,14 +46,15 @@ pub async fn apply(
     options: ApplyOptions,
 ) -> Result<ApplyResult, Error> {
     let operation = Operation::begin(context, frontend, "apply")?;
-    let (mut bundle, mut next) = (None, None);
+    let mut bundle = None;
+    let mut next = None;
     if let Some(path) = &options.bundle {
         let loaded = OfflineBundle::load(context, path).await?;
         loaded.import_node_image(context)?;
         next = Some(loaded.next_lock(context, frontend)?);
         bundle = Some(loaded);
     }
-    converge(&operation, Request { options, next, bundle: bundle.as_ref(), ..Request::default() }).await
+    converge(&operation, Intent { options, next, bundle: bundle.as_ref(), ..Intent::default() }).await
 }
 
 impl BlueprintEdit {
@@ -69,6 +67,6 @@ impl BlueprintEdit {
     ) -> Result<ApplyResult, Error> {
         let operation = Operation::begin(&self.context, frontend, verb)?;
         let edit = (self.after != self.before).then_some(self);
-        converge(&operation, Request { options, edit, ..Request::default() }).await
+        converge(&operation, Intent { options, edit, ..Intent::default() }).await
     }
 }

@@ -4,17 +4,19 @@ use std::sync::Arc;
 
 use castrum_planner::desired::machine_warnings;
 use castrum_planner::lock::Lock;
+use castrum_planner::observed::Observed;
 use castrum_state::keyring::{Keyring, KeyringError};
 use castrum_state::text::clean;
 
 use crate::access::environment::clock;
 use crate::access::site_preflight::refuse_inaccessible_clouds;
-use crate::change::frontend::{Confirmation, Frontend, Report};
+use crate::change::approve::approve_destroy;
+use crate::change::frontend::Frontend;
 use crate::change::operation::{Operation, RunResult, classify_progress};
 use crate::error::Error;
 use crate::project::context::Context;
 use crate::project::variables::refuse_omitted_variables;
-use crate::reconcile::{Engine, Noop};
+use crate::reconcile::{Engine, Noop, Sites};
 
 /// Deletes the cluster after listing its resources and asking for approval. Returns `None` if the cluster was never created.
 pub async fn destroy(context: &Context, frontend: &dyn Frontend) -> Result<Option<RunResult>, Error> {
@@ -27,29 +29,35 @@ pub async fn destroy(context: &Context, frontend: &dyn Frontend) -> Result<Optio
     let clock = clock(&sites);
     let inventory =
         Engine::observer(sites.clone(), Arc::new(Noop), Arc::clone(&clock), None).inventory().await;
-    frontend.report(Report::Inventory { observed: &inventory, lock: &lock });
-    for (path, warnings) in machine_warnings(&sites.capabilities()) {
-        if let Some(warning) = warnings.remove.filter(|_| inventory.resources.contains_key(&path)) {
-            frontend.note(&format!("warning: removing `{path}` {}\n", clean(&warning)));
-        }
-    }
-    let releases: Vec<_> = lock.pins.software.charts.keys().map(ToString::to_string).collect();
-    if !releases.is_empty() && !inventory.resources.is_empty() {
-        frontend.note(&format!(
-            "warning: these releases and their volumes are deleted with the machines: {}\n",
-            releases.join(", ")
-        ));
-    }
-    frontend.confirm(Confirmation::Destroy(&context.blueprint.name))?;
+    let approval = approve_destroy(frontend, &inventory, &lock, &warnings(&sites, &inventory, &lock))?;
+
     let events = operation.start_run(&lock.pins.cluster_id, &clock)?;
-    let sites = sites.removing_only(&inventory.resources.into_keys().collect());
-    let engine = operation.engine(sites, Arc::new(Noop), None, events);
+    let engine = operation.engine(&approval, sites, Arc::new(Noop), None, events);
     let outcome = operation.run(&engine, engine.destroy()).await?;
     let failure = classify_progress(&outcome);
     if failure.is_none() {
         clear_node_state(context, frontend, lock)?;
     }
     Ok(Some(RunResult::finish(&engine, outcome, failure)))
+}
+
+fn warnings(sites: &Sites, inventory: &Observed, lock: &Lock) -> Vec<String> {
+    let mut all = Vec::new();
+    for (path, warnings) in machine_warnings(&sites.capabilities()) {
+        if let Some(warning) = warnings.remove
+            && inventory.resources.contains_key(&path)
+        {
+            all.push(format!("removing `{path}` {}", clean(&warning)));
+        }
+    }
+    let releases: Vec<_> = lock.pins.software.charts.keys().map(ToString::to_string).collect();
+    if !releases.is_empty() && !inventory.resources.is_empty() {
+        all.push(format!(
+            "these releases and their volumes are deleted with the machines: {}",
+            releases.join(", ")
+        ));
+    }
+    all
 }
 
 /// Forgets the destroyed nodes in the keyring, and the sites, images and state in the lock file.

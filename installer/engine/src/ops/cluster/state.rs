@@ -2,6 +2,7 @@
 
 use castrum_state::store::{Lease, describe_lease};
 
+use crate::change::approve::approve;
 use crate::change::frontend::{Confirmation, Frontend};
 use crate::change::operation::Operation;
 use crate::error::Error;
@@ -25,19 +26,20 @@ pub fn forget(context: &Context, frontend: &dyn Frontend, name: &str) -> Result<
         );
         return Err(Error::usage(text).hint(hint));
     }
-    frontend.confirm(Confirmation::Forget(name))?;
+    approve(frontend, Confirmation::Forget(name))?;
     lock.forget_former(&context.blueprint, name);
     Ok(context.project.write_lock(&lock)?)
 }
 
 /// Breaks the lease `id` on the remote state and returns it. For a command that died while holding the lease.
-pub fn unlock(context: &Context, id: &str) -> Result<Lease, Error> {
+pub fn unlock(context: &Context, frontend: &dyn Frontend, id: &str) -> Result<Lease, Error> {
     let Some(remote) = context.project.remote() else {
         let text =
             "this cluster uses local state, whose lock is released when the process that holds it exits";
         return Err(Error::other(text).hint("stop the process that the lock error named"));
     };
     context.project.check_bucket()?;
+    approve(frontend, Confirmation::Implied(&format!("This breaks the lease `{id}`, if it is still held.")))?;
     if let Some(lease) = remote.unlock(id)? {
         return Ok(lease);
     }

@@ -16,8 +16,10 @@ use castrum_state::events::Events;
 
 use crate::access::environment::{cache, is_simulated, pin_artifacts};
 use crate::access::preview::{Preview, preview};
-use crate::change::execute::{ApplyResult, Request, converge};
+use crate::change::converge;
+use crate::change::execute::ApplyResult;
 use crate::change::frontend::Frontend;
+use crate::change::intent::Intent;
 use crate::change::operation::Operation;
 use crate::change::report::PlanReport;
 use crate::change::safeguards::refuse_forbidden;
@@ -157,11 +159,11 @@ pub async fn upgrade(
             return Ok(None);
         }
         frontend.note("Some nodes or releases do not run them yet:\n");
-        return converge(&operation, Request::default()).await.map(Some);
+        return converge(&operation, Intent::default()).await.map(Some);
     }
     refuse_forbidden_version(context, frontend, &lock, &next).await?;
     pin_artifacts(context, &mut next, &events).await?;
-    converge(&operation, Request { next: Some(next), ..Request::default() }).await.map(Some)
+    converge(&operation, Intent { next: Some(next), ..Intent::default() }).await.map(Some)
 }
 
 /// The changes to releases that applying `lock` would make.
@@ -303,7 +305,7 @@ pub async fn rollback(
                 && has_software
                 && (!names.is_empty() || lock.pins.previous_components.is_empty())
             {
-                return converge(&operation, Request { next: Some(next), ..Request::default() }).await;
+                return converge(&operation, Intent { next: Some(next), ..Intent::default() }).await;
             }
             if let Some(previous) = &lock.pins.previous_version {
                 move_version(context, &mut next, previous, &chosen, "rollback")?;
@@ -324,7 +326,7 @@ pub async fn rollback(
     }
     refuse_forbidden_version(context, frontend, &lock, &next).await?;
     pin_artifacts(context, &mut next, &fetch_events(frontend)).await?;
-    converge(&operation, Request { next: Some(next), ..Request::default() }).await
+    converge(&operation, Intent { next: Some(next), ..Intent::default() }).await
 }
 
 /// Updates the replacement marks of the nodes in `sites`, to cover the machines that differ from the pins.

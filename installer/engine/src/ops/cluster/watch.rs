@@ -19,9 +19,11 @@ use crate::access::health::observe_api;
 use crate::access::preview::{Preview, preview};
 use crate::backup::cluster::{BackupOptions, back_up_cluster, newest, require_data};
 use crate::change::applied::unapplied_input;
-use crate::change::execute::{Request, converge};
-use crate::change::frontend::Frontend;
+use crate::change::checked_plan;
+use crate::change::frontend::{Confirmation, Frontend};
+use crate::change::intent::{Goal, Intent};
 use crate::change::operation::Operation;
+use crate::change::prepare::Plan;
 use crate::change::report::PlanReport;
 use crate::error::{Error, ErrorClass};
 use crate::project::context::Context;
@@ -195,7 +197,8 @@ impl Watch {
             return Ok(());
         }
         let preview = preview(context, frontend, Some(lock.clone())).await?;
-        let (nodes, plan) = (watched_nodes(&preview), preview.plan(context, Some(&lock))?);
+        let nodes = watched_nodes(&preview);
+        let plan = preview.plan(context, Some(&lock))?;
         pass.alerts.extend(hold(&preview, &plan, &nodes, self.options.max_unhealthy));
         if pass.alerts.contains_key(&WatchAlert::Paused) {
             return Ok(());
@@ -285,24 +288,25 @@ impl Watch {
                 (Some(node), format!("replaced {node}"))
             }
         };
-        // The run observes the cluster again, so the same rules must hold for its own plan.
-        let limit = self.options.max_unhealthy;
-        let guard = |preview: &Preview, plan: &PlanReport| {
-            let nodes = watched_nodes(preview);
-            if let Some(node) = nodes.iter().find(|node| Some(&node.name) == replaced && !node.is_down) {
-                return Err(Error::refused(format!("{} is reachable again and was not replaced", node.name)));
-            }
-            let alert = hold(preview, plan, &nodes, limit).or_else(|| software_hold(&plan.software));
-            alert.map_or(Ok(()), |(_, message)| Err(Error::refused(message)))
-        };
-        let request = Request {
-            approved: true,
-            skip_software: !matches!(repair, Repair::Software),
-            next: Some(lock),
-            unattended: Some(&guard),
-            ..Request::default()
-        };
-        let result = converge(operation, request).await?;
+        let goal =
+            if matches!(repair, Repair::Software) { Goal::RepairSoftware } else { Goal::RepairPlatform };
+        let checked = checked_plan(operation, Intent { goal, next: Some(lock), ..Intent::default() }).await?;
+
+        // This plan is from a new observation, so the policy must hold for it too.
+        let Plan { preview, report, .. } = checked.plan();
+        let nodes = watched_nodes(preview);
+        if let Some(node) = nodes.iter().find(|node| Some(&node.name) == replaced && !node.is_down) {
+            return Err(Error::refused(format!("{} is reachable again and was not replaced", node.name)));
+        }
+        let alert = hold(preview, report, &nodes, self.options.max_unhealthy)
+            .or_else(|| software_hold(&report.software));
+        if let Some((_, message)) = alert {
+            return Err(Error::refused(message));
+        }
+
+        let approved =
+            checked.approve(operation.frontend, Confirmation::Implied("This repairs the cluster."))?;
+        let result = Box::pin(approved.execute(operation)).await?;
         let Some(class) = result.run.failure else { return Ok(action) };
         let platform = result.run.outcome.plan.failures.iter();
         let platform = platform.map(|failure| format!("{}: {}", failure.subject, failure.reason));

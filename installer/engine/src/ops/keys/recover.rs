@@ -27,6 +27,7 @@ use ring::rand::SystemRandom;
 
 use crate::access::environment::{cache, is_simulated, real_fleet, simulated_fleet};
 use crate::access::preview::{Preview, preview};
+use crate::change::approve::approve;
 use crate::change::frontend::{Confirmation, Frontend, Report};
 use crate::change::operation::{Operation, RunResult, classify_progress};
 use crate::error::Error;
@@ -180,7 +181,7 @@ impl<'a> Discovery<'a> {
         if seeds.is_none() && self.trust.is_none() && !self.context.blueprint.software.is_empty() {
             frontend.note("warning: the masters of this stack keep no copy of the keyring's seeds, so every `generated:` password changes\n");
         }
-        frontend.confirm(Confirmation::Recover)?;
+        let approval = approve(frontend, Confirmation::Recover)?;
         let trust = self.new_keyring(seeds)?;
         let events = operation.start_run(&self.lock.pins.cluster_id, clock)?;
         // Use the local node agent binary, because the installed ones may be too old to switch keyrings.
@@ -197,7 +198,7 @@ impl<'a> Discovery<'a> {
             fleet.adopt_sessions(identified.sessions, identified.node_states).await;
             Arc::new(fleet)
         };
-        let engine = operation.engine(preview.sites, fleet, Some(trust), events);
+        let engine = operation.engine(&approval, preview.sites, fleet, Some(trust), events);
         let outcome = operation.run(&engine, engine.recover(desired, to_readmit)).await?;
         let failure = classify_progress(&outcome);
         Ok(RunResult::finish(&engine, outcome, failure))

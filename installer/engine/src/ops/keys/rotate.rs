@@ -1,15 +1,15 @@
 //! Lists and rotates the cluster's keys, and re-encrypts the keyring.
 
 use castrum_model::keys::RotationStage;
-use castrum_model::names::NodeName;
 use castrum_state::keyring::{KeyInfo, Keyring, KeyringError, Unlock};
 
 use crate::access::preview::{Preview, preview};
-use crate::access::site_preflight::preflight;
-use crate::change::execute::{ApplyResult, Request, converge};
+use crate::change::approve::approve;
+use crate::change::checked_plan;
+use crate::change::execute::ApplyResult;
 use crate::change::frontend::{Confirmation, Frontend};
+use crate::change::intent::{Goal, Intent};
 use crate::change::operation::Operation;
-use crate::change::safeguards::refuse_without_keyring;
 use crate::error::Error;
 use crate::project::context::Context;
 
@@ -33,12 +33,9 @@ pub async fn list_keys(context: &Context, frontend: &dyn Frontend) -> Result<Key
 /// Rotates the CA and the signing, SSH and join keys on a running cluster. Refuses if machines would change.
 pub async fn rotate_keys(context: &Context, frontend: &dyn Frontend) -> Result<ApplyResult, Error> {
     let operation = Operation::begin(context, frontend, "keys rotate")?;
-    let lock = context.existing_lock()?;
-    let mut current = preview(context, frontend, Some(lock.clone())).await?;
-    refuse_without_keyring(context, &current.observed)?;
-    refuse_without_keys(context)?;
-    let trust = context.trust(&lock.pins.cluster_id)?;
-    let stage = current.desired.keys.stage;
+    let cluster = context.existing_lock()?.pins.cluster_id;
+    let stage =
+        if context.has_keyring()? { context.trust(&cluster)?.keys()?.stage } else { RotationStage::Steady };
     if stage != RotationStage::Steady {
         let text = format!("a key rotation is already in progress (stage `{}`)", stage.as_str());
         let blueprint = context.project.blueprint_path().display();
@@ -46,28 +43,17 @@ pub async fn rotate_keys(context: &Context, frontend: &dyn Frontend) -> Result<A
             .hint(format!("run `castrum apply {blueprint}` to finish it"))
             .hint(format!("run `castrum keys -f {blueprint}` to see its progress")));
     }
-    current.refuse_machine_replacements("keys rotate")?;
-    current.refuse_scaling("keys rotate")?;
-    current.masters(Some(&lock))?;
-    current.refuse_without_masters(Some(&lock))?;
-    let (declared, observed) = (&current.desired.nodes, &current.observed.nodes);
-    let is_unreachable = |name: &&NodeName| observed.get(*name).is_none_or(|node| node.heartbeat.is_none());
-    let unreachable: Vec<_> = declared.keys().filter(is_unreachable).cloned().collect();
-    let nodes = declared.len();
-    // Check the plan with throwaway new keys first, because a rotation that has begun cannot be undone.
-    current.desired = current.desired.with_keys(trust.preview_rotation()?);
-    let plan = current.plan(context, Some(&lock))?;
-    plan.check()?;
-    context.refuse_fixed_settings(Some(&lock), &current)?;
-    preflight(&current).await?;
-    drop(current);
-    frontend.confirm(Confirmation::RotateKeys {
-        nodes,
-        unreachable: &unreachable,
-        changes: &plan.changes,
-    })?;
-    trust.begin_rotation()?;
-    converge(&operation, Request { approved: true, skip_software: true, ..Request::default() }).await
+    let checked = checked_plan(&operation, Intent { goal: Goal::RotateKeys, ..Intent::default() }).await?;
+    refuse_without_keys(context)?;
+
+    let Preview { desired, observed, .. } = &checked.plan().preview;
+    let unreachable: Vec<_> =
+        desired.nodes.keys().filter(|name| observed.heartbeat(name).is_none()).cloned().collect();
+    let request = Confirmation::RotateKeys { nodes: desired.nodes.len(), unreachable: &unreachable };
+    let approved = checked.approve(frontend, request)?;
+
+    context.trust(&cluster)?.begin_rotation()?;
+    Box::pin(approved.execute(&operation)).await
 }
 
 /// Encrypts the keyring and future backups with a new passphrase or key file. No node is contacted.
@@ -85,7 +71,7 @@ pub fn reseal_keyring(context: &Context, frontend: &dyn Frontend) -> Result<(), 
     let mut keyring = context.keyring(&lock.pins.cluster_id)?;
     keyring.open()?;
     let next = Unlock::next_from_env(&lock.pins.cluster_id, &|name| std::env::var_os(name))?;
-    frontend.confirm(Confirmation::Reseal(&next))?;
+    approve(frontend, Confirmation::Reseal(&next))?;
     keyring.reseal(next)?;
     Ok(())
 }

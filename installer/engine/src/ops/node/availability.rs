@@ -6,6 +6,7 @@ use castrum_planner::lock::{Lock, StateChange};
 
 use crate::access::environment::run_fleet;
 use crate::access::preview::{Preview, preview};
+use crate::change::approve::approve;
 use crate::change::frontend::{Confirmation, Frontend, Report};
 use crate::change::operation::{Operation, RunResult, classify};
 use crate::change::safeguards::refuse_without_keyring;
@@ -105,15 +106,17 @@ pub async fn set_availability(
     }
     if plan.has_steps() {
         frontend.report(Report::Plan { plan: &plan, for_approval: false });
-        if options.want == Availability::Drained {
-            frontend.confirm(Confirmation::Drain(node))?;
-        }
     }
+    let approval = if plan.has_steps() && options.want == Availability::Drained {
+        approve(frontend, Confirmation::Drain(node))?
+    } else {
+        approve(frontend, Confirmation::Implied(&format!("This marks {node} as {}.", options.want)))?
+    };
     context.project.write_lock(&lock)?;
     let trust = context.trust(&lock.pins.cluster_id)?;
     let fleet = run_fleet(context, &lock, &current.sites, &trust, ManifestSyncScope::Node(node.clone()))?;
     let events = operation.start_run(&lock.pins.cluster_id, &current.clock)?;
-    let engine = operation.engine(current.sites, fleet, Some(trust), events);
+    let engine = operation.engine(&approval, current.sites, fleet, Some(trust), events);
     let outcome = operation.run(&engine, engine.converge(current.desired.clone())).await??;
     // Check the node's availability itself: a run also converges if the node is powered off.
     let is_pending = !options.is_reached(&outcome) && !options.force;

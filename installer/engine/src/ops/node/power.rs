@@ -6,6 +6,7 @@ use castrum_provider::{Failure, PowerState};
 
 use crate::access::node::{NodeMachine, STOP_TIMES_FILE, stop_times};
 use crate::access::preview::{Preview, preview};
+use crate::change::approve::approve;
 use crate::change::frontend::{Confirmation, Frontend, PowerAction, PowerOptions};
 use crate::change::operation::Operation;
 use crate::error::Error;
@@ -53,7 +54,10 @@ pub async fn set_power(
         if role == Role::Master {
             check_quorum(&preview(context, frontend, context.lock()?).await?, frontend, options)?;
         }
-        frontend.confirm(Confirmation::Power(options))?;
+        approve(frontend, Confirmation::Power(options))?;
+    } else {
+        let state = if *action == PowerAction::Off { "off" } else { "on" };
+        approve(frontend, Confirmation::Implied(&format!("This leaves {node} powered {state}.")))?;
     }
     if let Some(device) = boot_device {
         power.set_boot_device(&path, *device).await.map_err(failed("select the boot device of"))?;

@@ -7,8 +7,11 @@ use castrum_planner::lock::{Lock, NodeLifecycle, StateChange, declared_nodes};
 
 use crate::access::moved_hosts::follow_moved_hosts;
 use crate::access::preview::{Preview, preview};
-use crate::change::execute::{ApplyResult, Request, converge};
-use crate::change::frontend::Frontend;
+use crate::change::approve::approve;
+use crate::change::converge;
+use crate::change::execute::ApplyResult;
+use crate::change::frontend::{Confirmation, Frontend};
+use crate::change::intent::Intent;
 use crate::change::operation::Operation;
 use crate::error::Error;
 use crate::project::context::Context;
@@ -24,7 +27,7 @@ pub async fn replace_node(
     next.state.apply(StateChange::MarkForReplacement { node: node.clone(), requested: true });
     follow_moved_hosts(context, frontend, Some(&mut next)).await?;
     require_declared(context, &next, node)?;
-    converge(&operation, Request { next: Some(next), ..Request::default() }).await
+    converge(&operation, Intent { next: Some(next), ..Intent::default() }).await
 }
 
 /// Cancels a node's pending replacement; `false` if none. Fails if it has begun or the blueprint requires it.
@@ -59,6 +62,7 @@ pub async fn cancel_replacement(
         );
     }
     if is_pending {
+        approve(frontend, Confirmation::Implied(&format!("This cancels the replacement of {node}.")))?;
         lock.state.apply(StateChange::CancelReplacement { node: node.clone(), at: observed.taken_at });
         context.project.write_lock(&lock)?;
     }

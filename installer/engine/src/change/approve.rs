@@ -1,0 +1,86 @@
+//! The third stage of a change: shows it, and asks for approval. A dry run ends here.
+
+use std::collections::BTreeSet;
+
+use castrum_model::names::ResourcePath;
+use castrum_planner::lock::Lock;
+use castrum_planner::observed::Observed;
+
+use super::check::CheckedPlan;
+use super::frontend::{Confirmation, Frontend, Report};
+use super::prepare::Plan;
+use super::safeguards::irreversible_differences;
+use crate::error::{Error, ErrorClass};
+use crate::text::difference_sentence;
+
+/// Proof that a change was shown and approved. Only this module creates one, and no run starts without one.
+pub(crate) struct Approval {
+    removals: BTreeSet<ResourcePath>,
+}
+
+impl Approval {
+    /// The only resources that the run may delete.
+    pub(super) fn removals(&self) -> &BTreeSet<ResourcePath> {
+        &self.removals
+    }
+}
+
+/// Asks for the approval of a change that deletes no resource.
+pub(crate) fn approve(frontend: &dyn Frontend, request: Confirmation<'_>) -> Result<Approval, Error> {
+    frontend.confirm(request)?;
+    if frontend.is_dry_run() {
+        return Err(Error::new(ErrorClass::DryRun, "This was a dry run. Nothing was changed."));
+    }
+    Ok(Approval { removals: BTreeSet::new() })
+}
+
+/// Shows the cluster's resources and `warnings`, and asks for approval to delete them all.
+pub(crate) fn approve_destroy(
+    frontend: &dyn Frontend,
+    inventory: &Observed,
+    lock: &Lock,
+    warnings: &[String],
+) -> Result<Approval, Error> {
+    frontend.report(Report::Inventory { observed: inventory, lock });
+    for warning in warnings {
+        frontend.note(&format!("warning: {warning}\n"));
+    }
+    approve(frontend, Confirmation::Destroy(&lock.pins.cluster_name))?;
+    Ok(Approval { removals: inventory.resources.keys().cloned().collect() })
+}
+
+/// The only input of the executor.
+pub(crate) struct ApprovedPlan<'a> {
+    checked: CheckedPlan<'a>,
+    approval: Approval,
+}
+
+impl<'a> ApprovedPlan<'a> {
+    pub(super) fn into_parts(self) -> (CheckedPlan<'a>, Approval) {
+        (self.checked, self.approval)
+    }
+}
+
+impl<'a> CheckedPlan<'a> {
+    /// Shows the whole plan, and asks `request`. An `apply` that changes nothing needs no answer.
+    pub(crate) fn approve(
+        self,
+        frontend: &dyn Frontend,
+        mut request: Confirmation<'_>,
+    ) -> Result<ApprovedPlan<'a>, Error> {
+        let Plan { report, preview, intent, .. } = self.plan();
+        if report.may_change() || frontend.is_dry_run() {
+            frontend.report(Report::Plan { plan: report, for_approval: !intent.goal.is_unattended() });
+        } else if intent.edit.is_none() && matches!(request, Confirmation::Apply) {
+            request = Confirmation::Implied("This verifies the cluster.");
+        }
+        for (component, difference) in irreversible_differences(&report.changes) {
+            let description = difference_sentence(difference);
+            frontend.note(&format!("warning: irreversible change to `{component}`: {description}\n"));
+        }
+
+        approve(frontend, request)?;
+        let approval = Approval { removals: preview.removals() };
+        Ok(ApprovedPlan { checked: self, approval })
+    }
+}

@@ -1,0 +1,89 @@
+//! The second stage of a change: the safety checks.
+
+use castrum_model::names::ResourceKind;
+use castrum_planner::plan::{Action, EnsureStep};
+
+use super::intent::Goal;
+use super::prepare::Plan;
+use super::safeguards::refuse_without_keyring;
+use super::saved_plan::plan_digest;
+use crate::access::site_preflight::{NewImages, preflight};
+use crate::error::{Error, ErrorClass};
+
+/// A plan that has passed every safety check.
+pub(crate) struct CheckedPlan<'a> {
+    plan: Plan<'a>,
+    /// The machine images that preflight has looked up.
+    images: NewImages,
+}
+
+impl<'a> Plan<'a> {
+    pub(crate) async fn check(self) -> Result<CheckedPlan<'a>, Error> {
+        self.preview.refuse_without_masters(self.lock.as_ref())?;
+        self.refuse_stale_saved_plan()?;
+        self.refuse_steps_beyond_goal()?;
+        self.report.check().map_err(|error| match self.intent.goal {
+            Goal::Restore => {
+                error.hint("run `castrum apply` first to apply the pending blueprint changes, or revert them")
+            }
+            _ => error,
+        })?;
+        let images = preflight(&self.preview).await?;
+        refuse_without_keyring(self.context, &self.preview.observed)?;
+        Ok(CheckedPlan { plan: self, images })
+    }
+
+    fn refuse_stale_saved_plan(&self) -> Result<(), Error> {
+        let Some(saved) = &self.intent.options.saved else { return Ok(()) };
+        if plan_digest(self.context, &self.report).is_ok_and(|digest| digest == saved.digest) {
+            return Ok(());
+        }
+        let text = "the saved plan is stale: the blueprint, the lock file or the cluster has changed";
+        let blueprint = self.context.project.blueprint_path().display();
+        Err(Error::new(ErrorClass::Stale, text)
+            .hint(format!("create a new plan with `castrum plan {blueprint} --out ...`")))
+    }
+
+    fn refuse_steps_beyond_goal(&self) -> Result<(), Error> {
+        match self.intent.goal {
+            Goal::RotateKeys => {
+                self.preview.refuse_machine_replacements("keys rotate")?;
+                self.refuse_scaling("keys rotate")
+            }
+            Goal::Restore => self.preview.refuse_machine_replacements("restore"),
+            Goal::Apply | Goal::RepairPlatform | Goal::RepairSoftware => Ok(()),
+        }
+    }
+
+    /// Refuses the command `verb` if its run would also create or delete a machine or a data disk.
+    fn refuse_scaling(&self, verb: &str) -> Result<(), Error> {
+        let steps = self.report.forecast.rounds.iter().flat_map(|round| &round.steps);
+        let created = steps.filter_map(|step| match &step.action {
+            Action::Ensure(EnsureStep { path, create: true, .. }) => Some(("create", path.clone())),
+            _ => None,
+        });
+        let deleted = self.preview.removals().into_iter().map(|path| ("delete", path));
+
+        for (action, path) in deleted.chain(created) {
+            let subject = match path.kind {
+                ResourceKind::Machine => "the machine of",
+                ResourceKind::Volume => "the data disk",
+                _ => continue,
+            };
+            return Err(Error::refused(format!("a pending change would {action} {subject} {}", path.name)).hint(format!(
+                "run `castrum apply` first, or revert the change; `castrum {verb}` does not create or delete machines or disks"
+            )));
+        }
+        Ok(())
+    }
+}
+
+impl<'a> CheckedPlan<'a> {
+    pub(crate) fn plan(&self) -> &Plan<'a> {
+        &self.plan
+    }
+
+    pub(super) fn into_parts(self) -> (Plan<'a>, NewImages) {
+        (self.plan, self.images)
+    }
+}

@@ -1,0 +1,58 @@
+//! What an operation asks for.
+
+use std::path::PathBuf;
+
+use castrum_planner::lock::{Lock, StateChange};
+
+use super::saved_plan::SavedPlan;
+use crate::offline_bundle::OfflineBundle;
+use crate::project::blueprint_edit::BlueprintEdit;
+
+#[derive(Default)]
+pub struct ApplyOptions {
+    /// Retry changes that nodes have rolled back.
+    pub retry: bool,
+    /// The saved plan to apply. The operation fails if the current plan differs from it.
+    pub saved: Option<SavedPlan>,
+    /// Delete the volumes of the releases that are uninstalled.
+    pub delete_volumes: bool,
+    /// The offline bundle to take all pins and files from.
+    pub bundle: Option<PathBuf>,
+}
+
+/// The purpose of a change. Every goal also rolls out the blueprint's pending changes to the platform.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Goal {
+    #[default]
+    Apply,
+    RotateKeys,
+    Restore,
+    /// An unattended repair of machines and components.
+    RepairPlatform,
+    /// An unattended repair of releases.
+    RepairSoftware,
+}
+
+impl Goal {
+    pub(super) fn changes_software(self) -> bool {
+        matches!(self, Self::Apply | Self::RepairSoftware)
+    }
+
+    pub(super) fn is_unattended(self) -> bool {
+        matches!(self, Self::RepairPlatform | Self::RepairSoftware)
+    }
+}
+
+/// A change that an operation asks for. Nothing in it is written before approval. The default is a plain `apply`.
+#[derive(Default)]
+pub(crate) struct Intent<'a> {
+    pub(crate) goal: Goal,
+    pub(crate) options: ApplyOptions,
+    /// A changed lock file.
+    pub(crate) next: Option<Lock>,
+    /// Changes to the recorded state, such as the start of a restore.
+    pub(crate) state_changes: Vec<StateChange>,
+    pub(crate) edit: Option<&'a BlueprintEdit>,
+    /// The offline bundle whose pins are in `next`.
+    pub(crate) bundle: Option<&'a OfflineBundle>,
+}

@@ -1,0 +1,114 @@
+//! The first stage of a change: observes the cluster and computes the plan. It writes nothing.
+
+use castrum_planner::lock::Lock;
+
+use super::intent::{Goal, Intent};
+use super::report::PlanReport;
+use crate::access::environment::lock_with_local_programs;
+use crate::access::moved_hosts::follow_moved_hosts;
+use crate::access::preview::{Preview, preview};
+use crate::error::Error;
+use crate::notifier::Notifier;
+use crate::project::context::Context;
+use crate::project::stack_secrets::pin_secrets;
+use crate::software::Software;
+
+/// An intent, with the observation that it was planned against.
+pub(crate) struct Plan<'a> {
+    pub(super) context: &'a Context,
+    pub(super) intent: Intent<'a>,
+    /// The lock file as the intent would leave it. `None` for a new cluster.
+    pub(crate) lock: Option<Lock>,
+    pub(crate) preview: Preview,
+    pub(super) software: Option<Software>,
+    pub(crate) report: PlanReport,
+}
+
+/// Fails only if no plan can be computed. An unsafe plan is returned, so that it can be shown.
+pub(crate) async fn prepare<'a>(
+    context: &'a Context,
+    notifier: &dyn Notifier,
+    mut intent: Intent<'a>,
+) -> Result<Plan<'a>, Error> {
+    let options = &mut intent.options;
+    if let Some(saved) = &options.saved {
+        options.retry |= saved.retry;
+        options.delete_volumes = saved.delete_volumes;
+    }
+    let lock = planned_lock(context, notifier, &mut intent).await?;
+
+    let mut software = None;
+    if intent.goal.changes_software() {
+        let pins = lock.as_ref().map(|lock| lock.pins.software.clone()).unwrap_or_default();
+        software = Some(Software::load(context, pins).await?);
+    }
+
+    let preview = Box::pin(observe(context, notifier, lock.as_ref(), &intent)).await?;
+    let mut report = preview.plan(context, lock.as_ref())?;
+    if let Some(software) = &software {
+        report.software =
+            Box::pin(software.plan(context, notifier, &preview, intent.options.delete_volumes)).await?;
+    }
+    notifier.note(&context.release_mismatch_notes(lock.as_ref()));
+    Ok(Plan { context, intent, lock, preview, software, report })
+}
+
+/// Returns the lock file to plan with. Adds moved hosts and the intent's state changes to it, and to `intent.next`.
+async fn planned_lock(
+    context: &Context,
+    notifier: &dyn Notifier,
+    intent: &mut Intent<'_>,
+) -> Result<Option<Lock>, Error> {
+    let mut lock =
+        if intent.next.is_some() { intent.next.clone() } else { lock_with_local_programs(context)? };
+    let change_state =
+        |lock: &mut Lock| intent.state_changes.iter().for_each(|change| lock.state.apply(change.clone()));
+    if let Some(lock) = &mut lock {
+        change_state(lock);
+    }
+
+    // Following a moved host needs a person's approval.
+    let moved = if intent.goal.is_unattended() {
+        Vec::new()
+    } else {
+        follow_moved_hosts(context, notifier, lock.as_mut()).await?
+    };
+    if !moved.is_empty() || !intent.state_changes.is_empty() {
+        let mut next = intent.next.take().map_or_else(|| context.existing_lock(), Ok)?;
+        change_state(&mut next);
+        for host in moved {
+            host.record(&mut next);
+        }
+        intent.next = Some(next);
+    }
+    Ok(lock)
+}
+
+/// Observes the cluster, and refuses a blueprint that no sequence of steps can reach from there.
+async fn observe(
+    context: &Context,
+    notifier: &dyn Notifier,
+    lock: Option<&Lock>,
+    intent: &Intent<'_>,
+) -> Result<Preview, Error> {
+    let mut current = lock.cloned();
+    if let Some(current) = &mut current {
+        context.stack_version(&current.pins)?;
+        pin_secrets(context, &mut current.pins)?;
+    }
+    let mut preview = preview(context, notifier, current).await?;
+    if intent.options.retry {
+        preview.desired = preview.desired.with_retries(&preview.observed);
+    }
+    // The plan uses throwaway keys, because a rotation that has begun cannot be undone.
+    if intent.goal == Goal::RotateKeys && context.has_keyring()? {
+        let keys = context.trust(&preview.desired.cluster)?.preview_rotation()?;
+        preview.desired = preview.desired.with_keys(keys);
+    }
+
+    context.refuse_renamed(lock)?;
+    context.refuse_overlaps(&preview)?;
+    context.refuse_fixed_settings(lock, &preview)?;
+    preview.masters(lock)?;
+    Ok(preview)
+}
