@@ -57,6 +57,10 @@ fn assert_machines_boot(cloud: Cloud, cidr: &str) {
     });
     let mut world = TestCluster::with_blueprint(cloud.name(), &format!("{blueprint:#}"));
     world.environment.clone_from(&account.environment);
+    if cloud == Cloud::OpenStack {
+        // These route the API calls through the test's proxy, but would also keep the CLI from its packages and its cache.
+        world.environment.retain(|name, _| !["HOME", "HTTP_PROXY", "NO_PROXY"].contains(&name.as_str()));
+    }
     let network = NetworkSpec { nodes: 3, cidr: Some(cidr.to_owned()), ..NetworkSpec::default() };
     let hosts = ExistingHosts::prepare(world.dir(), network);
 
