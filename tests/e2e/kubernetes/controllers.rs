@@ -302,6 +302,7 @@ fn dropped_traffic_is_diagnosed(world: &TestCluster) {
             "the chain `rules` of the table `inet site` has the policy drop",
         ),
         ("hook input priority 0; udp dport 8472 drop;", "allow UDP port 8472"),
+        ("hook output priority 0; udp dport 8472 meta length > 1300 drop;", "but full-size packets do not"),
         (
             "hook forward priority 0; tcp dport 10250 drop;",
             "a pod cannot reach masters-1.example.org, although its node can",

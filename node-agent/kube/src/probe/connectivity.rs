@@ -16,6 +16,8 @@ use crate::network::{DNS_ADDRESS, VXLAN_PORT, cni, rules};
 const SERVICE_PORT: u16 = 80;
 const POD_PORT: u16 = 8080;
 const KUBELET_PORT: u16 = 10250;
+/// Larger than the largest MTU in common use, so the first fragment is a full-size packet.
+const LARGE_DATAGRAM_BYTES: usize = 9001;
 const EGRESS_ADVICE: &str = "check that the node's firewall forwards and masquerades pod traffic";
 
 /// Verifies that the pod resolves and reaches its own Service.
@@ -69,6 +71,15 @@ pub async fn check_cluster(address: Ipv4Addr, peers: &[Peer], resolvers: &[IpAdd
         let symptom = format!("a pod reaches {names}, but no pod there ({error})");
         let advice = format!("if no fault is reported there, allow UDP port {VXLAN_PORT} between the nodes");
         return Err(diagnose(&symptom, &[NfHook::Input, NfHook::Forward], &advice).await);
+    }
+    if let Some(peer) = peers.first()
+        && !pod.delivers(peer.pod_address, LARGE_DATAGRAM_BYTES).await
+        && pod.delivers(peer.pod_address, 1).await
+    {
+        bail!(
+            "small packets reach the pods on {}, but full-size packets do not: set `host.mtu` to the MTU of the path between the nodes",
+            peer.node
+        );
     }
 
     check_resolvers(pod, resolvers).await

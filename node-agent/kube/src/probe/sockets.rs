@@ -12,6 +12,7 @@ use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
+const DISCARD_PORT: u16 = 9;
 /// containerd mounts the network namespace of each pod here.
 const NAMESPACES: &str = "/run/netns";
 
@@ -29,6 +30,18 @@ impl Origin {
             Ok(TcpStream::connect_timeout(&SocketAddr::from((address, port)), TIMEOUT).map(drop)?)
         })
         .await
+    }
+
+    /// Whether a UDP datagram of `bytes` reaches a closed port, which the receiver confirms with an ICMP error.
+    pub async fn delivers(self, address: Ipv4Addr, bytes: usize) -> bool {
+        let send = move || {
+            let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+            socket.set_read_timeout(Some(TIMEOUT))?;
+            socket.connect((address, DISCARD_PORT))?;
+            socket.send(&vec![0; bytes])?;
+            Ok(socket.recv(&mut [0]).is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused))
+        };
+        self.run(send).await.unwrap_or(false)
     }
 
     /// Asks `server` for an A record. Returns `None` if the response has none, and fails if there is no response or the
@@ -87,6 +100,6 @@ impl Origin {
 /// Whether this thread's namespace has the address. Only then does the kernel use it as the source of packets to it.
 fn is_local(address: Ipv4Addr) -> bool {
     let source = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))
-        .and_then(|socket| socket.connect((address, 9)).and_then(|()| socket.local_addr()));
+        .and_then(|socket| socket.connect((address, DISCARD_PORT)).and_then(|()| socket.local_addr()));
     source.is_ok_and(|source| source.ip() == address)
 }
