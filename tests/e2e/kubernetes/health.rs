@@ -20,6 +20,7 @@ fn faults_are_reported_and_do_not_block_their_repair() {
         ("crash loop", crash_loop_is_reported_with_its_events),
         ("blocked pods", apply_fails_if_its_release_blocks_new_pods),
         ("webhook", releases_change_while_a_webhook_breaks_the_platform),
+        ("broad webhook", release_whose_webhook_blocks_all_writes_is_uninstalled),
         ("NOSPACE", larger_quota_repairs_a_full_etcd),
         ("destroy", TestCluster::destroy_ok),
     ];
@@ -201,6 +202,18 @@ fn releases_change_while_a_webhook_breaks_the_platform(world: &TestCluster) {
     world.set("software", json!({}));
     apply(world);
     assert_eq!(world.kubectl(&["get", "deployments,validatingwebhookconfigurations", "--output=name"]), "");
+}
+
+fn release_whose_webhook_blocks_all_writes_is_uninstalled(world: &TestCluster) {
+    let rules = json!([{ "apiGroups": ["*"], "apiVersions": ["*"], "resources": ["ingresses"], "operations": ["CREATE", "UPDATE"] }]);
+    declare(world, "guard", &[failing_webhook(&rules)]);
+    apply(world);
+    let widen = r#"--patch=[{"op":"replace","path":"/webhooks/0/rules/0/resources","value":["*"]}]"#;
+    world.kubectl(&["patch", "validatingwebhookconfiguration/guard", "--type=json", widen]);
+    await_problem(world, "platform", "guard.example.org");
+
+    world.set("software", json!({}));
+    apply(world);
 }
 
 fn larger_quota_repairs_a_full_etcd(world: &TestCluster) {

@@ -79,9 +79,9 @@ impl Api {
         json(request.header(CONTENT_TYPE, "application/apply-patch+yaml").body(yaml.to_owned())).await
     }
 
-    /// Succeeds if the object does not exist.
+    /// Succeeds if the object does not exist. Does not wait for its dependents, even if an earlier deletion asked for that.
     pub async fn delete(&self, path: &str) -> Result<(), Error> {
-        send(self.request(Method::DELETE, path, &[])).await.map(drop)
+        send(self.request(Method::DELETE, path, &[("propagationPolicy", "Background")])).await.map(drop)
     }
 
     fn request(&self, method: Method, path: &str, query: &[(&str, &str)]) -> RequestBuilder {

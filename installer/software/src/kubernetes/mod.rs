@@ -89,14 +89,35 @@ impl Kubernetes {
         Ok(())
     }
 
-    /// Deletes a release's admission webhooks if one of its workloads is gone or has no ready pod. A webhook without a
-    /// server can reject the uninstall. A working one stays, because it may protect data.
-    async fn delete_dead_webhooks(&self, change: &ReleaseChange, revision: &Revision) -> Result<(), Error> {
-        let live = LiveObjects::of(&self.api, std::slice::from_ref(revision)).await?;
-        if !revision.has_stopped_workload(&live) {
-            return Ok(());
+    /// Runs `helm uninstall`. A webhook without a server can reject that, so it is deleted first. A working one stays until
+    /// Helm deletes it, because it may protect data.
+    async fn run_uninstall(&self, change: &ReleaseChange, revisions: &[Revision]) -> Result<(), Error> {
+        let live = LiveObjects::of(&self.api, revisions).await?;
+        if revisions.iter().any(|revision| revision.has_stopped_workload(&live)) {
+            self.delete_webhooks(change).await?;
         }
 
+        let uninstall = async || {
+            let mut command = self.helm(&change.namespace).await?;
+            command.args(["uninstall", change.name.as_str(), "--ignore-not-found", "--cascade=foreground"]);
+            helm::run(command, &[]).await
+        };
+        let mut result = uninstall().await;
+        if result
+            .as_ref()
+            .is_err_and(|error| error.causes.iter().any(|line| line.contains("failed calling webhook")))
+        {
+            self.delete_webhooks(change).await?;
+            result = uninstall().await;
+        }
+        result
+            .map_err(|error| Error { message: format!("failed to uninstall `{}`", change.name), ..error })?;
+
+        // Helm's deletion needs the garbage collector, which such a webhook can block too.
+        self.delete_webhooks(change).await
+    }
+
+    async fn delete_webhooks(&self, change: &ReleaseChange) -> Result<(), Error> {
         for kind in ["mutating", "validating"] {
             let path = format!("/apis/admissionregistration.k8s.io/v1/{kind}webhookconfigurations");
             for AnyObject { metadata } in self.api.list_as(&path, &[]).await? {
@@ -331,14 +352,7 @@ impl Kubernetes {
     /// Removes a release. Deletes `change.volumes` only if `delete_volumes`.
     pub async fn uninstall(&self, change: &ReleaseChange, delete_volumes: bool) -> Result<(), Error> {
         let revisions = Revision::latest(&self.api, Some((&change.namespace, change.name.as_str()))).await?;
-        if let Some(revision) = revisions.first() {
-            self.delete_dead_webhooks(change, revision).await?;
-        }
-        let mut command = self.helm(&change.namespace).await?;
-        command.args(["uninstall", change.name.as_str(), "--ignore-not-found", "--cascade=foreground"]);
-        helm::run(command, &[])
-            .await
-            .map_err(|error| Error { message: format!("failed to uninstall `{}`", change.name), ..error })?;
+        self.run_uninstall(change, &revisions).await?;
         // Helm's own `--wait` sometimes fails at once on an object that is still terminating.
         let deleted = async {
             while let Some(revision) = revisions.first()
