@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use castrum_model::names::{ComponentName, Timestamp};
 use castrum_model::status::CertificateUse;
 use castrum_model::trust::{Expiry, Validity};
-use castrum_planner::health::{AgentReachability, ClusterHealth, HealthState, MachineState};
+use castrum_planner::health::{AgentReachability, ClusterHealth, HealthState, MachineState, NodeHealth};
 use castrum_planner::plan::Progress;
 use serde_json::{Value, json};
 
@@ -72,6 +72,12 @@ fn headline(cluster: &ClusterView<'_>, health: &ClusterHealth, opts: &Opts) -> S
         Progress::Converged => (Tone::Good, "up to date"),
         Progress::Partial => (Tone::Bad, "partially applied, with failures"),
         Progress::Pending if is_absent => (Tone::Warn, "destroyed or not created yet"),
+        Progress::Pending
+            if cluster.plan.steps.is_empty()
+                && health.nodes.values().any(NodeHealth::has_failing_component) =>
+        {
+            (Tone::Bad, "not healthy")
+        }
         Progress::Pending => (Tone::Warn, "changes pending"),
     };
     let nodes = format!("{healthy} of {} healthy", counted(health.nodes.len(), "node"));
