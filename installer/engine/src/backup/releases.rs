@@ -208,7 +208,9 @@ impl<'a> Releases<'a> {
             )
             .hint("check the release with `castrum status`"));
         };
-        let node = string(pod, "/spec/nodeName").parse().with_class(ErrorClass::Other)?;
+        // The name of a Node may end with a domain.
+        let node = string(pod, "/spec/nodeName").split('.').next().unwrap_or_default();
+        let node = node.parse().with_class(ErrorClass::Other)?;
         let (pod, kubectl, kubeconfig) = (
             string(pod, "/metadata/name").to_owned(),
             &self.kubectl,
