@@ -154,7 +154,7 @@ impl OfflineBundle {
 
     /// The cluster's lock file, or a new one, with the bundle's pins.
     pub(crate) fn next_lock(&self, context: &Context, notifier: &dyn Notifier) -> Result<Lock, Error> {
-        let mut lock = context.project.lock_or_new(&context.blueprint.name)?;
+        let mut lock = context.lock_or_new()?;
         let changed = merge_pins(&mut lock.pins, &self.index);
         if !changed.is_empty() {
             let names = changed.iter().map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ");
@@ -208,7 +208,7 @@ fn select_pins(context: &Context, index: &mut BundleIndex) -> Result<(), Error> 
         ))
         .hint("create and apply a bundle with the same `castrum` binary"));
     }
-    let mut pins = context.project.lock_or_new(&context.blueprint.name)?.pins;
+    let mut pins = context.lock_or_new()?.pins;
     pins.stack = Some(index.stack.clone());
     let version = context.stack_version(&pins)?;
     if index.stack.name != context.stack.name || index.stack.version != version {

@@ -257,7 +257,7 @@ async fn start(
     let Plan { context, intent, preview, software, report, .. } = plan;
     let project = &context.project;
     let deployed = &report.deployed_versions;
-    let mut lock = intent.next.take().map_or_else(|| project.lock_or_new(&context.blueprint.name), Ok)?;
+    let mut lock = intent.next.take().map_or_else(|| context.lock_or_new(), Ok)?;
     let masters = preview.masters(Some(&lock))?;
     lock.state.apply(StateChange::SetMasters(masters));
     lock.pins.variables = overridden_variables(&context.document, &lock.pins);

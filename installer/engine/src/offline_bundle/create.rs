@@ -44,7 +44,7 @@ pub async fn create_bundle(
         .map_err(|error| cannot_write(out, &error))?;
     let (cache, events) = (cache()?, fetch_events(notifier));
 
-    let mut lock = context.project.lock_or_new(&context.blueprint.name)?;
+    let mut lock = context.lock_or_new()?;
     let version = context.stack_version(&lock.pins)?;
     let mut software = Software::load(context, lock.pins.software.clone()).await?;
     software.pins.charts.retain(|name, _| context.blueprint.software.contains_key(name));

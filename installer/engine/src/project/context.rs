@@ -20,8 +20,8 @@ use castrum_planner::lock::{
 };
 use castrum_software::sources::Charts;
 use castrum_state::keyring::trust::Trust;
-use castrum_state::keyring::{KeyringFile, Unlock, storage_of};
-use castrum_state::store::{Project, is_stream};
+use castrum_state::keyring::{KeyringFile, Unlock, keyring_owner, storage_of};
+use castrum_state::store::{Project, is_stream, random_bytes};
 
 use super::host_files::read_host_files;
 use super::problems::unknown_reference;
@@ -152,9 +152,45 @@ impl Context {
         Self { is_observer: true, ..self }
     }
 
-    /// The lock file; `None` if nothing was ever applied.
+    /// The lock file; `None` if nothing was ever applied. Fails if a keyring shows that the lock file was lost.
     pub fn lock(&self) -> Result<Option<Lock>, Error> {
-        Ok(self.project.read_lock()?)
+        let lock = self.project.read_lock()?;
+        if lock.is_some() || !self.has_keyring()? {
+            return Ok(lock);
+        }
+        // A first `apply` may have written both files meanwhile.
+        let lock = self.project.read_lock()?;
+        self.refuse_other_keyring(lock.as_ref())?;
+        Ok(lock)
+    }
+
+    /// The lock file, or a new one with a random cluster id.
+    pub(crate) fn lock_or_new(&self) -> Result<Lock, Error> {
+        self.lock()?.map_or_else(
+            || Ok(Lock::new(ClusterId::from_bytes(random_bytes()?), self.blueprint.name.clone())),
+            Ok,
+        )
+    }
+
+    /// Fails if the keyring belongs to a cluster that `lock` does not describe. Resources are found by the id in the lock
+    /// file, so that cluster would look empty.
+    pub(crate) fn refuse_other_keyring(&self, lock: Option<&Lock>) -> Result<(), Error> {
+        let storage = storage_of(&self.project)?;
+        let Some(owner) = keyring_owner(&storage)? else { return Ok(()) };
+        let problem = match lock {
+            Some(lock) if lock.pins.cluster_id == owner => return Ok(()),
+            Some(lock) => format!("belongs to the cluster {}", lock.pins.cluster_id),
+            None => "is missing".to_owned(),
+        };
+
+        let keyring = storage.path().display();
+        let text = format!(
+            "the lock file `{}` {problem}, but `{keyring}` is the keyring of the cluster {owner}",
+            self.project.lock_path().display()
+        );
+        Err(Error::refused(text)
+            .hint(format!("restore the lock file of the cluster {owner} from version control; that cluster may still be running"))
+            .hint(format!("only if you have destroyed that cluster, move `{keyring}` elsewhere")))
     }
 
     /// The lock file of a cluster that must exist.

@@ -190,3 +190,13 @@ impl fmt::Debug for KeyringFile {
             .finish_non_exhaustive()
     }
 }
+
+/// The cluster that a keyring belongs to, which needs no key to read. `None` if the keyring is missing or damaged.
+pub fn keyring_owner(storage: &Storage) -> Result<Option<ClusterId>, KeyringError> {
+    if !storage.exists()? {
+        return Ok(None);
+    }
+    let bytes = storage.read()?;
+    let file = EncryptedFile::<_, Metadata>::open(FileKind::Keyring, storage.path(), bytes.as_slice());
+    Ok(file.ok().map(|file| file.metadata.cluster))
+}

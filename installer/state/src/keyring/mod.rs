@@ -43,7 +43,7 @@ use secret::Secret;
 pub use certificate::{ClientIdentity, IssuedCertificate, NodeIdentity};
 pub use contents::{EnrolledKey, EnrollmentRecord};
 pub use error::{EnrollError, IssueError, KeyringError};
-pub use file::KeyringFile;
+pub use file::{KeyringFile, keyring_owner};
 pub use rotation::{KeyInfo, KeyUse};
 pub use seeds::Seeds;
 pub use storage::{Storage, storage_of};

@@ -312,14 +312,6 @@ impl Project {
         self.write_lock(&lock).map(|()| changed)
     }
 
-    /// Reads the lock file, or returns a new one with a random cluster ID.
-    pub fn lock_or_new(&self, name: &ClusterName) -> Result<Lock, ProjectError> {
-        if let Some(lock) = self.read_lock()? {
-            return Ok(lock);
-        }
-        Ok(Lock::new(ClusterId::from_bytes(random_bytes()?), name.clone()))
-    }
-
     /// Creates the work directory with mode 0700, and excludes it from version control.
     pub fn create_work_dir(&self) -> Result<(), ProjectError> {
         use std::os::unix::fs::DirBuilderExt as _;

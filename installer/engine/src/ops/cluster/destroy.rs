@@ -22,6 +22,7 @@ use crate::reconcile::{Engine, Noop, Sites};
 pub async fn destroy(context: &Context, frontend: &dyn Frontend) -> Result<Option<RunResult>, Error> {
     let operation = Operation::begin(context, frontend, "destroy")?;
     let Some(lock) = context.lock()? else { return Ok(None) };
+    context.refuse_other_keyring(Some(&lock))?;
     // A variable may select the region or account in which the resources are.
     refuse_omitted_variables(&context.document, &lock.pins)?;
     let sites = context.sites(&lock).await?;

@@ -140,7 +140,7 @@ pub async fn upgrade(
     target: UpgradeTarget<'_>,
 ) -> Result<Option<ApplyResult>, Error> {
     if matches!(target, UpgradeTarget::Packages(_)) && !is_simulated(context) {
-        let lock = context.project.lock_or_new(&context.blueprint.name)?;
+        let lock = context.lock_or_new()?;
         if lock.pins.components.is_empty() {
             pin_newest(context, frontend, &lock, target, &fetch_events(frontend)).await?;
             frontend.note(
