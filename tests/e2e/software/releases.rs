@@ -18,6 +18,7 @@ const TOKEN: &str = "token-that-must-stay-secret";
 const STEPS: &[Step] = &[
     ("manifests and drift", deleted_object_is_planned_and_repaired),
     ("repository, upgrade and rollback", chart_stays_pinned_until_upgrade),
+    ("CRDs of others", chart_changes_only_its_own_crds),
     ("failed upgrade", failed_release_is_explained_and_rolled_back),
     ("killed install", killed_install_is_completed),
     ("volumes", volumes_are_deleted_only_on_request),
@@ -153,6 +154,28 @@ fn chart_stays_pinned_until_upgrade(world: &TestCluster) {
     assert_eq!(spec(), r#"{"new":"1.1.0"}"#, "the CRD was not upgraded");
     world.run_ok(&["rollback", "--yes"]);
     assert_eq!(spec(), r#"{"old":"1.0.0"}"#);
+}
+
+fn chart_changes_only_its_own_crds(world: &TestCluster) {
+    let subchart = "{name: sub, version: 1.0.0, condition: sub.enabled}";
+    write(
+        world,
+        "other/Chart.yaml",
+        &format!("{{apiVersion: v2, name: other, version: 1.0.0, dependencies: [{subchart}]}}"),
+    );
+    write(world, "other/charts/sub/Chart.yaml", "{apiVersion: v2, name: sub, version: 1.0.0}");
+    let definitions = ["widget", "sprocket"].map(|name| crd(name, &json!({})));
+    write(world, "other/charts/sub/crds/all.yaml", &definitions.join("---\n"));
+
+    for enabled in [false, true] {
+        world.set(
+            "software.other",
+            json!({ "chart": "./other", "values": { "sub": { "enabled": enabled } } }),
+        );
+        world.apply_ok();
+        assert_eq!(world.try_kubectl(&["get", "crd/sprockets.example.org"]).is_ok(), enabled);
+        assert_eq!(world.kubectl(&["get", "widget/w", "--output=jsonpath={.spec}"]), r#"{"old":"1.0.0"}"#);
+    }
 }
 
 fn failed_release_is_explained_and_rolled_back(world: &TestCluster) {

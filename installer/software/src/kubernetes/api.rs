@@ -74,8 +74,8 @@ impl Api {
     }
 
     /// Creates or updates an object by server-side apply, and returns it.
-    pub async fn apply(&self, path: &str, yaml: &str) -> Result<Value, Error> {
-        let request = self.request(Method::PATCH, path, &[("fieldManager", "castrum"), ("force", "true")]);
+    pub async fn apply(&self, path: &str, manager: &str, yaml: &str) -> Result<Value, Error> {
+        let request = self.request(Method::PATCH, path, &[("fieldManager", manager), ("force", "true")]);
         json(request.header(CONTENT_TYPE, "application/apply-patch+yaml").body(yaml.to_owned())).await
     }
 

@@ -1,6 +1,7 @@
 //! Installs releases on Kubernetes with Helm.
 
 pub mod api;
+mod crds;
 mod diagnosis;
 pub mod health;
 mod objects;
@@ -20,17 +21,15 @@ use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::chart::{documents, parse_document};
 use crate::helm::{self, StagedChart};
 use crate::{Deployment, Error, ErrorKind, Reporter};
-use api::{Api, has_condition, string};
+use api::{Api, string};
 use objects::AnyObject;
 use releases::{DATA_FORMAT_LABEL, DIGEST_LABEL, LiveObjects, Revision};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const DELETION_TIMEOUT: Duration = Duration::from_mins(5);
-const CRD_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long a rollback waits at least, because the release's own `timeout` may be why it failed.
 const MIN_ROLLBACK_SECONDS: u32 = 300;
 
@@ -59,34 +58,13 @@ impl Kubernetes {
         Ok(command)
     }
 
-    /// Helm itself installs the CRDs in `crds/` only once, and never upgrades them.
-    async fn apply_crds(&self, deployment: &Deployment, chart: &StagedChart) -> Result<(), Error> {
-        if !deployment.chart.files.keys().any(|path| path.starts_with("crds/") || path.starts_with("charts/"))
-        {
-            return Ok(());
-        }
-        let mut command = self.helm(&deployment.release.namespace).await?;
-        command.args(["show", "crds"]).arg(chart.path());
-        for document in documents(&helm::run(command, &[]).await?) {
-            let definition: Value = parse_document(document)
-                .map_err(|cause| Error::other(format!("a CRD is not valid: {cause}")))?;
-            if definition["kind"] != "CustomResourceDefinition" {
-                continue;
-            }
-            let name = string(&definition, "/metadata/name");
-            let path = format!("/apis/apiextensions.k8s.io/v1/customresourcedefinitions/{name}");
-            let establish = async {
-                let mut current = self.api.apply(&path, document).await?;
-                while !has_condition(&current, "Established") {
-                    sleep(POLL_INTERVAL).await;
-                    current = self.api.get(&path).await?;
-                }
-                Ok::<(), Error>(())
-            };
-            let late = |_| Error::other(format!("the API did not start serving the CRD `{name}`"));
-            timeout(CRD_TIMEOUT, establish).await.map_err(late)??;
-        }
-        Ok(())
+    /// A `helm template` command for the cluster's version of Kubernetes.
+    async fn template(&self, change: &ReleaseChange) -> Result<Command, Error> {
+        let version = self.api.get("/version").await?;
+        let mut command = self.helm(&change.namespace).await?;
+        command.args(["template", change.name.as_str(), "--skip-tests", "--skip-schema-validation"]);
+        command.args(["--kube-version", string(&version, "/gitVersion")]);
+        Ok(command)
     }
 
     /// Runs `helm uninstall`. A webhook without a server can reject that, so it is deleted first. A working one stays until
@@ -154,7 +132,7 @@ impl Kubernetes {
     ) -> Result<(), Error> {
         let (name, namespace) = (change.name.as_str(), change.namespace.as_str());
         let chart = StagedChart::new(&deployment.chart)?;
-        self.apply_crds(deployment, &chart).await?;
+        self.apply_crds(change, deployment, report).await?;
         let mut command = self.helm(namespace).await?;
         command.args([
             "upgrade",

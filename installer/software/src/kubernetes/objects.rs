@@ -14,6 +14,13 @@ pub struct Metadata {
     pub annotations: BTreeMap<String, String>,
     pub creation_timestamp: Option<jiff::Timestamp>,
     pub deletion_timestamp: Option<jiff::Timestamp>,
+    pub managed_fields: Vec<ManagedFields>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct ManagedFields {
+    pub manager: String,
 }
 
 #[derive(Default, Deserialize)]

@@ -26,7 +26,7 @@ impl<'a> ProbeRequest<'a> {
         let id = jiff::Timestamp::now().as_microsecond().to_string();
         let metadata = json!({ "name": "pod-probe-request", "labels": { REQUEST_LABEL: id } });
         let lease = json!({ "apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": metadata });
-        api.apply(LEASE, &lease.to_string()).await?;
+        api.apply(LEASE, "castrum", &lease.to_string()).await?;
         Ok(Self { api, id })
     }
 

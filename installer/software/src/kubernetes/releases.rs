@@ -95,8 +95,13 @@ impl Revision {
         self.secret["metadata"]["labels"][name].as_str()
     }
 
+    /// The name of the release.
+    pub fn release(&self) -> &str {
+        self.label("name").unwrap_or_default()
+    }
+
     fn key(&self) -> (String, String) {
-        (self.namespace().to_owned(), self.label("name").unwrap_or_default().to_owned())
+        (self.namespace().to_owned(), self.release().to_owned())
     }
 
     fn namespace(&self) -> &str {
