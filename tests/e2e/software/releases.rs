@@ -21,6 +21,7 @@ const STEPS: &[Step] = &[
     ("CRDs of others", chart_changes_only_its_own_crds),
     ("failed upgrade", failed_release_is_explained_and_rolled_back),
     ("killed install", killed_install_is_completed),
+    ("operation of someone else", pending_operation_from_elsewhere_is_left_alone),
     ("volumes", volumes_are_deleted_only_on_request),
     ("unused claim", unused_claim_is_explained_and_installs_once_mounted),
     ("tunnel", releases_are_installed_through_ssh),
@@ -234,6 +235,19 @@ fn killed_install_is_completed(world: &TestCluster) {
         });
         assert_eq!(planned(world), Vec::<String>::new());
     }
+}
+
+fn pending_operation_from_elsewhere_is_left_alone(world: &TestCluster) {
+    let revision = "secret/sh.helm.release.v1.dies.v2";
+    world.kubectl(&["label", "--overwrite", revision, "status=pending-upgrade", "castrum.internal/origin-"]);
+    world.set("software.dies.timeout", json!("10s"));
+    let ran = world.apply();
+    assert!(ran.code == 25 && printed(&ran, "may still be running"), "{}", ran.tail());
+    assert_eq!(
+        world.kubectl(&["get", revision, "--output=jsonpath={.metadata.labels.status}"]),
+        "pending-upgrade"
+    );
+    world.kubectl(&["label", "--overwrite", revision, "status=deployed"]);
 }
 
 /// The Helm process that installs the release `name` for this cluster.

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
+use castrum_model::names::Digest;
 use castrum_planner::lock::Lock;
 use castrum_planner::software::{ObservedRelease, ReleaseInfo};
 use castrum_software::helm;
@@ -54,6 +56,7 @@ pub(crate) async fn kubernetes(context: &Context) -> Result<Kubernetes, Error> {
         api: Api::new(&issued.ca, &issued.identity, &spec.server_name, address)?,
         kubeconfig: helm::inheritable_file(issued.text.as_bytes()).map_err(helm::cannot_run)?,
         tunnel,
+        origin: origin(context),
         cache: cache()?,
         channel: context.blueprint.stack.channel.clone(),
         helm: OnceCell::new(),
@@ -91,4 +94,10 @@ pub(crate) fn release_infos(context: &Context, observed: Vec<ObservedRelease>) -
             Some(release);
     }
     all.into_values().collect()
+}
+
+/// Identifies the work directory. A copy of it, or the same path on another machine, was created at another time.
+fn origin(context: &Context) -> String {
+    let metadata = context.project.work_dir().metadata().ok();
+    Digest::of_json(&metadata.map(|directory| (directory.ino(), directory.created().ok()))).short().to_owned()
 }

@@ -113,7 +113,7 @@ impl Software {
 }
 
 /// Takes a file lock that Helm processes inherit. After Castrum was killed, this waits until they have finished, so a
-/// release that is still pending has no live process.
+/// revision from this directory that is still pending has no live process.
 async fn lock_for_helm(context: &Context, engine: &Engine) -> Result<File, Error> {
     let path = context.project.work_dir().join("helm.lock");
     let file = File::create(&path).map_err(|error| cannot_write(&path, &error))?;

@@ -5,6 +5,7 @@ mod crds;
 mod diagnosis;
 pub mod health;
 mod objects;
+mod pending;
 pub mod probe;
 mod releases;
 
@@ -13,7 +14,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use castrum_artifacts::Cache;
-use castrum_planner::software::{ObservedRelease, ReleaseAction, ReleaseChange, ReleaseStatus, ScaledDown};
+use castrum_planner::software::{ObservedRelease, ReleaseAction, ReleaseChange, ScaledDown};
 use futures_util::future::try_join;
 use serde_json::Value;
 use tokio::process::Command;
@@ -40,6 +41,8 @@ pub struct Kubernetes {
     pub kubeconfig: File,
     /// The tasks that forward the connection through SSH, if this machine cannot reach the API.
     pub tunnel: JoinSet<()>,
+    /// Identifies this machine and the project's directory, as a label value.
+    pub origin: String,
     pub cache: Cache,
     /// The conda channel from which Helm is downloaded.
     pub channel: Option<String>,
@@ -128,6 +131,7 @@ impl Kubernetes {
         &self,
         change: &ReleaseChange,
         deployment: &Deployment,
+        revision: u32,
         report: Reporter<'_>,
     ) -> Result<(), Error> {
         let (name, namespace) = (change.name.as_str(), change.namespace.as_str());
@@ -148,6 +152,7 @@ impl Kubernetes {
             "--wait-for-jobs",
             &format!("--timeout={}s", deployment.release.timeout_seconds),
         ]);
+        command.arg(self.origin_flag(revision));
         command.arg(format!("--labels={DIGEST_LABEL}={}", deployment.desired.digest.short()));
         command.args(
             deployment
@@ -247,17 +252,6 @@ impl Kubernetes {
         vec![format!("correct `software.{name}` in the blueprint{or_wait} and run `castrum apply` again")]
     }
 
-    /// Marks the release's latest revision as failed if it is pending, and returns its number.
-    async fn fail_pending_revision(&self, change: &ReleaseChange) -> Result<Option<u32>, Error> {
-        let latest =
-            Revision::latest(&self.api, Some((&change.namespace, change.name.as_str()))).await?.pop();
-        let number = latest.as_ref().map(Revision::number);
-        if let Some(pending) = latest.filter(|revision| revision.status() == ReleaseStatus::Pending) {
-            pending.mark_failed(&self.api).await?;
-        }
-        Ok(number)
-    }
-
     /// All releases in the cluster, including those of other owners.
     pub async fn observe(&self) -> Result<Vec<ObservedRelease>, Error> {
         let claims = self.api.list_metadata("/api/v1/persistentvolumeclaims", &[]);
@@ -286,18 +280,19 @@ impl Kubernetes {
         deployment: &Deployment,
         report: Reporter<'_>,
     ) -> Result<(), Error> {
-        let before = self.fail_pending_revision(change).await?;
+        let limit = Duration::from_secs(deployment.release.timeout_seconds.into());
+        let number = self.await_idle(change, limit, report).await?;
         if change.action == ReleaseAction::Repair {
             self.restore_replicas(&change.scaled_down).await?;
         }
-        let Err(mut error) = self.upgrade(change, deployment, report).await else { return Ok(()) };
+        let Err(mut error) = self.upgrade(change, deployment, number, report).await else { return Ok(()) };
         let failed = format!("failed to {} `{}`", change.action.as_str(), change.name);
         error.causes.extend(error.causes.is_empty().then(|| error.message.clone()));
-        match self.fail_pending_revision(change).await {
-            Ok(after) if after == before => {
+        match self.end_own_revision(change, number).await {
+            Ok(false) => {
                 return Err(Error { message: format!("{failed}; no new revision was created"), ..error });
             }
-            Ok(_) => {}
+            Ok(true) => {}
             Err(unreachable) => {
                 error.causes.push(unreachable.message);
                 return Err(Error {

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read as _, Write as _};
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -91,7 +92,7 @@ impl Revision {
         all
     }
 
-    fn label(&self, name: &str) -> Option<&str> {
+    pub fn label(&self, name: &str) -> Option<&str> {
         self.secret["metadata"]["labels"][name].as_str()
     }
 
@@ -120,7 +121,12 @@ impl Revision {
         }
     }
 
-    /// Ends an operation whose Helm process has died. Helm refuses to change a release that is pending.
+    pub fn age(&self) -> Duration {
+        let created = string(&self.secret, "/metadata/creationTimestamp").parse().ok();
+        created.and_then(|at| jiff::Timestamp::now().duration_since(at).try_into().ok()).unwrap_or_default()
+    }
+
+    /// Ends an operation whose Helm process has died. Fails if the revision has changed since it was read.
     pub async fn mark_failed(mut self, api: &Api) -> Result<(), Error> {
         self.record["info"]["status"] = "failed".into();
         let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
@@ -132,11 +138,9 @@ impl Revision {
             self.namespace(),
             string(&self.secret, "/metadata/name")
         );
-        api.patch(
-            &path,
-            &json!({ "metadata": { "labels": { "status": "failed" } }, "data": { "release": release } }),
-        )
-        .await
+        let version = string(&self.secret, "/metadata/resourceVersion");
+        let metadata = json!({ "labels": { "status": "failed" }, "resourceVersion": version });
+        api.patch(&path, &json!({ "metadata": metadata, "data": { "release": release } })).await
     }
 
     /// The live version of one of `objects`.
