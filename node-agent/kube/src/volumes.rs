@@ -19,6 +19,8 @@ const PROVISIONED_BY_ANNOTATION: &str = "pv.kubernetes.io/provisioned-by";
 const STAGE_ANNOTATION: &str = "castrum.internal/stage";
 const STAGE_NEW: &str = "new";
 const STAGE_READY: &str = "ready";
+/// `root` or `data`: the kind of disk that the node chose. A plan reads it, because data disks can outlive their machine.
+const DISK_ANNOTATION: &str = "castrum.internal/disk";
 /// A volume's name is this prefix and the UID of its first claim.
 const NAME_PREFIX: &str = "pvc-";
 

@@ -16,7 +16,7 @@ use super::{DATA_DIRECTORY, MOUNT_ROOT, NAME_PREFIX};
 /// The directory for volumes on each data disk.
 const DISK_POOL: &str = "castrum-volumes";
 /// The directory for volumes on a node without data disks.
-const ROOT_POOL: &str = "/var/lib/castrum/volume-data";
+pub const ROOT_POOL: &str = "/var/lib/castrum/volume-data";
 const TRASH_PREFIX: &str = "deleted-";
 
 /// The volumes on the node's disks.

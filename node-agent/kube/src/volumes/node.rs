@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::Api;
 
 use super::disks::{self, Inventory, Trash};
-use super::{STAGE_ANNOTATION, STAGE_READY, Volume, VolumeState};
+use super::{DISK_ANNOTATION, STAGE_ANNOTATION, STAGE_READY, Volume, VolumeState};
 use crate::api::{self, MergePatch, ignore_race, node_selector, only};
 use crate::controller::Controller;
 
@@ -60,12 +60,16 @@ async fn execute(
         inventory.discard(&volume.name)?;
         return Ok(ignore_race(api.delete(&volume.name, &only(&object)).await)?);
     }
-    if action == Action::Create {
-        disks::mount(&volume.name, &inventory.create(&volume.name)?)?;
-    }
-    Ok(ignore_race(
-        MergePatch::annotation(STAGE_ANNOTATION, Some(STAGE_READY)).send(api, &volume.name).await,
-    )?)
+    let directory = match inventory.volumes.get(&volume.name) {
+        Some(directory) => directory,
+        None => &inventory.create(&volume.name)?,
+    };
+    disks::mount(&volume.name, directory)?;
+
+    let disk = if directory.starts_with(disks::ROOT_POOL) { "root" } else { "data" };
+    let mut ready = MergePatch::annotation(STAGE_ANNOTATION, Some(STAGE_READY));
+    ready.metadata.annotations.insert(DISK_ANNOTATION.to_owned(), Some(disk.to_owned()));
+    Ok(ignore_race(ready.send(api, &volume.name).await)?)
 }
 
 pub async fn run(args: Args) -> Result<()> {

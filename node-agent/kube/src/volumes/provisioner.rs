@@ -15,8 +15,8 @@ use kube::runtime::events::{Event, EventType, Recorder};
 use kube::{Api, Client, Resource as _, ResourceExt as _};
 
 use super::{
-    DATA_DIRECTORY, MOUNT_ROOT, NAME_PREFIX, PROVISIONED_BY_ANNOTATION, PROVISIONER, STAGE_ANNOTATION,
-    STAGE_NEW, Volume,
+    DATA_DIRECTORY, DISK_ANNOTATION, MOUNT_ROOT, NAME_PREFIX, PROVISIONED_BY_ANNOTATION, PROVISIONER,
+    STAGE_ANNOTATION, STAGE_NEW, Volume,
 };
 use crate::api::{self, MergePatch, NODE_LABEL, ignore_race};
 use crate::controller::Controller;
@@ -135,7 +135,8 @@ fn new_volume(claim: &PersistentVolumeClaim, class: &StorageClass, node: &Storag
         storage_class_name: class.metadata.name.clone(),
         ..PersistentVolumeSpec::default()
     };
-    let annotations = [(PROVISIONED_BY_ANNOTATION, PROVISIONER), (STAGE_ANNOTATION, STAGE_NEW)];
+    let annotations =
+        [(PROVISIONED_BY_ANNOTATION, PROVISIONER), (STAGE_ANNOTATION, STAGE_NEW), (DISK_ANNOTATION, "")];
     let metadata = ObjectMeta {
         name: Some(name),
         labels: Some([(NODE_LABEL.to_owned(), node.castrum_name.clone())].into()),
