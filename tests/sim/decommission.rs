@@ -7,8 +7,9 @@ use castrum_model::availability::DecommissionStep;
 use castrum_model::names::{NodeName, Role};
 use castrum_model::resource::{ExistingMachine, ListedHost};
 use castrum_model::status::Phase;
+use castrum_planner::data_loss::lost_with_resources;
 use castrum_planner::forecast::forecast;
-use castrum_planner::lock::{Lock, StateChange, declared_nodes};
+use castrum_planner::lock::{Lock, declared_nodes};
 use castrum_planner::membership::masters_to_pin;
 use castrum_planner::observed::{DecommissionStage, FailedAttempt, Observed};
 use castrum_planner::plan::{Condition, FailureArea, Progress, StepId};
@@ -60,23 +61,21 @@ fn leaving_nodes_are_all_cordoned_then_drained_then_deleted() {
 }
 
 #[test]
-fn removing_or_replacing_a_node_with_workloads_warns_about_their_data() {
+fn node_with_workloads_loses_data_unless_it_is_known_to_be_empty() {
     let mut fixture = PlanFixture::converged(&small(3));
     let mut cluster = small(2);
     cluster.stack.components.get_mut("runtime").expect("a component").workload_data =
         Some("volumes".to_owned());
     fixture.desired = cluster.desired();
-    for node in ["agents-1", "edges-1"] {
-        fixture.desired.state.apply(StateChange::MarkForReplacement { node: name(node), requested: true });
-    }
-    let preview = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("manifests render");
-    let steps = preview.rounds.iter().flat_map(|round| &round.steps);
-    let removals = steps.filter(|step| matches!(step.id, StepId::Remove { .. }));
-    let warnings: BTreeMap<_, _> =
-        removals.map(|step| (step.action.node(), step.warning.as_deref())).collect();
-    let expected =
-        [("agents-1", Some("loses volumes")), ("agents-3", Some("loses volumes")), ("edges-1", None)];
-    assert_eq!(warnings, BTreeMap::from(expected.map(|(node, warning)| (Some(name(node)), warning))));
+    let is_removed = |name: &str| ["agents-1", "agents-3", "edges-1"].contains(&name);
+    let removals = fixture.observed.resources.keys().filter(|path| is_removed(&path.name)).cloned().collect();
+    let lost = |volumes| -> Vec<_> {
+        let losses = lost_with_resources(&fixture.desired, &fixture.observed, &removals, volumes);
+        losses.iter().map(|loss| loss.data.to_string()).collect()
+    };
+
+    assert_eq!(lost(None), ["any data on agents-1", "any data on agents-3"]);
+    assert!(lost(Some(&[])).is_empty());
 }
 
 #[test]

@@ -9,6 +9,7 @@ pub mod backup;
 pub mod change;
 pub mod clocks;
 pub mod cluster;
+pub mod data_loss;
 pub mod deployed;
 pub mod desired;
 pub mod destroy;

@@ -75,11 +75,7 @@ fn warning(step: &Step, desired: &Desired, observed: &Observed) -> Option<String
             let creates = !is_ready && step.reason != StepReason::PoweredOff;
             desired.warnings.get(path).filter(|_| creates)?.create.clone()
         }
-        Action::Remove { path } => {
-            let provider = desired.warnings.get(path).and_then(|warnings| warnings.remove.clone());
-            let all: Vec<String> = provider.into_iter().chain(desired.data_loss(path)).collect();
-            (!all.is_empty()).then(|| all.join("; "))
-        }
+        Action::Remove { path } => desired.warnings.get(path)?.remove.clone(),
         _ => None,
     }
 }

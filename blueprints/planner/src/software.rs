@@ -57,7 +57,7 @@ fn with_floats(value: &Value) -> Value {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DesiredRelease {
     pub namespace: String,
     /// The name and the version of the chart.
@@ -94,6 +94,9 @@ pub struct ObservedRelease {
     #[serde(skip)]
     pub defaults: ValueDigests,
     pub data_format: Option<String>,
+    /// Whether the installed chart has backup hooks.
+    #[serde(skip)]
+    pub has_backup_hooks: bool,
     pub installed_at: Option<Timestamp>,
     pub workloads: Vec<Workload>,
     /// The objects that belong to the release but do not exist, as `KIND/NAME`.
@@ -182,10 +185,24 @@ impl Workload {
 }
 
 /// A volume that outlives its release, such as a `PersistentVolumeClaim`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Volume {
     pub namespace: String,
     pub name: String,
+}
+
+impl std::fmt::Display for Volume {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}/{}", self.namespace, self.name)
+    }
+}
+
+/// A claim that the change of a release deletes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct DeletedClaim {
+    pub claim: Volume,
+    pub release: ReleaseName,
+    pub cause: String,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -249,6 +266,8 @@ pub enum ReleaseConflict {
     Immutable { name: ReleaseName, path: String },
     #[error("the release `{name}` cannot be downgraded from the data format {from} to {to}")]
     Downgrade { name: ReleaseName, from: String, to: String },
+    #[error("the chart of the release `{name}` cannot be rendered: {cause}")]
+    Template { name: ReleaseName, cause: String },
 }
 
 impl ReleaseConflict {
@@ -257,6 +276,7 @@ impl ReleaseConflict {
             Self::Foreign { .. } => {
                 "give the entry another name, or remove the release with `helm uninstall`"
             }
+            Self::Template { .. } => "correct the chart, or the release's values",
             Self::Moved { .. } => "restore `namespace`, or declare the release under a new name",
             Self::Immutable { .. } => {
                 "set the previous value, which `helm get values --all` shows, or copy the data to a release with a new name"
@@ -275,6 +295,8 @@ pub struct SoftwarePlan {
     pub conflicts: Vec<ReleaseConflict>,
     /// Whether the volumes of uninstalled releases are deleted.
     pub delete_volumes: bool,
+    /// The claims that Castrum, Helm or Kubernetes would delete because of `changes`.
+    pub deleted_claims: Vec<DeletedClaim>,
     /// Why the cluster's releases are unknown. `changes` is then empty.
     pub unobserved: Option<String>,
 }

@@ -116,6 +116,16 @@ pub struct Approval {
     pub dry_run: DryRun,
 }
 
+/// The flags of a command whose plan can delete data.
+#[derive(Debug, Clone, Copy, Args)]
+pub struct PlanApproval {
+    #[command(flatten)]
+    pub approval: Approval,
+    /// Approve the loss of the claims and data disks that the plan names; `--yes` does not
+    #[arg(long)]
+    pub allow_data_loss: bool,
+}
+
 impl From<DryRun> for Approval {
     fn from(dry_run: DryRun) -> Self {
         Self { yes: false, dry_run }
@@ -286,7 +296,7 @@ pub struct Apply {
     #[arg(value_name = "BLUEPRINT", default_value = "cluster.yaml", env = "CASTRUM_BLUEPRINT")]
     pub file: PathBuf,
     #[command(flatten)]
-    pub approval: Approval,
+    pub approval: PlanApproval,
     /// Retry changes that nodes rolled back
     #[arg(long)]
     pub retry: bool,
@@ -313,7 +323,7 @@ pub struct Upgrade {
     #[command(flatten)]
     pub preview: UpgradeCheck,
     #[command(flatten)]
-    pub approval: Approval,
+    pub approval: PlanApproval,
 }
 
 /// Options for previewing an upgrade without applying it.
@@ -336,7 +346,7 @@ pub struct Scale {
     #[command(flatten)]
     pub blueprint: BlueprintOption,
     #[command(flatten)]
-    pub approval: Approval,
+    pub approval: PlanApproval,
 }
 
 fn parse_group_size(text: &str) -> Result<(String, u32), String> {
@@ -356,7 +366,7 @@ pub struct Rollback {
     #[command(flatten)]
     pub blueprint: BlueprintOption,
     #[command(flatten)]
-    pub approval: Approval,
+    pub approval: PlanApproval,
 }
 
 /// Arguments of `castrum recover`.
@@ -539,7 +549,7 @@ pub struct Replace {
     #[command(flatten)]
     pub blueprint: BlueprintOption,
     #[command(flatten)]
-    pub approval: Approval,
+    pub approval: PlanApproval,
 }
 
 /// Arguments of `castrum node drain`.

@@ -9,11 +9,13 @@ use castrum_engine::ops::{
     Activity, Confirmation, Error, ErrorClass, Frontend, Notifier, PlanReport, PowerAction, Report,
 };
 use castrum_model::names::ResourcePath;
+use castrum_planner::data_loss::DataLoss;
 use castrum_provider::Clock;
 use castrum_state::clock::SystemClock;
 use castrum_state::events::Listener;
+use castrum_state::text::clean;
 
-use crate::args::{Approval, Format, Global};
+use crate::args::{Approval, Format, Global, PlanApproval};
 use crate::interrupt::{STOPPING, interruptible};
 use crate::output::{self, note, note_opts, opts, print, print_json};
 use crate::view::approval::{blocked_removals_text, inventory_text, reencrypt_text, rotation_text};
@@ -27,11 +29,13 @@ use crate::view::style;
 
 /// The user's terminal, with the flags of the current command.
 #[derive(Clone, Copy)]
+#[expect(clippy::struct_excessive_bools, reason = "each one is a flag of the command")]
 pub struct Terminal<'a> {
     pub global: &'a Global,
     /// Approve changes without prompting.
     pub yes: bool,
     pub dry_run: bool,
+    pub allow_data_loss: bool,
     /// Trust unknown SSH host keys without prompting.
     pub accept_host_keys: bool,
     /// The message to print at the first Ctrl-C.
@@ -41,11 +45,22 @@ pub struct Terminal<'a> {
 impl<'a> Terminal<'a> {
     /// A terminal that prompts for every approval.
     pub fn new(global: &'a Global) -> Self {
-        Self { global, yes: false, dry_run: false, accept_host_keys: false, interrupt_message: STOPPING }
+        Self {
+            global,
+            yes: false,
+            dry_run: false,
+            allow_data_loss: false,
+            accept_host_keys: false,
+            interrupt_message: STOPPING,
+        }
     }
 
     pub fn approving(global: &'a Global, approval: Approval) -> Self {
         Self { yes: approval.yes, dry_run: approval.dry_run.is_set, ..Self::new(global) }
+    }
+
+    pub fn approving_plan(global: &'a Global, flags: PlanApproval) -> Self {
+        Self { allow_data_loss: flags.allow_data_loss, ..Self::approving(global, flags.approval) }
     }
 
     fn is_table(&self) -> bool {
@@ -146,6 +161,14 @@ impl Frontend for Terminal<'_> {
                 self.describe_in_dry_run(sentence);
                 Ok(())
             }
+            Confirmation::DataLoss(_) if self.allow_data_loss || self.dry_run => Ok(()),
+            Confirmation::DataLoss(losses) if self.yes || !std::io::stdin().is_terminal() => {
+                Err(data_loss_refusal(losses))
+            }
+            Confirmation::DataLoss(_) => self.prompt_for(
+                "This plan deletes the data above. Type `delete data` to allow that: ",
+                "delete data",
+            ),
             Confirmation::Apply => self.prompt_yes("Apply these changes?"),
             Confirmation::Destroy(name) => self.prompt_for(
                 &format!("This deletes the cluster `{name}` and all its data. Type its name to continue: "),
@@ -236,4 +259,11 @@ pub fn print_plan(plan: &PlanReport, global: &Global) {
         format => print_json(&plan_json(&plan.forecast, changes, &plan.observed), format),
     }
     note(&blocked_removals_text(&plan.blocked_removals));
+}
+
+/// The error for a plan that deletes data without consent.
+pub fn data_loss_refusal(losses: &[DataLoss]) -> Error {
+    let error = Error::new(ErrorClass::Refused, "the plan deletes data; nothing was changed")
+        .hint("revert the change or move the data first, or pass `--allow-data-loss` to delete it");
+    Error { causes: losses.iter().map(|loss| clean(&loss.to_string())).collect(), ..error }
 }

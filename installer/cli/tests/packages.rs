@@ -108,7 +108,7 @@ software:
     assert_contains(&dir.run("package uninstall db -y", 24).1, &["`app` needs it"]);
     dir.run("package uninstall app -y", 0);
     assert_eq!(dir.run("package password db.password", 0).0, password);
-    dir.run("package uninstall db --delete-volumes -y", 0);
+    dir.run("package uninstall db --delete-volumes --allow-data-loss -y", 0);
     assert_eq!(dir.blueprint(), SMALL);
 }
 

@@ -300,7 +300,8 @@ fn machines_move_out_of_zones_removed_from_the_site() {
     for expected in ["re-create masters-2", "re-create agents-2"] {
         assert!(output.contains(expected), "{expected}: {output}");
     }
-    cluster.run(&["apply", "--yes"], 0);
+    cluster.run(&["apply", "--yes"], 24);
+    cluster.run(&["apply", "--yes", "--allow-data-loss"], 0);
     assert_eq!(replaced(&before, &cluster.ids()), ["agents-2", "masters-2"]);
     cluster.run(&["plan", "--detailed-exitcode"], 0);
     let resources = cluster.run(&["get", "resources", "-o", "json"], 0).0;

@@ -439,7 +439,7 @@ fn a_replacement_waits_for_the_resources_that_the_new_machine_needs() {
     let cluster = TestDir::applied(&in_zone("a"));
     let members = cluster.lock()["state"]["members"].take();
     cluster.write_blueprint(&in_zone("b"));
-    let output = castrum(cluster.0.path(), &["apply", "--yes", "-o", "json"]);
+    let output = castrum(cluster.0.path(), &["apply", "--yes", "--allow-data-loss", "-o", "json"]);
     let events = String::from_utf8_lossy(&output.stdout);
     assert!(!output.status.success() && events.contains("not allowed to"), "{events}");
     let started = events.lines().filter(|event| event.contains("step-started")).collect::<String>();

@@ -97,19 +97,6 @@ fn watch_reports_an_edited_blueprint_once_and_does_not_apply_it() {
 }
 
 #[test]
-fn removing_a_kubernetes_agent_counts_as_data_loss() {
-    let project = Project(tempfile::tempdir().expect("a directory"));
-    let path = project.0.path().join("cluster.yaml");
-    let (kubernetes, _) = BLUEPRINT.split_once("stack:").expect("a stack");
-    fs::write(&path, kubernetes).expect("written");
-    project.run("apply --yes", 0);
-
-    fs::write(&path, kubernetes.replace("count: 2", "count: 1")).expect("written");
-    let plan = String::from_utf8(program::castrum(project.0.path(), &["plan"]).stdout).expect("text");
-    assert!(plan.contains("loses the data in local PersistentVolumes"), "{plan}");
-}
-
-#[test]
 fn watch_pauses_while_the_master_is_down() {
     let project = Project::applied();
     project.run("node power off masters-1 --yes", 0);

@@ -261,7 +261,7 @@ impl From<castrum_software::Error> for Error {
             ErrorKind::Other => ErrorClass::Other,
             ErrorKind::Api => ErrorClass::Platform,
             ErrorKind::Refused => ErrorClass::Refused,
-            ErrorKind::Release => ErrorClass::Software,
+            ErrorKind::Release | ErrorKind::Template => ErrorClass::Software,
         };
         Self { class, message, causes, hints, findings: None }
     }

@@ -11,25 +11,33 @@ use castrum_config::software::SecretSource;
 use castrum_model::names::{Digest, ReleaseName};
 use castrum_planner::lock::{Pins, SoftwarePins};
 use castrum_planner::software::{
-    DesiredRelease, ObservedRelease, ReleaseAction, ReleaseChange, SoftwarePlan, ValueDigests, plan_software,
+    DeletedClaim, DesiredRelease, ObservedRelease, ReleaseAction, ReleaseChange, ReleaseConflict,
+    SoftwarePlan, ValueDigests, plan_software,
 };
 use castrum_provider::SecretRef;
-use castrum_software::Deployment;
 use castrum_software::chart::{Chart, recipes_of, secret_sources, set_value, value_at};
 use castrum_software::sources::{self, Charts, Location};
+use castrum_software::{Deployment, ErrorKind};
 use castrum_state::events::Events;
 use castrum_state::keyring::Keyring;
+use castrum_state::text::clean;
 use futures_util::future::try_join_all;
+use futures_util::{StreamExt as _, stream};
 use serde_json::{Map, Value};
 
 use crate::access::environment::{cache, is_simulated};
-use crate::access::kubernetes::kubernetes;
+use crate::access::kubernetes::installer;
 use crate::access::preview::Preview;
 use crate::error::{Error, ErrorClass};
-use crate::notifier::Notifier;
 use crate::project::context::Context;
 use crate::project::software_validation;
 use images::ImageBuilder;
+
+/// The most releases that change at once. Each Helm process takes about 100 MiB.
+pub(crate) const MAX_PARALLEL: usize = 8;
+
+/// Shorter secrets are not searched for in errors, because they would match ordinary text.
+const MIN_REDACTED_BYTES: usize = 4;
 
 /// The charts of a blueprint's releases, with their pins.
 pub(crate) struct Software {
@@ -131,16 +139,10 @@ impl Software {
     pub(crate) async fn plan(
         &self,
         context: &Context,
-        notifier: &dyn Notifier,
         preview: &Preview,
         delete_volumes: bool,
     ) -> Result<SoftwarePlan, Error> {
         if self.pins.charts.is_empty() {
-            return Ok(SoftwarePlan::default());
-        }
-        if is_simulated(context) {
-            notifier
-                .note("note: `software` is validated but not installed, because the cluster is simulated\n");
             return Ok(SoftwarePlan::default());
         }
         let has_machines = !preview.observed.resources.is_empty() || !preview.observed.unobserved.is_empty();
@@ -150,15 +152,54 @@ impl Software {
             _ => None,
         };
         let deployments = self.deployments(context, keyring.as_ref())?;
-        let observed = if lock.is_some() { observe(context).await } else { Ok(Vec::new()) };
-        let plan = match observed {
-            Ok(observed) => SoftwarePlan { delete_volumes, ..plan_deployments(&deployments, &observed) },
-            Err(error) => {
-                SoftwarePlan { unobserved: Some(error.lines().join(": ")), ..SoftwarePlan::default() }
-            }
-        };
-        Ok(plan)
+        if lock.is_none() {
+            return Ok(SoftwarePlan { delete_volumes, ..plan_deployments(&deployments, &[]) });
+        }
+        let plan = plan_against_cluster(context, &deployments, delete_volumes).await;
+        Ok(plan.unwrap_or_else(|error| SoftwarePlan {
+            unobserved: Some(error.summary()),
+            ..SoftwarePlan::default()
+        }))
     }
+}
+
+/// Also renders the charts that change, to find template errors and deleted claims before anything changes.
+async fn plan_against_cluster(
+    context: &Context,
+    deployments: &BTreeMap<ReleaseName, Deployment>,
+    delete_volumes: bool,
+) -> Result<SoftwarePlan, Error> {
+    let installer = installer(context).await?;
+    let mut plan =
+        SoftwarePlan { delete_volumes, ..plan_deployments(deployments, &installer.observe().await?) };
+    let reviews =
+        stream::iter(&plan.changes).map(|change| installer.review(change, deployments.get(&change.name)));
+    let reviews: Vec<_> = reviews.buffered(MAX_PARALLEL).collect().await;
+
+    for (change, review) in plan.changes.iter().zip(reviews) {
+        match review {
+            Ok(claims) => plan.deleted_claims.extend(claims),
+            Err(error) if error.kind == ErrorKind::Template => {
+                // The chart may look for an API or an object that does not exist until an earlier step has run.
+                let chart = &deployments[&change.name].chart;
+                let follows_changes = chart.files.keys().any(|path| path.contains("crds/"))
+                    || plan.changes.iter().any(|other| change.needs.contains(&other.name));
+                if !(follows_changes && chart.may_read_cluster()) {
+                    let cause = redact(deployments, error.into()).causes.join(" ");
+                    plan.conflicts.push(ReleaseConflict::Template { name: change.name.clone(), cause });
+                }
+            }
+            Err(error) => return Err(error.into()),
+        }
+        if delete_volumes {
+            plan.deleted_claims.extend(change.volumes.iter().map(|claim| DeletedClaim {
+                claim: claim.clone(),
+                release: change.name.clone(),
+                cause: "`--delete-volumes` is set".to_owned(),
+            }));
+        }
+    }
+    Ok(plan)
 }
 
 /// Gives each `castrum/app` a variable with a digest of the secrets of the releases in its `envFromSecrets`, so that a new
@@ -203,10 +244,6 @@ pub(crate) fn skip_unapproved(plan: &mut SoftwarePlan, approved: &SoftwarePlan) 
 /// Stands for a value that is only known once the cluster's keyring or an image exists.
 const PLACEHOLDER: &str = "known-after-apply";
 
-pub(crate) async fn observe(context: &Context) -> Result<Vec<ObservedRelease>, Error> {
-    Ok(kubernetes(context).await?.observe().await?)
-}
-
 pub(crate) fn plan_deployments(
     deployments: &BTreeMap<ReleaseName, Deployment>,
     observed: &[ObservedRelease],
@@ -236,6 +273,24 @@ fn data_format(chart: &Chart, values: &Map<String, Value>) -> Result<Option<Stri
     let Some(path) = &hooks.format_value else { return Ok(Some(chart.metadata.app_version.clone())) };
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     Ok(value_at(&chart.with_defaults(values)?, path).map(text))
+}
+
+/// Removes the secrets of all releases from an error, because Helm and a container's log may print them.
+pub(crate) fn redact(deployments: &BTreeMap<ReleaseName, Deployment>, mut error: Error) -> Error {
+    let secrets =
+        deployments.values().flat_map(|deployment| &deployment.secrets).flat_map(|secret| secret.lines());
+    let mut secrets: Vec<String> = secrets
+        .map(|secret| clean(secret.trim()))
+        .filter(|secret| secret.len() >= MIN_REDACTED_BYTES)
+        .collect();
+    // A secret may contain a shorter one.
+    secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
+    for secret in &secrets {
+        for line in error.causes.iter_mut().chain([&mut error.message]) {
+            *line = line.replace(secret, "(secret)");
+        }
+    }
+    error
 }
 
 #[cfg(test)]

@@ -77,6 +77,15 @@ impl Chart {
         Ok(Self { files, metadata, package })
     }
 
+    /// Whether the templates may depend on the objects or APIs of a cluster. Packed subcharts are not searched.
+    pub fn may_read_cluster(&self) -> bool {
+        self.files.iter().any(|(path, content)| {
+            let text = String::from_utf8_lossy(content);
+            Path::new(path).extension().is_some_and(|extension| extension == "tgz")
+                || (path.contains("templates/") && (text.contains("lookup") || text.contains("APIVersions")))
+        })
+    }
+
     /// The package `name` of the built-in catalog.
     pub fn built_in(name: &str) -> Option<Self> {
         fn collect(dir: &Dir<'_>, root: &Path, files: &mut Files) {

@@ -8,6 +8,8 @@ pub enum ErrorKind {
     Refused,
     /// A release could not be installed, upgraded or removed.
     Release,
+    /// A chart does not render.
+    Template,
     /// For example, a chart is invalid or Helm cannot run.
     Other,
 }

@@ -58,7 +58,7 @@ fn every_package_works() {
 #[track_caller]
 fn fail_to_install(world: &TestCluster, entries: serde_json::Value) -> RunOutput {
     world.set("software", entries);
-    let ran = world.start(&["apply", "--yes", "--delete-volumes"]).wait(APPLY_TIMEOUT);
+    let ran = world.start(&["apply", "--yes", "--delete-volumes", "--allow-data-loss"]).wait(APPLY_TIMEOUT);
     assert_ne!(ran.code, 0, "the apply succeeded\n{}", ran.tail());
     ran
 }

@@ -2,6 +2,7 @@
 
 mod bundle;
 mod catalog;
+mod data_loss;
 mod releases;
 mod ui;
 
@@ -13,5 +14,5 @@ use crate::world::TestCluster;
 /// Makes `entries` the blueprint's whole `software` section, and applies it.
 fn install(world: &TestCluster, entries: Value) {
     world.set("software", entries);
-    world.run_ok(&["apply", "--yes", "--delete-volumes"]);
+    world.run_ok(&["apply", "--yes", "--delete-volumes", "--allow-data-loss"]);
 }

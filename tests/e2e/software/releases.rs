@@ -35,7 +35,7 @@ fn releases_follow_the_blueprint() {
     run_steps("releases", &world, STEPS);
 }
 
-fn write(world: &TestCluster, path: &str, text: &str) {
+pub(super) fn write(world: &TestCluster, path: &str, text: &str) {
     let path = world.dir().join(path);
     fs::create_dir_all(path.parent().expect("a directory")).expect("the directory is created");
     fs::write(path, text).expect("the file is written");

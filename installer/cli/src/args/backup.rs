@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 
-use super::{Approval, BlueprintOption, DryRun};
+use super::{BlueprintOption, DryRun, PlanApproval};
 
 /// Arguments of `castrum backup`.
 #[derive(Debug, Args)]
@@ -81,7 +81,7 @@ pub struct Restore {
     #[arg(long, value_name = "ID")]
     pub from_cluster: Option<String>,
     #[command(flatten)]
-    pub approval: Approval,
+    pub approval: PlanApproval,
 }
 
 impl Backup {

@@ -64,6 +64,16 @@ pub fn reject_ignored(cli: &Cli, matches: &ArgMatches) -> Result<(), Error> {
         {
             reject("`--out -` prints only the kubeconfig", "remove `--output`")
         }
+        Command::Apply(args)
+            if args.watch.is_enabled
+                && args.approval.allow_data_loss
+                && args.watch.replace_after.is_none() =>
+        {
+            reject(
+                "`--watch` deletes data only when it replaces a node",
+                "add `--replace-after`, or remove `--allow-data-loss`",
+            )
+        }
         Command::Scale(args) => {
             let mut seen = BTreeSet::new();
             let Some((group, _)) = args.groups.iter().find(|(group, _)| !seen.insert(group)) else {

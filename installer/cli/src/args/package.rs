@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use super::{Approval, BlueprintOption};
+use super::{BlueprintOption, PlanApproval};
 
 /// Subcommands of `castrum package`.
 #[derive(Debug, Subcommand)]
@@ -88,5 +88,5 @@ pub struct EditOptions {
     #[command(flatten)]
     pub blueprint: BlueprintOption,
     #[command(flatten)]
-    pub approval: Approval,
+    pub approval: PlanApproval,
 }

@@ -24,9 +24,6 @@ pub struct Watch {
     /// With `--watch`: replace the machine of an agent that has been down for this long, such as `10m`
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, requires = "watch")]
     pub replace_after: Option<Duration>,
-    /// With `--replace-after`: also replace agents that may hold data in local volumes, which is lost
-    #[arg(long, requires = "replace_after")]
-    pub allow_data_loss: bool,
     /// With `--watch`: pause all repairs while more than this number or percentage of nodes is down
     #[arg(long, value_name = "LIMIT", default_value = "40%", requires = "watch")]
     pub max_unhealthy: MaxUnhealthy,

@@ -47,7 +47,7 @@ pub fn apply(args: &args::Apply, global: &Global) -> Result<u8, Error> {
             delete_volumes: args.delete_volumes,
             bundle: args.bundle.clone(),
         };
-        let result = ops::apply(&context, &Terminal::approving(global, args.approval), options).await?;
+        let result = ops::apply(&context, &Terminal::approving_plan(global, args.approval), options).await?;
         Ok(summarize(&context, &result, global))
     })
 }
@@ -56,15 +56,16 @@ pub async fn scale(args: &args::Scale, global: &Global) -> Result<u8, Error> {
     let edit =
         BlueprintEdit::scale(&Context::load(&args.blueprint.file)?, &args.groups.iter().cloned().collect())?;
     note(&edit.context.warnings);
-    let result =
-        edit.apply(&Terminal::approving(global, args.approval), "scale", ApplyOptions::default()).await?;
+    let result = edit
+        .apply(&Terminal::approving_plan(global, args.approval), "scale", ApplyOptions::default())
+        .await?;
     Ok(summarize(&edit.context, &result, global))
 }
 
 pub async fn upgrade(args: &args::Upgrade, global: &Global) -> Result<u8, Error> {
     let context = load(&args.blueprint.file)?;
     let (terminal, target) =
-        (Terminal::approving(global, args.approval), target(args.images, &args.components));
+        (Terminal::approving_plan(global, args.approval), target(args.images, &args.components));
     if !args.preview.check {
         if let Some(result) = ops::upgrade(&context, &terminal, target).await? {
             return Ok(summarize(&context, &result, global));
@@ -88,7 +89,7 @@ pub async fn upgrade(args: &args::Upgrade, global: &Global) -> Result<u8, Error>
 pub async fn rollback(args: &args::Rollback, global: &Global) -> Result<u8, Error> {
     let context = load(&args.blueprint.file)?;
     let (terminal, target) =
-        (Terminal::approving(global, args.approval), target(args.images, &args.components));
+        (Terminal::approving_plan(global, args.approval), target(args.images, &args.components));
     Ok(summarize(&context, &ops::rollback(&context, &terminal, target).await?, global))
 }
 

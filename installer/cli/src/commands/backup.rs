@@ -70,7 +70,8 @@ pub async fn restore(args: &args::Restore, global: &Global) -> Result<u8, Error>
     let context = load(&args.blueprint.file)?;
     let (backups, from) = (args.backups.clone(), args.from.clone());
     let options = RestoreOptions { backups, from, from_cluster: args.from_cluster.clone() };
-    match Box::pin(ops::restore(&context, &Terminal::approving(global, args.approval), &options)).await? {
+    match Box::pin(ops::restore(&context, &Terminal::approving_plan(global, args.approval), &options)).await?
+    {
         Restored::Components(result) => return Ok(summarize(&context, &result, global)),
         Restored::Releases(_) if global.output == Format::Table => {}
         // Print a single line, because the restore of a component prints one event per line.

@@ -57,7 +57,9 @@ pub fn run(cli: &Cli) -> Result<u8, Error> {
             })
         }
         Command::Plan(args) => block_on(&args.blueprint.file, apply::plan(args, global)),
-        Command::Apply(args) if args.watch.is_enabled => watch::run(&args.file, &args.watch, global),
+        Command::Apply(args) if args.watch.is_enabled => {
+            watch::run(&args.file, &args.watch, args.approval.allow_data_loss, global)
+        }
         Command::Apply(args) => apply::apply(args, global),
         Command::Scale(args) => block_on(&args.blueprint.file, apply::scale(args, global)),
         Command::Package(command) => package::run(command, global),

@@ -118,7 +118,7 @@ fn exit_code(status: Result<ExitStatus, shell::ShellError>) -> Result<u8, Error>
 async fn replace(args: &args::Replace, global: &Global) -> Result<u8, Error> {
     let context = load(&args.blueprint.file)?;
     let node: NodeName = parse(&args.node)?;
-    let terminal = Terminal::approving(global, args.approval);
+    let terminal = Terminal::approving_plan(global, args.approval);
     if !args.cancel {
         return Ok(summarize(&context, &ops::replace_node(&context, &terminal, &node).await?, global));
     }

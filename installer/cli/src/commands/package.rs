@@ -94,7 +94,7 @@ async fn apply_edit(
 ) -> Result<u8, Error> {
     note(&edit.context.warnings);
     let (terminal, diff, file) =
-        (Terminal::approving(global, args.approval), edit.diff(), &args.blueprint.file);
+        (Terminal::approving_plan(global, args.approval), edit.diff(), &args.blueprint.file);
     if !terminal.dry_run {
         note(&edit_text(file, &diff, &note_opts(global, SystemClock.now())));
         let result = edit.apply(&terminal, verb, options).await?;

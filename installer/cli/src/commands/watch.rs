@@ -21,21 +21,27 @@ use crate::args::{self, Format, Global};
 use crate::exit;
 use crate::interrupt::{STOPPING, interruptible};
 use crate::output::{note, print_lines};
-use crate::terminal::Terminal;
+use crate::terminal::{Terminal, data_loss_refusal};
 use crate::view::document;
 use crate::view::style::json_line;
 
 const ALERT_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub fn run(blueprint: &Path, args: &args::Watch, global: &Global) -> Result<u8, Error> {
+pub fn run(
+    blueprint: &Path,
+    args: &args::Watch,
+    allow_data_loss: bool,
+    global: &Global,
+) -> Result<u8, Error> {
     // Signals, pauses and alerts use real time, even if the passes use a simulation's virtual time.
     let runtime = ops::runtime_for_provider(None)?;
-    let frontend = Unattended { global, cancel: runtime.block_on(async { interruptible(STOPPING) }) };
+    let frontend =
+        Unattended { global, allow_data_loss, cancel: runtime.block_on(async { interruptible(STOPPING) }) };
     let options = WatchOptions {
         backup_every: args.backup_every,
         keep: args.keep,
         replace_after: args.replace_after,
-        allow_data_loss: args.allow_data_loss,
+        allow_data_loss,
         max_unhealthy: args.max_unhealthy,
     };
     let (mut watch, cluster) = in_new_runtime(blueprint, async {
@@ -140,6 +146,7 @@ impl Reporter<'_> {
 /// A frontend that answers no question and shows only runs, so that a pass without work prints nothing.
 struct Unattended<'a> {
     global: &'a Global,
+    allow_data_loss: bool,
     cancel: Cancel,
 }
 
@@ -162,6 +169,8 @@ impl Frontend for Unattended<'_> {
     fn confirm(&self, request: Confirmation<'_>) -> Result<(), Error> {
         match request {
             Confirmation::Implied(_) => Ok(()),
+            Confirmation::DataLoss(_) if self.allow_data_loss => Ok(()),
+            Confirmation::DataLoss(losses) => Err(data_loss_refusal(losses)),
             _ => {
                 Err(Error::new(ErrorClass::Refused, "this change needs confirmation")
                     .hint("run `castrum apply`"))

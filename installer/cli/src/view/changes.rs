@@ -6,6 +6,7 @@ use castrum_engine::ops::{PinChanges, PlanReport};
 use castrum_engine::text::{change_class, difference_sentence, violation_sentence};
 use castrum_model::names::NodeName;
 use castrum_planner::change::{Change, Difference, MachineChange};
+use castrum_planner::data_loss::DataLossPlan;
 use castrum_planner::safety::{DisruptionReport, Violation};
 use castrum_planner::software::SoftwarePlan;
 use castrum_state::text::clean;
@@ -25,6 +26,7 @@ pub struct Changes<'a> {
     pub machines: &'a [MachineChange],
     pub disruption: &'a DisruptionReport,
     pub software: &'a SoftwarePlan,
+    pub data_loss: &'a DataLossPlan,
 }
 
 impl<'a> Changes<'a> {
@@ -34,6 +36,7 @@ impl<'a> Changes<'a> {
             machines: &plan.machines,
             disruption: &plan.disruption,
             software: &plan.software,
+            data_loss: &plan.data_loss,
         }
     }
 

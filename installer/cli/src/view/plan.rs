@@ -10,6 +10,7 @@ use castrum_model::manifest::Manifest;
 use castrum_model::names::{ComponentName, Digest, NodeName};
 use castrum_model::resource::ResourceSpec;
 use castrum_planner::clocks::check_clock_skew;
+use castrum_planner::data_loss::{DataLossPlan, PlannedBackup};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Action, EnsureStep, Forecast, Plan, Progress, Step, StepReason, WithText};
 use castrum_state::text::clean;
@@ -58,7 +59,26 @@ pub fn plan_text(forecast: &Forecast, changes: Changes<'_>, observed: &Observed,
     if let Some(summary) = software {
         text.wrapped(0, &format!("Software: {summary}."));
     }
+    data_loss_lines(&mut text, changes.data_loss);
     text.out
+}
+
+/// This list comes last, next to the prompt, and is never shortened.
+fn data_loss_lines(text: &mut Text, plan: &DataLossPlan) {
+    if plan.losses.is_empty() {
+        return;
+    }
+    text.heading("DATA LOSS (`--allow-data-loss` approves it)");
+    for loss in &plan.losses {
+        text.styled(Tone::Bad, 4, &format!("  - {}", clean(&loss.to_string())));
+    }
+    for (release, backup) in &plan.backups {
+        let line = match backup {
+            PlannedBackup::Verified => format!("  `{release}` is backed up first."),
+            PlannedBackup::Impossible { reason } => format!("  `{release}` cannot be backed up: {reason}"),
+        };
+        text.wrapped(4, &clean(&line));
+    }
 }
 
 fn unobserved_lines(text: &mut Text, observed: &Observed) {
@@ -363,6 +383,7 @@ pub fn plan_json(forecast: &Forecast, changes: Changes<'_>, observed: &Observed)
     let fields = json!({
         "progress": forecast.progress,
         "rounds": rounds,
+        "data_loss": changes.data_loss,
         "unobserved": observed.unobserved,
         "clocks": check_clock_skew(observed, false),
         "summary": {

@@ -1,8 +1,12 @@
 //! The software layer: planned changes to releases, their state, and their failures.
 
+use std::collections::BTreeSet;
+
 use castrum_engine::ops::Error;
 use castrum_planner::health::ReleaseProblem;
-use castrum_planner::software::{ReleaseAction, ReleaseChange, ReleaseInfo, ReleaseStatus, SoftwarePlan};
+use castrum_planner::software::{
+    DeletedClaim, ReleaseAction, ReleaseChange, ReleaseInfo, ReleaseStatus, SoftwarePlan,
+};
 use castrum_state::text::clean;
 
 use super::Opts;
@@ -15,7 +19,7 @@ pub(crate) fn plan_lines(text: &mut Text, plan: &SoftwarePlan) {
     }
     text.heading("Software");
     for change in &plan.changes {
-        change_lines(text, change, plan.delete_volumes);
+        change_lines(text, change, &plan.deleted_claims);
     }
     for conflict in &plan.conflicts {
         text.styled(Tone::Bad, 4, &format!("  ! {conflict}"));
@@ -27,7 +31,7 @@ pub(crate) fn plan_lines(text: &mut Text, plan: &SoftwarePlan) {
     }
 }
 
-fn change_lines(text: &mut Text, change: &ReleaseChange, delete_volumes: bool) {
+fn change_lines(text: &mut Text, change: &ReleaseChange, deleted: &[DeletedClaim]) {
     let (sign, tone) = match change.action {
         ReleaseAction::Install => ('+', Tone::Good),
         ReleaseAction::Upgrade | ReleaseAction::Repair => ('~', Tone::Warn),
@@ -42,11 +46,12 @@ fn change_lines(text: &mut Text, change: &ReleaseChange, delete_volumes: bool) {
         Some(ReleaseStatus::Pending) => "did not finish",
         _ => "",
     };
-    let volumes = if delete_volumes {
-        "DELETES the volumes"
-    } else {
-        "keeps the volumes (`--delete-volumes` deletes them)"
-    };
+    let deleted: BTreeSet<_> = deleted
+        .iter()
+        .filter(|deleted| deleted.release == change.name)
+        .map(|deleted| &deleted.claim)
+        .collect();
+    let kept = change.volumes.iter().filter(|volume| !deleted.contains(volume));
     for (label, detail) in [
         ("after", comma_list(&change.needs)),
         ("changed values", comma_list(&change.values)),
@@ -57,7 +62,8 @@ fn change_lines(text: &mut Text, change: &ReleaseChange, delete_volumes: bool) {
             "first",
             if change.backup { "a verified backup, because the data format changes" } else { "" }.to_owned(),
         ),
-        (volumes, comma_list(change.volumes.iter().map(|volume| &volume.name))),
+        ("keeps the volumes (`--delete-volumes` deletes them)", comma_list(kept.map(|volume| &volume.name))),
+        ("DELETES the claims", comma_list(deleted.iter().map(|claim| &claim.name))),
     ] {
         if !detail.is_empty() {
             text.wrapped(8, &format!("      {label}: {}", clean(&detail)));

@@ -7,6 +7,7 @@ use castrum_planner::desired::Desired;
 use castrum_planner::event::EventKind;
 use castrum_planner::health::{ClusterHealth, ObservedApi};
 use castrum_planner::observed::Observed;
+use castrum_software::Installer as _;
 use castrum_software::kubernetes::health::nodes;
 use castrum_software::kubernetes::probe::{self, ProbeRequest};
 use castrum_state::text::clean;

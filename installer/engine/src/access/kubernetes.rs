@@ -6,18 +6,20 @@ use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
 use castrum_model::names::Digest;
-use castrum_planner::lock::Lock;
+use castrum_planner::data_loss::Disk;
+use castrum_planner::lock::{Lock, declared_nodes};
 use castrum_planner::software::{ObservedRelease, ReleaseInfo};
-use castrum_software::helm;
 use castrum_software::kubernetes::Kubernetes;
 use castrum_software::kubernetes::api::Api;
+use castrum_software::simulated::SimulatedInstaller;
+use castrum_software::{Installer, helm};
 use castrum_transport::{Session, SshError};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, lookup_host};
 use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 
-use super::environment::cache;
+use super::environment::{cache, is_simulated};
 use super::kubeconfig::{KubeconfigOptions, issue_kubeconfig};
 use super::node::NodeAccess;
 use crate::error::{Error, ErrorClass, WithClass as _};
@@ -26,6 +28,27 @@ use crate::project::context::Context;
 /// The lifetime of the administrator's certificate in seconds. It exists only in memory.
 const CERTIFICATE_TTL: u32 = 6 * 3600;
 const TUNNEL_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The file in the work directory with the releases of a simulated cluster.
+pub(crate) const SIMULATED_RELEASES_FILE: &str = "releases.json";
+
+/// Connects to whatever runs the cluster's releases.
+pub(crate) async fn installer(context: &Context) -> Result<Box<dyn Installer>, Error> {
+    if !is_simulated(context) {
+        return Ok(Box::new(Box::pin(kubernetes(context)).await?));
+    }
+    let nodes = declared_nodes(&context.blueprint, &context.existing_lock()?.pins.sites)
+        .into_iter()
+        .filter_map(|node| {
+            let group = context.blueprint.groups.get(node.as_str().rsplit_once('-')?.0)?;
+            let disk = if group.disks.is_empty() { Disk::Root } else { Disk::Data };
+            group.is_schedulable().then_some((node, disk))
+        });
+    Ok(Box::new(SimulatedInstaller {
+        file: context.project.work_dir().join(SIMULATED_RELEASES_FILE),
+        nodes: nodes.collect(),
+    }))
+}
 
 /// Connects to the Kubernetes API directly, or else through SSH to a master, as for masters behind a bastion.
 pub(crate) async fn kubernetes(context: &Context) -> Result<Kubernetes, Error> {

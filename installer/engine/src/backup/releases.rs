@@ -10,7 +10,7 @@ use castrum_software::chart::Chart;
 use castrum_software::kubernetes::Kubernetes;
 use castrum_software::kubernetes::api::{has_condition, list, string};
 use castrum_software::sources::Charts;
-use castrum_software::{Deployment, helm};
+use castrum_software::{Deployment, Installer as _, helm};
 use castrum_state::backup::{BackupStore, backup_name};
 use castrum_state::clock::SystemClock;
 use serde_json::Value;
@@ -109,6 +109,22 @@ impl<'a> Releases<'a> {
 
     fn installed(&self, name: &str) -> Option<&ObservedRelease> {
         self.observed.iter().find(|release| release.name == name && release.digest.is_some())
+    }
+
+    /// Fails if [`Self::back_up_installed`] cannot work now.
+    pub(crate) async fn check_installed(&self, name: &str) -> Result<(), Error> {
+        self.running(name, &self.installed_chart(name).await?).await.map(drop)
+    }
+
+    /// Takes a verified backup with the hooks of the installed chart, which the blueprint may no longer declare.
+    pub(crate) async fn back_up_installed(&self, name: &str) -> Result<Backup, Error> {
+        let store = BackupStore::for_project(&self.context.project, None);
+        self.back_up(name, &self.installed_chart(name).await?, &store, true).await
+    }
+
+    async fn installed_chart(&self, name: &str) -> Result<Chart, Error> {
+        let missing = || Error::refused(format!("`{name}` is not installed"));
+        self.cluster.installed_chart(self.installed(name).ok_or_else(missing)?).await?.ok_or_else(missing)
     }
 
     async fn back_up(

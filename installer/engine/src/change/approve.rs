@@ -79,6 +79,9 @@ impl<'a> CheckedPlan<'a> {
             frontend.note(&format!("warning: irreversible change to `{component}`: {description}\n"));
         }
 
+        if !report.data_loss.losses.is_empty() {
+            frontend.confirm(Confirmation::DataLoss(&report.data_loss.losses))?;
+        }
         approve(frontend, request)?;
         let approval = Approval { removals: preview.removals() };
         Ok(ApprovedPlan { checked: self, approval })

@@ -18,6 +18,7 @@ use ring::rand::SystemRandom;
 
 use super::applied::record_applied;
 use super::approve::{Approval, ApprovedPlan};
+use super::data_loss::{back_up_before_loss, guard_deletions};
 use super::frontend::Frontend;
 use super::intent::Goal;
 use super::operation::{Operation, RunResult, classify};
@@ -75,6 +76,7 @@ impl<'a> ApprovedPlan<'a> {
         let context = operation.context;
 
         let Plan { intent, report, .. } = &mut plan;
+        Box::pin(back_up_before_loss(context, operation.frontend, &report.data_loss)).await?;
         if let Some(edit) = intent.edit {
             write_edit(context, edit)?;
         }
@@ -86,16 +88,21 @@ impl<'a> ApprovedPlan<'a> {
             &report.deployed_versions,
         );
         intent.next = Box::pin(backup).await?;
-        let (engine, desired, lock) = Box::pin(start(operation, &approval, &mut plan, images)).await?;
+        let (mut engine, desired, lock) = Box::pin(start(operation, &approval, &mut plan, images)).await?;
 
         let Plan { intent, preview, software, report, .. } = plan;
         // A simulated site saves its state when it is dropped, which after the run would undo the change.
         drop(preview);
+        let deletions = engine.sites.ask_before_deleting_machines();
         // The other goals are narrower, so an unhealthy release does not defeat them.
         let requires_health = intent.goal == Goal::Apply;
         let execution =
             Execution { operation, engine, plan: &report, software, bundle: intent.bundle, requires_health };
-        let result = Box::pin(execution.run(desired, lock)).await?;
+        let result = tokio::select! {
+            biased;
+            result = Box::pin(execution.run(desired.clone(), lock)) => result?,
+            never = Box::pin(guard_deletions(context, &desired, &report, deletions)) => match never {},
+        };
 
         // `--watch` must not resume a change that a person has interrupted.
         if intent.goal.is_unattended() || result.run.failure != Some(ErrorClass::Interrupted) {
@@ -227,7 +234,7 @@ impl Execution<'_> {
         }
 
         let scope = if errors.is_empty() { scope } else { ReleaseScope::Uninstalls };
-        errors.extend(Box::pin(software.apply(operation, engine, &plan.software, scope)).await);
+        errors.extend(Box::pin(software.apply(operation, engine, plan, scope)).await);
         errors
     }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{ClusterName, NodeName, ResourcePath, Timestamp};
 use castrum_planner::backup::Backup;
+use castrum_planner::data_loss::DataLoss;
 use castrum_planner::lock::Lock;
 use castrum_planner::observed::Observed;
 use castrum_planner::recover::Finding;
@@ -71,6 +72,8 @@ pub enum Confirmation<'a> {
     Implied(&'a str),
     /// Run the reported plan.
     Apply,
+    /// Delete this data. The approval of a plan does not include that.
+    DataLoss(&'a [DataLoss]),
     Destroy(&'a ClusterName),
     /// Drain this node: move its workloads to other nodes.
     Drain(&'a NodeName),

@@ -2,6 +2,7 @@
 
 use castrum_planner::lock::Lock;
 
+use super::data_loss::plan_data_loss;
 use super::intent::{Goal, Intent};
 use super::report::PlanReport;
 use crate::access::environment::lock_with_local_programs;
@@ -46,9 +47,9 @@ pub(crate) async fn prepare<'a>(
     let preview = Box::pin(observe(context, notifier, lock.as_ref(), &intent)).await?;
     let mut report = preview.plan(context, lock.as_ref())?;
     if let Some(software) = &software {
-        report.software =
-            Box::pin(software.plan(context, notifier, &preview, intent.options.delete_volumes)).await?;
+        report.software = Box::pin(software.plan(context, &preview, intent.options.delete_volumes)).await?;
     }
+    report.data_loss = Box::pin(plan_data_loss(context, notifier, &preview, &report.software)).await?;
     notifier.note(&context.release_mismatch_notes(lock.as_ref()));
     Ok(Plan { context, intent, lock, preview, software, report })
 }

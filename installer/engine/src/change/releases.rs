@@ -5,33 +5,29 @@ use std::fs::File;
 use std::time::Duration;
 
 use castrum_model::names::ReleaseName;
+use castrum_planner::data_loss::{Data, DataLossPlan};
 use castrum_planner::event::EventKind;
 use castrum_planner::plan::{StepId, StepReason};
-use castrum_planner::software::{ReleaseAction, ReleaseChange, SoftwarePlan};
-use castrum_software::Deployment;
+use castrum_planner::software::{ReleaseAction, ReleaseChange};
 use castrum_software::chart::recipes_of;
-use castrum_software::kubernetes::Kubernetes;
+use castrum_software::{Deployment, Installer};
 use castrum_state::text::clean;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use rustix::io::{FdFlags, fcntl_setfd};
 
 use super::operation::Operation;
+use super::report::PlanReport;
 use super::safeguards::refuse_conflicts;
-use crate::access::environment::is_simulated;
-use crate::access::kubernetes::{kubernetes, release_infos};
+use crate::access::kubernetes::{installer, release_infos};
 use crate::backup::releases::back_up_before_upgrade;
 use crate::error::{Error, ErrorClass};
 use crate::files::cannot_write;
 use crate::project::context::Context;
 use crate::reconcile::Engine;
-use crate::software::{Software, plan_deployments, registry, skip_unapproved};
+use crate::software::{MAX_PARALLEL, Software, plan_deployments, redact, registry, skip_unapproved};
 
-/// The most releases that change at once. Each Helm process takes about 100 MiB.
-const MAX_PARALLEL: usize = 8;
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Shorter secrets are not searched for in errors, because they would match ordinary text.
-const MIN_REDACTED_BYTES: usize = 4;
 
 /// The changes of a software plan to execute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,10 +43,10 @@ impl Software {
         &self,
         operation: &Operation<'_>,
         engine: &Engine,
-        approved: &SoftwarePlan,
+        approved: &PlanReport,
         scope: ReleaseScope,
     ) -> Vec<Error> {
-        if self.pins.charts.is_empty() || is_simulated(operation.context) {
+        if self.pins.charts.is_empty() {
             return Vec::new();
         }
         let outcome = self.try_apply(operation, engine, approved, scope).await;
@@ -61,18 +57,18 @@ impl Software {
         &self,
         operation: &Operation<'_>,
         engine: &Engine,
-        approved: &SoftwarePlan,
+        approved: &PlanReport,
         scope: ReleaseScope,
     ) -> Result<Vec<Error>, Error> {
         let context = operation.context;
         let _helm_lock = lock_for_helm(context, engine).await?;
         let keyring = context.keyring(&context.existing_lock()?.pins.cluster_id)?.open()?;
         let deployments = self.deployments(context, Some(&keyring))?;
-        let installer = kubernetes(context).await?;
+        let installer = installer(context).await?;
         let mut observed = installer.observe().await?;
         let mut plan = plan_deployments(&deployments, &observed);
         refuse_conflicts(&plan)?;
-        let mut failures = skip_unapproved(&mut plan, approved);
+        let mut failures = skip_unapproved(&mut plan, &approved.software);
         let mut has_images = true;
         if scope == ReleaseScope::Uninstalls {
             plan.changes.retain(|change| change.action == ReleaseAction::Uninstall);
@@ -87,12 +83,12 @@ impl Software {
         let run = Run {
             operation,
             engine,
-            installer: &installer,
+            installer: &*installer,
             deployments: &deployments,
-            delete_volumes: approved.delete_volumes,
+            delete_volumes: approved.software.delete_volumes,
             has_images,
         };
-        failures.extend(run.execute(&plan.changes).await);
+        failures.extend(run.execute_with_protection(&plan.changes, &approved.data_loss).await);
         if !plan.changes.is_empty() {
             observed = installer.observe().await?;
         }
@@ -135,7 +131,7 @@ async fn lock_for_helm(context: &Context, engine: &Engine) -> Result<File, Error
 struct Run<'a> {
     operation: &'a Operation<'a>,
     engine: &'a Engine,
-    installer: &'a Kubernetes,
+    installer: &'a dyn Installer,
     deployments: &'a BTreeMap<ReleaseName, Deployment>,
     delete_volumes: bool,
     /// Whether the cluster's registry has the images that Castrum builds. Only some releases need them.
@@ -143,6 +139,60 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
+    /// A hook or an operator can delete any claim. So while releases change, every volume that `approved` does not name
+    /// outlives its claim.
+    async fn execute_with_protection(
+        &self,
+        changes: &[ReleaseChange],
+        approved: &DataLossPlan,
+    ) -> Vec<Error> {
+        // A killed run may have left volumes protected.
+        self.end_protection().await;
+        if changes.is_empty() {
+            return Vec::new();
+        }
+
+        let protect = async {
+            let volumes = self.installer.volumes().await?;
+            let unapproved = volumes.iter().filter(|volume| {
+                !volume.is_retained
+                    && volume.claim.clone().is_some_and(|claim| !approved.names(&Data::Claim(claim)))
+            });
+            self.installer.protect(&unapproved.map(|volume| volume.name.as_str()).collect::<Vec<_>>()).await
+        };
+        let failures = match protect.await {
+            Ok(()) => self.execute(changes).await,
+            // One of these changes may be the removal of that webhook.
+            Err(error) if error.message.contains("webhook") => {
+                self.warn(&format!("the volumes are not protected from hooks and operators: {error}"));
+                self.execute(changes).await
+            }
+            Err(error) => vec![error.into()],
+        };
+        self.end_protection().await;
+        failures
+    }
+
+    async fn end_protection(&self) {
+        match self.installer.end_protection().await {
+            Ok(deleted) => {
+                for claim in deleted {
+                    self.warn(&format!(
+                        "the claim {claim} was deleted, which the plan did not include; Castrum kept its volume for the next \
+                         claim with that name"
+                    ));
+                }
+            }
+            Err(error) => self.warn(&format!(
+                "some volumes keep the reclaim policy Retain until the next `castrum apply`: {error}"
+            )),
+        }
+    }
+
+    fn warn(&self, text: &str) {
+        self.engine.events.emit(EventKind::Notice { text: clean(text) });
+    }
+
     async fn execute(&self, changes: &[ReleaseChange]) -> Vec<Error> {
         let (uninstalls, mut waiting): (Vec<_>, Vec<_>) =
             changes.iter().partition(|change| change.action == ReleaseAction::Uninstall);
@@ -221,7 +271,7 @@ impl Run<'_> {
                 work.await
             }
         };
-        let outcome = result.map_err(|error| self.redact(error)).inspect_err(|error| {
+        let outcome = result.map_err(|error| redact(self.deployments, error)).inspect_err(|error| {
             let (message, hint) = (error.message.clone(), error.hints.first().cloned());
             events.emit(EventKind::StepFailed {
                 id: id.clone(),
@@ -234,26 +284,5 @@ impl Run<'_> {
         })?;
         events.emit(EventKind::StepDone { id: id.clone(), outcome: outcome.to_owned() });
         Ok(())
-    }
-
-    /// Removes the secrets of all releases from an error, because Helm and a container's log may print them.
-    fn redact(&self, mut error: Error) -> Error {
-        let secrets = self
-            .deployments
-            .values()
-            .flat_map(|deployment| &deployment.secrets)
-            .flat_map(|secret| secret.lines());
-        let mut secrets: Vec<String> = secrets
-            .map(|secret| clean(secret.trim()))
-            .filter(|secret| secret.len() >= MIN_REDACTED_BYTES)
-            .collect();
-        // A secret may contain a shorter one.
-        secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
-        for secret in &secrets {
-            for line in error.causes.iter_mut().chain([&mut error.message]) {
-                *line = line.replace(secret, "(secret)");
-            }
-        }
-        error
     }
 }

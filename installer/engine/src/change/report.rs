@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use castrum_model::names::{ResourcePath, Timestamp};
 use castrum_planner::change::{Change, DeployedVersions, MachineChange};
+use castrum_planner::data_loss::DataLossPlan;
 use castrum_planner::lock::Lock;
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Action, Forecast, Progress};
@@ -26,6 +27,7 @@ pub struct PlanReport {
     pub disruption: DisruptionReport,
     /// The changes to releases, which follow the steps of `forecast`.
     pub software: SoftwarePlan,
+    pub data_loss: DataLossPlan,
     /// Resources whose deletion has to wait, so `forecast` does not list it. The run deletes them if the wait ends.
     pub blocked_removals: BTreeSet<ResourcePath>,
     /// The reasons why a cloud cannot create the new machines.
@@ -96,6 +98,7 @@ impl Preview {
             changes: Vec::new(),
             machines: Vec::new(),
             disruption: DisruptionReport::default(),
+            data_loss: DataLossPlan::default(),
             software: SoftwarePlan::default(),
             blocked_removals: BTreeSet::new(),
             preflight: Vec::new(),

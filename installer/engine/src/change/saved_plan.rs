@@ -71,6 +71,7 @@ pub(crate) fn plan_digest(context: &Context, plan: &PlanReport) -> Result<Digest
     let rounds = plan.forecast.rounds.iter();
     let steps: Vec<Vec<_>> =
         rounds.map(|round| round.steps.iter().map(|step| &step.action).collect()).collect();
-    let all = serde_json::to_vec(&(blueprint, lock, steps, &plan.software)).with_class(ErrorClass::Other)?;
+    let all = serde_json::to_vec(&(blueprint, lock, steps, &plan.software, &plan.data_loss))
+        .with_class(ErrorClass::Other)?;
     Ok(Digest::of(&all))
 }

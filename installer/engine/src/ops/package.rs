@@ -15,14 +15,13 @@ use castrum_planner::software::ReleaseInfo;
 use castrum_software::chart::{Chart, parse_document, set_value, value_at};
 use serde_json::{Map, Value, json};
 
-use crate::access::environment::is_simulated;
-use crate::access::kubernetes::{has_software, release_infos};
+use crate::access::kubernetes::{has_software, installer, release_infos};
 use crate::error::{Error, ErrorClass};
 use crate::project::blueprint_edit::BlueprintEdit;
 use crate::project::context::Context;
 use crate::project::settings_schema::Schema;
 use crate::project::software_validation::generated_names;
-use crate::software::{Software, observe};
+use crate::software::Software;
 
 pub use describe::{PackageDetails, PackageValue, describe_package};
 pub use search::{PackageInfo, search_packages};
@@ -218,8 +217,11 @@ pub async fn release_password(context: &Context, name: &str) -> Result<String, E
 
 /// Lists the releases with their state in the cluster. Reads no chart and no secret.
 pub async fn list_releases(context: &Context) -> Result<Vec<ReleaseInfo>, Error> {
-    let is_installed = !is_simulated(context) && context.lock()?.is_some_and(|lock| has_software(&lock));
-    Ok(release_infos(context, if is_installed { observe(context).await? } else { Vec::new() }))
+    let is_installed = context.lock()?.is_some_and(|lock| has_software(&lock));
+    Ok(release_infos(
+        context,
+        if is_installed { installer(context).await?.observe().await? } else { Vec::new() },
+    ))
 }
 
 /// Returns the password that the source `generated:NAME` stands for.

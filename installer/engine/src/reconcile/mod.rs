@@ -58,7 +58,7 @@ pub(crate) use execute::HOST_DEADLINE;
 pub use noop::Noop;
 pub use project::TrustedProject;
 pub use project::{ProjectPort, UserDataByNode};
-pub use provider_guard::identity_mismatch;
+pub use provider_guard::{DeletionRequest, identity_mismatch};
 pub use sites::Sites;
 
 /// How a run ended.

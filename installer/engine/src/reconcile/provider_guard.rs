@@ -11,6 +11,7 @@ use castrum_provider::{
     ImageLookup, MachineSpec, Observation, PowerControl, Provider, RemoveOutcome, SimulatedSite,
     UnobservedSite,
 };
+use tokio::sync::{mpsc, oneshot};
 
 use super::Sites;
 
@@ -33,6 +34,21 @@ impl Sites {
         }
         self
     }
+
+    /// Makes every deletion of a machine wait for an answer to a request on the returned channel.
+    pub fn ask_before_deleting_machines(&mut self) -> mpsc::UnboundedReceiver<DeletionRequest> {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        for provider in self.0.values_mut() {
+            *provider = Arc::new(Guarded { inner: Arc::clone(provider), guard: Guard::Ask(sender.clone()) });
+        }
+        receiver
+    }
+}
+
+/// Asks whether a machine may be deleted now. No answer means no.
+pub struct DeletionRequest {
+    pub machine: ResourcePath,
+    pub verdict: oneshot::Sender<Result<(), Failure>>,
 }
 
 /// Describes how the observed identity differs from `pinned`. `None` if it has every pinned part, or if the site did
@@ -51,6 +67,7 @@ pub fn identity_mismatch(pinned: &str, observation: &Observation) -> Option<Stri
 enum Guard {
     Identity { site: SiteName, pinned: String },
     Removals(BTreeSet<ResourcePath>),
+    Ask(mpsc::UnboundedSender<DeletionRequest>),
 }
 
 struct Guarded {
@@ -86,6 +103,15 @@ impl Provider for Guarded {
                 format!("`{path}` was not deleted because the approved plan did not include its deletion");
             return Err(Failure::new(FailureClass::Denied, text)
                 .with_hint("run the command again to review the removal"));
+        }
+        if let Guard::Ask(requests) = &self.guard
+            && path.kind == ResourceKind::Machine
+        {
+            let (verdict, answer) = oneshot::channel();
+            let _ = requests.send(DeletionRequest { machine: path.clone(), verdict });
+            answer.await.map_err(|_| {
+                Failure::new(FailureClass::Denied, format!("the deletion of `{path}` was not confirmed"))
+            })??;
         }
         self.inner.remove(path).await
     }

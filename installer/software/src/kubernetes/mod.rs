@@ -1,6 +1,7 @@
 //! Installs releases on Kubernetes with Helm.
 
 pub mod api;
+mod claims;
 mod crds;
 mod diagnosis;
 pub mod health;
@@ -8,13 +9,18 @@ mod objects;
 mod pending;
 pub mod probe;
 mod releases;
+mod volumes;
 
 use std::fs::File;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use castrum_artifacts::Cache;
-use castrum_planner::software::{ObservedRelease, ReleaseAction, ReleaseChange, ScaledDown};
+use castrum_planner::data_loss::ObservedVolume;
+use castrum_planner::software::{
+    DeletedClaim, ObservedRelease, ReleaseAction, ReleaseChange, ScaledDown, Volume,
+};
 use futures_util::future::try_join;
 use serde_json::Value;
 use tokio::process::Command;
@@ -22,8 +28,9 @@ use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use crate::chart::Chart;
 use crate::helm::{self, StagedChart};
-use crate::{Deployment, Error, ErrorKind, Reporter};
+use crate::{Deployment, Error, ErrorKind, Installer, Reporter};
 use api::{Api, string};
 use objects::AnyObject;
 use releases::{DATA_FORMAT_LABEL, DIGEST_LABEL, LiveObjects, Revision};
@@ -68,6 +75,37 @@ impl Kubernetes {
         command.args(["template", change.name.as_str(), "--skip-tests", "--skip-schema-validation"]);
         command.args(["--kube-version", string(&version, "/gitVersion")]);
         Ok(command)
+    }
+
+    /// The objects and hooks that a change would apply.
+    async fn render(&self, change: &ReleaseChange, deployment: &Deployment) -> Result<Vec<Value>, Error> {
+        let chart = StagedChart::new(&deployment.chart)?;
+        let render = async |flags: &[&str]| {
+            let mut command = self.template(change).await?;
+            command.args(flags);
+            chart
+                .run(command, &deployment.values)
+                .await
+                .map_err(|error| Error { kind: ErrorKind::Template, ..error })
+        };
+
+        let mode = format!("--is-upgrade={}", change.action != ReleaseAction::Install);
+        let text = if deployment.chart.may_read_cluster() {
+            match render(&[&mode, "--dry-run=server"]).await {
+                Ok(text) => text,
+                // The API also rejects objects whose CRDs are not installed yet.
+                Err(error) => render(&[]).await.map_err(|_| error)?,
+            }
+        } else {
+            render(&[&mode]).await?
+        };
+        Ok(releases::parse_objects(&text))
+    }
+
+    /// The chart of an installed release, without its templates and values.
+    pub async fn installed_chart(&self, release: &ObservedRelease) -> Result<Option<Chart>, Error> {
+        let latest = Revision::latest(&self.api, Some((&release.namespace, &release.name))).await?;
+        Ok(latest.first().and_then(Revision::chart))
     }
 
     /// Runs `helm uninstall`. A webhook without a server can reject that, so it is deleted first. A working one stays until
@@ -251,9 +289,11 @@ impl Kubernetes {
         let or_wait = if timed_out { ", or raise its `timeout`," } else { "" };
         vec![format!("correct `software.{name}` in the blueprint{or_wait} and run `castrum apply` again")]
     }
+}
 
-    /// All releases in the cluster, including those of other owners.
-    pub async fn observe(&self) -> Result<Vec<ObservedRelease>, Error> {
+#[async_trait(?Send)]
+impl Installer for Kubernetes {
+    async fn observe(&self) -> Result<Vec<ObservedRelease>, Error> {
         let claims = self.api.list_metadata("/api/v1/persistentvolumeclaims", &[]);
         let (revisions, claims) = try_join(Revision::latest(&self.api, None), claims).await?;
         let live = LiveObjects::of(&self.api, &revisions).await?;
@@ -272,9 +312,7 @@ impl Kubernetes {
         Ok(releases)
     }
 
-    /// Installs, upgrades or repairs a release, and waits until it is ready. If it does not become ready, rolls it back
-    /// and returns an error whose causes have the events and log lines of its containers.
-    pub async fn deploy(
+    async fn deploy(
         &self,
         change: &ReleaseChange,
         deployment: &Deployment,
@@ -322,8 +360,7 @@ impl Kubernetes {
         Err(Error { causes, hints, ..Error::new(ErrorKind::Release, format!("{failed}; it {outcome}")) })
     }
 
-    /// Removes a release. Deletes `change.volumes` only if `delete_volumes`.
-    pub async fn uninstall(&self, change: &ReleaseChange, delete_volumes: bool) -> Result<(), Error> {
+    async fn uninstall(&self, change: &ReleaseChange, delete_volumes: bool) -> Result<(), Error> {
         let revisions = Revision::latest(&self.api, Some((&change.namespace, change.name.as_str()))).await?;
         self.run_uninstall(change, &revisions).await?;
         // Helm's own `--wait` sometimes fails at once on an object that is still terminating.
@@ -354,5 +391,29 @@ impl Kubernetes {
                 .await?;
         }
         Ok(())
+    }
+
+    async fn volumes(&self) -> Result<Vec<ObservedVolume>, Error> {
+        volumes::observe(&self.api).await
+    }
+
+    async fn review(
+        &self,
+        change: &ReleaseChange,
+        deployment: Option<&Deployment>,
+    ) -> Result<Vec<DeletedClaim>, Error> {
+        let next = match deployment {
+            Some(deployment) => self.render(change, deployment).await?,
+            None => Vec::new(),
+        };
+        claims::deleted_by(&self.api, change, &next).await
+    }
+
+    async fn protect(&self, volumes: &[&str]) -> Result<(), Error> {
+        volumes::protect(&self.api, volumes).await
+    }
+
+    async fn end_protection(&self) -> Result<Vec<Volume>, Error> {
+        volumes::end_protection(&self.api).await
     }
 }

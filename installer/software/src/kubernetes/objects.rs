@@ -1,4 +1,4 @@
-//! The fields of Kubernetes objects from which Castrum judges health. The names are those of the API reference.
+//! The fields of Kubernetes objects that Castrum reads. The names are those of the API reference.
 
 use std::collections::BTreeMap;
 
@@ -14,6 +14,7 @@ pub struct Metadata {
     pub annotations: BTreeMap<String, String>,
     pub creation_timestamp: Option<jiff::Timestamp>,
     pub deletion_timestamp: Option<jiff::Timestamp>,
+    pub owner_references: Vec<Reference>,
     pub managed_fields: Vec<ManagedFields>,
 }
 
@@ -150,4 +151,54 @@ pub struct Event {
 #[derive(Deserialize)]
 pub struct AnyObject {
     pub metadata: Metadata,
+}
+
+/// An owner reference, which has no namespace, or a volume's `claimRef`.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Reference {
+    pub kind: String,
+    pub namespace: String,
+    pub name: String,
+    pub uid: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct PersistentVolume {
+    pub metadata: Metadata,
+    pub spec: VolumeSpec,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct VolumeSpec {
+    pub claim_ref: Option<Reference>,
+    pub persistent_volume_reclaim_policy: String,
+    pub node_affinity: VolumeNodeAffinity,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct VolumeNodeAffinity {
+    pub required: NodeSelector,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct NodeSelector {
+    pub node_selector_terms: Vec<NodeSelectorTerm>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct NodeSelectorTerm {
+    pub match_expressions: Vec<Requirement>,
+    pub match_fields: Vec<Requirement>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Requirement {
+    pub values: Vec<String>,
 }

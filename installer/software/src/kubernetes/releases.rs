@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use super::api::{Api, list, parse, string};
 use super::health::LiveWorkload;
 use crate::Error;
-use crate::chart::{documents, parse_document};
+use crate::chart::{Chart, Files, documents, parse_document};
 
 /// The label that marks a release as Castrum's. Its value is the digest of the chart and the blueprint's values.
 pub const DIGEST_LABEL: &str = "castrum.internal/digest";
@@ -65,9 +65,7 @@ impl Revision {
                     string(&revision.secret, "/metadata/name")
                 ))
             })?;
-            let objects =
-                documents(string(&revision.record, "/manifest")).filter_map(|text| parse_document(text).ok());
-            revision.objects = objects.filter(Value::is_object).collect();
+            revision.objects = parse_objects(string(&revision.record, "/manifest"));
         }
         Ok(all)
     }
@@ -119,6 +117,21 @@ impl Revision {
             Some("failed") => ReleaseStatus::Failed,
             _ => ReleaseStatus::Pending,
         }
+    }
+
+    /// The chart as Helm stored it, without its templates and values.
+    pub fn chart(&self) -> Option<Chart> {
+        let stored = list(&self.record, "/chart/files").iter();
+        let mut files: Files = stored
+            .filter_map(|file| {
+                Some((string(file, "/name").to_owned(), BASE64.decode(string(file, "/data")).ok()?))
+            })
+            .collect();
+        files.insert(
+            "Chart.yaml".to_owned(),
+            self.record.pointer("/chart/metadata")?.to_string().into_bytes(),
+        );
+        Chart::new(self.release(), files).ok()
     }
 
     pub fn age(&self) -> Duration {
@@ -204,6 +217,7 @@ impl Revision {
             values: self.record["config"].as_object().map(ValueDigests::of).unwrap_or_default(),
             defaults: self.record["chart"]["values"].as_object().map(ValueDigests::of).unwrap_or_default(),
             data_format: self.data_format.clone(),
+            has_backup_hooks: self.chart().is_some_and(|chart| chart.package.backup.is_some()),
             installed_at: timestamp(&self.record, "/info/first_deployed"),
             ..ObservedRelease::default()
         };
@@ -261,6 +275,16 @@ impl LiveObjects {
         }
         Ok(live)
     }
+}
+
+/// The objects in a manifest, including the items of a `List`.
+pub fn parse_objects(manifest: &str) -> Vec<Value> {
+    let objects = documents(manifest).filter_map(|text| parse_document(text).ok()).filter(Value::is_object);
+    objects
+        .flat_map(
+            |object| if object["kind"] == "List" { list(&object, "/items").to_vec() } else { vec![object] },
+        )
+        .collect()
 }
 
 /// Whether a pod may serve this API version, as an aggregated API or through a conversion webhook. The names of such
@@ -326,18 +350,18 @@ pub fn workload(kind: &str, object: &Value) -> Option<Workload> {
     })
 }
 
-/// Whether `object` is the claim, or a `StatefulSet` whose claims have the names `TEMPLATE-NAME-ORDINAL`.
+/// Whether `object` is the claim, or the `StatefulSet` that created it.
 fn owns_claim(object: &Value, claim: &str) -> bool {
-    let name = string(object, "/metadata/name");
-    let is_from = |template: &Value| {
-        let ordinal = claim.strip_prefix(&format!("{}-{name}-", string(template, "/metadata/name")));
-        ordinal.is_some_and(|ordinal| ordinal.parse::<u32>().is_ok())
-    };
-    match string(object, "/kind") {
-        "PersistentVolumeClaim" => name == claim,
-        "StatefulSet" => list(object, "/spec/volumeClaimTemplates").iter().any(is_from),
-        _ => false,
-    }
+    (object["kind"] == "PersistentVolumeClaim" && string(object, "/metadata/name") == claim)
+        || (object["kind"] == "StatefulSet" && claim_ordinal(object, claim).is_some())
+}
+
+/// The ordinal of the pod for which the `StatefulSet` created the claim, whose name is `TEMPLATE-NAME-ORDINAL`.
+pub fn claim_ordinal(set: &Value, claim: &str) -> Option<u64> {
+    let name = string(set, "/metadata/name");
+    list(set, "/spec/volumeClaimTemplates").iter().find_map(|template| {
+        claim.strip_prefix(&format!("{}-{name}-", string(template, "/metadata/name")))?.parse().ok()
+    })
 }
 
 fn urls(ingress: &Value) -> impl Iterator<Item = String> {

@@ -27,7 +27,7 @@ use std::{fs, io};
 
 use castrum_artifacts::atomic;
 use castrum_config::blueprint::StateBackendConfig;
-use castrum_model::names::{ClusterId, ClusterName, Digest};
+use castrum_model::names::{ClusterName, Digest};
 use castrum_planner::event::{Event, EventKind};
 use castrum_planner::lock::{Lock, LockError};
 use castrum_provider::Clock as _;

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use castrum_model::names::ClusterId;
 use castrum_planner::lock::StateChange;
 use object_store::memory::InMemory;
 

@@ -28,6 +28,7 @@ pub(super) fn no_changes() -> Changes<'static> {
         components: &[],
         machines: &[],
         disruption: Box::leak(Box::default()),
+        data_loss: Box::leak(Box::default()),
         software: Box::leak(Box::default()),
     }
 }

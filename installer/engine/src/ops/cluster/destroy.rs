@@ -9,6 +9,7 @@ use castrum_state::keyring::{Keyring, KeyringError};
 use castrum_state::text::clean;
 
 use crate::access::environment::clock;
+use crate::access::kubernetes::SIMULATED_RELEASES_FILE;
 use crate::access::site_preflight::refuse_inaccessible_clouds;
 use crate::change::approve::approve_destroy;
 use crate::change::frontend::Frontend;
@@ -66,6 +67,7 @@ fn clear_node_state(context: &Context, frontend: &dyn Frontend, mut lock: Lock) 
     lock.reset();
     lock.pins.variables.clear();
     context.project.write_lock(&lock)?;
+    let _ = std::fs::remove_file(context.project.work_dir().join(SIMULATED_RELEASES_FILE));
     if context.has_keyring()? {
         let file = context.keyring(&lock.pins.cluster_id)?;
         if let Err(error) = file.open() {

@@ -176,7 +176,7 @@ async fn plan_software(
         return Ok(SoftwarePlan::default());
     }
     let software = Software::load(context, lock.pins.software.clone()).await?;
-    software.plan(context, frontend, &preview(context, frontend, Some(lock.clone())).await?, false).await
+    software.plan(context, &preview(context, frontend, Some(lock.clone())).await?, false).await
 }
 
 /// Returns a copy of `lock` that pins the newest versions of `target`.

@@ -221,7 +221,7 @@ impl Watch {
             Repair::Platform
         } else {
             let software = Software::load(context, lock.pins.software.clone()).await?;
-            let software = software.plan(context, frontend, &preview, false).await?;
+            let software = software.plan(context, &preview, false).await?;
             if let Some(alert) = software_hold(&software) {
                 pass.alerts.extend([alert]);
                 return Ok(());

@@ -1,0 +1,168 @@
+//! Finds the data that a plan would delete. Such a plan needs its own consent.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use castrum_model::names::{NodeName, ResourceKind, ResourcePath};
+use serde::{Deserialize, Serialize};
+
+use crate::desired::Desired;
+use crate::observed::Observed;
+use crate::software::{DeletedClaim, Volume};
+
+/// A `PersistentVolume` whose data is still wanted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ObservedVolume {
+    pub name: String,
+    /// `None` if the volume has outlived its claim.
+    pub claim: Option<Volume>,
+    /// The node whose disks hold the data. `None` for network storage.
+    pub node: Option<NodeName>,
+    pub disk: Disk,
+    /// Whether the data stays when the claim is deleted.
+    pub is_retained: bool,
+}
+
+/// Which of its node's disks a volume is on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Disk {
+    Root,
+    Data,
+    /// Another provisioner created the volume.
+    Unknown,
+}
+
+/// Something that holds a user's data.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(tag = "kind", rename_all = "kebab-case")]
+pub enum Data {
+    Claim(Volume),
+    /// A `PersistentVolume` without a claim.
+    Volume {
+        name: String,
+    },
+    DataDisk {
+        resource: ResourcePath,
+    },
+    /// Any workload data on a node whose volumes cannot be listed.
+    Node {
+        node: NodeName,
+    },
+}
+
+impl fmt::Display for Data {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Claim(claim) => write!(f, "the claim {claim}"),
+            Self::Volume { name } => write!(f, "the retained volume {name}"),
+            Self::DataDisk { resource } => write!(f, "the data disk {}", resource.name),
+            Self::Node { node } => write!(f, "any data on {node}"),
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct DataLoss {
+    #[serde(flatten)]
+    pub data: Data,
+    /// The release that the data belongs to.
+    pub release: Option<String>,
+    pub cause: String,
+}
+
+impl fmt::Display for DataLoss {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let release = self.release.as_ref().map(|name| format!(" of the release `{name}`"));
+        write!(f, "{}{}: {}", self.data, release.unwrap_or_default(), self.cause)
+    }
+}
+
+/// Whether a release is backed up before it loses data.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(tag = "kind", rename_all = "kebab-case")]
+pub enum PlannedBackup {
+    Verified,
+    Impossible { reason: String },
+}
+
+/// All data that a plan deletes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct DataLossPlan {
+    pub losses: Vec<DataLoss>,
+    /// One entry for each release in `losses`.
+    pub backups: BTreeMap<String, PlannedBackup>,
+}
+
+impl DataLossPlan {
+    pub fn names(&self, data: &Data) -> bool {
+        self.losses.iter().any(|loss| loss.data == *data)
+    }
+}
+
+/// The data that is lost with the resources in `removals`. `volumes` is `None` if they cannot be listed.
+pub fn lost_with_resources(
+    desired: &Desired,
+    observed: &Observed,
+    removals: &BTreeSet<ResourcePath>,
+    volumes: Option<&[ObservedVolume]>,
+) -> Vec<DataLoss> {
+    let mut losses = Vec::new();
+    let mut lose = |data, cause| losses.push(DataLoss { data, release: None, cause });
+
+    for path in removals {
+        if path.kind == ResourceKind::Volume {
+            lose(
+                Data::DataDisk { resource: path.clone() },
+                "it is no longer declared, or its node changes its zone".to_owned(),
+            );
+        } else if volumes.is_none()
+            && let Some((node, loss)) = path.node().zip(desired.data_loss(path))
+        {
+            lose(
+                Data::Node { node },
+                format!("its volumes cannot be listed, and deleting its machine {loss}"),
+            );
+        }
+    }
+
+    let removed_nodes: BTreeSet<_> = removals.iter().filter_map(ResourcePath::node).collect();
+    for volume in volumes.unwrap_or_default() {
+        let Some(node) = &volume.node else { continue };
+        // Some providers keep data disks inside the machine, and not as resources.
+        let outlives_machine =
+            || volume.disk == Disk::Data && observed.resources.keys().any(|path| is_data_disk_of(path, node));
+        let cause = if removed_nodes.contains(node) && !outlives_machine() {
+            format!("the machine of {node} is deleted")
+        } else if volume.disk != Disk::Root && removals.iter().any(|path| is_data_disk_of(path, node)) {
+            format!("a data disk of {node} is deleted")
+        } else {
+            continue;
+        };
+        lose(
+            volume.claim.clone().map_or_else(|| Data::Volume { name: volume.name.clone() }, Data::Claim),
+            cause,
+        );
+    }
+    losses
+}
+
+/// The data that is lost with `claims`. An unbound claim has none, and a retained volume keeps its data.
+pub fn lost_with_claims(claims: &[DeletedClaim], volumes: Option<&[ObservedVolume]>) -> Vec<DataLoss> {
+    let has_data = |deleted: &&DeletedClaim| {
+        volumes.is_none_or(|volumes| {
+            volumes.iter().any(|volume| volume.claim.as_ref() == Some(&deleted.claim) && !volume.is_retained)
+        })
+    };
+    let losses = claims.iter().filter(has_data).map(|DeletedClaim { claim, release, cause }| DataLoss {
+        data: Data::Claim(claim.clone()),
+        release: Some(release.to_string()),
+        cause: cause.clone(),
+    });
+    losses.collect()
+}
+
+/// A data disk is named `NODE-NUMBER`, followed by its zone.
+fn is_data_disk_of(path: &ResourcePath, node: &NodeName) -> bool {
+    path.kind == ResourceKind::Volume
+        && path.name.strip_prefix(node.as_str()).is_some_and(|rest| rest.starts_with('-'))
+}

@@ -1,0 +1,197 @@
+//! No command changes or deletes more than was approved. Runs the real binary on a simulated cloud.
+
+mod program;
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use castrum_model::names::Digest;
+use serde_json::{Value, json};
+
+const REFUSED: i32 = 24;
+
+struct Project(tempfile::TempDir);
+
+impl Project {
+    /// Two agents, of which the first has the claim of a database.
+    fn applied(disks: &Value) -> Self {
+        let project = Self(tempfile::tempdir().expect("a directory"));
+        project.edit(|blueprint| {
+            *blueprint = json!({
+                "apiVersion": "castrum/v1",
+                "name": "small",
+                "sites": { "here": { "provider": "sim", "settings": { "cloud": true } } },
+                "groups": { "masters": { "role": "master" }, "agents": { "role": "agent", "count": 2, "disks": disks } },
+                "software": { "db": { "chart": "castrum/postgresql" } },
+            });
+        });
+        project.run("apply --yes", 0);
+        project
+    }
+
+    fn read(&self, file: &str) -> Vec<u8> {
+        fs::read(self.0.path().join(file)).unwrap_or_default()
+    }
+
+    fn edit(&self, change: impl FnOnce(&mut Value)) {
+        let mut blueprint = serde_json::from_slice(&self.read("cluster.yaml")).unwrap_or_default();
+        change(&mut blueprint);
+        fs::write(self.0.path().join("cluster.yaml"), format!("{blueprint:#}")).expect("written");
+    }
+
+    /// Returns standard output and standard error.
+    #[track_caller]
+    fn run(&self, command: &str, expected_code: i32) -> [String; 2] {
+        let ran = program::castrum(self.0.path(), &command.split(' ').collect::<Vec<_>>());
+        let output = [ran.stdout, ran.stderr].map(|bytes| String::from_utf8(bytes).expect("text"));
+        assert_eq!(ran.status.code(), Some(expected_code), "{command}: {}", output[1]);
+        output
+    }
+
+    fn json(&self, command: &str) -> Value {
+        serde_json::from_str(&self.run(&format!("{command} -o json"), 0)[0]).expect("JSON")
+    }
+
+    /// The name of each data disk and claim, with the id of the resource that holds its data.
+    fn data(&self) -> BTreeSet<(String, String)> {
+        let listed = self.json("get resources");
+        let resources =
+            listed["items"].as_array().expect("a list").iter().filter(|resource| resource["id"].is_string());
+        let resources: Vec<_> =
+            resources.map(|resource| (text(&resource["path"]), text(&resource["id"]))).collect();
+        let mut data: BTreeSet<_> =
+            resources.iter().filter(|(path, _)| path.contains("/volume/")).cloned().collect();
+
+        let software: Value = serde_json::from_slice(&self.read(".castrum/releases.json")).expect("JSON");
+        for volume in software["volumes"].as_object().expect("a map").values() {
+            let kind = if volume["disk"] == "Root" { "machine" } else { "volume" };
+            let prefix = format!("here/{kind}/{}", text(&volume["node"]));
+            let holder = resources.iter().find(|(path, _)| path.starts_with(&prefix));
+            data.extend(holder.map(|(_, id)| (text(&volume["claim"]["name"]), id.clone())));
+        }
+        data
+    }
+
+    /// Runs `command`, and returns the data that it deleted. Asserts that its dry run names exactly that data, and that
+    /// `--yes` alone deletes none.
+    fn change(&self, command: &str) -> Vec<String> {
+        let before = self.data();
+        let plan = self.json(&format!("{command} --dry-run"));
+        let losses = plan["data_loss"]["losses"].as_array().expect("a list").iter();
+        let named: BTreeSet<_> =
+            losses.map(|loss| text(loss.get("resource").unwrap_or(&loss["name"]))).collect();
+
+        self.run(&format!("{command} --yes"), if named.is_empty() { 0 } else { REFUSED });
+        assert!(self.data().is_superset(&before), "`{command} --yes` deleted data");
+        if !named.is_empty() {
+            self.run(&format!("{command} --yes --allow-data-loss"), 0);
+        }
+        let lost: BTreeSet<_> = before.difference(&self.data()).map(|(name, _)| name.clone()).collect();
+        assert_eq!(lost, named, "{command}");
+        lost.into_iter().collect()
+    }
+}
+
+fn text(value: &Value) -> String {
+    value.as_str().expect("a string").to_owned()
+}
+
+fn one_disk() -> Value {
+    json!([{ "size": "10GiB", "mount": "/data" }])
+}
+
+#[test]
+fn only_a_node_with_a_claim_needs_consent() {
+    let project = Project::applied(&json!([]));
+    assert!(project.change("scale agents=1").is_empty());
+    assert_eq!(project.change("node replace agents-1"), ["data-db-0"]);
+
+    project.edit(|blueprint| {
+        let groups = &mut blueprint["groups"];
+        *groups = json!({ "masters": groups["masters"], "workers": groups["agents"] });
+    });
+    let [plan, _] = project.run("plan", 0);
+    assert!(
+        plan.contains("the claim default/data-db-0 of the release `db`: the machine of agents-1 is deleted"),
+        "{plan}"
+    );
+    assert_eq!(project.change("apply"), ["data-db-0"]);
+}
+
+#[test]
+fn claim_on_a_data_disk_outlives_its_machine_but_not_its_disk() {
+    let project = Project::applied(&one_disk());
+    assert!(project.change("node replace agents-1").is_empty());
+
+    project.edit(|blueprint| blueprint["groups"]["agents"]["disks"] = json!([]));
+    let [_, refusal] = project.run("keys rotate --yes", REFUSED);
+    assert!(refusal.contains("would delete the data disk agents-1"), "{refusal}");
+    assert_eq!(project.change("apply").len(), 3, "the claim and both disks");
+}
+
+#[test]
+fn uninstall_deletes_a_claim_only_with_both_flags() {
+    let project = Project::applied(&json!([]));
+    let installed = project.read("cluster.yaml");
+    for (command, lost) in [("apply", 0), ("apply --delete-volumes", 1)] {
+        fs::write(project.0.path().join("cluster.yaml"), &installed).expect("written");
+        project.run("apply --yes", 0);
+        project.edit(|blueprint| blueprint["software"] = json!({}));
+        assert_eq!(project.change(command).len(), lost);
+    }
+}
+
+#[test]
+fn key_rotation_shows_pending_resource_changes_before_it_asks() {
+    let project = Project::applied(&one_disk());
+    project.edit(|blueprint| blueprint["groups"]["agents"]["disks"][0]["size"] = json!("500GiB"));
+    let [_, prompt] = project.run("keys rotate", 64);
+    assert!(prompt.contains("volume in here"), "{prompt}");
+}
+
+#[test]
+fn dry_run_changes_nothing() {
+    let project = Project::applied(&one_disk());
+    let files = [
+        "cluster.yaml",
+        "castrum.lock",
+        ".castrum/keyring",
+        ".castrum/journal.jsonl",
+        ".castrum/releases.json",
+    ];
+    let state = || (files.map(|file| Digest::of(&project.read(file))), project.data());
+    let before = state();
+
+    for command in [
+        "apply",
+        "scale agents=1",
+        "node replace agents-1",
+        "node drain agents-1",
+        "node cordon agents-1",
+        "node uncordon agents-1",
+        "node power on agents-1",
+        "node power off agents-1",
+        "keys rotate",
+        "keys reseal",
+        "destroy --yes",
+    ] {
+        let [_, notes] = project.run(&format!("{command} --dry-run"), 0);
+        assert!(notes.ends_with("Nothing was changed.\n"), "{command}: {notes}");
+    }
+    assert_eq!(state(), before);
+    project.run("plan --detailed-exitcode", 0);
+}
+
+#[test]
+fn cluster_without_its_lock_file_is_neither_new_nor_gone() {
+    let project = Project::applied(&json!([]));
+    let path = project.0.path().join("castrum.lock");
+    fs::remove_file(&path).expect("removed");
+    for command in ["plan", "apply --yes", "destroy --yes", "status"] {
+        let [_, error] = project.run(command, REFUSED);
+        assert!(error.contains("restore the lock file") && !path.exists(), "{command}: {error}");
+    }
+
+    fs::write(&path, Project::applied(&json!([])).read("castrum.lock")).expect("written");
+    project.run("destroy --yes", REFUSED);
+}

@@ -1,0 +1,154 @@
+//! Finds the data that a plan deletes, backs it up, and keeps the run from deleting any other.
+
+use std::convert::Infallible;
+
+use castrum_model::names::{ResourceKind, ResourcePath};
+use castrum_planner::data_loss::{
+    Data, DataLossPlan, ObservedVolume, PlannedBackup, lost_with_claims, lost_with_resources,
+};
+use castrum_planner::desired::Desired;
+use castrum_planner::software::{ObservedRelease, SoftwarePlan};
+use castrum_provider::{Failure, FailureClass};
+use tokio::sync::mpsc::UnboundedReceiver;
+
+use super::report::PlanReport;
+use crate::access::kubernetes::installer;
+use crate::access::preview::Preview;
+use crate::backup::releases::Releases;
+use crate::error::Error;
+use crate::notifier::Notifier;
+use crate::project::context::Context;
+use crate::reconcile::DeletionRequest;
+
+/// `None` if the volumes cannot be listed.
+async fn observe_volumes(context: &Context, desired: &Desired) -> Option<Vec<ObservedVolume>> {
+    context.stack.kubeconfig.as_ref()?;
+    let list = async { Ok::<_, Error>(installer(context).await?.volumes().await?) };
+    match list.await {
+        Ok(volumes) => Some(volumes),
+        // The first `apply` has not come as far as etcd.
+        Err(_) if desired.state.members().is_empty() && !desired.state.applied_components().is_empty() => {
+            Some(Vec::new())
+        }
+        Err(error) => {
+            tracing::warn!("cannot list the cluster's volumes: {}", error.summary());
+            None
+        }
+    }
+}
+
+/// The data that is lost with the resources that a run may delete, and with the changes in `software`.
+pub(super) async fn plan_data_loss(
+    context: &Context,
+    notifier: &dyn Notifier,
+    preview: &Preview,
+    software: &SoftwarePlan,
+) -> Result<DataLossPlan, Error> {
+    let mut plan = DataLossPlan::default();
+    let mut removals = preview.removals();
+    removals.retain(|path| matches!(path.kind, ResourceKind::Machine | ResourceKind::Volume));
+    if removals.is_empty() && software.deleted_claims.is_empty() {
+        return Ok(plan);
+    }
+
+    let volumes = observe_volumes(context, &preview.desired).await;
+    plan.losses = lost_with_claims(&software.deleted_claims, volumes.as_deref());
+    plan.losses.extend(lost_with_resources(
+        &preview.desired,
+        &preview.observed,
+        &removals,
+        volumes.as_deref(),
+    ));
+    plan.losses.sort_by(|a, b| a.data.cmp(&b.data));
+    plan.losses.dedup_by(|a, b| a.data == b.data);
+    if !plan.losses.iter().any(|loss| matches!(loss.data, Data::Claim(_))) {
+        return Ok(plan);
+    }
+
+    for release in installer(context).await?.observe().await? {
+        for loss in &mut plan.losses {
+            if matches!(&loss.data, Data::Claim(claim) if release.volumes.contains(claim)) {
+                loss.release = Some(release.name.clone());
+            }
+        }
+        if release.digest.is_some()
+            && plan.losses.iter().any(|loss| loss.release.as_ref() == Some(&release.name))
+        {
+            plan.backups.insert(release.name.clone(), plan_backup(context, notifier, &release).await);
+        }
+    }
+    Ok(plan)
+}
+
+async fn plan_backup(context: &Context, notifier: &dyn Notifier, release: &ObservedRelease) -> PlannedBackup {
+    if !release.has_backup_hooks {
+        return PlannedBackup::Impossible { reason: "it has no backup hooks".to_owned() };
+    }
+    let check = async { Releases::connect(context, notifier).await?.check_installed(&release.name).await };
+    match check.await {
+        Ok(()) => PlannedBackup::Verified,
+        Err(error) => PlannedBackup::Impossible { reason: error.summary() },
+    }
+}
+
+/// Takes the backups that the plan promised.
+pub(super) async fn back_up_before_loss(
+    context: &Context,
+    notifier: &dyn Notifier,
+    plan: &DataLossPlan,
+) -> Result<(), Error> {
+    for (name, _) in plan.backups.iter().filter(|(_, backup)| **backup == PlannedBackup::Verified) {
+        let backup = async { Releases::connect(context, notifier).await?.back_up_installed(name).await };
+        let backup = backup.await.map_err(|error| Error {
+            message: format!("nothing was changed, because `{name}` would lose data and its backup failed"),
+            causes: error.lines().into_iter().map(str::to_owned).collect(),
+            ..error.hint("to continue without a backup, scale the release's workload to 0 with kubectl first")
+        })?;
+        notifier.note(&format!("{name}: backed up; `castrum restore {}` restores this data\n", backup.name));
+    }
+    Ok(())
+}
+
+/// Lists the volumes again before each machine is deleted. A node can get a volume after the plan was approved, for example
+/// while it waits for its turn in a rollout.
+pub(super) async fn guard_deletions(
+    context: &Context,
+    desired: &Desired,
+    approved: &PlanReport,
+    mut requests: UnboundedReceiver<DeletionRequest>,
+) -> Infallible {
+    let mut batch = Vec::new();
+    while requests.recv_many(&mut batch, usize::MAX).await > 0 {
+        let volumes = observe_volumes(context, desired).await;
+        for DeletionRequest { machine, verdict } in batch.drain(..) {
+            let _ = verdict.send(check_deletion(desired, approved, &machine, volumes.as_deref()));
+        }
+    }
+    std::future::pending().await
+}
+
+fn check_deletion(
+    desired: &Desired,
+    approved: &PlanReport,
+    machine: &ResourcePath,
+    volumes: Option<&[ObservedVolume]>,
+) -> Result<(), Failure> {
+    if machine.node().is_some_and(|node| approved.data_loss.names(&Data::Node { node })) {
+        return Ok(());
+    }
+    let losses = lost_with_resources(desired, &approved.observed, &[machine.clone()].into(), volumes);
+    let Some(loss) = losses.iter().find(|loss| !approved.data_loss.names(&loss.data)) else { return Ok(()) };
+
+    let node = &machine.name;
+    let failure = match volumes {
+        Some(_) => Failure::new(
+            FailureClass::Denied,
+            format!("{node} was not deleted, because the approved plan did not name {}", loss.data),
+        ),
+        None => Failure::new(
+            FailureClass::Transient,
+            format!("{node} was not deleted, because its volumes cannot be listed"),
+        ),
+    };
+    Err(failure.with_hint("run `castrum apply` to review the loss"))
+}

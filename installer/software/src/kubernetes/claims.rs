@@ -1,0 +1,184 @@
+//! Predicts the claims that Helm or Kubernetes deletes when a release changes.
+//!
+//! A hook or an operator can delete claims in ways that no manifest shows. `volumes::protect` covers those.
+
+use castrum_planner::software::{DeletedClaim, ReleaseAction, ReleaseChange, Volume};
+use serde_json::Value;
+
+use super::api::{Api, parse, string};
+use super::objects::{AnyObject, Metadata};
+use super::releases::{Revision, claim_ordinal};
+use crate::Error;
+
+const CLAIM: &str = "PersistentVolumeClaim";
+
+/// `next` has the objects and hooks of the release after `change`.
+pub async fn deleted_by(
+    api: &Api,
+    change: &ReleaseChange,
+    next: &[Value],
+) -> Result<Vec<DeletedClaim>, Error> {
+    let claims: Vec<AnyObject> = api.list_as("/api/v1/persistentvolumeclaims", &[]).await?;
+    if claims.is_empty() {
+        return Ok(Vec::new());
+    }
+    let revision = Revision::latest(api, Some((&change.namespace, change.name.as_str()))).await?.pop();
+    let diff = ManifestDiff {
+        namespace: &change.namespace,
+        hook_event: if change.action == ReleaseAction::Install { "install" } else { "upgrade" },
+        current: &revision.map(|revision| revision.objects).unwrap_or_default(),
+        next,
+        live_sets: &api.list("/apis/apps/v1/statefulsets", &[]).await?,
+    };
+
+    let deleted = claims.into_iter().filter_map(|AnyObject { metadata }| {
+        let cause = diff.cause(&metadata)?;
+        let claim = Volume { namespace: metadata.namespace, name: metadata.name };
+        Some(DeletedClaim { claim, release: change.name.clone(), cause })
+    });
+    Ok(deleted.collect())
+}
+
+struct ManifestDiff<'a> {
+    /// The namespace of objects that name none.
+    namespace: &'a str,
+    hook_event: &'a str,
+    current: &'a [Value],
+    next: &'a [Value],
+    /// All `StatefulSet`s of the cluster. As items of a list, they have no `kind`.
+    live_sets: &'a [Value],
+}
+
+fn annotation<'a>(object: &'a Value, key: &str) -> &'a str {
+    object["metadata"]["annotations"][key].as_str().unwrap_or_default()
+}
+
+/// Whether the `StatefulSet` deletes its claims in the case `when`, which is `whenDeleted` or `whenScaled`.
+fn deletes_claims(set: &Value, when: &str) -> bool {
+    set["spec"]["persistentVolumeClaimRetentionPolicy"][when] == "Delete"
+}
+
+/// Whether the `StatefulSet` has a pod with this ordinal. `None` if it leaves its replicas to an autoscaler.
+fn has_ordinal(set: &Value, ordinal: u64) -> Option<bool> {
+    let start = set["spec"]["ordinals"]["start"].as_u64().unwrap_or(0);
+    Some((start..start + set["spec"]["replicas"].as_u64()?).contains(&ordinal))
+}
+
+impl ManifestDiff<'_> {
+    /// Why the claim is deleted, if it is.
+    fn cause(&self, claim: &Metadata) -> Option<String> {
+        let Metadata { namespace, name, .. } = claim;
+        if self.removes(CLAIM, namespace, name) {
+            return Some("Helm deletes it with the release's other objects".to_owned());
+        }
+        if self.removes("Namespace", self.namespace, namespace) {
+            return Some("Helm deletes its namespace".to_owned());
+        }
+        let next = self.find(self.next, CLAIM, namespace, name);
+        if next.is_some_and(|claim| annotation(claim, "helm.sh/hook").contains(self.hook_event)) {
+            return Some("it is a Helm hook, which is deleted and created again".to_owned());
+        }
+
+        let mut sets = self.live_sets.iter().filter(|set| string(set, "/metadata/namespace") == namespace);
+        let by_policy = sets.find_map(|set| self.retention_policy(set, claim_ordinal(set, name)?));
+        by_policy.or_else(|| Some(format!("its owner {} is deleted", self.removed_owner(claim)?)))
+    }
+
+    /// Why the live `StatefulSet` deletes the claims of the pod with this ordinal, if it does.
+    fn retention_policy(&self, live: &Value, ordinal: u64) -> Option<String> {
+        let AnyObject { metadata } = parse(live).ok()?;
+        let Metadata { namespace, name, .. } = &metadata;
+        let is_removed =
+            self.removes("StatefulSet", namespace, name) || self.removed_owner(&metadata).is_some();
+        if is_removed && deletes_claims(live, "whenDeleted") {
+            return Some(format!("StatefulSet/{name} is deleted, and has `whenDeleted: Delete`"));
+        }
+
+        let next = self.find(self.next, "StatefulSet", namespace, name)?;
+        let loses_pod = has_ordinal(live, ordinal)? && !has_ordinal(next, ordinal)?;
+        (loses_pod && deletes_claims(next, "whenScaled"))
+            .then(|| format!("StatefulSet/{name} scales down, and has `whenScaled: Delete`"))
+    }
+
+    /// The owner, as `KIND/NAME`, whose deletion makes the garbage collector delete the object.
+    fn removed_owner(&self, object: &Metadata) -> Option<String> {
+        let owner = object
+            .owner_references
+            .iter()
+            .find(|owner| self.removes(&owner.kind, &object.namespace, &owner.name))?;
+        Some(format!("{}/{}", owner.kind, owner.name))
+    }
+
+    /// Whether Helm deletes this object.
+    fn removes(&self, kind: &str, namespace: &str, name: &str) -> bool {
+        let current = self.find(self.current, kind, namespace, name);
+        current.is_some_and(|object| annotation(object, "helm.sh/resource-policy") != "keep")
+            && self.find(self.next, kind, namespace, name).is_none()
+    }
+
+    fn find<'v>(&self, objects: &'v [Value], kind: &str, namespace: &str, name: &str) -> Option<&'v Value> {
+        objects.iter().find(|object| {
+            let own = object["metadata"]["namespace"].as_str().filter(|own| !own.is_empty());
+            object["kind"] == kind
+                && string(object, "/metadata/name") == name
+                && own.unwrap_or(self.namespace) == namespace
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::releases::parse_objects;
+    use super::*;
+    use crate::chart::parse_document;
+
+    /// Why an upgrade from the manifest `current` to `next` deletes the claim `shop/data-db-1`, which a `Database` owns.
+    fn cause(current: &str, next: &str) -> String {
+        let live_sets = &parse_objects(&current.replace("kind: StatefulSet", ""));
+        let current = &parse_objects(current);
+        let diff = ManifestDiff {
+            namespace: "shop",
+            hook_event: "upgrade",
+            current,
+            next: &parse_objects(next),
+            live_sets,
+        };
+        let claim = "{namespace: shop, name: data-db-1, ownerReferences: [{kind: Database, name: main}]}";
+        diff.cause(&parse_document(claim).unwrap()).unwrap_or_default()
+    }
+
+    fn set(replicas: u32, policy: &str) -> String {
+        format!(
+            "kind: StatefulSet\nmetadata: {{name: db, namespace: shop}}\nspec: {{replicas: {replicas}, \
+             volumeClaimTemplates: [{{metadata: {{name: data}}}}], persistentVolumeClaimRetentionPolicy: {{{policy}}}}}"
+        )
+    }
+
+    fn claim(annotations: &str) -> String {
+        format!("{{kind: {CLAIM}, metadata: {{name: data-db-1, annotations: {{{annotations}}}}}}}")
+    }
+
+    #[test]
+    fn retention_policy_applies_only_in_its_own_case() {
+        let deleted = "whenDeleted: Delete";
+        let scaled = "whenScaled: Delete";
+        assert!(cause(&set(2, deleted), "").contains(deleted));
+        assert!(cause(&set(2, ""), &set(1, scaled)).contains(scaled));
+        assert_eq!(cause(&set(2, scaled), ""), "");
+        assert_eq!(cause(&set(2, deleted), &set(1, deleted)), "");
+        assert_eq!(cause(&set(3, scaled), &set(2, scaled)), "");
+    }
+
+    #[test]
+    fn claim_goes_with_its_manifest_its_namespace_its_owner_or_its_hook() {
+        assert_eq!(cause(&claim("helm.sh/resource-policy: keep"), ""), "");
+        assert_eq!(cause(&claim(""), &claim("")), "");
+        assert!(cause(&claim("helm.sh/resource-policy: delete"), "").contains("Helm deletes it"));
+        assert!(cause(&format!("{{kind: List, items: [{}]}}", claim("")), "").contains("Helm deletes it"));
+        assert!(cause("{kind: Namespace, metadata: {name: shop}}", "").contains("its namespace"));
+        assert!(cause("{kind: Database, metadata: {name: main}}", "").contains("Database/main"));
+        assert_eq!(cause("{kind: Database, metadata: {name: main, namespace: other}}", ""), "");
+        assert!(cause("", &claim("helm.sh/hook: 'pre-install,pre-upgrade'")).contains("hook"));
+        assert_eq!(cause("", &claim("helm.sh/hook: pre-install")), "");
+    }
+}
