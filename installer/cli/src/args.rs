@@ -12,6 +12,7 @@ mod watch;
 
 use std::path::PathBuf;
 
+use castrum_config::document::VariableInputs;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 
@@ -57,6 +58,9 @@ pub struct Global {
     /// Read variables from a YAML file (repeatable; `--var` takes precedence)
     #[arg(long = "var-file", global = true, value_name = "FILE")]
     pub variable_files: Vec<PathBuf>,
+    /// The values from both options and from the environment.
+    #[arg(skip)]
+    pub inputs: VariableInputs,
 }
 
 fn parse_variable(text: &str) -> Result<(String, String), &'static str> {

@@ -37,7 +37,7 @@ pub fn main() -> ExitCode {
     init_logging(cli.global.verbose);
     let code = args::reject_ignored(&cli, &matches)
         .and_then(|()| preferences::apply(&mut cli.global, &matches))
-        .and_then(|()| commands::run(&cli))
+        .and_then(|()| commands::run(&mut cli))
         .unwrap_or_else(|error| exit::fail(&error, &cli.global));
     ExitCode::from(exit::finish(code, &cli.global))
 }

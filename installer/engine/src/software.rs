@@ -295,6 +295,7 @@ pub(crate) fn redact(deployments: &BTreeMap<ReleaseName, Deployment>, mut error:
 
 #[cfg(test)]
 mod tests {
+    use castrum_config::document::VariableInputs;
     use castrum_planner::lock::LockedChart;
 
     use super::*;
@@ -332,8 +333,12 @@ software:
         let dir = tempfile::tempdir().unwrap();
         let [before, after] = ["first-password", "second-password"].map(|password| {
             std::fs::write(dir.path().join("password"), password).unwrap();
-            let context =
-                Context::from_bytes(&dir.path().join("cluster.yaml"), blueprint.as_bytes()).unwrap();
+            let context = Context::from_bytes(
+                &dir.path().join("cluster.yaml"),
+                blueprint.as_bytes(),
+                &VariableInputs::default(),
+            )
+            .unwrap();
             let pin = LockedChart { source: String::new(), version: String::new(), sha256: Digest::of(b"") };
             let charts = context.charts.keys().map(|name| (name.clone(), pin.clone())).collect();
             let pins = SoftwarePins { charts, ..SoftwarePins::default() };

@@ -18,7 +18,7 @@ use crate::view::style::json_line;
 use crate::view::{ClusterView, document};
 
 pub async fn plan(args: &args::Plan, global: &Global) -> Result<u8, Error> {
-    let context = load(&args.blueprint.file)?.observer();
+    let context = load(&args.blueprint.file, global)?.observer();
     let options = ApplyOptions {
         retry: args.retry,
         delete_volumes: args.delete_volumes,
@@ -39,8 +39,8 @@ pub async fn plan(args: &args::Plan, global: &Global) -> Result<u8, Error> {
 pub fn apply(args: &args::Apply, global: &Global) -> Result<u8, Error> {
     let saved = SavedPlan::read(&args.file)?;
     let blueprint = saved.as_ref().map_or(&args.file, |saved| &saved.blueprint).clone();
-    block_on(&blueprint, async {
-        let context = load(&blueprint)?;
+    block_on(&blueprint, global, async {
+        let context = load(&blueprint, global)?;
         let options = ApplyOptions {
             retry: args.retry,
             saved,
@@ -53,8 +53,10 @@ pub fn apply(args: &args::Apply, global: &Global) -> Result<u8, Error> {
 }
 
 pub async fn scale(args: &args::Scale, global: &Global) -> Result<u8, Error> {
-    let edit =
-        BlueprintEdit::scale(&Context::load(&args.blueprint.file)?, &args.groups.iter().cloned().collect())?;
+    let edit = BlueprintEdit::scale(
+        &Context::load(&args.blueprint.file, &global.inputs)?,
+        &args.groups.iter().cloned().collect(),
+    )?;
     note(&edit.context.warnings);
     let result = edit
         .apply(&Terminal::approving_plan(global, args.approval), "scale", ApplyOptions::default())
@@ -63,7 +65,7 @@ pub async fn scale(args: &args::Scale, global: &Global) -> Result<u8, Error> {
 }
 
 pub async fn upgrade(args: &args::Upgrade, global: &Global) -> Result<u8, Error> {
-    let context = load(&args.blueprint.file)?;
+    let context = load(&args.blueprint.file, global)?;
     let (terminal, target) =
         (Terminal::approving_plan(global, args.approval), target(args.images, &args.components));
     if !args.preview.check {
@@ -87,7 +89,7 @@ pub async fn upgrade(args: &args::Upgrade, global: &Global) -> Result<u8, Error>
 }
 
 pub async fn rollback(args: &args::Rollback, global: &Global) -> Result<u8, Error> {
-    let context = load(&args.blueprint.file)?;
+    let context = load(&args.blueprint.file, global)?;
     let (terminal, target) =
         (Terminal::approving_plan(global, args.approval), target(args.images, &args.components));
     Ok(summarize(&context, &ops::rollback(&context, &terminal, target).await?, global))
@@ -98,7 +100,7 @@ fn target(images: bool, components: &[String]) -> UpgradeTarget<'_> {
 }
 
 pub async fn destroy(args: &args::Destroy, global: &Global) -> Result<u8, Error> {
-    let context = Context::load(&args.blueprint.file)?;
+    let context = Context::load(&args.blueprint.file, &global.inputs)?;
     let Some(run) = ops::destroy(&context, &Terminal::approving(global, args.approval)).await? else {
         note("nothing to destroy: no cluster was created from this blueprint\n");
         return Ok(exit::SUCCESS);

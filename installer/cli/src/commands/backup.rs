@@ -20,7 +20,13 @@ pub async fn backup(args: &args::Backup, global: &Global) -> Result<u8, Error> {
     match &args.command {
         None => run_interruptible(Box::pin(create(&args.create, global))).await,
         Some(args::BackupCommand::List(args)) => {
-            show(&ops::list_backups(&Context::load(&args.blueprint.file)?, args.from.as_deref())?, global);
+            show(
+                &ops::list_backups(
+                    &Context::load(&args.blueprint.file, &global.inputs)?,
+                    args.from.as_deref(),
+                )?,
+                global,
+            );
             Ok(exit::SUCCESS)
         }
         Some(args::BackupCommand::Verify(args)) => run_interruptible(Box::pin(verify(args, global))).await,
@@ -39,7 +45,7 @@ async fn run_interruptible(work: impl Future<Output = Result<(), Error>>) -> Res
 async fn create(args: &args::BackupCreate, global: &Global) -> Result<(), Error> {
     let options = BackupOptions { directory: args.to.as_deref(), keep: args.keep, verify: !args.no_verify };
     let backups = ops::take_backups(
-        &load(&args.blueprint.file)?,
+        &load(&args.blueprint.file, global)?,
         &Terminal::approving(global, args.dry_run.into()),
         options,
     )
@@ -49,7 +55,7 @@ async fn create(args: &args::BackupCreate, global: &Global) -> Result<(), Error>
 }
 
 async fn verify(args: &args::BackupVerify, global: &Global) -> Result<(), Error> {
-    let context = load(&args.blueprint.file)?;
+    let context = load(&args.blueprint.file, global)?;
     let verified =
         ops::verify_backups(&context, &Terminal::new(global), args.from.as_deref(), &args.names).await?;
     match global.output {
@@ -67,7 +73,7 @@ fn show(list: &BackupList, global: &Global) {
 }
 
 pub async fn restore(args: &args::Restore, global: &Global) -> Result<u8, Error> {
-    let context = load(&args.blueprint.file)?;
+    let context = load(&args.blueprint.file, global)?;
     let (backups, from) = (args.backups.clone(), args.from.clone());
     let options = RestoreOptions { backups, from, from_cluster: args.from_cluster.clone() };
     match Box::pin(ops::restore(&context, &Terminal::approving_plan(global, args.approval), &options)).await?

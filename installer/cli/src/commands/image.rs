@@ -26,7 +26,7 @@ pub fn build(args: &ImageBuild, global: &Global) -> Result<u8, Error> {
 }
 
 pub async fn push(args: &ImagePush, global: &Global) -> Result<u8, Error> {
-    let context = Context::load(&args.blueprint.file)?;
+    let context = Context::load(&args.blueprint.file, &global.inputs)?;
     let pushed = ops::push_image(
         &context,
         &Terminal::approving(global, args.dry_run.into()),

@@ -26,7 +26,7 @@ use crate::view::preflight::{Preflight, preflight_json, preflight_text};
 use crate::view::status::{node_json, node_text, status_json, status_text};
 
 pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
-    let context = Context::load(&args.blueprint.file)?;
+    let context = Context::load(&args.blueprint.file, &global.inputs)?;
     let mut inspection = inspect_existing(&context, global).await?;
     // A slow API must not make the heartbeats look old.
     let now = inspection.preview.clock.now();
@@ -77,7 +77,7 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
 }
 
 pub async fn preflight(args: &args::Preflight, global: &Global) -> Result<u8, Error> {
-    let context = Context::load(&args.blueprint.file)?;
+    let context = Context::load(&args.blueprint.file, &global.inputs)?;
     let lock = context.lock()?;
     let node: Option<NodeName> = args.node.as_deref().map(parse).transpose()?;
     let inspection = ops::inspect(&context, &Terminal::new(global), lock).await?;
@@ -101,7 +101,7 @@ pub async fn get(args: &args::Get, global: &Global) -> Result<u8, Error> {
     let group = args.group.as_deref().map(parse).transpose()?;
     let site = args.site.as_deref().map(parse).transpose()?;
     let filter = Filter { role, group, site };
-    let context = Context::load(&args.blueprint.file)?;
+    let context = Context::load(&args.blueprint.file, &global.inputs)?;
     let lock = context.lock()?;
     check_filter(&filter, &context, lock.as_ref())?;
     let mut inspection = ops::inspect(&context, &Terminal::new(global), lock).await?;
@@ -135,7 +135,7 @@ fn check_filter(filter: &Filter, context: &Context, lock: Option<&Lock>) -> Resu
 }
 
 pub async fn graph(args: &args::Graph, global: &Global) -> Result<u8, Error> {
-    let context = Context::load(&args.blueprint.file)?;
+    let context = Context::load(&args.blueprint.file, &global.inputs)?;
     let (_, desired) = context.resolve(context.lock()?).await?;
     let default = if global.output == Format::Table { GraphFormat::Dot } else { GraphFormat::Json };
     let text = graph_text(&desired, &context.stack, args.format.unwrap_or(default));
@@ -150,7 +150,7 @@ pub async fn graph(args: &args::Graph, global: &Global) -> Result<u8, Error> {
 }
 
 pub async fn explain_waits(args: &args::Explain, global: &Global) -> Result<u8, Error> {
-    let context = Context::load(&args.blueprint.file)?;
+    let context = Context::load(&args.blueprint.file, &global.inputs)?;
     let inspection = inspect_existing(&context, global).await?;
     let (cluster, now, subject) =
         (view(&context, &inspection), inspection.preview.clock.now(), args.subject.as_deref());
@@ -189,7 +189,7 @@ fn undeclared(kind: &str, name: &str) -> Error {
 
 pub async fn wait_for(args: &args::WaitFor, global: &Global) -> Result<u8, Error> {
     let condition: WaitCondition = parse(&args.condition)?;
-    let context = Context::load(&args.blueprint.file)?;
+    let context = Context::load(&args.blueprint.file, &global.inputs)?;
     let watcher = Watcher::open(&context, &Terminal::new(global), Duration::from_secs(args.timeout)).await?;
     let desired = &watcher.desired;
     let releases: Vec<_> = context.blueprint.software.keys().collect();

@@ -16,7 +16,7 @@ use crate::view::timeline::{timeline, timeline_json, timeline_svg, timeline_text
 
 pub async fn events(args: &args::Events, global: &Global) -> Result<u8, Error> {
     let terminal = Terminal::new(global);
-    let project = ops::journal_project(&args.blueprint.file, &terminal)?;
+    let project = ops::journal_project(&args.blueprint.file, &global.inputs, &terminal)?;
     let node: Option<NodeName> = args.node.as_deref().map(parse).transpose()?;
     let mut filter = EventFilter { node, ..EventFilter::default() };
     let mut events = ops::read_events(&project, &terminal)?;
@@ -61,7 +61,7 @@ fn show(events: &[Event], filter: &EventFilter, global: &Global) {
 }
 
 pub fn show_timeline(args: &args::Timeline, global: &Global) -> Result<u8, Error> {
-    let context = Context::load(&args.blueprint.file)?;
+    let context = Context::load(&args.blueprint.file, &global.inputs)?;
     let run = ops::find_run(ops::read_events(&context.project, &Terminal::new(global))?, args.run.as_deref());
     let timeline = run.and_then(|run| timeline(&run, Some(&context.stack))).ok_or_else(|| {
         Error::new(ErrorClass::Other, "there is no such run in the journal")

@@ -15,14 +15,17 @@ use crate::view::{FORMAT_VERSION, document};
 
 pub async fn keys(args: &args::Keys, global: &Global) -> Result<u8, Error> {
     match &args.command {
-        None => list(&Context::load(args.file())?, global).await,
+        None => list(&Context::load(args.file(), &global.inputs)?, global).await,
         Some(args::KeysCommand::Rotate(rotate)) => {
-            let context = load(args.file())?;
+            let context = load(args.file(), global)?;
             let result = ops::rotate_keys(&context, &Terminal::approving(global, rotate.approval)).await?;
             Ok(summarize(&context, &result, global))
         }
         Some(args::KeysCommand::Reseal(reseal)) => {
-            ops::reseal_keyring(&Context::load(args.file())?, &Terminal::approving(global, reseal.approval))?;
+            ops::reseal_keyring(
+                &Context::load(args.file(), &global.inputs)?,
+                &Terminal::approving(global, reseal.approval),
+            )?;
             match global.output {
                 Format::Table => note("re-encrypted the keyring\n"),
                 format => print_json(&document("reseal", json!({ "changed": true })), format),
@@ -45,7 +48,8 @@ async fn list(context: &Context, global: &Global) -> Result<u8, Error> {
 
 pub async fn admin_cert(args: &args::AdminCert, global: &Global) -> Result<u8, Error> {
     let options = AdminCertOptions { user: &args.user, ttl: args.ttl, directory: &args.out };
-    let issued = ops::issue_admin_cert(&Context::load(&args.blueprint.file)?, options).await?;
+    let issued =
+        ops::issue_admin_cert(&Context::load(&args.blueprint.file, &global.inputs)?, options).await?;
     if global.output != Format::Table {
         let mut json = json!(issued);
         json["format_version"] = FORMAT_VERSION.into();

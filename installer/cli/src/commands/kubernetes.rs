@@ -19,7 +19,7 @@ use crate::view::style::shell_word;
 const KUBECTL_TTL: u32 = 3600;
 
 pub async fn kubeconfig(args: &args::Kubeconfig, global: &Global) -> Result<u8, Error> {
-    let context = Context::load(&args.blueprint.file)?;
+    let context = Context::load(&args.blueprint.file, &global.inputs)?;
     let (user, server) = (args.user.as_deref(), args.server.as_deref());
     let options = KubeconfigOptions { user, ttl: args.ttl, server, reuse_server: false };
     let issued = ops::issue_kubeconfig(&context, options).await?;
@@ -44,8 +44,8 @@ pub async fn kubeconfig(args: &args::Kubeconfig, global: &Global) -> Result<u8, 
 }
 
 /// Replaces this process with kubectl, which thereby gets the terminal and the signals, and sets the exit code.
-pub fn kubectl(args: &args::Kubectl) -> Result<u8, Error> {
-    let context = Context::load(&args.blueprint.file)?;
+pub fn kubectl(args: &args::Kubectl, global: &Global) -> Result<u8, Error> {
+    let context = Context::load(&args.blueprint.file, &global.inputs)?;
     let program = ops::kubectl_program(&context)?;
     let options = KubeconfigOptions {
         user: None,

@@ -21,7 +21,7 @@ pub async fn search(args: &Logs, global: &Global) -> Result<u8, Error> {
         grep: args.grep.as_deref(),
         limit: args.lines,
     };
-    let context = Context::load(&args.blueprint.file)?;
+    let context = Context::load(&args.blueprint.file, &global.inputs)?;
     let lines = ops::search_logs(&context, &Terminal::new(global), query).await?;
     match global.output {
         Format::Table if lines.is_empty() => note("No collected log line matches.\n"),

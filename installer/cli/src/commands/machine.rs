@@ -32,7 +32,7 @@ pub async fn power(args: &Power, global: &Global) -> Result<u8, Error> {
         }),
         allow_quorum_loss: stop.allow_quorum_loss,
     };
-    let context = Context::load(&args.target().blueprint.file)?;
+    let context = Context::load(&args.target().blueprint.file, &global.inputs)?;
     let change = ops::set_power(&context, &Terminal::approving(global, stop.approval), &options).await?;
     if global.output == Format::Table {
         note(&power_text(&options, &change));
@@ -62,7 +62,8 @@ fn power_text(options: &PowerOptions, change: &PowerChange) -> String {
 
 pub async fn console(args: &args::Console, global: &Global) -> Result<u8, Error> {
     let node: NodeName = parse(&args.node)?;
-    let mut console = NodeConsole::open(&Context::load(&args.blueprint.file)?, &node, args.follow).await?;
+    let mut console =
+        NodeConsole::open(&Context::load(&args.blueprint.file, &global.inputs)?, &node, args.follow).await?;
     let log = &console.log;
     let lines = &log.console[log.console.len().saturating_sub(args.lines)..];
     if global.output != Format::Table && !args.follow {

@@ -28,9 +28,9 @@ pub async fn run(args: &Node, global: &Global) -> Result<u8, Error> {
         parse(node).map(|node| AvailabilityOptions { node, want, reason, timeout: None, force: false })
     };
     match args {
-        Node::Ssh { node, command, .. } => ssh(&Context::load(file)?, node, command).await,
+        Node::Ssh { node, command, .. } => ssh(&Context::load(file, &global.inputs)?, node, command).await,
         Node::Logs { node, component, follow, lines, .. } => {
-            let context = Context::load(file)?;
+            let context = Context::load(file, &global.inputs)?;
             let line = ops::log_command(&context, component.as_deref(), *lines, *follow)?;
             let node = parse(node)?;
             match ops::node_session(&context, &node).await {
@@ -116,7 +116,7 @@ fn exit_code(status: Result<ExitStatus, shell::ShellError>) -> Result<u8, Error>
 }
 
 async fn replace(args: &args::Replace, global: &Global) -> Result<u8, Error> {
-    let context = load(&args.blueprint.file)?;
+    let context = load(&args.blueprint.file, global)?;
     let node: NodeName = parse(&args.node)?;
     let terminal = Terminal::approving_plan(global, args.approval);
     if !args.cancel {
@@ -136,7 +136,7 @@ async fn set_availability(
     options: &AvailabilityOptions,
     terminal: Terminal<'_>,
 ) -> Result<u8, Error> {
-    let run = ops::set_availability(&load(file)?, &terminal, options).await?;
+    let run = ops::set_availability(&load(file, terminal.global)?, &terminal, options).await?;
     if terminal.global.output == Format::Table {
         note(&availability_text(file, options, &run.outcome));
     }

@@ -23,31 +23,36 @@ pub fn run(command: &Package, global: &Global) -> Result<u8, Error> {
     match command {
         // These two ignore simulated sites, whose virtual time would make downloads time out.
         Package::Search { term, blueprint } => run_on(ops::runtime_for_provider(None)?, async {
-            let (context, term) = (optional_context(&blueprint.file)?, term.as_deref().unwrap_or_default());
+            let (context, term) =
+                (optional_context(&blueprint.file, global)?, term.as_deref().unwrap_or_default());
             let packages = ops::search_packages(context.as_ref(), &Terminal::new(global), term).await?;
             Ok(show(global, &document("packages", json!({ "items": packages })), |opts| {
                 packages_table(&packages, opts)
             }))
         }),
         Package::Describe { chart, version, blueprint } => run_on(ops::runtime_for_provider(None)?, async {
-            let context = optional_context(&blueprint.file)?;
+            let context = optional_context(&blueprint.file, global)?;
             let details = ops::describe_package(context.as_ref(), chart, version.as_deref()).await?;
             Ok(show(global, &details_json(&details), |opts| details_text(&details, opts)))
         }),
-        Package::Install(args) => block_on(&args.edit.blueprint.file, install(args, global)),
-        Package::Uninstall { name, delete_volumes, edit: args } => block_on(&args.blueprint.file, async {
-            let edit = BlueprintEdit::uninstall(&Context::load(&args.blueprint.file)?, name)?;
-            let options = ApplyOptions { delete_volumes: *delete_volumes, ..ApplyOptions::default() };
-            apply_edit(&edit, "package uninstall", options, args, global).await
-        }),
-        Package::List { blueprint } => block_on(&blueprint.file, async {
-            let releases = ops::list_releases(&load(&blueprint.file)?).await?;
+        Package::Install(args) => block_on(&args.edit.blueprint.file, global, install(args, global)),
+        Package::Uninstall { name, delete_volumes, edit: args } => {
+            block_on(&args.blueprint.file, global, async {
+                let edit =
+                    BlueprintEdit::uninstall(&Context::load(&args.blueprint.file, &global.inputs)?, name)?;
+                let options = ApplyOptions { delete_volumes: *delete_volumes, ..ApplyOptions::default() };
+                apply_edit(&edit, "package uninstall", options, args, global).await
+            })
+        }
+        Package::List { blueprint } => block_on(&blueprint.file, global, async {
+            let releases = ops::list_releases(&load(&blueprint.file, global)?).await?;
             Ok(show(global, &document("releases", json!({ "items": releases })), |opts| {
                 releases_table(&releases, opts)
             }))
         }),
-        Package::Password { name, blueprint } => block_on(&blueprint.file, async {
-            let password = ops::release_password(&Context::load(&blueprint.file)?, name).await?;
+        Package::Password { name, blueprint } => block_on(&blueprint.file, global, async {
+            let password =
+                ops::release_password(&Context::load(&blueprint.file, &global.inputs)?, name).await?;
             Ok(show(global, &document("password", json!({ "name": name, "password": password })), |_| {
                 format!("{password}\n")
             }))
@@ -56,8 +61,10 @@ pub fn run(command: &Package, global: &Global) -> Result<u8, Error> {
 }
 
 /// Loads the blueprint, unless it is the default one and does not exist.
-fn optional_context(file: &Path) -> Result<Option<Context>, Error> {
-    (file != Path::new("cluster.yaml") || file.exists()).then(|| Context::load(file)).transpose()
+fn optional_context(file: &Path, global: &Global) -> Result<Option<Context>, Error> {
+    (file != Path::new("cluster.yaml") || file.exists())
+        .then(|| Context::load(file, &global.inputs))
+        .transpose()
 }
 
 fn show(global: &Global, json: &Value, text: impl FnOnce(&Opts) -> String) -> u8 {
@@ -79,7 +86,7 @@ async fn install(args: &PackageInstall, global: &Global) -> Result<u8, Error> {
         values: &args.set,
         secrets: &args.secrets,
     };
-    let context = Context::load(&args.edit.blueprint.file)?;
+    let context = Context::load(&args.edit.blueprint.file, &global.inputs)?;
     let (name, entry) = release.entry(&context)?;
     let edit = BlueprintEdit::install(&context, &name, &entry)?;
     apply_edit(&edit, "package install", ApplyOptions::default(), &args.edit, global).await

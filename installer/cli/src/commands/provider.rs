@@ -29,6 +29,7 @@ pub async fn check(args: &args::ProviderCheck, global: &Global) -> Result<u8, Er
         unreachable: settings(&args.unreachable)?,
         settings: settings(&args.settings)?,
         site: args.blueprint.as_deref().zip(args.site.as_deref()),
+        inputs: &global.inputs,
         checks: &args.checks,
     };
     let stopping = "\nstopping: deleting the test resources; press Ctrl-C again to exit immediately\n";

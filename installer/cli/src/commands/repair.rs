@@ -11,7 +11,7 @@ use crate::terminal::Terminal;
 use crate::view::recover::recovered_text;
 
 pub async fn recover(args: &args::Recover, global: &Global) -> Result<u8, Error> {
-    let context = load(&args.blueprint.file)?;
+    let context = load(&args.blueprint.file, global)?;
     let terminal =
         Terminal { accept_host_keys: args.accept_host_keys, ..Terminal::approving(global, args.approval) };
     let Some(run) = ops::recover(&context, &terminal).await? else { return Ok(exit::SUCCESS) };
@@ -25,7 +25,7 @@ pub async fn recover(args: &args::Recover, global: &Global) -> Result<u8, Error>
 
 pub fn forget(args: &args::Forget, global: &Global) -> Result<u8, Error> {
     ops::forget(
-        &Context::load(&args.blueprint.file)?,
+        &Context::load(&args.blueprint.file, &global.inputs)?,
         &Terminal::approving(global, args.approval),
         &args.name,
     )?;
@@ -35,7 +35,7 @@ pub fn forget(args: &args::Forget, global: &Global) -> Result<u8, Error> {
 
 pub fn unlock(args: &args::Unlock, global: &Global) -> Result<u8, Error> {
     let lease = ops::unlock(
-        &Context::load(&args.blueprint.file)?,
+        &Context::load(&args.blueprint.file, &global.inputs)?,
         &Terminal::approving(global, args.dry_run.into()),
         &args.id,
     )?;

@@ -14,7 +14,7 @@ use crate::output::{note, print_json};
 use crate::view::style::counted;
 
 pub fn run(args: &args::Blueprint, global: &Global) -> Result<u8, Error> {
-    let report = match validated(&args.file) {
+    let report = match validated(&args.file, global) {
         Ok(context) => ValidationReport { blueprint: Some(context.blueprint), findings: context.findings },
         Err(Error { findings: Some(findings), .. }) => {
             ValidationReport { blueprint: None, findings: *findings }
@@ -28,8 +28,8 @@ pub fn run(args: &args::Blueprint, global: &Global) -> Result<u8, Error> {
     Ok(if report.blueprint.is_some() { exit::SUCCESS } else { ErrorClass::InvalidBlueprint.code() })
 }
 
-fn validated(file: &Path) -> Result<Context, Error> {
-    let mut context = Context::validate(file)?;
+fn validated(file: &Path, global: &Global) -> Result<Context, Error> {
+    let mut context = Context::validate(file, &global.inputs)?;
     ops::runtime_for_provider(None)?.block_on(context.validate_remote_charts())?;
     Ok(context)
 }

@@ -44,14 +44,14 @@ pub fn run(
         allow_data_loss,
         max_unhealthy: args.max_unhealthy,
     };
-    let (mut watch, cluster) = in_new_runtime(blueprint, async {
-        let context = load(blueprint)?;
+    let (mut watch, cluster) = in_new_runtime(blueprint, global, async {
+        let context = load(blueprint, global)?;
         Ok((Watch::new(&context, options)?, context.blueprint.name.to_string()))
     })?;
     let mut reporter = Reporter { args, global, cluster, firing: BTreeMap::new() };
     while !frontend.cancel.is_set() {
-        let pass = async { Ok(watch.pass(&Context::load(blueprint)?, &frontend).await) };
-        let pass = in_new_runtime(blueprint, pass).unwrap_or_else(|error| WatchPass {
+        let pass = async { Ok(watch.pass(&Context::load(blueprint, &global.inputs)?, &frontend).await) };
+        let pass = in_new_runtime(blueprint, global, pass).unwrap_or_else(|error| WatchPass {
             alerts: [(WatchAlert::CheckFailed, error.summary())].into(),
             ..WatchPass::default()
         });
@@ -64,8 +64,12 @@ pub fn run(
 }
 
 /// Runs `work` on a runtime of its own, so that none of its tasks and connections outlives it.
-fn in_new_runtime<T>(blueprint: &Path, work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-    let runtime = ops::runtime_for_blueprint(blueprint)?;
+fn in_new_runtime<T>(
+    blueprint: &Path,
+    global: &Global,
+    work: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    let runtime = ops::runtime_for_blueprint(blueprint, &global.inputs)?;
     let result = runtime.block_on(work);
     runtime.shutdown_background();
     result

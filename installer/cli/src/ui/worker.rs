@@ -8,6 +8,7 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use castrum_config::document::VariableInputs;
 use castrum_engine::cancel::Cancel;
 use castrum_engine::ops::{
     self, Activity, Confirmation, Context, Error, ErrorClass, Frontend, Notifier, Report,
@@ -33,11 +34,12 @@ pub fn server_runtime() -> io::Result<Runtime> {
 #[derive(Clone)]
 pub struct Worker {
     pub blueprint: Arc<Path>,
+    inputs: Arc<VariableInputs>,
 }
 
 impl Worker {
-    pub fn new(blueprint: &Path) -> Self {
-        Self { blueprint: blueprint.into() }
+    pub fn new(blueprint: &Path, inputs: &VariableInputs) -> Self {
+        Self { blueprint: blueprint.into(), inputs: Arc::new(inputs.clone()) }
     }
 
     /// Loads the current blueprint and runs `operation`. Returns an [`outcome`] with the operation's `notes`.
@@ -60,15 +62,16 @@ impl Worker {
     where
         F: AsyncFnOnce(&Context, &Viewer) -> Result<Value, Error> + Send + 'static,
     {
-        let blueprint = Arc::clone(&self.blueprint);
+        let Self { blueprint, inputs } = self.clone();
         let thread = tokio::task::spawn_blocking(move || {
             let viewer = Viewer::default();
-            let mut outcome = outcome(Context::load(&blueprint).map(Context::observer).and_then(|context| {
-                let runtime = runtime(&context)?;
-                let result = runtime.block_on(operation(&context, &viewer));
-                runtime.shutdown_background();
-                result
-            }));
+            let mut outcome =
+                outcome(Context::load(&blueprint, &inputs).map(Context::observer).and_then(|context| {
+                    let runtime = runtime(&context)?;
+                    let result = runtime.block_on(operation(&context, &viewer));
+                    runtime.shutdown_background();
+                    result
+                }));
             outcome["notes"] = viewer.notes.into_inner().unwrap_or_else(PoisonError::into_inner).into();
             outcome
         });

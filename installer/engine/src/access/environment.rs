@@ -8,6 +8,7 @@ use std::sync::Arc;
 use castrum_artifacts::Cache;
 use castrum_config::blueprint::Blueprint;
 use castrum_config::check::check;
+use castrum_config::document::VariableInputs;
 use castrum_planner::lock::{Lock, upgrade_pins};
 use castrum_provider::{Clock, Fleet};
 use castrum_state::backup::Snapshots;
@@ -35,10 +36,10 @@ fn has_simulated_site(blueprint: &Blueprint) -> bool {
 }
 
 /// Builds the Tokio runtime for the blueprint at `path`. It uses virtual time if a site is simulated.
-pub fn runtime_for_blueprint(path: &Path) -> Result<Runtime, Error> {
+pub fn runtime_for_blueprint(path: &Path, inputs: &VariableInputs) -> Result<Runtime, Error> {
     // Ignore errors here, because the operation reports them later.
     let bytes = if is_stream(path) { None } else { read_blueprint(path).ok() };
-    let checked = bytes.and_then(|bytes| check(&composed_document(path, &bytes)).ok());
+    let checked = bytes.and_then(|bytes| check(&composed_document(path, &bytes, inputs)).ok());
     runtime(checked.is_some_and(|checked| has_simulated_site(&checked.blueprint)))
 }
 

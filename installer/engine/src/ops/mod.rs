@@ -68,6 +68,6 @@ pub use crate::notifier::{Activity, Notifier};
 pub use crate::offline_bundle::{BundleContent, BundleIndex, BundleInfo, create_bundle, inspect_bundle};
 pub use crate::project::blueprint_edit::BlueprintEdit;
 pub use crate::project::context::Context;
-pub use crate::project::variables::set_variables;
+pub use crate::project::variables::read_variables;
 pub use crate::software::registry::PushedImage;
 pub use image::push_image;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use castrum_config::blueprint::CommonSettings;
+use castrum_config::document::VariableInputs;
 use castrum_model::names::{ClusterId, NodeName, ResourcePath, SiteName};
 use castrum_model::os::RELEASE;
 use castrum_model::resource::{Capabilities, ExistingMachine, ImageSource, InventoryHost};
@@ -144,7 +145,7 @@ impl ProviderUnderTest {
             worlds: Mutex::default(),
         };
         if let Some((file, site)) = options.site {
-            candidate.use_declared_site(&Context::load(file)?, site)?;
+            candidate.use_declared_site(&Context::load(file, options.inputs)?, site)?;
         }
         Ok(candidate)
     }
@@ -237,6 +238,8 @@ pub struct ProviderCheckOptions<'a> {
     pub settings: BTreeMap<String, Value>,
     /// A blueprint and the name of a site in it, which supplies the settings, image and hosts.
     pub site: Option<(&'a Path, &'a str)>,
+    /// The values of that blueprint's variables.
+    pub inputs: &'a VariableInputs,
     /// Overrides of the settings that make the provider's API unreachable.
     pub unreachable: BTreeMap<String, Value>,
     /// The names of the checks to run. All checks run if it is empty.

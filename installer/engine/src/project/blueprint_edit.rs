@@ -24,7 +24,7 @@ impl BlueprintEdit {
         let before = String::from_utf8_lossy(&read_blueprint(path)?).into_owned();
         let after = edit(&read(&path.display().to_string(), before.as_bytes()))?;
         let hint = "the blueprint was not changed; the line numbers refer to an edited copy";
-        let edited = Context::from_bytes(path, after.as_bytes())
+        let edited = Context::from_bytes(path, after.as_bytes(), &context.inputs)
             .map_err(|error| if error.findings.is_some() { error.hint(hint) } else { error })?;
         Ok(Self { context: if context.is_observer { edited.observer() } else { edited }, before, after })
     }

@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 
 use castrum_artifacts::{ArtifactSpec, artifact_specs};
 use castrum_config::blueprint::Blueprint;
-use castrum_config::document::{Document, Findings, Problem};
+use castrum_config::document::{Document, Findings, Problem, VariableInputs};
 use castrum_config::stack::{Stack, StackFiles, custom_check_file};
 use castrum_config::{check, stacks};
 use castrum_model::manifest::Blob;
@@ -50,13 +50,14 @@ pub struct Context {
     /// Every warning, including those about sites whose provider could not validate their settings.
     pub findings: Findings,
     pub(crate) document: Document,
+    pub(crate) inputs: VariableInputs,
     pub(crate) bastions: OnceLock<Bastions>,
     pub(crate) is_observer: bool,
 }
 
 impl Context {
     /// Reads and validates a blueprint file (not a pipe) and its stack, and attaches its state backend.
-    pub fn load(path: &Path) -> Result<Self, Error> {
+    pub fn load(path: &Path, inputs: &VariableInputs) -> Result<Self, Error> {
         if is_stream(path) {
             let text = format!(
                 "this command cannot read the blueprint from `{}`: the lock file and `.castrum/` are kept next to the \
@@ -73,12 +74,12 @@ impl Context {
                 error.hint("create a blueprint with `castrum init`, or pass another file")
             }
         })?;
-        Self::from_bytes(path, &bytes)
+        Self::from_bytes(path, &bytes, inputs)
     }
 
     /// Like [`Self::load`], but uses `bytes` as the content of the file at `path`.
-    pub(crate) fn from_bytes(path: &Path, bytes: &[u8]) -> Result<Self, Error> {
-        let context = Self::validated(path, bytes)?;
+    pub(crate) fn from_bytes(path: &Path, bytes: &[u8], inputs: &VariableInputs) -> Result<Self, Error> {
+        let context = Self::validated(path, bytes, inputs)?;
         let project = Project::for_blueprint(path).for_cluster(&context.blueprint.name)?;
         let project = project.with_state(context.blueprint.state.as_ref())?;
         Ok(Self { project: Arc::new(project), ..context })
@@ -86,8 +87,8 @@ impl Context {
 
     /// Validates a blueprint, which may be a pipe, checks that its local lock file belongs to it, and renders the
     /// stack's templates for sample nodes. Needs no credentials.
-    pub fn validate(path: &Path) -> Result<Self, Error> {
-        let context = Self::validated(path, &read_blueprint(path)?)?;
+    pub fn validate(path: &Path, inputs: &VariableInputs) -> Result<Self, Error> {
+        let context = Self::validated(path, &read_blueprint(path)?, inputs)?;
         if !is_stream(path) {
             Project::for_blueprint(path).for_cluster(&context.blueprint.name)?;
         }
@@ -99,10 +100,10 @@ impl Context {
     }
 
     /// Validates a blueprint without opening its remote state, so no credentials are needed.
-    fn validated(path: &Path, bytes: &[u8]) -> Result<Self, Error> {
+    fn validated(path: &Path, bytes: &[u8], inputs: &VariableInputs) -> Result<Self, Error> {
         // Relative paths in a piped blueprint start at the working directory.
         let project = Project::for_blueprint(if is_stream(path) { Path::new("-") } else { path });
-        let document = composed_document(path, bytes);
+        let document = composed_document(path, bytes, inputs);
         let checked = check::check(&document).map_err(Error::invalid)?;
         let mut blueprint = checked.blueprint;
         let base_dir = std::path::absolute(project.dir().join(".")).with_class(ErrorClass::Other)?;
@@ -137,6 +138,7 @@ impl Context {
             warnings,
             findings,
             document,
+            inputs: inputs.clone(),
             bastions: OnceLock::new(),
             is_observer: false,
         };

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 
 use castrum_config::document::{Document, ENV_PREFIX, Variable, VariableInputs, compose};
 use castrum_model::names::Digest;
@@ -13,11 +12,8 @@ use serde_json::Value;
 
 use crate::error::Error;
 
-static INPUTS: OnceLock<VariableInputs> = OnceLock::new();
-
-/// Sets the variables of every blueprint that this process loads, from the environment, `files` and `arguments`.
-/// Only the first call has an effect.
-pub fn set_variables(files: &[PathBuf], arguments: &[(String, String)]) -> Result<(), Error> {
+/// Collects the values of variables from the environment, `files` and `arguments`.
+pub fn read_variables(files: &[PathBuf], arguments: &[(String, String)]) -> Result<VariableInputs, Error> {
     let read = |path: &PathBuf| match read_blueprint(path) {
         Ok(bytes) => Ok((path.display().to_string(), bytes)),
         Err(error) => {
@@ -28,23 +24,18 @@ pub fn set_variables(files: &[PathBuf], arguments: &[(String, String)]) -> Resul
     let environment = std::env::vars_os().filter_map(|(name, value)| {
         Some((name.to_str()?.strip_prefix(ENV_PREFIX)?.to_owned(), value.to_string_lossy().into_owned()))
     });
-    INPUTS.get_or_init(|| VariableInputs {
-        environment: environment.collect(),
-        files,
-        arguments: arguments.to_vec(),
-    });
-    Ok(())
+    Ok(VariableInputs { environment: environment.collect(), files, arguments: arguments.to_vec() })
 }
 
 /// Parses `bytes` as the blueprint at `path`, merges it into its bases and expands its variables.
-pub(crate) fn composed_document(path: &Path, bytes: &[u8]) -> Document {
+pub(crate) fn composed_document(path: &Path, bytes: &[u8], inputs: &VariableInputs) -> Document {
     let read_base = |base: &Path| {
         if is_stream(base) {
             return Err(io::Error::other("it is not a regular file"));
         }
         read_blueprint(base).map_err(|error| error.source)
     };
-    compose(path, bytes, INPUTS.get().unwrap_or(&VariableInputs::default()), &read_base)
+    compose(path, bytes, inputs, &read_base)
 }
 
 /// The lock file is committed, so it records no value.

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use castrum_config::document::VariableInputs;
 use castrum_planner::event::{Event, EventKind};
 use castrum_state::store::{Project, read_blueprint, runs};
 
@@ -14,8 +15,12 @@ use crate::project::context::Context;
 
 /// Opens the project of a blueprint. If the blueprint is invalid, falls back to the local journal in its
 /// directory.
-pub fn journal_project(file: &Path, notifier: &dyn Notifier) -> Result<Arc<Project>, Error> {
-    match Context::load(file) {
+pub fn journal_project(
+    file: &Path,
+    inputs: &VariableInputs,
+    notifier: &dyn Notifier,
+) -> Result<Arc<Project>, Error> {
+    match Context::load(file, inputs) {
         Ok(context) => Ok(context.project),
         Err(error) if error.class == ErrorClass::InvalidBlueprint => {
             if read_blueprint(file).is_ok() {
