@@ -68,6 +68,14 @@ fn parse_variable(text: &str) -> Result<(String, String), &'static str> {
     Ok((name.to_owned(), value.to_owned()))
 }
 
+/// Returns seconds, which is also the unit of a bare number.
+fn parse_timeout(text: &str) -> Result<u32, &'static str> {
+    text.parse()
+        .ok()
+        .or_else(|| castrum_config::document::seconds(text))
+        .ok_or("use a duration of at most 24h, such as `90s` or `5m`")
+}
+
 /// The output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -412,9 +420,9 @@ pub struct WaitFor {
     pub condition: String,
     #[command(flatten)]
     pub blueprint: BlueprintOption,
-    /// Exit with code 40 if the condition is not met within this many seconds
-    #[arg(long, default_value_t = 600)]
-    pub timeout: u64,
+    /// Exit with code 40 if the condition is not met within this time, such as `90s` or `5m`
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_timeout)]
+    pub timeout: u32,
 }
 
 /// Arguments of `castrum get`.
@@ -561,8 +569,8 @@ pub struct Replace {
 pub struct Drain {
     #[command(flatten)]
     pub cordon: Cordon,
-    /// Seconds to wait for workloads to stop (default: the blueprint's `timeouts.drain`)
-    #[arg(long, value_name = "SECONDS")]
+    /// Time to wait for workloads to stop, such as `5m` (default: the blueprint's `timeouts.drain`)
+    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
     pub timeout: Option<u32>,
     /// Treat the node as drained even if workloads do not stop in time
     #[arg(long)]

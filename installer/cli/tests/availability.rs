@@ -114,7 +114,7 @@ fn drain_timeout_reports_remaining_workloads_and_force_overrides_it() {
         (ran.status.code(), String::from_utf8_lossy(&ran.stderr).into_owned())
     };
     assert_eq!(run(&["apply", "--yes"]).0, Some(0));
-    let (code, output) = run(&["node", "drain", "agents-1", "--yes", "--timeout", "30"]);
+    let (code, output) = run(&["node", "drain", "agents-1", "--yes", "--timeout", "30s"]);
     assert_eq!(code, Some(30), "{output}");
     assert!(output.contains("2 workloads"), "{output}");
     let (code, output) = run(&["node", "drain", "agents-1", "--yes", "--timeout", "30", "--force"]);

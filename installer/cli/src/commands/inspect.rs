@@ -190,7 +190,8 @@ fn undeclared(kind: &str, name: &str) -> Error {
 pub async fn wait_for(args: &args::WaitFor, global: &Global) -> Result<u8, Error> {
     let condition: WaitCondition = parse(&args.condition)?;
     let context = Context::load(&args.blueprint.file, &global.inputs)?;
-    let watcher = Watcher::open(&context, &Terminal::new(global), Duration::from_secs(args.timeout)).await?;
+    let watcher =
+        Watcher::open(&context, &Terminal::new(global), Duration::from_secs(args.timeout.into())).await?;
     let desired = &watcher.desired;
     let releases: Vec<_> = context.blueprint.software.keys().collect();
     condition.check(desired, &releases).map_err(|error| Error::from_error(ErrorClass::Usage, &error))?;
