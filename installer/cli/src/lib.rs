@@ -10,7 +10,7 @@ mod terminal;
 mod ui;
 pub mod view;
 
-use std::io;
+use std::io::{self, IsTerminal as _};
 use std::process::ExitCode;
 
 use castrum_engine::ops::ErrorClass;
@@ -34,7 +34,7 @@ pub fn main() -> ExitCode {
             return ExitCode::from(if error.use_stderr() { ErrorClass::Usage.code() } else { exit::SUCCESS });
         }
     };
-    init_logging(cli.global.verbose);
+    init_logging(&cli.global);
     let code = args::reject_ignored(&cli, &matches)
         .and_then(|()| preferences::apply(&mut cli.global, &matches))
         .and_then(|()| commands::run(&mut cli))
@@ -42,11 +42,14 @@ pub fn main() -> ExitCode {
     ExitCode::from(exit::finish(code, &cli.global))
 }
 
-fn init_logging(verbose: u8) {
+fn init_logging(global: &args::Global) {
     use tracing_subscriber::EnvFilter;
-    let level = ["warn", "castrum=info,warn", "castrum=debug,info", "trace"][usize::from(verbose.min(3))];
+    let level =
+        ["warn", "castrum=info,warn", "castrum=debug,info", "trace"][usize::from(global.verbose.min(3))];
     let filter = EnvFilter::try_from_env("CASTRUM_LOG").unwrap_or_else(|_| EnvFilter::new(level));
     // By default a failed write is reported with `eprintln!`, which panics when standard error is a closed pipe.
-    let logger = tracing_subscriber::fmt().log_internal_errors(false);
+    let logger = tracing_subscriber::fmt()
+        .log_internal_errors(false)
+        .with_ansi(output::color(global, io::stderr().is_terminal()));
     let _ = logger.with_env_filter(filter).with_writer(io::stderr).try_init();
 }

@@ -79,7 +79,7 @@ fn stream_opts(stream: impl AsFd, global: &Global, now: Timestamp) -> Opts {
     Opts { width: if terminal { width(stream) } else { 0 }, color: color(global, terminal), now }
 }
 
-fn color(global: &Global, terminal: bool) -> bool {
+pub(super) fn color(global: &Global, terminal: bool) -> bool {
     let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     terminal && !global.no_color && !no_color
 }
