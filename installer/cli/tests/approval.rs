@@ -195,3 +195,16 @@ fn cluster_without_its_lock_file_is_neither_new_nor_gone() {
     fs::write(&path, Project::applied(&json!([])).read("castrum.lock")).expect("written");
     project.run("destroy --yes", REFUSED);
 }
+
+#[test]
+fn destroy_removes_only_the_kubeconfig_that_castrum_wrote() {
+    let project = Project::applied(&json!([]));
+    project.run("kubeconfig --server https://api.example.org", 0);
+    fs::write(project.0.path().join(".castrum/kubeconfig-own"), "own").expect("written");
+    let exists =
+        || [".castrum/kubeconfig", ".castrum/kubeconfig-own"].map(|file| !project.read(file).is_empty());
+    assert_eq!(exists(), [true, true]);
+
+    project.run("destroy --yes", 0);
+    assert_eq!(exists(), [false, true]);
+}

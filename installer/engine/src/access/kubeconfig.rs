@@ -166,6 +166,19 @@ pub fn save_kubeconfig(
     std::path::absolute(path).with_class(ErrorClass::Other)
 }
 
+/// Deletes the kubeconfig files that Castrum wrote to the work directory, and the API's last address.
+pub(crate) fn remove_kubeconfigs(context: &Context, lock: &Lock) -> std::io::Result<()> {
+    for entry in fs::read_dir(context.project.work_dir())? {
+        let entry = entry?;
+        let is_kubeconfig = entry.file_name().to_string_lossy().starts_with("kubeconfig")
+            && fs::read(entry.path()).is_ok_and(|bytes| bytes.starts_with(header(lock).as_bytes()));
+        if is_kubeconfig || entry.file_name() == LAST_SERVER_FILE {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
+}
+
 /// Returns the path of the kubectl that the lock file pins, extracting it from the cached bundle on first use.
 pub fn kubectl_program(context: &Context) -> Result<PathBuf, Error> {
     let (kubectl, lock, cache) = (&spec(context)?.kubectl, context.existing_lock()?, cache()?);

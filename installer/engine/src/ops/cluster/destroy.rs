@@ -9,6 +9,7 @@ use castrum_state::keyring::{Keyring, KeyringError};
 use castrum_state::text::clean;
 
 use crate::access::environment::clock;
+use crate::access::kubeconfig::remove_kubeconfigs;
 use crate::access::kubernetes::SIMULATED_RELEASES_FILE;
 use crate::access::site_preflight::refuse_inaccessible_clouds;
 use crate::change::approve::approve_destroy;
@@ -64,6 +65,9 @@ fn warnings(sites: &Sites, inventory: &Observed, lock: &Lock) -> Vec<String> {
 
 /// Forgets the destroyed nodes in the keyring, and the sites, images and state in the lock file.
 fn clear_node_state(context: &Context, frontend: &dyn Frontend, mut lock: Lock) -> Result<(), Error> {
+    if let Err(error) = remove_kubeconfigs(context, &lock) {
+        frontend.note(&format!("warning: failed to remove the cluster's kubeconfig: {error}\n"));
+    }
     lock.reset();
     lock.pins.variables.clear();
     context.project.write_lock(&lock)?;
