@@ -10,7 +10,9 @@ use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
-use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteScope};
+use rtnetlink::packet_route::route::{
+    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteScope,
+};
 use rtnetlink::{Handle, RouteMessageBuilder};
 
 use super::attachments::Attachment;
@@ -137,7 +139,9 @@ async fn add(netlink: &Handle, device: u32, entry: &Entry) -> Result<(), rtnetli
 }
 
 fn route_entry(message: &RouteMessage, device: u32) -> Option<Entry> {
-    if message.header.table != RouteHeader::RT_TABLE_MAIN
+    // A cloned route is the kernel's note of a path MTU. It is listed, but cannot be deleted.
+    if message.header.flags.contains(RouteFlags::Cloned)
+        || message.header.table != RouteHeader::RT_TABLE_MAIN
         || !message.attributes.contains(&RouteAttribute::Oif(device))
     {
         return None;
