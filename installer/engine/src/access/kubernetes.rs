@@ -16,7 +16,7 @@ use castrum_software::{Installer, helm};
 use castrum_transport::{Session, SshError};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, lookup_host};
-use tokio::sync::OnceCell;
+use tokio::sync::{Mutex, OnceCell};
 use tokio::task::JoinSet;
 
 use super::environment::{cache, is_simulated};
@@ -80,6 +80,7 @@ pub(crate) async fn kubernetes(context: &Context) -> Result<Kubernetes, Error> {
         kubeconfig: helm::inheritable_file(issued.text.as_bytes()).map_err(helm::cannot_run)?,
         tunnel,
         origin: origin(context),
+        crd_lock: Mutex::new(()),
         cache: cache()?,
         channel: context.blueprint.stack.channel.clone(),
         helm: OnceCell::new(),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use castrum_planner::software::ReleaseChange;
 use futures_util::future::try_join;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use super::api::{has_condition, parse, string};
@@ -18,6 +18,8 @@ use crate::{Deployment, Error, Reporter};
 const ESTABLISH_TIMEOUT: Duration = Duration::from_mins(1);
 /// A CRD's field manager is this prefix and the name of the release that installed it.
 const MANAGER_PREFIX: &str = "castrum/";
+/// Names the one release that may upgrade a CRD. An uninstalled owner stays among the field managers.
+const OWNER_ANNOTATION: &str = "castrum.internal/release";
 
 impl Kubernetes {
     /// Leaves a CRD alone that someone else has installed, because an older schema deletes fields of existing objects.
@@ -28,6 +30,7 @@ impl Kubernetes {
         report: Reporter<'_>,
     ) -> Result<(), Error> {
         let rendered = self.render_crds(change, deployment).await?;
+        let _alone = self.crd_lock.lock().await;
         for document in &rendered {
             let definition: Value = parse_document(document)
                 .map_err(|cause| Error::other(format!("a CRD is not valid: {cause}")))?;
@@ -44,6 +47,12 @@ impl Kubernetes {
             let establish = async {
                 let mut current =
                     self.api.apply(&path, &format!("{MANAGER_PREFIX}{}", change.name), document).await?;
+                self.api
+                    .patch(
+                        &path,
+                        &json!({ "metadata": { "annotations": { OWNER_ANNOTATION: change.name } } }),
+                    )
+                    .await?;
                 while !has_condition(&current, "Established") {
                     sleep(POLL_INTERVAL).await;
                     current = self.api.get(&path).await?;
@@ -87,25 +96,18 @@ impl Kubernetes {
     /// Describes the owner of the CRD at `path`, unless that is `release` or a release that has been uninstalled.
     async fn other_owner(&self, path: &str, release: &str) -> Result<Option<String>, Error> {
         let Some(AnyObject { metadata }) = parse(&self.api.get(path).await?)? else { return Ok(None) };
-        let managers =
-            metadata.managed_fields.iter().filter_map(|fields| fields.manager.strip_prefix(MANAGER_PREFIX));
-        let owners: Vec<_> = metadata
-            .annotations
-            .get("meta.helm.sh/release-name")
-            .map(String::as_str)
-            .into_iter()
-            .chain(managers)
-            .collect();
-        if owners.is_empty() {
+        let annotated = ["meta.helm.sh/release-name", OWNER_ANNOTATION]
+            .iter()
+            .find_map(|key| metadata.annotations.get(*key));
+        let manager =
+            || metadata.managed_fields.iter().find_map(|fields| fields.manager.strip_prefix(MANAGER_PREFIX));
+        let Some(owner) = annotated.map(String::as_str).or_else(manager) else {
             return Ok(Some("another tool".to_owned()));
-        }
-        if owners.contains(&release) {
-            return Ok(None);
-        }
+        };
 
-        let installed = Revision::latest(&self.api, None).await?;
-        let owner = installed.iter().map(Revision::release).find(|name| owners.contains(name));
-        Ok(owner.map(|name| format!("the release `{name}`")))
+        let is_other = owner != release
+            && Revision::latest(&self.api, None).await?.iter().any(|revision| revision.release() == owner);
+        Ok(is_other.then(|| format!("the release `{owner}`")))
     }
 }
 

@@ -24,7 +24,7 @@ use castrum_planner::software::{
 use futures_util::future::try_join;
 use serde_json::Value;
 use tokio::process::Command;
-use tokio::sync::OnceCell;
+use tokio::sync::{Mutex, OnceCell};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -50,6 +50,8 @@ pub struct Kubernetes {
     pub tunnel: JoinSet<()>,
     /// Identifies this machine and the project's directory, as a label value.
     pub origin: String,
+    /// Keeps two releases from installing the same CRD at once.
+    pub crd_lock: Mutex<()>,
     pub cache: Cache,
     /// The conda channel from which Helm is downloaded.
     pub channel: Option<String>,
