@@ -334,6 +334,24 @@ pub fn secret_sources(
     generated.chain(release.secrets.clone()).collect()
 }
 
+/// Replaces each packed subchart, such as `charts/db-1.0.0.tgz`, with a directory of its files.
+pub(crate) fn unpack_subcharts(files: Files) -> io::Result<Files> {
+    let mut unpacked = Files::new();
+    for (path, content) in files {
+        let is_subchart =
+            |stem: &&str| Path::new(stem).parent().is_some_and(|parent| parent.ends_with("charts"));
+        let Some(stem) = path.strip_suffix(".tgz").filter(is_subchart) else {
+            unpacked.insert(path, content);
+            continue;
+        };
+        let archive = tempfile::NamedTempFile::new()?;
+        std::fs::write(&archive, content)?;
+        let inner = unpack_subcharts(read_archive(archive.path())?)?;
+        unpacked.extend(inner.into_iter().map(|(name, content)| (format!("{stem}/{name}"), content)));
+    }
+    Ok(unpacked)
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;

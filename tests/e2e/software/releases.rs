@@ -167,6 +167,14 @@ fn chart_changes_only_its_own_crds(world: &TestCluster) {
     write(world, "other/charts/sub/Chart.yaml", "{apiVersion: v2, name: sub, version: 1.0.0}");
     let definitions = ["widget", "sprocket"].map(|name| crd(name, &json!({})));
     write(world, "other/charts/sub/crds/all.yaml", &definitions.join("---\n"));
+    // The subchart is packed, and renders only against a cluster.
+    let guard =
+        r#"{{ if not (.Capabilities.APIVersions.Has "example.org/v1") }}{{ fail "no API" }}{{ end }}"#;
+    write(world, "other/charts/sub/templates/guard.yaml", guard);
+    let mut pack = Command::new("tar");
+    pack.args(["--remove-files", "-czf", "sub-1.0.0.tgz", "sub"])
+        .current_dir(world.dir().join("other/charts"));
+    assert!(pack.status().expect("tar").success());
 
     for enabled in [false, true] {
         world.set(

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use castrum_planner::software::ReleaseChange;
-use futures_util::future::try_join;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
@@ -11,7 +10,7 @@ use super::api::{has_condition, parse, string};
 use super::objects::AnyObject;
 use super::releases::Revision;
 use super::{Kubernetes, POLL_INTERVAL};
-use crate::chart::{Chart, documents, parse_document};
+use crate::chart::{Chart, documents, parse_document, unpack_subcharts};
 use crate::helm::{self, StagedChart};
 use crate::{Deployment, Error, Reporter};
 
@@ -31,7 +30,7 @@ impl Kubernetes {
     ) -> Result<(), Error> {
         let rendered = self.render_crds(change, deployment).await?;
         let _alone = self.crd_lock.lock().await;
-        for document in &rendered {
+        for document in documents(&rendered) {
             let definition: Value = parse_document(document)
                 .map_err(|cause| Error::other(format!("a CRD is not valid: {cause}")))?;
             if definition["kind"] != "CustomResourceDefinition" {
@@ -66,31 +65,19 @@ impl Kubernetes {
     }
 
     /// Unlike `helm show crds`, this omits the subcharts that the release's values disable.
-    async fn render_crds(
-        &self,
-        change: &ReleaseChange,
-        deployment: &Deployment,
-    ) -> Result<Vec<String>, Error> {
-        let mut files = deployment.chart.files.clone();
-        if !files.keys().any(|path| path.starts_with("crds/") || path.starts_with("charts/")) {
-            return Ok(Vec::new());
+    async fn render_crds(&self, change: &ReleaseChange, deployment: &Deployment) -> Result<String, Error> {
+        let mut files =
+            unpack_subcharts(deployment.chart.files.clone()).map_err(|error| Error::from_error(&error))?;
+        // A template may fail without a cluster, or until the CRDs exist.
+        files.retain(|path, _| !is_below(path, "templates"));
+        if !files.keys().any(|path| is_below(path, "crds")) {
+            return Ok(String::new());
         }
-        // A template may fail until the CRDs exist. Packed subcharts may need the partials.
-        files.retain(|path, _| !is_template(path) || path.contains("/_"));
+
         let chart = StagedChart::new(&Chart::new(&change.chart, files)?)?;
-
-        let values = Value::from(deployment.values.clone()).to_string();
-        let render = async |flag: &str| {
-            let mut command = self.template(change).await?;
-            command.arg(chart.path()).args([flag, "--values=-"]);
-            helm::run(command, values.as_bytes()).await
-        };
-
-        // The templates of packed subcharts remain, and Helm installs the CRDs among them itself.
-        let (all, templates) = try_join(render("--include-crds"), render("--include-crds=false")).await?;
-        let count = documents(&all).count().saturating_sub(documents(&templates).count());
-        // Helm prints the `crds` directories first.
-        Ok(documents(&all).take(count).map(str::to_owned).collect())
+        let mut command = self.template(change).await?;
+        command.arg(chart.path()).args(["--include-crds", "--values=-"]);
+        helm::run(command, json!(deployment.values).to_string().as_bytes()).await
     }
 
     /// Describes the owner of the CRD at `path`, unless that is `release` or a release that has been uninstalled.
@@ -111,6 +98,6 @@ impl Kubernetes {
     }
 }
 
-fn is_template(path: &str) -> bool {
-    path.split('/').any(|directory| directory == "templates")
+fn is_below(path: &str, name: &str) -> bool {
+    path.split('/').any(|directory| directory == name)
 }
