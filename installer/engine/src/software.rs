@@ -179,6 +179,8 @@ async fn plan_against_cluster(
     for (change, review) in plan.changes.iter().zip(reviews) {
         match review {
             Ok(claims) => plan.deleted_claims.extend(claims),
+            // The same run may upgrade Kubernetes first.
+            Err(error) if error.mentions("requires kubeVersion") => {}
             Err(error) if error.kind == ErrorKind::Template => {
                 // The chart may look for an API or an object that does not exist until an earlier step has run.
                 let chart = &deployments[&change.name].chart;

@@ -45,6 +45,11 @@ impl Error {
         self
     }
 
+    /// Whether the message or a cause contains `text`. Helm has no error codes.
+    pub fn mentions(&self, text: &str) -> bool {
+        self.lines().iter().any(|line| line.contains(text))
+    }
+
     /// The message followed by its causes.
     pub fn lines(&self) -> Vec<&str> {
         std::iter::once(&self.message).chain(&self.causes).map(String::as_str).collect()

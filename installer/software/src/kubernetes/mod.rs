@@ -95,6 +95,8 @@ impl Kubernetes {
         let text = if deployment.chart.may_read_cluster() {
             match render(&[&mode, "--dry-run=server"]).await {
                 Ok(text) => text,
+                // The chart itself has called `fail` or `required`.
+                Err(error) if error.mentions("execution error") => return Err(error),
                 // The API also rejects objects whose CRDs are not installed yet.
                 Err(error) => render(&[]).await.map_err(|_| error)?,
             }
@@ -124,10 +126,7 @@ impl Kubernetes {
             helm::run(command, &[]).await
         };
         let mut result = uninstall().await;
-        if result
-            .as_ref()
-            .is_err_and(|error| error.causes.iter().any(|line| line.contains("failed calling webhook")))
-        {
+        if result.as_ref().is_err_and(|error| error.mentions("failed calling webhook")) {
             self.delete_webhooks(change).await?;
             result = uninstall().await;
         }
