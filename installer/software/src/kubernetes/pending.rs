@@ -33,6 +33,19 @@ impl Kubernetes {
         Ok(Revision::latest(&self.api, Some((&change.namespace, change.name.as_str()))).await?.pop())
     }
 
+    /// A rollback has the labels of its target. Castrum starts one right after its own revision has failed.
+    async fn is_own_rollback(&self, change: &ReleaseChange, latest: &Revision) -> Result<bool, Error> {
+        let ReleaseChange { name, namespace, .. } = change;
+        let selector = format!(
+            "owner=helm,name={name},status=failed,{ORIGIN_LABEL}={}.{}",
+            self.origin,
+            latest.number().saturating_sub(1)
+        );
+        let path = format!("/api/v1/namespaces/{namespace}/secrets");
+        Ok(latest.label("status") == Some("pending-rollback")
+            && !self.api.list_metadata(&path, &[("labelSelector", &selector)]).await?.is_empty())
+    }
+
     /// Waits up to the release's `timeout` until it has no pending operation. Returns the number of its next revision.
     pub(super) async fn await_idle(
         &self,
@@ -51,6 +64,7 @@ impl Kubernetes {
             let limit = match origin(&latest) {
                 Some(origin) if origin == self.origin => Duration::ZERO,
                 Some(_) => timeout * TIMEOUTS_PER_OPERATION,
+                None if self.is_own_rollback(change, &latest).await? => Duration::ZERO,
                 None => FOREIGN_LIMIT.max(timeout * TIMEOUTS_PER_OPERATION),
             };
             let remaining = limit.saturating_sub(latest.age());
@@ -64,11 +78,12 @@ impl Kubernetes {
             });
             if since.elapsed() >= timeout {
                 let ReleaseChange { name, namespace, .. } = change;
+                let undo = if latest.number() == 1 { "uninstall" } else { "rollback" };
                 let text = format!(
                     "`{name}` was not changed, because a Helm operation that was started elsewhere may still be running"
                 );
                 return Err(Error::new(ErrorKind::Release, text).hint(format!(
-                    "if its process has died, run `helm rollback {name} --namespace {namespace}`, or apply again in {} minutes",
+                    "if its process has died, run `helm {undo} {name} --namespace {namespace}`, or apply again in {} minutes",
                     remaining.as_secs().div_ceil(60)
                 )));
             }
