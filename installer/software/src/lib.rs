@@ -57,6 +57,9 @@ pub trait Installer {
         deployment: Option<&Deployment>,
     ) -> Result<Vec<DeletedClaim>, Error>;
 
+    /// Whether the installed release has an admission webhook.
+    async fn has_webhook(&self, change: &ReleaseChange) -> Result<bool, Error>;
+
     /// Makes the named volumes outlive their claims, until [`Self::end_protection`] is called.
     async fn protect(&self, volumes: &[&str]) -> Result<(), Error>;
 

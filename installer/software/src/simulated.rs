@@ -76,6 +76,10 @@ impl Installer for SimulatedInstaller {
         Ok(Vec::new())
     }
 
+    async fn has_webhook(&self, _: &ReleaseChange) -> Result<bool, Error> {
+        Ok(false)
+    }
+
     async fn protect(&self, _: &[&str]) -> Result<(), Error> {
         Ok(())
     }

@@ -152,7 +152,7 @@ impl Run<'_> {
             return Vec::new();
         }
 
-        let protect = async {
+        let protect = async || {
             let volumes = self.installer.volumes().await?;
             let unapproved = volumes.iter().filter(|volume| {
                 !volume.is_retained
@@ -160,15 +160,35 @@ impl Run<'_> {
             });
             self.installer.protect(&unapproved.map(|volume| volume.name.as_str()).collect::<Vec<_>>()).await
         };
-        let failures = match protect.await {
-            Ok(()) => self.execute(changes).await,
-            // One of these changes may be the removal of that webhook.
-            Err(error) if error.message.contains("webhook") => {
-                self.warn(&format!("the volumes are not protected from hooks and operators: {error}"));
-                self.execute(changes).await
+        let mut failures = Vec::new();
+        let mut remaining = changes.to_vec();
+        let mut protected = protect().await;
+        if let Err(error) = &protected
+            && error.mentions("webhook")
+        {
+            // These changes may repair or remove that webhook.
+            for change in changes {
+                if self.installer.has_webhook(change).await.unwrap_or(false) {
+                    self.warn(&format!("`{}` changes while volumes are not protected: {error}", change.name));
+                    failures.extend(self.execute(std::slice::from_ref(change)).await);
+                    remaining.retain(|other| other != change);
+                }
             }
-            Err(error) => vec![error.into()],
-        };
+            protected = protect().await;
+        }
+
+        match protected {
+            _ if remaining.is_empty() || !failures.is_empty() => {}
+            Ok(()) => failures = self.execute(&remaining).await,
+            Err(error) => failures.push(Error {
+                causes: vec![error.message],
+                ..Error::new(
+                    ErrorClass::Software,
+                    "releases were not changed, because their volumes cannot be protected",
+                )
+                .hint("let administrators update PersistentVolumes, and run `castrum apply` again")
+            }),
+        }
         self.end_protection().await;
         failures
     }

@@ -410,6 +410,14 @@ impl Installer for Kubernetes {
         claims::deleted_by(&self.api, change, &next).await
     }
 
+    async fn has_webhook(&self, change: &ReleaseChange) -> Result<bool, Error> {
+        let latest = Revision::latest(&self.api, Some((&change.namespace, change.name.as_str()))).await?;
+        Ok(latest
+            .iter()
+            .flat_map(|revision| &revision.objects)
+            .any(|object| string(object, "/kind").ends_with("WebhookConfiguration")))
+    }
+
     async fn protect(&self, volumes: &[&str]) -> Result<(), Error> {
         volumes::protect(&self.api, volumes).await
     }
