@@ -136,7 +136,13 @@ fn check_deletion(
     if machine.node().is_some_and(|node| approved.data_loss.names(&Data::Node { node })) {
         return Ok(());
     }
-    let losses = lost_with_resources(desired, &approved.observed, &[machine.clone()].into(), volumes);
+    // The run deletes the approved data disks after their machines.
+    let disks = approved.data_loss.losses.iter().filter_map(|loss| match &loss.data {
+        Data::DataDisk { resource } => Some(resource),
+        _ => None,
+    });
+    let losses =
+        lost_with_resources(desired, &approved.observed, &disks.chain([machine]).cloned().collect(), volumes);
     let Some(loss) = losses.iter().find(|loss| !approved.data_loss.names(&loss.data)) else { return Ok(()) };
 
     let node = &machine.name;
