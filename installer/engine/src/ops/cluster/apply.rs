@@ -50,7 +50,9 @@ pub async fn apply(
     let mut next = None;
     if let Some(path) = &options.bundle {
         let loaded = OfflineBundle::load(context, path).await?;
-        loaded.import_node_image(context)?;
+        if !frontend.is_dry_run() {
+            loaded.import_node_image(context)?;
+        }
         next = Some(loaded.next_lock(context, frontend)?);
         bundle = Some(loaded);
     }

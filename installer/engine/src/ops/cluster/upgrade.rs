@@ -16,9 +16,10 @@ use castrum_state::events::Events;
 
 use crate::access::environment::{cache, is_simulated, pin_artifacts};
 use crate::access::preview::{Preview, preview};
+use crate::change::approve::approve;
 use crate::change::converge;
 use crate::change::execute::ApplyResult;
-use crate::change::frontend::Frontend;
+use crate::change::frontend::{Confirmation, Frontend};
 use crate::change::intent::Intent;
 use crate::change::operation::Operation;
 use crate::change::report::PlanReport;
@@ -142,6 +143,7 @@ pub async fn upgrade(
     if matches!(target, UpgradeTarget::Packages(_)) && !is_simulated(context) {
         let lock = context.lock_or_new()?;
         if lock.pins.components.is_empty() {
+            approve(frontend, Confirmation::Implied("This refreshes the cached package lists."))?;
             pin_newest(context, frontend, &lock, target, &fetch_events(frontend)).await?;
             frontend.note(
                 "The cluster has no pinned packages yet. The next `castrum apply` or `castrum bundle create` on this \
