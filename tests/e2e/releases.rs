@@ -169,7 +169,14 @@ fn assert_etcd_alarm_blocks_rollout(world: &TestCluster, master: &str) {
 /// Upgrades the web server together with a setting that makes it crash. The first master must roll back both, and
 /// no other master may get them.
 fn assert_failed_upgrade_stops_at_first_master(world: &TestCluster) {
-    let (before, previous) = (world.units(), versions(world, "web"));
+    // A node rolls back to its last change that has finished baking.
+    for node in world.nodes() {
+        poll_until(APPLY_TIMEOUT, "the previous change to finish baking", || {
+            ok_if(world.exec(node, "grep -c last_good /var/lib/castrum/state.json || true").trim() == "0")
+        });
+    }
+    let before = world.units();
+    let previous = versions(world, "web");
     world.edit(QUOTA, &format!("{QUOTA}, web: {{ directives: broken; }}"));
     let failed = run(world, &["upgrade", "--yes"], &["web"]);
     assert_eq!(failed.code, HEALTH, "{}", failed.tail());
