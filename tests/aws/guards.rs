@@ -262,8 +262,7 @@ async fn site_identity_contains_the_aws_account_and_region() {
 async fn destroy_refuses_another_account_and_keeps_the_lock_file() {
     let project = ExampleProject::new();
     let site = json!({ "provider": "aws", "identity": "account 210987654321, region eu-central-1" });
-    let pins = json!({ "cluster_id": CLUSTER, "cluster_name": "demo", "sites": { "cloud": site } });
-    let lock = json!({ "format_version": 2, "pins": pins });
+    let lock = json!({ "format_version": 3, "cluster_id": CLUSTER, "cluster_name": "demo", "sites": { "cloud": site } });
     let (path, before) = (project.dir.path().join("aws.castrum.lock"), project.emulator.account().await);
     fs::write(&path, lock.to_string()).unwrap();
     let (_, output) = project.run(24, "destroy aws.yaml --yes");

@@ -77,9 +77,8 @@ async fn assert_missing_account_is_refused(cloud: Cloud, setting: &str) {
     sites["cloud"]["settings"][setting] = json!("missing-account");
     fs::write(dir.path().join("cluster.yaml"), format!("{head}\nsites: {sites}\n{tail}")).unwrap();
     let site = json!({ "provider": cloud.name(), "identity": "an earlier account" });
-    let pins = json!({ "cluster_id": "0123456789ab", "cluster_name": "demo", "sites": { "cloud": site } });
-    fs::write(dir.path().join("castrum.lock"), json!({ "format_version": 2, "pins": pins }).to_string())
-        .unwrap();
+    let lock = json!({ "format_version": 3, "cluster_id": "0123456789ab", "cluster_name": "demo", "sites": { "cloud": site } });
+    fs::write(dir.path().join("castrum.lock"), lock.to_string()).unwrap();
     for command in [&["plan"][..], &["apply", "--yes"], &["destroy", "--yes"]] {
         let output = run(&account, dir.path(), command, 11);
         assert!(output.contains("missing-account"), "{output}");

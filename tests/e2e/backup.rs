@@ -65,6 +65,8 @@ fn etcd_is_backed_up_and_restored() {
     assert_etcd_restore(&world, &name);
     assert_apply_completes_killed_restore(&world, &name);
     assert_restore_after_losing_all_masters(&world, &name);
+    std::fs::remove_file(world.dir().join(".castrum/state.json")).expect("the state");
+    assert_restore_after_losing_all_masters(&world, &name);
     world.destroy_ok();
 }
 
@@ -231,7 +233,7 @@ fn assert_etcd_matches_backup(world: &TestCluster) {
             }
         });
     }
-    let lock = std::fs::read_to_string(world.dir().join("castrum.lock")).expect("a lock file");
+    let lock = std::fs::read_to_string(world.dir().join(".castrum/state.json")).expect("a lock file");
     assert!(!lock.contains("restores"), "{lock}");
 }
 

@@ -31,7 +31,7 @@ fn concurrent_applies_in_copied_directories_create_one_cluster() {
     let copy = world.dir().join("copy");
     fs::create_dir_all(copy.join(".castrum")).expect("a directory");
     crate::world::write_example(&copy);
-    for file in ["cluster.yaml", "castrum.lock", ".castrum/keyring"] {
+    for file in ["cluster.yaml", "castrum.lock", ".castrum/state.json", ".castrum/keyring"] {
         fs::copy(world.dir().join(file), copy.join(file)).expect("a copy");
     }
     let both = [apply_in(&world, world.dir()), apply_in(&world, &copy)];

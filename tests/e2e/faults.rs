@@ -234,7 +234,7 @@ impl FaultTest<'_> {
             };
         }
         let read = |name: &str| fs::read_to_string(dir.join(name)).expect("the file is readable");
-        let before = read("castrum.lock");
+        let before = read(".castrum/state.json");
         let ran = RunningProcess::start(command, dir).wait(APPLY_TIMEOUT);
         eprintln!(
             "  disk full at start, full mid-run, not full: exit codes {:?} after {:?}",
@@ -249,7 +249,7 @@ impl FaultTest<'_> {
             read("freed")
         );
         for name in ["full", "filled"] {
-            let expected_texts = ["`./castrum.lock`", "No space left on device", "free up disk space"];
+            let expected_texts = ["`./.castrum/state.json`", "No space left on device", "free up disk space"];
             assert!(expected_texts.iter().all(|expected| read(name).contains(expected)), "{}", read(name));
             Lock::from_text(&read(&format!("{name}.lock"))).expect("a valid lock file");
         }
@@ -300,7 +300,7 @@ cp -a "$1/cluster.yaml" "$1/castrum.lock" "$1/.castrum" "$1/stack" . || exit 1
 fill() { dd if=/dev/zero of=filled bs=4k 2>/dev/null; }
 fill
 "$0" apply --yes >"$1/full" 2>&1; echo $?
-cp castrum.lock "$1/full.lock"; rm filled
+cp .castrum/state.json "$1/full.lock"; rm filled
 lines=$(wc -l <.castrum/journal.jsonl)
 "$0" apply --yes >"$1/filled" 2>&1 & run=$!
 until tail -n +$((lines + 1)) .castrum/journal.jsonl | grep -q '"step-done","id":{"text":"publish masters-'; do
@@ -308,7 +308,7 @@ until tail -n +$((lines + 1)) .castrum/journal.jsonl | grep -q '"step-done","id"
 done
 fill
 wait $run; echo $?
-cp castrum.lock "$1/filled.lock"; rm filled
+cp .castrum/state.json "$1/filled.lock"; rm filled
 "$0" apply --yes >"$1/freed" 2>&1; echo $?
 cp -a castrum.lock .castrum "$1/"
 "#;

@@ -96,10 +96,14 @@ pub(super) fn delete_local_state(world: &TestCluster) {
 }
 
 fn assert_missing_keyring_is_reported(world: &TestCluster) {
-    for (args, code) in [(&["plan"][..], 0), (&["status"], 0), (&["apply", "--yes"], REFUSED)] {
+    for (args, code) in [(&["plan"][..], REFUSED), (&["status"], 0), (&["apply", "--yes"], REFUSED)] {
         let ran = world.start(args).wait(READY_TIMEOUT);
         assert_eq!(ran.code, code, "{args:?}\n{}", ran.tail());
-        assert!(ran.stderr.contains("keyring") && ran.stderr.contains("castrum recover"), "{}", ran.tail());
+        assert!(
+            ran.stderr.contains("is missing") && ran.stderr.contains("castrum recover"),
+            "{}",
+            ran.tail()
+        );
     }
 }
 

@@ -115,6 +115,7 @@ impl ClusterSecrets {
         let mut sources = vec![
             ("the journal".to_owned(), read(".castrum/journal.jsonl")),
             ("castrum.lock".to_owned(), read("castrum.lock")),
+            ("the state".to_owned(), read(".castrum/state.json")),
             ("the output of `apply`".to_owned(), format!("{}{}", apply_output.stdout, apply_output.stderr)),
             ("command lines".to_owned(), argv.iter().cloned().collect::<Vec<_>>().join("\n")),
             ("the status".to_owned(), status.stdout),

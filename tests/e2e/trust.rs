@@ -54,7 +54,7 @@ fn an_expired_token_is_refused(world: &TestCluster) {
     let copy = world.dir().join("copy");
     fs::create_dir_all(copy.join(".castrum")).expect("a directory");
     crate::world::write_example(&copy);
-    for file in ["cluster.yaml", "castrum.lock", ".castrum/keyring"] {
+    for file in ["cluster.yaml", "castrum.lock", ".castrum/state.json", ".castrum/keyring"] {
         fs::copy(world.dir().join(file), copy.join(file)).expect("a copy");
     }
     let now = unix_seconds();

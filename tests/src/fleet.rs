@@ -157,7 +157,7 @@ fn copy_once(dir: &Path, node: &Node, bytes: Vec<u8>) -> Outcome<f64> {
 }
 
 fn read_lock(dir: &Path) -> Outcome<Lock> {
-    Ok(Lock::from_text(&fs::read_to_string(dir.join("castrum.lock"))?)?)
+    Ok(Lock::from_text(&fs::read_to_string(dir.join(".castrum/state.json"))?)?)
 }
 
 /// A running machine of the `local` provider.

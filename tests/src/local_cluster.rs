@@ -122,7 +122,7 @@ fn create(castrum: &Path, dir: &Path) -> Outcome<CreationCost> {
     let elapsed = run(castrum, dir, &["apply", "--yes"])?;
     let cli = children_cpu()? - before;
 
-    let lock = Lock::from_text(&fs::read_to_string(dir.join("castrum.lock"))?)?;
+    let lock = Lock::from_text(&fs::read_to_string(dir.join(".castrum/state.json"))?)?;
     let cluster = cgroup_root()?.join("castrum").join(lock.pins.cluster_id.as_str());
     let agents = find_cgroups(&cluster, "castrum-agent.service");
     if agents.len() != NODES {

@@ -27,7 +27,7 @@ pub fn suite_in(os_release: &str) -> Option<&str> {
 }
 
 /// The CPU architecture that bundles and the node agent are built for.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Architecture {
     #[default]

@@ -8,13 +8,14 @@
 //! | `GET /v1/holders/<digest>` | any node | `Vec<`[`Peer`](crate::manifest::Peer)`>`: some nodes that reported having the blob |
 //! | `GET /v1/manifest/<node>?after=<generation>&wait=<seconds>` | that node, or the CLI | [`SignedManifest`](crate::manifest::SignedManifest); waits up to 25 s; 204 if none is newer |
 //! | `PUT /v1/status` [`NodeStatus`] | that node | 204 |
-//! | `GET /v1/output/<component>/<name>` | nodes with one of the output's roles | the output as JSON |
 //! | `GET /v1/nodes` | any node | `Vec<`[`Peer`](crate::manifest::Peer)`>`: the nodes with a recent heartbeat on this master |
 //! | `POST /v1/probe` [`ProbeRequest`] | any node | [`ProbeResponse`]; 503 before the first manifest |
 //! | `PUT /v1/availability/<component>/<node>` [`Availability`](crate::availability::Availability) | that node | [`RemainingWorkloads`](crate::availability::RemainingWorkloads) once set; 503 if it cannot be set now |
 //! | `GET /v1/watch?after=<cursor>` | the CLI | [`WatchResponse`]; waits up to 25 s for a change, except for cursor 0 |
 //! | `PUT /v1/manifests` `Vec<SignedManifest>` | the CLI | [`PublishResponse`] |
 //! | `PUT /v1/joins` `Vec<JoinDecision>` | the CLI | 204 |
+//! | `PUT /v1/state` [`StateCopy`] | the CLI | 204, also if the master keeps a copy with the same or a higher serial |
+//! | `GET /v1/state?known=<digest>` | the CLI | the [`StateCopy`]; `null` if there is none, or if its text has that digest |
 //! | `GET /v1/self` | the CLI | this node's own [`NodeStatus`] |
 //! | `GET /v1/host-keys` | the CLI | this machine's SSH host keys, a set of `TYPE BASE64` |
 //!
@@ -32,6 +33,23 @@ use crate::status::NodeStatus;
 pub use crate::trust::JoinRequest;
 
 pub const LONG_POLL_SECONDS: u64 = 25;
+
+/// The file in which a master keeps its [`StateCopy`], as one line of JSON.
+pub const STATE_COPY_FILE: &str = "/var/lib/castrum/cluster-state.json";
+
+/// A copy of the CLI's state file, from which the CLI detects stale state and recovers lost state. Nodes do not interpret it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StateCopy {
+    /// Grows with every change of the state.
+    pub serial: u64,
+    pub text: String,
+}
+
+impl StateCopy {
+    pub fn digest(&self) -> Digest {
+        Digest::of(self.text.as_bytes())
+    }
+}
 
 /// The response to a [`JoinRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,7 +1,7 @@
-//! `castrum.lock`, which is kept in version control next to the blueprint.
+//! Everything that Castrum records about a cluster. None of it is secret.
 //!
-//! The file has two sections: [`Pins`] says what the cluster is built from, and [`ClusterState`] records what Castrum has done
-//! to it. Together with the blueprint, they are enough to find the cluster again. The file holds no secrets.
+//! [`Pins`] says what the cluster is built from, and [`ClusterState`] what Castrum has done to it. The state file has both, as
+//! they were last applied. `castrum.lock` has only the versions that the user wants, which take precedence.
 
 mod applied_config;
 mod applied_machines;
@@ -14,6 +14,7 @@ mod state;
 mod upgrade;
 
 use castrum_model::names::{ClusterId, ClusterName};
+use castrum_model::wire::StateCopy;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use applied_config::irreversibly_upgraded_bundles;
@@ -31,14 +32,16 @@ pub use software::{LockedChart, LockedContainerImage, SoftwarePins};
 pub use state::{ClusterState, PendingRestore, StateChange};
 pub use upgrade::{PinRollbackError, roll_back_pins, upgrade_pins};
 
-/// The format version that this build reads and writes.
-const LOCK_FORMAT: u32 = 2;
+/// The version of the state file and of the lock file that this build reads and writes.
+pub const FORMAT_VERSION: u32 = 3;
 
-/// The lock file of one cluster.
+/// The pins and the state of one cluster, in the format of the state file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Lock {
     format_version: u32,
+    /// Counts the changes of the state file. 0 if there is no state file.
+    pub serial: u64,
     /// The identity of the cluster and the versions that it is built from.
     pub pins: Pins,
     /// The members, the operations in progress and the applied configuration.
@@ -49,12 +52,13 @@ pub struct Lock {
 impl Lock {
     pub fn new(cluster_id: ClusterId, cluster_name: ClusterName) -> Self {
         let pins = Pins::new(cluster_id, cluster_name);
-        Self { format_version: LOCK_FORMAT, pins, state: ClusterState::default() }
+        Self { format_version: FORMAT_VERSION, serial: 0, pins, state: ClusterState::default() }
     }
 
     /// Forgets the sites, images and state of a destroyed cluster. Its ID and package pins stay.
     pub fn reset(&mut self) {
         self.pins.sites.clear();
+        self.pins.variables.clear();
         // Image IDs are only valid in the account and region that are no longer pinned.
         self.pins.images.clear();
         self.pins.previous_images.clear();
@@ -70,31 +74,43 @@ impl Lock {
 
     pub fn from_text(text: &str) -> Result<Self, LockError> {
         let unreadable = |error: serde_json::Error| LockError::Unreadable(error.to_string());
-        match serde_json::from_str::<Header>(text).map_err(unreadable)?.format_version {
-            LOCK_FORMAT => serde_json::from_str(text).map_err(unreadable),
-            found @ ..LOCK_FORMAT => Err(LockError::OlderFormat { found }),
-            found => Err(LockError::NewerFormat { found }),
-        }
+        serde_json::from_str::<Header>(text).map_err(unreadable)?.check()?;
+        serde_json::from_str(text).map_err(unreadable)
+    }
+
+    /// The form in which the masters store the record.
+    pub fn to_copy(&self) -> StateCopy {
+        StateCopy { serial: self.serial, text: self.to_text() }
     }
 }
 
 /// The part of the file that is the same in every format.
 #[derive(Deserialize)]
-struct Header {
+pub struct Header {
     format_version: u32,
 }
 
-/// Why a lock file cannot be used.
+impl Header {
+    pub fn check(&self) -> Result<(), LockError> {
+        match self.format_version {
+            FORMAT_VERSION => Ok(()),
+            found @ ..FORMAT_VERSION => Err(LockError::OlderFormat { found }),
+            found => Err(LockError::NewerFormat { found }),
+        }
+    }
+}
+
+/// Why a lock file or a state file cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LockError {
-    #[error("failed to parse the lock file: {0}")]
+    #[error("failed to parse the file: {0}")]
     Unreadable(String),
     #[error(
-        "an older version of Castrum wrote this lock file in format {found}; this version reads only format {LOCK_FORMAT}"
+        "an older version of Castrum wrote this file in format {found}; this version reads only format {FORMAT_VERSION}"
     )]
     OlderFormat { found: u32 },
     #[error(
-        "a newer version of Castrum wrote this lock file in format {found}; this version reads only format {LOCK_FORMAT}"
+        "a newer version of Castrum wrote this file in format {found}; this version reads only format {FORMAT_VERSION}"
     )]
     NewerFormat { found: u32 },
 }
@@ -103,9 +119,7 @@ impl LockError {
     /// The next step for the operator.
     pub fn hint(&self) -> &'static str {
         match self {
-            Self::Unreadable(_) => {
-                "restore the lock file from version control: it is the only record of the cluster's id"
-            }
+            Self::Unreadable(_) => "restore the lock file from version control",
             Self::OlderFormat { .. } => {
                 "the file cannot be converted: keep using the older version for this cluster, or run `castrum destroy` with \
                  that version, delete the lock file and `.castrum/`, and create the cluster again"

@@ -191,6 +191,9 @@ impl Frontend for Terminal<'_> {
                 note(&reencrypt_text(next));
                 self.prompt_yes("Re-encrypt the keyring?")
             }
+            Confirmation::RecoverState => {
+                self.confirm_action("This replaces the project's state with the masters' copy.")
+            }
             Confirmation::Recover => {
                 self.prompt_yes("Create a new keyring and install its keys on these nodes?")
             }

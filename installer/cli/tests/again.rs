@@ -54,7 +54,7 @@ impl TestDir {
     /// The image that all machines were created from.
     fn image(&self) -> String {
         self.run(&["plan", "--detailed-exitcode"], 0);
-        let lock = fs::read_to_string(self.path("castrum.lock")).expect("a lock file");
+        let lock = fs::read_to_string(self.path(".castrum/state.json")).expect("a lock file");
         let lock: serde_json::Value = serde_json::from_str(&lock).expect("JSON");
         lock["pins"]["images"]["here"]["id"].as_str().expect("an image").to_owned()
     }
@@ -177,7 +177,7 @@ components:
     fs::create_dir(cluster.path("stack")).expect("created");
     fs::write(cluster.path("stack/stack.yaml"), stack).expect("written");
     fs::write(cluster.path("stack/unit"), "[Service]\nExecStart={{store}}/bin/p\n").expect("written");
-    let lock = || fs::read_to_string(cluster.path("castrum.lock")).unwrap_or_default();
+    let lock = || fs::read_to_string(cluster.path(".castrum/state.json")).unwrap_or_default();
     let (head, _) = SMALL.split_once("stack:").expect("a stack");
     for (field, command, code, pinned, message) in [
         ("version: '1.1'", "apply", 0, "1.1.0", ""),

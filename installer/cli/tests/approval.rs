@@ -8,6 +8,8 @@ use std::fs;
 use castrum_model::names::Digest;
 use serde_json::{Value, json};
 
+const STATE: &str = ".castrum/state.json";
+const STALE: i32 = 13;
 const REFUSED: i32 = 24;
 
 struct Project(tempfile::TempDir);
@@ -155,6 +157,7 @@ fn dry_run_changes_nothing() {
     let files = [
         "cluster.yaml",
         "castrum.lock",
+        STATE,
         ".castrum/keyring",
         ".castrum/journal.jsonl",
         ".castrum/releases.json",
@@ -186,7 +189,13 @@ fn dry_run_changes_nothing() {
 fn cluster_without_its_lock_file_is_neither_new_nor_gone() {
     let project = Project::applied(&json!([]));
     let path = project.0.path().join("castrum.lock");
+    let pins = project.read("castrum.lock");
     fs::remove_file(&path).expect("removed");
+    project.run("apply --yes", 0);
+    assert_eq!(project.read("castrum.lock"), pins, "the state has the pins too");
+
+    fs::remove_file(&path).expect("removed");
+    fs::remove_file(project.0.path().join(STATE)).expect("removed");
     for command in ["plan", "apply --yes", "destroy --yes", "status"] {
         let [_, error] = project.run(command, REFUSED);
         assert!(error.contains("restore the lock file") && !path.exists(), "{command}: {error}");
@@ -207,4 +216,58 @@ fn destroy_removes_only_the_kubeconfig_that_castrum_wrote() {
 
     project.run("destroy --yes", 0);
     assert_eq!(exists(), [false, true]);
+}
+
+#[test]
+fn operations_leave_the_lock_file_alone() {
+    let project = Project::applied(&json!([]));
+    let pins = project.read("castrum.lock");
+    for command in
+        ["node drain agents-1", "node replace agents-2", "scale masters=3", "keys rotate", "destroy", "apply"]
+    {
+        project.run(&format!("{command} --yes"), 0);
+        assert_eq!(project.read("castrum.lock"), pins, "{command}");
+    }
+}
+
+#[test]
+fn missing_or_stale_state_is_refused_until_it_is_recovered() {
+    let project = Project::applied(&json!([]));
+    let path = project.0.path().join(STATE);
+    let earlier = project.read(STATE);
+    project.run("node cordon agents-1", 0);
+    let current = project.read(STATE);
+    let assert_recovery = |code, problem: &str| {
+        for command in
+            ["plan", "apply --yes", "node cordon agents-2", "scale agents=3 --yes", "keys rotate --yes"]
+        {
+            assert!(project.run(command, code)[1].contains(problem), "{command}");
+        }
+        assert!(project.run("get nodes", 0)[1].contains(problem));
+        project.run("recover --yes", 0);
+        assert_eq!(project.read(STATE), current);
+        project.run("plan --detailed-exitcode", 0);
+    };
+
+    fs::write(&path, earlier).expect("written");
+    assert_recovery(STALE, "is stale");
+    fs::remove_file(&path).expect("removed");
+    assert_recovery(REFUSED, "is missing");
+}
+
+#[test]
+fn reverted_pins_go_through_the_downgrade_checks() {
+    let project = Project::applied(&json!([]));
+    project.run("destroy --yes", 0);
+    project.edit(|blueprint| blueprint["stack"] = json!({ "name": "kubernetes", "version": "1.33" }));
+    project.run("apply --yes", 0);
+    let commit = ["cluster.yaml", "castrum.lock"].map(|file| (file, project.read(file)));
+    project.edit(|blueprint| blueprint["stack"]["version"] = json!("1.34"));
+    project.run("apply --yes", 0);
+
+    for (file, content) in commit {
+        fs::write(project.0.path().join(file), content).expect("written");
+    }
+    let [_, error] = project.run("apply --yes", REFUSED);
+    assert!(error.contains("pins other versions") && error.contains("forbidden change"), "{error}");
 }

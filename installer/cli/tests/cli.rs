@@ -354,7 +354,7 @@ fn forbidden_setting_change_blocks_the_whole_apply_until_it_is_reverted() {
         let stack = format!("{{ settings: {{ {settings} }} }}");
         std::fs::write(dir.path().join("cluster.yaml"), format!("{head}stack: {stack}\n"))
     };
-    let lock = || std::fs::read_to_string(dir.path().join("castrum.lock")).expect("it exists");
+    let lock = || std::fs::read_to_string(dir.path().join(".castrum/state.json")).expect("it exists");
     // Before the cluster exists, no setting is forbidden.
     declare("pod-network: { podCidr: 10.7.0.0/16 }").expect("written");
     assert_eq!(code(&run(&["apply", "--yes"])), 0);
@@ -374,13 +374,10 @@ fn forbidden_setting_change_blocks_the_whole_apply_until_it_is_reverted() {
     assert_eq!(change("pod-network")["nodes"]["masters"][0], "masters-1");
     let refused = run(&["apply", "--yes"]);
     assert!(code(&refused) == 24 && lock() == original_lock, "nothing was done\n{}", text(&refused.stderr));
-    let moved = std::fs::rename(dir.path().join(".castrum"), dir.path().join("away"));
-    assert!(
-        moved.is_ok() && code(&run(&["plan"])) == 24,
-        "the change should stay forbidden without the working directory"
-    );
-    std::fs::rename(dir.path().join("away"), dir.path().join(".castrum"))
-        .expect("the directory is moved back");
+    let moved = std::fs::rename(dir.path().join(".castrum/state.json"), dir.path().join("away"));
+    assert!(moved.is_ok() && code(&run(&["plan"])) == 24, "the change should stay refused without the state");
+    std::fs::rename(dir.path().join("away"), dir.path().join(".castrum/state.json"))
+        .expect("the file is moved back");
 
     declare("pod-network: { podCidr: 10.7.0.0/16 }, etcd: { quotaBytes: 4294967296 }").expect("written");
     let applied = run(&["apply", "--yes"]);
@@ -457,7 +454,7 @@ fn plan_that_would_lose_quorum_is_refused_and_changes_nothing() {
     let run = |args: &[&str]| castrum(dir.path(), args);
     assert_eq!(code(&run(&["apply", "--yes"])), 0);
     let read = |path: &std::path::Path| std::fs::read_to_string(path).expect("it exists");
-    let lock = || read(&dir.path().join("castrum.lock"));
+    let lock = || read(&dir.path().join(".castrum/state.json"));
     let running = read(&state_path);
     let (paused, agents) = running.split_once('\n').expect("a line for each node");
     let mut paused: serde_json::Value = serde_json::from_str(paused).expect("JSON");
@@ -556,7 +553,7 @@ fn recover_finds_a_simulated_cluster_and_creates_a_keyring() {
     assert_eq!((&json["keyring"], &json["format_version"]), (&"missing".into(), &1.into()));
     assert!(json["findings"].as_array().is_some_and(|findings| findings.len() >= 3), "{json}");
     for (args, expected_code) in
-        [(&["plan"][..], 0), (&["status"], 0), (&["apply", "--yes"], 24), (&["recover"], 64)]
+        [(&["plan"][..], 24), (&["status"], 0), (&["apply", "--yes"], 24), (&["recover"], 64)]
     {
         let message = run(args);
         assert_eq!(code(&message), expected_code, "{args:?}: {}", text(&message.stderr));

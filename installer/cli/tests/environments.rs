@@ -68,7 +68,7 @@ fn value_of_a_variable_is_not_copied_to_the_saved_plan_or_the_lock_file() {
     fs::write(dir.join("base.yaml"), base).expect("written");
     expect(dir, "plan staging.yaml --var token=hunter2 --out plan.json", 0, "");
     expect(dir, "apply plan.json --yes --var token=hunter2", 0, "");
-    for file in ["plan.json", "staging.castrum.lock"] {
+    for file in ["plan.json", "staging.castrum.lock", ".castrum/staging/state.json"] {
         assert!(!fs::read_to_string(dir.join(file)).expect("a file").contains("hunter2"), "{file}");
     }
 }

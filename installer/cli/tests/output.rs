@@ -203,10 +203,10 @@ fn a_lock_file_in_another_format_is_refused_with_the_next_step() {
     for (format, cause, hint) in [
         (
             1,
-            "an older version of Castrum wrote this lock file in format 1",
+            "an older version of Castrum wrote this file in format 1",
             "run `castrum destroy` with that version",
         ),
-        (3, "a newer version of Castrum wrote this lock file in format 3", "hint: upgrade Castrum"),
+        (4, "a newer version of Castrum wrote this file in format 4", "hint: upgrade Castrum"),
     ] {
         let lock = format!(r#"{{ "format_version": {format}, "cluster": "0123456789ab", "name": "small" }}"#);
         std::fs::write(&path, &lock).expect("written");

@@ -1,10 +1,12 @@
 //! Tests `scale`, `node replace` and other machine replacements with the real binary on simulated nodes.
 
 mod program;
+mod state_file;
 
 use std::collections::BTreeMap;
 
 use program::castrum;
+use state_file::write_state;
 
 const SMALL: &str = concat!(
     "\
@@ -41,7 +43,7 @@ impl TestDir {
     }
 
     fn lock(&self) -> String {
-        std::fs::read_to_string(self.0.path().join("castrum.lock")).expect("a lock file")
+        std::fs::read_to_string(self.0.path().join(".castrum/state.json")).expect("a lock file")
     }
 
     /// Maps machine names to provider IDs. The ID changes when a machine is replaced.
@@ -197,14 +199,14 @@ fn changing_the_role_of_a_group_replaces_its_machines() {
     };
     let cluster = applied(&declared("agent", "public-agent"));
     let before = cluster.ids();
-    let (path, known) = (cluster.0.path().join("castrum.lock"), cluster.lock());
+    let known = cluster.lock();
     let mut unknown: serde_json::Value = serde_json::from_str(&known).expect("JSON");
     for machines in unknown["state"]["applied_machines"].as_object_mut().expect("machines").values_mut() {
         assert!(machines.as_object_mut().expect("one").remove("role").is_some());
     }
-    std::fs::write(&path, unknown.to_string()).expect("written");
+    write_state(cluster.0.path(), &unknown.to_string());
     cluster.run(&["plan", "--detailed-exitcode"], 0);
-    std::fs::write(&path, known).expect("written");
+    write_state(cluster.0.path(), &known);
     cluster.write_blueprint(&declared("public-agent", "agent"));
     let output = cluster.run(&["plan"], 0).0;
     for expected in
@@ -316,7 +318,7 @@ fn pin_replacements(cluster: &TestDir, requested: bool, nodes: &[&str]) {
             serde_json::json!({ "phase": "replacement-pending", "requested": requested });
     }
     let text = serde_json::to_string_pretty(&lock).expect("JSON");
-    std::fs::write(cluster.0.path().join("castrum.lock"), text).expect("written");
+    write_state(cluster.0.path(), &text);
 }
 
 #[test]
@@ -384,7 +386,7 @@ fn image_rollback_keeps_requested_replacements() {
     let mut lock = read(cluster.lock());
     // Simulates an upgrade that has replaced no machine yet, so all machines still use the rollback image.
     lock["pins"]["previous_images"] = std::mem::replace(&mut lock["pins"]["images"], newer);
-    std::fs::write(cluster.0.path().join("castrum.lock"), lock.to_string()).expect("written");
+    write_state(cluster.0.path(), &lock.to_string());
     cluster.run(&["rollback", "--images", "--yes"], 0);
     assert_eq!(replaced(&before, &cluster.ids()), ["agents-2"]);
 }

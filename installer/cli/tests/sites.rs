@@ -2,10 +2,12 @@
 //! track of resources in a site.
 
 mod program;
+mod state_file;
 
 use serde_json::Value;
 
 use program::castrum;
+use state_file::write_state;
 
 const THREE_MASTERS: &str = concat!(
     "\
@@ -60,7 +62,7 @@ impl TestDir {
     }
 
     fn lock(&self) -> Value {
-        let text = std::fs::read(self.0.path().join("castrum.lock")).expect("a lock file");
+        let text = std::fs::read(self.0.path().join(".castrum/state.json")).expect("a lock file");
         serde_json::from_slice(&text).expect("JSON")
     }
 
@@ -149,11 +151,11 @@ fn removed_site_without_pinned_settings_blocks_destroy() {
     cluster.write_blueprint(&THREE_MASTERS.replace("here:", "there:"));
     let mut lock = cluster.lock();
     lock["pins"].as_object_mut().expect("an object").remove("sites").expect("pins");
-    std::fs::write(cluster.0.path().join("castrum.lock"), lock.to_string()).expect("written");
+    write_state(cluster.0.path(), &lock.to_string());
     let output = cluster.run(&["destroy", "--yes"], 24);
     assert!(output.contains("declare the site again"), "{output}");
     cluster.run(&["forget", "here", "--yes"], 0);
-    std::fs::write(cluster.0.path().join("castrum.lock"), lock.to_string()).expect("written");
+    write_state(cluster.0.path(), &lock.to_string());
     cluster.write_blueprint(THREE_MASTERS);
     cluster.run(&["plan", "--detailed-exitcode"], 0);
     cluster.run(&["destroy", "--yes"], 0);
@@ -188,7 +190,7 @@ fn unreachable_removed_site_is_reported_until_castrum_forget() {
     let pin = |site: Value| {
         let mut lock = cluster.lock();
         lock["pins"]["sites"]["there"] = site;
-        std::fs::write(cluster.0.path().join("castrum.lock"), lock.to_string()).expect("written");
+        write_state(cluster.0.path(), &lock.to_string());
     };
     pin(serde_json::json!({ "provider": "sim", "settings": { "faults": { "unobserved": 1 } } }));
     for args in [["apply", "--yes"], ["destroy", "--yes"]] {
@@ -256,7 +258,7 @@ fn ssh_site_with_different_hosts_is_not_treated_as_a_rename() {
             "sites": { "rack1": { "provider": "ssh", "hosts": { "masters-1": { "address": "127.0.0.1", "port": 1 } } } }
         }
     });
-    std::fs::write(cluster.0.path().join("castrum.lock"), lock.to_string()).expect("written");
+    write_state(cluster.0.path(), &lock.to_string());
     let listed = |port: u16| {
         let machines = format!("machines: [{{ address: 127.0.0.1, port: {port} }}]");
         "apiVersion: castrum/v1\nname: small\nsites: { rack2: { provider: ssh } }\nstack: { name: kubernetes }\n"
@@ -347,7 +349,7 @@ fn site_whose_credentials_reach_another_account_is_refused() {
     // Simulate changed credentials: restore the applied blueprint, but pin another account.
     cluster.write_blueprint(&with_settings("account: prod"));
     let lock = cluster.lock().to_string().replace("\"identity\":\"prod\"", "\"identity\":\"closed\"");
-    std::fs::write(cluster.0.path().join("castrum.lock"), lock).expect("written");
+    write_state(cluster.0.path(), &lock);
     cluster.refuses(&["destroy --yes"], 24, "pins `closed`");
     // Refuse `forget` too, or wrong credentials could make Castrum lose track of a running cluster.
     cluster.refuses(&["forget here --yes"], 64, "cannot forget `here`");
@@ -410,7 +412,7 @@ fn changed_private_setting_is_refused_by_name() {
     let cluster = TestDir::applied(&with_settings(&format!("{CLOUD}, account: prod")));
     let mut lock = cluster.lock();
     lock["pins"]["sites"]["here"]["settings"]["private"] = true.into();
-    std::fs::write(cluster.0.path().join("castrum.lock"), lock.to_string()).expect("written");
+    write_state(cluster.0.path(), &lock.to_string());
     cluster.refuses(&["plan", "apply --yes"], 24, "`sites.here.settings.private` cannot change");
     cluster.refuses(&["destroy --yes"], 24, "restore `private: true`");
 }

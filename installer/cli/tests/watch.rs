@@ -87,13 +87,13 @@ fn watch_starts_a_stopped_machine_and_then_starts_no_more_runs() {
 #[test]
 fn watch_reports_an_edited_blueprint_once_and_does_not_apply_it() {
     let project = Project::applied();
-    let lock = project.read("castrum.lock");
+    let lock = project.read(".castrum/state.json");
     fs::write(project.0.path().join("cluster.yaml"), BLUEPRINT.replace("count: 2", "count: 3"))
         .expect("written");
     let output = project.watch_until("sent waiting firing");
     assert_eq!(output.matches("sent ").count(), 1, "{output}");
     assert!(output.ends_with("sent waiting firing\n"), "{output}");
-    assert_eq!(project.read("castrum.lock"), lock);
+    assert_eq!(project.read(".castrum/state.json"), lock);
 }
 
 #[test]

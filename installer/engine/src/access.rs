@@ -15,3 +15,4 @@ pub(crate) mod preview;
 pub(crate) mod site_identity;
 pub(crate) mod site_preflight;
 pub(crate) mod sites;
+pub(crate) mod state_copy;

@@ -2,6 +2,7 @@
 
 use castrum_config::document::Findings;
 use castrum_model::names::NodeName;
+use castrum_planner::lock::LockError;
 use castrum_provider::{Failure, FailureClass};
 use castrum_software::ErrorKind;
 use castrum_state::backup::BackupFileError;
@@ -173,21 +174,21 @@ impl From<ProjectError> for Error {
     fn from(error: ProjectError) -> Self {
         match error {
             ProjectError::State(error) => error.into(),
-            ProjectError::Diverged { ref path, ref backend } => {
-                let hint = format!(
-                    "the shared state in `{backend}` is authoritative: move `{}` elsewhere to use the shared \
-                     state, or give this cluster its own prefix in `state.url`",
-                    path.display()
-                );
-                Self::from_error(ErrorClass::Stale, &error).hint(hint)
-            }
+            ProjectError::OtherClusterId { ref recorded, .. } => Self::from_error(ErrorClass::Refused, &error)
+                .hint(format!("to manage {recorded}, restore its lock file from version control, or move this one elsewhere"))
+                .hint("to manage the other cluster, use a new checkout, and its own `state.url` if it has one"),
+            ProjectError::MissingState { .. } => Self::from_error(ErrorClass::Refused, &error)
+                .hint("run `castrum recover` to fetch the copy that the masters keep")
+                .hint("if all masters are lost, run `castrum restore` with a backup, or `castrum destroy`"),
+            ProjectError::UnreadableState { source: LockError::Unreadable(_), .. } => Self::from_error(ErrorClass::Other, &error)
+                .hint("move it elsewhere, and run `castrum recover` to fetch the copy that the masters keep"),
             ProjectError::OtherCluster { ref locked, .. } => Self::from_error(ErrorClass::Refused, &error)
                 .hint(format!("to manage `{locked}`, set `name: {locked}`; a cluster cannot be renamed"))
                 .hint("to create another cluster, copy only the blueprint to a new directory; if it has a `state.url`, change that too")
                 .hint("for several environments, write one overlay for each; see `castrum explain extends`"),
             ProjectError::Locked { .. } => Self::from_error(ErrorClass::Locked, &error)
                 .hint("wait for the other command to finish; `castrum events --follow` shows its progress"),
-            ProjectError::Lock { ref source, .. } => Self::from_error(ErrorClass::Other, &error).hint(source.hint()),
+            ProjectError::Lock { ref source, .. } | ProjectError::UnreadableState { ref source, .. } => Self::from_error(ErrorClass::Other, &error).hint(source.hint()),
             ProjectError::Write { ref source, .. } if source.kind() == std::io::ErrorKind::StorageFull => {
                 Self::from_error(ErrorClass::Other, &error)
                     .hint("free up disk space, then run `castrum apply` again; it resumes without repeating \

@@ -19,10 +19,12 @@ use castrum_model::manifest::{Peer, SignedManifest};
 use castrum_model::names::{Digest, NodeName};
 use castrum_model::status::NodeStatus;
 use castrum_model::trust::JoinRequest;
-use castrum_model::wire::{JoinDecision, JoinResponse, ManifestVersion};
+use castrum_model::wire::{JoinDecision, JoinResponse, ManifestVersion, STATE_COPY_FILE, StateCopy};
 use tokio::sync::watch;
 
+use crate::host::files::{FileError, write_atomic};
 use crate::identity::Identity;
+use crate::paths::Paths;
 use crate::sync::lock;
 use change_log::ChangeLog;
 use download_trees::DownloadTrees;
@@ -127,6 +129,22 @@ impl Relay {
             self.changed(&mut state, ChangeKey::Status(status.node.clone()));
         }
         Ok(())
+    }
+
+    /// The copy of the CLI's state. A damaged one counts as none, so that the next run replaces it.
+    pub(crate) fn state_copy(&self) -> Option<StateCopy> {
+        let json = std::fs::read(Paths::new(&self.identity.root).at(STATE_COPY_FILE)).ok()?;
+        serde_json::from_slice(&json).ok()
+    }
+
+    /// Stores `copy` if its serial is higher than that of the stored one.
+    pub(crate) fn store_state_copy(&self, copy: &StateCopy) -> Result<(), FileError> {
+        let _exclusive = lock(&self.state);
+        if self.state_copy().is_some_and(|stored| stored.serial >= copy.serial) {
+            return Ok(());
+        }
+        let json = serde_json::to_vec(copy).expect("a copy is plain data");
+        write_atomic(&Paths::new(&self.identity.root).at(STATE_COPY_FILE), &json, 0o600)
     }
 
     pub(crate) fn nodes(&self) -> Vec<Peer> {

@@ -15,7 +15,7 @@ use castrum_model::manifest::{Blob, Manifest, Peer};
 use castrum_model::names::{Digest, NodeName, Role, SiteName, Timestamp};
 use castrum_model::resource::ExistingMachine;
 use castrum_model::status::NodeStatus;
-use castrum_model::wire::ManifestVersion;
+use castrum_model::wire::{ManifestVersion, StateCopy};
 
 use crate::{Failure, FailureClass};
 
@@ -70,6 +70,14 @@ pub trait Fleet: Send + Sync {
     /// Runs a hook on a node that is about to be removed. A simulated node runs no commands, so the default succeeds.
     async fn run_hook(&self, _node: &NodeEndpoint, _run: &HookRun) -> Result<(), Failure> {
         Ok(())
+    }
+
+    /// Sends the state to the reachable masters now, and to the others when they connect.
+    async fn store_state(&self, _copy: StateCopy) {}
+
+    /// The copies of the state on the reachable masters, except those with the digest `known`.
+    async fn state_copies(&self, _known: Option<&Digest>) -> Vec<StateCopy> {
+        Vec::new()
     }
 
     /// Waits for at least one event and returns all queued events.

@@ -9,6 +9,7 @@ use castrum_agent_core::{Envelope as _, Offer, compare_offer};
 use castrum_model::availability::{DecommissionProgress, DecommissionStep};
 use castrum_model::manifest::{Blob, Manifest};
 use castrum_model::names::{Digest, NodeName, Role, Timestamp};
+use castrum_model::wire::StateCopy;
 use castrum_provider::{Enrollment, Failure, FailureClass, Fleet, FleetEvent, NodeEndpoint, Publication};
 
 use crate::audit::SimEventKind;
@@ -215,6 +216,26 @@ impl Fleet for SimFleet {
                 state.log_event(node, || SimEventKind::Decommissioned(step));
             }
             Ok(progress)
+        })
+    }
+
+    async fn store_state(&self, copy: StateCopy) {
+        self.world.change(|state| {
+            for name in state.peers.masters.keys() {
+                if let Some(master) = state.nodes.get_mut(name)
+                    && master.state_copy.as_ref().is_none_or(|stored| stored.serial < copy.serial)
+                {
+                    master.state_copy = Some(copy.clone());
+                }
+            }
+        });
+    }
+
+    async fn state_copies(&self, known: Option<&Digest>) -> Vec<StateCopy> {
+        self.world.with_state(|state| {
+            let copies =
+                state.peers.masters.keys().filter_map(|name| state.nodes.get(name)?.state_copy.as_ref());
+            copies.filter(|copy| Some(&copy.digest()) != known).cloned().collect()
         })
     }
 

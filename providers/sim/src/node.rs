@@ -13,6 +13,7 @@ use castrum_model::boot::{BOOT_FILE, BootConfig};
 use castrum_model::manifest::{Check, ComponentManifest, Manifest};
 use castrum_model::names::{ClusterId, ComponentName, Digest, NodeName, ResourcePath, Role, Timestamp};
 use castrum_model::status::{CheckResult, FailedAgentUpdate, NodeStatus};
+use castrum_model::wire::StateCopy;
 use castrum_provider::BootDevice;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -65,6 +66,8 @@ pub(crate) struct Node {
     pub(crate) core: Lazy<NodeMachine<Identity>>,
     /// The node's files, blobs and accounts. The other fields of `NodeFacts` are unused.
     pub(crate) files: NodeFacts,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) state_copy: Option<StateCopy>,
     pub(crate) units: BTreeMap<ComponentName, Unit>,
     /// For each component that is draining this node, the workloads that still run.
     pub(crate) tasks: BTreeMap<ComponentName, RemainingWorkloads>,
@@ -235,6 +238,7 @@ impl Node {
             hung: false,
             core: NodeMachine::new(Identity { name, incarnation }, NodeState::default()).into(),
             files: NodeFacts::default(),
+            state_copy: None,
             units: BTreeMap::new(),
             tasks: BTreeMap::new(),
             agent_binary: None,

@@ -168,7 +168,9 @@ fn alert_reaches_a_webhook(world: &TestCluster) {
     std::fs::write(world.dir().join("webhook-url"), &url).expect("the file is written");
     apply(world);
     assert!(
-        !std::fs::read_to_string(world.dir().join("castrum.lock")).expect("the lock file").contains(&url)
+        !std::fs::read_to_string(world.dir().join(".castrum/state.json"))
+            .expect("the lock file")
+            .contains(&url)
     );
     poll_until(SETTLE_TIMEOUT, "the alert to reach the webhook", || {
         let (mut stream, _) = listener.accept().map_err(|error| error.to_string())?;

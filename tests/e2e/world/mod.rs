@@ -260,8 +260,8 @@ fn castrum(dir: &Path, config: &Path) -> Command {
 }
 
 fn cluster_id(dir: &Path) -> Option<ClusterId> {
-    let text = fs::read_to_string(dir.join("castrum.lock")).ok()?;
-    Some(castrum_planner::lock::Lock::from_text(&text).expect("the lock file is valid").pins.cluster_id)
+    let project = castrum_state::store::Project::for_blueprint(&dir.join("cluster.yaml"));
+    Some(project.read_lock().expect("the lock file is valid")?.pins.cluster_id)
 }
 
 fn leftovers(id: &ClusterId) -> Vec<String> {

@@ -13,7 +13,7 @@ use crate::lock::{AppliedConfig, AppliedConfigs, Attribute};
 const RESTARTS_FOR_FILE: &str = "the process must restart to read the changed file";
 const LIVE_FILE: &str = "the file is replaced at once, without a restart";
 const KEYS: &str = "the process reads the node's certificates and keys, which change";
-const UNRECORDED: &str = "the lock file does not record the applied configuration";
+const UNRECORDED: &str = "the state does not record the applied configuration";
 
 /// The desired configuration of a component, for comparison with the applied ones.
 pub(super) struct ComponentComparison<'a> {
@@ -296,7 +296,7 @@ impl ComponentComparison<'_> {
         let has_data = !self.desired.directories.is_empty() || self.component.changes.versions.is_some();
         let class = if has_data { ChangeClass::Forbidden } else { self.process_impact() };
         Difference::new(Attribute::Unknown, class, UNRECORDED)
-            .with_hint("restore the lock file from version control")
+            .with_hint("run `castrum recover` to fetch the masters' copy of the state")
     }
 }
 

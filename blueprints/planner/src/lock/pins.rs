@@ -1,4 +1,4 @@
-//! The `pins` section of the lock file.
+//! The identity of a cluster, and the versions that it is built from.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -62,7 +62,7 @@ pub struct Pins {
 }
 
 impl Pins {
-    pub(super) fn new(cluster_id: ClusterId, cluster_name: ClusterName) -> Self {
+    pub fn new(cluster_id: ClusterId, cluster_name: ClusterName) -> Self {
         Self {
             cluster_id,
             cluster_name,
@@ -82,6 +82,35 @@ impl Pins {
         }
     }
 
+    /// Takes the versions that a lock file pins. If they differ from these, `rollback` returns to these.
+    ///
+    /// A pin that the lock file lacks stays, because the cluster may still run it. So do the sites, which may hold resources.
+    pub fn take_versions(&mut self, locked: Self) {
+        let mut images = locked.images;
+        // An image's ID is valid only in the account and region in which it was looked up.
+        images.retain(|key, _| {
+            let sites = self.sites.get(&key.site).zip(locked.sites.get(&key.site));
+            sites.is_some_and(|(applied, locked)| applied.identity == locked.identity)
+        });
+        self.previous_images.extend(overwrite(&mut self.images, images));
+
+        let components = overwrite(&mut self.components, locked.components);
+        let software = SoftwarePins {
+            charts: overwrite(&mut self.software.charts, locked.software.charts),
+            images: overwrite(&mut self.software.images, locked.software.images),
+        };
+        if !components.is_empty() || !software.is_empty() {
+            let version = |stack: &Option<LockedStack>| stack.as_ref().map(|stack| stack.version.clone());
+            self.previous_version =
+                version(&self.stack).filter(|applied| Some(applied) != version(&locked.stack).as_ref());
+            self.previous_components = components;
+            self.previous_software = software;
+        }
+
+        self.stack = locked.stack.or(self.stack.take());
+        self.agent = locked.agent.or(self.agent.take());
+    }
+
     /// Restores the images from before the last image upgrade, and returns the sites whose image changed. The previous images
     /// are consumed, so a second rollback does not undo the first.
     pub fn roll_back_images(&mut self) -> BTreeSet<SiteName> {
@@ -93,6 +122,19 @@ impl Pins {
         }
         changed
     }
+}
+
+/// Inserts `new` into `pins`, and returns the former values of the entries that changed.
+fn overwrite<K: Ord + Clone, V: PartialEq>(pins: &mut BTreeMap<K, V>, new: BTreeMap<K, V>) -> BTreeMap<K, V> {
+    let mut former = BTreeMap::new();
+    for (key, value) in new {
+        if pins.get(&key) != Some(&value)
+            && let Some(old) = pins.insert(key.clone(), value)
+        {
+            former.insert(key, old);
+        }
+    }
+    former
 }
 
 /// The pinned stack. `digest` covers all of the stack's files.

@@ -1,4 +1,4 @@
-//! The `state` section of the lock file, and its transitions.
+//! The state of a cluster, and its transitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -84,7 +84,7 @@ pub async fn preflight(args: &args::Preflight, global: &Global) -> Result<u8, Er
     if let Some(node) = node.as_ref().filter(|node| !inspection.preview.desired.nodes.contains_key(*node)) {
         return Err(undeclared("node", node.as_str()).hint("use `-f` to specify the blueprint file"));
     }
-    ops::warn_without_keyring(&context, &Terminal::new(global), &inspection.preview.observed)?;
+    ops::warn_about_state(&context, &Terminal::new(global), &inspection.preview)?;
     let failures = inspection.preview.site_preflight().await;
     let now = inspection.preview.clock.now();
     let preflight = Preflight::new(view(&context, &inspection), &failures, node.as_ref(), now);
@@ -179,7 +179,7 @@ fn is_known_subject(cluster: &ClusterView<'_>, subject: &str) -> bool {
 async fn inspect_existing(context: &Context, global: &Global) -> Result<Inspection, Error> {
     let terminal = Terminal::new(global);
     let inspection = ops::inspect(context, &terminal, Some(context.existing_lock()?)).await?;
-    ops::warn_without_keyring(context, &terminal, &inspection.preview.observed)?;
+    ops::warn_about_state(context, &terminal, &inspection.preview)?;
     Ok(inspection)
 }
 

@@ -14,7 +14,7 @@ pub async fn recover(args: &args::Recover, global: &Global) -> Result<u8, Error>
     let context = load(&args.blueprint.file, global)?;
     let terminal =
         Terminal { accept_host_keys: args.accept_host_keys, ..Terminal::approving(global, args.approval) };
-    let Some(run) = ops::recover(&context, &terminal).await? else { return Ok(exit::SUCCESS) };
+    let Some(run) = Box::pin(ops::recover(&context, &terminal)).await? else { return Ok(exit::SUCCESS) };
     if global.output == Format::Table {
         let blueprint = args.blueprint.file.display().to_string();
         let opts = note_opts(global, run.ended_at);

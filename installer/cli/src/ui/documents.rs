@@ -44,7 +44,7 @@ impl Snapshot {
         inspection.observe_api(context).await;
 
         let Inspection { preview, plan, lock, is_running, api } = inspection;
-        ops::warn_without_keyring(context, frontend, &preview.observed)?;
+        ops::warn_about_state(context, frontend, &preview)?;
         let stack = context.stack.clone();
         Ok(Self {
             desired: preview.desired,

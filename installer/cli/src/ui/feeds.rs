@@ -120,9 +120,9 @@ impl Feeds {
         }
     }
 
-    fn modification_times(&self) -> [Option<SystemTime>; 3] {
+    fn modification_times(&self) -> [Option<SystemTime>; 4] {
         let project = Project::for_blueprint(&self.worker.blueprint);
-        [project.blueprint_path(), &project.lock_path(), &project.journal_path()]
+        [project.blueprint_path(), &project.lock_path(), &project.state_path(), &project.journal_path()]
             .map(|path| path.metadata().ok()?.modified().ok())
     }
 

@@ -92,10 +92,8 @@ fn lease_of_a_killed_run_is_taken_over_after_it_expires() {
     ben.run(&APPLY).assert(0, &["from ada@", "waiting 4 s", "everything is healthy"]);
     assert!(began.elapsed() >= Duration::from_secs(4), "taken over after {:?}", began.elapsed());
     assert_eq!(s3.lease_json()["token"], 2);
-    assert_eq!(
-        ben.lock(),
-        s3.dump()[&format!("small/lock/{}", s3.lease_json()["lock"].as_str().expect("a pin"))]
-    );
+    let state = &s3.dump()[&format!("small/state/{}", s3.lease_json()["state"].as_str().expect("a digest"))];
+    assert!(state.contains("applied_components") && !ben.path(".castrum/state.json").exists(), "{state}");
 }
 
 /// Counts the started steps in the checkout's local journal.
@@ -220,35 +218,24 @@ fn unusable_state_backend_is_not_treated_as_empty() {
 }
 
 #[test]
-fn diverged_lock_file_is_refused_and_outdated_one_is_updated() {
+fn lock_file_of_another_cluster_is_refused_and_a_missing_one_is_written() {
     let s3 = S3Emulator::start();
     let team = Team::with_emulator(s3.port, 10);
-    let (ada, ben) = (team.checkout("ada"), team.checkout("ben"));
+    let [ada, ben] = ["ada", "ben"].map(|name| team.checkout(name));
     ada.run(&APPLY).assert(0, &[]);
-    let newest = ada.lock();
-    let first = s3.dump().into_iter().filter(|(name, _)| name.contains("/lock/"));
-    let oldest = first.map(|(_, text)| text).min_by_key(String::len).expect("a lock file");
-    fs::write(ben.path("castrum.lock"), &oldest).expect("written");
-    ben.run(&APPLY).assert(0, &[]);
-    assert_eq!(ben.lock(), newest);
 
-    // Test two conflicts: a lock file that was never uploaded, and a lock file of another cluster.
-    let mut other: serde_json::Value = serde_json::from_str(&newest).expect("JSON");
-    other["state"]["members"]["etcd"]["serial"] = 99.into();
-    let cases = [
-        (other.to_string(), 13, ["has diverged from the lock file", "move `./castrum.lock` elsewhere"]),
-        (oldest.replace("small", "other"), 24, ["belongs to the cluster `other`", "cannot be renamed"]),
-    ];
-    for (foreign_lock, code, messages) in cases {
-        fs::write(ben.path("castrum.lock"), &foreign_lock).expect("written");
+    for (name, message) in [("small", "belongs to the cluster 0123456789ab"), ("other", "cannot be renamed")]
+    {
+        let foreign = format!("{{ format_version: 3, cluster_id: 0123456789ab, cluster_name: {name} }}");
+        fs::write(ben.path("castrum.lock"), &foreign).expect("written");
         for args in [&["status"][..], &APPLY] {
-            ben.run(args).assert(code, &messages);
+            ben.run(args).assert(24, &[message]);
         }
-        assert_eq!(ben.lock(), foreign_lock, "nothing was overwritten");
+        assert_eq!(ben.lock(), foreign, "nothing was overwritten");
     }
     fs::remove_file(ben.path("castrum.lock")).expect("removed");
     ben.run(&APPLY).assert(0, &[]);
-    assert_eq!(ben.lock(), newest);
+    assert_eq!(ben.lock(), ada.lock());
 }
 
 #[test]

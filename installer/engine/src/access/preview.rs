@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use castrum_model::names::{ComponentName, ResourcePath};
+use castrum_model::wire::StateCopy;
 use castrum_planner::change::{DeployedVersions, MachineChange, MachineDiff};
 use castrum_planner::deployed;
 use castrum_planner::desired::Desired;
@@ -15,6 +16,7 @@ use castrum_state::keyring::trust::Trust;
 
 use super::bastions::warn_about_bastions;
 use super::environment::{clock, observer_fleet};
+use super::state_copy::fetch_newer;
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::fleet::Bastions;
 use crate::notifier::{Activity, Notifier};
@@ -31,6 +33,8 @@ pub struct Preview {
     /// `machine_drift` in the form shown to the user.
     pub(crate) machines: Vec<MachineChange>,
     pub observed: Observed,
+    /// A master's copy of the state, if it has changes which the project's state lacks.
+    pub(crate) newer_state: Option<StateCopy>,
     pub(crate) sites: Sites,
     pub(crate) bastions: Bastions,
     /// The clock, which is virtual in a simulation.
@@ -72,12 +76,15 @@ pub(crate) async fn preview_with(
     let component_configs = context.component_configs(&lock);
     let clock = clock(&sites);
     let bastions = context.bastions(&lock).clone();
+    let mut newer_state = None;
     let observed = if exists {
         warn_about_bastions(&bastions, notifier).await;
         let fleet = observer_fleet(context, &lock, &sites, trust.as_ref())?;
         let engine =
             Engine::observer(sites.clone(), fleet, Arc::clone(&clock), notifier.listener(Activity::Observe));
-        observe(&engine, &desired).await
+        let observed = observe(&engine, &desired).await;
+        newer_state = fetch_newer(context, &*engine.fleet).await?;
+        observed
     } else {
         // Skip the observation: the cluster was never created, so it has no resources.
         Observed { taken_at: clock.now(), ..Observed::default() }
@@ -85,7 +92,17 @@ pub(crate) async fn preview_with(
     machine_drift.record(&mut lock.state, &desired, &observed);
     let machines = machine_drift.changes(&lock.state);
     desired.state = lock.state;
-    Ok(Preview { desired, component_configs, machine_drift, machines, observed, sites, bastions, clock })
+    Ok(Preview {
+        desired,
+        component_configs,
+        machine_drift,
+        machines,
+        observed,
+        newer_state,
+        sites,
+        bastions,
+        clock,
+    })
 }
 
 impl Preview {

@@ -334,7 +334,7 @@ fn record_outcome(
     outcome: &Outcome,
 ) -> Result<(), Error> {
     // Reread the lock file, because the run may have changed it, for example by recording members.
-    let Some(mut lock) = context.lock()? else { return Ok(()) };
+    let Some(mut lock) = context.project.read_state()? else { return Ok(()) };
     let components = context.component_configs(&lock_with_placeholders(context, Some(lock.clone())));
     let before = lock.clone();
     forget_deleted_nodes(&mut lock.state, desired, &outcome.observed);

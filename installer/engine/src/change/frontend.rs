@@ -89,6 +89,8 @@ pub enum Confirmation<'a> {
     },
     /// Encrypt the keyring with this new secret.
     Reseal(&'a Unlock),
+    /// Replace the project's state with the masters' copy.
+    RecoverState,
     /// Create a new keyring and make the nodes in the reported plan trust it.
     Recover,
     /// Replace the data of some components, such as etcd, with backups.

@@ -23,7 +23,7 @@ use crate::error::{Error, ErrorClass};
 use crate::files::cannot_write;
 use crate::notifier::Activity;
 use crate::project::context::Context;
-use crate::reconcile::{Engine, Noop, Outcome, ProjectPort, Sites, TrustedProject};
+use crate::reconcile::{Engine, Noop, Outcome, ProjectPort, Sites, TrustedProject, copy_state_to_masters};
 
 /// An operation in progress. It holds the project's file lock and, with remote state, the lease until it is dropped.
 pub(crate) struct Operation<'a> {
@@ -143,7 +143,11 @@ impl<'a> Operation<'a> {
         events: Events,
     ) -> Engine {
         let project: Arc<dyn ProjectPort> = match trust {
-            Some(trust) => Arc::new(TrustedProject { trust, project: Arc::clone(&self.context.project) }),
+            Some(trust) => Arc::new(TrustedProject {
+                trust,
+                project: Arc::clone(&self.context.project),
+                fleet: Arc::clone(&fleet),
+            }),
             None => Arc::new(Noop),
         };
         let lease = self.context.project.remote().and_then(|remote| remote.lease_guard());
@@ -155,7 +159,10 @@ impl<'a> Operation<'a> {
     /// Awaits `work`, which is a loop of `engine`. Fails if the user forces an exit or the lease was lost. The loop itself
     /// cannot tell a lost lease from a cancellation by the user.
     pub(crate) async fn run<T>(&self, engine: &Engine, work: impl Future<Output = T>) -> Result<T, Error> {
+        let copy_state = || copy_state_to_masters(&self.context.project, &*engine.fleet);
+        copy_state().await;
         let output = unless_forced(&engine.cancel, Box::pin(work)).await?;
+        copy_state().await;
         if let Some(remote) = self.context.project.remote() {
             remote.require_lease()?;
         }

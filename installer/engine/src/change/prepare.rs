@@ -1,6 +1,10 @@
 //! The first stage of a change: observes the cluster and computes the plan. It writes nothing.
 
-use castrum_planner::lock::Lock;
+use std::collections::BTreeSet;
+
+use castrum_model::names::SiteName;
+use castrum_planner::change::update_replacement_marks;
+use castrum_planner::lock::{Lock, StateChange};
 
 use super::data_loss::plan_data_loss;
 use super::intent::{Goal, Intent};
@@ -36,6 +40,7 @@ pub(crate) async fn prepare<'a>(
         options.retry |= saved.retry;
         options.delete_volumes = saved.delete_volumes;
     }
+    Box::pin(follow_lock_file(context, notifier, &mut intent)).await?;
     let lock = planned_lock(context, notifier, &mut intent).await?;
 
     let mut software = None;
@@ -52,6 +57,32 @@ pub(crate) async fn prepare<'a>(
     report.data_loss = Box::pin(plan_data_loss(context, notifier, &preview, &report.software)).await?;
     notifier.note(&context.release_mismatch_notes(lock.as_ref()));
     Ok(Plan { context, intent, lock, preview, software, report })
+}
+
+/// Tells the user if the lock file differs from the applied pins, as after `git revert` or in an outdated checkout. Other
+/// machine images need new machines, as in an upgrade.
+async fn follow_lock_file(
+    context: &Context,
+    notifier: &dyn Notifier,
+    intent: &mut Intent<'_>,
+) -> Result<(), Error> {
+    let Some((applied, wanted)) = context.project.read_state()?.zip(context.lock()?) else { return Ok(()) };
+    if applied.pins == wanted.pins || applied.state.applied_components().is_empty() {
+        return Ok(());
+    }
+    notifier.note(&format!(
+        "warning: `{}` pins other versions than the last `apply` used, and this plan follows it\n\
+         hint: unless you reverted the file on purpose, pull its newest version first\n",
+        context.project.lock_path().display()
+    ));
+
+    let changed =
+        wanted.pins.images.iter().filter(|(key, image)| applied.pins.images.get(*key) != Some(*image));
+    let sites: BTreeSet<_> = changed.map(|(key, _)| key.site.clone()).collect();
+    if !sites.is_empty() {
+        replace_machines(context, notifier, intent.next.get_or_insert(wanted), &sites).await?;
+    }
+    Ok(())
 }
 
 /// Returns the lock file to plan with. Adds moved hosts and the intent's state changes to it, and to `intent.next`.
@@ -98,6 +129,10 @@ async fn observe(
         pin_secrets(context, &mut current.pins)?;
     }
     let mut preview = preview(context, notifier, current).await?;
+    // A restore that starts with new masters needs nothing of the state that was lost with the old ones.
+    if !intent.state_changes.contains(&StateChange::ClearMembers) {
+        preview.refuse_outdated_state(context)?;
+    }
     if intent.options.retry {
         preview.desired = preview.desired.with_retries(&preview.observed);
     }
@@ -112,4 +147,25 @@ async fn observe(
     context.refuse_fixed_settings(lock, &preview)?;
     preview.masters(lock)?;
     Ok(preview)
+}
+
+/// Updates the replacement marks of the nodes in `sites`, to cover the machines that differ from the pins.
+pub(crate) async fn replace_machines(
+    context: &Context,
+    notifier: &dyn Notifier,
+    next: &mut Lock,
+    sites: &BTreeSet<SiteName>,
+) -> Result<(), Error> {
+    if sites.is_empty() {
+        return Ok(());
+    }
+    let Preview { desired, observed, .. } = preview(context, notifier, Some(next.clone())).await?;
+    if let Some(unobserved) = observed.unobserved.iter().find(|unobserved| sites.contains(&unobserved.site)) {
+        let text =
+            format!("cannot observe the machines of the site `{}`: {}", unobserved.site, unobserved.reason);
+        return Err(Error::unreachable_site(text));
+    }
+    let nodes = desired.nodes.iter().filter(|(_, node)| sites.contains(&node.machine.site));
+    update_replacement_marks(&mut next.state, &desired, &observed, nodes.map(|(name, _)| name));
+    Ok(())
 }

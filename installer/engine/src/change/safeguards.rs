@@ -14,6 +14,7 @@ use castrum_planner::membership::masters_to_pin;
 use castrum_planner::observed::Observed;
 use castrum_planner::safety::DisruptionReport;
 use castrum_state::keyring::storage_of;
+use castrum_state::store::ProjectError;
 
 use crate::access::preview::Preview;
 use crate::error::{Error, ErrorClass};
@@ -74,6 +75,34 @@ impl Context {
 }
 
 impl Preview {
+    /// Refuses to plan with missing or stale state, which would forget members, cordons and operations in progress.
+    pub(crate) fn refuse_outdated_state(&self, context: &Context) -> Result<(), Error> {
+        let path = context.project.state_path();
+        if context.project.read_state()?.is_none() {
+            if self.observed.resources.values().any(|resource| resource.machine.is_some()) {
+                return Err(ProjectError::MissingState { path }.into());
+            }
+            if let Some(unobserved) = self.observed.unobserved.first() {
+                return Err(Error::unreachable_site(format!(
+                    "`{}` is missing, and the cluster may exist in the site `{}`: {}",
+                    path.display(),
+                    unobserved.site,
+                    unobserved.reason
+                )));
+            }
+        }
+        if self.newer_state.is_some() {
+            let text = format!(
+                "the state `{}` is stale: the cluster was changed from another directory",
+                path.display()
+            );
+            return Err(Error::new(ErrorClass::Stale, text)
+                .hint("pull the blueprint's repository, and run `castrum recover` to fetch the masters' copy")
+                .hint("to share the state between people or machines, set `state.url`"));
+        }
+        Ok(())
+    }
+
     /// Returns the masters to pin in the lock file. Fails if the existing masters cannot be changed into the
     /// declared ones.
     pub(crate) fn masters(&self, lock: Option<&Lock>) -> Result<BTreeSet<NodeName>, Error> {
@@ -170,14 +199,13 @@ pub(crate) fn refuse_without_keyring(context: &Context, observed: &Observed) -> 
     }
 }
 
-/// Warns if the cluster has machines but its keyring is missing.
-pub fn warn_without_keyring(
-    context: &Context,
-    notifier: &dyn Notifier,
-    observed: &Observed,
-) -> Result<(), Error> {
-    if let Some((text, hint)) = without_keyring(context, observed)? {
+/// Warns if the cluster's keyring is missing, or if its state is missing or stale.
+pub fn warn_about_state(context: &Context, notifier: &dyn Notifier, preview: &Preview) -> Result<(), Error> {
+    if let Some((text, hint)) = without_keyring(context, &preview.observed)? {
         notifier.note(&format!("warning: {text}\nhint: {hint}\n"));
+    }
+    if let Err(error) = preview.refuse_outdated_state(context) {
+        notifier.note(&format!("warning: {}\nhint: {}\n", error.message, error.hints.join("; ")));
     }
     Ok(())
 }

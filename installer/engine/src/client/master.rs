@@ -15,10 +15,10 @@ use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use castrum_model::availability::{DecommissionProgress, DecommissionStep};
 use castrum_model::manifest::SignedManifest;
-use castrum_model::names::NodeName;
+use castrum_model::names::{Digest, NodeName};
 use castrum_model::status::NodeStatus;
 use castrum_model::trust::node_dns;
-use castrum_model::wire::{JoinDecision, PublishResponse, WatchResponse, WireError};
+use castrum_model::wire::{JoinDecision, PublishResponse, StateCopy, WatchResponse, WireError};
 use castrum_state::keyring::tls::ClientTls;
 use http_body_util::{BodyExt as _, Full};
 use hyper::client::conn::http1::{self, SendRequest};
@@ -38,6 +38,8 @@ use super::error::MasterApiError;
 /// The timeout for establishing a TLS session. It allows for a slow SSH tunnel.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
+/// A run waits for every master to store the state, so a frozen one must not hold it up for long.
+const STATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for publishing manifests, which may have to go through a slow tunnel.
 const PUBLISH_TIMEOUT: Duration = Duration::from_mins(1);
 /// The timeout of a decommission call, for which the master runs up to two scripts of 45 s each.
@@ -154,6 +156,17 @@ impl MasterClient {
     /// Fetches the manifest that the master stores for a node.
     pub async fn manifest(&self, node: &NodeName) -> Result<SignedManifest, MasterApiError> {
         self.get(format!("/v1/manifest/{node}?after=0&wait=0"), CALL_TIMEOUT).await
+    }
+
+    pub async fn store_state(&self, copy: &StateCopy) -> Result<(), MasterApiError> {
+        let body = serde_json::to_vec(copy).map_err(|source| self.invalid_request(source))?.into();
+        self.put("/v1/state", body, STATE_TIMEOUT).await.map(drop)
+    }
+
+    /// Fetches the master's copy of the state, unless that has the digest `known`.
+    pub async fn state_copy(&self, known: Option<&Digest>) -> Result<Option<StateCopy>, MasterApiError> {
+        let query = known.map(|digest| format!("?known={}", digest.as_str())).unwrap_or_default();
+        self.get(format!("/v1/state{query}"), CALL_TIMEOUT).await
     }
 
     /// Fetches the master's own status.

@@ -93,8 +93,12 @@ async fn watch_loop(handle: MasterHandle, attempted: watch::Sender<bool>, retry_
                 after = 0;
                 continue;
             }
-            after = response.cursor;
             handle.up.store(true, Ordering::Relaxed);
+            if after == 0 {
+                // The master counts as reachable by now, so it misses no later state either.
+                handle.send_state().await;
+            }
+            after = response.cursor;
             if let Err(error) = handle.handle_watch_response(response).await {
                 break error;
             }
@@ -109,6 +113,14 @@ async fn watch_loop(handle: MasterHandle, attempted: watch::Sender<bool>, retry_
 }
 
 impl MasterHandle {
+    /// A failure is only logged, because the next change and the next run send the state again.
+    pub(super) async fn send_state(&self) {
+        let Some(copy) = lock(&self.shared.state_copy).clone() else { return };
+        if let Err(error) = self.client.store_state(&copy).await {
+            tracing::info!(master = %self.client.node(), error = chain(&error), "failed to store a copy of the state");
+        }
+    }
+
     /// Sends a reconnected master this run's manifests that are newer than its own. Failures are only logged.
     async fn catch_up(&self, response: &WatchResponse) {
         let is_newer = |signed: &&SignedManifest| {

@@ -8,6 +8,7 @@ use castrum_model::manifest::{ACTIVE_DIR, STATE_DIR, SignedManifest};
 use castrum_model::names::{ClusterId, ComponentName, Digest, NodeName, ResourcePath, Role};
 use castrum_model::secrets::{SECRETS_DIR, SEEDS_FILE};
 use castrum_model::status::{NodeStatus, Phase};
+use castrum_model::wire::{STATE_COPY_FILE, StateCopy};
 use castrum_planner::recover::{ProbeResult, ReportedIdentity};
 use castrum_provider::NodeEndpoint;
 use castrum_provider_ssh::SshOptions;
@@ -51,6 +52,7 @@ pub struct IdentifyResults {
     pub authorities: BTreeMap<Digest, String>,
     /// The copies of the keyring's seeds that masters of this cluster have.
     pub seeds: Vec<Seeds>,
+    pub state_copies: Vec<StateCopy>,
     /// Unverified host keys in OpenSSH format, by machine.
     pub unknown_host_keys: BTreeMap<ResourcePath, String>,
 }
@@ -84,7 +86,7 @@ pub async fn identify_all(
     results
 }
 
-/// Reads the boot config, the node state file, the last status and any copies of the seeds, one per line.
+/// Reads the boot config, the node state file, the last status, and any copies of the state and the seeds, one per line.
 async fn read_identity(
     options: &IdentifyOptions<'_>,
     path: &ResourcePath,
@@ -92,7 +94,7 @@ async fn read_identity(
 ) -> Result<(Session, Zeroizing<String>), SshError> {
     let session = open(options, path, endpoint).await?;
     let script = format!(
-        "for file in {BOOT_FILE} {STATE_DIR}/state.json /run/castrum/status.json \
+        "for file in {BOOT_FILE} {STATE_DIR}/state.json /run/castrum/status.json {STATE_COPY_FILE} \
          {ACTIVE_DIR}/*/{SECRETS_DIR}/../{SEEDS_FILE}; do cat $file 2>/dev/null; echo; done"
     );
     let limits = Limits { stdout: MAX_OUTPUT_BYTES, ..Limits::default() };
@@ -135,8 +137,8 @@ impl IdentifyResults {
         output: &str,
     ) -> ProbeResult {
         let mut lines = output.lines();
-        let mut next = || lines.next().unwrap_or_default();
-        let (boot, node_state, status) = (next(), next(), next());
+        let [boot, node_state, status, state_copy] =
+            std::array::from_fn(|_| lines.next().unwrap_or_default());
         if boot.is_empty() {
             return ProbeResult::NoAgent;
         }
@@ -165,6 +167,7 @@ impl IdentifyResults {
             self.authorities.extend(fingerprint(pem).map(|digest| (digest, pem.clone())));
         }
         if endpoint.role == Role::Master && boot.cluster == *options.cluster {
+            self.state_copies.extend(serde_json::from_str::<StateCopy>(state_copy).ok());
             self.seeds.extend(lines.filter_map(Seeds::parse));
         }
         let name = &endpoint.peer.name;

@@ -21,7 +21,8 @@ use castrum_artifacts::Cache;
 use castrum_model::availability::{DecommissionProgress, DecommissionStep};
 use castrum_model::hooks::HookRun;
 use castrum_model::manifest::{Blob, SignedManifest};
-use castrum_model::names::{ClusterId, NodeName, Role, SiteName};
+use castrum_model::names::{ClusterId, Digest, NodeName, Role, SiteName};
+use castrum_model::wire::StateCopy;
 use castrum_provider::{Enrollment, Failure, FailureClass, Fleet, FleetEvent, NodeEndpoint, Publication};
 use castrum_provider_ssh::SshOptions;
 use castrum_state::backup::Snapshots;
@@ -29,6 +30,7 @@ use castrum_state::keyring::tls::ClientTls;
 use castrum_state::keyring::trust::Trust;
 use castrum_state::text::chain;
 use castrum_transport::{Bastion, Session};
+use futures_util::future::join_all;
 use tokio::sync::{Mutex as AsyncMutex, mpsc};
 
 use crate::text::denied;
@@ -60,6 +62,8 @@ struct FleetShared {
     tls: ClientTls,
     /// Per node, the newest manifest that this run published. A master that reconnects receives these.
     latest: Mutex<BTreeMap<NodeName, SignedManifest>>,
+    /// The newest state of this run, which a master receives when it connects.
+    state_copy: Mutex<Option<StateCopy>>,
     distribution: Mutex<ManifestDistribution>,
     sessions: AsyncMutex<BTreeMap<NodeName, Session>>,
     endpoints: Mutex<BTreeMap<NodeName, NodeEndpoint>>,
@@ -98,6 +102,7 @@ impl RealFleet {
             bastions,
             tls,
             latest: Mutex::default(),
+            state_copy: Mutex::default(),
             distribution: Mutex::default(),
             sessions: AsyncMutex::default(),
             endpoints: Mutex::default(),
@@ -219,6 +224,31 @@ impl Fleet for RealFleet {
 
     async fn run_hook(&self, node: &NodeEndpoint, run: &HookRun) -> Result<(), Failure> {
         hook::run(&self.shared, node, run).await
+    }
+
+    async fn store_state(&self, copy: StateCopy) {
+        {
+            let mut latest = lock(&self.shared.state_copy);
+            if latest.as_ref().is_some_and(|latest| latest.serial >= copy.serial) {
+                return;
+            }
+            *latest = Some(copy);
+        }
+        join_all(self.reachable_masters().iter().map(MasterHandle::send_state)).await;
+    }
+
+    async fn state_copies(&self, known: Option<&Digest>) -> Vec<StateCopy> {
+        let masters = self.reachable_masters();
+        let mut copies = Vec::new();
+        for response in join_all(masters.iter().map(|master| master.client.state_copy(known))).await {
+            match response {
+                Ok(copy) => copies.extend(copy),
+                Err(error) => {
+                    tracing::warn!(error = chain(&error), "failed to compare the state with a master's copy");
+                }
+            }
+        }
+        copies
     }
 
     async fn next_events(&self) -> Vec<FleetEvent> {

@@ -60,7 +60,7 @@ pub use crate::change::frontend::{
 pub use crate::change::intent::ApplyOptions;
 pub use crate::change::operation::RunResult;
 pub use crate::change::report::PlanReport;
-pub use crate::change::safeguards::warn_without_keyring;
+pub use crate::change::safeguards::warn_about_state;
 pub use crate::change::saved_plan::SavedPlan;
 pub use crate::error::{Error, ErrorClass};
 pub use crate::files::{read_blueprint, write_blueprint, write_file};

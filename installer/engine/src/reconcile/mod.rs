@@ -57,6 +57,7 @@ pub use endpoint::reach;
 pub(crate) use execute::HOST_DEADLINE;
 pub use noop::Noop;
 pub use project::TrustedProject;
+pub(crate) use project::copy_state_to_masters;
 pub use project::{ProjectPort, UserDataByNode};
 pub use provider_guard::{DeletionRequest, identity_mismatch};
 pub use sites::Sites;

@@ -14,7 +14,7 @@ use castrum_planner::desired::Desired;
 use castrum_planner::lock::{ClusterState, StateChange};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Action, EnsureStep, Step};
-use castrum_provider::{Failure, UserData};
+use castrum_provider::{Failure, Fleet, UserData};
 use castrum_state::keyring::trust::Trust;
 use castrum_state::store::Project;
 
@@ -24,6 +24,15 @@ use crate::text::denied;
 pub struct TrustedProject {
     pub trust: Arc<Trust>,
     pub project: Arc<Project>,
+    pub fleet: Arc<dyn Fleet>,
+}
+
+/// Sends the project's current state to the masters.
+pub(crate) async fn copy_state_to_masters(project: &Project, fleet: &dyn Fleet) {
+    // Whatever reads the state next reports an error.
+    if let Ok(Some(record)) = project.read_state() {
+        fleet.store_state(record.to_copy()).await;
+    }
 }
 
 #[async_trait]
@@ -69,10 +78,11 @@ impl ProjectPort for TrustedProject {
     }
 
     async fn change_state(&self, change: StateChange) -> Result<ClusterState, Failure> {
-        let stored = self.project.update_lock(|lock| {
+        let stored = self.project.update_state(|lock| {
             lock.state.apply(change);
             lock.state.clone()
         });
+        copy_state_to_masters(&self.project, &*self.fleet).await;
         stored.map_err(|error| denied(&error))
     }
 

@@ -1,7 +1,7 @@
 //! The lease protocol, which decides which command may change a cluster with remote state. This module does
 //! no I/O.
 //!
-//! One object, `lease.json`, names the holder and the digests of the current lock file and keyring, whose
+//! One object, `lease.json`, names the holder and the digests of the current state file and keyring, whose
 //! bytes are in separate immutable objects. Every write is a compare-and-swap (CAS) on that object. A holder
 //! therefore updates those digests atomically with its claim to the lease, and a superseded holder cannot
 //! write.
@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use super::LockHolder;
 
-pub const LEASE_FORMAT: u32 = 1;
+pub const LEASE_FORMAT: u32 = 2;
 
 /// A reading of this machine's monotonic clock, in milliseconds. It is meaningless on other machines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,8 +52,8 @@ pub struct LeaseRecord {
     pub lease: Option<Lease>,
     /// Who last released or broke a lease. A takeover after expiry leaves it unchanged. Only for display.
     pub ended: Option<LeaseEnd>,
-    /// The digest of the current lock file.
-    pub lock: Option<Digest>,
+    /// The digest of the current state file.
+    pub state: Option<Digest>,
     /// The digest of the current keyring.
     pub keyring: Option<Digest>,
 }
@@ -88,8 +88,8 @@ pub struct LeaseEnd {
 /// A file whose current version `lease.json` points to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StateFile {
-    /// `castrum.lock`.
-    Lock,
+    /// The cluster's state.
+    State,
     /// The encrypted keyring.
     Keyring,
 }
@@ -98,7 +98,7 @@ impl StateFile {
     /// The name of the object that holds the version of this file with `digest`.
     pub fn object(self, digest: &Digest) -> String {
         match self {
-            Self::Lock => format!("lock/{}", digest.as_str()),
+            Self::State => format!("state/{}", digest.as_str()),
             Self::Keyring => format!("keyring/{}", digest.as_str()),
         }
     }
@@ -113,7 +113,7 @@ impl LeaseRecord {
             count: 0,
             lease: None,
             ended: None,
-            lock: None,
+            state: None,
             keyring: None,
         }
     }
@@ -146,7 +146,7 @@ impl LeaseRecord {
     /// The digest of the current version of `file`.
     pub fn pin(&self, file: StateFile) -> Option<&Digest> {
         match file {
-            StateFile::Lock => self.lock.as_ref(),
+            StateFile::State => self.state.as_ref(),
             StateFile::Keyring => self.keyring.as_ref(),
         }
     }
@@ -155,7 +155,7 @@ impl LeaseRecord {
     #[must_use]
     pub fn pinning(mut self, file: StateFile, digest: Digest) -> Self {
         match file {
-            StateFile::Lock => self.lock = Some(digest),
+            StateFile::State => self.state = Some(digest),
             StateFile::Keyring => self.keyring = Some(digest),
         }
         self

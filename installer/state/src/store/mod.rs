@@ -1,12 +1,7 @@
-//! Project state: the blueprint, `castrum.lock`, and `.castrum/` with the journal, the keyring and the
-//! command lock.
+//! The files of a project: the blueprint, `castrum.lock`, and `.castrum/` with the state, the journal, the keyring and the
+//! command lock. Files are written atomically.
 //!
-//! Files are written atomically. Deleting `.castrum/` loses the history and the keyring, but never the
-//! cluster.
-//!
-//! A blueprint may name an object store for its state. The lease, the keyring, the journal and the
-//! authoritative lock file are then stored there (see [`RemoteState`]), and the local `castrum.lock` is a
-//! copy for version control.
+//! A blueprint may name a bucket, which then stores the state, the journal, the keyring and a lease: see [`RemoteState`].
 
 mod backend;
 mod blueprint_file;
@@ -16,6 +11,8 @@ mod journal;
 mod lease;
 mod lease_guard;
 mod lease_renewal;
+mod lock_file;
+mod record;
 mod remote;
 mod remote_journal;
 #[cfg(test)]
@@ -27,11 +24,11 @@ use std::{fs, io};
 
 use castrum_artifacts::atomic;
 use castrum_config::blueprint::StateBackendConfig;
-use castrum_model::names::{ClusterName, Digest};
+use castrum_model::names::{ClusterId, ClusterName};
 use castrum_planner::event::{Event, EventKind};
-use castrum_planner::lock::{Lock, LockError};
+use castrum_planner::lock::LockError;
 use castrum_provider::Clock as _;
-use ring::rand::{SecureRandom, SystemRandom};
+use ring::rand::{SecureRandom as _, SystemRandom};
 
 use crate::clock::SystemClock;
 
@@ -55,9 +52,9 @@ pub enum ProjectError {
     Write { path: PathBuf, source: io::Error },
     #[error("cannot use the lock file `{}`", path.display())]
     Lock { path: PathBuf, source: LockError },
-    #[error("the lock file `{}` belongs to the cluster `{locked}`, but the blueprint declares `{declared}`", path.display())]
+    #[error("`{}` belongs to the cluster `{locked}`, but the blueprint declares `{declared}`", path.display())]
     OtherCluster {
-        /// The lock file, in the project directory or in the state bucket.
+        /// The lock file or the state.
         path: PathBuf,
         locked: ClusterName,
         declared: ClusterName,
@@ -68,8 +65,12 @@ pub enum ProjectError {
     Random,
     #[error(transparent)]
     State(#[from] StateError),
-    #[error("`{}` has diverged from the lock file in `{backend}`", path.display())]
-    Diverged { path: PathBuf, backend: String },
+    #[error("cannot use the state `{}`", path.display())]
+    UnreadableState { path: PathBuf, source: LockError },
+    #[error("the cluster's state `{}` is missing", path.display())]
+    MissingState { path: PathBuf },
+    #[error("`{}` belongs to the cluster {locked}, but the state `{}` belongs to {recorded}", path.display(), state.display())]
+    OtherClusterId { path: PathBuf, locked: ClusterId, state: PathBuf, recorded: ClusterId },
 }
 
 /// An error from the remote state.
@@ -126,18 +127,18 @@ impl Project {
     /// lock file is checked immediately, and the one in a state bucket when the bucket is first used.
     pub fn for_cluster(self, name: &ClusterName) -> Result<Self, ProjectError> {
         let project = Self { name: Some(name.clone()), ..self };
-        match project.local_lock() {
+        match project.locked_pins() {
             Err(error @ ProjectError::OtherCluster { .. }) => Err(error),
             // Ignore other errors here. Commands that need the lock file report them when they read it.
             _ => Ok(project),
         }
     }
 
-    /// Fails if the state bucket is unreachable or holds the lock file of another cluster.
+    /// Fails if the state bucket is unreachable or holds the state of another cluster.
     pub fn check_bucket(&self) -> Result<(), ProjectError> {
-        match self.remote.as_ref().map(|remote| self.lock_in_bucket(remote)) {
-            // Ignore a damaged lock file, so that `unlock` and `events` still work.
-            None | Some(Ok(_) | Err(ProjectError::Lock { .. })) => Ok(()),
+        match self.remote.as_ref().map(|remote| self.state_in_bucket(remote)) {
+            // Ignore damaged state, so that `unlock` and `events` still work.
+            None | Some(Ok(_) | Err(ProjectError::UnreadableState { .. })) => Ok(()),
             Some(Err(error)) => Err(error),
         }
     }
@@ -194,14 +195,13 @@ impl Project {
         self.work_dir().join("journal.jsonl")
     }
 
-    /// Uploads the local lock file and keyring if the state backend has none yet, and updates the
-    /// local lock file. Requires the lease.
+    /// Uploads the local state and keyring if the bucket has none yet. Requires the lease.
     pub fn sync_with_backend(&self) -> Result<(), ProjectError> {
         let Some(remote) = &self.remote else { return Ok(()) };
-        if self.local_lock()? != self.lock_in_bucket(remote)?
-            && let Some(lock) = self.read_lock()?
+        if self.state_in_bucket(remote)?.is_none()
+            && let Some(local) = self.local_state()?
         {
-            self.write_lock(&lock)?;
+            self.replace_state(&local)?;
         }
         let path = self.keyring_path();
         if path.exists() && remote.pinned(StateFile::Keyring)?.is_none() {
@@ -242,74 +242,6 @@ impl Project {
         let is_live = |lease: &Lease| lease.holder.run == *run && lease.expires_at > SystemClock.now();
         let elsewhere = || self.remote.as_ref()?.lease().ok()?.filter(is_live);
         CommandLock::is_held_by(&self.work_dir(), run) || elsewhere().is_some()
-    }
-
-    /// Reads the authoritative lock file. Returns `None` if there is none.
-    ///
-    /// With remote state, the bucket's copy wins if the local copy is missing, equal, or an earlier version from the
-    /// bucket (a stale checkout). The local copy wins only if the bucket has none yet. Any other difference is an error.
-    pub fn read_lock(&self) -> Result<Option<Lock>, ProjectError> {
-        let local = self.local_lock()?;
-        let Some(remote) = &self.remote else { return Ok(local) };
-        let Some(stored) = self.lock_in_bucket(remote)? else { return Ok(local) };
-        if let Some(local) = local.filter(|local| *local != stored) {
-            let digest = Digest::of(local.to_text().as_bytes());
-            if local.pins.cluster_id != stored.pins.cluster_id
-                || !remote.was_pinned(StateFile::Lock, &digest)?
-            {
-                return Err(ProjectError::Diverged { path: self.lock_path(), backend: remote.name() });
-            }
-        }
-        Ok(Some(stored))
-    }
-
-    fn parse_lock(&self, text: &str, path: PathBuf) -> Result<Lock, ProjectError> {
-        match (Lock::from_text(text), &self.name) {
-            (Ok(lock), Some(name)) if lock.pins.cluster_name != *name => Err(ProjectError::OtherCluster {
-                path,
-                locked: lock.pins.cluster_name,
-                declared: name.clone(),
-            }),
-            (parsed, _) => parsed.map_err(|source| ProjectError::Lock { path, source }),
-        }
-    }
-
-    fn lock_in_bucket(&self, remote: &RemoteState) -> Result<Option<Lock>, ProjectError> {
-        let Some(bytes) = remote.pinned(StateFile::Lock)? else { return Ok(None) };
-        let path = PathBuf::from(format!("{}/lock", remote.name()));
-        self.parse_lock(&String::from_utf8_lossy(&bytes), path).map(Some)
-    }
-
-    fn local_lock(&self) -> Result<Option<Lock>, ProjectError> {
-        let path = self.lock_path();
-        match fs::read_to_string(&path) {
-            Ok(text) => self.parse_lock(&text, path).map(Some),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(source) => Err(ProjectError::Read { path, source }),
-        }
-    }
-
-    /// Writes the lock file if it has changed. With remote state, commits it to the backend first.
-    pub fn write_lock(&self, lock: &Lock) -> Result<(), ProjectError> {
-        let path = self.lock_path();
-        let text = lock.to_text();
-        if let Some(remote) = &self.remote {
-            remote.pin(StateFile::Lock, text.as_bytes())?;
-        }
-        if fs::read_to_string(&path).is_ok_and(|current| current == text) {
-            return Ok(());
-        }
-        atomic::write(&path, text.as_bytes(), 0o644).map_err(|source| ProjectError::Write { path, source })
-    }
-
-    /// Reads, changes and writes the lock file, which must exist. Serialized only within this process.
-    pub fn update_lock<T>(&self, change: impl FnOnce(&mut Lock) -> T) -> Result<T, ProjectError> {
-        let _writing = self.writing.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        let path = self.lock_path();
-        let missing = || ProjectError::Read { path, source: io::ErrorKind::NotFound.into() };
-        let mut lock = self.read_lock()?.ok_or_else(missing)?;
-        let changed = change(&mut lock);
-        self.write_lock(&lock).map(|()| changed)
     }
 
     /// Creates the work directory with mode 0700, and excludes it from version control.

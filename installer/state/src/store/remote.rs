@@ -1,8 +1,8 @@
-//! A project's state in a bucket: lease, lock file, keyring and journal.
+//! A project's state in a bucket: lease, state file, keyring and journal.
 //!
 //! ```text
-//! lease.json           the holder, and the digests of the current lock file and keyring
-//! lock/DIGEST          every lock file that was ever uploaded
+//! lease.json           the holder, and the digests of the current state file and keyring
+//! state/DIGEST         every state file that was ever uploaded
 //! keyring/DIGEST       the encrypted keyring
 //! journal/TOKEN-RUN/   the events of a run, in chunks
 //! backup/NAME/         an encrypted backup, in parts
@@ -33,7 +33,7 @@ use crate::clock::SystemClock;
 
 /// How long to wait for the journal to be flushed and the lease to be released at the end of a run.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
-/// The delay between attempts to upload a lock file or keyring.
+/// The delay between attempts to upload a state file or keyring.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The state of one cluster in a state backend.
@@ -173,14 +173,10 @@ impl RemoteState {
             (Some(bytes), _) => Ok(Some(bytes)),
             // A missing keyring object is not corruption: a user who has lost its key deletes it.
             (None, StateFile::Keyring) => Ok(None),
-            (None, StateFile::Lock) => Err(self.corrupt_error(file.object(&digest), "the object is missing")),
+            (None, StateFile::State) => {
+                Err(self.corrupt_error(file.object(&digest), "the object is missing"))
+            }
         }
-    }
-
-    /// Whether the bucket has a version of `file` with this digest. Only lock files keep old versions.
-    pub fn was_pinned(&self, file: StateFile, digest: &Digest) -> Result<bool, StateError> {
-        let name = file.object(digest);
-        Ok(lock(&self.cache).contains_key(&name) || self.block(self.backend.read(&name))?.is_some())
     }
 
     /// Uploads `bytes` as the current `file`, visible to all once this returns. Requires the lease.
@@ -207,7 +203,7 @@ impl RemoteState {
             active.record = active.record.clone().pinning(file, digest);
         }
         if let (StateFile::Keyring, Some(before)) = (file, before) {
-            // Old lock files are kept as history. Old keyrings are deleted, because they contain secrets.
+            // Old state files are kept as history. Old keyrings are deleted, because they contain secrets.
             let name = file.object(&before);
             lock(&self.cache).remove(&name);
             if let Err(error) = self.block(self.backend.remove(&name)) {

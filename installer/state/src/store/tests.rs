@@ -6,8 +6,7 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use castrum_model::names::ClusterId;
-use castrum_planner::lock::StateChange;
+use castrum_model::names::Digest;
 use object_store::memory::InMemory;
 
 use super::lease::StateFile;
@@ -88,19 +87,19 @@ fn lease_is_renewed_while_held_and_free_after_release() {
     assert!(matches!(&refused, AcquireLeaseError::Held(lease) if lease.holder.run == "one"), "{refused}");
     std::thread::sleep(Duration::from_millis(LENGTH_MS * 2));
     assert!(first.lease_guard().expect("taken").is_held(), "the lease is renewed in the background");
-    first.pin(StateFile::Lock, b"one").expect("held");
+    first.pin(StateFile::State, b"one").expect("held");
     first.release();
     second.acquire_lease(&holder("two"), &|_| panic!("the lease should be free")).expect("free");
-    assert_eq!(second.pinned(StateFile::Lock).expect("read").expect("pinned"), "one");
+    assert_eq!(second.pinned(StateFile::State).expect("read").expect("pinned"), "one");
 }
 
 #[test]
 fn writing_the_lock_file_without_the_lease_is_refused() {
     let store = Arc::new(InMemory::new());
     let remote_state = remote_state(&FlakyBackend::new(&store));
-    let refused = remote_state.pin(StateFile::Lock, b"text").expect_err("no lease");
+    let refused = remote_state.pin(StateFile::State, b"text").expect_err("no lease");
     assert!(matches!(refused, StateError::NoLease { .. }), "{refused}");
-    assert_eq!(remote_state.pinned(StateFile::Lock).expect("read"), None);
+    assert_eq!(remote_state.pinned(StateFile::State).expect("read"), None);
 }
 
 #[test]
@@ -109,13 +108,13 @@ fn disconnected_holder_stops_before_takeover_and_cannot_write() {
     let backend = FlakyBackend::new(&store);
     let (first, second) = (remote_state(&backend), remote_state(&FlakyBackend::new(&store)));
     first.acquire_lease(&holder("one"), &|_| {}).expect("free");
-    first.pin(StateFile::Lock, b"one").expect("held");
+    first.pin(StateFile::State, b"one").expect("held");
     let lease_guard = first.lease_guard().expect("taken");
     backend.disconnected.store(true, Ordering::Relaxed);
     let began = Instant::now();
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            let late = first.pin(StateFile::Lock, b"late").expect_err("cut off");
+            let late = first.pin(StateFile::State, b"late").expect_err("cut off");
             assert!(
                 matches!(late, StateError::LeaseLost(_)),
                 "the write is retried until the lease expires: {late}"
@@ -130,52 +129,13 @@ fn disconnected_holder_stops_before_takeover_and_cannot_write() {
         }
     });
     assert!(began.elapsed() >= Duration::from_millis(LENGTH_MS), "{:?}", began.elapsed());
-    second.pin(StateFile::Lock, b"two").expect("held");
+    second.pin(StateFile::State, b"two").expect("held");
 
     backend.disconnected.store(false, Ordering::Relaxed);
-    let refused = first.pin(StateFile::Lock, b"three").expect_err("the lease was taken over");
+    let refused = first.pin(StateFile::State, b"three").expect_err("the lease was taken over");
     assert!(matches!(refused, StateError::LeaseLost(_)), "{refused}");
-    assert_eq!(second.pinned(StateFile::Lock).expect("read").expect("pinned"), "two");
-    assert!(
-        !second.was_pinned(StateFile::Lock, &Digest::of(b"three")).expect("read"),
-        "the rejected content was not uploaded"
-    );
-}
-
-fn lock_file(cluster: u8, master: Option<&str>) -> Lock {
-    let mut lock = Lock::new(ClusterId::from_bytes([cluster; 6]), "demo".parse().expect("a name"));
-    if let Some(node) = master {
-        lock.state.apply(StateChange::SetMasters([node.parse().expect("a name")].into()));
-    }
-    lock
-}
-
-/// Reads the lock file of a project that has the file `local` and whose bucket received `uploads` in this order.
-fn read_lock_with(local: Option<&Lock>, uploads: &[&Lock]) -> Result<Option<Lock>, ProjectError> {
-    let remote = remote_state(&FlakyBackend::new(&Arc::new(InMemory::new())));
-    remote.acquire_lease(&holder("one"), &|_| {}).expect("free");
-    for lock in uploads {
-        remote.pin(StateFile::Lock, lock.to_text().as_bytes()).expect("uploaded");
-    }
-    let dir = tempfile::tempdir().expect("a directory");
-    let project = Project::for_blueprint(&dir.path().join("cluster.yaml"));
-    if let Some(lock) = local {
-        project.write_lock(lock).expect("written");
-    }
-    Project { remote: Some(Arc::new(remote)), ..project }.read_lock()
-}
-
-#[test]
-fn lock_file_in_the_bucket_wins_unless_it_is_missing_or_the_local_one_has_diverged() {
-    let (old, new, other_cluster) = (lock_file(1, None), lock_file(1, Some("masters-1")), lock_file(2, None));
-    assert_eq!(read_lock_with(None, &[]).unwrap(), None);
-    assert_eq!(read_lock_with(Some(&new), &[]).unwrap().as_ref(), Some(&new));
-    for local in [None, Some(&old), Some(&new)] {
-        assert_eq!(read_lock_with(local, &[&old, &new]).unwrap().as_ref(), Some(&new));
-    }
-    assert!(matches!(read_lock_with(Some(&new), &[&old]), Err(ProjectError::Diverged { .. })));
-    let error = read_lock_with(Some(&other_cluster), &[&other_cluster, &new]).unwrap_err();
-    assert!(matches!(error, ProjectError::Diverged { .. }), "{error}");
+    assert_eq!(second.pinned(StateFile::State).expect("read").expect("pinned"), "two");
+    assert_eq!(second.read_object(&StateFile::State.object(&Digest::of(b"three"))).expect("read"), None);
 }
 
 #[test]
@@ -185,17 +145,17 @@ fn deleted_keyring_can_be_replaced() {
     let first = remote_state(&backend);
     first.acquire_lease(&holder("one"), &|_| {}).expect("free");
     first.pin(StateFile::Keyring, b"encrypted").expect("held");
-    first.pin(StateFile::Lock, b"text").expect("held");
+    first.pin(StateFile::State, b"text").expect("held");
     first.release();
     let removed = async {
-        for (file, bytes) in [(StateFile::Keyring, &b"encrypted"[..]), (StateFile::Lock, b"text")] {
+        for (file, bytes) in [(StateFile::Keyring, &b"encrypted"[..]), (StateFile::State, b"text")] {
             backend.remove(&file.object(&Digest::of(bytes))).await.expect("there");
         }
     };
     tokio::runtime::Builder::new_current_thread().build().expect("a runtime").block_on(removed);
     let second = remote_state(&backend);
     assert_eq!(second.pinned(StateFile::Keyring).expect("read"), None);
-    let refused = second.pinned(StateFile::Lock).expect_err("a missing lock file is an error");
+    let refused = second.pinned(StateFile::State).expect_err("a missing state file is an error");
     assert!(refused.to_string().contains("the object is missing"), "{refused}");
     second.acquire_lease(&holder("two"), &|_| {}).expect("free");
     second.pin(StateFile::Keyring, b"another").expect("held");

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use castrum_model::manifest::{Peer, SignedManifest};
 use castrum_model::names::{ComponentName, Digest, NodeName, Role};
 use castrum_model::status::NodeStatus;
-use castrum_model::wire::{JoinResponse, ProbeResponse, PublishResponse};
+use castrum_model::wire::{JoinResponse, ProbeResponse, PublishResponse, StateCopy};
 use hyper::header::CONTENT_TYPE;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -46,6 +46,7 @@ pub(super) fn router(ctx: Arc<Context>) -> Router {
         .route("/v1/watch", get(watch))
         .route("/v1/manifests", put(publish))
         .route("/v1/joins", put(decide_joins))
+        .route("/v1/state", get(state_copy).put(store_state_copy))
         .route("/v1/leave/{node}", put(decommission))
         .route("/v1/self", get(async |State(ctx): Ctx| Json(ctx.status.borrow().clone())))
         .route("/v1/host-keys", get(async |State(ctx): Ctx| Json(host_keys(&ctx.identity.root))))
@@ -107,6 +108,22 @@ async fn publish(State(ctx): Ctx, body: Body) -> Result<Json<PublishResponse>> {
         }
     }
     Ok(Json(response))
+}
+
+#[derive(Deserialize)]
+struct StateQuery {
+    known: Option<Digest>,
+}
+
+async fn state_copy(State(ctx): Ctx, Query(query): Query<StateQuery>) -> Result<Json<Option<StateCopy>>> {
+    Ok(Json(relay(&ctx)?.state_copy().filter(|copy| Some(copy.digest()) != query.known)))
+}
+
+async fn store_state_copy(State(ctx): Ctx, body: Body) -> Result<NoContent> {
+    let relay = relay(&ctx)?;
+    let copy = body::json(&ctx, body, ctx.limits.installer_body).await?;
+    relay.store_state_copy(&copy).map_err(|error| ErrorResponse::internal(&error))?;
+    Ok(NoContent)
 }
 
 async fn decide_joins(State(ctx): Ctx, body: Body) -> Result<NoContent> {

@@ -28,6 +28,8 @@ async fn anonymous_callers_get_401_from_protected_routes_but_can_download_the_ag
         ("GET", "/v1/watch?after=0".to_owned()),
         ("PUT", "/v1/manifests".to_owned()),
         ("PUT", "/v1/joins".to_owned()),
+        ("PUT", "/v1/state".to_owned()),
+        ("GET", "/v1/state".to_owned()),
         ("GET", "/v1/self".to_owned()),
         ("GET", "/v1/host-keys".to_owned()),
         ("GET", "/v1/nodes".to_owned()),
@@ -90,10 +92,10 @@ async fn node_can_access_only_its_own_status_and_manifest() {
         "another node's manifest"
     );
     assert_eq!(world.get(&node, &master, "/v1/manifest/agents-7?after=0&wait=0").await.0, 204);
-    for path in ["/v1/watch?after=0", "/v1/self", "/v1/host-keys"] {
+    for path in ["/v1/watch?after=0", "/v1/self", "/v1/host-keys", "/v1/state"] {
         assert_eq!(world.get(&node, &master, path).await.0, 403, "{path}");
     }
-    for path in ["/v1/manifests", "/v1/joins", "/v1/leave/agents-8"] {
+    for path in ["/v1/manifests", "/v1/joins", "/v1/state", "/v1/leave/agents-8"] {
         let (status, _) =
             send(&node, master.address, TestRequest { method: "PUT", path, body: "[]".into() }).await;
         assert_eq!(status, 403, "{path}");

@@ -117,7 +117,14 @@ async fn restore_components(
         return Err(Error::refused("the masters in the blueprint differ from the existing masters")
             .hint("run `castrum apply` first, or revert the blueprint change"));
     }
-    let (mut effects, state_changes) = plan_restores(&new, &lock, &preview)?;
+    let (mut effects, mut state_changes) = plan_restores(&new, &lock, &preview)?;
+    if lock.serial == 0 {
+        // The state was lost with the masters. The blueprint and the lock file are the best record of what the agents run.
+        state_changes.push(StateChange::BeginRollout {
+            components: preview.component_configs.clone(),
+            undeployed: BTreeSet::new(),
+        });
+    }
     drop(preview);
 
     let checked =
@@ -265,7 +272,7 @@ fn plan_restores<'a>(
 ) -> Result<(RestorePreview<'a>, Vec<StateChange>), Error> {
     let Preview { desired, observed, clock, .. } = preview;
     let backups: Vec<&Backup> = new.iter().map(|(metadata, _)| metadata).collect();
-    let masters = lock.state.masters().clone();
+    let masters: BTreeSet<_> = desired.masters().map(|(name, _)| name.clone()).collect();
     let mut changes = Vec::new();
     // A restore in progress may have re-created only some masters, so look for lost masters only at the start.
     let lost = if !lock.state.restores().is_empty() || new.is_empty() {

@@ -9,7 +9,7 @@ use crate::change::intent::{ApplyOptions, Intent};
 use crate::change::operation::Operation;
 use crate::change::prepare::{Plan, prepare};
 use crate::change::report::PlanReport;
-use crate::change::safeguards::warn_without_keyring;
+use crate::change::safeguards::warn_about_state;
 use crate::error::Error;
 use crate::offline_bundle::OfflineBundle;
 use crate::project::blueprint_edit::BlueprintEdit;
@@ -28,7 +28,7 @@ pub async fn plan(
     };
     let intent = Intent { options, next, ..Intent::default() };
     let Plan { lock, preview, report, .. } = Box::pin(prepare(context, frontend, intent)).await?;
-    warn_without_keyring(context, frontend, &preview.observed)?;
+    warn_about_state(context, frontend, &preview)?;
     if lock.is_none() && !is_simulated(context) {
         for (site, _) in preview.sites.0.iter().filter(|(_, provider)| !is_cloud(provider.as_ref())) {
             frontend.note(&format!(

@@ -63,14 +63,14 @@ fn warnings(sites: &Sites, inventory: &Observed, lock: &Lock) -> Vec<String> {
     all
 }
 
-/// Forgets the destroyed nodes in the keyring, and the sites, images and state in the lock file.
+/// Forgets the destroyed nodes in the keyring, and empties the state. The lock file stays as it is.
 fn clear_node_state(context: &Context, frontend: &dyn Frontend, mut lock: Lock) -> Result<(), Error> {
     if let Err(error) = remove_kubeconfigs(context, &lock) {
         frontend.note(&format!("warning: failed to remove the cluster's kubeconfig: {error}\n"));
     }
     lock.reset();
-    lock.pins.variables.clear();
-    context.project.write_lock(&lock)?;
+    lock.serial += 1;
+    context.project.replace_state(&lock)?;
     let _ = std::fs::remove_file(context.project.work_dir().join(SIMULATED_RELEASES_FILE));
     if context.has_keyring()? {
         let file = context.keyring(&lock.pins.cluster_id)?;

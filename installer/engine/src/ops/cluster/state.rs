@@ -12,7 +12,7 @@ use crate::project::context::Context;
 /// is forgotten, every run checks it for leftover resources.
 pub fn forget(context: &Context, frontend: &dyn Frontend, name: &str) -> Result<(), Error> {
     let _operation = Operation::begin(context, frontend, "forget")?;
-    let mut lock = context.existing_lock()?;
+    let lock = context.existing_lock()?;
     let former = lock.former(&context.blueprint);
     if !former.contains(name) {
         let known: Vec<&str> = former.iter().map(String::as_str).collect();
@@ -27,8 +27,7 @@ pub fn forget(context: &Context, frontend: &dyn Frontend, name: &str) -> Result<
         return Err(Error::usage(text).hint(hint));
     }
     approve(frontend, Confirmation::Forget(name))?;
-    lock.forget_former(&context.blueprint, name);
-    Ok(context.project.write_lock(&lock)?)
+    Ok(context.project.update_state(|stored| stored.forget_former(&context.blueprint, name))?)
 }
 
 /// Breaks the lease `id` on the remote state and returns it. For a command that died while holding the lease.

@@ -5,8 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_model::names::{ComponentName, NodeName, ReleaseName, SiteName};
-use castrum_planner::change::update_replacement_marks;
+use castrum_model::names::{ComponentName, NodeName, ReleaseName};
 use castrum_planner::lock::{
     AppliedConfig, ImageKey, Lock, LockedChart, LockedComponent, PinRollbackError, SoftwarePins,
     roll_back_pins, upgrade_pins,
@@ -15,13 +14,14 @@ use castrum_planner::software::SoftwarePlan;
 use castrum_state::events::Events;
 
 use crate::access::environment::{cache, is_simulated, pin_artifacts};
-use crate::access::preview::{Preview, preview};
+use crate::access::preview::preview;
 use crate::change::approve::approve;
 use crate::change::converge;
 use crate::change::execute::ApplyResult;
 use crate::change::frontend::{Confirmation, Frontend};
 use crate::change::intent::Intent;
 use crate::change::operation::Operation;
+use crate::change::prepare::replace_machines;
 use crate::change::report::PlanReport;
 use crate::change::safeguards::refuse_forbidden;
 use crate::error::{Error, ErrorClass};
@@ -329,27 +329,6 @@ pub async fn rollback(
     refuse_forbidden_version(context, frontend, &lock, &next).await?;
     pin_artifacts(context, &mut next, &fetch_events(frontend)).await?;
     converge(&operation, Intent { next: Some(next), ..Intent::default() }).await
-}
-
-/// Updates the replacement marks of the nodes in `sites`, to cover the machines that differ from the pins.
-async fn replace_machines(
-    context: &Context,
-    frontend: &dyn Frontend,
-    next: &mut Lock,
-    sites: &BTreeSet<SiteName>,
-) -> Result<(), Error> {
-    if sites.is_empty() {
-        return Ok(());
-    }
-    let Preview { desired, observed, .. } = preview(context, frontend, Some(next.clone())).await?;
-    if let Some(unobserved) = observed.unobserved.iter().find(|unobserved| sites.contains(&unobserved.site)) {
-        let text =
-            format!("cannot observe the machines of the site `{}`: {}", unobserved.site, unobserved.reason);
-        return Err(Error::unreachable_site(text));
-    }
-    let nodes = desired.nodes.iter().filter(|(_, node)| sites.contains(&node.machine.site));
-    update_replacement_marks(&mut next.state, &desired, &observed, nodes.map(|(name, _)| name));
-    Ok(())
 }
 
 fn rollback_error(error: &PinRollbackError) -> Error {

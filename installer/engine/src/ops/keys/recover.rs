@@ -1,4 +1,4 @@
-//! Finds the cluster again after `.castrum/` was lost, and installs a new keyring on its nodes.
+//! Finds the cluster again after `.castrum/` was lost: fetches the state, and installs a new keyring on the nodes.
 //!
 //! ```text
 //! labels, agents' answers ──▶ findings ──▶ nothing to do
@@ -27,10 +27,11 @@ use ring::rand::SystemRandom;
 
 use crate::access::environment::{cache, is_simulated, real_fleet, simulated_fleet};
 use crate::access::preview::{Preview, preview};
+use crate::access::state_copy::newer_copy;
 use crate::change::approve::approve;
 use crate::change::frontend::{Confirmation, Frontend, Report};
 use crate::change::operation::{Operation, RunResult, classify_progress};
-use crate::error::Error;
+use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::fleet::identify::{
     IdentifyOptions, IdentifyResults, fingerprint, identify_all, identity_from_status,
 };
@@ -51,9 +52,10 @@ struct Discovery<'a> {
     identified: IdentifyResults,
 }
 
-/// Re-enrolls the nodes that trust a lost keyring, creating a new one if needed. `None` if there is no work.
+/// Replaces missing or stale state with the masters' copy, and re-enrolls the nodes that trust a lost keyring. `None` if no
+/// node needs that.
 pub async fn recover(context: &Context, frontend: &dyn Frontend) -> Result<Option<RunResult>, Error> {
-    let discovery = Discovery::begin(context, frontend, context.existing_lock()?).await?;
+    let mut discovery = Discovery::begin(context, frontend, context.existing_lock()?).await?;
     let (desired, observed) = (&discovery.preview.desired, &discovery.preview.observed);
     let findings = assess(desired, observed, &discovery.responses);
     let to_readmit = old_ca_nodes(desired, observed, &discovery.responses);
@@ -68,16 +70,22 @@ pub async fn recover(context: &Context, frontend: &dyn Frontend) -> Result<Optio
     if is_ambiguous {
         return Err(ambiguity_error(&findings));
     }
+    let has_machines = observed.resources.values().any(|entry| entry.machine.is_some());
     if is_intact {
-        frontend.note("nothing to recover: the keyring exists, and every reachable node trusts it\n");
+        if !discovery.recover_state(frontend)? {
+            frontend.note(
+                "nothing to recover: the state is current, and every reachable node trusts the keyring\n",
+            );
+        }
         return Ok(None);
     }
-    if discovery.trust.is_none() && !observed.resources.values().any(|entry| entry.machine.is_some()) {
+    if discovery.trust.is_none() && !has_machines {
         frontend
             .note("the cluster has no machines; `castrum apply` creates them together with a new keyring\n");
         return Ok(None);
     }
     discovery.check_access(&to_readmit)?;
+    discovery.recover_state(frontend)?;
     discovery.readmit(frontend, &to_readmit).await.map(Some)
 }
 
@@ -143,6 +151,7 @@ impl<'a> Discovery<'a> {
         self.identified.node_states.extend(identified.node_states);
         self.identified.authorities.extend(identified.authorities);
         self.identified.seeds.extend(identified.seeds);
+        self.identified.state_copies.extend(identified.state_copies);
         self.identified.unknown_host_keys = identified.unknown_host_keys;
     }
 
@@ -169,6 +178,49 @@ impl<'a> Discovery<'a> {
                 .hint("if all masters are lost too, run `castrum destroy` and create a new cluster"));
         }
         Ok(())
+    }
+
+    /// Replaces missing or stale state with the newest copy on the masters. Returns whether it did.
+    fn recover_state(&mut self, frontend: &dyn Frontend) -> Result<bool, Error> {
+        let context = self.context;
+        let _operation = Operation::begin(context, frontend, "recover")?;
+        let copies = self.identified.state_copies.drain(..).chain(self.preview.newer_state.take());
+        let Some(copy) = newer_copy(context, copies)? else {
+            return self.preview.refuse_outdated_state(context).map(|()| false).map_err(|error| {
+                Error::refused(format!("{}, and no reachable master has a copy", error.message))
+                    .hint("start a master; if all are lost, run `castrum restore` with a backup, or `castrum destroy`")
+            });
+        };
+
+        let recovered = Lock::from_text(&copy.text).with_class(ErrorClass::Other)?;
+        if recovered.pins.cluster_id != self.lock.pins.cluster_id {
+            return Err(Error::refused(format!(
+                "the masters have the state of the cluster {}",
+                recovered.pins.cluster_id
+            )));
+        }
+        // Castrum opens every recorded site with the user's credentials, so a master must not choose their endpoints.
+        for (name, site) in &recovered.pins.sites {
+            let is_locked = self
+                .lock
+                .pins
+                .sites
+                .get(name)
+                .is_some_and(|known| known.provider == site.provider && known.settings == site.settings);
+            if !is_locked && !context.blueprint.sites.get(name).is_some_and(|declared| site.matches(declared))
+            {
+                return Err(Error::refused(format!(
+                    "the masters' state has a site `{name}` with settings that this checkout does not know"
+                ))
+                .hint("pull the blueprint and the lock file that were last applied"));
+            }
+        }
+
+        approve(frontend, Confirmation::RecoverState)?;
+        context.project.replace_state(&recovered)?;
+        frontend.note(&format!("recovered `{}` from the masters\n", context.project.state_path().display()));
+        self.lock = context.existing_lock()?;
+        Ok(true)
     }
 
     /// Creates the keyring if necessary, and re-enrolls the nodes that do not trust it yet.

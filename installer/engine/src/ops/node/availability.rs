@@ -89,6 +89,7 @@ pub async fn set_availability(
     let operation = Operation::begin(context, frontend, verb)?;
     let mut lock = context.existing_lock()?;
     let mut current = preview(context, frontend, Some(lock.clone())).await?;
+    current.refuse_outdated_state(context)?;
     options.check(&current)?;
     refuse_without_keyring(context, &current.observed)?;
     options.record(&mut lock, current.clock.now());
@@ -112,7 +113,7 @@ pub async fn set_availability(
     } else {
         approve(frontend, Confirmation::Implied(&format!("This marks {node} as {}.", options.want)))?
     };
-    context.project.write_lock(&lock)?;
+    context.project.update_state(|stored| stored.state = lock.state.clone())?;
     let trust = context.trust(&lock.pins.cluster_id)?;
     let fleet = run_fleet(context, &lock, &current.sites, &trust, ManifestSyncScope::Node(node.clone()))?;
     let events = operation.start_run(&lock.pins.cluster_id, &current.clock)?;

@@ -37,9 +37,11 @@ pub async fn cancel_replacement(
     node: &NodeName,
 ) -> Result<bool, Error> {
     let _operation = Operation::begin(context, frontend, "node replace")?;
-    let mut lock = context.existing_lock()?;
+    let lock = context.existing_lock()?;
     require_declared(context, &lock, node)?;
-    let Preview { desired, observed, .. } = preview(context, frontend, Some(lock.clone())).await?;
+    let current = preview(context, frontend, Some(lock.clone())).await?;
+    current.refuse_outdated_state(context)?;
+    let Preview { desired, observed, .. } = current;
     let machine = &desired.nodes[node].machine;
     if let Some(unobserved) = observed.unobserved.iter().find(|unobserved| unobserved.site == machine.site) {
         let text = format!("cannot observe the machine of {node}: {}", unobserved.reason);
@@ -63,8 +65,8 @@ pub async fn cancel_replacement(
     }
     if is_pending {
         approve(frontend, Confirmation::Implied(&format!("This cancels the replacement of {node}.")))?;
-        lock.state.apply(StateChange::CancelReplacement { node: node.clone(), at: observed.taken_at });
-        context.project.write_lock(&lock)?;
+        let change = StateChange::CancelReplacement { node: node.clone(), at: observed.taken_at };
+        context.project.update_state(|stored| stored.state.apply(change))?;
     }
     Ok(is_pending)
 }

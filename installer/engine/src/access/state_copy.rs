@@ -1,0 +1,24 @@
+//! Compares the project's state with the copies that the masters keep.
+
+use castrum_model::wire::StateCopy;
+use castrum_provider::Fleet;
+
+use crate::error::Error;
+use crate::project::context::Context;
+
+/// Asks the reachable masters for a copy that has changes which the project's state lacks.
+pub(super) async fn fetch_newer(context: &Context, fleet: &dyn Fleet) -> Result<Option<StateCopy>, Error> {
+    let known = context.project.read_state()?.map(|record| record.to_copy().digest());
+    newer_copy(context, fleet.state_copies(known.as_ref()).await)
+}
+
+/// The newest of `copies`, if it has changes which the project's state lacks.
+pub(crate) fn newer_copy(
+    context: &Context,
+    copies: impl IntoIterator<Item = StateCopy>,
+) -> Result<Option<StateCopy>, Error> {
+    let Some(newest) = copies.into_iter().max_by_key(|copy| copy.serial) else { return Ok(None) };
+    // Read the state only now, because a concurrent run writes it before it sends it to the masters.
+    let own = context.project.read_state()?.map(|record| record.to_copy());
+    Ok(own.is_none_or(|own| own.serial <= newest.serial && own != newest).then_some(newest))
+}

@@ -1,0 +1,149 @@
+//! Reads and writes the lock file and the state, which together make a cluster's record.
+
+use std::path::{Path, PathBuf};
+use std::sync::PoisonError;
+use std::{fs, io};
+
+use castrum_artifacts::atomic;
+use castrum_planner::lock::{Lock, Pins};
+
+use super::{Project, ProjectError, RemoteState, StateFile, lock_file};
+
+impl Project {
+    /// The state, with the versions of the lock file. `None` if neither exists.
+    ///
+    /// Without state, the result has the serial 0. It can then find the cluster, but does not describe it.
+    pub fn read_lock(&self) -> Result<Option<Lock>, ProjectError> {
+        let Some(pins) = self.locked_pins()? else { return self.read_state() };
+        let Some(mut record) = self.read_state()? else {
+            let mut record = Lock::new(pins.cluster_id.clone(), pins.cluster_name.clone());
+            record.pins = pins;
+            return Ok(Some(record));
+        };
+
+        if pins.cluster_id != record.pins.cluster_id {
+            return Err(ProjectError::OtherClusterId {
+                path: self.lock_path(),
+                locked: pins.cluster_id,
+                state: self.state_path(),
+                recorded: record.pins.cluster_id,
+            });
+        }
+        record.pins.take_versions(pins);
+        Ok(Some(record))
+    }
+
+    /// The state, with the versions that were last applied. Local state counts until the bucket has some.
+    pub fn read_state(&self) -> Result<Option<Lock>, ProjectError> {
+        if let Some(remote) = &self.remote
+            && let Some(record) = self.state_in_bucket(remote)?
+        {
+            return Ok(Some(record));
+        }
+        self.local_state()
+    }
+
+    /// Writes the lock file and the state, each only if it has changed.
+    pub fn write_lock(&self, record: &Lock) -> Result<(), ProjectError> {
+        if let Some(remote) = &self.remote {
+            remote.require_lease()?;
+        }
+
+        // The lock file comes first. After a crash, an older one would ask for a downgrade.
+        let path = self.lock_path();
+        let text = lock_file::to_text(&record.pins);
+        if read_if_present(&path)?.as_ref() != Some(&text) {
+            write(path, &text, 0o644)?;
+        }
+        self.advance_state(self.read_state()?.as_ref(), record.clone())
+    }
+
+    /// Changes the state, which must exist, and leaves the lock file alone. Serialized only within this process.
+    pub fn update_state<T>(&self, change: impl FnOnce(&mut Lock) -> T) -> Result<T, ProjectError> {
+        let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let current =
+            self.read_state()?.ok_or_else(|| ProjectError::MissingState { path: self.state_path() })?;
+        let mut next = current.clone();
+        let result = change(&mut next);
+        self.advance_state(Some(&current), next)?;
+        Ok(result)
+    }
+
+    /// Stores `record` with its own serial.
+    pub fn replace_state(&self, record: &Lock) -> Result<(), ProjectError> {
+        match &self.remote {
+            Some(remote) => Ok(remote.pin(StateFile::State, record.to_text().as_bytes())?),
+            None => write(self.local_state_path(), &record.to_text(), 0o600),
+        }
+    }
+
+    /// The state file, or its place in the bucket.
+    pub fn state_path(&self) -> PathBuf {
+        match &self.remote {
+            Some(remote) => format!("{}/state", remote.name()).into(),
+            None => self.local_state_path(),
+        }
+    }
+
+    fn local_state_path(&self) -> PathBuf {
+        self.work_dir().join("state.json")
+    }
+
+    fn advance_state(&self, current: Option<&Lock>, mut next: Lock) -> Result<(), ProjectError> {
+        next.serial = current.map_or(0, |current| current.serial);
+        if current == Some(&next) {
+            return Ok(());
+        }
+        next.serial += 1;
+        self.replace_state(&next)
+    }
+
+    pub(super) fn locked_pins(&self) -> Result<Option<Pins>, ProjectError> {
+        let path = self.lock_path();
+        let Some(text) = read_if_present(&path)? else { return Ok(None) };
+        let pins = lock_file::from_text(&text)
+            .map_err(|source| ProjectError::Lock { path: path.clone(), source })?;
+        self.check_name(&pins, path)?;
+        Ok(Some(pins))
+    }
+
+    pub(super) fn local_state(&self) -> Result<Option<Lock>, ProjectError> {
+        let path = self.local_state_path();
+        read_if_present(&path)?.map(|text| self.parse_state(&text, path)).transpose()
+    }
+
+    pub(super) fn state_in_bucket(&self, remote: &RemoteState) -> Result<Option<Lock>, ProjectError> {
+        let Some(bytes) = remote.pinned(StateFile::State)? else { return Ok(None) };
+        self.parse_state(&String::from_utf8_lossy(&bytes), self.state_path()).map(Some)
+    }
+
+    fn parse_state(&self, text: &str, path: PathBuf) -> Result<Lock, ProjectError> {
+        let record = Lock::from_text(text)
+            .map_err(|source| ProjectError::UnreadableState { path: path.clone(), source })?;
+        self.check_name(&record.pins, path)?;
+        Ok(record)
+    }
+
+    fn check_name(&self, pins: &Pins, path: PathBuf) -> Result<(), ProjectError> {
+        match &self.name {
+            Some(name) if *name != pins.cluster_name => Err(ProjectError::OtherCluster {
+                path,
+                locked: pins.cluster_name.clone(),
+                declared: name.clone(),
+            }),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn read_if_present(path: &Path) -> Result<Option<String>, ProjectError> {
+    match fs::read_to_string(path) {
+        Ok(text) => Ok(Some(text)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(source) => Err(ProjectError::Read { path: path.to_owned(), source }),
+    }
+}
+
+fn write(path: PathBuf, text: &str, mode: u32) -> Result<(), ProjectError> {
+    atomic::write(&path, text.as_bytes(), mode).map_err(|source| ProjectError::Write { path, source })
+}
