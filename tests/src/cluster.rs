@@ -53,6 +53,7 @@ impl Cluster {
         let blueprint = Blueprint {
             software: BTreeMap::new(),
             repositories: BTreeMap::new(),
+            repository_credentials: BTreeMap::new(),
             bundle: castrum_config::software::BundleConfig::default(),
             name,
             sites: BTreeMap::from([(site(), sim)]),

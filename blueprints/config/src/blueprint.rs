@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::host::HostConfig;
-use crate::software::{BundleConfig, Release};
+use crate::software::{BundleConfig, Release, RepositoryCredentials};
 
 /// One cluster, as its blueprint declares it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -30,6 +30,8 @@ pub struct Blueprint {
     /// The URL or directory of each chart repository, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub repositories: BTreeMap<String, String>,
+    #[serde(default)]
+    pub repository_credentials: BTreeMap<String, RepositoryCredentials>,
     #[serde(default)]
     pub bundle: BundleConfig,
     /// Custom health checks, by name, in addition to the stack's checks.

@@ -317,6 +317,7 @@ impl<'a> Validator<'a> {
             stack: raw.stack.clone(),
             software: releases.collect::<Option<_>>()?,
             repositories: raw.repositories.clone(),
+            repository_credentials: raw.repository_credentials.clone(),
             bundle: BundleConfig {
                 images: raw.bundle_images.iter().cloned().collect(),
                 signers: raw.bundle_signers.clone(),

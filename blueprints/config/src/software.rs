@@ -17,6 +17,8 @@ pub struct Release {
     /// A constraint on the chart's version, such as `1.2.3`, `1.x` or `>=1.2, <2`. `None` accepts any.
     pub version: Option<String>,
     pub namespace: String,
+    /// YAML files with values, lowest precedence first. Loading a project merges them into `values`.
+    pub values_files: Vec<String>,
     pub values: Map<String, Value>,
     /// Secret values, by their dotted path in the chart's values.
     pub secrets: BTreeMap<String, SecretSource>,
@@ -24,6 +26,18 @@ pub struct Release {
     pub needs: BTreeSet<ReleaseName>,
     /// How long the release may take to become ready.
     pub timeout_seconds: u32,
+    /// Whether `apply` waits until the release is ready.
+    pub wait: bool,
+    pub server_side_apply: bool,
+    /// Whether to take over a Helm release of this name that Castrum did not install.
+    pub adopt: bool,
+}
+
+/// The login for one of the blueprint's `repositories`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RepositoryCredentials {
+    pub username: String,
+    pub password: SecretSource,
 }
 
 /// What a release installs. Paths are relative to the blueprint's directory.

@@ -74,6 +74,15 @@ pub struct DesiredRelease {
     pub needs: BTreeSet<ReleaseName>,
     /// The format of the stored data, if the package can back that data up.
     pub data_format: Option<String>,
+    /// Whether to take over a release that Castrum did not install.
+    pub adopt: bool,
+}
+
+impl DesiredRelease {
+    /// Another chart would replace all objects. Without a deployed revision, a failed upgrade would uninstall the release.
+    fn can_adopt(&self, foreign: &ObservedRelease) -> bool {
+        self.adopt && foreign.chart == self.chart && foreign.status == ReleaseStatus::Deployed
+    }
 }
 
 /// The latest revision of a release in the cluster.
@@ -210,6 +219,8 @@ pub struct DeletedClaim {
 pub enum ReleaseAction {
     Install,
     Upgrade,
+    /// Upgrades a release that Castrum did not install, and manages it from then on.
+    Adopt,
     /// Deploys an unchanged release again, because objects or replicas are missing or its last operation did not succeed.
     Repair,
     Uninstall,
@@ -220,6 +231,7 @@ impl ReleaseAction {
         match self {
             Self::Install => "install",
             Self::Upgrade => "upgrade",
+            Self::Adopt => "adopt",
             Self::Repair => "repair",
             Self::Uninstall => "uninstall",
         }
@@ -274,7 +286,7 @@ impl ReleaseConflict {
     pub fn hint(&self) -> &'static str {
         match self {
             Self::Foreign { .. } => {
-                "give the entry another name, or remove the release with `helm uninstall`"
+                "give the entry another name, or set `adopt: true`, which needs a deployed release of the same chart"
             }
             Self::Template { .. } => "correct the chart, or the release's values",
             Self::Moved { .. } => "restore `namespace`, or declare the release under a new name",
@@ -329,7 +341,7 @@ pub fn plan_software(
         let current = same_name.clone().find(|other| other.namespace == *namespace);
         let elsewhere = same_name.clone().find(|other| other.digest.is_some());
         match (current, elsewhere) {
-            (Some(ObservedRelease { digest: None, .. }), _) => {
+            (Some(foreign @ ObservedRelease { digest: None, .. }), _) if !release.can_adopt(foreign) => {
                 plan.conflicts
                     .push(ReleaseConflict::Foreign { name: name.clone(), namespace: namespace.clone() });
             }
@@ -411,8 +423,9 @@ fn deploy(
     change.missing.clone_from(&current.missing);
     change.scaled_down.clone_from(&current.scaled_down);
     change.backup = current.data_format.is_some() && current.data_format != desired.data_format;
-    change.action = if current.digest.as_deref() != Some(desired.digest.short()) || !change.values.is_empty()
-    {
+    change.action = if current.digest.is_none() {
+        ReleaseAction::Adopt
+    } else if current.digest.as_deref() != Some(desired.digest.short()) || !change.values.is_empty() {
         ReleaseAction::Upgrade
     } else if current.status != ReleaseStatus::Deployed
         || !current.missing.is_empty()
@@ -465,6 +478,7 @@ mod tests {
             immutable: ["storage".into(), "volume.size".into()].into(),
             needs: needs.iter().map(|name| name.parse().unwrap()).collect(),
             data_format: Some("17".into()),
+            adopt: false,
         };
         (name.parse().unwrap(), release)
     }

@@ -11,4 +11,5 @@ pub(crate) mod software_validation;
 pub(crate) mod stack_secrets;
 pub(crate) mod stack_settings;
 pub(crate) mod validation;
+mod values_files;
 pub(crate) mod variables;

@@ -16,7 +16,7 @@ use castrum_planner::software::{
 };
 use castrum_provider::SecretRef;
 use castrum_software::chart::{Chart, recipes_of, secret_sources, set_value, value_at};
-use castrum_software::sources::{self, Charts, Location};
+use castrum_software::sources::{self, Charts};
 use castrum_software::{Deployment, ErrorKind};
 use castrum_state::events::Events;
 use castrum_state::keyring::Keyring;
@@ -50,13 +50,13 @@ impl Software {
     pub(crate) async fn load(context: &Context, mut pins: SoftwarePins) -> Result<Self, Error> {
         let mut charts = Charts::new();
         if !context.blueprint.software.is_empty() {
-            let (cache, channel) = (&cache()?, context.blueprint.stack.channel.as_deref());
+            let cache = &cache()?;
             let resolved = context.blueprint.software.iter().map(async |(name, release)| {
-                let location = Location::of(&release.source, &context.blueprint, &context.base_dir);
                 let (local, pinned) = (context.charts.get(name), pins.charts.get(name));
                 Ok::<_, Error>((
                     name,
-                    sources::resolve(release, &location, local, pinned, cache, channel).await?,
+                    sources::resolve(release, local, pinned, cache, &context.blueprint, &context.base_dir)
+                        .await?,
                 ))
             });
             for (name, (chart, pin)) in try_join_all(resolved).await? {
@@ -126,6 +126,7 @@ impl Software {
                 defaults: ValueDigests::of(&chart.with_defaults(&Map::new())?),
                 immutable: chart.package.immutable.iter().filter(is_known).cloned().collect(),
                 needs: release.needs.clone(),
+                adopt: release.adopt,
                 data_format: data_format(chart, &release.values)?,
             };
             Ok((name.clone(), Deployment { release, chart: Arc::clone(chart), desired, values, secrets }))
@@ -224,13 +225,14 @@ fn add_secrets_digests(deployments: &mut BTreeMap<ReleaseName, Deployment>) {
     }
 }
 
-/// Removes the uninstalls and data format changes that `approved` does not list, and returns an error for each.
+/// Removes the uninstalls, adoptions and data format changes that `approved` does not list, and returns an error for each.
 pub(crate) fn skip_unapproved(plan: &mut SoftwarePlan, approved: &SoftwarePlan) -> Vec<Error> {
     let is_unapproved = |change: &mut ReleaseChange| {
         let is_same = |known: &ReleaseChange| {
             (&known.name, &known.volumes, known.backup) == (&change.name, &change.volumes, change.backup)
         };
-        (change.action == ReleaseAction::Uninstall || change.backup) && !approved.changes.iter().any(is_same)
+        (matches!(change.action, ReleaseAction::Uninstall | ReleaseAction::Adopt) || change.backup)
+            && !approved.changes.iter().any(is_same)
     };
     let skipped = plan.changes.extract_if(.., is_unapproved).map(|change| {
         let text = format!(

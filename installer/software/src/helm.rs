@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 
 use castrum_artifacts::{Cache, conda_program};
 use castrum_config::stack::CondaPackage;
-use castrum_model::names::Digest;
 use castrum_state::text::clean;
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::process::{Pid, Signal, kill_process};
@@ -35,43 +34,9 @@ pub async fn program(cache: &Cache, channel: Option<&str>) -> Result<PathBuf, Er
     found.map_err(|error| Error { message: "failed to download Helm".to_owned(), ..with_cause(&error) })
 }
 
-fn with_cause(error: &dyn std::error::Error) -> Error {
+pub(crate) fn with_cause(error: &dyn std::error::Error) -> Error {
     let error = Error::from_error(error);
     Error { causes: error.lines().into_iter().map(str::to_owned).collect(), ..error }
-}
-
-/// Downloads the newest version of a chart that satisfies `version` into the cache, with the user's own Helm
-/// credentials. `url` is that of a Helm repository or an OCI registry. Returns the digest of the archive.
-pub async fn pull(
-    cache: &Cache,
-    channel: Option<&str>,
-    url: &str,
-    name: &str,
-    version: Option<&str>,
-) -> Result<Digest, Error> {
-    let dir = TempDir::new().map_err(cannot_run)?;
-    let mut command = command(&program(cache, channel).await?);
-    command
-        .arg("pull")
-        .arg("--destination")
-        .arg(dir.path())
-        .args(version.map(|version| format!("--version={version}")));
-    if let Some(registry) = url.strip_prefix("oci://") {
-        // As in Docker, a registry on this machine needs no TLS.
-        let is_loopback = matches!(registry.split([':', '/']).next(), Some("localhost" | "127.0.0.1"));
-        command.args(is_loopback.then_some("--plain-http")).arg(format!("{url}/{name}"));
-    } else {
-        command.args(["--repo", url, "--", name]);
-    }
-    run(command, &[]).await.map_err(|error| Error {
-        message: format!("failed to download the chart `{name}` from {url}"),
-        ..error.hint("check its name and `version`; for a private registry, run `helm registry login` first")
-    })?;
-    let archive =
-        fs::read_dir(dir.path()).and_then(|mut files| files.next().transpose()).map_err(cannot_run)?;
-    let archive =
-        archive.ok_or_else(|| Error::other(format!("Helm downloaded no file for the chart `{name}`")))?;
-    Ok(cache.import_file(&archive.path()).map_err(|error| with_cause(&error))?.digest)
 }
 
 /// A chart that is written to a temporary directory for Helm.

@@ -12,6 +12,7 @@ pub mod helm;
 pub mod kubernetes;
 pub mod post_render;
 pub mod recipe;
+pub mod repository;
 pub mod simulated;
 pub mod sources;
 

@@ -12,7 +12,8 @@ use castrum_planner::lock::LockedChart;
 use semver::{Comparator, Op, Version, VersionReq};
 
 use crate::chart::Chart;
-use crate::{Error, ErrorKind, helm};
+use crate::repository::{Login, Repository};
+use crate::{Error, ErrorKind};
 
 pub type Charts = BTreeMap<ReleaseName, Arc<Chart>>;
 
@@ -144,17 +145,17 @@ fn parse_term(operator: &str, version: &str) -> Option<Term> {
 /// otherwise the newest matching version is downloaded. `local` is the chart if it was already read.
 pub async fn resolve(
     release: &Release,
-    location: &Location,
     local: Option<&Arc<Chart>>,
     pinned: Option<&LockedChart>,
     cache: &Cache,
-    channel: Option<&str>,
+    blueprint: &Blueprint,
+    base_dir: &Path,
 ) -> Result<(Arc<Chart>, LockedChart), Error> {
     let pin = |chart: Arc<Chart>, source, sha256| {
         let version = chart.metadata.version.clone();
         (chart, LockedChart { source, version, sha256 })
     };
-    let Location::Remote { url, name } = location else {
+    let Location::Remote { url, name } = &Location::of(&release.source, blueprint, base_dir) else {
         let chart = local.expect("validation has read every local chart");
         return Ok(pin(Arc::clone(chart), release.source.to_string(), chart.digest()));
     };
@@ -163,7 +164,14 @@ pub async fn resolve(
     let sha256 = match pinned {
         Some(pinned) if cache.blob(&pinned.sha256).is_some() => pinned.sha256.clone(),
         _ => {
-            helm::pull(cache, channel, url, name, pinned.map(|pinned| pinned.version.as_str()).or(wanted))
+            let repository = Repository { url, login: Login::for_url(blueprint, base_dir, url)? };
+            repository
+                .pull(
+                    cache,
+                    blueprint.stack.channel.as_deref(),
+                    name,
+                    pinned.map(|pinned| pinned.version.as_str()).or(wanted),
+                )
                 .await?
         }
     };

@@ -9,12 +9,13 @@ use super::Validator;
 use crate::document::Code;
 use crate::document::path::steps;
 use crate::document::raw::RawRelease;
-use crate::software::{CATALOG, ChartRef, Release, ReleaseSource};
+use crate::software::{CATALOG, ChartRef, Release, ReleaseSource, SecretSource};
 
 const SOURCES: [&str; 2] = ["chart", "manifests"];
 
 /// Source, a field that it cannot apply, and what to do instead.
-const UNSUPPORTED: [(&str, &str, &str); 3] = [
+const UNSUPPORTED: [(&str, &str, &str); 4] = [
+    ("manifests", "valuesFiles", "manifests are installed as they are; use a chart for templates"),
     ("manifests", "version", "remove it; only a chart has versions"),
     ("manifests", "values", "manifests are installed as they are; use a chart for templates"),
     ("manifests", "secrets", "manifests are installed as they are; use a chart for templates"),
@@ -26,6 +27,26 @@ impl Validator<'_> {
         if raw.repositories.contains_key(CATALOG) {
             let message = format!("`{CATALOG}` is the name of the built-in catalog");
             self.key_error(Code::Reserved, steps!["repositories", CATALOG], &message, "use another name");
+        }
+        for (name, credentials) in &raw.repository_credentials {
+            if !raw.repositories.get(name).is_some_and(|url| url.contains("://")) {
+                let message = format!("the blueprint has no remote repository {}", quote(name));
+                self.key_error(
+                    Code::UnknownReference,
+                    steps!["repositoryCredentials", name.as_str()],
+                    &message,
+                    "add its URL under `repositories`",
+                );
+            }
+            if matches!(credentials.password, SecretSource::Generated(_)) {
+                let message = "a repository's password cannot be generated";
+                self.error(
+                    Code::BadValue,
+                    steps!["repositoryCredentials", name.as_str(), "password"],
+                    message,
+                    "use `env:NAME` or `file:PATH`",
+                );
+            }
         }
         for (name, release) in &raw.software {
             self.release_source(name, release);
@@ -156,5 +177,9 @@ pub(super) fn build_release(raw: &RawRelease) -> Option<Release> {
         secrets: raw.secrets.clone(),
         needs: needs?,
         timeout_seconds: raw.timeout_seconds?,
+        values_files: raw.values_files.clone(),
+        wait: raw.wait?,
+        server_side_apply: raw.server_side_apply?,
+        adopt: raw.adopt?,
     })
 }

@@ -113,6 +113,13 @@ pub(crate) static BLUEPRINT: Record = Record {
             example: "{ acme: \"https://charts.example.org\" }",
         },
         Field {
+            key: "repositoryCredentials",
+            shape: Shape::map("NAME", StringFormat::Name, &Shape::Record(&REPOSITORY_CREDENTIALS)),
+            presence: Presence::Default("{}"),
+            description: "The login for each private entry of `repositories`.",
+            example: "{ acme: { username: ci, password: \"env:CHARTS_TOKEN\" } }",
+        },
+        Field {
             key: "software",
             shape: Shape::map("NAME", StringFormat::Name, &Shape::Record(&RELEASE)),
             presence: Presence::Default("{}"),
@@ -624,6 +631,26 @@ static SOURCE: Record = Record {
     ],
 };
 
+static REPOSITORY_CREDENTIALS: Record = Record {
+    title: "the login for a repository",
+    fields: &[
+        Field {
+            key: "username",
+            shape: Shape::Text(StringFormat::Sentence),
+            presence: Presence::Required,
+            description: "The user name.",
+            example: "ci",
+        },
+        Field {
+            key: "password",
+            shape: Shape::Text(StringFormat::Secret),
+            presence: Presence::Required,
+            description: "The password or token, as `env:NAME` or `file:PATH`. It is read only for a download.",
+            example: "\"env:CHARTS_TOKEN\"",
+        },
+    ],
+};
+
 static RELEASE: Record = Record {
     title: "a release",
     fields: &[
@@ -670,6 +697,37 @@ static RELEASE: Record = Record {
             presence: Presence::Default("5m"),
             description: "How long the release may take to become ready before it is rolled back.",
             example: "10m",
+        },
+        Field {
+            key: "wait",
+            shape: Shape::Boolean,
+            presence: Presence::Default("true"),
+            description: "Whether `apply` waits until the release is ready. Helm waits for its hooks in any case.",
+            example: "false",
+        },
+        Field {
+            key: "serverSideApply",
+            shape: Shape::Boolean,
+            presence: Presence::Default("true"),
+            description: "Whether Helm uses server-side apply. Turn it off for a chart with duplicate or unknown fields, \
+                 which Helm 3 accepted.",
+            example: "false",
+        },
+        Field {
+            key: "adopt",
+            shape: Shape::Boolean,
+            presence: Presence::Default("false"),
+            description: "Whether to take over a Helm release with the same name, namespace and chart. The blueprint's \
+                 values replace its values.",
+            example: "true",
+        },
+        Field {
+            key: "valuesFiles",
+            shape: Shape::List(&Shape::Text(StringFormat::LocalPath)),
+            presence: Presence::Default("[]"),
+            description: "YAML files with values. A later file overrides an earlier one, and `values` overrides them all. \
+                 Only with `chart`.",
+            example: "[./values/shop.yaml]",
         },
         Field {
             key: "values",

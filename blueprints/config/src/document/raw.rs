@@ -24,7 +24,7 @@ use crate::blueprint::{
     Access, CustomCheck, Limits, PreflightConfig, SourceOverride, StackConfig, StateBackendConfig,
 };
 use crate::host::HostConfig;
-use crate::software::{ReleaseSource, SecretSource};
+use crate::software::{ReleaseSource, RepositoryCredentials, SecretSource};
 
 /// A blueprint as written.
 #[derive(Debug, Clone)]
@@ -34,6 +34,7 @@ pub(crate) struct RawBlueprint {
     pub(crate) groups: Vec<RawGroup>,
     pub(crate) stack: StackConfig,
     pub(crate) repositories: BTreeMap<String, String>,
+    pub(crate) repository_credentials: BTreeMap<String, RepositoryCredentials>,
     pub(crate) software: BTreeMap<String, RawRelease>,
     pub(crate) bundle_images: Vec<String>,
     pub(crate) bundle_signers: Vec<String>,
@@ -90,6 +91,10 @@ pub(crate) struct RawRelease {
     pub(crate) namespace: Option<String>,
     pub(crate) needs: Vec<String>,
     pub(crate) timeout_seconds: Option<u32>,
+    pub(crate) wait: Option<bool>,
+    pub(crate) server_side_apply: Option<bool>,
+    pub(crate) adopt: Option<bool>,
+    pub(crate) values_files: Vec<String>,
     pub(crate) values: Map<String, Value>,
     pub(crate) secrets: BTreeMap<String, SecretSource>,
 }
@@ -139,6 +144,10 @@ impl<'a> View<'a> {
 
     fn owned(self, key: &str) -> Option<String> {
         self.text(key).map(str::to_owned)
+    }
+
+    fn boolean(self, key: &str) -> Option<bool> {
+        self.read(key, |text| text.to_lowercase().parse().ok())
     }
 
     fn number(self, key: &str) -> Option<u32> {
@@ -220,6 +229,11 @@ pub(crate) fn read(root: Option<&Node>) -> RawBlueprint {
             settings: stack.map("settings", |component| Some(read_map(component, value))),
         },
         repositories: view.map("repositories", |url| url.text().map(str::to_owned)),
+        repository_credentials: view
+            .named("repositoryCredentials")
+            .into_iter()
+            .filter_map(|(name, login)| Some((name, read_credentials(login)?)))
+            .collect(),
         software: view
             .named("software")
             .into_iter()
@@ -256,6 +270,13 @@ fn read_source(source: View<'_>) -> Option<SourceOverride> {
     })
 }
 
+fn read_credentials(login: View<'_>) -> Option<RepositoryCredentials> {
+    Some(RepositoryCredentials {
+        username: login.owned("username")?,
+        password: login.read("password", parse_secret)?,
+    })
+}
+
 fn read_release(release: View<'_>) -> RawRelease {
     let chart = release.read("chart", parse_chart).map(ReleaseSource::Chart);
     let manifests = release.owned("manifests").map(ReleaseSource::Manifests);
@@ -266,6 +287,10 @@ fn read_release(release: View<'_>) -> RawRelease {
         namespace: release.owned("namespace"),
         needs: release.texts("needs"),
         timeout_seconds: release.read("timeout", seconds),
+        wait: release.boolean("wait"),
+        server_side_apply: release.boolean("serverSideApply"),
+        adopt: release.boolean("adopt"),
+        values_files: release.texts("valuesFiles"),
         values: release.map("values", value).into_iter().collect(),
         secrets: release.map("secrets", |source| parse_secret(source.text()?)),
     }

@@ -192,6 +192,8 @@ groups:
   old: { role: agent, site: rack, machines: [{ address: h }] }
   bare: { role: agent, site: there, machines: [{ name: u1 }], image: { path: g.raw, sha256: dddddddddddddddddddddddddddddddddddddddddddddddddddddddddddddddd } }
 stack: { sources: { etcd: { url: \"file:///a.tar\", sha256: cccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccc } } }
+repositories: { acme: oci://example.org/charts }
+repositoryCredentials: { acme: { username: robot, password: env:TOKEN } }
 software: { db: { chart: castrum/postgresql }, extra: { manifests: ./k8s } }
 checks: { c: { description: It passes., run: c.sh } }
 state: { url: \"s3://b/p\" }
@@ -352,13 +354,19 @@ state: { url: \"s3://b/p\" }
         ("stack.release", "sources:", "release: trixie, sources:"),
         ("stack.componentReleases", "sources:", "componentReleases: { etcd: trixie }, sources:"),
         ("stack.settings", "sources:", "settings: { etcd: { a: 1 } }, sources:"),
-        ("repositories", "groups:", "repositories: { acme: ./charts }\ngroups:"),
+        ("repositories", "example.org/charts", "example.org/other"),
+        ("repositoryCredentials.NAME.username", "robot", "other"),
+        ("repositoryCredentials.NAME.password", "env:TOKEN", "env:OTHER"),
         ("software.NAME.chart", "postgresql", "valkey"),
         ("software.NAME.manifests", "./k8s", "./other"),
         ("software.NAME.version", "postgresql", "postgresql, version: 1.x"),
         ("software.NAME.namespace", "postgresql", "postgresql, namespace: shop"),
         ("software.NAME.needs", "postgresql", "postgresql, needs: [extra]"),
         ("software.NAME.timeout", "postgresql", "postgresql, timeout: 1m"),
+        ("software.NAME.wait", "postgresql", "postgresql, wait: false"),
+        ("software.NAME.serverSideApply", "postgresql", "postgresql, serverSideApply: false"),
+        ("software.NAME.adopt", "postgresql", "postgresql, adopt: true"),
+        ("software.NAME.valuesFiles", "postgresql", "postgresql, valuesFiles: [./a.yaml]"),
         ("software.NAME.values", "postgresql", "postgresql, values: { a: null }"),
         ("software.NAME.secrets", "postgresql", "postgresql, secrets: { a.b: \"env:A\" }"),
         ("bundle.images", "groups:", "bundle: { images: [a] }\ngroups:"),

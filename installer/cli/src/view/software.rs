@@ -34,7 +34,7 @@ pub(crate) fn plan_lines(text: &mut Text, plan: &SoftwarePlan) {
 fn change_lines(text: &mut Text, change: &ReleaseChange, deleted: &[DeletedClaim]) {
     let (sign, tone) = match change.action {
         ReleaseAction::Install => ('+', Tone::Good),
-        ReleaseAction::Upgrade | ReleaseAction::Repair => ('~', Tone::Warn),
+        ReleaseAction::Upgrade | ReleaseAction::Adopt | ReleaseAction::Repair => ('~', Tone::Warn),
         ReleaseAction::Uninstall => ('-', Tone::Bad),
     };
     let mut versions: Vec<&str> = change.from.iter().chain(&change.to).map(String::as_str).collect();
@@ -74,9 +74,13 @@ fn change_lines(text: &mut Text, change: &ReleaseChange, deleted: &[DeletedClaim
 /// Such as `2 releases to install, 1 to upgrade`. `None` if no release changes.
 pub(crate) fn plan_summary(plan: &SoftwarePlan) -> Option<String> {
     let mut parts: Vec<String> = Vec::new();
-    for action in
-        [ReleaseAction::Install, ReleaseAction::Upgrade, ReleaseAction::Repair, ReleaseAction::Uninstall]
-    {
+    for action in [
+        ReleaseAction::Install,
+        ReleaseAction::Upgrade,
+        ReleaseAction::Adopt,
+        ReleaseAction::Repair,
+        ReleaseAction::Uninstall,
+    ] {
         let count = plan.changes.iter().filter(|change| change.action == action).count();
         if count > 0 {
             let count = if parts.is_empty() { counted(count, "release") } else { count.to_string() };

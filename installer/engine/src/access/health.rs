@@ -106,7 +106,13 @@ pub(crate) async fn await_health(
         engine.catch_up(observed);
         let at = engine.clock.now();
         let api = observe_api(context, desired, observed, at).await;
-        let Some(error) = health_error(&ClusterHealth::new(desired, observed, &api, at)) else {
+        let mut awaited = api.clone();
+        if let ObservedApi::Answered { releases, .. } = &mut awaited {
+            releases.retain(|release| {
+                context.blueprint.software.get(release.name.as_str()).is_none_or(|declared| declared.wait)
+            });
+        }
+        let Some(error) = health_error(&ClusterHealth::new(desired, observed, &awaited, at)) else {
             return (api, None);
         };
         if Instant::now() >= deadline || engine.cancel.is_set() {

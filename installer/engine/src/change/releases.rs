@@ -276,7 +276,7 @@ impl Run<'_> {
                 .await?;
             }
             self.installer.deploy(change, deployment, &report).await?;
-            Ok("ready")
+            Ok(if deployment.release.wait { "ready" } else { "applied, without waiting" })
         };
         let mut work = Box::pin(result);
         let result = tokio::select! {

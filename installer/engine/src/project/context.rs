@@ -26,6 +26,7 @@ use castrum_state::store::{Project, is_stream, random_bytes};
 use super::host_files::read_host_files;
 use super::problems::unknown_reference;
 use super::site_networks::complete_node_ranges;
+use super::values_files::merge_values_files;
 use super::variables::{composed_document, refuse_omitted_variables};
 use super::{software_validation, validation};
 use crate::error::{Error, ErrorClass, WithClass as _};
@@ -109,6 +110,7 @@ impl Context {
         let base_dir = std::path::absolute(project.dir().join(".")).with_class(ErrorClass::Other)?;
         resolve_image_paths(&mut blueprint, &base_dir);
         read_host_files(&document, &mut blueprint, &base_dir)?;
+        merge_values_files(&document, &mut blueprint, &base_dir)?;
         let mut files = stack_files(&document, &blueprint, &project)?;
         let stack = Stack::read(&files).map(|stack| stack.without_disabled(&blueprint.stack));
         let stack = stack.and_then(|stack| stack.with_host_settings(&blueprint));

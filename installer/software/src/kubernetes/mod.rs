@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use castrum_artifacts::Cache;
+use castrum_config::software::Release;
 use castrum_planner::data_loss::ObservedVolume;
 use castrum_planner::software::{
     DeletedClaim, ObservedRelease, ReleaseAction, ReleaseChange, ScaledDown, Volume,
@@ -177,20 +178,12 @@ impl Kubernetes {
         let chart = StagedChart::new(&deployment.chart)?;
         self.apply_crds(change, deployment, report).await?;
         let mut command = self.helm(namespace).await?;
-        command.args([
-            "upgrade",
-            name,
-            "--install",
-            "--create-namespace",
-            "--reset-values",
-            "--force-conflicts",
-            "--skip-crds",
-        ]);
-        command.args([
-            "--wait",
-            "--wait-for-jobs",
-            &format!("--timeout={}s", deployment.release.timeout_seconds),
-        ]);
+        command.args(["upgrade", name, "--install", "--create-namespace", "--reset-values", "--skip-crds"]);
+        command.args(apply_flags(&deployment.release));
+        command.arg(format!("--timeout={}s", deployment.release.timeout_seconds));
+        if deployment.release.wait {
+            command.args(["--wait", "--wait-for-jobs"]);
+        }
         command.arg(self.origin_flag(revision));
         command.arg(format!("--labels={DIGEST_LABEL}={}", deployment.desired.digest.short()));
         command.args(
@@ -223,7 +216,7 @@ impl Kubernetes {
     async fn roll_back(
         &self,
         change: &ReleaseChange,
-        seconds: u32,
+        release: &Release,
         stuck_pods: &[String],
     ) -> Result<String, Error> {
         let (name, namespace) = (change.name.as_str(), change.namespace.as_str());
@@ -239,12 +232,17 @@ impl Kubernetes {
             return Ok("was uninstalled again".to_owned());
         };
         let mut command = self.helm(namespace).await?;
-        command.args(["rollback", name, &revision.to_string(), "--force-conflicts", "--cleanup-on-fail"]);
-        let seconds = seconds.max(MIN_ROLLBACK_SECONDS);
+        command
+            .args(["rollback", name, &revision.to_string(), "--cleanup-on-fail"])
+            .args(apply_flags(release));
+        let seconds = release.timeout_seconds.max(MIN_ROLLBACK_SECONDS);
         command.arg(format!("--timeout={seconds}s"));
         helm::run(command, &[]).await?;
         for pod in stuck_pods {
             self.api.delete(pod).await?;
+        }
+        if !release.wait {
+            return Ok(format!("was rolled back to revision {revision}"));
         }
         let settle = async {
             // The first wait lets the controllers notice the rollback.
@@ -273,6 +271,11 @@ impl Kubernetes {
         workloads_ready: bool,
     ) -> Vec<String> {
         let name = change.name.as_str();
+        if causes.iter().any(|line| line.contains("failed to create typed patch object")) {
+            return vec![format!(
+                "the chart has a duplicate or unknown field; correct it, or set `software.{name}.serverSideApply: false`"
+            )];
+        }
         let timed_out = causes.iter().any(|line| line.contains("context deadline exceeded"));
         // The claim of a pod that cannot be scheduled is unbound too.
         if timed_out
@@ -289,6 +292,14 @@ impl Kubernetes {
         }
         let or_wait = if timed_out { ", or raise its `timeout`," } else { "" };
         vec![format!("correct `software.{name}` in the blueprint{or_wait} and run `castrum apply` again")]
+    }
+}
+
+fn apply_flags(release: &Release) -> &'static [&'static str] {
+    if release.server_side_apply {
+        &["--server-side=true", "--force-conflicts"]
+    } else {
+        &["--server-side=false"]
     }
 }
 
@@ -351,10 +362,8 @@ impl Installer for Kubernetes {
         }
         report("rolling back".to_owned());
         let stuck_pods: Vec<String> = unready.iter().flat_map(diagnosis::Unready::stuck_pods).collect();
-        let outcome = self
-            .roll_back(change, deployment.release.timeout_seconds, &stuck_pods)
-            .await
-            .unwrap_or_else(|error| {
+        let outcome =
+            self.roll_back(change, &deployment.release, &stuck_pods).await.unwrap_or_else(|error| {
                 causes.extend(error.lines().iter().map(|line| format!("rollback: {line}")));
                 "could not be rolled back".to_owned()
             });

@@ -30,11 +30,11 @@ const WORKLOAD_KINDS: [&str; 5] = ["Deployment", "StatefulSet", "DaemonSet", "Jo
 /// The latest revision of a release.
 pub struct Revision {
     secret: Value,
-    /// Helm's record; null for a release of another owner.
+    /// Helm's record.
     record: Value,
     /// The data format of the last revision that was deployed. A failed upgrade has not changed the data.
     data_format: Option<String>,
-    /// The objects in the release's manifest.
+    /// The objects in the release's manifest. Empty for another owner's release, unless it was requested by name.
     pub objects: Vec<Value>,
 }
 
@@ -58,8 +58,13 @@ impl Revision {
         }
         let secrets = api.list(&path, &[("labelSelector", &selector)]).await?;
         let mut all = Self::latest_of(secrets);
-        for revision in all.iter_mut().filter(|revision| revision.label(DIGEST_LABEL).is_some()) {
-            revision.record = decode(string(&revision.secret, "/data/release")).ok_or_else(|| {
+        for revision in &mut all {
+            let record = decode(string(&revision.secret, "/data/release"));
+            if only.is_none() && revision.label(DIGEST_LABEL).is_none() {
+                revision.record = record.unwrap_or_default();
+                continue;
+            }
+            revision.record = record.ok_or_else(|| {
                 Error::other(format!(
                     "cannot decode Helm's Secret `{}`",
                     string(&revision.secret, "/metadata/name")

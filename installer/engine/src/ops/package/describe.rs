@@ -6,7 +6,7 @@ use std::path::Path;
 use castrum_config::software::{CATALOG, ChartRef, ReleaseSource};
 use castrum_model::diagnostic::quote;
 use castrum_software::chart::{Chart, value_at};
-use castrum_software::helm;
+use castrum_software::repository::{Login, Repository};
 use castrum_software::sources::{Location, satisfies};
 use serde::Serialize;
 use serde_json::{Map, Value};
@@ -127,7 +127,10 @@ async fn load(
     if let Location::Remote { url, name } = &location {
         let (cache, channel) =
             (cache()?, context.and_then(|context| context.blueprint.stack.channel.as_deref()));
-        return Ok(Chart::read(&cache.blob_path(&helm::pull(&cache, channel, url, name, version).await?))?);
+        let login =
+            context.map_or(Ok(None), |context| Login::for_url(&context.blueprint, &context.base_dir, url))?;
+        let digest = Repository { url, login }.pull(&cache, channel, name, version).await?;
+        return Ok(Chart::read(&cache.blob_path(&digest))?);
     }
     let chart = location.read()?.expect("the chart is local");
     if !satisfies(&chart.metadata.version, version) {

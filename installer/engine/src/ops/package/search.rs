@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use castrum_config::software::CATALOG;
 use castrum_software::chart::{Chart, Metadata, parse_document};
+use castrum_software::repository::Login;
 use castrum_state::text::{chain, clean};
 use futures_util::future::join_all;
 use semver::Version;
@@ -61,8 +62,7 @@ pub async fn search_packages(
     let mut packages: Vec<PackageInfo> = Chart::built_in_names().filter_map(built_in).collect();
     if let Some(context) = context {
         let repositories = context.blueprint.repositories.iter();
-        let listed =
-            repositories.map(async |(name, url)| (name, list_repository(name, url, &context.base_dir).await));
+        let listed = repositories.map(async |(name, url)| (name, list_repository(name, url, context).await));
         for (name, result) in join_all(listed).await {
             match result {
                 Ok(found) => packages.extend(found),
@@ -77,11 +77,15 @@ pub async fn search_packages(
     Ok(packages)
 }
 
-async fn list_repository(name: &str, url: &str, base_dir: &Path) -> Result<Vec<PackageInfo>, String> {
+async fn list_repository(name: &str, url: &str, context: &Context) -> Result<Vec<PackageInfo>, String> {
     match url.split_once("://") {
-        None => list_directory(name, &base_dir.join(url)),
+        None => list_directory(name, &context.base_dir.join(url)),
         Some(("oci", _)) => Err("an OCI registry has no index of its charts".to_owned()),
-        Some(_) => list_index(name, &download_index(url).await.map_err(|error| chain(&error))?),
+        Some(_) => {
+            let login =
+                Login::for_url(&context.blueprint, &context.base_dir, url).map_err(|error| error.message)?;
+            list_index(name, &download_index(url, login).await.map_err(|error| chain(&error))?)
+        }
     }
 }
 
@@ -94,16 +98,14 @@ fn list_directory(repository: &str, dir: &Path) -> Result<Vec<PackageInfo>, Stri
     charts.collect()
 }
 
-async fn download_index(url: &str) -> reqwest::Result<String> {
+async fn download_index(url: &str, login: Option<Login>) -> reqwest::Result<String> {
     let _ = rustls::crypto::ring::default_provider().install_default();
     let client = reqwest::Client::builder().timeout(INDEX_TIMEOUT).build()?;
-    client
-        .get(format!("{}/index.yaml", url.trim_end_matches('/')))
-        .send()
-        .await?
-        .error_for_status()?
-        .text()
-        .await
+    let mut request = client.get(format!("{}/index.yaml", url.trim_end_matches('/')));
+    if let Some(Login { username, password }) = login {
+        request = request.basic_auth(username, Some(password));
+    }
+    request.send().await?.error_for_status()?.text().await
 }
 
 /// See <https://helm.sh/docs/topics/chart_repository/#the-index-file>.

@@ -1,0 +1,54 @@
+//! Reads the `valuesFiles` of releases.
+
+use std::path::Path;
+
+use castrum_config::blueprint::Blueprint;
+use castrum_config::document::Document;
+use castrum_software::chart::parse_document;
+use serde_json::{Map, Value};
+
+use super::problems::unknown_reference;
+use crate::error::Error;
+
+/// Merges the files of each release into its `values`. Relative paths start at `dir`.
+pub(super) fn merge_values_files(
+    document: &Document,
+    blueprint: &mut Blueprint,
+    dir: &Path,
+) -> Result<(), Error> {
+    let mut problems = Vec::new();
+    for (name, release) in &mut blueprint.software {
+        let mut merged = Map::new();
+        for file in &release.values_files {
+            match read(&dir.join(file)) {
+                Ok(values) => merge(&mut merged, values),
+                Err(cause) => problems.push(unknown_reference(
+                    &["software", name.as_str(), "valuesFiles"],
+                    format!("cannot use the values file `{file}`: {cause}"),
+                    Some(
+                        "name a YAML file with a map; a relative path starts at the blueprint's directory"
+                            .to_owned(),
+                    ),
+                )),
+            }
+        }
+        merge(&mut merged, std::mem::take(&mut release.values));
+        release.values = merged;
+    }
+    if problems.is_empty() { Ok(()) } else { Err(Error::invalid(document.findings_with(&problems))) }
+}
+
+fn read(path: &Path) -> Result<Map<String, Value>, String> {
+    let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
+    parse_document(&text).map(Option::unwrap_or_default)
+}
+
+/// Merges as Helm does for `--values`: maps merge, and anything else replaces. A null stays, to remove the chart's default.
+fn merge(base: &mut Map<String, Value>, overrides: Map<String, Value>) {
+    for (key, value) in overrides {
+        match (base.entry(key).or_insert(Value::Null), value) {
+            (Value::Object(base), Value::Object(inner)) => merge(base, inner),
+            (entry, value) => *entry = value,
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! Downloads charts from Helm repositories and OCI registries.
+
+use std::fs;
+use std::path::Path;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use castrum_artifacts::Cache;
+use castrum_config::blueprint::Blueprint;
+use castrum_config::software::SecretSource;
+use castrum_model::names::Digest;
+use castrum_provider::SecretRef;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::process::Command;
+
+use crate::Error;
+use crate::helm::{self, cannot_run, with_cause};
+
+/// The name of a private repository in the configuration that Helm gets.
+const ALIAS: &str = "private";
+
+pub struct Login {
+    pub username: String,
+    pub password: String,
+}
+
+impl Login {
+    /// Reads the credentials of the blueprint's repository that contains `url`, if it has any.
+    pub fn for_url(blueprint: &Blueprint, base_dir: &Path, url: &str) -> Result<Option<Self>, Error> {
+        let containing = blueprint.repository_credentials.iter().filter_map(|(name, credentials)| {
+            let rest = url.strip_prefix(blueprint.repositories.get(name)?.trim_end_matches('/'))?;
+            (rest.is_empty() || rest.starts_with('/')).then_some((rest.len(), name, credentials))
+        });
+        let Some((_, name, credentials)) = containing.min_by_key(|(distance, ..)| *distance) else {
+            return Ok(None);
+        };
+
+        let reference = match &credentials.password {
+            SecretSource::Env(variable) => SecretRef::Env(variable.clone()),
+            SecretSource::File(path) => SecretRef::File(path.into()),
+            SecretSource::Generated(_) => unreachable!("validation rejects a generated password"),
+        };
+        let password = reference.resolve(base_dir).map_err(|failure| {
+            Error::other(format!("`repositoryCredentials.{name}`: {}", failure.message))
+        })?;
+        Ok(Some(Self { username: credentials.username.clone(), password: password.expose().to_owned() }))
+    }
+}
+
+pub struct Repository<'a> {
+    pub url: &'a str,
+    /// Without one, Helm uses the user's own `helm registry login`.
+    pub login: Option<Login>,
+}
+
+impl Repository<'_> {
+    /// Downloads the newest version of the chart `name` that satisfies `version` into the cache, and returns the digest of
+    /// its archive. `channel` is the conda channel that has Helm.
+    pub async fn pull(
+        &self,
+        cache: &Cache,
+        channel: Option<&str>,
+        name: &str,
+        version: Option<&str>,
+    ) -> Result<Digest, Error> {
+        let dir = TempDir::new().map_err(cannot_run)?;
+        let program = helm::program(cache, channel).await?;
+        let mut pull = helm::command(&program);
+        pull.args(["pull", "--destination"])
+            .arg(dir.path())
+            .args(version.map(|version| format!("--version={version}")));
+
+        let result = match self.url.strip_prefix("oci://") {
+            Some(registry) => self.pull_from_registry(pull, registry, name).await,
+            None => self.pull_from_index(&program, pull, name).await,
+        };
+        result.map_err(|error| Error {
+            message: format!("failed to download the chart `{name}` from {}", self.url),
+            ..error.hint("check its name and `version`, and for a private repository `repositoryCredentials`")
+        })?;
+
+        let archive =
+            fs::read_dir(dir.path()).and_then(|mut files| files.next().transpose()).map_err(cannot_run)?;
+        let archive =
+            archive.ok_or_else(|| Error::other(format!("Helm downloaded no file for the chart `{name}`")))?;
+        Ok(cache.import_file(&archive.path()).map_err(|error| with_cause(&error))?.digest)
+    }
+
+    async fn pull_from_registry(&self, mut pull: Command, registry: &str, name: &str) -> Result<(), Error> {
+        let host = registry.split('/').next().unwrap_or_default();
+        // As in Docker, a registry on this machine needs no TLS.
+        let is_loopback = matches!(host.split(':').next(), Some("localhost" | "127.0.0.1"));
+        pull.args(is_loopback.then_some("--plain-http")).arg(format!("{}/{name}", self.url));
+
+        let Some(Login { username, password }) = &self.login else {
+            return helm::run(pull, &[]).await.map(drop);
+        };
+        // Docker's configuration format has the login for Docker Hub under its first address.
+        let key = if matches!(host, "docker.io" | "registry-1.docker.io") {
+            "https://index.docker.io/v1/"
+        } else {
+            host
+        };
+        let config = json!({ "auths": { key: { "auth": BASE64.encode(format!("{username}:{password}")) } } });
+        run_with_config(pull, "HELM_REGISTRY_CONFIG", &config).await
+    }
+
+    async fn pull_from_index(&self, program: &Path, mut pull: Command, name: &str) -> Result<(), Error> {
+        let Some(Login { username, password }) = &self.login else {
+            pull.args(["--repo", self.url, "--", name]);
+            return helm::run(pull, &[]).await.map(drop);
+        };
+
+        let config = json!({ "repositories": [{ "name": ALIAS, "url": self.url, "username": username, "password": password }] });
+        let index_dir = TempDir::new().map_err(cannot_run)?;
+        let mut update = helm::command(program);
+        update.args(["repo", "update"]);
+        pull.arg(format!("{ALIAS}/{name}"));
+        for mut command in [update, pull] {
+            command.env("HELM_REPOSITORY_CACHE", index_dir.path());
+            run_with_config(command, "HELM_REPOSITORY_CONFIG", &config).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Passes `config` as standard input, because `--password` would show the password in the process list.
+async fn run_with_config(mut command: Command, variable: &str, config: &Value) -> Result<(), Error> {
+    command.env(variable, "/dev/stdin");
+    helm::run(command, config.to_string().as_bytes()).await.map(drop)
+}
