@@ -101,7 +101,7 @@ fn recover_reports_surplus_missing_unreachable_and_duplicate_machines() {
     twice.note = Some("also found on `10.0.0.9`".to_owned());
     fixture.observed.record_resource(twice);
     let findings = assess(&fixture.desired, &fixture.observed, &probes);
-    let opts = castrum::view::Opts { width: 100, color: false, now: fixture.now };
+    let opts = castrum::view::Opts { width: 100, color: false, verbose: false, now: fixture.now };
     insta::assert_snapshot!("findings", castrum::view::recover::findings_text(&findings, &opts));
     assert!(
         is_refused(&fixture.desired, &findings),

@@ -4,7 +4,7 @@
 //! run, so a run without one was killed.
 
 use castrum_model::boot_log::{BootDiagnosis, BootStage};
-use castrum_model::names::{ClusterId, ComponentName, NodeName, Timestamp};
+use castrum_model::names::{ClusterId, ComponentName, NodeName, ReleaseName, Timestamp};
 use castrum_model::status::Phase;
 use serde::{Deserialize, Serialize};
 
@@ -106,6 +106,8 @@ pub enum EventKind {
     BootFailed { node: NodeName, boot: BootDiagnosis },
     /// An informational message for the operator.
     Notice { text: String },
+    /// The `NOTES.txt` of a chart that was deployed, with secrets masked.
+    ReleaseNotes { release: ReleaseName, lines: Vec<String> },
     /// The operator interrupted the run, so no new step starts.
     Interrupted,
     /// The run has ended with the exit code `code`. Always the last event of a run. `progress` and `failures` cover

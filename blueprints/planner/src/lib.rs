@@ -13,6 +13,7 @@ pub mod data_loss;
 pub mod deployed;
 pub mod desired;
 pub mod destroy;
+pub mod diff;
 mod draft;
 pub mod event;
 pub mod explain;

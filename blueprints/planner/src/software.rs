@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::backup::is_newer;
+use crate::diff::ObjectChange;
 
 /// The digest of each scalar and list in a release's values, by dotted path. The values may be secret.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,12 +112,24 @@ pub struct ObservedRelease {
     /// The objects that belong to the release but do not exist, as `KIND/NAME`.
     pub missing: Vec<String>,
     pub scaled_down: Vec<ScaledDown>,
+    /// Empty unless the objects were compared with the manifest, as for a plan.
+    #[serde(skip)]
+    pub edits: ManualEdits,
     pub faults: Vec<WorkloadFault>,
     /// Why some objects could not be looked up, for example because their conversion webhook is down.
     pub unreadable: Option<String>,
     pub volumes: Vec<Volume>,
     /// The URLs of the release's Ingress rules. The host is `*` if a rule has none.
     pub urls: Vec<String>,
+}
+
+/// The changes that people have made to the objects of a release.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ManualEdits {
+    /// The objects with another value in a field that the chart sets, as `KIND/NAME`. Deploying the release reverts that.
+    pub reverted: Vec<String>,
+    /// The added fields, as `KIND/NAME PATH`. Helm leaves them alone.
+    pub kept: Vec<String>,
 }
 
 /// A release of the blueprint, or one that Castrum installed earlier.
@@ -221,7 +234,7 @@ pub enum ReleaseAction {
     Upgrade,
     /// Upgrades a release that Castrum did not install, and manages it from then on.
     Adopt,
-    /// Deploys an unchanged release again, because objects or replicas are missing or its last operation did not succeed.
+    /// Deploys an unchanged release again, because objects are missing or edited, or its last operation did not succeed.
     Repair,
     Uninstall,
 }
@@ -255,6 +268,8 @@ pub struct ReleaseChange {
     pub values: BTreeSet<String>,
     /// The objects that are created again.
     pub missing: Vec<String>,
+    /// The objects whose edits by hand are reverted.
+    pub edited: Vec<String>,
     /// The workloads that get their declared replicas back.
     pub scaled_down: Vec<ScaledDown>,
     pub needs: BTreeSet<ReleaseName>,
@@ -309,6 +324,10 @@ pub struct SoftwarePlan {
     pub delete_volumes: bool,
     /// The claims that Castrum, Helm or Kubernetes would delete because of `changes`.
     pub deleted_claims: Vec<DeletedClaim>,
+    /// The effect of each change on the release's objects, with secrets masked.
+    pub objects: BTreeMap<ReleaseName, Vec<ObjectChange>>,
+    /// The fields that people have added to objects, as `KIND/NAME PATH`. They stay.
+    pub kept_edits: Vec<String>,
     /// Why the cluster's releases are unknown. `changes` is then empty.
     pub unobserved: Option<String>,
 }
@@ -340,6 +359,7 @@ pub fn plan_software(
         let same_name = observed.iter().filter(|other| other.name == name.as_str());
         let current = same_name.clone().find(|other| other.namespace == *namespace);
         let elsewhere = same_name.clone().find(|other| other.digest.is_some());
+        plan.kept_edits.extend(current.iter().flat_map(|current| current.edits.kept.clone()));
         match (current, elsewhere) {
             (Some(foreign @ ObservedRelease { digest: None, .. }), _) if !release.can_adopt(foreign) => {
                 plan.conflicts
@@ -413,6 +433,7 @@ fn deploy(
         status: current.map(|current| current.status),
         values: BTreeSet::new(),
         missing: Vec::new(),
+        edited: Vec::new(),
         scaled_down: Vec::new(),
         needs,
         backup: false,
@@ -421,6 +442,7 @@ fn deploy(
     let Some(current) = current else { return Some(change) };
     change.values = desired.values.changed_paths(&current.values);
     change.missing.clone_from(&current.missing);
+    change.edited.clone_from(&current.edits.reverted);
     change.scaled_down.clone_from(&current.scaled_down);
     change.backup = current.data_format.is_some() && current.data_format != desired.data_format;
     change.action = if current.digest.is_none() {
@@ -429,6 +451,7 @@ fn deploy(
         ReleaseAction::Upgrade
     } else if current.status != ReleaseStatus::Deployed
         || !current.missing.is_empty()
+        || !change.edited.is_empty()
         || !current.scaled_down.is_empty()
     {
         ReleaseAction::Repair
@@ -450,6 +473,7 @@ fn uninstall(release: &ObservedRelease) -> Option<ReleaseChange> {
         status: Some(release.status),
         values: BTreeSet::new(),
         missing: Vec::new(),
+        edited: Vec::new(),
         scaled_down: Vec::new(),
         needs: BTreeSet::new(),
         backup: false,

@@ -76,7 +76,12 @@ pub(super) fn note_opts(global: &Global, now: Timestamp) -> Opts {
 
 fn stream_opts(stream: impl AsFd, global: &Global, now: Timestamp) -> Opts {
     let terminal = stream.as_fd().is_terminal();
-    Opts { width: if terminal { width(stream) } else { 0 }, color: color(global, terminal), now }
+    Opts {
+        width: if terminal { width(stream) } else { 0 },
+        color: color(global, terminal),
+        verbose: global.verbose > 0,
+        now,
+    }
 }
 
 pub(super) fn color(global: &Global, terminal: bool) -> bool {

@@ -16,8 +16,9 @@ use castrum_planner::software::{
 };
 use castrum_provider::SecretRef;
 use castrum_software::chart::{Chart, recipes_of, secret_sources, set_value, value_at};
+use castrum_software::kubernetes::review_without_cluster;
 use castrum_software::sources::{self, Charts};
-use castrum_software::{Deployment, ErrorKind};
+use castrum_software::{Deployment, ErrorKind, helm};
 use castrum_state::events::Events;
 use castrum_state::keyring::Keyring;
 use castrum_state::text::clean;
@@ -154,7 +155,7 @@ impl Software {
         };
         let deployments = self.deployments(context, keyring.as_ref())?;
         if lock.is_none() {
-            return Ok(SoftwarePlan { delete_volumes, ..plan_deployments(&deployments, &[]) });
+            return Ok(SoftwarePlan { delete_volumes, ..plan_for_new_cluster(context, &deployments).await? });
         }
         let plan = plan_against_cluster(context, &deployments, delete_volumes).await;
         Ok(plan.unwrap_or_else(|error| SoftwarePlan {
@@ -164,6 +165,46 @@ impl Software {
     }
 }
 
+/// Renders every chart, to find template errors before any machine is created.
+async fn plan_for_new_cluster(
+    context: &Context,
+    deployments: &BTreeMap<ReleaseName, Deployment>,
+) -> Result<SoftwarePlan, Error> {
+    let mut plan = plan_deployments(deployments, &[]);
+    if plan.changes.is_empty() || is_simulated(context) {
+        return Ok(plan);
+    }
+    let program = helm::program(&cache()?, context.blueprint.stack.channel.as_deref()).await?;
+    let version = context.stack_version(&context.lock_or_new()?.pins)?;
+
+    let reviews = stream::iter(&plan.changes)
+        .map(|change| review_without_cluster(&program, version, change, &deployments[&change.name]));
+    let reviews: Vec<_> = reviews.buffered(MAX_PARALLEL).collect().await;
+    for (change, review) in plan.changes.iter().zip(reviews) {
+        let name = change.name.clone();
+        let has_placeholder = deployments[&name]
+            .release
+            .secrets
+            .values()
+            .any(|source| matches!(source, SecretSource::Generated(_)));
+        match review {
+            Ok(review) => {
+                plan.objects.insert(name, review.objects);
+            }
+            // The chart may have rejected the placeholder of a password.
+            Err(error) if has_placeholder && error.mentions("execution error") => {}
+            Err(error) if error.kind == ErrorKind::Template => {
+                plan.conflicts.push(ReleaseConflict::Template {
+                    name,
+                    cause: redact(deployments, error.into()).causes.join(" "),
+                });
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(plan)
+}
+
 /// Also renders the charts that change, to find template errors and deleted claims before anything changes.
 async fn plan_against_cluster(
     context: &Context,
@@ -171,15 +212,20 @@ async fn plan_against_cluster(
     delete_volumes: bool,
 ) -> Result<SoftwarePlan, Error> {
     let installer = installer(context).await?;
-    let mut plan =
-        SoftwarePlan { delete_volumes, ..plan_deployments(deployments, &installer.observe().await?) };
+    let mut plan = SoftwarePlan {
+        delete_volumes,
+        ..plan_deployments(deployments, &installer.observe_with_edits().await?)
+    };
     let reviews =
         stream::iter(&plan.changes).map(|change| installer.review(change, deployments.get(&change.name)));
     let reviews: Vec<_> = reviews.buffered(MAX_PARALLEL).collect().await;
 
     for (change, review) in plan.changes.iter().zip(reviews) {
         match review {
-            Ok(claims) => plan.deleted_claims.extend(claims),
+            Ok(review) => {
+                plan.deleted_claims.extend(review.deleted_claims);
+                plan.objects.insert(change.name.clone(), review.objects);
+            }
             // The same run may upgrade Kubernetes first.
             Err(error) if error.mentions("requires kubeVersion") => {}
             Err(error) if error.kind == ErrorKind::Template => {

@@ -13,6 +13,7 @@ pub mod kubernetes;
 pub mod post_render;
 pub mod recipe;
 pub mod repository;
+mod secrets;
 pub mod simulated;
 pub mod sources;
 
@@ -21,6 +22,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use castrum_config::software::Release;
 use castrum_planner::data_loss::ObservedVolume;
+use castrum_planner::diff::ObjectChange;
 use castrum_planner::software::{DeletedClaim, DesiredRelease, ObservedRelease, ReleaseChange, Volume};
 use serde_json::{Map, Value};
 
@@ -39,6 +41,14 @@ pub struct Deployment {
     pub secrets: Vec<String>,
 }
 
+/// The effects of a change to a release.
+#[derive(Default)]
+pub struct Review {
+    /// The claims that Helm or Kubernetes would delete.
+    pub deleted_claims: Vec<DeletedClaim>,
+    pub objects: Vec<ObjectChange>,
+}
+
 /// Receives what a long operation is waiting for.
 pub type Reporter<'a> = &'a (dyn Fn(String) + Sync);
 
@@ -48,15 +58,21 @@ pub trait Installer {
     /// All releases, including those of other owners.
     async fn observe(&self) -> Result<Vec<ObservedRelease>, Error>;
 
+    /// Like [`Self::observe`], but also compares the objects of Castrum's releases with their manifests.
+    async fn observe_with_edits(&self) -> Result<Vec<ObservedRelease>, Error> {
+        self.observe().await
+    }
+
+    /// The rendered `NOTES.txt` of a deployed release, without its secrets.
+    async fn notes(&self, _change: &ReleaseChange, _deployment: &Deployment) -> Result<String, Error> {
+        Ok(String::new())
+    }
+
     async fn volumes(&self) -> Result<Vec<ObservedVolume>, Error>;
 
-    /// Renders the chart of `deployment`, which is `None` for an uninstall, and returns the claims that Helm or Kubernetes
-    /// would delete. Fails with [`ErrorKind::Template`] if the chart does not render.
-    async fn review(
-        &self,
-        change: &ReleaseChange,
-        deployment: Option<&Deployment>,
-    ) -> Result<Vec<DeletedClaim>, Error>;
+    /// Renders the chart of `deployment`, which is `None` for an uninstall, and compares it with the cluster.
+    /// Fails with [`ErrorKind::Template`] if the chart does not render.
+    async fn review(&self, change: &ReleaseChange, deployment: Option<&Deployment>) -> Result<Review, Error>;
 
     /// Whether the installed release has an admission webhook.
     async fn has_webhook(&self, change: &ReleaseChange) -> Result<bool, Error>;

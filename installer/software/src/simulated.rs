@@ -10,11 +10,11 @@ use async_trait::async_trait;
 use castrum_artifacts::atomic;
 use castrum_model::names::NodeName;
 use castrum_planner::data_loss::{Disk, ObservedVolume};
-use castrum_planner::software::{DeletedClaim, DesiredRelease, ObservedRelease, ReleaseChange, Volume};
+use castrum_planner::software::{DesiredRelease, ObservedRelease, ReleaseChange, Volume};
 use serde::{Deserialize, Serialize};
 
 use crate::chart::value_at;
-use crate::{Deployment, Error, Installer, Reporter};
+use crate::{Deployment, Error, Installer, Reporter, Review};
 
 pub struct SimulatedInstaller {
     /// The JSON file that keeps the releases and volumes between commands.
@@ -72,8 +72,8 @@ impl Installer for SimulatedInstaller {
     }
 
     // Without hooks and controllers, only `uninstall` deletes claims.
-    async fn review(&self, _: &ReleaseChange, _: Option<&Deployment>) -> Result<Vec<DeletedClaim>, Error> {
-        Ok(Vec::new())
+    async fn review(&self, _: &ReleaseChange, _: Option<&Deployment>) -> Result<Review, Error> {
+        Ok(Review::default())
     }
 
     async fn has_webhook(&self, _: &ReleaseChange) -> Result<bool, Error> {

@@ -16,7 +16,12 @@ const IMAGE: &str = "castrum.internal/system:1";
 const TOKEN: &str = "token-that-must-stay-secret";
 
 const STEPS: &[Step] = &[
+    ("template error on a new cluster", template_error_creates_no_machine),
     ("manifests and drift", deleted_object_is_planned_and_repaired),
+    ("edits by hand", edits_by_hand_are_shown_and_reverted),
+    ("values files, secrets and notes", upgrade_shows_its_diff_without_secrets),
+    ("adoption", foreign_release_is_adopted_on_request),
+    ("client-side apply without waiting", chart_for_helm_3_installs_without_waiting),
     ("repository, upgrade and rollback", chart_stays_pinned_until_upgrade),
     ("CRDs of others", chart_changes_only_its_own_crds),
     ("failed upgrade", failed_release_is_explained_and_rolled_back),
@@ -77,6 +82,14 @@ fn crd(plural: &str, properties: &Value) -> String {
     format!("# A definition.\n{definition}\n")
 }
 
+fn template_error_creates_no_machine(world: &TestCluster) {
+    write(world, "broken/Chart.yaml", "{apiVersion: v2, name: broken, version: 1.0.0}");
+    write(world, "broken/templates/all.yaml", r#"{{ required "set a host" .Values.host }}"#);
+    world.set("software", json!({ "broken": { "chart": "./broken" } }));
+    assert_printed(&world.apply(), &["cannot be rendered", "set a host"]);
+    assert!(!world.dir().join("castrum.lock").exists());
+}
+
 fn deleted_object_is_planned_and_repaired(world: &TestCluster) {
     let objects = "---\napiVersion: example.org/v1\nkind: GADGET\nmetadata: {name: one}\n---\n\
                    apiVersion: v1\nkind: ConfigMap\nmetadata: {name: plain}\ndata: {text: '{{ not a template }}'}\n";
@@ -90,6 +103,105 @@ fn deleted_object_is_planned_and_repaired(world: &TestCluster) {
         world.kubectl(&["get", "--namespace=extra", "configmap/plain", "--output=jsonpath={.data.text}"]);
     assert_eq!(text, "{{ not a template }}");
 }
+
+#[track_caller]
+fn assert_printed(ran: &RunOutput, texts: &[&str]) {
+    for text in texts {
+        assert!(printed(ran, text), "`{text}` is missing\n{}", ran.tail());
+    }
+}
+
+fn edits_by_hand_are_shown_and_reverted(world: &TestCluster) {
+    let mut entry = app("true");
+    entry["values"]["env"] = json!({ "MODE": "declared" });
+    install(world, json!({ "web": entry }));
+    world.kubectl(&[
+        "patch",
+        "deployment/web",
+        "--field-manager=autoscaler",
+        r#"--patch={"spec":{"replicas":2}}"#,
+    ]);
+    assert_eq!(planned(world), Vec::<String>::new());
+
+    world.kubectl(&["set", "env", "deployment/web", "MODE=edited", "EXTRA=added"]);
+    let port = json!([{ "op": "replace", "path": "/spec/ports/0/port", "value": 8181 }]);
+    world.kubectl(&["patch", "service/web", "--type=json", &format!("--patch={port}")]);
+    assert_printed(
+        &world.apply_ok(),
+        &["env[MODE].value: edited -> declared", "port: 8181 -> ", "left as it is: Deployment/web"],
+    );
+    assert_eq!(planned(world), Vec::<String>::new());
+    assert!(!world.kubectl(&["get", "service/web"]).contains("8181"));
+}
+
+fn upgrade_shows_its_diff_without_secrets(world: &TestCluster) {
+    write(world, "site/Chart.yaml", "{apiVersion: v2, name: site, version: 1.0.0}");
+    let objects = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: site}\ndata: {{ toJson .Values.data }}\n---\n\
+                   apiVersion: v1\nkind: Secret\nmetadata: {name: site}\nstringData: {key: random-{{ randAlpha 9 }} }\n";
+    write(world, "site/templates/all.yaml", objects);
+    write(world, "site/templates/NOTES.txt", "Log in with {{ .Values.data.token }}.");
+    write(world, "site.yaml", "data: {colour: red, size: overridden}");
+    write(world, "token", TOKEN);
+    let entry =
+        json!({ "chart": "./site", "valuesFiles": ["./site.yaml"], "values": { "data": { "size": "big" } } });
+    world.set("software", json!({ "site": entry }));
+    world.set("software.site.secrets", json!({ "data.token": "file:token" }));
+    assert_printed(&world.apply_ok(), &["ConfigMap/site", "- Deployment/web", "Log in with (sensitive)."]);
+    assert_eq!(world.kubectl(&["get", "configmap/site", "--output=jsonpath={.data.size}"]), "big");
+    assert_eq!(planned(world), Vec::<String>::new());
+
+    write(world, "site.yaml", "data: {colour: blue}");
+    world.set("software.site", entry);
+    let plan = world.run_ok(&["plan", "--out", "saved.plan"]);
+    assert_printed(
+        &plan,
+        &["data.colour: red -> blue", "- data.token: (sensitive)", "data.key: (sensitive) -> (sensitive)"],
+    );
+    assert!(!printed(&world.run_ok(&["plan", "-o", "json"]), TOKEN));
+    world.run_ok(&["apply", "saved.plan", "--yes"]);
+}
+
+fn foreign_release_is_adopted_on_request(world: &TestCluster) {
+    let uid = || world.kubectl(&["get", "configmap/site", "--output=jsonpath={.metadata.uid}"]);
+    let before = uid();
+    world.kubectl(&["label", "secrets", "--selector=owner=helm,name=site", "castrum.internal/digest-"]);
+    assert_printed(&world.apply(), &["Castrum did not install it", "adopt: true"]);
+
+    world.set("software.site.adopt", json!(true));
+    assert_printed(&world.apply_ok(), &["adopt site"]);
+    assert_eq!(planned(world), Vec::<String>::new());
+    assert_eq!(uid(), before);
+}
+
+/// The Deployment has a duplicate variable, and never gets a node.
+fn chart_for_helm_3_installs_without_waiting(world: &TestCluster) {
+    let env = json!([{ "name": "A", "value": "1" }, { "name": "A", "value": "2" }]);
+    let pod = json!({ "nodeSelector": { "none": "such" }, "containers": [{ "name": "old", "image": IMAGE, "env": env }] });
+    let labels = json!({ "app": "old" });
+    let spec = json!({ "selector": { "matchLabels": labels }, "template": { "metadata": { "labels": labels }, "spec": pod } });
+    let object =
+        json!({ "apiVersion": "apps/v1", "kind": "Deployment", "metadata": { "name": "old" }, "spec": spec });
+    write(world, "old/all.yaml", &format!("# A Deployment.\n{object}\n"));
+    world.set("software", json!({ "old": { "manifests": "./old", "wait": false } }));
+    assert_printed(&world.apply(), &["serverSideApply: false"]);
+
+    world.set("software.old.serverSideApply", json!(false));
+    assert_printed(&world.apply_ok(), &["without waiting", "not everything is healthy"]);
+    assert_eq!(planned(world), Vec::<String>::new());
+}
+
+/// Serves the directory `repository` on the port in its argument, only to the user `ci` with the password `letmein`.
+const PRIVATE_REPOSITORY: &str = "
+import http.server, os, sys
+class Handler(http.server.SimpleHTTPRequestHandler):
+    def do_GET(self):
+        if self.headers['Authorization'] == 'Basic Y2k6bGV0bWVpbg==':
+            super().do_GET()
+        else:
+            self.send_error(401)
+os.chdir('repository')
+http.server.HTTPServer(('127.0.0.1', int(sys.argv[1])), Handler).serve_forever()
+";
 
 /// Adds a version of the chart `widget` to the repository. Its CRD knows only the field `field`, which its object sets.
 fn publish(world: &TestCluster, versions: &[&str], field: &str) {
@@ -126,17 +238,14 @@ fn chart_stays_pinned_until_upgrade(world: &TestCluster) {
     let address =
         TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a free port");
     let mut server = Command::new("python3");
-    server.args([
-        "-m",
-        "http.server",
-        "--bind=127.0.0.1",
-        "--directory=repository",
-        &address.port().to_string(),
-    ]);
+    server.args(["-c", PRIVATE_REPOSITORY, &address.port().to_string()]);
     server.current_dir(world.dir()).stdin(Stdio::null());
     let _server = RunningProcess::start(server, world.dir());
     poll_until(SETTLE_TIMEOUT, "the repository", || ok_if(std::net::TcpStream::connect(address).is_ok()));
     world.set("repositories.acme", json!(format!("http://{address}")));
+    write(world, "password", "letmein");
+    world.set("repositoryCredentials.acme", json!({ "username": "ci", "password": "file:password" }));
+    assert_printed(&world.run_ok(&["package", "search", "widget"]), &["acme/widget"]);
 
     world.set("software", json!({ "widget": { "chart": "acme/widget", "values": { "size": "big" } } }));
     let invalid = run(world, &["validate"]);
@@ -151,7 +260,10 @@ fn chart_stays_pinned_until_upgrade(world: &TestCluster) {
     publish(world, &["1.0.0", "1.1.0"], "new");
     assert_eq!(planned(world), Vec::<String>::new(), "a new version was planned without an upgrade");
     assert!(printed(&world.run_ok(&["upgrade", "widget", "--check"]), "1.1.0"));
-    world.run_ok(&["upgrade", "widget", "--yes"]);
+    assert_printed(
+        &world.run_ok(&["upgrade", "widget", "--yes"]),
+        &["~ CustomResourceDefinition/widgets", "properties.new.type: string"],
+    );
     assert_eq!(spec(), r#"{"new":"1.1.0"}"#, "the CRD was not upgraded");
     world.run_ok(&["rollback", "--yes"]);
     assert_eq!(spec(), r#"{"old":"1.0.0"}"#);

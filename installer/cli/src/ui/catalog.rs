@@ -64,7 +64,7 @@ pub async fn preview(State(worker): State<Worker>, Json(form): Json<Form>) -> Js
         let (name, entry) = form.entry(context)?;
         let edit = BlueprintEdit::install(context, &name, &entry)?;
         let plan = ops::plan(&edit.context, viewer, ApplyOptions::default()).await?;
-        let opts = Opts { width: 0, color: false, now: plan.now };
+        let opts = Opts { width: 0, color: false, verbose: false, now: plan.now };
         Ok(json!({
             "diff": edit.diff(),
             "plan": plan_text(&plan.forecast, Changes::of(&plan), &plan.observed, &opts),

@@ -46,6 +46,7 @@ fn concerns(kind: &EventKind, node: &NodeName) -> bool {
         EventKind::RunStarted { .. }
         | EventKind::Refreshed { .. }
         | EventKind::Notice { .. }
+        | EventKind::ReleaseNotes { .. }
         | EventKind::Interrupted
         | EventKind::RunFinished { .. } => false,
     }
@@ -66,6 +67,7 @@ pub fn journal_entry(event: &Event, started: Timestamp, opts: &Opts) -> Option<S
     let indented = |text: &String| format!("{:12}{}", "", clean(text));
     match &event.kind {
         EventKind::StepFailed { causes, .. } => lines.extend(causes.iter().map(indented)),
+        EventKind::ReleaseNotes { lines: notes, .. } => lines.extend(notes.iter().map(indented)),
         // Some software failures, such as a skipped release, have no step.
         EventKind::RunFinished { failures, .. } => {
             lines.extend(failures.iter().filter_map(|failure| match &failure.reason {
@@ -123,6 +125,7 @@ pub(crate) fn sentence(kind: &EventKind, at: Timestamp) -> Option<(Tone, String)
         EventKind::MarkedFailed { failure } => {
             (Tone::Bad, format!("MARKED AS FAILED {}: {}", failure.subject, failure.reason))
         }
+        EventKind::ReleaseNotes { release, .. } => (Tone::Plain, format!("notes of the release {release}")),
         EventKind::Notice { text } => (Tone::Plain, format!("note: {text}")),
         EventKind::Interrupted => (Tone::Warn, "interrupted: waiting for running steps to finish".to_owned()),
         EventKind::RunFinished { progress, failures, code } => {

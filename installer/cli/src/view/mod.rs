@@ -11,6 +11,7 @@ pub mod bundle;
 pub mod changes;
 pub mod condition;
 pub mod diagnosis;
+mod diff;
 mod endpoints;
 pub mod events;
 pub mod explain_wait;
@@ -81,6 +82,8 @@ pub struct Opts {
     /// The width in columns. 0 means unlimited.
     pub width: usize,
     pub color: bool,
+    /// Whether to show the details that `-v` asks for.
+    pub verbose: bool,
     pub now: Timestamp,
 }
 

@@ -95,7 +95,7 @@ impl Listener for HumanScreen {
         inner.state.record(event);
         // Do not wrap lines if the output is not a live terminal.
         let width = if inner.bar.is_hidden() { 0 } else { (inner.width)() };
-        let opts = Opts { width, color: inner.color, now: event.at };
+        let opts = Opts { width, color: inner.color, verbose: true, now: event.at };
         let mut lines = String::new();
         let transfer = inner.transfer_activity(event);
         if let Some(shown) = transfer.as_ref().or(inner.should_print(&event.kind).then_some(event))
@@ -155,6 +155,7 @@ impl Inner {
             | EventKind::StepProgress { .. }
             | EventKind::NodeJoined { .. }
             | EventKind::BootFailed { .. }
+            | EventKind::ReleaseNotes { .. }
             | EventKind::Waiting { .. } => false,
         }
     }

@@ -80,7 +80,7 @@ mod tests {
 
     use super::*;
 
-    const OPTS: Opts = Opts { width: 100, color: false, now: Timestamp(0) };
+    const OPTS: Opts = Opts { width: 100, color: false, verbose: false, now: Timestamp(0) };
 
     #[test]
     fn provider_that_fails_to_report_capabilities_is_listed_with_the_error() {

@@ -53,6 +53,7 @@ pub fn finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
         text.out.push_str(&critical_lines(&timeline, opts));
     }
     text.out.push_str(&super::software::releases_section(finish.cluster.api.releases(), opts));
+    notes_sections(&mut text, finish.events);
     endpoint_section(&mut text, cluster);
     warning_section(&mut text, cluster, &all);
     let hint = |failure: &PlanFailure| {
@@ -83,6 +84,7 @@ pub fn software_finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
     }
     let mut text = Text::new(opts);
     text.out.push_str(&super::software::releases_section(finish.cluster.api.releases(), opts));
+    notes_sections(&mut text, finish.events);
     warning_section(&mut text, &finish.cluster, &all);
     text.out.push_str(&super::software::failures_text(finish.errors, opts));
     verdict(&mut text, finish);
@@ -91,6 +93,16 @@ pub fn software_finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
         text.line(&format!("Run `{command}` to resume; completed steps are not repeated."));
     }
     text.out
+}
+
+fn notes_sections(text: &mut Text, events: &[Event]) {
+    for event in events {
+        let EventKind::ReleaseNotes { release, lines } = &event.kind else { continue };
+        text.heading(&format!("Notes of {release}"));
+        for line in lines {
+            text.line(&clean(&format!("  {line}")));
+        }
+    }
 }
 
 fn verdict(text: &mut Text, finish: &RunSummary<'_>) {

@@ -10,16 +10,21 @@ use castrum_planner::software::{
 use castrum_state::text::clean;
 
 use super::Opts;
+use super::diff::object_lines;
 use super::style::{Text, Tone, comma_list, counted};
 use super::table::{Table, cell, toned};
 
 pub(crate) fn plan_lines(text: &mut Text, plan: &SoftwarePlan) {
-    if plan.is_empty() {
+    if plan.is_empty() && plan.kept_edits.is_empty() {
         return;
     }
     text.heading("Software");
     for change in &plan.changes {
         change_lines(text, change, &plan.deleted_claims);
+        object_lines(text, plan.objects.get(&change.name).map_or(&[], Vec::as_slice), 6);
+    }
+    for field in &plan.kept_edits {
+        text.styled(Tone::Dim, 4, &format!("  = added by hand, and left as it is: {}", clean(field)));
     }
     for conflict in &plan.conflicts {
         text.styled(Tone::Bad, 4, &format!("  ! {conflict}"));
@@ -56,6 +61,7 @@ fn change_lines(text: &mut Text, change: &ReleaseChange, deleted: &[DeletedClaim
         ("after", comma_list(&change.needs)),
         ("changed values", comma_list(&change.values)),
         ("missing objects", comma_list(&change.missing)),
+        ("edited by hand", comma_list(&change.edited)),
         ("scaled down", comma_list(change.scaled_down.iter().map(|scaled| &scaled.workload))),
         ("last operation", status.to_owned()),
         (

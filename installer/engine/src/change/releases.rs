@@ -65,7 +65,13 @@ impl Software {
         let keyring = context.keyring(&context.existing_lock()?.pins.cluster_id)?.open()?;
         let deployments = self.deployments(context, Some(&keyring))?;
         let installer = installer(context).await?;
-        let mut observed = installer.observe().await?;
+        let mut observed = installer.observe_with_edits().await?;
+        for release in &mut observed {
+            // An edit that is newer than the approval is no reason to deploy.
+            if !approved.software.changes.iter().any(|change| change.name.as_str() == release.name) {
+                release.edits.reverted.clear();
+            }
+        }
         let mut plan = plan_deployments(&deployments, &observed);
         refuse_conflicts(&plan)?;
         let mut failures = skip_unapproved(&mut plan, &approved.software);
@@ -276,6 +282,11 @@ impl Run<'_> {
                 .await?;
             }
             self.installer.deploy(change, deployment, &report).await?;
+            let notes = self.installer.notes(change, deployment).await.unwrap_or_default();
+            let lines: Vec<_> = notes.trim().lines().map(clean).collect();
+            if !lines.is_empty() && change.action != ReleaseAction::Repair {
+                events.emit(EventKind::ReleaseNotes { release: change.name.clone(), lines });
+            }
             Ok(if deployment.release.wait { "ready" } else { "applied, without waiting" })
         };
         let mut work = Box::pin(result);

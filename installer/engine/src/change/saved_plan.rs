@@ -71,7 +71,9 @@ pub(crate) fn plan_digest(context: &Context, plan: &PlanReport) -> Result<Digest
     let rounds = plan.forecast.rounds.iter();
     let steps: Vec<Vec<_>> =
         rounds.map(|round| round.steps.iter().map(|step| &step.action).collect()).collect();
-    let all = serde_json::to_vec(&(blueprint, lock, steps, &plan.software, &plan.data_loss))
+    // The diffs of objects are left out, because a template may render random values.
+    let software = (&plan.software.changes, plan.software.delete_volumes, &plan.software.unobserved);
+    let all = serde_json::to_vec(&(blueprint, lock, steps, software, &plan.data_loss))
         .with_class(ErrorClass::Other)?;
     Ok(Digest::of(&all))
 }

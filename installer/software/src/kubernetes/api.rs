@@ -1,5 +1,6 @@
 //! A small client for the Kubernetes API, with objects as JSON.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use reqwest::header::{ACCEPT, CONTENT_TYPE};
 use reqwest::{Certificate, Client, Identity, Method, RequestBuilder, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use tokio::sync::Mutex;
 
 use crate::{Error, ErrorKind};
 
@@ -19,6 +21,16 @@ const METADATA_ONLY: &str =
 pub struct Api {
     client: Client,
     base: String,
+    /// The discovery document of each API version that was looked up.
+    discovery: Mutex<BTreeMap<String, Value>>,
+}
+
+#[derive(Clone, Copy)]
+pub enum PatchType {
+    /// Server-side apply, which takes over conflicting fields.
+    Apply,
+    /// A JSON merge patch (RFC 7386), which replaces lists as a whole.
+    Merge,
 }
 
 impl Api {
@@ -36,7 +48,11 @@ impl Api {
                 .build()
         };
         let client = build().map_err(|error| Error::from_error(&error))?;
-        Ok(Self { client, base: format!("https://{server_name}:{}", address.port()) })
+        Ok(Self {
+            client,
+            base: format!("https://{server_name}:{}", address.port()),
+            discovery: Mutex::default(),
+        })
     }
 
     /// Returns null if the object does not exist.
@@ -68,9 +84,50 @@ impl Api {
     }
 
     pub async fn patch(&self, path: &str, patch: &Value) -> Result<(), Error> {
-        let request =
-            self.request(Method::PATCH, path, &[]).header(CONTENT_TYPE, "application/merge-patch+json");
-        send(request.body(patch.to_string())).await.map(drop)
+        self.patch_as(path, PatchType::Merge, &[], patch).await.map(drop)
+    }
+
+    /// Returns the patched object, or null if it does not exist.
+    pub async fn patch_as(
+        &self,
+        path: &str,
+        kind: PatchType,
+        query: &[(&str, &str)],
+        patch: &Value,
+    ) -> Result<Value, Error> {
+        let request = match kind {
+            PatchType::Apply => self
+                .request(Method::PATCH, path, &[query, &[("force", "true")]].concat())
+                .header(CONTENT_TYPE, "application/apply-patch+yaml"),
+            PatchType::Merge => {
+                self.request(Method::PATCH, path, query).header(CONTENT_TYPE, "application/merge-patch+json")
+            }
+        };
+        json(request.body(patch.to_string())).await
+    }
+
+    /// The path of an object of a manifest. `None` if it has no name, or if the API does not serve its kind.
+    pub async fn path_of(&self, object: &Value, default_namespace: &str) -> Result<Option<String>, Error> {
+        let base = version_path(string(object, "/apiVersion"));
+        let mut discovery = self.discovery.lock().await;
+        if !discovery.contains_key(&base) {
+            discovery.insert(base.clone(), self.get(&base).await?);
+        }
+
+        let mut resources = list(&discovery[&base], "/resources").iter();
+        let resource = resources
+            .find(|resource| resource["kind"] == object["kind"] && !string(resource, "/name").contains('/'));
+        let Some((resource, name)) = resource.zip(object["metadata"]["name"].as_str()) else {
+            return Ok(None);
+        };
+        let plural = string(resource, "/name");
+        let namespace = object["metadata"]["namespace"]
+            .as_str()
+            .filter(|own| !own.is_empty())
+            .unwrap_or(default_namespace);
+        let scope =
+            if resource["namespaced"] == true { format!("/namespaces/{namespace}") } else { String::new() };
+        Ok(Some(format!("{base}{scope}/{plural}/{name}")))
     }
 
     /// Creates or updates an object by server-side apply, and returns it.
@@ -92,6 +149,11 @@ impl Api {
             Err(_) => self.client.request(method, url),
         }
     }
+}
+
+/// The path below which the API serves a version such as `v1` or `apps/v1`.
+pub fn version_path(version: &str) -> String {
+    format!("/{}/{version}", if version.contains('/') { "apis" } else { "api" })
 }
 
 /// Converts an object to a type that has some of its fields.

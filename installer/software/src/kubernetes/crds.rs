@@ -8,12 +8,13 @@ use tokio::time::{sleep, timeout};
 
 use super::api::{has_condition, parse, string};
 use super::objects::AnyObject;
-use super::releases::Revision;
+use super::releases::{Revision, parse_objects};
 use super::{Kubernetes, POLL_INTERVAL};
 use crate::chart::{Chart, documents, parse_document, unpack_subcharts};
 use crate::helm::{self, StagedChart};
 use crate::{Deployment, Error, Reporter};
 
+const CRDS_PATH: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const ESTABLISH_TIMEOUT: Duration = Duration::from_mins(1);
 /// A CRD's field manager is this prefix and the name of the release that installed it.
 const MANAGER_PREFIX: &str = "castrum/";
@@ -37,7 +38,7 @@ impl Kubernetes {
                 continue;
             }
             let name = string(&definition, "/metadata/name");
-            let path = format!("/apis/apiextensions.k8s.io/v1/customresourcedefinitions/{name}");
+            let path = format!("{CRDS_PATH}/{name}");
             if let Some(owner) = self.other_owner(&path, change.name.as_str()).await? {
                 report(format!("leaving the CRD `{name}` as it is, because {owner} installed it"));
                 continue;
@@ -62,6 +63,24 @@ impl Kubernetes {
             timeout(ESTABLISH_TIMEOUT, establish).await.map_err(late)??;
         }
         Ok(())
+    }
+
+    /// The CRDs that [`Self::apply_crds`] would apply.
+    pub(super) async fn own_crds(
+        &self,
+        change: &ReleaseChange,
+        deployment: &Deployment,
+    ) -> Result<Vec<Value>, Error> {
+        let mut own = Vec::new();
+        for definition in parse_objects(&self.render_crds(change, deployment).await?) {
+            let path = format!("{CRDS_PATH}/{}", string(&definition, "/metadata/name"));
+            if definition["kind"] == "CustomResourceDefinition"
+                && self.other_owner(&path, change.name.as_str()).await?.is_none()
+            {
+                own.push(definition);
+            }
+        }
+        Ok(own)
     }
 
     /// Unlike `helm show crds`, this omits the subcharts that the release's values disable.

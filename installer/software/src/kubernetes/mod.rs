@@ -4,15 +4,17 @@ pub mod api;
 mod claims;
 mod crds;
 mod diagnosis;
+mod diff;
 pub mod health;
 mod objects;
+mod ownership;
 mod pending;
 pub mod probe;
 mod releases;
 mod volumes;
 
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -20,7 +22,7 @@ use castrum_artifacts::Cache;
 use castrum_config::software::Release;
 use castrum_planner::data_loss::ObservedVolume;
 use castrum_planner::software::{
-    DeletedClaim, ObservedRelease, ReleaseAction, ReleaseChange, ScaledDown, Volume,
+    ObservedRelease, ReleaseAction, ReleaseChange, ReleaseStatus, ScaledDown, Volume,
 };
 use futures_util::future::try_join;
 use serde_json::Value;
@@ -31,7 +33,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::chart::Chart;
 use crate::helm::{self, StagedChart};
-use crate::{Deployment, Error, ErrorKind, Installer, Reporter};
+use crate::secrets::KnownSecrets;
+use crate::{Deployment, Error, ErrorKind, Installer, Reporter, Review};
 use api::{Api, string};
 use objects::AnyObject;
 use releases::{DATA_FORMAT_LABEL, DIGEST_LABEL, LiveObjects, Revision};
@@ -75,8 +78,7 @@ impl Kubernetes {
     async fn template(&self, change: &ReleaseChange) -> Result<Command, Error> {
         let version = self.api.get("/version").await?;
         let mut command = self.helm(&change.namespace).await?;
-        command.args(["template", change.name.as_str(), "--skip-tests", "--skip-schema-validation"]);
-        command.args(["--kube-version", string(&version, "/gitVersion")]);
+        command.args(template_args(change, string(&version, "/gitVersion")));
         Ok(command)
     }
 
@@ -295,6 +297,30 @@ impl Kubernetes {
     }
 }
 
+/// Like [`Installer::review`], for a cluster of this Kubernetes `version` that does not exist yet. `program` is Helm.
+pub async fn review_without_cluster(
+    program: &Path,
+    version: &str,
+    change: &ReleaseChange,
+    deployment: &Deployment,
+) -> Result<Review, Error> {
+    let mut command = helm::command(program);
+    command.args(template_args(change, version)).args(["--include-crds", "--namespace", &change.namespace]);
+    match StagedChart::new(&deployment.chart)?.run(command, &deployment.values).await {
+        Ok(text) => {
+            Ok(Review { objects: diff::creations(&releases::parse_objects(&text)), ..Review::default() })
+        }
+        Err(error) if deployment.chart.may_read_cluster() && !error.mentions("parse error at") => {
+            Ok(Review::default())
+        }
+        Err(error) => Err(Error { kind: ErrorKind::Template, ..error }),
+    }
+}
+
+fn template_args<'a>(change: &'a ReleaseChange, version: &'a str) -> [&'a str; 6] {
+    ["template", change.name.as_str(), "--skip-tests", "--skip-schema-validation", "--kube-version", version]
+}
+
 fn apply_flags(release: &Release) -> &'static [&'static str] {
     if release.server_side_apply {
         &["--server-side=true", "--force-conflicts"]
@@ -335,6 +361,7 @@ impl Installer for Kubernetes {
         if change.action == ReleaseAction::Repair {
             self.restore_replicas(&change.scaled_down).await?;
         }
+        diff::revert_edits(&self.api, change, deployment).await?;
         let Err(mut error) = self.upgrade(change, deployment, number, report).await else { return Ok(()) };
         let failed = format!("failed to {} `{}`", change.action.as_str(), change.name);
         error.causes.extend(error.causes.is_empty().then(|| error.message.clone()));
@@ -407,16 +434,37 @@ impl Installer for Kubernetes {
         volumes::observe(&self.api).await
     }
 
-    async fn review(
-        &self,
-        change: &ReleaseChange,
-        deployment: Option<&Deployment>,
-    ) -> Result<Vec<DeletedClaim>, Error> {
+    async fn review(&self, change: &ReleaseChange, deployment: Option<&Deployment>) -> Result<Review, Error> {
         let next = match deployment {
-            Some(deployment) => self.render(change, deployment).await?,
+            Some(deployment) => {
+                [self.render(change, deployment).await?, self.own_crds(change, deployment).await?].concat()
+            }
             None => Vec::new(),
         };
-        claims::deleted_by(&self.api, change, &next).await
+        Ok(Review {
+            deleted_claims: claims::deleted_by(&self.api, change, &next).await?,
+            objects: diff::object_changes(&self.api, change, deployment, &next).await?,
+        })
+    }
+
+    async fn observe_with_edits(&self) -> Result<Vec<ObservedRelease>, Error> {
+        let mut releases = self.observe().await?;
+        for release in releases
+            .iter_mut()
+            .filter(|release| release.digest.is_some() && release.status == ReleaseStatus::Deployed)
+        {
+            if let Some(revision) = Revision::of(&self.api, &release.namespace, &release.name).await? {
+                release.edits = diff::manual_edits(&self.api, &revision).await;
+            }
+        }
+        Ok(releases)
+    }
+
+    async fn notes(&self, change: &ReleaseChange, deployment: &Deployment) -> Result<String, Error> {
+        let Some(revision) = Revision::of(&self.api, &change.namespace, change.name.as_str()).await? else {
+            return Ok(String::new());
+        };
+        Ok(KnownSecrets::new(deployment, revision.values(), revision.objects.iter()).redact(revision.notes()))
     }
 
     async fn has_webhook(&self, change: &ReleaseChange) -> Result<bool, Error> {

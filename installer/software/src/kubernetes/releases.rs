@@ -16,7 +16,7 @@ use flate2::write::GzEncoder;
 use futures_util::future::{join_all, try_join_all};
 use serde_json::{Value, json};
 
-use super::api::{Api, list, parse, string};
+use super::api::{Api, list, parse, string, version_path};
 use super::health::LiveWorkload;
 use crate::Error;
 use crate::chart::{Chart, Files, documents, parse_document};
@@ -93,6 +93,21 @@ impl Revision {
             is_same
         });
         all
+    }
+
+    /// The latest revision of one release.
+    pub async fn of(api: &Api, namespace: &str, name: &str) -> Result<Option<Self>, Error> {
+        Ok(Self::latest(api, Some((namespace, name))).await?.pop())
+    }
+
+    /// The values that the revision was deployed with, including secrets.
+    pub fn values(&self) -> &Value {
+        &self.record["config"]
+    }
+
+    /// The rendered `NOTES.txt`, which may contain secrets.
+    pub fn notes(&self) -> &str {
+        string(&self.record, "/info/notes")
     }
 
     pub fn label(&self, name: &str) -> Option<&str> {
@@ -303,7 +318,7 @@ async fn list_kinds(
     version: &str,
     kinds: &BTreeSet<&str>,
 ) -> Result<Vec<(String, Vec<Value>)>, Error> {
-    let base = &format!("/{}/{version}", if version.contains('/') { "apis" } else { "api" });
+    let base = &version_path(version);
     let discovery = api.get(base).await?;
     let resources = list(&discovery, "/resources")
         .iter()

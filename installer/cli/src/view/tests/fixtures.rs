@@ -38,7 +38,7 @@ pub(super) const T: u64 = 1_767_323_045_000;
 pub(super) const NOW: Timestamp = Timestamp(T + 600_000);
 
 pub(super) fn opts(width: usize) -> Opts {
-    Opts { width, color: false, now: NOW }
+    Opts { width, color: false, verbose: true, now: NOW }
 }
 
 pub(super) fn node(name: &str) -> NodeName {

@@ -412,10 +412,9 @@ fn software_hold(plan: &SoftwarePlan) -> Option<(WatchAlert, String)> {
         return Some((WatchAlert::CheckFailed, format!("the software cannot be observed: {reason}")));
     }
     // Someone may have stopped a database on purpose, for example to restore its files.
-    let change = plan
-        .changes
-        .iter()
-        .find(|change| change.action != ReleaseAction::Repair || !change.scaled_down.is_empty())?;
+    let change = plan.changes.iter().find(|change| {
+        change.action != ReleaseAction::Repair || !change.scaled_down.is_empty() || !change.edited.is_empty()
+    })?;
     Some(waiting(&format!("the {} of the release `{}` needs approval", change.action.as_str(), change.name)))
 }
 

@@ -1,0 +1,238 @@
+//! Compares the objects of a release with the live cluster.
+//!
+//! The API server predicts the result of each write in a dry run, so defaults, units and mutating webhooks cause no
+//! false differences.
+
+use castrum_planner::diff::{Fields, ObjectAction, ObjectChange, compare, fields};
+use castrum_planner::software::{ManualEdits, ReleaseChange};
+use futures_util::{StreamExt as _, stream};
+use serde_json::Value;
+
+use super::api::{Api, PatchType, string};
+use super::ownership::{HELM, Owner, without_fields_of};
+use super::releases::Revision;
+use crate::secrets::KnownSecrets;
+use crate::{Deployment, Error};
+
+const CONCURRENT_OBJECTS: usize = 8;
+
+/// The beginnings of the paths that servers and tools maintain. `last-applied-configuration` may also repeat a Secret's data.
+const BOOKKEEPING: [&str; 10] = [
+    "status.",
+    "metadata.managedFields",
+    "metadata.generation",
+    "metadata.resourceVersion",
+    "metadata.namespace",
+    "metadata.labels.app.kubernetes.io/managed-by",
+    "metadata.annotations.meta.helm.sh/",
+    "metadata.annotations.castrum.internal/",
+    "metadata.annotations.kubectl.kubernetes.io/last-applied-configuration",
+    "spec.template.metadata.annotations.kubectl.kubernetes.io/restartedAt",
+];
+
+/// An object of a manifest that exists in the cluster.
+struct LiveObject<'a> {
+    api: &'a Api,
+    path: String,
+    declared: &'a Value,
+    live: Value,
+}
+
+impl<'a> LiveObject<'a> {
+    /// `namespace` is that of the release.
+    async fn find(api: &'a Api, namespace: &str, declared: &'a Value) -> Result<Option<Self>, Error> {
+        let Some(path) = api.path_of(declared, namespace).await? else { return Ok(None) };
+        let live = api.get(&path).await?;
+        Ok((!live.is_null()).then_some(Self { api, path, declared, live }))
+    }
+
+    async fn dry_run(&self, patch: PatchType) -> Option<Value> {
+        let result = self
+            .api
+            .patch_as(&self.path, patch, &[("fieldManager", HELM), ("dryRun", "All")], self.declared)
+            .await;
+        result.ok().filter(Value::is_object)
+    }
+
+    /// The object after it is applied. `None` if the API would reject it now.
+    async fn predict(&self) -> Option<Value> {
+        match self.dry_run(PatchType::Apply).await {
+            Some(predicted) => Some(predicted),
+            None => self.dry_run(PatchType::Merge).await,
+        }
+    }
+
+    /// An edit that cannot be reverted, such as the growth of a claim, is not among the reverted ones.
+    async fn edits(&self) -> ManualEdits {
+        let Self { declared, live, .. } = self;
+        let wanted = visible_fields(declared);
+        let current = visible_fields(live);
+        let is_declared = |path: &String| {
+            wanted.contains_key(path)
+                || path.strip_prefix("data.").is_some_and(|key| declared["stringData"].get(key).is_some())
+        };
+
+        let mut edits = ManualEdits::default();
+        if wanted.iter().any(|(path, value)| current.get(path) != Some(value))
+            && let Some(predicted) = self.predict().await
+        {
+            let [before, after] = [live, &predicted]
+                .map(|object| visible_fields(&without_fields_of(Owner::Controller, live, object)));
+            if before
+                .keys()
+                .chain(after.keys())
+                .any(|path| is_declared(path) && before.get(path) != after.get(path))
+            {
+                edits.reverted.push(display_name(declared));
+            }
+        }
+
+        let unedited = visible_fields(&without_fields_of(Owner::Person, live, live));
+        let added = current.keys().filter(|path| !unedited.contains_key(*path) && !is_declared(path));
+        edits.kept.extend(added.map(|path| format!("{} {path}", display_name(declared))));
+        edits
+    }
+}
+
+/// The changes that people have made to the objects of `revision`. Skips objects that cannot be read, which the
+/// release's health reports.
+pub(super) async fn manual_edits(api: &Api, revision: &Revision) -> ManualEdits {
+    let of_objects = stream::iter(&revision.objects).map(|declared| async move {
+        Some(LiveObject::find(api, revision.namespace_of(declared), declared).await.ok()??.edits().await)
+    });
+    let mut all = ManualEdits::default();
+    for edits in of_objects.buffered(CONCURRENT_OBJECTS).collect::<Vec<_>>().await.into_iter().flatten() {
+        all.reverted.extend(edits.reverted);
+        all.kept.extend(edits.kept);
+    }
+    all
+}
+
+/// Reverts the edits that Helm cannot. Its client-side apply ignores the live state of custom resources, and its
+/// server-side apply fails if an edit has changed the key of a list item, such as the number of a Service's port.
+pub(super) async fn revert_edits(
+    api: &Api,
+    change: &ReleaseChange,
+    deployment: &Deployment,
+) -> Result<(), Error> {
+    if change.edited.is_empty() {
+        return Ok(());
+    }
+    let Some(revision) = Revision::of(api, &change.namespace, change.name.as_str()).await? else {
+        return Ok(());
+    };
+    for declared in revision.objects.iter().filter(|object| change.edited.contains(&display_name(object))) {
+        let Some(object) = LiveObject::find(api, &change.namespace, declared).await? else { continue };
+        let is_client_side_extension =
+            !deployment.release.server_side_apply && string(declared, "/apiVersion").contains('.');
+        if is_client_side_extension || object.dry_run(PatchType::Apply).await.is_none() {
+            api.patch_as(&object.path, PatchType::Merge, &[("fieldManager", HELM)], declared).await?;
+        }
+    }
+    Ok(())
+}
+
+/// What happens to each object if a release gets the objects `next`. `deployment` is `None` for an uninstall.
+pub(super) async fn object_changes(
+    api: &Api,
+    change: &ReleaseChange,
+    deployment: Option<&Deployment>,
+    next: &[Value],
+) -> Result<Vec<ObjectChange>, Error> {
+    let namespace = change.namespace.as_str();
+    let revision = Revision::of(api, namespace, change.name.as_str()).await?;
+    let installed = revision.as_ref().map_or(&[][..], |revision| &revision.objects);
+
+    let mut changes = Vec::new();
+    if let Some(deployment) = deployment {
+        let values = revision.as_ref().map_or(&Value::Null, Revision::values);
+        let secrets = KnownSecrets::new(deployment, values, installed.iter().chain(next));
+        let applied = stream::iter(next.iter().filter(|object| !is_hook(object)));
+        let applied = applied.map(|declared| {
+            object_change(api, namespace, find(installed, declared, namespace), declared, &secrets)
+        });
+        changes = applied.buffered(CONCURRENT_OBJECTS).collect().await;
+        changes.retain(|change: &ObjectChange| {
+            change.action != ObjectAction::Update || !change.fields.is_empty()
+        });
+    }
+
+    let is_kept = |object: &Value| object["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep";
+    let deleted =
+        installed.iter().filter(|object| find(next, object, namespace).is_none() && !is_kept(object));
+    changes.extend(deleted.map(|object| whole_object(object, ObjectAction::Delete)));
+    Ok(changes)
+}
+
+async fn object_change(
+    api: &Api,
+    namespace: &str,
+    installed: Option<&Value>,
+    declared: &Value,
+    secrets: &KnownSecrets,
+) -> ObjectChange {
+    let prediction = match LiveObject::find(api, namespace, declared).await {
+        Ok(None) => return whole_object(declared, ObjectAction::Create),
+        Ok(Some(object)) => object.predict().await.map(|predicted| [object.live, predicted]),
+        Err(_) => None,
+    };
+
+    // Without a prediction, for example until the same change has upgraded a CRD, compare the manifests.
+    let mut before = installed.map(visible_fields).unwrap_or_default();
+    let mut after = visible_fields(declared);
+    if let Some(objects) = prediction {
+        let [live, mut predicted] = objects.each_ref().map(visible_fields);
+        // Helm also removes the fields that an earlier client-side apply has set.
+        predicted.retain(|path, value| after.contains_key(path) || before.get(path) != Some(value));
+        before = live;
+        after = predicted;
+    }
+
+    let is_sensitive = |path: &str, value: &Value| {
+        (declared["kind"] == "Secret" && !path.starts_with("metadata.")) || secrets.occur_in(value)
+    };
+    ObjectChange {
+        fields: compare(&before, &after, is_sensitive),
+        ..whole_object(declared, ObjectAction::Update)
+    }
+}
+
+/// The changes that install `objects` in an empty cluster.
+pub(super) fn creations(objects: &[Value]) -> Vec<ObjectChange> {
+    objects
+        .iter()
+        .filter(|object| !is_hook(object))
+        .map(|object| whole_object(object, ObjectAction::Create))
+        .collect()
+}
+
+fn whole_object(object: &Value, action: ObjectAction) -> ObjectChange {
+    ObjectChange { object: display_name(object), action, fields: Vec::new() }
+}
+
+fn visible_fields(object: &Value) -> Fields {
+    let mut all = fields(object);
+    all.retain(|path, _| !BOOKKEEPING.iter().any(|prefix| path.starts_with(prefix)));
+    if object["kind"] == "CustomResourceDefinition" {
+        // Most of a schema is documentation.
+        all.retain(|path, _| path.rsplit('.').next() != Some("description"));
+    }
+    all
+}
+
+fn display_name(object: &Value) -> String {
+    format!("{}/{}", string(object, "/kind"), string(object, "/metadata/name"))
+}
+
+fn is_hook(object: &Value) -> bool {
+    object["metadata"]["annotations"].get("helm.sh/hook").is_some()
+}
+
+/// The version of `object` among `objects`. `namespace` is that of objects that name none.
+fn find<'a>(objects: &'a [Value], object: &Value, namespace: &str) -> Option<&'a Value> {
+    let key = |object: &Value| {
+        (display_name(object), object["metadata"]["namespace"].as_str().unwrap_or(namespace).to_owned())
+    };
+    let wanted = key(object);
+    objects.iter().find(|other| key(other) == wanted)
+}

@@ -1,0 +1,71 @@
+//! Recognizes the secrets of a release in rendered objects and in its notes.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use castrum_planner::diff::fields;
+use serde_json::Value;
+
+use crate::Deployment;
+
+/// A shorter value that only might be secret is not searched for, because it would match ordinary text.
+const MIN_INFERRED_BYTES: usize = 8;
+
+pub(crate) struct KnownSecrets {
+    /// The lines of each secret, and its base64 form. The longest come first, because one may contain another.
+    texts: Vec<String>,
+}
+
+impl KnownSecrets {
+    /// Collects the secrets of `deployment`, the data of the Secrets among `objects`, and those `installed_values` that may
+    /// have been secrets: the blueprint no longer says whether a removed value was one.
+    pub(crate) fn new<'a>(
+        deployment: &Deployment,
+        installed_values: &Value,
+        objects: impl Iterator<Item = &'a Value>,
+    ) -> Self {
+        let values = fields(&deployment.values.clone().into());
+        let mut inferred = Vec::new();
+        for (path, installed) in fields(installed_values) {
+            if values.get(&path).is_none_or(|value| deployment.secrets.iter().any(|secret| value == secret)) {
+                inferred.extend(installed.as_str().map(str::to_owned));
+            }
+        }
+        for secret in objects.filter(|object| object["kind"] == "Secret") {
+            let strings = |key: &str| {
+                secret[key].as_object().into_iter().flatten().filter_map(|(_, value)| value.as_str())
+            };
+            inferred.extend(strings("stringData").map(str::to_owned));
+            inferred
+                .extend(strings("data").filter_map(|data| String::from_utf8(BASE64.decode(data).ok()?).ok()));
+        }
+
+        let mut texts: Vec<String> =
+            inferred.iter().flat_map(|text| forms(text, MIN_INFERRED_BYTES)).collect();
+        texts.extend(deployment.secrets.iter().flat_map(|text| forms(text, 2)));
+        texts.sort_by_key(|text| std::cmp::Reverse(text.len()));
+        Self { texts }
+    }
+
+    pub(crate) fn occur_in(&self, value: &Value) -> bool {
+        match value {
+            Value::Array(items) => items.iter().any(|item| self.occur_in(item)),
+            Value::Object(map) => map.values().any(|item| self.occur_in(item)),
+            Value::String(text) => self.texts.iter().any(|secret| text.contains(secret)),
+            _ => self.texts.contains(&value.to_string()),
+        }
+    }
+
+    pub(crate) fn redact(&self, text: &str) -> String {
+        self.texts.iter().fold(text.to_owned(), |text, secret| text.replace(secret, "(sensitive)"))
+    }
+}
+
+/// The texts that reveal `secret`: its lines, which a template may indent, and its base64 form.
+fn forms(secret: &str, min_bytes: usize) -> Vec<String> {
+    let mut forms: Vec<_> =
+        secret.lines().map(str::trim).filter(|line| line.len() >= min_bytes).map(str::to_owned).collect();
+    if !forms.is_empty() {
+        forms.push(BASE64.encode(secret));
+    }
+    forms
+}
