@@ -271,3 +271,29 @@ fn reverted_pins_go_through_the_downgrade_checks() {
     let [_, error] = project.run("apply --yes", REFUSED);
     assert!(error.contains("pins other versions") && error.contains("forbidden change"), "{error}");
 }
+
+#[test]
+fn plan_shows_old_and_new_values_except_of_private_files() {
+    let project = Project::applied(&one_disk());
+    let host = |word: &str| {
+        let motd = json!({ "path": "/etc/motd", "content": format!("Welcome.\n{word}\n") });
+        json!({ "files": [motd, { "path": "/etc/token", "mode": "0600", "content": format!("hunter2-{word}") }] })
+    };
+    project.edit(|blueprint| blueprint["groups"]["agents"]["host"] = host("old"));
+    project.run("apply --yes", 0);
+    project.edit(|blueprint| {
+        let agents = &mut blueprint["groups"]["agents"];
+        agents["host"] = host("new");
+        agents["disks"][0]["size"] = json!("20GiB");
+    });
+
+    let [plan, _] = project.run("plan", 0);
+    for line in [
+        "disks[/data].size: 10GiB -> 20GiB",
+        "[/etc/motd]: old -> new",
+        "[/etc/token]: (sensitive) -> (sensitive)",
+    ] {
+        assert!(plan.contains(line), "{plan}");
+    }
+    assert!(!String::from_utf8_lossy(&project.read(STATE)).contains("hunter2"));
+}

@@ -12,6 +12,7 @@ pub(crate) mod check;
 mod data_loss;
 pub(crate) mod execute;
 pub(crate) mod frontend;
+mod infrastructure;
 pub(crate) mod intent;
 pub(crate) mod operation;
 pub(crate) mod prepare;

@@ -1,7 +1,9 @@
 //! Describes changes and failures in messages.
 
 use castrum_config::stack::{ChangeClass, Reversibility};
+use castrum_model::names::Digest;
 use castrum_planner::change::Difference;
+use castrum_planner::lock::Attribute;
 use castrum_planner::safety::Violation;
 use castrum_provider::{Failure, FailureClass};
 use castrum_state::text::{chain, clean};
@@ -22,6 +24,13 @@ pub fn change_class(class: ChangeClass, undo: Reversibility) -> String {
 /// Describes a difference in one line, for example `setting quotaBytes, 1 -> 2 (restart): REASON`.
 pub fn difference_sentence(difference: &Difference) -> String {
     let values = match (&difference.from, &difference.to) {
+        // Digests tell a reader nothing.
+        (Some(from), Some(to))
+            if matches!(difference.attribute, Attribute::Input(_))
+                && [from, to].iter().any(|value| value.parse::<Digest>().is_ok()) =>
+        {
+            String::new()
+        }
         (Some(from), Some(to)) => format!(", {} -> {}", clean(from), clean(to)),
         _ => String::new(),
     };

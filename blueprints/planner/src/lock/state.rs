@@ -9,6 +9,7 @@ use castrum_model::names::{ComponentName, NodeName, Role, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::{AppliedConfig, AppliedConfigs, IrreversibleChanges, MachineConfigs, NodeLifecycle};
+use crate::diff::Fields;
 
 /// The facts about a cluster that cannot be observed: members, operations in progress and the applied configuration.
 ///
@@ -30,6 +31,8 @@ pub struct ClusterState {
     applied_components: AppliedConfigs,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     applied_machines: MachineConfigs,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    applied_infrastructure: BTreeMap<String, Fields>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     backed_up_changes: IrreversibleChanges,
 }
@@ -82,6 +85,8 @@ pub enum StateChange {
     BeginRollout { components: BTreeMap<ComponentName, AppliedConfig>, undeployed: BTreeSet<ComponentName> },
     /// Records the specification of the machines of each group.
     SetAppliedMachines(MachineConfigs),
+    /// Records the values that later plans show as the old ones.
+    SetAppliedInfrastructure(BTreeMap<String, Fields>),
     /// Records that a backup was taken before these irreversible changes.
     RecordBackup(IrreversibleChanges),
     /// Records that the cluster has converged: every node has this configuration and its declared role.
@@ -124,6 +129,11 @@ impl ClusterState {
     /// The specification that the machines of each group were created with.
     pub fn applied_machines(&self) -> &MachineConfigs {
         &self.applied_machines
+    }
+
+    /// The settings of sites, shared resources and groups when the cluster last converged. They are only for display.
+    pub fn applied_infrastructure(&self) -> &BTreeMap<String, Fields> {
+        &self.applied_infrastructure
     }
 
     /// The irreversible changes in progress for which a backup has been taken.
@@ -231,6 +241,7 @@ impl ClusterState {
                 }
             }
             StateChange::SetAppliedMachines(machines) => self.applied_machines = machines,
+            StateChange::SetAppliedInfrastructure(values) => self.applied_infrastructure = values,
             StateChange::RecordBackup(changes) => self.backed_up_changes.extend(changes),
             StateChange::EndRollout { components, machines } => {
                 self.applied_components =

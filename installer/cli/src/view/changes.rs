@@ -7,11 +7,13 @@ use castrum_engine::text::{change_class, difference_sentence, violation_sentence
 use castrum_model::names::NodeName;
 use castrum_planner::change::{Change, Difference, MachineChange};
 use castrum_planner::data_loss::DataLossPlan;
+use castrum_planner::diff::ObjectChange;
 use castrum_planner::safety::{DisruptionReport, Violation};
 use castrum_planner::software::SoftwarePlan;
 use castrum_state::text::clean;
 use serde_json::{Value, json};
 
+use super::diff::object_lines;
 use super::names::ranges;
 use super::style::{Text, Tone};
 use super::{Opts, document};
@@ -24,6 +26,7 @@ const MAX_SHOWN: usize = 6;
 pub struct Changes<'a> {
     pub components: &'a [Change],
     pub machines: &'a [MachineChange],
+    pub infrastructure: &'a [ObjectChange],
     pub disruption: &'a DisruptionReport,
     pub software: &'a SoftwarePlan,
     pub data_loss: &'a DataLossPlan,
@@ -34,6 +37,7 @@ impl<'a> Changes<'a> {
         Self {
             components: &plan.changes,
             machines: &plan.machines,
+            infrastructure: &plan.infrastructure,
             disruption: &plan.disruption,
             software: &plan.software,
             data_loss: &plan.data_loss,
@@ -41,6 +45,10 @@ impl<'a> Changes<'a> {
     }
 
     pub(crate) fn write(self, text: &mut Text) {
+        if !self.infrastructure.is_empty() {
+            text.heading("Changed values");
+            object_lines(text, self.infrastructure, 2);
+        }
         change_lines(text, self.components, self.machines);
         disruption_lines(text, self.disruption);
         super::software::plan_lines(text, self.software);
@@ -49,6 +57,7 @@ impl<'a> Changes<'a> {
     /// Adds the changes and the disruption report to the JSON object `fields`.
     pub(crate) fn add_to(self, mut fields: Value) -> Value {
         fields["changes"] = json!(self.components);
+        fields["infrastructure"] = json!(self.infrastructure);
         fields["machines"] = json!(self.machines);
         fields["disruption"] = disruption_json(self.disruption);
         fields["software"] = json!(self.software);

@@ -20,6 +20,7 @@ use super::applied::record_applied;
 use super::approve::{Approval, ApprovedPlan};
 use super::data_loss::{back_up_before_loss, guard_deletions};
 use super::frontend::Frontend;
+use super::infrastructure::declared_values;
 use super::intent::Goal;
 use super::operation::{Operation, RunResult, classify};
 use super::prepare::Plan;
@@ -342,6 +343,7 @@ fn record_outcome(
     if outcome.progress == Some(Progress::Converged) {
         let machines = machine_configs(&context.blueprint, &sites.capabilities());
         lock.state.apply(StateChange::EndRollout { components, machines });
+        lock.state.apply(StateChange::SetAppliedInfrastructure(declared_values(context, desired)));
         let stale_sites = sites.possibly_stale(&outcome.observed);
         lock.pins.forget_unused(&context.blueprint, &outcome.observed, &stale_sites);
     }

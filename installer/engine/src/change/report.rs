@@ -5,12 +5,14 @@ use std::collections::BTreeSet;
 use castrum_model::names::{ResourcePath, Timestamp};
 use castrum_planner::change::{Change, DeployedVersions, MachineChange};
 use castrum_planner::data_loss::DataLossPlan;
+use castrum_planner::diff::ObjectChange;
 use castrum_planner::lock::Lock;
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Action, Forecast, Progress};
 use castrum_planner::safety::{DisruptionReport, check_disruption};
 use castrum_planner::software::SoftwarePlan;
 
+use super::infrastructure::changed_values;
 use super::safeguards::{refuse_conflicts, refuse_forbidden, refuse_violations};
 use crate::access::preview::Preview;
 use crate::access::site_preflight::{SiteFailure, refuse_failures};
@@ -24,6 +26,8 @@ pub struct PlanReport {
     pub changes: Vec<Change>,
     /// Changes to machines since they were created.
     pub machines: Vec<MachineChange>,
+    /// The old and new values of sites, shared resources, disks and host files.
+    pub infrastructure: Vec<ObjectChange>,
     pub disruption: DisruptionReport,
     /// The changes to releases, which follow the steps of `forecast`.
     pub software: SoftwarePlan,
@@ -87,8 +91,18 @@ impl Preview {
         for path in removed_paths(&forecast) {
             blocked_removals.remove(path);
         }
-        let (machines, report) = (self.machines.clone(), self.report(forecast));
-        Ok(PlanReport { changes, machines, disruption, blocked_removals, deployed_versions, ..report })
+        let report = self.report(forecast);
+        let infrastructure =
+            if report.has_steps() { changed_values(context, &self.desired) } else { Vec::new() };
+        Ok(PlanReport {
+            changes,
+            machines: self.machines.clone(),
+            infrastructure,
+            disruption,
+            blocked_removals,
+            deployed_versions,
+            ..report
+        })
     }
 
     /// A report that lists only the steps of `forecast`.
@@ -97,6 +111,7 @@ impl Preview {
             forecast,
             changes: Vec::new(),
             machines: Vec::new(),
+            infrastructure: Vec::new(),
             disruption: DisruptionReport::default(),
             data_loss: DataLossPlan::default(),
             software: SoftwarePlan::default(),

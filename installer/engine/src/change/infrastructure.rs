@@ -1,0 +1,70 @@
+//! The old and new values of infrastructure and host files. Providers and nodes report only digests, so the state keeps the
+//! values.
+
+use std::collections::BTreeMap;
+
+use castrum_config::host::HostFile;
+use castrum_model::names::Digest;
+use castrum_model::resource::ResourceSpec;
+use castrum_planner::desired::Desired;
+use castrum_planner::diff::{Fields, ObjectAction, ObjectChange, compare, fields};
+use serde_json::{Value, json};
+
+use crate::project::context::Context;
+
+/// Precedes the digest that stands for a file that may hold a secret.
+const HIDDEN: &str = "hidden:";
+
+/// The declared values, by the name under which a plan shows them. The properties of machines have their own record.
+pub(super) fn declared_values(context: &Context, desired: &Desired) -> BTreeMap<String, Fields> {
+    let mut all = BTreeMap::new();
+    for (name, site) in &context.blueprint.sites {
+        all.insert(format!("site {name}"), fields(&json!({ "settings": site.settings })));
+    }
+    for (path, spec) in desired.resources.iter() {
+        if matches!(spec, ResourceSpec::Firewall(_) | ResourceSpec::LoadBalancer(_)) {
+            all.insert(path.to_string(), fields(&json!(spec)));
+        }
+    }
+
+    for (name, group) in &context.blueprint.groups {
+        let mut values = Fields::new();
+        values.insert("openPorts".to_owned(), group.open_ports.iter().map(ToString::to_string).collect());
+        for disk in &group.disks {
+            values.insert(format!("disks[{}].size", disk.mount), format!("{}GiB", disk.size_gib).into());
+        }
+        for file in &group.host.files {
+            values.insert(
+                format!("host.files[{}]", file.path),
+                recorded_content(context, desired, file).into(),
+            );
+            values.insert(format!("host.files[{}].mode", file.path), file.mode.clone().into());
+        }
+        all.insert(format!("group {name}"), values);
+    }
+    all
+}
+
+/// Hides a file that not every user of the node may read, or that contains a value which was passed for a variable.
+fn recorded_content(context: &Context, desired: &Desired, file: &HostFile) -> String {
+    let content = file.content.clone().unwrap_or_default();
+    let is_public = u32::from_str_radix(&file.mode, 8).is_ok_and(|mode| mode & 0o004 != 0);
+    let mut inputs = context.document.variables.values().filter_map(|variable| variable.input.as_ref());
+    let is_in_content = |input: &Value| content.contains(input.as_str().unwrap_or(&input.to_string()));
+    if is_public && !inputs.any(is_in_content) {
+        return content;
+    }
+    format!("{HIDDEN}{}", Digest::of_json(&(&desired.cluster, content)))
+}
+
+/// The values that differ from those with which the cluster last converged.
+pub(super) fn changed_values(context: &Context, desired: &Desired) -> Vec<ObjectChange> {
+    let changes = declared_values(context, desired).into_iter().filter_map(|(object, declared)| {
+        let applied = desired.state.applied_infrastructure().get(&object)?;
+        let fields = compare(applied, &declared, |_, value| {
+            value.as_str().is_some_and(|text| text.starts_with(HIDDEN))
+        });
+        (!fields.is_empty()).then_some(ObjectChange { object, action: ObjectAction::Update, fields })
+    });
+    changes.collect()
+}
