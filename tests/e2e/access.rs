@@ -62,7 +62,7 @@ pub fn assert_agent_key_opens_only_its_own_api(world: &TestCluster) {
 /// Issues an admin certificate, and uses it on a Kubernetes master's router and its other ports with mutual TLS.
 pub fn assert_admin_certificate_opens_the_router(world: &TestCluster) {
     let issue = |args: &[&str]| {
-        let ran = world.start(&[&["admin-cert", "--user", "alice"], args].concat()).wait(LIMIT);
+        let ran = world.start(&[&["keys", "admin-cert", "--user", "alice"], args].concat()).wait(LIMIT);
         assert_eq!(ran.code, 0, "{}", ran.tail());
         ran
     };

@@ -83,7 +83,7 @@ fn restore_supersedes_a_failed_one_and_needs_only_one_master() {
     start_and_kill_invalid_restore(&world, backup);
     // The restore must power on the master that took the backup.
     world.set_power(&["masters-1"], PowerState::Off);
-    world.run_ok(&["restore", name, "--yes"]);
+    world.run_ok(&["backup", "restore", name, "--yes"]);
     assert_etcd_matches_backup(&world);
     world.assert_converged();
 
@@ -108,11 +108,11 @@ fn backup_restores_into_a_new_cluster() {
     std::fs::remove_dir_all(world.dir().join(".castrum")).expect("the state directory");
     world.apply_ok();
     assert_ne!(world.id().as_str(), old_cluster_id);
-    let refused = run(&world, &["restore", &store, "--yes"]);
+    let refused = run(&world, &["backup", "restore", &store, "--yes"]);
     assert_eq!(refused.code, 24, "{}", refused.tail());
     assert!(refused.stderr.contains(&format!("--from-cluster {old_cluster_id}")), "{}", refused.tail());
     assert_eq!(get(&world, "masters-1", "legion"), "");
-    let restoring = world.start(&["restore", &store, "--from-cluster", &old_cluster_id, "--yes"]);
+    let restoring = world.start(&["backup", "restore", &store, "--from-cluster", &old_cluster_id, "--yes"]);
     let restored = restoring.wait(APPLY_TIMEOUT);
     assert_eq!(restored.code, 0, "{}", restored.tail());
     assert_eq!(get(&world, "masters-1", "legion"), "tenth");
@@ -132,7 +132,7 @@ fn start_and_kill_invalid_restore(world: &TestCluster, template: &Value) {
     let mut writer = BackupWriter::new(&world.keyring(), &metadata, &path, out).expect("a writer");
     writer.write(bytes).expect("encrypted");
     writer.finish().expect("complete");
-    let restore = world.start(&["restore", &metadata.name, "--yes"]);
+    let restore = world.start(&["backup", "restore", &metadata.name, "--yes"]);
     poll_until(APPLY_TIMEOUT, "a master to fail", || {
         let statuses = world.statuses();
         let mut notes = statuses.values().filter_map(|it| it.status.components.get("etcd")?.note.as_ref());
@@ -144,7 +144,7 @@ fn start_and_kill_invalid_restore(world: &TestCluster, template: &Value) {
 /// Deletes two of three masters. The third restores the backups and adds the new masters.
 fn assert_restore_with_one_surviving_master(world: &TestCluster, name: &str) {
     world.delete_machines(&["masters-1", "masters-3"]);
-    let restored = world.start(&["restore", name, "--yes"]).wait(APPLY_TIMEOUT);
+    let restored = world.start(&["backup", "restore", name, "--yes"]).wait(APPLY_TIMEOUT);
     assert_eq!(restored.code, 0, "{}", restored.tail());
     eprintln!("re-created two of three masters in {:?}", restored.took);
     assert_eq!(get(world, "masters-3", "legion"), "tenth");
@@ -166,14 +166,14 @@ pub(crate) fn backup_for<'a>(listed: &'a Value, component: &str) -> &'a Value {
 fn assert_etcd_restore(world: &TestCluster, name: &str) {
     put(world, "cohort", "first");
     let before = world.units();
-    let refused = run(world, &["restore", name]);
+    let refused = run(world, &["backup", "restore", name]);
     assert_eq!(refused.code, 64, "`restore` should require confirmation\n{}", refused.tail());
     assert_eq!(get(world, "masters-2", "legion"), "ninth");
     // Passes the backup by path, like one stored outside the project.
     let elsewhere = world.dir().join("elsewhere.castrum-backup");
     std::fs::copy(world.dir().join(format!(".castrum/backups/{name}.castrum-backup")), &elsewhere)
         .expect("copied");
-    let restored = run(world, &["restore", elsewhere.to_str().expect("a path"), "--yes"]);
+    let restored = run(world, &["backup", "restore", elsewhere.to_str().expect("a path"), "--yes"]);
     assert_eq!(restored.code, 0, "{}", restored.tail());
     eprintln!("a restore took {:?}", restored.took);
     assert_etcd_matches_backup(world);
@@ -187,7 +187,7 @@ fn assert_etcd_restore(world: &TestCluster, name: &str) {
 }
 
 fn assert_apply_completes_killed_restore(world: &TestCluster, name: &str) {
-    let mut restore = world.follow(&["restore", name, "--yes"]);
+    let mut restore = world.follow(&["backup", "restore", name, "--yes"]);
     restore.wait_for_event("a master's manifest to be published", |event| {
         is_step_event(event, "step-started", "publish masters-1")
     });
@@ -202,7 +202,7 @@ fn assert_restore_after_losing_all_masters(world: &TestCluster, name: &str) {
     world.delete_machines(&MASTERS);
     let refused = world.apply();
     assert_eq!(refused.code, 24, "`apply` should refuse to bootstrap an empty cluster\n{}", refused.tail());
-    let restored = world.start(&["restore", name, "--yes"]).wait(APPLY_TIMEOUT);
+    let restored = world.start(&["backup", "restore", name, "--yes"]).wait(APPLY_TIMEOUT);
     assert_eq!(restored.code, 0, "{}", restored.tail());
     eprintln!("re-created all masters in {:?}", restored.took);
     for master in MASTERS {
@@ -251,7 +251,7 @@ fn json(ran: &RunOutput) -> Value {
 }
 
 pub(crate) fn take_backup(world: &TestCluster, more: &[&str]) -> Value {
-    let ran = run(world, &[&["backup", "-o", "json"], more].concat());
+    let ran = run(world, &[&["backup", "create", "-o", "json"], more].concat());
     eprintln!("a backup took {:?}", ran.took);
     json(&ran)
 }

@@ -31,11 +31,11 @@ fn crashes_are_reported_with_their_cause() {
     world.destroy_ok();
 }
 
-/// Asserts that `apply` (whose result is `ran`), `status` and `explain wait` all show `cause` in the log of a
+/// Asserts that `apply` (whose result is `ran`), `status` and `run waits` all show `cause` in the log of a
 /// crashed unit.
 fn assert_log_is_shown(world: &TestCluster, ran: &RunOutput, cause: &str) {
     let run = |args: &[&str]| world.start(args).wait(APPLY_TIMEOUT);
-    for ran in [ran, &run(&["status"]), &run(&["explain", "wait"])] {
+    for ran in [ran, &run(&["status"]), &run(&["run", "waits"])] {
         let mut lines = ran.stdout.lines().chain(ran.stderr.lines());
         assert!(lines.any(|line| line.starts_with("  | ") && line.contains(cause)), "{}", ran.tail());
     }

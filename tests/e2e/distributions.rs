@@ -45,6 +45,6 @@ fn apply(world: &TestCluster, (master, others): Versions) {
 }
 
 fn back_up(world: &TestCluster) {
-    world.run_ok(&["backup"]);
+    world.run_ok(&["backup", "create"]);
     world.run_ok(&["backup", "verify"]);
 }

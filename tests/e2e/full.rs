@@ -74,7 +74,7 @@ fn assert_custom_check_affects_health(world: &TestCluster) {
         crate::world::poll_until(Duration::from_mins(2), "the custom check to fail", || {
             if wait_for_check("1").code == 0 { Err("the check still passes".to_owned()) } else { Ok(()) }
         });
-        let waits = world.start(&["explain", "wait", "agents-1", "--output", "json"]).wait(READY_TIMEOUT);
+        let waits = world.start(&["run", "waits", "agents-1", "--output", "json"]).wait(READY_TIMEOUT);
         assert!(waits.stdout.contains(expected), "{}", waits.stdout);
         world.ssh("agents-1", &format!("rm /tmp/{marker}"));
         assert_eq!(wait_for_check("30").code, 0, "the check does not recover");

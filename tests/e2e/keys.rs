@@ -80,7 +80,7 @@ fn assert_no_write_lost(world: &TestCluster, masters: &[String], written: u64) {
 }
 
 fn assert_key_list_shows_new_ca(world: &TestCluster) {
-    let listed = world.start(&["keys", "--output", "json"]).wait(COMMAND_TIMEOUT);
+    let listed = world.start(&["keys", "list", "--output", "json"]).wait(COMMAND_TIMEOUT);
     assert_eq!(listed.code, 0, "{}", listed.tail());
     let listed: Value = serde_json::from_str(&listed.stdout).expect("json");
     assert_eq!(

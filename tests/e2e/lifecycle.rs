@@ -93,7 +93,7 @@ fn restore_returns_to_the_backup(world: &TestCluster) {
     let etcd = backup_for(&backups, "etcd")["name"].as_str().expect("the name is a string");
     put(world, "written", "after-backup");
 
-    succeed(world, &["restore", etcd, "--yes"]);
+    succeed(world, &["backup", "restore", etcd, "--yes"]);
     for master in MASTERS {
         assert_eq!(get(world, master, "written"), "before-backup", "{master}");
     }

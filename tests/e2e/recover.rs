@@ -1,4 +1,4 @@
-//! Tests `castrum recover` after `.castrum/` and the keyring's key are lost. The cluster gets new keys, and
+//! Tests `castrum state recover` after `.castrum/` and the keyring's key are lost. The cluster gets new keys, and
 //! no component restarts.
 
 use std::collections::BTreeMap;
@@ -61,7 +61,7 @@ fn recover_uses_the_blueprint_login_on_existing_hosts() {
     world.apply_ok();
     let units = world.units();
     delete_local_state(&world);
-    let ran = world.start(&["recover", "--yes"]).wait(APPLY_TIMEOUT);
+    let ran = world.start(&["state", "recover", "--yes"]).wait(APPLY_TIMEOUT);
     assert_eq!(ran.code, 0, "{}", ran.tail());
     eprintln!("recovered after {:?}", ran.took);
     let order = ["masters-1", "masters-2", "masters-3", "agents-1"].map(|node| format!("re-enroll {node}"));
@@ -100,18 +100,18 @@ fn assert_missing_keyring_is_reported(world: &TestCluster) {
         let ran = world.start(args).wait(READY_TIMEOUT);
         assert_eq!(ran.code, code, "{args:?}\n{}", ran.tail());
         assert!(
-            ran.stderr.contains("is missing") && ran.stderr.contains("castrum recover"),
+            ran.stderr.contains("is missing") && ran.stderr.contains("castrum state recover"),
             "{}",
             ran.tail()
         );
     }
 }
 
-/// Starts `castrum recover` as a user whose home directory has the SSH key listed in the blueprint.
+/// Starts `castrum state recover` as a user whose home directory has the SSH key listed in the blueprint.
 fn start(world: &TestCluster, key: &UserSshKey, args: &[&str]) -> RunningProcess {
     let cache = castrum_artifacts::Cache::default_root();
     let mut command = world.castrum_in(world.dir());
-    command.arg("recover").args(args).env("HOME", &key.home).env_remove("SSH_AUTH_SOCK");
+    command.args(["state", "recover"]).args(args).env("HOME", &key.home).env_remove("SSH_AUTH_SOCK");
     command.env("XDG_CACHE_HOME", cache.parent().expect("a directory"));
     RunningProcess::start(command, world.dir())
 }

@@ -156,7 +156,7 @@ fn assert_etcd_alarm_blocks_rollout(world: &TestCluster, master: &str) {
     world.edit(RELEASES, &format!("{RELEASES}, settings: {{ {QUOTA} }}"));
     let changing = world.start(&["apply", "--yes"]);
     poll_until(APPLY_TIMEOUT, "the change to wait for the alarm", || {
-        let waits = run(world, &["explain", "wait"], &[]);
+        let waits = run(world, &["run", "waits"], &[]);
         ok_if(waits.stdout.contains("check alarms of etcd"))
     });
     assert_eq!(world.units(), before, "something was restarted in spite of the alarm");

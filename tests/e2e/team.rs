@@ -79,12 +79,12 @@ fn fresh_checkout_restores_a_lost_master_from_s3() {
     // Kills the backup after its first chunk is uploaded. The partial backup is not listed, and the next
     // backup deletes it.
     s3.control("rule?part=/backup/&do=after");
-    let cut_off = ada.spawn(&["backup"]);
+    let cut_off = ada.spawn(&["backup", "create"]);
     s3.wait_for_held_request();
     cut_off.kill();
     s3.control("open");
     assert_eq!((backup_chunks(&s3), ada.backups()), (1, vec![]));
-    ada.run(0, &["backup"]);
+    ada.run(0, &["backup", "create"]);
     let backups = ada.backups();
     assert_eq!((backup_chunks(&s3), backups.len()), (1, 1), "{backups:?}");
 
@@ -92,7 +92,7 @@ fn fresh_checkout_restores_a_lost_master_from_s3() {
     let ben = Operator::new(&world, world.dir().join("ben"));
     assert_eq!(ben.backups(), backups);
     ben.run(24, &["apply", "--yes"]);
-    let restored = ben.run(0, &["restore", &backups[0], "--yes"]);
+    let restored = ben.run(0, &["backup", "restore", &backups[0], "--yes"]);
     eprintln!("restored from the bucket after {:?}", restored.took);
     let legion = world.exec("masters-1", &format!("{ETCDCTL} get --print-value-only legion"));
     assert_eq!(legion.trim(), "tenth");

@@ -1,4 +1,4 @@
-//! Runs the example systemd unit for `apply --watch`.
+//! Runs the example systemd unit for `watch`.
 
 use std::fs;
 use std::process::Command;

@@ -174,7 +174,7 @@ impl Site {
         let path = self.testbed.dir.join("cluster.yaml");
         std::fs::write(&path, format!("{blueprint:#}")).expect("a blueprint");
         let mut check = Command::new(program("castrum"));
-        check.args(["provider", "check", self.provider, "--yes", "--site", SITE, "--blueprint"]).arg(path);
+        check.args(["provider", "check", self.provider, "--yes", "--site", SITE, "--file"]).arg(path);
         assert!(check.args(arguments).status().expect("`castrum` starts").success());
     }
 }

@@ -11,7 +11,7 @@ use crate::names::{ClusterId, ComponentName, Digest, NodeName};
 
 /// The directory of a config tree, and the link in a release, that holds the component's secret files.
 pub const SECRETS_DIR: &str = "secrets";
-/// The file next to [`SECRETS_DIR`] in which a master keeps the keyring's seeds for `castrum recover`.
+/// The file next to [`SECRETS_DIR`] in which a master keeps the keyring's seeds for `castrum state recover`.
 pub const SEEDS_FILE: &str = "seeds.json";
 
 /// The secret files that one component needs on one node.

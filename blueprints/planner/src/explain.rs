@@ -165,8 +165,8 @@ impl Blocked {
             | Condition::NodeProblem
             | Condition::Manifest { .. }
             | Condition::Availability { .. } => node.map(|node| format!("node logs {node} agent")),
-            Condition::Component { component } => Some(format!("explain wait {component}")),
-            Condition::Canary { node } => Some(format!("explain wait {node}")),
+            Condition::Component { component } => Some(format!("run waits {component}")),
+            Condition::Canary { node } => Some(format!("run waits {node}")),
             Condition::UpgradeGate { node, component, .. } => Some(format!("node logs {node} {component}")),
             Condition::Preflight => node.map(|node| format!("preflight {node}")),
             Condition::OperatorAction => Some("get resources".to_owned()),

@@ -1,4 +1,4 @@
-//! The definition of a healthy cluster that `apply`, `status`, `wait-for`, `apply --watch` and the dashboard share.
+//! The definition of a healthy cluster that `apply`, `status`, `wait-for`, `watch` and the dashboard share.
 //!
 //! | layer | healthy if |
 //! |---|---|

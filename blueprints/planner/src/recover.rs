@@ -1,4 +1,4 @@
-//! Plans `castrum recover`: compares each machine's provider label with the identity that its agent reports.
+//! Plans `castrum state recover`: compares each machine's provider label with the identity that its agent reports.
 //!
 //! ```text
 //! label ────┐                         certain: both agree         missing: declared, but not found

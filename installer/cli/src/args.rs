@@ -3,11 +3,14 @@
 mod backup;
 mod bundle;
 mod conflicts;
+mod help;
 mod keys;
 mod kubernetes;
 mod logs;
 mod machine;
 mod package;
+mod run;
+mod state;
 mod watch;
 
 use std::path::PathBuf;
@@ -18,21 +21,24 @@ use clap_complete::Shell;
 
 use crate::view::graph::GraphFormat;
 
-pub use backup::{Backup, BackupCommand, BackupCreate, BackupVerify, Restore};
+pub use backup::{Backup, BackupCreate, BackupVerify, Restore};
 pub use bundle::{Bundle, BundleCreate};
 pub use conflicts::reject_ignored;
-pub use keys::{AdminCert, Keys, KeysCommand};
+pub use help::{usage_hint, with_headings};
+pub use keys::{AdminCert, Keys};
 pub use kubernetes::{Kubeconfig, Kubectl};
 pub use logs::Logs;
 pub use machine::{
     BootDevice, Console, Image, ImageBuild, ImagePush, ImageTarget, Power, PowerStart, PowerStop,
 };
-pub use package::{EditOptions, Package, PackageInstall};
+pub use package::{Package, PackageInstall};
+pub use run::{Events, Run, Timeline};
+pub use state::{Forget, Recover, State, Unlock};
 pub use watch::Watch;
 
 /// Provision and operate a cluster on any infrastructure from one blueprint file.
 #[derive(Debug, Parser)]
-#[command(name = "castrum", version, max_term_width = 100, disable_help_subcommand = true)]
+#[command(name = "castrum", version, max_term_width = 100)]
 pub struct Cli {
     #[command(subcommand)]
     pub command: Command,
@@ -42,7 +48,18 @@ pub struct Cli {
 
 /// Options that apply to every command.
 #[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Global options")]
 pub struct Global {
+    /// Path of the blueprint file
+    #[arg(
+        short,
+        long,
+        global = true,
+        value_name = "BLUEPRINT",
+        default_value = "cluster.yaml",
+        env = "CASTRUM_BLUEPRINT"
+    )]
+    pub file: PathBuf,
     /// Output format
     #[arg(short, long, global = true, value_enum, default_value_t = Format::Table, env = "CASTRUM_OUTPUT")]
     pub output: Format,
@@ -88,26 +105,12 @@ pub enum Format {
     Yaml,
 }
 
-/// The blueprint file, as a positional argument.
+/// The commands that act on a whole blueprint also take its path without `-f`.
 #[derive(Debug, Clone, Args)]
 pub struct Blueprint {
-    /// Path of the blueprint file
-    #[arg(value_name = "BLUEPRINT", default_value = "cluster.yaml", env = "CASTRUM_BLUEPRINT")]
-    pub file: PathBuf,
-}
-
-/// The blueprint file as `--file`, for commands that have other positional arguments.
-#[derive(Debug, Clone, Args)]
-pub struct BlueprintOption {
-    /// Path of the blueprint file
-    #[arg(
-        short = 'f',
-        long = "file",
-        value_name = "BLUEPRINT",
-        default_value = "cluster.yaml",
-        env = "CASTRUM_BLUEPRINT"
-    )]
-    pub file: PathBuf,
+    /// Short for `--file BLUEPRINT`
+    #[arg(value_name = "BLUEPRINT")]
+    pub path: Option<PathBuf>,
 }
 
 /// The flag of every command that changes something.
@@ -144,65 +147,67 @@ impl From<DryRun> for Approval {
     }
 }
 
-/// The subcommands of `castrum`.
+/// The subcommands of `castrum`, in the order of the help.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Create a commented starter blueprint
+    /// Create a commented starter blueprint (`-` prints it)
     Init(Init),
     /// Check a blueprint and report all errors and warnings (`-` reads standard input)
     Validate(Blueprint),
-    /// Format a blueprint, keeping its comments (`-` formats standard input to standard output)
+    /// Format a blueprint, keeping its comments (`-` reads standard input)
     Fmt(Fmt),
-    /// Describe a blueprint field, or show what is blocking the cluster (`explain wait`)
+    /// Describe a blueprint field
     Explain(Explain),
+    /// Print the dependency graph
+    Graph(Graph),
+    /// Check that machines meet the stack's requirements
+    Preflight(Preflight),
     /// Preview the changes that `apply` would make
     Plan(Plan),
-    /// Create or update the cluster to match the blueprint
+    /// Create or update the cluster to match the blueprint, or a plan from `plan --out`
     Apply(Apply),
-    /// Upgrade the pinned packages and roll them out to the nodes
-    Upgrade(Upgrade),
     /// Change the node count of groups, in both the blueprint and the cluster
     Scale(Scale),
-    /// Search, describe, install, uninstall and list charts and their releases
-    #[command(subcommand)]
-    Package(Package),
+    /// Upgrade the pinned packages and roll them out to the nodes
+    Upgrade(Upgrade),
     /// Roll back to the packages that were pinned before the last upgrade
     Rollback(Rollback),
-    /// Regain access to the cluster and create a new keyring after `.castrum/` was lost
-    Recover(Recover),
-    /// Back up etcd and the data of releases, or list and verify backups
-    Backup(Backup),
-    /// Replace the data of etcd or of releases with backups
-    Restore(Restore),
-    /// List the cluster's keys, rotate them, or re-encrypt the keyring
-    Keys(Keys),
-    /// Issue a short-lived client certificate for the admin router
-    AdminCert(AdminCert),
+    /// Keep repairing drift and renewing certificates; never applies a change of yours
+    Watch(Watch),
+    /// Delete the cluster and all its resources and data
+    Destroy(Destroy),
+    /// Show the status of the cluster
+    Status(Status),
+    /// List components, resources, checks and other objects
+    Get(Get),
+    /// Search the logs that the masters have collected, also of removed nodes and pods
+    Logs(Logs),
+    /// Wait until the cluster meets a condition
+    WaitFor(WaitFor),
+    /// Serve a read-only dashboard on this machine, and print its link
+    Ui(Ui),
     /// Write a kubeconfig file with a short-lived client certificate
     Kubeconfig(Kubeconfig),
     /// Run the cluster's version of kubectl as an administrator
     Kubectl(Kubectl),
-    /// Show the status of the cluster
-    Status(Status),
-    /// Serve a read-only dashboard on this machine, and print its link
-    Ui(Ui),
-    /// Check that machines meet the stack's requirements
-    Preflight(Preflight),
-    /// Wait until the cluster meets a condition
-    WaitFor(WaitFor),
-    /// List nodes, components, resources, checks and other objects
-    Get(Get),
-    /// Search the logs that the masters have collected, also of removed nodes and pods
-    Logs(Logs),
-    /// Show the events recorded in the journal
-    Events(Events),
-    /// Show how long each step of a run took
-    Timeline(Timeline),
-    /// Print the dependency graph
-    Graph(Graph),
-    /// Access, cordon, drain, replace or power-cycle a node
+    /// List, access, cordon, drain, replace or power-cycle nodes
     #[command(subcommand)]
     Node(Node),
+    /// Search, describe, install, uninstall and list charts and their releases
+    #[command(subcommand)]
+    Package(Package),
+    /// Create, list, verify and restore backups of etcd and of releases
+    #[command(subcommand)]
+    Backup(Backup),
+    /// List and rotate the cluster's keys, or issue a certificate
+    #[command(subcommand)]
+    Keys(Keys),
+    /// Recover or unlock the state, or remove an entry from it
+    #[command(subcommand)]
+    State(State),
+    /// List the runs of commands, and show their events, timing and waits
+    #[command(subcommand)]
+    Run(Run),
     /// Build a node image for machines to boot, or push a container image to the cluster
     #[command(subcommand)]
     Image(Image),
@@ -212,17 +217,13 @@ pub enum Command {
     /// List providers, or run the conformance checks against one
     #[command(subcommand)]
     Provider(Provider),
-    /// Break the lease on the remote state that a hung command keeps renewing
-    Unlock(Unlock),
-    /// Stop tracking a removed site or an existing host that is permanently unreachable
-    Forget(Forget),
-    /// Delete the cluster and all its resources and data
-    Destroy(Destroy),
     /// Generate a shell completion script
     Completion {
         /// Shell to generate the script for
         shell: Shell,
     },
+    /// Print the version of Castrum
+    Version,
     /// Write the man pages, for packaging
     #[command(hide = true)]
     ManPages {
@@ -231,11 +232,24 @@ pub enum Command {
     },
 }
 
+impl Command {
+    /// The blueprint's path, if it was given without `-f`.
+    pub fn positional_blueprint(&self) -> Option<&PathBuf> {
+        match self {
+            Self::Init(Init { blueprint, .. })
+            | Self::Validate(blueprint)
+            | Self::Fmt(Fmt { blueprint, .. })
+            | Self::Plan(Plan { blueprint, .. })
+            | Self::Apply(Apply { blueprint, .. })
+            | Self::Destroy(Destroy { blueprint, .. }) => blueprint.path.as_ref(),
+            _ => None,
+        }
+    }
+}
+
 /// Arguments of `castrum ui`.
 #[derive(Debug, Args)]
 pub struct Ui {
-    #[command(flatten)]
-    pub blueprint: BlueprintOption,
     /// Port to listen on at 127.0.0.1; by default, a free one
     #[arg(long)]
     pub port: Option<u16>,
@@ -244,9 +258,8 @@ pub struct Ui {
 /// Arguments of `castrum init`.
 #[derive(Debug, Args)]
 pub struct Init {
-    /// File to create, or `-` for standard output
-    #[arg(default_value = "cluster.yaml")]
-    pub file: PathBuf,
+    #[command(flatten)]
+    pub blueprint: Blueprint,
     /// Provider of the blueprint's site
     #[arg(long, default_value = "local")]
     pub provider: String,
@@ -258,15 +271,11 @@ pub struct Init {
 /// Arguments of `castrum explain`.
 #[derive(Debug, Args)]
 pub struct Explain {
-    /// Field path such as `groups.count` (default: all fields), or `wait` to show what is blocked
+    /// Field path such as `groups.count` (default: all fields)
     pub path: Option<String>,
-    /// With `wait`: show only this node or component
-    pub subject: Option<String>,
     /// Describe this provider's settings, such as `sites.settings` (the default) or `groups.machines.settings`
     #[arg(long, value_name = "NAME")]
     pub provider: Option<String>,
-    #[command(flatten)]
-    pub blueprint: BlueprintOption,
 }
 
 /// Arguments of `castrum fmt`.
@@ -304,9 +313,8 @@ pub struct Plan {
 /// Arguments of `castrum apply`.
 #[derive(Debug, Args)]
 pub struct Apply {
-    /// Path of the blueprint file, or of a plan saved with `plan --out`
-    #[arg(value_name = "BLUEPRINT", default_value = "cluster.yaml", env = "CASTRUM_BLUEPRINT")]
-    pub file: PathBuf,
+    #[command(flatten)]
+    pub blueprint: Blueprint,
     #[command(flatten)]
     pub approval: PlanApproval,
     /// Retry changes that nodes rolled back
@@ -318,8 +326,6 @@ pub struct Apply {
     /// Take all versions and files from this offline bundle, and download nothing
     #[arg(long, value_name = "FILE")]
     pub bundle: Option<PathBuf>,
-    #[command(flatten)]
-    pub watch: Watch,
 }
 
 /// Arguments of `castrum upgrade`.
@@ -330,8 +336,6 @@ pub struct Upgrade {
     /// Upgrade machine images instead of packages; machines with an older image are replaced in batches
     #[arg(long, conflicts_with = "components")]
     pub images: bool,
-    #[command(flatten)]
-    pub blueprint: BlueprintOption,
     #[command(flatten)]
     pub preview: UpgradeCheck,
     #[command(flatten)]
@@ -356,8 +360,6 @@ pub struct Scale {
     #[arg(required = true, value_name = "GROUP=NODES", value_parser = parse_group_size)]
     pub groups: Vec<(String, u32)>,
     #[command(flatten)]
-    pub blueprint: BlueprintOption,
-    #[command(flatten)]
     pub approval: PlanApproval,
 }
 
@@ -376,28 +378,12 @@ pub struct Rollback {
     #[arg(long, conflicts_with = "components")]
     pub images: bool,
     #[command(flatten)]
-    pub blueprint: BlueprintOption,
-    #[command(flatten)]
     pub approval: PlanApproval,
-}
-
-/// Arguments of `castrum recover`.
-#[derive(Debug, Args)]
-pub struct Recover {
-    #[command(flatten)]
-    pub blueprint: Blueprint,
-    /// Trust unverified SSH host keys; compare the printed fingerprints with the machines first
-    #[arg(long)]
-    pub accept_host_keys: bool,
-    #[command(flatten)]
-    pub approval: Approval,
 }
 
 /// Arguments of `castrum status`.
 #[derive(Debug, Args)]
 pub struct Status {
-    #[command(flatten)]
-    pub blueprint: Blueprint,
     /// Show details of one node
     #[arg(long)]
     pub node: Option<String>,
@@ -408,8 +394,6 @@ pub struct Status {
 pub struct Preflight {
     /// Node to check (default: all)
     pub node: Option<String>,
-    #[command(flatten)]
-    pub blueprint: BlueprintOption,
 }
 
 /// Arguments of `castrum wait-for`.
@@ -418,8 +402,6 @@ pub struct WaitFor {
     /// Condition to wait for: `healthy`, `platform`, `quorum`, `node/NAME[/healthy]`, `component/NAME`,
     /// `release/NAME` or `role/ROLE`
     pub condition: String,
-    #[command(flatten)]
-    pub blueprint: BlueprintOption,
     /// Exit with code 40 if the condition is not met within this time, such as `90s` or `5m`
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_timeout)]
     pub timeout: u32,
@@ -432,7 +414,12 @@ pub struct Get {
     /// or `packages`
     pub kind: String,
     #[command(flatten)]
-    pub blueprint: BlueprintOption,
+    pub filter: NodeFilter,
+}
+
+/// Selects the nodes that a list covers.
+#[derive(Debug, Args)]
+pub struct NodeFilter {
     /// Show only nodes with this role
     #[arg(long)]
     pub role: Option<String>,
@@ -444,40 +431,9 @@ pub struct Get {
     pub site: Option<String>,
 }
 
-/// Arguments of `castrum events`.
-#[derive(Debug, Args)]
-pub struct Events {
-    #[command(flatten)]
-    pub blueprint: Blueprint,
-    /// Show events of all runs instead of only the last run
-    #[arg(long)]
-    pub all: bool,
-    /// Show only events of this node
-    #[arg(long)]
-    pub node: Option<String>,
-    /// Keep printing new events as they occur
-    #[arg(long)]
-    pub follow: bool,
-}
-
-/// Arguments of `castrum timeline`.
-#[derive(Debug, Args)]
-pub struct Timeline {
-    #[command(flatten)]
-    pub blueprint: Blueprint,
-    /// Also write the timeline to an SVG file
-    #[arg(long, value_name = "FILE")]
-    pub svg: Option<PathBuf>,
-    /// ID of the run (default: the last apply)
-    #[arg(long)]
-    pub run: Option<String>,
-}
-
 /// Arguments of `castrum graph`.
 #[derive(Debug, Args)]
 pub struct Graph {
-    #[command(flatten)]
-    pub blueprint: Blueprint,
     /// Graph format (default: `dot`, or `json` with `-o json`)
     #[arg(long, value_enum)]
     pub format: Option<GraphFormat>,
@@ -486,12 +442,12 @@ pub struct Graph {
 /// Subcommands of `castrum node`.
 #[derive(Debug, Subcommand)]
 pub enum Node {
+    /// List the nodes
+    List(NodeFilter),
     /// Open a shell on a node, or run a command on it
     Ssh {
         /// Name of the node
         node: String,
-        #[command(flatten)]
-        blueprint: BlueprintOption,
         /// Command to run (default: an interactive shell)
         #[arg(last = true)]
         command: Vec<String>,
@@ -502,8 +458,6 @@ pub enum Node {
         node: String,
         /// Show only the logs of this component, or `agent` for the node agent
         component: Option<String>,
-        #[command(flatten)]
-        blueprint: BlueprintOption,
         /// Keep printing new lines as they are logged
         #[arg(long)]
         follow: bool,
@@ -532,8 +486,6 @@ pub enum Node {
         /// Name of the node
         node: String,
         #[command(flatten)]
-        blueprint: BlueprintOption,
-        #[command(flatten)]
         dry_run: DryRun,
     },
 }
@@ -543,8 +495,6 @@ pub enum Node {
 pub struct Cordon {
     /// Name of the node
     pub node: String,
-    #[command(flatten)]
-    pub blueprint: BlueprintOption,
     /// Reason to record with the cordon
     #[arg(long)]
     pub reason: Option<String>,
@@ -558,8 +508,6 @@ pub struct Replace {
     /// Cancel a pending replacement that has not started
     #[arg(long)]
     pub cancel: bool,
-    #[command(flatten)]
-    pub blueprint: BlueprintOption,
     #[command(flatten)]
     pub approval: PlanApproval,
 }
@@ -595,13 +543,10 @@ pub struct ProviderCheck {
     /// Name of the provider
     pub name: String,
     /// Site setting; the value is parsed as JSON if possible, otherwise used as a string
-    #[arg(long = "setting", value_name = "KEY=VALUE", conflicts_with = "blueprint")]
+    #[arg(long = "setting", value_name = "KEY=VALUE", conflicts_with = "site")]
     pub settings: Vec<String>,
-    /// Read the settings, image and hosts from a site in this blueprint
-    #[arg(long, value_name = "FILE", requires = "site")]
-    pub blueprint: Option<PathBuf>,
-    /// With `--blueprint`: name of the site to use
-    #[arg(long, requires = "blueprint")]
+    /// Read the settings, image and hosts from this site of the blueprint
+    #[arg(long)]
     pub site: Option<String>,
     /// Setting that makes the site unreachable, to check that its resources are not reported as deleted
     #[arg(long, value_name = "KEY=VALUE")]
@@ -613,28 +558,6 @@ pub struct ProviderCheck {
     pub approval: Approval,
 }
 
-/// Arguments of `castrum unlock`.
-#[derive(Debug, Args)]
-pub struct Unlock {
-    /// ID of the lease, as printed by the command that it blocked
-    pub id: String,
-    #[command(flatten)]
-    pub blueprint: BlueprintOption,
-    #[command(flatten)]
-    pub dry_run: DryRun,
-}
-
-/// Arguments of `castrum forget`.
-#[derive(Debug, Args)]
-pub struct Forget {
-    /// Name of the site, or of the node that ran on the host
-    pub name: String,
-    #[command(flatten)]
-    pub blueprint: BlueprintOption,
-    #[command(flatten)]
-    pub approval: Approval,
-}
-
 /// Arguments of `castrum destroy`.
 #[derive(Debug, Args)]
 pub struct Destroy {
@@ -642,18 +565,4 @@ pub struct Destroy {
     pub blueprint: Blueprint,
     #[command(flatten)]
     pub approval: Approval,
-}
-
-impl Node {
-    pub fn file(&self) -> &std::path::Path {
-        match self {
-            Self::Ssh { blueprint, .. } | Self::Logs { blueprint, .. } | Self::Uncordon { blueprint, .. } => {
-                &blueprint.file
-            }
-            Self::Console(console) => &console.blueprint.file,
-            Self::Power(power) => &power.target().blueprint.file,
-            Self::Replace(replace) => &replace.blueprint.file,
-            Self::Cordon { cordon, .. } | Self::Drain(Drain { cordon, .. }) => &cordon.blueprint.file,
-        }
-    }
 }

@@ -20,7 +20,7 @@ use args::Cli;
 
 /// Returns the clap definition, for shell completions and documentation tests.
 pub fn command() -> clap::Command {
-    Cli::command()
+    args::with_headings(Cli::command())
 }
 
 /// Runs the CLI and returns its exit code.
@@ -31,6 +31,9 @@ pub fn main() -> ExitCode {
         Ok(parsed) => parsed,
         Err(error) => {
             let _ = error.print();
+            if let Some(hint) = args::usage_hint(&command(), &error) {
+                output::note(&format!("hint: {hint}\n"));
+            }
             return ExitCode::from(if error.use_stderr() { ErrorClass::Usage.code() } else { exit::SUCCESS });
         }
     };

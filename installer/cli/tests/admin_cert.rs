@@ -1,4 +1,4 @@
-//! `castrum admin-cert` on a simulated cluster: its files, its output and its limits.
+//! `castrum keys admin-cert` on a simulated cluster: its files, its output and its limits.
 
 mod program;
 
@@ -24,7 +24,7 @@ fn admin_cert_writes_a_short_lived_certificate_and_a_private_key() {
     let temp_dir = tempfile::tempdir().expect("a directory");
     let (dir, out) = (temp_dir.path(), temp_dir.path().join("my certs"));
     fs::write(dir.join("cluster.yaml"), BLUEPRINT).expect("written");
-    let issue = |args: &[&str]| castrum(dir, &[&["admin-cert", "--out", "my certs"], args].concat());
+    let issue = |args: &[&str]| castrum(dir, &[&["keys", "admin-cert", "--out", "my certs"], args].concat());
     assert!(!issue(&[]).status.success(), "there is no cluster yet");
     assert!(castrum(dir, &["apply", "--yes"]).status.success());
     for invalid in [["--ttl", "25h"], ["--ttl", "0s"], ["--ttl", "8"], ["--user", ""], ["--user", "a b"]] {

@@ -244,7 +244,7 @@ fn recover_prints_one_json_value_per_line() {
     fs::remove_dir_all(cluster.path(".castrum")).expect("it was there");
     fs::create_dir(cluster.path(".castrum")).expect("a directory");
     fs::write(cluster.path(".castrum/world.json"), world).expect("written");
-    let output = cluster.run(&["recover", "--yes", "-o", "json"], 0).0;
+    let output = cluster.run(&["state", "recover", "--yes", "-o", "json"], 0).0;
     let lines: Vec<serde_json::Value> =
         output.lines().map(|line| serde_json::from_str(line).expect("a value a line")).collect();
     assert!(lines.len() > 3 && lines[0]["kind"] == "recover", "{output}");
@@ -260,7 +260,7 @@ fn redeclaring_a_half_decommissioned_agent_uncordons_it() {
     );
     let begun = castrum(cluster.0.path(), &["apply", "--yes"]);
     assert_ne!(begun.status.code(), Some(0), "deleting agents-2 should fail");
-    cluster.run(&["explain", "wait", "agents-2"], 0);
+    cluster.run(&["run", "waits", "agents-2"], 0);
     cluster.write_blueprint(SMALL);
     let output = cluster.run(&["plan"], 0).0;
     assert!(output.contains("uncordon agents-2"), "{output}");
@@ -278,11 +278,11 @@ fn log_of_a_crashing_unit_is_shown_by_apply_status_and_explain_wait() {
     let (stdout, stderr) = cluster.run(&["apply", "--yes"], 22);
     let output = stdout + &stderr;
     assert!(output.contains("web keeps crashing") && output.contains(log), "{output}");
-    for command in [&["status"][..], &["status", "--node", "agents-2"], &["explain", "wait", "web"]] {
+    for command in [&["status"][..], &["status", "--node", "agents-2"], &["run", "waits", "web"]] {
         let output = String::from_utf8(castrum(cluster.0.path(), command).stdout).expect("text");
         assert_eq!(output.matches(log).count(), 1, "{command:?}: {output}");
     }
-    let (events, _) = cluster.run(&["events", "-o", "json"], 0);
+    let (events, _) = cluster.run(&["run", "events", "-o", "json"], 0);
     let time = |event: &str| serde_json::from_str::<serde_json::Value>(event).ok()?["at"].as_u64();
     let times: Vec<u64> = events.lines().filter_map(time).collect();
     let simulated_ms = times[times.len() - 1] - times[0];

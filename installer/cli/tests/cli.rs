@@ -45,64 +45,13 @@ fn code(output: &Output) -> i32 {
 #[test]
 fn every_command_has_help() {
     let dir = new_project(SMALL);
-    let commands = [
-        "",
-        "init",
-        "validate",
-        "fmt",
-        "explain",
-        "plan",
-        "apply",
-        "upgrade",
-        "rollback",
-        "scale",
-        "package",
-        "package search",
-        "package describe",
-        "package install",
-        "package uninstall",
-        "package list",
-        "package password",
-        "keys",
-        "keys rotate",
-        "keys reseal",
-        "admin-cert",
-        "preflight",
-        "recover",
-        "backup",
-        "backup list",
-        "backup verify",
-        "restore",
-        "status",
-        "wait-for",
-        "get",
-        "logs",
-        "events",
-        "timeline",
-        "graph",
-        "node",
-        "node ssh",
-        "node logs",
-        "node console",
-        "node power",
-        "node power on",
-        "node power off",
-        "node power cycle",
-        "node cordon",
-        "node drain",
-        "node uncordon",
-        "node replace",
-        "image",
-        "image build",
-        "image push",
-        "provider",
-        "provider list",
-        "provider check",
-        "unlock",
-        "forget",
-        "destroy",
-        "completion",
-    ];
+    let top = castrum::command();
+    let mut commands = vec![String::new()];
+    for noun in top.get_subcommands().filter(|noun| !noun.is_hide_set()) {
+        commands.push(noun.get_name().to_owned());
+        commands
+            .extend(noun.get_subcommands().map(|verb| format!("{} {}", noun.get_name(), verb.get_name())));
+    }
     let mut all = String::new();
     for command in commands {
         let mut args: Vec<&str> = command.split_whitespace().collect();
@@ -153,8 +102,8 @@ fn common_mistakes_give_the_expected_error_text_and_exit_code() {
     let dir = new_project(SMALL);
     let cases: [(&[&str], i32); 11] = [
         (&["status"], 1),
-        (&["backup"], 1),
-        (&["restore", "etcd-1"], 1),
+        (&["backup", "create"], 1),
+        (&["backup", "restore", "etcd-1"], 1),
         (&["apply"], 64),
         (&["plan", "nowhere.yaml"], 10),
         (&["frobnicate"], 64),
@@ -162,7 +111,7 @@ fn common_mistakes_give_the_expected_error_text_and_exit_code() {
         (&["explain", "groups.cuont"], 64),
         (&["wait-for", "heathy"], 64),
         (&["init"], 1),
-        (&["timeline"], 1),
+        (&["run", "timeline"], 1),
     ];
     let mut all = String::new();
     for (args, expected_code) in cases {
@@ -291,7 +240,7 @@ fn listing_and_rotating_keys_prints_no_secrets() {
     assert!(code(&early) != 0 && text(&early.stderr).contains("castrum apply"), "{}", text(&early.stderr));
     assert_eq!(code(&run(&["apply", "--yes"])), 0);
     let listed = || -> serde_json::Value {
-        let listed = run(&["keys", "--output", "json"]);
+        let listed = run(&["keys", "list", "--output", "json"]);
         assert_eq!(code(&listed), 0, "{}", text(&listed.stderr));
         serde_json::from_slice(&listed.stdout).expect("json")
     };
@@ -312,7 +261,7 @@ fn listing_and_rotating_keys_prints_no_secrets() {
     for field in ["authority", "verify_key", "login"] {
         assert_ne!(after["authorities"][0][field], before["authorities"][0][field], "{field}");
     }
-    let table = run(&["keys"]);
+    let table = run(&["keys", "list"]);
     let shown = format!("{}{}{}", text(&table.stdout), text(&rotated.stderr), after);
     assert!(text(&table.stdout).contains("active") && !shown.contains("PRIVATE"), "{shown}");
     let again = run(&["plan", "--detailed-exitcode"]);
@@ -334,11 +283,11 @@ fn keyring_can_be_reencrypted_with_a_passphrase_or_a_key() {
     let sealed = run(new, "keys reseal --yes");
     assert_eq!(code(&sealed), 0, "{}", text(&sealed.stderr));
     assert!(!text(&sealed.stderr).contains("first"), "the output leaks the passphrase");
-    assert_ne!(code(&run("", "keys")), 0, "the old key still decrypts the keyring");
-    assert_eq!(code(&run(old, "keys")), 0);
+    assert_ne!(code(&run("", "keys list")), 0, "the old key still decrypts the keyring");
+    assert_eq!(code(&run(old, "keys list")), 0);
     assert_ne!(code(&run("CASTRUM_KEYRING_PASSPHRASE=another", "keys reseal --yes")), 0);
     assert_eq!(code(&run(old, "keys reseal --yes")), 0);
-    assert_ne!(code(&run(old, "keys")), 0, "the old passphrase still decrypts the keyring");
+    assert_ne!(code(&run(old, "keys list")), 0, "the old passphrase still decrypts the keyring");
     assert_eq!(code(&run("", "apply --yes")), 0);
 }
 
@@ -465,7 +414,7 @@ fn plan_that_would_lose_quorum_is_refused_and_changes_nothing() {
     let rotated = run(&["keys", "rotate", "--yes"]);
     assert_eq!(code(&rotated), 24, "{}", text(&rotated.stderr));
     let keys: serde_json::Value =
-        serde_json::from_str(&text(&run(&["keys", "-o", "json"]).stdout)).expect("JSON");
+        serde_json::from_str(&text(&run(&["keys", "list", "-o", "json"]).stdout)).expect("JSON");
     assert_eq!(
         keys["stage"], "steady",
         "a refused rotation should not start, or every later run would be refused too"
@@ -506,7 +455,7 @@ fn plan_that_would_lose_quorum_is_refused_and_changes_nothing() {
 fn explain_wait_rejects_unknown_targets() {
     let dir = new_project(SMALL);
     assert_eq!(code(&castrum(dir.path(), &["apply", "--yes"])), 0);
-    let explain_wait = |about: &str| castrum(dir.path(), &["explain", "wait", about]);
+    let explain_wait = |about: &str| castrum(dir.path(), &["run", "waits", about]);
     assert_eq!(text(&explain_wait("masters-1").stdout), "No waits for `masters-1`.\n");
     for about in ["cluster.yaml", "mastres-1"] {
         let refused = explain_wait(about);
@@ -540,34 +489,34 @@ fn recover_finds_a_simulated_cluster_and_creates_a_keyring() {
     let site = format!("provider: sim, settings: {{ state: {} }}", world.path().join("world.json").display());
     let dir = new_project(&SMALL.replace("provider: sim", &site));
     let run = |args: &[&str]| castrum(dir.path(), args);
-    assert_eq!(code(&run(&["recover"])), 1, "there is no cluster yet");
+    assert_eq!(code(&run(&["state", "recover"])), 1, "there is no cluster yet");
     assert_eq!(code(&run(&["apply", "--yes"])), 0);
-    let intact = run(&["recover"]);
+    let intact = run(&["state", "recover"]);
     assert_eq!(code(&intact), 0, "{}", text(&intact.stderr));
     assert!(text(&intact.stderr).contains("nothing to recover"), "{}", text(&intact.stderr));
     insta::assert_snapshot!("recover", text(&intact.stdout));
 
     std::fs::remove_dir_all(dir.path().join(".castrum")).expect("it was there");
     let json: serde_json::Value =
-        serde_json::from_slice(&run(&["recover", "-o", "json"]).stdout).expect("JSON");
+        serde_json::from_slice(&run(&["state", "recover", "-o", "json"]).stdout).expect("JSON");
     assert_eq!((&json["keyring"], &json["format_version"]), (&"missing".into(), &1.into()));
     assert!(json["findings"].as_array().is_some_and(|findings| findings.len() >= 3), "{json}");
     for (args, expected_code) in
-        [(&["plan"][..], 24), (&["status"], 0), (&["apply", "--yes"], 24), (&["recover"], 64)]
+        [(&["plan"][..], 24), (&["status"], 0), (&["apply", "--yes"], 24), (&["state", "recover"], 64)]
     {
         let message = run(args);
         assert_eq!(code(&message), expected_code, "{args:?}: {}", text(&message.stderr));
-        let named = text(&message.stderr).contains("castrum recover") || args == ["recover"];
+        let named = text(&message.stderr).contains("castrum state recover") || args == ["state", "recover"];
         assert!(named, "{args:?}: {}", text(&message.stderr));
     }
     assert!(
         !dir.path().join(".castrum/keyring").exists(),
         "an unconfirmed `recover` should not create a keyring"
     );
-    let recovered = run(&["recover", "--yes"]);
+    let recovered = run(&["state", "recover", "--yes"]);
     assert_eq!(code(&recovered), 0, "{}", text(&recovered.stderr));
     assert_eq!(code(&run(&["apply", "--yes"])), 0);
-    assert!(text(&run(&["recover"]).stderr).contains("nothing to recover"));
+    assert!(text(&run(&["state", "recover"]).stderr).contains("nothing to recover"));
 }
 
 #[test]
@@ -592,7 +541,7 @@ fn explain_wait_shows_a_failed_step_until_a_later_run_succeeds() {
     let denied = "provider: sim, settings: { faults: { denied: [agents-2] } }";
     let dir = new_project(&SMALL.replace("provider: sim", denied));
     let waits = || -> serde_json::Value {
-        let output = castrum(dir.path(), &["explain", "wait", "agents-2", "-o", "json"]);
+        let output = castrum(dir.path(), &["run", "waits", "agents-2", "-o", "json"]);
         assert_eq!(code(&output), 0, "{}", text(&output.stderr));
         serde_json::from_slice(&output.stdout).expect("JSON")
     };
@@ -608,4 +557,31 @@ fn explain_wait_shows_a_failed_step_until_a_later_run_succeeds() {
     std::fs::write(dir.path().join("cluster.yaml"), SMALL).expect("written");
     assert_eq!(code(&castrum(dir.path(), &["apply", "--yes"])), 0);
     assert_eq!(waits()["waits"], serde_json::json!([]));
+}
+
+#[test]
+fn blueprint_option_works_before_and_after_every_command() {
+    let dir = new_project(SMALL);
+    std::fs::rename(dir.path().join("cluster.yaml"), dir.path().join("x.yaml")).expect("renamed");
+    let run = |line: &str| castrum(dir.path(), &line.split(' ').collect::<Vec<_>>());
+    for command in
+        ["validate", "apply -y", "status", "node list", "keys list", "backup list", "run list", "version"]
+    {
+        for line in [format!("{command} -f x.yaml"), format!("-f x.yaml {command}")] {
+            assert_eq!(code(&run(&line)), 0, "{line}");
+        }
+    }
+    for (line, hint) in [
+        ("backup x.yaml", "-f x.yaml"),
+        ("status x.yaml", "-f x.yaml"),
+        ("unlock", "state unlock"),
+        ("plan a -f b", "twice"),
+    ] {
+        let output = run(line);
+        assert!(
+            code(&output) == 64 && text(&output.stderr).contains(hint),
+            "{line}: {}",
+            text(&output.stderr)
+        );
+    }
 }

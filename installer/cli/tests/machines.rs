@@ -167,7 +167,7 @@ fn missing_capabilities_and_unknown_nodes_are_usage_errors() {
 fn stages_appear_in_the_terminal_the_journal_and_the_status() {
     let project = Project::new(1, "{ console: true }");
     project.expect_message("apply --yes", 0, "agents-1 reached stage `power`");
-    let stages = events(&project.run("events --node agents-1 -o json", 0).stdout, "boot-stage");
+    let stages = events(&project.run("run events --node agents-1 -o json", 0).stdout, "boot-stage");
     assert_eq!(stages.iter().map(|event| &event["stage"]).collect::<Vec<_>>(), ["power"]);
 
     let boot = &project.json("status --node agents-1")["boot"];

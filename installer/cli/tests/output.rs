@@ -98,7 +98,7 @@ fn events_reports_skipped_journal_lines_even_with_a_corrupt_lock_file() {
     std::fs::write(dir.path().join("castrum.lock"), "<<<<<<< HEAD\n").expect("written");
     std::fs::create_dir_all(dir.path().join(".castrum")).expect("a directory");
     std::fs::write(dir.path().join(".castrum/journal.jsonl"), "rubbish\n").expect("written");
-    let output = castrum(dir.path(), &["events"]).output().expect("castrum runs");
+    let output = castrum(dir.path(), &["run", "events"]).output().expect("castrum runs");
     assert!(stderr(&output).contains("skipped 1 unreadable line of the journal"), "{}", stderr(&output));
 }
 
@@ -153,7 +153,7 @@ fn only_validate_and_fmt_accept_a_piped_blueprint() {
         let text = String::from_utf8_lossy(&formatted.stdout);
         assert!(formatted.status.success() && text.contains("\nname: small\n"), "{input}: {text}");
         assert_eq!(run("fmt --check").status.code(), Some(2), "{input}");
-        for command in ["plan", "apply --yes", "events", "get nodes -f"] {
+        for command in ["plan", "apply --yes", "run events -f", "get nodes -f"] {
             let refused = run(command);
             assert_eq!(refused.status.code(), Some(64), "{command} {input}: {}", stderr(&refused));
             assert!(stderr(&refused).contains("the lock file"), "{}", stderr(&refused));
@@ -174,7 +174,8 @@ fn piped_output_is_complete() {
     };
     let events = stdout(&["apply", "--yes", "-o", "yaml"]);
     assert!(events.lines().count() > 10 && events.lines().all(|line| line.starts_with("--- {")), "{events}");
-    for args in [&["get", "nodes"][..], &["get", "resources"], &["get", "checks"], &["status"], &["timeline"]]
+    for args in
+        [&["get", "nodes"][..], &["get", "resources"], &["get", "checks"], &["status"], &["run", "timeline"]]
     {
         let text = stdout(args);
         assert!(!text.contains('…') && text.contains(&format!("{group}-27 ")), "{args:?}\n{text}");
@@ -185,9 +186,12 @@ fn piped_output_is_complete() {
 #[test]
 fn commands_succeed_when_stdout_and_stderr_are_closed_pipes() {
     let dir = new_project(SMALL);
-    for args in
-        [&["apply", "--yes", "-vvv"][..], &["apply", "--yes", "-o", "json"], &["events"], &["validate"]]
-    {
+    for args in [
+        &["apply", "--yes", "-vvv"][..],
+        &["apply", "--yes", "-o", "json"],
+        &["run", "events"],
+        &["validate"],
+    ] {
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);
         let mut command = castrum(dir.path(), args);

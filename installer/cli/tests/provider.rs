@@ -107,7 +107,7 @@ fn provider_check_reports_each_conformance_check() {
     assert_eq!(code(&sim), Some(0), "{}", out(&sim));
     assert!(out(&sim).lines().count() >= 20 && !out(&sim).contains("skipped"), "{}", out(&sim));
     assert!(err(&sim).contains("`sim` conforms to the provider contract"), "{}", err(&sim));
-    let args = ["provider", "check", "example", "--blueprint", "cluster.yaml", "--site", "here", "-y"];
+    let args = ["provider", "check", "example", "--file", "cluster.yaml", "--site", "here", "-y"];
     let example = castrum(&dir, &[&args[..], &["-o", "json"]].concat());
     assert_eq!(code(&example), Some(0), "{}", err(&example));
     let example = json(&example);
@@ -153,9 +153,9 @@ fn provider_check_creates_nothing_if_unconfirmed_or_given_bad_arguments() {
         (&["nowhere", "--yes"][..], 1),
         (&["../bin/castrum", "--yes"], 64),
         (&["example", "--yes", "--setting", "state"], 64),
-        (&["example", "--yes", "--blueprint", "cluster.yaml"], 64),
-        (&["example", "--yes", "--blueprint", "cluster.yaml", "--site", "there"], 64),
-        (&["sim", "--yes", "--blueprint", "cluster.yaml", "--site", "here"], 64),
+        (&["example", "--yes", "--file", "cluster.yaml"], 64),
+        (&["example", "--yes", "--file", "cluster.yaml", "--site", "there"], 64),
+        (&["sim", "--yes", "--file", "cluster.yaml", "--site", "here"], 64),
         (&["sim", "--yes", "--setting", "sede=1"], 10),
     ] {
         let output = check(args);
@@ -204,7 +204,7 @@ fn external_provider_receives_its_blueprint_settings() {
     assert_eq!(code(&plan), Some(0), "{}", err(&plan));
     assert!(out(&plan).contains("machine masters-1 in here"), "{}", out(&plan));
     assert_eq!(code(&castrum(&dir, &["graph"])), Some(0));
-    let args = ["provider", "check", "example", "--blueprint", "cluster.yaml", "--site", "here", "--yes"];
+    let args = ["provider", "check", "example", "--file", "cluster.yaml", "--site", "here", "--yes"];
     let without = EXTERNAL_PROVIDER_BLUEPRINT.replace("    settings: { state: state.json }\n", "");
     std::fs::write(dir.path().join("cluster.yaml"), without).expect("written");
     let checked = castrum(&dir, &args);

@@ -211,11 +211,11 @@ fn explain_describes_the_settings_of_a_provider() {
 fn provider_check_takes_two_hosts_and_their_group_settings_from_a_blueprint() {
     let project = Project::new(&rack_verdict());
     let without_hosts = project.run("provider check rack --setting state=state.json --yes");
-    assert!(text(&without_hosts).contains("--blueprint"), "{}", text(&without_hosts));
+    assert!(text(&without_hosts).contains("--file"), "{}", text(&without_hosts));
     let group = "settings: { boot: pxe }, machines: [{ name: one }, { name: two }, { name: three }]";
     project.write("rack, settings: { state: state.json }", group);
-    let output = project
-        .run("provider check rack --blueprint cluster.yaml --site here --check remove-completely --yes");
+    let output =
+        project.run("provider check rack --file cluster.yaml --site here --check remove-completely --yes");
     assert!(
         output.status.success() && text(&output).contains("root disk of host `two`"),
         "{}",

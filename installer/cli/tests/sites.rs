@@ -154,7 +154,7 @@ fn removed_site_without_pinned_settings_blocks_destroy() {
     write_state(cluster.0.path(), &lock.to_string());
     let output = cluster.run(&["destroy", "--yes"], 24);
     assert!(output.contains("declare the site again"), "{output}");
-    cluster.run(&["forget", "here", "--yes"], 0);
+    cluster.run(&["state", "forget", "here", "--yes"], 0);
     write_state(cluster.0.path(), &lock.to_string());
     cluster.write_blueprint(THREE_MASTERS);
     cluster.run(&["plan", "--detailed-exitcode"], 0);
@@ -209,11 +209,11 @@ fn unreachable_removed_site_is_reported_until_castrum_forget() {
     pin(serde_json::json!({ "provider": "sim", "settings": { "state": "another-world.json" } }));
     for args in [&["status"][..], &["apply", "--yes"], &["destroy", "--yes"]] {
         let output = cluster.run(args, 10);
-        assert!(output.contains("`castrum forget there`"), "{args:?}: {output}");
+        assert!(output.contains("`castrum state forget there`"), "{args:?}: {output}");
     }
-    cluster.run(&["forget", "here", "--yes"], 64);
-    cluster.run(&["forget", "there"], 64);
-    cluster.run(&["forget", "there", "--yes"], 0);
+    cluster.run(&["state", "forget", "here", "--yes"], 64);
+    cluster.run(&["state", "forget", "there"], 64);
+    cluster.run(&["state", "forget", "there", "--yes"], 0);
     cluster.run(&["destroy", "--yes"], 0);
     assert_eq!(
         cluster.sites_with_resources(),
@@ -308,7 +308,7 @@ const OBSERVING: [&str; 13] = [
     "node drain agents-1 --yes",
     "node ssh agents-1 -- true",
     "keys rotate --yes",
-    "recover --yes",
+    "state recover --yes",
 ];
 
 #[test]
@@ -319,12 +319,12 @@ fn every_command_refuses_the_lock_file_of_another_cluster() {
     let others = [
         "apply saved.plan --yes",
         "validate",
-        "events",
-        "timeline",
-        "forget here --yes",
+        "run events",
+        "run timeline",
+        "state forget here --yes",
         "keys reseal --yes",
         "rollback --yes",
-        "unlock 1",
+        "state unlock 1",
     ];
     cluster.refuses(&[&OBSERVING[..], &others].concat(), 24, "belongs to the cluster `small`");
 }
@@ -341,7 +341,7 @@ fn destroy_lists_the_resources_before_it_asks() {
 fn site_whose_credentials_reach_another_account_is_refused() {
     let cluster = TestDir::applied(&with_settings("account: prod"));
     assert_eq!(cluster.lock()["pins"]["sites"]["here"]["identity"], "prod");
-    cluster.run(&["forget", "here", "--yes"], 64);
+    cluster.run(&["state", "forget", "here", "--yes"], 64);
     cluster.write_blueprint(&with_settings("account: staging"));
     cluster.refuses(&OBSERVING, 24, "pins `prod`, but the provider reports `staging`");
     cluster.write_blueprint(THREE_MASTERS);
@@ -352,7 +352,7 @@ fn site_whose_credentials_reach_another_account_is_refused() {
     write_state(cluster.0.path(), &lock);
     cluster.refuses(&["destroy --yes"], 24, "pins `closed`");
     // Refuse `forget` too, or wrong credentials could make Castrum lose track of a running cluster.
-    cluster.refuses(&["forget here --yes"], 64, "cannot forget `here`");
+    cluster.refuses(&["state forget here --yes"], 64, "cannot forget `here`");
 }
 
 #[test]

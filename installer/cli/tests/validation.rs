@@ -242,7 +242,6 @@ fn arguments_that_would_be_ignored_are_rejected() {
     for (line, part) in [
         ("fmt -o json", "--output"),
         ("-o yaml node logs masters-1", "--output"),
-        ("explain groups -f cluster.yaml", "--file"),
         ("plan --out -", "not a regular file"),
         ("scale agents=2 agents=3 --yes", "twice"),
         ("get nodes --group agnets", "no group `agnets`"),

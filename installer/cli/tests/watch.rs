@@ -1,4 +1,4 @@
-//! Tests `apply --watch` with the real binary on simulated nodes.
+//! Tests `watch` with the real binary on simulated nodes.
 
 mod program;
 
@@ -57,7 +57,7 @@ impl Project {
     fn watch_until(&self, expected: &str) -> String {
         let log = File::create(self.0.path().join("log")).expect("a file");
         let mut command = Command::new(env!("CARGO_BIN_EXE_castrum"));
-        command.args(["apply", "--watch", "--interval", "1s", "--alert-command"]);
+        command.args(["watch", "--interval", "1s", "--alert-command"]);
         command.arg("echo \"sent $CASTRUM_ALERT $CASTRUM_ALERT_STATUS\"").current_dir(self.0.path());
         command.env_clear().env("HOME", self.0.path()).env("PATH", "/usr/bin:/bin").stderr(log);
         let (mut running, started) = (Running(command.spawn().expect("castrum runs")), Instant::now());
@@ -118,7 +118,7 @@ fn watch_leaves_a_cordoned_node_off_and_still_reports_nodes_that_are_down() {
 #[test]
 fn watch_rejects_options_that_it_would_ignore() {
     let project = Project::applied();
-    for command in ["apply --watch --yes", "apply --yes --interval 5m", "apply --watch --interval 5"] {
+    for command in ["watch --yes", "apply --yes --interval 5m", "watch --interval 5"] {
         project.run(command, 64);
     }
 }

@@ -178,16 +178,16 @@ impl From<ProjectError> for Error {
                 .hint(format!("to manage {recorded}, restore its lock file from version control, or move this one elsewhere"))
                 .hint("to manage the other cluster, use a new checkout, and its own `state.url` if it has one"),
             ProjectError::MissingState { .. } => Self::from_error(ErrorClass::Refused, &error)
-                .hint("run `castrum recover` to fetch the copy that the masters keep")
-                .hint("if all masters are lost, run `castrum restore` with a backup, or `castrum destroy`"),
+                .hint("run `castrum state recover` to fetch the copy that the masters keep")
+                .hint("if all masters are lost, run `castrum backup restore` with a backup, or `castrum destroy`"),
             ProjectError::UnreadableState { source: LockError::Unreadable(_), .. } => Self::from_error(ErrorClass::Other, &error)
-                .hint("move it elsewhere, and run `castrum recover` to fetch the copy that the masters keep"),
+                .hint("move it elsewhere, and run `castrum state recover` to fetch the copy that the masters keep"),
             ProjectError::OtherCluster { ref locked, .. } => Self::from_error(ErrorClass::Refused, &error)
                 .hint(format!("to manage `{locked}`, set `name: {locked}`; a cluster cannot be renamed"))
                 .hint("to create another cluster, copy only the blueprint to a new directory; if it has a `state.url`, change that too")
                 .hint("for several environments, write one overlay for each; see `castrum explain extends`"),
             ProjectError::Locked { .. } => Self::from_error(ErrorClass::Locked, &error)
-                .hint("wait for the other command to finish; `castrum events --follow` shows its progress"),
+                .hint("wait for the other command to finish; `castrum run events --follow` shows its progress"),
             ProjectError::Lock { ref source, .. } | ProjectError::UnreadableState { ref source, .. } => Self::from_error(ErrorClass::Other, &error).hint(source.hint()),
             ProjectError::Write { ref source, .. } if source.kind() == std::io::ErrorKind::StorageFull => {
                 Self::from_error(ErrorClass::Other, &error)

@@ -39,7 +39,7 @@ use crate::paths::Paths;
 
 /// The size of the TLS session cache. It is small because a node has few peers.
 const SESSION_CACHE_SIZE: usize = 16;
-/// The node agent's certificate and key after `castrum recover`, in one file so that both change atomically.
+/// The node agent's certificate and key after `castrum state recover`, in one file so that both change atomically.
 pub(crate) const REENROLLED_FILE: &str = "agent.pem";
 
 /// Why loading or using the node's identity failed.

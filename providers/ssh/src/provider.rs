@@ -207,7 +207,8 @@ impl Provider for SshProvider {
         let former = match self.hosts.former.get(path) {
             None => Ok(RemoveOutcome::Absent),
             Some(machine) => self.release(path, machine).await.map_err(|failure| {
-                let advice = format!("if the host is permanently gone, run `castrum forget {}`", path.name);
+                let advice =
+                    format!("if the host is permanently gone, run `castrum state forget {}`", path.name);
                 Failure { message: format!("{}; {advice}", failure.message), ..failure }
             }),
         };

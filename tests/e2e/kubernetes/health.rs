@@ -103,7 +103,7 @@ fn scaled_down_deployment_is_reported_and_repaired(world: &TestCluster) {
     assert_eq!(["healthy", "release/shop"].map(|condition| wait_for(world, condition)), [40, 40]);
     world.run_ok(&["wait-for", "platform"]);
 
-    let watch = world.start(&["apply", "--watch", "--interval", "2s"]);
+    let watch = world.start(&["watch", "--interval", "2s"]);
     await_alert(&watch, "of the release `shop` needs approval");
     watch.kill();
     assert_eq!(world.kubectl(&["get", "deployment/shop", "--output=jsonpath={.spec.replicas}"]), "0");
@@ -115,7 +115,7 @@ fn scaled_down_deployment_is_reported_and_repaired(world: &TestCluster) {
 
 fn watch_reports_and_repairs_a_deleted_deployment(world: &TestCluster) {
     world.kubectl(&["delete", "deployment/shop"]);
-    let watch = world.start(&["apply", "--watch", "--interval", "2s"]);
+    let watch = world.start(&["watch", "--interval", "2s"]);
     await_alert(&watch, "release-unhealthy firing: the release `shop` is not healthy: missing objects");
     await_alert(&watch, "release-unhealthy resolved");
     watch.kill();
@@ -129,7 +129,7 @@ fn crash_loop_is_reported_with_its_events(world: &TestCluster) {
         "exited with code 7 (Error); BackOff: Back-off restarting failed container",
     );
 
-    let watch = world.start(&["apply", "--watch", "--interval", "2s"]);
+    let watch = world.start(&["watch", "--interval", "2s"]);
     await_alert(
         &watch,
         "release-unhealthy firing: the release `shop` is not healthy: Deployment/shop is not ready",

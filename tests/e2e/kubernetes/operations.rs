@@ -197,7 +197,12 @@ fn restore_returns_to_the_backup(world: &TestCluster) {
     poll_until(SETTLE_TIMEOUT, "etcd to refuse to start", || {
         ok_if(world.exec("masters-1", "journalctl -u castrum-etcd -n 20").contains("etcd has lost its data"))
     });
-    world.run_ok(&["restore", backup_for(&backups, "etcd")["name"].as_str().expect("a name"), "--yes"]);
+    world.run_ok(&[
+        "backup",
+        "restore",
+        backup_for(&backups, "etcd")["name"].as_str().expect("a name"),
+        "--yes",
+    ]);
     let names = world.kubectl(&["get", "configmaps", "--output=name"]);
     assert!(names.contains("before-backup") && !names.contains("after-backup"), "{names}");
     assert!(!world.kubectl(&["get", "node/agents-1", "--output=jsonpath={.spec.taints}"]).contains("old"));

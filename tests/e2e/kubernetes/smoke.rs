@@ -165,7 +165,7 @@ fn secret_is_encrypted_and_audited(world: &TestCluster) {
 }
 
 fn all_prometheus_targets_are_up(world: &TestCluster) {
-    world.run_ok(&["admin-cert", "--out", "admin"]);
+    world.run_ok(&["keys", "admin-cert", "--out", "admin"]);
     let url = format!("https://{}:8443/prometheus/api/v1/targets?state=active", world.address("masters-1"));
     let args = ["--cacert", "admin/ca.crt", "--cert", "admin/admin.crt", "--key", "admin/admin.key", &url];
     let scraped: BTreeSet<String> = poll_until(SETTLE_TIMEOUT, "all targets to be up", || {

@@ -1,4 +1,4 @@
-//! `apply --watch`, expired certificates and the loss of the only master, on one cluster.
+//! `watch`, expired certificates and the loss of the only master, on one cluster.
 
 use std::process::Command;
 
@@ -34,7 +34,7 @@ fn watch_repairs_the_cluster_and_leaves_an_edit_alone(world: &TestCluster) {
     backdate_certificate(world, "agents-1", 300);
     world.exec("agents-1", "systemctl restart castrum-agent");
     assert!(!certificate_lasts_100_days(world));
-    let options = "apply --watch --interval 1s --backup-every 1h --replace-after 1s --allow-data-loss";
+    let options = "watch --interval 1s --backup-every 1h --replace-after 1s --allow-data-loss";
     let watch = world.start(&options.split(' ').collect::<Vec<_>>());
     await_output(&watch, "created backup");
     await_output(&watch, "repaired the cluster");
@@ -66,5 +66,5 @@ fn deleted_only_master_is_diagnosed(world: &TestCluster) {
     world.delete_machines(&["masters-1"]);
     let status = world.start(&["status"]).wait(APPLY_TIMEOUT);
     assert!(status.stdout.contains("no longer lists its machine"), "{}", status.tail());
-    assert!(status.stdout.contains("run `castrum restore`"), "{}", status.tail());
+    assert!(status.stdout.contains("run `castrum backup restore`"), "{}", status.tail());
 }

@@ -54,7 +54,7 @@ fn dashboard_shows_a_real_cluster() {
         "report": { "chart": "castrum/job", "values": report },
     });
     install(&world, entries);
-    world.run_ok(&["backup"]);
+    world.run_ok(&["backup", "create"]);
 
     let (_server, browser) = open(&world);
     every_page_shows_data(&browser);

@@ -41,7 +41,7 @@ fn created_machines_are_managed_through_the_bastion() {
     }
 
     let before = logins(&gate);
-    run(&world, &["backup"], 0);
+    run(&world, &["backup", "create"], 0);
     assert_eq!(logins(&gate), before + 1, "the master's API and SSH should share one session");
     run(&world, &["preflight"], 0);
     assert_wrong_host_key_is_reported(&world, &gate, &["status"], 0);
@@ -53,7 +53,7 @@ fn created_machines_are_managed_through_the_bastion() {
     );
 
     fs::remove_dir_all(world.dir().join(".castrum")).expect("the directory is removed");
-    run(&world, &["recover", "--yes", "--accept-host-keys"], 0);
+    run(&world, &["state", "recover", "--yes", "--accept-host-keys"], 0);
     assert_eq!(world.journal().last_steps(), ["re-enroll masters-1", "re-enroll agents-1"]);
     world.destroy_ok();
 }

@@ -72,10 +72,10 @@ fn dead_host_that_is_listed_by_name_keeps_its_address(world: &TestCluster, hosts
     hosts.exec(3, "ip link set eth0 up");
 }
 
-/// Asserts that `apply --watch` raises `alert` without starting a run, which could only fail.
+/// Asserts that `watch` raises `alert` without starting a run, which could only fail.
 fn assert_watch_only_alerts(world: &TestCluster, alert: &str) {
     let events = world.journal().0.len();
-    let watch = world.start(&["apply", "--watch", "--interval", "1s"]);
+    let watch = world.start(&["watch", "--interval", "1s"]);
     await_output(&watch, &format!("alert {alert} firing"));
     assert_eq!(world.journal().0.len(), events, "{}", watch.output(0).tail());
     watch.kill();

@@ -48,7 +48,7 @@ fn unusual_hosts_are_installed_backed_up_and_released() {
     // The gateway has refused the node agent's port so far. Now the wrong node answers there.
     forward(AGENT_PORT, hosts.address(2), AGENT_PORT);
     world.assert_converged();
-    for args in [&["backup"][..], &["backup", "verify"]] {
+    for args in [&["backup", "create"][..], &["backup", "verify"]] {
         let ran = world.start(args).wait(APPLY_TIMEOUT);
         assert_eq!(ran.code, 0, "{args:?}\n{}", ran.tail());
     }

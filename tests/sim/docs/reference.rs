@@ -75,7 +75,9 @@ pub fn cli() -> String {
         }
 
         let (mut rows, mut children) = (Vec::new(), Vec::new());
-        for child in command.get_subcommands().filter(|child| !child.is_hide_set()) {
+        for child in
+            command.get_subcommands().filter(|child| !child.is_hide_set() && child.get_name() != "help")
+        {
             let path = format!("{name} {}", child.get_name());
             let link = format!("[{}](#{})", child.get_name(), path.replace(' ', "-"));
             rows.push([link, child.get_about().map(ToString::to_string).unwrap_or_default()]);

@@ -296,7 +296,7 @@ impl ComponentComparison<'_> {
         let has_data = !self.desired.directories.is_empty() || self.component.changes.versions.is_some();
         let class = if has_data { ChangeClass::Forbidden } else { self.process_impact() };
         Difference::new(Attribute::Unknown, class, UNRECORDED)
-            .with_hint("run `castrum recover` to fetch the masters' copy of the state")
+            .with_hint("run `castrum state recover` to fetch the masters' copy of the state")
     }
 }
 

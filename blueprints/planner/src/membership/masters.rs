@@ -44,7 +44,7 @@ impl MasterChangeError {
             }
             Self::OnlyMember { .. } => {
                 "keep the current machine; or add more masters and apply that first; or run `castrum \
-                 backup`, then `castrum restore` onto new masters"
+                 backup`, then `castrum backup restore` onto new masters"
             }
             Self::NoMajority { .. } => {
                 "bring the machines back at their provider; if they are permanently lost, run `castrum \

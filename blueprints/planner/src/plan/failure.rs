@@ -69,7 +69,7 @@ pub enum FailureReason {
     SiteUnobserved { message: String },
     #[error(
         "the site is no longer declared and may still hold resources, but could not be observed: {message}; if \
-        it is permanently gone, run `castrum forget {site}`"
+        it is permanently gone, run `castrum state forget {site}`"
     )]
     FormerSiteUnobserved { site: SiteName, message: String },
     #[error("a machine may still use the resource, and the machines could not be observed: {message}")]
@@ -120,7 +120,7 @@ pub enum FailureReason {
     )]
     StoreMayRunElsewhere { node: NodeName },
     #[error(
-        "the machines of all masters are gone, and the quorum store's data with them: run `castrum restore` to \
+        "the machines of all masters are gone, and the quorum store's data with them: run `castrum backup restore` to \
         recover from a backup, or `castrum destroy` to start over"
     )]
     AllMastersLost,

@@ -179,7 +179,7 @@ pub enum WaitReason {
     NewNodes { nodes: NodeList },
     DrainTurn,
 
-    // `castrum recover`.
+    // `castrum state recover`.
     RecoveredComponents,
     RecoveredNode { node: NodeName },
     RecoveredMasters,

@@ -34,7 +34,7 @@ pub(super) fn interrupts_nothing(
 /// cannot connect.
 pub(crate) fn renew(draft: &mut Draft<'_>, node_states: &NodeStates<'_>) {
     let (keys, now) = (&draft.desired.keys, draft.now);
-    // After `castrum recover`, components still use certificates from the lost keyring. These are due once two
+    // After `castrum state recover`, components still use certificates from the lost keyring. These are due once two
     // thirds of their lifetime have passed, and only a key rotation can replace them.
     let is_due = |node_state: &NodeState<'_>| {
         let certificates = node_state.heartbeat.map(|heartbeat| &heartbeat.status.certificates);

@@ -1,27 +1,14 @@
-//! Arguments of `backup` and `restore`.
+//! Arguments of `backup`.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use super::{BlueprintOption, DryRun, PlanApproval};
+use super::{DryRun, PlanApproval};
 
-/// Arguments of `castrum backup`.
-#[derive(Debug, Args)]
-#[command(args_conflicts_with_subcommands = true)]
-pub struct Backup {
-    /// The subcommand. Without one, a backup is created.
-    #[command(subcommand)]
-    pub command: Option<BackupCommand>,
-    #[command(flatten)]
-    pub create: BackupCreate,
-}
-
-/// Arguments of `castrum backup` without a subcommand.
+/// Arguments of `castrum backup create`.
 #[derive(Debug, Args)]
 pub struct BackupCreate {
-    #[command(flatten)]
-    pub blueprint: BlueprintOption,
     /// Directory to store the backup in (default: next to the cluster state)
     #[arg(long, value_name = "DIR")]
     pub to: Option<PathBuf>,
@@ -37,18 +24,20 @@ pub struct BackupCreate {
 
 /// Subcommands of `castrum backup`.
 #[derive(Debug, Subcommand)]
-pub enum BackupCommand {
+pub enum Backup {
+    /// Back up etcd and the data of releases
+    Create(BackupCreate),
     /// List backups
     List(BackupList),
     /// Decrypt backups and test-restore them without affecting the cluster
     Verify(BackupVerify),
+    /// Replace the data of etcd or of releases with backups
+    Restore(Restore),
 }
 
 /// Arguments of `castrum backup list`.
 #[derive(Debug, Args)]
 pub struct BackupList {
-    #[command(flatten)]
-    pub blueprint: BlueprintOption,
     /// Directory that contains the backups (default: next to the cluster state)
     #[arg(long, value_name = "DIR")]
     pub from: Option<PathBuf>,
@@ -59,21 +48,17 @@ pub struct BackupList {
 pub struct BackupVerify {
     /// Backups to verify (default: the newest of each component and release)
     pub names: Vec<String>,
-    #[command(flatten)]
-    pub blueprint: BlueprintOption,
     /// Directory that contains the backups (default: next to the cluster state)
     #[arg(long, value_name = "DIR")]
     pub from: Option<PathBuf>,
 }
 
-/// Arguments of `castrum restore`.
+/// Arguments of `castrum backup restore`.
 #[derive(Debug, Args)]
 pub struct Restore {
     /// Names or file paths of the backups, one per component or release
     #[arg(required = true, value_name = "BACKUP")]
     pub backups: Vec<PathBuf>,
-    #[command(flatten)]
-    pub blueprint: BlueprintOption,
     /// Directory that contains the backups (default: next to the cluster state)
     #[arg(long, value_name = "DIR")]
     pub from: Option<PathBuf>,
@@ -82,14 +67,4 @@ pub struct Restore {
     pub from_cluster: Option<String>,
     #[command(flatten)]
     pub approval: PlanApproval,
-}
-
-impl Backup {
-    pub fn file(&self) -> &Path {
-        match &self.command {
-            None => &self.create.blueprint.file,
-            Some(BackupCommand::List(args)) => &args.blueprint.file,
-            Some(BackupCommand::Verify(args)) => &args.blueprint.file,
-        }
-    }
 }

@@ -4,8 +4,6 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use super::BlueprintOption;
-
 /// Subcommands of `castrum bundle`.
 #[derive(Debug, Subcommand)]
 pub enum Bundle {
@@ -21,8 +19,6 @@ pub enum Bundle {
 /// Arguments of `castrum bundle create`.
 #[derive(Debug, Args)]
 pub struct BundleCreate {
-    #[command(flatten)]
-    pub blueprint: BlueprintOption,
     /// Ed25519 SSH private key to sign with; the blueprint's `bundle.signers` must list its public key
     #[arg(long, value_name = "FILE")]
     pub key: PathBuf,

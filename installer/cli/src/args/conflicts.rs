@@ -8,7 +8,7 @@ use castrum_state::store::is_stream;
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 
-use super::{Bundle, BundleCreate, Cli, Command, Format, Node, Plan, Timeline};
+use super::{Bundle, BundleCreate, Cli, Command, Format, Node, Plan, Provider, ProviderCheck, Run, Timeline};
 
 /// Fails if the command would ignore one of its arguments. Values from environment variables and the preferences
 /// file are exempt, because they apply to all commands.
@@ -43,17 +43,14 @@ pub fn reject_ignored(cli: &Cli, matches: &ArgMatches) -> Result<(), Error> {
         {
             reject("this command does not expand variables", "remove `--var` and `--var-file`")
         }
-        Command::Explain(args)
-            if args.path.as_deref() != Some("wait")
-                && matches.subcommand().is_some_and(|(_, matches)| given(matches, "file")) =>
-        {
-            reject("only `castrum explain wait` reads a blueprint", "remove `--file`")
+        command if command.positional_blueprint().is_some() && given(matches, "file") => {
+            reject("the blueprint is given twice", "remove `--file` or the other path")
         }
-        Command::Explain(args) if args.path.as_deref() == Some("wait") && args.provider.is_some() => {
-            reject("`castrum explain wait` does not describe a provider", "remove `--provider`")
+        Command::Provider(Provider::Check(ProviderCheck { site: None, .. })) if given(matches, "file") => {
+            reject("the checks use only one site of the blueprint", "add `--site NAME`")
         }
         Command::Plan(Plan { out: Some(path), .. })
-        | Command::Timeline(Timeline { svg: Some(path), .. })
+        | Command::Run(Run::Timeline(Timeline { svg: Some(path), .. }))
         | Command::Bundle(Bundle::Create(BundleCreate { out: path, .. }))
             if is_stream(path) =>
         {
@@ -63,16 +60,6 @@ pub fn reject_ignored(cli: &Cli, matches: &ArgMatches) -> Result<(), Error> {
             if args.is_to_stdout() && cli.global.output != Format::Table && given(matches, "output") =>
         {
             reject("`--out -` prints only the kubeconfig", "remove `--output`")
-        }
-        Command::Apply(args)
-            if args.watch.is_enabled
-                && args.approval.allow_data_loss
-                && args.watch.replace_after.is_none() =>
-        {
-            reject(
-                "`--watch` deletes data only when it replaces a node",
-                "add `--replace-after`, or remove `--allow-data-loss`",
-            )
         }
         Command::Scale(args) => {
             let mut seen = BTreeSet::new();

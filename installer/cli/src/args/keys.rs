@@ -1,53 +1,28 @@
-//! Arguments of `keys` and `admin-cert`.
+//! Arguments of `keys`.
 
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use super::{Approval, BlueprintOption};
-
-/// Arguments of `castrum keys`.
-#[derive(Debug, Args)]
-#[command(args_conflicts_with_subcommands = true)]
-pub struct Keys {
-    /// The subcommand. Without one, the keys are listed.
-    #[command(subcommand)]
-    pub command: Option<KeysCommand>,
-    #[command(flatten)]
-    pub blueprint: BlueprintOption,
-}
+use super::Approval;
 
 /// Subcommands of `castrum keys`.
 #[derive(Debug, Subcommand)]
-pub enum KeysCommand {
+pub enum Keys {
+    /// List the cluster's keys and the nodes' certificates
+    List,
     /// Replace all keys with new ones while the cluster keeps running
-    Rotate(KeysChange),
+    Rotate(Approval),
     /// Re-encrypt the keyring with a new passphrase or key, which future backups also use
     ///
     /// The new passphrase is read from `CASTRUM_KEYRING_NEW_PASSPHRASE`, or from the file named by
     /// `CASTRUM_KEYRING_NEW_PASSPHRASE_FILE`. If neither is set, a new key is generated.
-    Reseal(KeysChange),
+    Reseal(Approval),
+    /// Issue a short-lived client certificate for the admin router
+    AdminCert(AdminCert),
 }
 
-/// Arguments of `castrum keys rotate` and `castrum keys reseal`.
-#[derive(Debug, Args)]
-pub struct KeysChange {
-    #[command(flatten)]
-    pub blueprint: BlueprintOption,
-    #[command(flatten)]
-    pub approval: Approval,
-}
-
-impl Keys {
-    pub fn file(&self) -> &std::path::Path {
-        match &self.command {
-            None => &self.blueprint.file,
-            Some(KeysCommand::Rotate(args) | KeysCommand::Reseal(args)) => &args.blueprint.file,
-        }
-    }
-}
-
-/// Arguments of `castrum admin-cert`.
+/// Arguments of `castrum keys admin-cert`.
 #[derive(Debug, Args)]
 pub struct AdminCert {
     /// Directory for admin.crt, admin.key and ca.crt; existing files are replaced
@@ -59,8 +34,6 @@ pub struct AdminCert {
     /// Lifetime, such as 30m or 8h; at most 24h, because a certificate cannot be revoked
     #[arg(long, value_name = "DURATION", default_value = "8h", value_parser = parse_ttl)]
     pub ttl: u32,
-    #[command(flatten)]
-    pub blueprint: BlueprintOption,
 }
 
 /// A common name has at most 64 characters (RFC 5280, appendix A.1).

@@ -6,13 +6,10 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 
 use super::keys::{parse_ttl, parse_user};
-use super::{Blueprint, BlueprintOption};
 
 /// Arguments of `castrum kubeconfig`.
 #[derive(Debug, Args)]
 pub struct Kubeconfig {
-    #[command(flatten)]
-    pub blueprint: Blueprint,
     /// User from the blueprint (default: an administrator, named after your login)
     #[arg(long, value_name = "NAME", value_parser = parse_user)]
     pub user: Option<String>,
@@ -36,8 +33,6 @@ impl Kubeconfig {
 /// Arguments of `castrum kubectl`.
 #[derive(Debug, Args)]
 pub struct Kubectl {
-    #[command(flatten)]
-    pub blueprint: BlueprintOption,
     /// URL of the API (default: the cluster's stable address, or else a reachable master)
     #[arg(long, value_name = "URL", value_parser = parse_server)]
     pub server: Option<String>,

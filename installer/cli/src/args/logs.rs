@@ -2,13 +2,9 @@
 
 use clap::Args;
 
-use super::BlueprintOption;
-
 /// Arguments of `castrum logs`.
 #[derive(Debug, Args)]
 pub struct Logs {
-    #[command(flatten)]
-    pub blueprint: BlueprintOption,
     /// Show only the logs of this node, which need not exist any more
     #[arg(long)]
     pub node: Option<String>,

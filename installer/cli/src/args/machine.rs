@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::{Approval, BlueprintOption, DryRun};
+use super::{Approval, DryRun};
 
 /// Subcommands of `castrum image`.
 #[derive(Debug, Subcommand)]
@@ -23,8 +23,6 @@ pub struct ImagePush {
     /// Name in the cluster's registry; the default tag is `latest`
     #[arg(value_name = "NAME[:TAG]")]
     pub image: String,
-    #[command(flatten)]
-    pub blueprint: BlueprintOption,
     #[command(flatten)]
     pub dry_run: DryRun,
 }
@@ -94,8 +92,6 @@ impl Power {
 pub struct PowerTarget {
     /// Name of the node
     pub node: String,
-    #[command(flatten)]
-    pub blueprint: BlueprintOption,
 }
 
 /// Options for powering a machine on.
@@ -131,8 +127,6 @@ pub enum BootDevice {
 pub struct Console {
     /// Name of the node
     pub node: String,
-    #[command(flatten)]
-    pub blueprint: BlueprintOption,
     /// Keep printing new lines as they appear
     #[arg(long)]
     pub follow: bool,

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use super::{BlueprintOption, PlanApproval};
+use super::PlanApproval;
 
 /// Subcommands of `castrum package`.
 #[derive(Debug, Subcommand)]
@@ -13,8 +13,6 @@ pub enum Package {
     Search {
         /// Text to find in the name, description, category or keywords (default: list all)
         term: Option<String>,
-        #[command(flatten)]
-        blueprint: BlueprintOption,
     },
     /// Show a chart's values, images, generated passwords and backup support
     Describe {
@@ -23,8 +21,6 @@ pub enum Package {
         /// Version of the chart, or a range such as `1.x` (default: the newest)
         #[arg(long)]
         version: Option<String>,
-        #[command(flatten)]
-        blueprint: BlueprintOption,
     },
     /// Add a release to the blueprint, and apply it
     Install(PackageInstall),
@@ -36,19 +32,14 @@ pub enum Package {
         #[arg(long)]
         delete_volumes: bool,
         #[command(flatten)]
-        edit: EditOptions,
+        approval: PlanApproval,
     },
     /// List the releases and their status
-    List {
-        #[command(flatten)]
-        blueprint: BlueprintOption,
-    },
+    List,
     /// Print a generated password
     Password {
         /// Name of the password, such as `db.password`
         name: String,
-        #[command(flatten)]
-        blueprint: BlueprintOption,
     },
 }
 
@@ -78,15 +69,6 @@ pub struct PackageInstall {
     /// Secret value from `env:NAME`, `file:PATH` or `generated:NAME`; can be repeated
     #[arg(long = "secret", value_name = "PATH=REFERENCE")]
     pub secrets: Vec<String>,
-    #[command(flatten)]
-    pub edit: EditOptions,
-}
-
-/// Options of the commands that edit the blueprint's `software`.
-#[derive(Debug, Args)]
-pub struct EditOptions {
-    #[command(flatten)]
-    pub blueprint: BlueprintOption,
     #[command(flatten)]
     pub approval: PlanApproval,
 }

@@ -1,4 +1,4 @@
-//! Arguments of `castrum apply --watch`.
+//! Arguments of `castrum watch`.
 
 use std::time::Duration;
 
@@ -7,28 +7,27 @@ use clap::Args;
 
 /// The options for running unattended.
 #[derive(Debug, Args)]
-#[group(conflicts_with_all = ["yes", "dry_run", "retry", "delete_volumes", "bundle"])]
 pub struct Watch {
-    /// Keep running: repair drift and renew certificates, but never apply a change that needs confirmation
-    #[arg(id = "watch", long = "watch")]
-    pub is_enabled: bool,
-    /// With `--watch`: the pause between passes
-    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = parse_duration, requires = "watch")]
+    /// The pause between passes
+    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = parse_duration)]
     pub interval: Duration,
-    /// With `--watch`: take a backup when the newest one is this old, such as `6h`
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration, requires = "watch")]
+    /// Take a backup when the newest one is this old, such as `6h`
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub backup_every: Option<Duration>,
     /// With `--backup-every`: keep only the newest N backups of each component and release
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), requires = "backup_every")]
     pub keep: Option<u32>,
-    /// With `--watch`: replace the machine of an agent that has been down for this long, such as `10m`
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration, requires = "watch")]
+    /// Replace the machine of an agent that has been down for this long, such as `10m`
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub replace_after: Option<Duration>,
-    /// With `--watch`: pause all repairs while more than this number or percentage of nodes is down
-    #[arg(long, value_name = "LIMIT", default_value = "40%", requires = "watch")]
+    /// With `--replace-after`: also replace a node whose volumes are then lost
+    #[arg(long, requires = "replace_after")]
+    pub allow_data_loss: bool,
+    /// Pause all repairs while more than this number or percentage of nodes is down
+    #[arg(long, value_name = "LIMIT", default_value = "40%")]
     pub max_unhealthy: MaxUnhealthy,
-    /// With `--watch`: a shell command to run when an alert fires or is resolved
-    #[arg(long, value_name = "COMMAND", requires = "watch")]
+    /// A shell command to run when an alert fires or is resolved
+    #[arg(long, value_name = "COMMAND")]
     pub alert_command: Option<String>,
 }
 

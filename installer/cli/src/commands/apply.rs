@@ -5,7 +5,7 @@ use castrum_engine::ops::{
 };
 use serde_json::json;
 
-use super::{block_on, load};
+use super::{block_on, load, load_quietly};
 use crate::args::{self, Format, Global};
 use crate::exit;
 use crate::output::{note, note_opts, opts, print, print_json, print_lines};
@@ -18,7 +18,7 @@ use crate::view::style::json_line;
 use crate::view::{ClusterView, document};
 
 pub async fn plan(args: &args::Plan, global: &Global) -> Result<u8, Error> {
-    let context = load(&args.blueprint.file, global)?.observer();
+    let context = load(global)?.observer();
     let options = ApplyOptions {
         retry: args.retry,
         delete_volumes: args.delete_volumes,
@@ -37,10 +37,11 @@ pub async fn plan(args: &args::Plan, global: &Global) -> Result<u8, Error> {
 
 /// Runs `castrum apply`. The file argument is either a blueprint or a plan saved by `plan --out`.
 pub fn apply(args: &args::Apply, global: &Global) -> Result<u8, Error> {
-    let saved = SavedPlan::read(&args.file)?;
-    let blueprint = saved.as_ref().map_or(&args.file, |saved| &saved.blueprint).clone();
-    block_on(&blueprint, global, async {
-        let context = load(&blueprint, global)?;
+    let saved = SavedPlan::read(&global.file)?;
+    let file = saved.as_ref().map_or(&global.file, |saved| &saved.blueprint).clone();
+    let global = &Global { file, ..global.clone() };
+    block_on(global, async {
+        let context = load(global)?;
         let options = ApplyOptions {
             retry: args.retry,
             saved,
@@ -53,10 +54,7 @@ pub fn apply(args: &args::Apply, global: &Global) -> Result<u8, Error> {
 }
 
 pub async fn scale(args: &args::Scale, global: &Global) -> Result<u8, Error> {
-    let edit = BlueprintEdit::scale(
-        &Context::load(&args.blueprint.file, &global.inputs)?,
-        &args.groups.iter().cloned().collect(),
-    )?;
+    let edit = BlueprintEdit::scale(&load_quietly(global)?, &args.groups.iter().cloned().collect())?;
     note(&edit.context.warnings);
     let result = edit
         .apply(&Terminal::approving_plan(global, args.approval), "scale", ApplyOptions::default())
@@ -65,7 +63,7 @@ pub async fn scale(args: &args::Scale, global: &Global) -> Result<u8, Error> {
 }
 
 pub async fn upgrade(args: &args::Upgrade, global: &Global) -> Result<u8, Error> {
-    let context = load(&args.blueprint.file, global)?;
+    let context = load(global)?;
     let (terminal, target) =
         (Terminal::approving_plan(global, args.approval), target(args.images, &args.components));
     if !args.preview.check {
@@ -89,7 +87,7 @@ pub async fn upgrade(args: &args::Upgrade, global: &Global) -> Result<u8, Error>
 }
 
 pub async fn rollback(args: &args::Rollback, global: &Global) -> Result<u8, Error> {
-    let context = load(&args.blueprint.file, global)?;
+    let context = load(global)?;
     let (terminal, target) =
         (Terminal::approving_plan(global, args.approval), target(args.images, &args.components));
     Ok(summarize(&context, &ops::rollback(&context, &terminal, target).await?, global))
@@ -100,7 +98,7 @@ fn target(images: bool, components: &[String]) -> UpgradeTarget<'_> {
 }
 
 pub async fn destroy(args: &args::Destroy, global: &Global) -> Result<u8, Error> {
-    let context = Context::load(&args.blueprint.file, &global.inputs)?;
+    let context = load_quietly(global)?;
     let Some(run) = ops::destroy(&context, &Terminal::approving(global, args.approval)).await? else {
         note("nothing to destroy: no cluster was created from this blueprint\n");
         return Ok(exit::SUCCESS);

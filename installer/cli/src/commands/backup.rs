@@ -1,13 +1,11 @@
-//! `castrum backup` and `restore`.
+//! `castrum backup`.
 
-use castrum_engine::ops::{
-    self, BackupList, BackupOptions, Context, Error, ErrorClass, RestoreOptions, Restored,
-};
+use castrum_engine::ops::{self, BackupList, BackupOptions, Error, ErrorClass, RestoreOptions, Restored};
 use castrum_provider::Clock as _;
 use castrum_state::clock::SystemClock;
 
 use super::apply::summarize;
-use super::load;
+use super::{load, load_quietly};
 use crate::args::{self, Format, Global};
 use crate::exit;
 use crate::interrupt::interruptible;
@@ -17,19 +15,14 @@ use crate::view::backup::{backups_json, backups_text};
 use crate::view::style::json_line;
 
 pub async fn backup(args: &args::Backup, global: &Global) -> Result<u8, Error> {
-    match &args.command {
-        None => run_interruptible(Box::pin(create(&args.create, global))).await,
-        Some(args::BackupCommand::List(args)) => {
-            show(
-                &ops::list_backups(
-                    &Context::load(&args.blueprint.file, &global.inputs)?,
-                    args.from.as_deref(),
-                )?,
-                global,
-            );
+    match args {
+        args::Backup::Restore(args) => restore(args, global).await,
+        args::Backup::Create(args) => run_interruptible(Box::pin(create(args, global))).await,
+        args::Backup::List(args) => {
+            show(&ops::list_backups(&load_quietly(global)?, args.from.as_deref())?, global);
             Ok(exit::SUCCESS)
         }
-        Some(args::BackupCommand::Verify(args)) => run_interruptible(Box::pin(verify(args, global))).await,
+        args::Backup::Verify(args) => run_interruptible(Box::pin(verify(args, global))).await,
     }
 }
 
@@ -44,18 +37,14 @@ async fn run_interruptible(work: impl Future<Output = Result<(), Error>>) -> Res
 
 async fn create(args: &args::BackupCreate, global: &Global) -> Result<(), Error> {
     let options = BackupOptions { directory: args.to.as_deref(), keep: args.keep, verify: !args.no_verify };
-    let backups = ops::take_backups(
-        &load(&args.blueprint.file, global)?,
-        &Terminal::approving(global, args.dry_run.into()),
-        options,
-    )
-    .await?;
+    let backups =
+        ops::take_backups(&load(global)?, &Terminal::approving(global, args.dry_run.into()), options).await?;
     show(&backups, global);
     Ok(())
 }
 
 async fn verify(args: &args::BackupVerify, global: &Global) -> Result<(), Error> {
-    let context = load(&args.blueprint.file, global)?;
+    let context = load(global)?;
     let verified =
         ops::verify_backups(&context, &Terminal::new(global), args.from.as_deref(), &args.names).await?;
     match global.output {
@@ -72,8 +61,8 @@ fn show(list: &BackupList, global: &Global) {
     }
 }
 
-pub async fn restore(args: &args::Restore, global: &Global) -> Result<u8, Error> {
-    let context = load(&args.blueprint.file, global)?;
+async fn restore(args: &args::Restore, global: &Global) -> Result<u8, Error> {
+    let context = load(global)?;
     let (backups, from) = (args.backups.clone(), args.from.clone());
     let options = RestoreOptions { backups, from, from_cluster: args.from_cluster.clone() };
     match Box::pin(ops::restore(&context, &Terminal::approving_plan(global, args.approval), &options)).await?

@@ -14,7 +14,7 @@ use crate::view::bundle::bundle_text;
 use crate::view::document;
 
 pub async fn create(args: &BundleCreate, global: &Global) -> Result<u8, Error> {
-    let context = load(&args.blueprint.file, global)?;
+    let context = load(global)?;
     show(&ops::create_bundle(&context, &Terminal::new(global), &args.key, &args.out).await?, global);
     note(&format!("wrote `{0}`; install from it with `castrum apply --bundle {0}`\n", args.out.display()));
     Ok(exit::SUCCESS)

@@ -10,11 +10,6 @@ use crate::exit;
 use crate::output::{note, print, print_json};
 
 pub fn run(args: &args::Explain, global: &Global) -> Result<u8, Error> {
-    if let Some(subject) = &args.subject {
-        let usage = Error::new(ErrorClass::Usage, format!("unexpected argument `{subject}`"));
-        let hint = "give one field, or run `castrum explain wait NODE` to see what blocks a node";
-        return Err(usage.hint(hint));
-    }
     let stack_setting = args.path.as_deref().and_then(explain_stack_setting);
     let explanation = match (&args.provider, stack_setting) {
         (Some(provider), _) => explain_settings(provider, args.path.as_deref().unwrap_or("sites.settings"))?,

@@ -5,11 +5,12 @@ use castrum_config::document::read;
 use castrum_engine::ops::{self, Error};
 use castrum_state::store::is_stream;
 
+use crate::args::{self, Global};
+use crate::exit;
 use crate::output::{note, print};
-use crate::{args, exit};
 
-pub fn run(args: &args::Fmt) -> Result<u8, Error> {
-    let path = &args.blueprint.file;
+pub fn run(args: &args::Fmt, global: &Global) -> Result<u8, Error> {
+    let path = &global.file;
     let original = ops::read_blueprint(path)?;
     let formatted = format(&read(&path.display().to_string(), &original)).map_err(Error::invalid)?;
     let changed = formatted.as_bytes() != original;

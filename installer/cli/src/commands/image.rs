@@ -1,9 +1,10 @@
 //! `castrum image build` and `castrum image push`.
 
-use castrum_engine::ops::{self, Context, Error, ImageOptions};
+use castrum_engine::ops::{self, Error, ImageOptions};
 use castrum_image::Target;
 use serde_json::json;
 
+use super::load_quietly;
 use crate::args::{Format, Global, ImageBuild, ImagePush, ImageTarget};
 use crate::exit;
 use crate::output::{print, print_json};
@@ -26,7 +27,7 @@ pub fn build(args: &ImageBuild, global: &Global) -> Result<u8, Error> {
 }
 
 pub async fn push(args: &ImagePush, global: &Global) -> Result<u8, Error> {
-    let context = Context::load(&args.blueprint.file, &global.inputs)?;
+    let context = load_quietly(global)?;
     let pushed = ops::push_image(
         &context,
         &Terminal::approving(global, args.dry_run.into()),

@@ -5,21 +5,22 @@ use std::path::Path;
 use castrum_engine::ops::{self, Error, ErrorClass};
 use castrum_model::names::{ClusterName, SiteName};
 
+use crate::args::{self, Global};
+use crate::exit;
 use crate::output::{note, print};
-use crate::{args, exit};
 
-pub fn run(args: &args::Init) -> Result<u8, Error> {
+pub fn run(args: &args::Init, global: &Global) -> Result<u8, Error> {
     let text = template(&super::parse(&args.name)?, &args.provider)?;
-    if args.file == Path::new("-") {
+    if global.file == Path::new("-") {
         print(&text);
         return Ok(exit::SUCCESS);
     }
-    let path = args.file.display();
-    if args.file.exists() {
+    let path = global.file.display();
+    if global.file.exists() {
         return Err(Error::new(ErrorClass::Other, format!("`{path}` already exists"))
             .hint("choose another file name"));
     }
-    ops::write_blueprint(&args.file, &text)?;
+    ops::write_blueprint(&global.file, &text)?;
     note(&format!("created `{path}`; review it, then run `castrum plan {path}`\n"));
     Ok(exit::SUCCESS)
 }

@@ -1,4 +1,4 @@
-//! Read-only commands: `castrum status`, `preflight`, `get`, `graph`, `explain wait` and `wait-for`.
+//! Read-only commands: `castrum status`, `preflight`, `get`, `graph`, `run waits` and `wait-for`.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use castrum_planner::plan::Plan;
 use castrum_state::text::clean;
 use serde_json::json;
 
-use super::parse;
+use super::{load_quietly, parse};
 use crate::args::{self, Format, Global};
 use crate::exit;
 use crate::output::{note, opts, print, print_json};
@@ -26,7 +26,7 @@ use crate::view::preflight::{Preflight, preflight_json, preflight_text};
 use crate::view::status::{node_json, node_text, status_json, status_text};
 
 pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
-    let context = Context::load(&args.blueprint.file, &global.inputs)?;
+    let context = load_quietly(global)?;
     let mut inspection = inspect_existing(&context, global).await?;
     // A slow API must not make the heartbeats look old.
     let now = inspection.preview.clock.now();
@@ -77,7 +77,7 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
 }
 
 pub async fn preflight(args: &args::Preflight, global: &Global) -> Result<u8, Error> {
-    let context = Context::load(&args.blueprint.file, &global.inputs)?;
+    let context = load_quietly(global)?;
     let lock = context.lock()?;
     let node: Option<NodeName> = args.node.as_deref().map(parse).transpose()?;
     let inspection = ops::inspect(&context, &Terminal::new(global), lock).await?;
@@ -95,16 +95,16 @@ pub async fn preflight(args: &args::Preflight, global: &Global) -> Result<u8, Er
     Ok(if preflight.is_clear() { exit::SUCCESS } else { ErrorClass::Preflight.code() })
 }
 
-pub async fn get(args: &args::Get, global: &Global) -> Result<u8, Error> {
-    let kind: ListKind = parse(&args.kind)?;
+pub async fn get(kind: ListKind, args: &args::NodeFilter, global: &Global) -> Result<u8, Error> {
     let role = args.role.as_deref().map(parse).transpose()?;
     let group = args.group.as_deref().map(parse).transpose()?;
     let site = args.site.as_deref().map(parse).transpose()?;
     let filter = Filter { role, group, site };
-    let context = Context::load(&args.blueprint.file, &global.inputs)?;
+    let context = load_quietly(global)?;
     let lock = context.lock()?;
     check_filter(&filter, &context, lock.as_ref())?;
     let mut inspection = ops::inspect(&context, &Terminal::new(global), lock).await?;
+    ops::warn_about_state(&context, &Terminal::new(global), &inspection.preview)?;
     let now = inspection.preview.clock.now();
     if matches!(kind, ListKind::Nodes) {
         inspection.observe_api(&context).await;
@@ -135,7 +135,7 @@ fn check_filter(filter: &Filter, context: &Context, lock: Option<&Lock>) -> Resu
 }
 
 pub async fn graph(args: &args::Graph, global: &Global) -> Result<u8, Error> {
-    let context = Context::load(&args.blueprint.file, &global.inputs)?;
+    let context = load_quietly(global)?;
     let (_, desired) = context.resolve(context.lock()?).await?;
     let default = if global.output == Format::Table { GraphFormat::Dot } else { GraphFormat::Json };
     let text = graph_text(&desired, &context.stack, args.format.unwrap_or(default));
@@ -149,16 +149,16 @@ pub async fn graph(args: &args::Graph, global: &Global) -> Result<u8, Error> {
     Ok(exit::SUCCESS)
 }
 
-pub async fn explain_waits(args: &args::Explain, global: &Global) -> Result<u8, Error> {
-    let context = Context::load(&args.blueprint.file, &global.inputs)?;
+pub async fn explain_waits(subject: Option<&str>, global: &Global) -> Result<u8, Error> {
+    let context = load_quietly(global)?;
     let inspection = inspect_existing(&context, global).await?;
-    let (cluster, now, subject) =
-        (view(&context, &inspection), inspection.preview.clock.now(), args.subject.as_deref());
+    let cluster = view(&context, &inspection);
+    let now = inspection.preview.clock.now();
     if let Some(subject) = subject.filter(|subject| !is_known_subject(&cluster, subject)) {
         let message = format!("`{subject}` is not a node, a component or a blocked step");
         return Err(Error::new(ErrorClass::Usage, message).hint("use `-f` to specify the blueprint file"));
     }
-    let blueprint = args.blueprint.file.display().to_string();
+    let blueprint = global.file.display().to_string();
     let query = WaitQuery { about: subject, blueprint: &blueprint, run: inspection.is_running };
     match global.output {
         Format::Table => print(&waits_text(&cluster, query, &opts(global, now))),
@@ -189,7 +189,7 @@ fn undeclared(kind: &str, name: &str) -> Error {
 
 pub async fn wait_for(args: &args::WaitFor, global: &Global) -> Result<u8, Error> {
     let condition: WaitCondition = parse(&args.condition)?;
-    let context = Context::load(&args.blueprint.file, &global.inputs)?;
+    let context = load_quietly(global)?;
     let watcher =
         Watcher::open(&context, &Terminal::new(global), Duration::from_secs(args.timeout.into())).await?;
     let desired = &watcher.desired;

@@ -1,22 +1,37 @@
-//! `castrum events` and `timeline`.
+//! `castrum run list`, `events` and `timeline`.
 
-use castrum_engine::ops::{self, Context, Error, ErrorClass, JournalWatch};
+use castrum_engine::ops::{self, Error, ErrorClass, JournalWatch};
 use castrum_model::names::{NodeName, Timestamp};
 use castrum_planner::event::{Event, EventKind};
 use castrum_provider::Clock as _;
 use castrum_state::clock::SystemClock;
+use castrum_state::store::runs;
+use serde_json::json;
 
-use super::parse;
+use super::{load_quietly, parse};
 use crate::args::{self, Format, Global};
 use crate::exit;
 use crate::output::{self, note, opts, print, print_json, print_lines};
 use crate::terminal::Terminal;
-use crate::view::events::{EventFilter, events_ndjson, events_text, journal_entry};
+use crate::view::document;
+use crate::view::events::{EventFilter, RunInfo, events_ndjson, events_text, journal_entry, runs_table};
 use crate::view::timeline::{timeline, timeline_json, timeline_svg, timeline_text};
+
+pub fn list(global: &Global) -> Result<u8, Error> {
+    let terminal = Terminal::new(global);
+    let project = ops::journal_project(&global.file, &global.inputs, &terminal)?;
+    let all = runs(ops::read_events(&project, &terminal)?);
+    let items: Vec<_> = all.iter().map(|run| RunInfo::new(run, project.is_run_in_progress(run))).collect();
+    match global.output {
+        Format::Table => print(&runs_table(&items, &opts(global, SystemClock.now()))),
+        format => print_json(&document("runs", json!({ "items": items })), format),
+    }
+    Ok(exit::SUCCESS)
+}
 
 pub async fn events(args: &args::Events, global: &Global) -> Result<u8, Error> {
     let terminal = Terminal::new(global);
-    let project = ops::journal_project(&args.blueprint.file, &global.inputs, &terminal)?;
+    let project = ops::journal_project(&global.file, &global.inputs, &terminal)?;
     let node: Option<NodeName> = args.node.as_deref().map(parse).transpose()?;
     let mut filter = EventFilter { node, ..EventFilter::default() };
     let mut events = ops::read_events(&project, &terminal)?;
@@ -61,11 +76,11 @@ fn show(events: &[Event], filter: &EventFilter, global: &Global) {
 }
 
 pub fn show_timeline(args: &args::Timeline, global: &Global) -> Result<u8, Error> {
-    let context = Context::load(&args.blueprint.file, &global.inputs)?;
+    let context = load_quietly(global)?;
     let run = ops::find_run(ops::read_events(&context.project, &Terminal::new(global))?, args.run.as_deref());
     let timeline = run.and_then(|run| timeline(&run, Some(&context.stack))).ok_or_else(|| {
         Error::new(ErrorClass::Other, "there is no such run in the journal")
-            .hint("`castrum events --all` lists the runs")
+            .hint("`castrum run list` lists the runs")
     })?;
     if let Some(path) = &args.svg {
         ops::write_file(path, timeline_svg(&timeline).as_bytes(), 0o644)?;

@@ -1,11 +1,11 @@
-//! `castrum keys` and `admin-cert`.
+//! `castrum keys`.
 
 use castrum_engine::ops::{self, AdminCert, AdminCertOptions, Context, Error, ErrorClass, KeyList};
 use castrum_transport::command_line;
 use serde_json::json;
 
 use super::apply::summarize;
-use super::load;
+use super::{load, load_quietly};
 use crate::args::{self, Format, Global};
 use crate::exit;
 use crate::output::{note, opts, print, print_json};
@@ -14,18 +14,16 @@ use crate::view::keys::{KeysView, keys_json, keys_text};
 use crate::view::{FORMAT_VERSION, document};
 
 pub async fn keys(args: &args::Keys, global: &Global) -> Result<u8, Error> {
-    match &args.command {
-        None => list(&Context::load(args.file(), &global.inputs)?, global).await,
-        Some(args::KeysCommand::Rotate(rotate)) => {
-            let context = load(args.file(), global)?;
-            let result = ops::rotate_keys(&context, &Terminal::approving(global, rotate.approval)).await?;
+    match args {
+        args::Keys::AdminCert(args) => admin_cert(args, global).await,
+        args::Keys::List => list(&load_quietly(global)?, global).await,
+        args::Keys::Rotate(approval) => {
+            let context = load(global)?;
+            let result = ops::rotate_keys(&context, &Terminal::approving(global, *approval)).await?;
             Ok(summarize(&context, &result, global))
         }
-        Some(args::KeysCommand::Reseal(reseal)) => {
-            ops::reseal_keyring(
-                &Context::load(args.file(), &global.inputs)?,
-                &Terminal::approving(global, reseal.approval),
-            )?;
+        args::Keys::Reseal(approval) => {
+            ops::reseal_keyring(&load_quietly(global)?, &Terminal::approving(global, *approval))?;
             match global.output {
                 Format::Table => note("re-encrypted the keyring\n"),
                 format => print_json(&document("reseal", json!({ "changed": true })), format),
@@ -46,10 +44,9 @@ async fn list(context: &Context, global: &Global) -> Result<u8, Error> {
     Ok(exit::SUCCESS)
 }
 
-pub async fn admin_cert(args: &args::AdminCert, global: &Global) -> Result<u8, Error> {
+async fn admin_cert(args: &args::AdminCert, global: &Global) -> Result<u8, Error> {
     let options = AdminCertOptions { user: &args.user, ttl: args.ttl, directory: &args.out };
-    let issued =
-        ops::issue_admin_cert(&Context::load(&args.blueprint.file, &global.inputs)?, options).await?;
+    let issued = ops::issue_admin_cert(&load_quietly(global)?, options).await?;
     if global.output != Format::Table {
         let mut json = json!(issued);
         json["format_version"] = FORMAT_VERSION.into();

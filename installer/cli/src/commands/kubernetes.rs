@@ -5,10 +5,11 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
 
-use castrum_engine::ops::{self, Context, Error, ErrorClass, Kubeconfig, KubeconfigOptions};
+use castrum_engine::ops::{self, Error, ErrorClass, Kubeconfig, KubeconfigOptions};
 use castrum_software::helm::{inheritable_file, inherited_path};
 use serde_json::json;
 
+use super::load_quietly;
 use crate::args::{self, Format, Global};
 use crate::exit;
 use crate::output::{note, print, print_json};
@@ -19,7 +20,7 @@ use crate::view::style::shell_word;
 const KUBECTL_TTL: u32 = 3600;
 
 pub async fn kubeconfig(args: &args::Kubeconfig, global: &Global) -> Result<u8, Error> {
-    let context = Context::load(&args.blueprint.file, &global.inputs)?;
+    let context = load_quietly(global)?;
     let (user, server) = (args.user.as_deref(), args.server.as_deref());
     let options = KubeconfigOptions { user, ttl: args.ttl, server, reuse_server: false };
     let issued = ops::issue_kubeconfig(&context, options).await?;
@@ -45,7 +46,7 @@ pub async fn kubeconfig(args: &args::Kubeconfig, global: &Global) -> Result<u8, 
 
 /// Replaces this process with kubectl, which thereby gets the terminal and the signals, and sets the exit code.
 pub fn kubectl(args: &args::Kubectl, global: &Global) -> Result<u8, Error> {
-    let context = Context::load(&args.blueprint.file, &global.inputs)?;
+    let context = load_quietly(global)?;
     let program = ops::kubectl_program(&context)?;
     let options = KubeconfigOptions {
         user: None,

@@ -1,9 +1,9 @@
 //! `castrum logs`.
 
-use castrum_engine::ops::{self, Context, Error, LogQuery};
+use castrum_engine::ops::{self, Error, LogQuery};
 use castrum_model::names::NodeName;
 
-use super::parse;
+use super::{load_quietly, parse};
 use crate::args::{Format, Global, Logs};
 use crate::exit;
 use crate::output::{note, print, print_json};
@@ -21,7 +21,7 @@ pub async fn search(args: &Logs, global: &Global) -> Result<u8, Error> {
         grep: args.grep.as_deref(),
         limit: args.lines,
     };
-    let context = Context::load(&args.blueprint.file, &global.inputs)?;
+    let context = load_quietly(global)?;
     let lines = ops::search_logs(&context, &Terminal::new(global), query).await?;
     match global.output {
         Format::Table if lines.is_empty() => note("No collected log line matches.\n"),

@@ -1,11 +1,11 @@
 //! `castrum node power` and `castrum node console`, which reach a node's machine through its provider.
 
-use castrum_engine::ops::{self, Context, Error, NodeConsole, PowerAction, PowerChange, PowerOptions};
+use castrum_engine::ops::{self, Error, NodeConsole, PowerAction, PowerChange, PowerOptions};
 use castrum_model::names::NodeName;
 use castrum_provider::{BootDevice, PowerState};
 use serde_json::json;
 
-use super::parse;
+use super::{load_quietly, parse};
 use crate::args::{self, Format, Global, Power, PowerStart, PowerStop};
 use crate::exit;
 use crate::output::{note, print, print_json, print_lines, write_error};
@@ -32,7 +32,7 @@ pub async fn power(args: &Power, global: &Global) -> Result<u8, Error> {
         }),
         allow_quorum_loss: stop.allow_quorum_loss,
     };
-    let context = Context::load(&args.target().blueprint.file, &global.inputs)?;
+    let context = load_quietly(global)?;
     let change = ops::set_power(&context, &Terminal::approving(global, stop.approval), &options).await?;
     if global.output == Format::Table {
         note(&power_text(&options, &change));
@@ -62,8 +62,7 @@ fn power_text(options: &PowerOptions, change: &PowerChange) -> String {
 
 pub async fn console(args: &args::Console, global: &Global) -> Result<u8, Error> {
     let node: NodeName = parse(&args.node)?;
-    let mut console =
-        NodeConsole::open(&Context::load(&args.blueprint.file, &global.inputs)?, &node, args.follow).await?;
+    let mut console = NodeConsole::open(&load_quietly(global)?, &node, args.follow).await?;
     let log = &console.log;
     let lines = &log.console[log.console.len().saturating_sub(args.lines)..];
     if global.output != Format::Table && !args.follow {

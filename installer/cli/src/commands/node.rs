@@ -14,23 +14,24 @@ use castrum_transport::ExitStatus;
 use serde_json::json;
 
 use super::apply::summarize;
-use super::{load, machine, parse};
+use super::{load, load_quietly, machine, parse};
 use crate::args::{self, Format, Global, Node};
 use crate::exit;
 use crate::output::{note, print, print_json};
 use crate::terminal::Terminal;
+use crate::view::get::ListKind;
 use crate::view::logs::collected_text;
 
 pub async fn run(args: &Node, global: &Global) -> Result<u8, Error> {
-    let file = args.file();
     let options = |node: &str, want, reason: &Option<String>| {
         let reason = reason.clone();
         parse(node).map(|node| AvailabilityOptions { node, want, reason, timeout: None, force: false })
     };
     match args {
-        Node::Ssh { node, command, .. } => ssh(&Context::load(file, &global.inputs)?, node, command).await,
+        Node::List(filter) => super::inspect::get(ListKind::Nodes, filter, global).await,
+        Node::Ssh { node, command, .. } => ssh(&load_quietly(global)?, node, command).await,
         Node::Logs { node, component, follow, lines, .. } => {
-            let context = Context::load(file, &global.inputs)?;
+            let context = load_quietly(global)?;
             let line = ops::log_command(&context, component.as_deref(), *lines, *follow)?;
             let node = parse(node)?;
             match ops::node_session(&context, &node).await {
@@ -47,16 +48,15 @@ pub async fn run(args: &Node, global: &Global) -> Result<u8, Error> {
         Node::Power(args) => Box::pin(machine::power(args, global)).await,
         Node::Cordon { cordon: args, dry_run } => {
             let options = options(&args.node, Availability::Cordoned, &args.reason)?;
-            set_availability(file, &options, Terminal::approving(global, (*dry_run).into())).await
+            set_availability(&options, Terminal::approving(global, (*dry_run).into())).await
         }
         Node::Drain(args) => {
             let options = options(&args.cordon.node, Availability::Drained, &args.cordon.reason)?;
             let options = AvailabilityOptions { timeout: args.timeout, force: args.force, ..options };
-            set_availability(file, &options, Terminal::approving(global, args.approval)).await
+            set_availability(&options, Terminal::approving(global, args.approval)).await
         }
         Node::Uncordon { node, dry_run, .. } => {
             set_availability(
-                file,
                 &options(node, Availability::Active, &None)?,
                 Terminal::approving(global, (*dry_run).into()),
             )
@@ -116,7 +116,7 @@ fn exit_code(status: Result<ExitStatus, shell::ShellError>) -> Result<u8, Error>
 }
 
 async fn replace(args: &args::Replace, global: &Global) -> Result<u8, Error> {
-    let context = load(&args.blueprint.file, global)?;
+    let context = load(global)?;
     let node: NodeName = parse(&args.node)?;
     let terminal = Terminal::approving_plan(global, args.approval);
     if !args.cancel {
@@ -131,14 +131,10 @@ async fn replace(args: &args::Replace, global: &Global) -> Result<u8, Error> {
     Ok(exit::SUCCESS)
 }
 
-async fn set_availability(
-    file: &Path,
-    options: &AvailabilityOptions,
-    terminal: Terminal<'_>,
-) -> Result<u8, Error> {
-    let run = ops::set_availability(&load(file, terminal.global)?, &terminal, options).await?;
+async fn set_availability(options: &AvailabilityOptions, terminal: Terminal<'_>) -> Result<u8, Error> {
+    let run = ops::set_availability(&load(terminal.global)?, &terminal, options).await?;
     if terminal.global.output == Format::Table {
-        note(&availability_text(file, options, &run.outcome));
+        note(&availability_text(&terminal.global.file, options, &run.outcome));
     }
     Ok(run.code())
 }
@@ -165,7 +161,7 @@ fn availability_text(file: &Path, options: &AvailabilityOptions, outcome: &Outco
         (None, _) => "its agent is unreachable".to_owned(),
     };
     let resume = format!(
-        "hint: the request is saved in the lock file; run the same command or `castrum apply {file}` to continue\n"
+        "hint: the request is saved in the state; run the same command or `castrum apply {file}` to continue\n"
     );
     let undo = if availability.is_active() { "" } else { &undo };
     format!("{node} is not {availability} yet: {reason}\n{resume}{undo}")

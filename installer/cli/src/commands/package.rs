@@ -8,8 +8,8 @@ use castrum_state::clock::SystemClock;
 use serde_json::{Value, json};
 
 use super::apply::summarize;
-use super::{block_on, load, run_on};
-use crate::args::{EditOptions, Format, Global, Package, PackageInstall};
+use super::{block_on, load, load_quietly, run_on};
+use crate::args::{Format, Global, Package, PackageInstall, PlanApproval};
 use crate::exit;
 use crate::output::{note, note_opts, opts, print, print_json};
 use crate::terminal::Terminal;
@@ -22,37 +22,33 @@ use crate::view::{Opts, document};
 pub fn run(command: &Package, global: &Global) -> Result<u8, Error> {
     match command {
         // These two ignore simulated sites, whose virtual time would make downloads time out.
-        Package::Search { term, blueprint } => run_on(ops::runtime_for_provider(None)?, async {
-            let (context, term) =
-                (optional_context(&blueprint.file, global)?, term.as_deref().unwrap_or_default());
+        Package::Search { term } => run_on(ops::runtime_for_provider(None)?, async {
+            let context = optional_context(global)?;
+            let term = term.as_deref().unwrap_or_default();
             let packages = ops::search_packages(context.as_ref(), &Terminal::new(global), term).await?;
             Ok(show(global, &document("packages", json!({ "items": packages })), |opts| {
                 packages_table(&packages, opts)
             }))
         }),
-        Package::Describe { chart, version, blueprint } => run_on(ops::runtime_for_provider(None)?, async {
-            let context = optional_context(&blueprint.file, global)?;
+        Package::Describe { chart, version } => run_on(ops::runtime_for_provider(None)?, async {
+            let context = optional_context(global)?;
             let details = ops::describe_package(context.as_ref(), chart, version.as_deref()).await?;
             Ok(show(global, &details_json(&details), |opts| details_text(&details, opts)))
         }),
-        Package::Install(args) => block_on(&args.edit.blueprint.file, global, install(args, global)),
-        Package::Uninstall { name, delete_volumes, edit: args } => {
-            block_on(&args.blueprint.file, global, async {
-                let edit =
-                    BlueprintEdit::uninstall(&Context::load(&args.blueprint.file, &global.inputs)?, name)?;
-                let options = ApplyOptions { delete_volumes: *delete_volumes, ..ApplyOptions::default() };
-                apply_edit(&edit, "package uninstall", options, args, global).await
-            })
-        }
-        Package::List { blueprint } => block_on(&blueprint.file, global, async {
-            let releases = ops::list_releases(&load(&blueprint.file, global)?).await?;
+        Package::Install(args) => block_on(global, install(args, global)),
+        Package::Uninstall { name, delete_volumes, approval } => block_on(global, async {
+            let edit = BlueprintEdit::uninstall(&load_quietly(global)?, name)?;
+            let options = ApplyOptions { delete_volumes: *delete_volumes, ..ApplyOptions::default() };
+            apply_edit(&edit, "package uninstall", options, *approval, global).await
+        }),
+        Package::List => block_on(global, async {
+            let releases = ops::list_releases(&load(global)?).await?;
             Ok(show(global, &document("releases", json!({ "items": releases })), |opts| {
                 releases_table(&releases, opts)
             }))
         }),
-        Package::Password { name, blueprint } => block_on(&blueprint.file, global, async {
-            let password =
-                ops::release_password(&Context::load(&blueprint.file, &global.inputs)?, name).await?;
+        Package::Password { name } => block_on(global, async {
+            let password = ops::release_password(&load_quietly(global)?, name).await?;
             Ok(show(global, &document("password", json!({ "name": name, "password": password })), |_| {
                 format!("{password}\n")
             }))
@@ -61,9 +57,9 @@ pub fn run(command: &Package, global: &Global) -> Result<u8, Error> {
 }
 
 /// Loads the blueprint, unless it is the default one and does not exist.
-fn optional_context(file: &Path, global: &Global) -> Result<Option<Context>, Error> {
-    (file != Path::new("cluster.yaml") || file.exists())
-        .then(|| Context::load(file, &global.inputs))
+fn optional_context(global: &Global) -> Result<Option<Context>, Error> {
+    (global.file != Path::new("cluster.yaml") || global.file.exists())
+        .then(|| load_quietly(global))
         .transpose()
 }
 
@@ -86,22 +82,23 @@ async fn install(args: &PackageInstall, global: &Global) -> Result<u8, Error> {
         values: &args.set,
         secrets: &args.secrets,
     };
-    let context = Context::load(&args.edit.blueprint.file, &global.inputs)?;
+    let context = load_quietly(global)?;
     let (name, entry) = release.entry(&context)?;
     let edit = BlueprintEdit::install(&context, &name, &entry)?;
-    apply_edit(&edit, "package install", ApplyOptions::default(), &args.edit, global).await
+    apply_edit(&edit, "package install", ApplyOptions::default(), args.approval, global).await
 }
 
 async fn apply_edit(
     edit: &BlueprintEdit,
     verb: &'static str,
     options: ApplyOptions,
-    args: &EditOptions,
+    approval: PlanApproval,
     global: &Global,
 ) -> Result<u8, Error> {
     note(&edit.context.warnings);
-    let (terminal, diff, file) =
-        (Terminal::approving_plan(global, args.approval), edit.diff(), &args.blueprint.file);
+    let terminal = Terminal::approving_plan(global, approval);
+    let diff = edit.diff();
+    let file = &global.file;
     if !terminal.dry_run {
         note(&edit_text(file, &diff, &note_opts(global, SystemClock.now())));
         let result = edit.apply(&terminal, verb, options).await?;

@@ -28,7 +28,7 @@ pub async fn check(args: &args::ProviderCheck, global: &Global) -> Result<u8, Er
         name: &args.name,
         unreachable: settings(&args.unreachable)?,
         settings: settings(&args.settings)?,
-        site: args.blueprint.as_deref().zip(args.site.as_deref()),
+        site: args.site.as_deref().map(|site| (global.file.as_path(), site)),
         inputs: &global.inputs,
         checks: &args.checks,
     };

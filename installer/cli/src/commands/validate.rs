@@ -1,20 +1,18 @@
 //! `castrum validate`: reports all errors and warnings in a blueprint.
 
-use std::path::Path;
-
 use castrum_config::blueprint::Blueprint;
 use castrum_config::document::Findings;
 use castrum_engine::ops::{self, Context, Error, ErrorClass};
 use castrum_model::diagnostic::Severity;
 use castrum_model::names::Role;
 
-use crate::args::{self, Format, Global};
+use crate::args::{Format, Global};
 use crate::exit;
 use crate::output::{note, print_json};
 use crate::view::style::counted;
 
-pub fn run(args: &args::Blueprint, global: &Global) -> Result<u8, Error> {
-    let report = match validated(&args.file, global) {
+pub fn run(global: &Global) -> Result<u8, Error> {
+    let report = match validated(global) {
         Ok(context) => ValidationReport { blueprint: Some(context.blueprint), findings: context.findings },
         Err(Error { findings: Some(findings), .. }) => {
             ValidationReport { blueprint: None, findings: *findings }
@@ -28,8 +26,8 @@ pub fn run(args: &args::Blueprint, global: &Global) -> Result<u8, Error> {
     Ok(if report.blueprint.is_some() { exit::SUCCESS } else { ErrorClass::InvalidBlueprint.code() })
 }
 
-fn validated(file: &Path, global: &Global) -> Result<Context, Error> {
-    let mut context = Context::validate(file, &global.inputs)?;
+fn validated(global: &Global) -> Result<Context, Error> {
+    let mut context = Context::validate(&global.file, &global.inputs)?;
     ops::runtime_for_provider(None)?.block_on(context.validate_remote_charts())?;
     Ok(context)
 }
@@ -67,6 +65,7 @@ fn node_summary(blueprint: &Blueprint) -> String {
 #[cfg(test)]
 pub(super) mod tests {
     use std::fs::File;
+    use std::path::Path;
 
     use castrum_config::document::BYTES_LIMIT;
     use castrum_state::store::read_blueprint;

@@ -1,7 +1,6 @@
-//! `apply --watch`: runs passes until a signal arrives, and reports their actions and alerts.
+//! `watch`: runs passes until a signal arrives, and reports their actions and alerts.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -27,12 +26,8 @@ use crate::view::style::json_line;
 
 const ALERT_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub fn run(
-    blueprint: &Path,
-    args: &args::Watch,
-    allow_data_loss: bool,
-    global: &Global,
-) -> Result<u8, Error> {
+pub fn run(args: &args::Watch, global: &Global) -> Result<u8, Error> {
+    let allow_data_loss = args.allow_data_loss;
     // Signals, pauses and alerts use real time, even if the passes use a simulation's virtual time.
     let runtime = ops::runtime_for_provider(None)?;
     let frontend =
@@ -44,14 +39,14 @@ pub fn run(
         allow_data_loss,
         max_unhealthy: args.max_unhealthy,
     };
-    let (mut watch, cluster) = in_new_runtime(blueprint, global, async {
-        let context = load(blueprint, global)?;
+    let (mut watch, cluster) = in_new_runtime(global, async {
+        let context = load(global)?;
         Ok((Watch::new(&context, options)?, context.blueprint.name.to_string()))
     })?;
     let mut reporter = Reporter { args, global, cluster, firing: BTreeMap::new() };
     while !frontend.cancel.is_set() {
-        let pass = async { Ok(watch.pass(&Context::load(blueprint, &global.inputs)?, &frontend).await) };
-        let pass = in_new_runtime(blueprint, global, pass).unwrap_or_else(|error| WatchPass {
+        let pass = async { Ok(watch.pass(&Context::load(&global.file, &global.inputs)?, &frontend).await) };
+        let pass = in_new_runtime(global, pass).unwrap_or_else(|error| WatchPass {
             alerts: [(WatchAlert::CheckFailed, error.summary())].into(),
             ..WatchPass::default()
         });
@@ -64,12 +59,8 @@ pub fn run(
 }
 
 /// Runs `work` on a runtime of its own, so that none of its tasks and connections outlives it.
-fn in_new_runtime<T>(
-    blueprint: &Path,
-    global: &Global,
-    work: impl Future<Output = Result<T, Error>>,
-) -> Result<T, Error> {
-    let runtime = ops::runtime_for_blueprint(blueprint, &global.inputs)?;
+fn in_new_runtime<T>(global: &Global, work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    let runtime = ops::runtime_for_blueprint(&global.file, &global.inputs)?;
     let result = runtime.block_on(work);
     runtime.shutdown_background();
     result

@@ -14,7 +14,7 @@ use castrum_state::store::runs;
 use serde_json::{Value, json};
 
 use crate::view::ClusterView;
-use crate::view::events::sentence;
+use crate::view::events::{RunInfo, sentence};
 use crate::view::progress::status_lines;
 use crate::view::software::release_status;
 use crate::view::status::{node_json, status_json};
@@ -104,24 +104,9 @@ pub fn run(context: &Context, frontend: &dyn Frontend, id: Option<&str>) -> Resu
         None => runs.iter().rfind(|run| has_steps(run) || is_running(run)).or(runs.last()),
     };
     Ok(json!({
-        "runs": runs.iter().rev().take(MAX_RUNS).map(|run| run_summary(run, is_running(run))).collect::<Value>(),
+        "runs": runs.iter().rev().take(MAX_RUNS).map(|run| RunInfo::new(run, is_running(run))).collect::<Vec<_>>(),
         "shown": shown.and_then(|run| run_details(run, is_running(run), &context.stack)),
     }))
-}
-
-fn run_summary(run: &[Event], is_running: bool) -> Value {
-    let (first, last) = (&run[0], &run[run.len() - 1]);
-    let mut summary = json!({
-        "run": first.run, "command": "run", "started": first.at, "total_ms": last.at.since(first.at), "code": null, "running": is_running,
-    });
-    for event in run {
-        match &event.kind {
-            EventKind::RunStarted { command, .. } => summary["command"] = json!(command),
-            EventKind::RunFinished { code, .. } => summary["code"] = json!(code),
-            _ => {}
-        }
-    }
-    summary
 }
 
 fn run_details(run: &[Event], is_running: bool, stack: &Stack) -> Option<Value> {

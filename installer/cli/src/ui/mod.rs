@@ -31,7 +31,7 @@ use worker::Worker;
 
 /// Serves the dashboard until a signal ends the process.
 pub fn serve(args: &args::Ui, global: &Global) -> Result<u8, Error> {
-    note(&Context::load(&args.blueprint.file, &global.inputs)?.warnings);
+    note(&Context::load(&global.file, &global.inputs)?.warnings);
     let failed = |error: io::Error| Error::from_error(ErrorClass::Other, &error);
     worker::server_runtime().map_err(failed)?.block_on(async {
         let port = args.port.unwrap_or(0);
@@ -48,7 +48,7 @@ pub fn serve(args: &args::Ui, global: &Global) -> Result<u8, Error> {
         } else {
             print_json(&document("ui", json!({ "url": url })), global.output);
         }
-        axum::serve(listener, api::router(access, Worker::new(&args.blueprint.file, &global.inputs))).await.map_err(failed)?;
+        axum::serve(listener, api::router(access, Worker::new(&global.file, &global.inputs))).await.map_err(failed)?;
         Ok(exit::SUCCESS)
     })
 }

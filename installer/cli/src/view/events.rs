@@ -6,11 +6,13 @@ use castrum_model::names::{NodeName, Timestamp};
 use castrum_planner::event::{Event, EventKind};
 use castrum_planner::plan::{FailureReason, Progress};
 use castrum_state::text::{clean, utc};
+use serde::Serialize;
 
 use super::Opts;
 use super::blocked::group_waits;
 use super::health::phase_tone;
 use super::style::{Text, Tone, counted, duration, json_line, paint, wrap};
+use super::table::{Table, cell, toned};
 
 /// Selects journal events. The default filter matches all events.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -176,4 +178,52 @@ pub fn events_text(events: &[Event], filter: &EventFilter, opts: &Opts) -> Strin
 /// Renders events as newline-delimited JSON, as in the journal.
 pub fn events_ndjson(events: &[Event], filter: &EventFilter) -> String {
     events.iter().filter(|event| filter.matches(event)).map(json_line).collect()
+}
+
+/// One run in the journal.
+#[derive(Serialize)]
+pub struct RunInfo<'a> {
+    run: &'a str,
+    command: &'a str,
+    started: Timestamp,
+    total_ms: u64,
+    /// The exit code; null if the run has not finished.
+    code: Option<u8>,
+    running: bool,
+}
+
+impl<'a> RunInfo<'a> {
+    /// `events` must not be empty.
+    pub fn new(events: &'a [Event], running: bool) -> Self {
+        let Event { run, at: started, .. } = &events[0];
+        let mut info = Self { run, command: "run", started: *started, total_ms: 0, code: None, running };
+        for event in events {
+            info.total_ms = event.at.since(info.started);
+            match &event.kind {
+                EventKind::RunStarted { command, .. } => info.command = command,
+                EventKind::RunFinished { code, .. } => info.code = Some(*code),
+                _ => {}
+            }
+        }
+        info
+    }
+}
+
+pub fn runs_table(runs: &[RunInfo<'_>], opts: &Opts) -> String {
+    let mut table = Table::new(&["RUN", "COMMAND", "STARTED", "TOOK", "RESULT"]);
+    for run in runs {
+        let result = match run.code {
+            Some(0) => toned(Tone::Good, "succeeded"),
+            Some(code) => toned(Tone::Bad, format!("exit code {code}")),
+            None => toned(Tone::Warn, if run.running { "running" } else { "did not finish" }),
+        };
+        table.row([
+            cell(run.run),
+            cell(run.command),
+            cell(utc(run.started)),
+            cell(duration(run.total_ms)),
+            result,
+        ]);
+    }
+    table.render_or("there are no runs yet", opts)
 }

@@ -1,4 +1,4 @@
-//! `castrum explain wait`: the condition, last observation, next check and hint of each blocked item.
+//! `castrum run waits`: the condition, last observation, next check and hint of each blocked item.
 
 use castrum_model::names::{NodeName, ResourcePath, Timestamp};
 use castrum_planner::explain::WaitExplanation;
@@ -13,7 +13,7 @@ use super::{ClusterView, Opts, document};
 /// The maximum number of waits shown on a terminal.
 const MAX_SHOWN: usize = 20;
 
-/// The options of `castrum explain wait`.
+/// The options of `castrum run waits`.
 #[derive(Debug, Clone, Copy)]
 pub struct WaitQuery<'a> {
     /// Only show the waits that [`is_about`] matches with this text.
@@ -24,7 +24,7 @@ pub struct WaitQuery<'a> {
     pub run: bool,
 }
 
-/// Whether `about`, the argument of `explain wait`, names the subject's node, component or resource, or equals the
+/// Whether `about`, the argument of `run waits`, names the subject's node, component or resource, or equals the
 /// subject's displayed text.
 pub fn is_about(about: &str, subject: &Subject, node: Option<&NodeName>) -> bool {
     let names_resource =
@@ -76,7 +76,7 @@ pub fn waits_text(cluster: &ClusterView<'_>, query: WaitQuery<'_>, opts: &Opts) 
     }
     if waits.len() > opts.limit(MAX_SHOWN) {
         let rest = counted(waits.len() - MAX_SHOWN, "more wait");
-        text.line(&format!("\nand {rest}; `castrum explain wait NODE` shows those of one node"));
+        text.line(&format!("\nand {rest}; `castrum run waits NODE` shows those of one node"));
     }
     log_sections(&mut text, cluster, waits.iter().map(|(blocked, _)| *blocked));
     if steps > 0 && !query.run {

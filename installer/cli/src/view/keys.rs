@@ -1,4 +1,4 @@
-//! `castrum keys`: the cluster's keys, their purpose and their users. Private keys are never shown.
+//! `castrum keys list`: the cluster's keys, their purpose and their users. Private keys are never shown.
 
 use castrum_model::keys::{NodeCertificate, PublicKeys, RotationStage};
 use castrum_model::names::{Digest, NodeName, Timestamp};
@@ -13,7 +13,7 @@ use super::style::Tone;
 use super::table::{Table, cell, toned};
 use super::{Opts, document};
 
-/// The inputs of the `castrum keys` view.
+/// The inputs of the `castrum keys list` view.
 pub struct KeysView<'a> {
     /// The public keys and node certificates.
     pub keys: &'a PublicKeys,

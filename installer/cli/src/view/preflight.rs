@@ -91,7 +91,7 @@ fn unmeasured(cluster: &ClusterView<'_>, node: &NodeSummary<'_>) -> Option<(Stri
         (MachineState::Creating, _) => "its machine is being created",
         _ => &node.health.main_problem()?,
     };
-    Some((why.to_owned(), format!("run `castrum explain wait {}` for details", node.name)))
+    Some((why.to_owned(), format!("run `castrum run waits {}` for details", node.name)))
 }
 
 /// Returns the node's latest preflight report if it is for the current requirements.

@@ -1,4 +1,4 @@
-//! `castrum recover`: the discovered resources, the confidence of each match, and next steps.
+//! `castrum state recover`: the discovered resources, the confidence of each match, and next steps.
 
 use castrum_planner::plan::Plan;
 use castrum_planner::recover::{Confidence, Finding};
@@ -72,7 +72,7 @@ pub fn recovered_text(plan: &Plan, blueprint: &str, done: bool, opts: &Opts) -> 
         )
     } else {
         format!(
-            "Some nodes still trust the lost keyring; run `castrum recover {blueprint}` again to update them."
+            "Some nodes still trust the lost keyring; run `castrum state recover -f {blueprint}` again to update them."
         )
     };
     text.wrapped(0, &end);

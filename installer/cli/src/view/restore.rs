@@ -1,4 +1,4 @@
-//! The confirmation text of `castrum restore`: which data is replaced and which is kept.
+//! The confirmation text of `castrum backup restore`: which data is replaced and which is kept.
 
 use castrum_engine::ops::RestorePreview;
 use castrum_model::names::{ComponentName, Timestamp};

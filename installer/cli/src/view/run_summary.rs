@@ -89,7 +89,7 @@ pub fn software_finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
     text.out.push_str(&super::software::failures_text(finish.errors, opts));
     verdict(&mut text, finish);
     if finish.code != 0 {
-        let command = format!("castrum apply{}", argument(finish.blueprint));
+        let command = format!("castrum apply{}", option(finish.blueprint));
         text.line(&format!("Run `{command}` to resume; completed steps are not repeated."));
     }
     text.out
@@ -192,19 +192,14 @@ fn option(blueprint: &str) -> String {
     if blueprint == DEFAULT_BLUEPRINT { String::new() } else { format!(" -f {}", shell_word(blueprint)) }
 }
 
-/// Formats the blueprint path as a positional argument, or as nothing if it is the default.
-fn argument(blueprint: &str) -> String {
-    if blueprint == DEFAULT_BLUEPRINT { String::new() } else { format!(" {}", shell_word(blueprint)) }
-}
-
 /// Returns the commands to suggest, each with its purpose.
 fn next_commands(finish: &RunSummary<'_>, all: &[NodeSummary<'_>]) -> Vec<(String, &'static str)> {
-    let (argument, option) = (argument(finish.blueprint), option(finish.blueprint));
+    let option = option(finish.blueprint);
     let mut next = Vec::new();
     let unhealthy = all.iter().find(|node| !node.is_healthy());
     if finish.code != 0 {
         if let Some(node) = unhealthy {
-            let status = format!("castrum status{argument} --node {}", node.name);
+            let status = format!("castrum status{option} --node {}", node.name);
             next.push((status, "show the checks of an unhealthy node"));
             let did_not_boot = |event: &Event| matches!(&event.kind, EventKind::BootFailed { node: failed, .. } if failed == node.name);
             next.push(if finish.events.iter().any(did_not_boot) {
@@ -215,26 +210,23 @@ fn next_commands(finish: &RunSummary<'_>, all: &[NodeSummary<'_>]) -> Vec<(Strin
         }
         let mut failures = finish.cluster.plan.failures.iter();
         next.push(if failures.any(|failure| matches!(failure.reason, FailureReason::RolledBack { .. })) {
-            (
-                format!("castrum apply{argument} --retry"),
-                "retry the rolled-back change after fixing the cause",
-            )
+            (format!("castrum apply{option} --retry"), "retry the rolled-back change after fixing the cause")
         } else {
-            (format!("castrum apply{argument}"), "resume; completed steps are not repeated")
+            (format!("castrum apply{option}"), "resume; completed steps are not repeated")
         });
     }
     if finish.code == 0 && finish.cluster.stack.kubeconfig.is_some() {
-        next.push((format!("castrum kubeconfig{argument}"), "write a kubeconfig file for kubectl"));
+        next.push((format!("castrum kubeconfig{option}"), "write a kubeconfig file for kubectl"));
     }
-    next.push((format!("castrum status{argument}"), "show the cluster's status"));
+    next.push((format!("castrum status{option}"), "show the cluster's status"));
     if finish.code == 0 {
         if let Some(node) = all.first() {
             next.push((format!("castrum node ssh {}{option}", node.name), "log in to a node"));
         }
         next.push((format!("castrum get checks{option}"), "list all health checks"));
-        next.push((format!("castrum timeline{argument} --svg boot.svg"), "draw the timeline as SVG"));
+        next.push((format!("castrum run timeline{option} --svg boot.svg"), "draw the timeline as SVG"));
     }
-    next.push((format!("castrum destroy{argument}"), "delete the cluster"));
+    next.push((format!("castrum destroy{option}"), "delete the cluster"));
     next
 }
 

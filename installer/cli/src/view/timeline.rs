@@ -1,4 +1,4 @@
-//! `castrum timeline`: the duration of each activity in a run, and the critical path.
+//! `castrum run timeline`: the duration of each activity in a run, and the critical path.
 //!
 //! A killed run has no end event. Its unfinished activities are shown as open until the last recorded event.
 

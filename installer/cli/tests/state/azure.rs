@@ -65,7 +65,7 @@ fn checkouts_share_their_state_in_a_blob_container() {
     assert!(ben.run(&["status"]).assert(0, &[]).out.contains("5 of 5 nodes healthy"));
     ben.run(&APPLY).assert(0, &["everything is healthy"]);
     assert_eq!(ada.lock(), ben.lock());
-    let events = ben.run(&["events", "--all", "-o", "json"]).assert(0, &[]).out;
+    let events = ben.run(&["run", "events", "--all", "-o", "json"]).assert(0, &[]).out;
     assert_eq!(events.matches("run-started").count(), 2, "{events}");
     ben.run(&["destroy", "--yes"]).assert(0, &[]);
     ada.run(&["plan", "--detailed-exitcode"]).assert(2, &[]);

@@ -43,9 +43,9 @@ fn checkouts_share_one_lock_file_keyring_and_journal() {
     ben.run(&APPLY).assert(0, &["everything is healthy"]);
     assert_eq!(ada.lock(), ben.lock());
     assert!(ada.lock().contains("\"members\": {\n      \"etcd\""), "{}", ada.lock());
-    let events = ben.run(&["events", "--all", "-o", "json"]).assert(0, &[]).out;
+    let events = ben.run(&["run", "events", "--all", "-o", "json"]).assert(0, &[]).out;
     assert_eq!(events.matches("run-started").count(), 2, "{events}");
-    assert!(ben.run(&["timeline"]).assert(0, &[]).out.contains("masters-1"));
+    assert!(ben.run(&["run", "timeline"]).assert(0, &[]).out.contains("masters-1"));
 
     let stored = s3.dump();
     assert_eq!(stored.keys().filter(|name| name.contains("/keyring/")).count(), 1, "{:?}", stored.keys());
@@ -64,14 +64,14 @@ fn second_user_is_locked_out_until_they_break_the_lease_with_unlock() {
     let first = start_stalled_apply(&s3, &ada, "after");
     let id = s3.lease_json()["lease"]["id"].as_str().expect("an id").to_owned();
 
-    let hint = format!("castrum unlock {id} -f cluster.yaml");
+    let hint = format!("castrum state unlock {id} -f cluster.yaml");
     ben.run(&APPLY).assert(12, &["`castrum apply` from ada@", "since 20", "expires 20", &hint]);
-    ben.run(&["unlock", "1-000000"])
+    ben.run(&["state", "unlock", "1-000000"])
         .assert(24, &["has no lease `1-000000`", "held by `castrum apply` from ada@"]);
     assert_eq!(s3.lease_json()["lease"]["id"], id.as_str(), "a wrong id breaks nothing");
-    ben.run(&["unlock", &id]).assert(0, &["broke the lease of `castrum apply` from ada@"]);
+    ben.run(&["state", "unlock", &id]).assert(0, &["broke the lease of `castrum apply` from ada@"]);
     assert!(s3.lease_json()["lease"].is_null());
-    ben.run(&["unlock", &id]).assert(24, &["the state is not locked"]);
+    ben.run(&["state", "unlock", &id]).assert(24, &["the state is not locked"]);
 
     s3.control("open");
     first.wait().assert(12, &["was broken by ben@", "will write nothing more"]);
@@ -154,7 +154,7 @@ fn recover_exits_12_after_losing_the_lease() {
 
     // Pause `recover` for longer than its lease, just after it has stored the new keyring.
     s3.control("rule?times=1&do=after&part=lease.json&new=keyring");
-    let recover = ada.spawn(&["recover", "--yes"]);
+    let recover = ada.spawn(&["state", "recover", "--yes"]);
     s3.wait_for_held_request();
     recover.signal(Signal::STOP);
     s3.control("open");
@@ -198,7 +198,14 @@ fn backend_that_ignores_conditional_writes_is_refused() {
 fn unusable_state_backend_is_not_treated_as_empty() {
     let offline = Team::with_emulator(1, 10);
     let ada = offline.checkout("ada");
-    for args in [&["status"][..], &["plan"], &APPLY, &["destroy", "--yes"], &["events"], &["unlock", "1-0"]] {
+    for args in [
+        &["status"][..],
+        &["plan"],
+        &APPLY,
+        &["destroy", "--yes"],
+        &["run", "events"],
+        &["state", "unlock", "1-0"],
+    ] {
         let ended = ada.run(args).assert(
             1,
             &["cannot reach the state backend `s3://clusters/small`: connection failed", "state.endpoint"],
@@ -267,7 +274,14 @@ fn the_state_bucket_of_another_cluster_is_refused() {
     let blueprint = fs::read_to_string(ben.path("cluster.yaml")).expect("a blueprint");
     fs::write(ben.path("cluster.yaml"), blueprint.replace("name: small", "name: staging")).expect("written");
     let before = s3.dump();
-    for args in [&["status"][..], &["plan"], &APPLY, &["destroy", "--yes"], &["events"], &["unlock", "1-0"]] {
+    for args in [
+        &["status"][..],
+        &["plan"],
+        &APPLY,
+        &["destroy", "--yes"],
+        &["run", "events"],
+        &["state", "unlock", "1-0"],
+    ] {
         ben.run(args).assert(24, &["belongs to the cluster `small`"]);
     }
     assert_eq!(s3.dump(), before);

@@ -58,7 +58,7 @@ pub async fn issue_admin_cert(context: &Context, options: AdminCertOptions<'_>) 
     let keyring = issuing_keyring(context, &lock)?;
     let keys = keyring.keys().with_class(ErrorClass::Other)?;
     if !keys.former_cas.is_empty() {
-        return Err(Error::refused("the admin router still uses the CA from before `castrum recover`")
+        return Err(Error::refused("the admin router still uses the CA from before `castrum state recover`")
             .hint("run `castrum keys rotate`, then repeat this command"));
     }
     let routers = routers(context, &lock).await?;
@@ -82,7 +82,7 @@ pub async fn issue_admin_cert(context: &Context, options: AdminCertOptions<'_>) 
 pub(crate) fn issuing_keyring(context: &Context, lock: &Lock) -> Result<Keyring, Error> {
     if !context.has_keyring()? {
         return Err(Error::other("cannot issue a certificate: the cluster's keyring is missing").hint(
-            "run `castrum apply` to create the cluster, or `castrum recover` if `.castrum/` was lost",
+            "run `castrum apply` to create the cluster, or `castrum state recover` if `.castrum/` was lost",
         ));
     }
     Ok(context.keyring(&lock.pins.cluster_id)?.open()?)

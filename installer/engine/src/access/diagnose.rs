@@ -99,7 +99,7 @@ pub async fn diagnose_nodes(
         match observed.machine(&node.machine).map(|machine| machine.power) {
             None if has_joined && is_gone(node, observed) => {
                 let hint = if node.role == Role::Master && is_quorum_gone(lock, desired, observed) {
-                    "no majority of the masters is left; run `castrum restore` to create new ones from a backup"
+                    "no majority of the masters is left; run `castrum backup restore` to create new ones from a backup"
                 } else {
                     "run `castrum apply` to create it again"
                 };

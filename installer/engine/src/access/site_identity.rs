@@ -24,7 +24,7 @@ pub(crate) async fn verify_identity(sites: &mut Sites, site: &SiteName, lock: &L
         return Err(Error::refused(format!("the identity of the site `{site}` has changed: {mismatch}"))
         .hint("use the credentials, region or host that the cluster was created with")
         .hint("to move the cluster, declare a second site and move the groups there")
-        .hint(format!("if the pinned site no longer exists, remove it from the blueprint and run `castrum forget {site}`")));
+        .hint(format!("if the pinned site no longer exists, remove it from the blueprint and run `castrum state forget {site}`")));
     }
     sites.require_identity(site, pinned);
     Ok(())

@@ -68,8 +68,9 @@ impl Context {
         let opened = self.open(name, &as_declared(pinned), lock, world).await;
         opened.map_err(|error| {
             let prefix = format!("the site `{name}` is no longer declared but may still contain resources: ");
-            let hint =
-                format!("if the site and all its resources no longer exist, run `castrum forget {name}`");
+            let hint = format!(
+                "if the site and all its resources no longer exist, run `castrum state forget {name}`"
+            );
             error.into_error(&prefix).hint(hint)
         })
     }
@@ -205,7 +206,9 @@ impl Context {
             .hint(
                 "declare the site again (it needs no groups) and run `castrum apply`; then you can remove it",
             )
-            .hint(format!("if the site and all its resources no longer exist, run `castrum forget {site}`")))
+            .hint(format!(
+                "if the site and all its resources no longer exist, run `castrum state forget {site}`"
+            )))
     }
 }
 
@@ -234,6 +237,6 @@ fn moved_site_error(text: String, name: &SiteName) -> Error {
         )
         .hint("or revert the blueprint and run `castrum destroy` first")
         .hint(format!(
-            "if the previous location and all its resources no longer exist, run `castrum forget {name}`"
+            "if the previous location and all its resources no longer exist, run `castrum state forget {name}`"
         ))
 }

@@ -33,7 +33,7 @@ impl From<BackupError> for Error {
             BackupError::File(error) => return error.into(),
             BackupError::NoMaster { .. } => {
                 return Self::from_error(ErrorClass::Platform, &error).hint(
-                    "run `castrum status` to see why; if the component cannot recover, `castrum restore` \
+                    "run `castrum status` to see why; if the component cannot recover, `castrum backup restore` \
                      re-creates it from an earlier backup",
                 );
             }

@@ -61,7 +61,7 @@ pub(crate) async fn back_up_before_upgrade(
             ..error
         })?;
     notifier.note(&format!(
-        "{name}: backed up before the upgrade; `castrum restore {}` restores this data\n",
+        "{name}: backed up before the upgrade; `castrum backup restore {}` restores this data\n",
         backup.name
     ));
     Ok(())

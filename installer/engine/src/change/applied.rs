@@ -1,4 +1,4 @@
-//! Records which inputs a person has applied, so that `apply --watch` can tell drift from an edit. A plan cannot:
+//! Records which inputs a person has applied, so that `watch` can tell drift from an edit. A plan cannot:
 //! a deleted machine and a raised `count` give the same steps.
 
 use std::path::PathBuf;
@@ -24,10 +24,10 @@ fn fingerprint(context: &Context, lock: &Lock) -> String {
     Digest::of_json(&(&context.blueprint, &context.stack.digest, sources, &lock.pins, applied)).to_string()
 }
 
-/// Records the current inputs as applied. A failed write is only logged, because it merely makes `--watch` wait.
+/// Records the current inputs as applied. A failed write is only logged, because it merely makes `watch` wait.
 pub(crate) fn record_applied(context: &Context, lock: &Lock) {
     if let Err(error) = std::fs::write(path(context), fingerprint(context, lock)) {
-        tracing::warn!(%error, "failed to record the applied blueprint for `castrum apply --watch`");
+        tracing::warn!(%error, "failed to record the applied blueprint for `castrum watch`");
     }
 }
 

@@ -102,10 +102,14 @@ pub(super) async fn back_up_before_loss(
         let backup = backup.await.map_err(|error| Error {
             message: format!("nothing was changed, because `{name}` would lose data and its backup failed"),
             causes: error.lines().into_iter().map(str::to_owned).collect(),
-            ..error
-                .hint("remove the cause, and run the command again; `castrum backup` tries the same backup")
+            ..error.hint(
+                "remove the cause, and run the command again; `castrum backup create` tries the same backup",
+            )
         })?;
-        notifier.note(&format!("{name}: backed up; `castrum restore {}` restores this data\n", backup.name));
+        notifier.note(&format!(
+            "{name}: backed up; `castrum backup restore {}` restores this data\n",
+            backup.name
+        ));
     }
     Ok(())
 }

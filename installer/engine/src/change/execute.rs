@@ -105,7 +105,7 @@ impl<'a> ApprovedPlan<'a> {
             never = Box::pin(guard_deletions(context, &desired, &report, deletions)) => match never {},
         };
 
-        // `--watch` must not resume a change that a person has interrupted.
+        // `watch` must not resume a change that a person has interrupted.
         if intent.goal.is_unattended() || result.run.failure != Some(ErrorClass::Interrupted) {
             record_applied(context, &result.lock);
         }

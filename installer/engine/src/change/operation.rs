@@ -183,7 +183,7 @@ impl Drop for Operation<'_> {
 fn lease_error(error: &AcquireLeaseError, project: &Project) -> Error {
     match error {
         AcquireLeaseError::Held(lease) => Error::from_error(ErrorClass::Locked, error).hint(format!(
-            "wait for the other command to finish; if it has died, break its lease with `castrum unlock {} -f {}`",
+            "wait for the other command to finish; if it has died, break its lease with `castrum state unlock {} -f {}`",
             lease.id,
             project.blueprint_path().display()
         )),

@@ -97,7 +97,7 @@ impl Preview {
                 path.display()
             );
             return Err(Error::new(ErrorClass::Stale, text)
-                .hint("pull the blueprint's repository, and run `castrum recover` to fetch the masters' copy")
+                .hint("pull the blueprint's repository, and run `castrum state recover` to fetch the masters' copy")
                 .hint("to share the state between people or machines, set `state.url`"));
         }
         Ok(())
@@ -122,7 +122,7 @@ impl Preview {
         let text = "all masters are lost, and with them the data of the quorum store";
         Err(Error::refused(text)
             .hint(
-                "run `castrum restore` to create new masters from a backup; `castrum backup list` shows \
+                "run `castrum backup restore` to create new masters from a backup; `castrum backup list` shows \
                  the available backups",
             )
             .hint("to start over without the data, run `castrum destroy` first"))
@@ -218,7 +218,10 @@ fn without_keyring(context: &Context, observed: &Observed) -> Result<Option<(Str
     let keyring = storage_of(&context.project)?;
     let text = format!("the cluster has machines, but its keyring `{}` is missing", keyring.path().display());
     let blueprint = context.project.blueprint_path().display();
-    Ok(Some((text, format!("restore the keyring, or create a new one with `castrum recover {blueprint}`"))))
+    Ok(Some((
+        text,
+        format!("restore the keyring, or create a new one with `castrum state recover -f {blueprint}`"),
+    )))
 }
 
 /// Refuses a plan with a release that cannot be deployed safely.

@@ -142,7 +142,7 @@ impl<'a> EnrollSession<'a> {
         let record = trust.enrollment(node).map_err(|error| denied(&error))?;
         let record = record.ok_or_else(|| {
             Failure::new(FailureClass::Denied, format!("the keyring has no entry for {node}"))
-                .with_hint("if it joined with a keyring that was lost, run `castrum recover`")
+                .with_hint("if it joined with a keyring that was lost, run `castrum state recover`")
         })?;
         self.write_file(BOOT_FILE, 600, &self.boot_config(&record)).await?;
         self.write_file(AGENT_UNIT_FILE, 644, AGENT_UNIT).await

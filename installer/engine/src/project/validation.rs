@@ -78,7 +78,7 @@ pub(crate) fn check_arguments(
     let Ok(validation) = ask_provider(provider, site, request) else { return Ok(()) };
     if validation.schema.host.is_some() {
         let error = Error::usage(format!("provider `{provider}` needs hosts to run the checks on"));
-        return Err(error.hint("list two hosts in a blueprint, and pass `--blueprint FILE --site NAME`"));
+        return Err(error.hint("list two hosts in a blueprint, and pass `--file FILE --site NAME`"));
     }
     let problems = site_problems(provider, &request.settings, &validation).map_err(Error::other)?;
     if problems.is_empty() {

@@ -191,7 +191,7 @@ impl KeyringError {
             Self::KeyFileMissing { key } | Self::KeyFileInvalid { key } | Self::WrongKeyFile { key, .. } => {
                 format!(
                     "copy {} from the machine that created this cluster; if the key is permanently lost, \
-                     remove the keyring and run `castrum recover` to create a new one",
+                     remove the keyring and run `castrum state recover` to create a new one",
                     key.display()
                 )
             }
@@ -206,18 +206,18 @@ impl KeyringError {
             Self::PassphraseNotUtf8 => "use a passphrase that is UTF-8 text".into(),
             Self::OldFormat { .. } => {
                 "use the Castrum version that wrote the file; or move the keyring and its key file in \
-                 `~/.config/castrum/keys/` elsewhere, run `castrum recover`, and create new backups"
+                 `~/.config/castrum/keys/` elsewhere, run `castrum state recover`, and create new backups"
                     .into()
             }
             Self::Keys(IssueError::Clock(_)) => "correct the system clock on this machine".into(),
             Self::Keys(IssueError::RotationInProgress) => {
-                "run `castrum apply` to finish the rotation; `castrum keys` shows its progress".into()
+                "run `castrum apply` to finish the rotation; `castrum keys list` shows its progress".into()
             }
             Self::Keys(IssueError::NotReissued(_)) => {
                 "run `castrum apply` again to reissue the node's certificate".into()
             }
             Self::Missing { .. } => {
-                "restore the keyring from a backup, or run `castrum recover` to create a new one; nodes \
+                "restore the keyring from a backup, or run `castrum state recover` to create a new one; nodes \
                  keep running without it"
                     .into()
             }

@@ -61,7 +61,7 @@ pub struct LeaseRecord {
 /// A lease and its holder.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
-    /// The ID to pass to `castrum unlock`.
+    /// The ID to pass to `castrum state unlock`.
     pub id: String,
     /// The holder, as `user@host`.
     pub who: String,
@@ -81,7 +81,7 @@ pub struct Lease {
 pub struct LeaseEnd {
     /// The user who ended the lease, as `user@host`.
     pub who: String,
-    /// Whether the lease was broken with `castrum unlock` rather than released.
+    /// Whether the lease was broken with `castrum state unlock` rather than released.
     pub broken: bool,
 }
 

@@ -26,9 +26,9 @@ pub enum LeaseLost {
         "the lease on `{backend}` was taken over by {by}; this run has stopped and will write nothing more"
     )]
     TakenOver { backend: String, by: String },
-    /// A user broke the lease with `castrum unlock`, and it is now free.
+    /// A user broke the lease with `castrum state unlock`, and it is now free.
     #[error(
-        "the lease on `{backend}` was broken by {by} with `castrum unlock`; this run has stopped and will \
+        "the lease on `{backend}` was broken by {by} with `castrum state unlock`; this run has stopped and will \
          write nothing more"
     )]
     Broken { backend: String, by: String },

@@ -54,7 +54,7 @@ pub(super) fn write_secret_files(
 fn open(identity: &Identity, component: &ComponentManifest) -> Result<Files, SecretsError> {
     let sealed = component.sealed.as_ref().ok_or(SecretsError::Missing)?;
     let info = Sealed::info(&identity.cluster, &identity.node, &component.name);
-    // After `castrum recover`, new manifests are for the re-enrolled key, and re-signed ones for the previous key.
+    // After `castrum state recover`, new manifests are for the re-enrolled key, and re-signed ones for the previous key.
     for file in [REENROLLED_FILE, "node.key"] {
         if let Some(files) = identity.read_pki(file)?.and_then(|pem| decrypt(&pem, &info, sealed)) {
             return Ok(files);

@@ -98,7 +98,7 @@ fn next_boot(boot: &BootConfig, credentials: &Credentials) -> BootConfig {
 struct AgentKeyPair {
     key: Zeroizing<Vec<u8>>,
     certificate: String,
-    /// Whether the key and the certificate come from [`REENROLLED_FILE`], which `castrum recover` wrote.
+    /// Whether the key and the certificate come from [`REENROLLED_FILE`], which `castrum state recover` wrote.
     reenrolled: bool,
 }
 

@@ -3,7 +3,7 @@
 //! | file | on | content |
 //! |---|---|---|
 //! | `ca.crt` | all nodes | the cluster's CAs |
-//! | `admin-ca.crt` | masters | the issuer of the certificates that `castrum admin-cert` creates |
+//! | `admin-ca.crt` | masters | the issuer of the certificates that `castrum keys admin-cert` creates |
 
 use std::path::Path;
 

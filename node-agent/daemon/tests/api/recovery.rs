@@ -39,7 +39,7 @@ fn switch_identity(root: &Path, handover: &ResignedManifests) -> Result<(), Stri
     reenroll_command(root, &mut text.as_slice()).map_err(|error| castrum_agent::error::chain(&error))
 }
 
-/// Re-enrolls a node that has no manifest, as `castrum recover` does.
+/// Re-enrolls a node that has no manifest, as `castrum state recover` does.
 pub fn reenroll(lost: &TestCluster, next: &TestCluster, root: &Path) {
     prepare(lost, next, root);
     switch_identity(root, &ResignedManifests::default()).unwrap();

@@ -284,7 +284,7 @@ async fn host_removed_from_the_blueprint_is_observed_until_released() {
         FailureClass::Transient,
         "an unreachable host must not be reported as released"
     );
-    assert!(unknown.message.contains("`castrum forget masters-3`"), "{unknown}");
+    assert!(unknown.message.contains("`castrum state forget masters-3`"), "{unknown}");
     assert_eq!(after.observe().await.resources.into_keys().collect::<Vec<_>>(), [path(1), path(3)]);
 }
 

@@ -23,13 +23,13 @@ pub(super) fn gitea(world: &TestCluster) {
     let sign_up = client.request("/user/sign_up", &["--data", "user_name=eve"]);
     assert_eq!(sign_up.status, 403, "{sign_up:?}");
 
-    world.run_ok(&["backup"]);
+    world.run_ok(&["backup", "create"]);
     let [backup] = backups(world, "git").try_into().expect("one backup");
     assert_eq!(backup["content"], json!({ "users": 1, "repositories": 1, "issues": 0 }));
     client.push("notes", "second");
     client.create_repository("later");
     assert_eq!(client.read("notes"), "second");
-    world.run_ok(&["restore", backup["name"].as_str().expect("a name"), "--yes"]);
+    world.run_ok(&["backup", "restore", backup["name"].as_str().expect("a name"), "--yes"]);
     assert_eq!(client.read("notes"), "first");
     assert_eq!(client.api("/repos/admin/later", &[]).status, 404);
     client.push("notes", "third");

@@ -19,11 +19,11 @@ pub(super) fn postgresql(world: &TestCluster) {
     kill_pod(world, "db-0");
     assert_eq!(query(world, NOTES), "first");
 
-    world.run_ok(&["backup"]);
+    world.run_ok(&["backup", "create"]);
     let [backup] = backups(world, "db").try_into().expect("one backup");
     assert_eq!(backup["content"], json!({ "tables": 1, "rows": 1 }));
     query(world, "DROP TABLE notes");
-    world.run_ok(&["restore", backup["name"].as_str().expect("a name"), "--yes"]);
+    world.run_ok(&["backup", "restore", backup["name"].as_str().expect("a name"), "--yes"]);
     assert_eq!(query(world, NOTES), "first");
 
     failed_upgrade_is_rolled_back(world);

@@ -115,7 +115,7 @@ fn status_of_ten_thousand_nodes_fits_in_few_lines() {
     );
     let each =
         waits_text(&case.cluster(), WaitQuery { about: None, blueprint: "c.yaml", run: true }, &opts(100));
-    assert!(each.lines().count() < 250 && each.contains("more waits; `castrum explain wait NODE`"), "{each}");
+    assert!(each.lines().count() < 250 && each.contains("more waits; `castrum run waits NODE`"), "{each}");
     let finish =
         RunSummary { errors: &[], cluster: case.cluster(), events: &[], blueprint: "cluster.yaml", code: 30 };
     let end = finish_text(&finish, &opts(120));

@@ -58,7 +58,7 @@ pub async fn verify_backups(
     };
     if names.is_empty() {
         let text = format!("there is no backup of this cluster in `{}`", store.name());
-        return Err(Error::other(text).hint("create one with `castrum backup`"));
+        return Err(Error::other(text).hint("create one with `castrum backup create`"));
     }
     let cluster = backup_context(context, frontend, lock, &store).await?;
     let mut verified = Vec::new();

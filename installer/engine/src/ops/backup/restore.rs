@@ -74,7 +74,7 @@ pub async fn restore(
         return Err(Error::usage(format!(
             "`{name}` is the backup of a release, and cannot be restored together with a component"
         ))
-        .hint("restore the components first, and then the releases with a second `castrum restore`"));
+        .hint("restore the components first, and then the releases with a second `castrum backup restore`"));
     }
     let result = Box::pin(restore_components(&operation, components, from.as_ref())).await?;
     let backups = newest(context, &result.lock, &store).unwrap_or_default();
@@ -83,7 +83,7 @@ pub async fn restore(
     if !names.is_empty() {
         let from = options.from.as_ref().map_or_else(String::new, |dir| format!(" --from {}", dir.display()));
         frontend.note(&format!(
-            "note: the data of releases was not changed; if it is lost too, run `castrum restore {}{from}`\n",
+            "note: the data of releases was not changed; if it is lost too, run `castrum backup restore {}{from}`\n",
             names.join(" ")
         ));
     }

@@ -1,4 +1,4 @@
-//! The passes of `apply --watch`. Each pass repairs drift, replaces at most one dead agent, and takes a backup if
+//! The passes of `watch`. Each pass repairs drift, replaces at most one dead agent, and takes a backup if
 //! one is due. A pass that finds nothing to do starts no run, so it adds nothing to the journal.
 
 mod policy;
@@ -99,7 +99,7 @@ pub struct WatchPass {
     pub problems: BTreeSet<WatchAlert>,
 }
 
-/// The state that `apply --watch` keeps between passes.
+/// The state that `watch` keeps between passes.
 pub struct Watch {
     options: WatchOptions,
     /// The incarnation of each unreachable machine, and when a pass first found it unreachable.
@@ -190,7 +190,7 @@ impl Watch {
         down_since: &BTreeMap<NodeName, (String, Instant)>,
         pass: &mut WatchPass,
     ) -> Result<(), Error> {
-        let operation = Operation::begin(context, frontend, "apply --watch")?;
+        let operation = Operation::begin(context, frontend, "watch")?;
         let lock = context.existing_lock()?;
         if let Some(input) = unapplied_input(context, &lock)? {
             pass.alerts.extend([waiting(input)]);

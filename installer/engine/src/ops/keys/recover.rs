@@ -188,7 +188,7 @@ impl<'a> Discovery<'a> {
         let Some(copy) = newer_copy(context, copies)? else {
             return self.preview.refuse_outdated_state(context).map(|()| false).map_err(|error| {
                 Error::refused(format!("{}, and no reachable master has a copy", error.message))
-                    .hint("start a master; if all are lost, run `castrum restore` with a backup, or `castrum destroy`")
+                    .hint("start a master; if all are lost, run `castrum backup restore` with a backup, or `castrum destroy`")
             });
         };
 

@@ -41,7 +41,7 @@ pub async fn rotate_keys(context: &Context, frontend: &dyn Frontend) -> Result<A
         let blueprint = context.project.blueprint_path().display();
         return Err(Error::refused(text)
             .hint(format!("run `castrum apply {blueprint}` to finish it"))
-            .hint(format!("run `castrum keys -f {blueprint}` to see its progress")));
+            .hint(format!("run `castrum keys list -f {blueprint}` to see its progress")));
     }
     let checked = checked_plan(&operation, Intent { goal: Goal::RotateKeys, ..Intent::default() }).await?;
     refuse_without_keys(context)?;

@@ -30,7 +30,7 @@ pub struct PackageDetails {
     pub images: BTreeSet<String>,
     /// The paths of the values that get a generated password.
     pub secrets: BTreeSet<String>,
-    /// Whether `castrum backup` covers the chart's releases.
+    /// Whether `castrum backup create` covers the chart's releases.
     pub backup: bool,
 }
 

@@ -20,6 +20,6 @@ function content({ store, items }) {
   return [
     items.filter(({ error }) => error).map(({ name, error }) => errorNotice({ message: `cannot read \`${name}\``, causes: [error], hints: [] })),
     card("Stored backups", table(readable, ({ name }) => name, columns, "There is no backup."), h("span.mono", store)),
-    h("p.muted", prose("Take a backup with `castrum backup`, and restore one with `castrum restore`.")),
+    h("p.muted", prose("Take a backup with `castrum backup create`, and restore one with `castrum backup restore`.")),
   ];
 }

@@ -155,7 +155,7 @@ function backupsCard(result) {
     ["Size", (backup) => bytes(backup.size), "number"],
   ];
   const newest = ({ items }) => items.filter((backup) => !backup.error).sort((a, b) => b.taken_at - a.taken_at).slice(0, 3);
-  const content = (list) => table(newest(list), (backup) => backup.name, columns, "There is no backup. Take one with `castrum backup`.");
+  const content = (list) => table(newest(list), (backup) => backup.name, columns, "There is no backup. Take one with `castrum backup create`.");
   return card("Recent backups", loaded(result, content), all("backups", "backup"));
 }
 

@@ -60,7 +60,7 @@ function timeline(run) {
     );
   };
   const ticks = h("div.row", { "aria-hidden": "true" }, h("span"), h("span.axis", TICKS.map((tick) => h("span", duration(tick * run.total_ms)))));
-  const omitted = run.omitted_lanes > 0 && empty(`And ${counted(run.omitted_lanes, "more node")}; \`castrum timeline -o json\` has all.`);
+  const omitted = run.omitted_lanes > 0 && empty(`And ${counted(run.omitted_lanes, "more node")}; \`castrum run timeline -o json\` has all.`);
   const keys = { machine: "machine", boot: "boot", step: "step", component: "component", critical: "critical path" };
   const legend = Object.entries(keys).map(([kind, name]) => h("span.key", h("span.span", { class: kind }), name));
   return card("Timeline", [h("div.timeline", ticks, run.lanes.map(lane)), omitted], legend);

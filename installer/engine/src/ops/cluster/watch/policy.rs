@@ -1,4 +1,4 @@
-//! Decides what `apply --watch` may do without a person. These functions perform no I/O.
+//! Decides what `watch` may do without a person. These functions perform no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;

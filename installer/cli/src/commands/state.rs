@@ -1,9 +1,9 @@
-//! `castrum recover`, `forget` and `unlock`: commands that repair a project's state.
+//! `castrum state`: commands that repair a project's state.
 
-use castrum_engine::ops::{self, Context, Error};
+use castrum_engine::ops::{self, Error};
 use castrum_state::store::describe_lease;
 
-use super::load;
+use super::{load, load_quietly};
 use crate::args::{self, Format, Global};
 use crate::exit;
 use crate::output::{note, note_opts};
@@ -11,12 +11,12 @@ use crate::terminal::Terminal;
 use crate::view::recover::recovered_text;
 
 pub async fn recover(args: &args::Recover, global: &Global) -> Result<u8, Error> {
-    let context = load(&args.blueprint.file, global)?;
+    let context = load(global)?;
     let terminal =
         Terminal { accept_host_keys: args.accept_host_keys, ..Terminal::approving(global, args.approval) };
     let Some(run) = Box::pin(ops::recover(&context, &terminal)).await? else { return Ok(exit::SUCCESS) };
     if global.output == Format::Table {
-        let blueprint = args.blueprint.file.display().to_string();
+        let blueprint = global.file.display().to_string();
         let opts = note_opts(global, run.ended_at);
         note(&recovered_text(&run.outcome.plan, &blueprint, run.failure.is_none(), &opts));
     }
@@ -24,21 +24,14 @@ pub async fn recover(args: &args::Recover, global: &Global) -> Result<u8, Error>
 }
 
 pub fn forget(args: &args::Forget, global: &Global) -> Result<u8, Error> {
-    ops::forget(
-        &Context::load(&args.blueprint.file, &global.inputs)?,
-        &Terminal::approving(global, args.approval),
-        &args.name,
-    )?;
+    ops::forget(&load_quietly(global)?, &Terminal::approving(global, args.approval), &args.name)?;
     note(&format!("`{}` is no longer tracked.\n", args.name));
     Ok(exit::SUCCESS)
 }
 
 pub fn unlock(args: &args::Unlock, global: &Global) -> Result<u8, Error> {
-    let lease = ops::unlock(
-        &Context::load(&args.blueprint.file, &global.inputs)?,
-        &Terminal::approving(global, args.dry_run.into()),
-        &args.id,
-    )?;
+    let lease =
+        ops::unlock(&load_quietly(global)?, &Terminal::approving(global, args.dry_run.into()), &args.id)?;
     note(&format!("broke the lease of {}\n", describe_lease(&lease)));
     Ok(exit::SUCCESS)
 }
