@@ -66,7 +66,7 @@ pub struct Global {
     /// Disable colors and live progress updates
     #[arg(long, global = true, env = "CASTRUM_NO_COLOR", value_parser = clap::builder::FalseyValueParser::new())]
     pub no_color: bool,
-    /// Log more detail (repeat for more: -vv, -vvv)
+    /// Show every step and round; -vv and -vvv also log
     #[arg(short, long, global = true, action = clap::ArgAction::Count)]
     pub verbose: u8,
     /// Set a variable of the blueprint (repeatable; not for secrets)

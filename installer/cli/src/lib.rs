@@ -47,8 +47,7 @@ pub fn main() -> ExitCode {
 
 fn init_logging(global: &args::Global) {
     use tracing_subscriber::EnvFilter;
-    let level =
-        ["warn", "castrum=info,warn", "castrum=debug,info", "trace"][usize::from(global.verbose.min(3))];
+    let level = ["warn", "warn", "castrum=debug,info", "trace"][usize::from(global.verbose.min(3))];
     let filter = EnvFilter::try_from_env("CASTRUM_LOG").unwrap_or_else(|_| EnvFilter::new(level));
     // By default a failed write is reported with `eprintln!`, which panics when standard error is a closed pipe.
     let logger = tracing_subscriber::fmt()

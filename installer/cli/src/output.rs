@@ -108,12 +108,15 @@ impl Listener for WaitPrinter {
 /// Returns a listener that prints progress as plain lines, for work that precedes a run.
 pub(super) fn plain_screen(global: &Global) -> Box<dyn Listener> {
     let color = color(global, io::stderr().is_terminal());
-    Box::new(stderr_screen(ProgressDrawTarget::hidden(), color, 0))
+    Box::new(stderr_screen(global, ProgressDrawTarget::hidden(), color, 0))
 }
 
-fn stderr_screen(target: ProgressDrawTarget, color: bool, nodes: usize) -> HumanScreen {
+fn stderr_screen(global: &Global, target: ProgressDrawTarget, color: bool, nodes: usize) -> HumanScreen {
     let width = Arc::new(|| width(io::stderr()));
-    HumanScreen::new(Box::new(io::stderr()), ScreenOpts { target, color, width, nodes })
+    HumanScreen::new(
+        Box::new(io::stderr()),
+        ScreenOpts { target, color, verbose: global.verbose > 0, width, nodes },
+    )
 }
 
 /// Returns the listener that displays a run, and a handle for redrawing if the output is human-readable.
@@ -126,6 +129,6 @@ pub(super) fn screen(global: &Global, nodes: usize) -> (Box<dyn Listener>, Optio
     }
     let terminal = io::stderr().is_terminal() && !global.no_color;
     let target = if terminal { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };
-    let screen = stderr_screen(target, color(global, terminal), nodes);
+    let screen = stderr_screen(global, target, color(global, terminal), nodes);
     (Box::new(screen.clone()), Some(screen))
 }

@@ -12,7 +12,7 @@ use crate::output::{note, note_opts, opts, print, print_json, print_lines};
 use crate::terminal::{Terminal, print_plan};
 use crate::view::changes::{Changes, upgrade_json, upgrade_text};
 use crate::view::diagnosis::diagnosis_text;
-use crate::view::run_summary::{RunSummary, destroyed_text, finish_text, software_finish_text};
+use crate::view::run_summary::{RunSummary, destroyed_text, finish_text};
 use crate::view::software::failures_text;
 use crate::view::style::json_line;
 use crate::view::{ClusterView, document};
@@ -112,16 +112,14 @@ pub async fn destroy(args: &args::Destroy, global: &Global) -> Result<u8, Error>
 
 /// Returns the run's exit code. With table output, first prints the run's summary on standard error.
 pub fn summarize(context: &Context, result: &ApplyResult, global: &Global) -> u8 {
-    let ApplyResult { run, api, errors, observed_at, is_software_only, desired, lock, events, diagnoses } =
-        result;
+    let ApplyResult { run, api, errors, observed_at, desired, lock, events, diagnoses } = result;
     let opts = note_opts(global, *observed_at);
     if global.output == Format::Table {
         let (observed, plan) = (&run.outcome.observed, &run.outcome.plan);
         let cluster = ClusterView { desired, observed, api, plan, lock, stack: &context.stack };
         let blueprint = context.project.blueprint_path().display().to_string();
         let finish = RunSummary { cluster, errors, events, blueprint: &blueprint, code: run.code() };
-        let render = if *is_software_only { software_finish_text } else { finish_text };
-        note(&render(&finish, &opts));
+        note(&finish_text(&finish, &opts));
         note(&diagnosis_text(diagnoses, &opts));
     } else {
         note(&failures_text(errors, &opts));

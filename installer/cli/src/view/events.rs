@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use castrum_model::names::{NodeName, Timestamp};
 use castrum_planner::event::{Event, EventKind};
-use castrum_planner::plan::{FailureReason, Progress};
+use castrum_planner::plan::{FailureReason, Progress, StepReason};
 use castrum_state::text::{clean, utc};
 use serde::Serialize;
 
@@ -226,4 +226,18 @@ pub fn runs_table(runs: &[RunInfo<'_>], opts: &Opts) -> String {
         ]);
     }
     table.render_or("there are no runs yet", opts)
+}
+
+/// Whether a step with this reason is only a means to another change, and is shown only with `-v`.
+pub(crate) fn is_routine(reason: &StepReason) -> bool {
+    matches!(
+        reason,
+        StepReason::ComponentsStarted
+            | StepReason::InitialMembers
+            | StepReason::MemberChangeDone { .. }
+            | StepReason::MemberOperation { .. }
+            | StepReason::MemberOperationReassigned
+            | StepReason::MissingArtifacts { .. }
+            | StepReason::UnpinnedComponents { .. }
+    )
 }

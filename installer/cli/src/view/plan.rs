@@ -1,4 +1,4 @@
-//! `castrum plan`: the steps of each round, blocked work and a summary.
+//! `castrum plan`: the steps, blocked work and a summary.
 //!
 //! Similar steps share one line, so the output does not grow with the number of nodes.
 
@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 
 use super::blocked::{failure_section, wait_lines, wait_section};
 use super::changes::Changes;
+use super::events::is_routine;
 use super::names::ranges;
 use super::preflight::clock_lines;
 use super::style::{Text, Tone, bytes, comma_list, counted};
@@ -26,19 +27,14 @@ use super::{Opts, document};
 /// The maximum number of items that a terminal shows in each section of waits, failures or warnings.
 const MAX_SHOWN: usize = 8;
 
-/// Renders the previewed rounds, the changes and the disruption report as text.
+/// Renders the previewed steps, the changes and the disruption report as text.
 pub fn plan_text(forecast: &Forecast, changes: Changes<'_>, observed: &Observed, opts: &Opts) -> String {
     let mut text = Text::new(opts);
     let mut tracker = Tracker::new(observed);
-    let with_steps = forecast.rounds.iter().filter(|round| !round.steps.is_empty());
-    for (at, round) in with_steps.enumerate() {
-        text.heading(&format!("Round {}", at + 1));
-        for line in lines(round, &mut tracker) {
-            line.write(&mut text);
-        }
-        if at == 0 {
-            wait_lines(&mut text, &round.blocked, MAX_SHOWN);
-        }
+    if opts.verbose {
+        round_sections(&mut text, forecast, &mut tracker);
+    } else {
+        layer_sections(&mut text, forecast, &mut tracker);
     }
     changes.write(&mut text);
     unobserved_lines(&mut text, observed);
@@ -54,13 +50,75 @@ pub fn plan_text(forecast: &Forecast, changes: Changes<'_>, observed: &Observed,
     let is_converged = forecast.progress == Progress::Converged
         && forecast.rounds.iter().all(|round| round.steps.is_empty());
     if !is_converged || changes.software.is_empty() {
-        text.wrapped(0, &tracker.totals.summary(forecast));
+        text.wrapped(0, &tracker.totals.summary(forecast, opts));
     }
     if let Some(summary) = software {
         text.wrapped(0, &format!("Software: {summary}."));
     }
     data_loss_lines(&mut text, changes.data_loss);
     text.out
+}
+
+fn round_sections(text: &mut Text, forecast: &Forecast, tracker: &mut Tracker) {
+    let with_steps = forecast.rounds.iter().filter(|round| !round.steps.is_empty());
+    for (at, round) in with_steps.enumerate() {
+        text.heading(&format!("Round {}", at + 1));
+        for line in lines(&round.steps, tracker) {
+            line.write(text);
+        }
+        if at == 0 {
+            wait_lines(text, &round.blocked, MAX_SHOWN);
+        }
+    }
+}
+
+/// Groups the steps of all rounds by what they change, and leaves out those that only serve another step.
+fn layer_sections(text: &mut Text, forecast: &Forecast, tracker: &mut Tracker) {
+    let mut infrastructure = Vec::new();
+    let mut platform = Vec::new();
+    let mut started: BTreeMap<String, BTreeSet<ComponentName>> = BTreeMap::new();
+    for mut line in lines(forecast.rounds.iter().flat_map(|round| &round.steps), tracker) {
+        match &line.kind {
+            LineKind::Start(components) if line.warning.is_none() => {
+                for node in line.subjects {
+                    started.entry(node).or_default().extend(components.iter().cloned());
+                }
+            }
+            LineKind::Resource(_) | LineKind::Machine(_) => {
+                if line.sign == '+' {
+                    line.reason.clear();
+                }
+                infrastructure.push(line);
+            }
+            _ if line.is_routine && line.warning.is_none() => {}
+            _ => platform.push(line),
+        }
+    }
+
+    let mut by_components: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (node, components) in started {
+        by_components.entry(components).or_default().push(node);
+    }
+    for (components, subjects) in by_components {
+        let kind = LineKind::Start(components.into_iter().collect());
+        platform.push(Line {
+            sign: '+',
+            kind,
+            subjects,
+            reason: String::new(),
+            warning: None,
+            is_routine: false,
+        });
+    }
+
+    for (heading, lines) in [("Infrastructure", infrastructure), ("Platform", platform)] {
+        if !lines.is_empty() {
+            text.heading(heading);
+        }
+        for line in lines {
+            line.write(text);
+        }
+    }
 }
 
 /// This list comes last, next to the prompt, and is never shortened.
@@ -154,6 +212,7 @@ struct Line {
     subjects: Vec<String>,
     reason: String,
     warning: Option<String>,
+    is_routine: bool,
 }
 
 /// The action of a line's steps, independent of the nodes or resources they affect.
@@ -188,10 +247,10 @@ struct Totals {
     bytes: u64,
 }
 
-fn lines(round: &Plan, tracker: &mut Tracker) -> Vec<Line> {
+fn lines<'a>(steps: impl IntoIterator<Item = &'a Step>, tracker: &mut Tracker) -> Vec<Line> {
     let mut order: Vec<Line> = Vec::new();
     let mut indexes: BTreeMap<_, usize> = BTreeMap::new();
-    for step in &round.steps {
+    for step in steps {
         let (sign, kind, subject) = describe(step, tracker);
         // Omit the reason if the line states it: started components, a new node agent, or a cordon or drain.
         let reason = match &kind {
@@ -207,6 +266,7 @@ fn lines(round: &Plan, tracker: &mut Tracker) -> Vec<Line> {
                 subjects: Vec::new(),
                 reason,
                 warning: step.warning.as_deref().map(clean),
+                is_routine: is_routine(&step.reason),
             });
             order.len() - 1
         });
@@ -291,15 +351,16 @@ fn resource_kind(ensure: &EnsureStep) -> LineKind {
 
 impl Line {
     fn sentence(&self, opts: &Opts) -> String {
-        let count = self.subjects.len();
-        let names = ranges(&self.subjects, opts.limit(6));
+        let subjects: BTreeSet<_> = self.subjects.iter().collect();
+        let count = subjects.len();
+        let names = ranges(subjects, opts.limit(6));
         let nodes = if count > 1 { format!("{names} ({count} nodes)") } else { names.clone() };
         match &self.kind {
             LineKind::Resource(location) if count == 1 => format!("{location}: {names}"),
             LineKind::Resource(location) => format!("{count} x {location}: {names}"),
             LineKind::Machine(location) if count == 1 => format!("machine {names} {location}"),
             LineKind::Machine(location) => format!("{count} machines {names} {location}"),
-            LineKind::Enroll => format!("agent on {nodes}"),
+            LineKind::Enroll => format!("node agent on {nodes}"),
             LineKind::Readmit => format!("new keys on {nodes}"),
             LineKind::Upload(load) => format!("upload to {names}: {load}"),
             LineKind::Members(summary) => format!("members of {names}: {summary}"),
@@ -307,6 +368,9 @@ impl Line {
             LineKind::Renew => format!("renew the certificate of {nodes}"),
             LineKind::RotateKeys(RotationStage::Overlap) => "switch signing to the new keys".to_owned(),
             LineKind::RotateKeys(_) => "stop trusting the old keys".to_owned(),
+            LineKind::Start(components) if components.len() > MAX_SHOWN && !opts.verbose => {
+                format!("start {} components on {nodes}", components.len())
+            }
             LineKind::Start(components) => format!("start {} on {nodes}", comma_list(components)),
             LineKind::Agent(change) => format!("agent of {nodes}: {change}"),
             LineKind::EndReplacement => format!("re-create {names}"),
@@ -338,7 +402,7 @@ impl Line {
 }
 
 impl Totals {
-    fn summary(&self, forecast: &Forecast) -> String {
+    fn summary(&self, forecast: &Forecast, opts: &Opts) -> String {
         let rounds = forecast.rounds.iter().filter(|round| !round.steps.is_empty()).count();
         let end = match forecast.progress {
             Progress::Converged => "the cluster matches the blueprint",
@@ -366,7 +430,10 @@ impl Totals {
         let counts = counts.into_iter().filter(|(count, ..)| *count > 0);
         parts.extend(counts.map(|(count, noun, verb)| format!("{} to {verb}", counted(count, noun))));
         parts.extend((self.bytes > 0).then(|| format!("{} to upload", bytes(self.bytes))));
-        format!("Plan: {}; {}. Afterwards {end}.", parts.join("; "), counted(rounds, "round"))
+        if opts.verbose {
+            parts.push(counted(rounds, "round"));
+        }
+        format!("Plan: {}. Afterwards {end}.", parts.join("; "))
     }
 }
 

@@ -18,7 +18,7 @@ use castrum_state::events::Listener;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use super::Opts;
-use super::events::event_line;
+use super::events::{event_line, is_routine};
 use super::style::{Tone, bytes, fit, json_line, paint};
 use state::State;
 
@@ -27,6 +27,8 @@ const VERBOSE_NODE_LIMIT: usize = 60;
 
 /// A plain log reports the progress of downloading and bundling after this long without a line.
 const TRANSFER_QUIET_MS: u64 = 15_000;
+/// Without `-v`, a plain log reports what a run waits for after this long without a line.
+const HEARTBEAT_QUIET_MS: u64 = 30_000;
 
 /// The status lines that a wide terminal shows after the `events` of a run.
 pub(crate) fn status_lines(events: &[Event]) -> Vec<(Tone, String)> {
@@ -42,6 +44,8 @@ pub struct ScreenOpts {
     /// Where the status lines are redrawn. With a hidden target, the screen writes a plain log.
     pub target: ProgressDrawTarget,
     pub color: bool,
+    /// Whether routine steps, and nodes and components that come up, get a line.
+    pub verbose: bool,
     /// Returns the terminal width. Called for every redraw, because the window can be resized.
     pub width: Arc<dyn Fn() -> usize + Send + Sync>,
     /// The number of declared nodes; 0 if unknown.
@@ -57,6 +61,7 @@ struct Inner {
     /// The `indicatif` bar that draws the status lines. They are set as its message.
     bar: ProgressBar,
     color: bool,
+    verbose: bool,
     width: Arc<dyn Fn() -> usize + Send + Sync>,
     /// The terminal width at the last redraw.
     drawn_width: usize,
@@ -67,11 +72,12 @@ struct Inner {
 
 impl HumanScreen {
     pub fn new(out: Box<dyn Write + Send>, opts: ScreenOpts) -> Self {
-        let ScreenOpts { target, color, width, nodes } = opts;
+        let ScreenOpts { target, color, verbose, width, nodes } = opts;
         let style = ProgressStyle::with_template("{msg}").expect("the template is valid");
         let bar = ProgressBar::with_draw_target(None, target).with_style(style);
         let state = State::new(nodes);
-        let inner = Inner { out, bar, color, width, drawn_width: 0, printed_at: Timestamp(0), state };
+        let inner =
+            Inner { out, bar, color, verbose, width, drawn_width: 0, printed_at: Timestamp(0), state };
         Self(Arc::new(Mutex::new(inner)))
     }
 
@@ -92,13 +98,15 @@ impl HumanScreen {
 impl Listener for HumanScreen {
     fn on_event(&mut self, event: &Event) {
         let mut inner = self.inner();
+        let is_hidden = !inner.verbose && inner.is_routine(&event.kind);
         inner.state.record(event);
         // Do not wrap lines if the output is not a live terminal.
         let width = if inner.bar.is_hidden() { 0 } else { (inner.width)() };
-        let opts = Opts { width, color: inner.color, verbose: true, now: event.at };
+        let opts = Opts { width, color: inner.color, verbose: inner.verbose, now: event.at };
         let mut lines = String::new();
         let transfer = inner.transfer_activity(event);
-        if let Some(shown) = transfer.as_ref().or(inner.should_print(&event.kind).then_some(event))
+        if let Some(shown) =
+            transfer.as_ref().or((!is_hidden && inner.should_print(&event.kind)).then_some(event))
             && let Some(line) = event_line(shown, inner.state.started, &opts)
         {
             inner.printed_at = event.at;
@@ -107,7 +115,9 @@ impl Listener for HumanScreen {
         }
         if let EventKind::Waiting { .. } = event.kind
             && inner.bar.is_hidden()
+            && (inner.verbose || event.at.since(inner.printed_at) >= HEARTBEAT_QUIET_MS)
         {
+            inner.printed_at = event.at;
             lines.push_str(&inner.state.heartbeat(&opts));
         }
         // A redraw visits every wait and step, so in a large cluster the next tick shows an event that prints nothing.
@@ -129,6 +139,18 @@ impl Inner {
             let kind = EventKind::StepActivity { id: id.clone(), message, is_update: false };
             Event { kind, ..event.clone() }
         })
+    }
+
+    /// Whether the event is neither a change that the plan lists, nor a failure or its end. Call this before it is recorded.
+    fn is_routine(&self, kind: &EventKind) -> bool {
+        match kind {
+            EventKind::StepDone { id, .. } => self.state.reason_of(id).is_some_and(is_routine),
+            EventKind::ComponentPhase { node, component, phase: Phase::Healthy, .. } => {
+                !self.state.has_failed(node, component)
+            }
+            EventKind::NodeReachable { .. } | EventKind::RunFinished { code: 0, .. } => true,
+            _ => false,
+        }
     }
 
     /// Whether to print a line for the event. Routine successes are printed only in small clusters.

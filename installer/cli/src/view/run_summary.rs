@@ -41,11 +41,19 @@ pub fn finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
     let cluster = &finish.cluster;
     let all = nodes(cluster, opts.now);
     let mut text = Text::new(opts);
-    text.heading("Nodes");
-    text.out.push_str(&nodes_table(&all, opts));
-    text.heading("Components");
-    text.out.push_str(&components_table(cluster, &all, opts));
-    if let Some(timeline) = timeline(finish.events, Some(cluster.stack)) {
+    verdict(&mut text, finish);
+    let is_healthy = all.iter().all(NodeSummary::is_healthy);
+    if opts.verbose || !is_healthy {
+        text.heading("Nodes");
+        text.out.push_str(&nodes_table(&all, opts));
+    }
+    if opts.verbose {
+        text.heading("Components");
+        text.out.push_str(&components_table(cluster, &all, opts));
+    }
+    if opts.verbose
+        && let Some(timeline) = timeline(finish.events, Some(cluster.stack))
+    {
         text.heading("Timeline");
         text.line(&headline(&timeline, opts));
         text.out.push_str(&bars(&timeline, Detail::Nodes, opts));
@@ -66,31 +74,11 @@ pub fn finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
     log_sections(&mut text, cluster, &cluster.plan.blocked);
     failed_boot_sections(&mut text, finish.events, MAX_BOOTS_SHOWN);
     text.out.push_str(&super::software::failures_text(finish.errors, opts));
-    text.heading("Next steps");
     let next = next_commands(finish, &all);
+    text.heading("Next steps");
     let longest = next.iter().map(|(command, _)| command.len()).max().unwrap_or(0);
     for (command, purpose) in next {
         text.line(&format!("  {command:<longest$}  {purpose}"));
-    }
-    verdict(&mut text, finish);
-    text.out
-}
-
-/// Renders the summary of an `apply` that had no platform step. Omits the platform if all nodes are healthy.
-pub fn software_finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
-    let all = nodes(&finish.cluster, opts.now);
-    if !all.iter().all(NodeSummary::is_healthy) {
-        return finish_text(finish, opts);
-    }
-    let mut text = Text::new(opts);
-    text.out.push_str(&super::software::releases_section(finish.cluster.api.releases(), opts));
-    notes_sections(&mut text, finish.events);
-    warning_section(&mut text, &finish.cluster, &all);
-    text.out.push_str(&super::software::failures_text(finish.errors, opts));
-    verdict(&mut text, finish);
-    if finish.code != 0 {
-        let command = format!("castrum apply{}", option(finish.blueprint));
-        text.line(&format!("Run `{command}` to resume; completed steps are not repeated."));
     }
     text.out
 }
@@ -111,14 +99,14 @@ fn verdict(text: &mut Text, finish: &RunSummary<'_>) {
     let report = health.report();
     let (tone, result) = match code {
         0 if report.healthy => (Tone::Good, format!("{}.", exit_meaning(code))),
-        0 => {
-            health_section(text, &report);
-            (Tone::Warn, "done, but not everything is healthy.".to_owned())
-        }
+        0 => (Tone::Warn, "done, but not everything is healthy.".to_owned()),
         _ => (Tone::Bad, format!("{}. Exit code {code}.", exit_meaning(code))),
     };
     text.line("");
     text.styled(tone, 2, &format!("Cluster {} ({}): {result}", desired.name, desired.cluster));
+    if code == 0 && !report.healthy {
+        health_section(text, &report);
+    }
 }
 
 /// Lists the healthy nodes that were rolled back because another node of their rollout batch failed.
@@ -219,14 +207,6 @@ fn next_commands(finish: &RunSummary<'_>, all: &[NodeSummary<'_>]) -> Vec<(Strin
         next.push((format!("castrum kubeconfig{option}"), "write a kubeconfig file for kubectl"));
     }
     next.push((format!("castrum status{option}"), "show the cluster's status"));
-    if finish.code == 0 {
-        if let Some(node) = all.first() {
-            next.push((format!("castrum node ssh {}{option}", node.name), "log in to a node"));
-        }
-        next.push((format!("castrum get checks{option}"), "list all health checks"));
-        next.push((format!("castrum run timeline{option} --svg boot.svg"), "draw the timeline as SVG"));
-    }
-    next.push((format!("castrum destroy{option}"), "delete the cluster"));
     next
 }
 

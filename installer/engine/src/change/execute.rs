@@ -59,8 +59,6 @@ pub struct ApplyResult {
     pub errors: Vec<Error>,
     /// When the run stopped observing the nodes.
     pub observed_at: Timestamp,
-    /// Whether the cluster has software, and its platform needed no step.
-    pub is_software_only: bool,
     pub desired: Desired,
     /// The lock file after the run.
     pub lock: Lock,
@@ -149,8 +147,6 @@ impl Execution<'_> {
         operation.run(engine, report_failed_boots(engine, &desired, &outcome)).await?;
         let mut observed_at = engine.clock.now();
         let mut failure = classify(&outcome, &desired);
-        let is_platform_unchanged =
-            failure.is_none() && !plan.has_steps() && plan.forecast.progress == Progress::Converged;
 
         // A second attempt can only do better on a platform that has recovered.
         let is_due = failure.is_none() || (early != Some(ReleaseScope::All) && !plan.software.is_empty());
@@ -195,8 +191,6 @@ impl Execution<'_> {
         Ok(ApplyResult {
             run,
             observed_at,
-            is_software_only: is_platform_unchanged
-                && !(plan.software.is_empty() && api.releases().is_empty()),
             api,
             errors,
             desired,

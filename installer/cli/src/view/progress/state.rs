@@ -34,6 +34,8 @@ pub(super) struct State {
     reachable: BTreeSet<NodeName>,
     phases: BTreeMap<NodeName, BTreeMap<ComponentName, Phase>>,
     by_phase: BTreeMap<Phase, usize>,
+    /// The components that were failing at some time of the run.
+    failed_components: BTreeSet<(NodeName, ComponentName)>,
     /// The waits of the last `Waiting` event.
     blocked: Vec<Blocked>,
     /// The nodes that became reachable and the components that became healthy since then, which ends their waits.
@@ -58,6 +60,15 @@ struct Transfer {
 impl State {
     pub(super) fn new(nodes: usize) -> Self {
         Self { nodes, ..Self::default() }
+    }
+
+    /// The reason of a running step.
+    pub(super) fn reason_of(&self, id: &StepId) -> Option<&StepReason> {
+        self.steps.get(id).map(|(_, reason)| reason)
+    }
+
+    pub(super) fn has_failed(&self, node: &NodeName, component: &ComponentName) -> bool {
+        self.failed_components.contains(&(node.clone(), component.clone()))
     }
 
     pub(super) fn advance_to(&mut self, now: Timestamp) {
@@ -144,6 +155,9 @@ impl State {
     }
 
     fn phase(&mut self, node: &NodeName, component: &ComponentName, phase: Phase) {
+        if phase == Phase::Failing {
+            self.failed_components.insert((node.clone(), component.clone()));
+        }
         let previous = self.phases.entry(node.clone()).or_default().insert(component.clone(), phase);
         if let Some(count) = previous.and_then(|previous| self.by_phase.get_mut(&previous)) {
             *count = count.saturating_sub(1);
@@ -213,7 +227,7 @@ impl State {
         for line in self.activity_lines() {
             text.line(&format!("  {line}"));
         }
-        wait_lines(&mut text, &self.waits(), WAITS);
+        wait_lines(&mut text, &self.waits(), if opts.verbose { WAITS } else { 1 });
         text.out
     }
 }

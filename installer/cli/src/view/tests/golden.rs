@@ -24,7 +24,7 @@ use crate::view::get::{Filter, ListKind, get_json, get_text};
 use crate::view::graph::{GraphFormat, graph_text};
 use crate::view::plan::{plan_json, plan_text};
 use crate::view::preflight::{Preflight, preflight_json, preflight_text};
-use crate::view::run_summary::{RunSummary, destroyed_text, finish_text, software_finish_text};
+use crate::view::run_summary::{RunSummary, destroyed_text, finish_text};
 use crate::view::status::{node_json, node_text, status_json, status_text};
 use crate::view::style::{json_text, yaml};
 
@@ -209,7 +209,7 @@ fn software_summary_omits_only_a_healthy_platform() {
         let api = super::health::answers(&case, None, |_| {});
         let cluster = crate::view::ClusterView { api: &api, ..case.cluster() };
         let finish = RunSummary { cluster, errors: &[], events: &[], blueprint: "c.yaml", code: 25 };
-        software_finish_text(&finish, &opts(0))
+        finish_text(&finish, &Opts { verbose: false, ..opts(0) })
     });
     assert!(healthy.contains("not installed") && healthy.contains("`castrum apply c.yaml`"), "{healthy}");
     assert!(!healthy.contains("Nodes") && !healthy.contains("destroy"), "{healthy}");

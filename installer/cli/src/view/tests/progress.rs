@@ -88,8 +88,13 @@ fn resizable_screen(terminal: bool, width: Arc<AtomicUsize>, nodes: usize) -> (O
     } else {
         ProgressDrawTarget::hidden()
     };
-    let opts =
-        ScreenOpts { target, color: false, width: Arc::new(move || width.load(Ordering::Relaxed)), nodes };
+    let opts = ScreenOpts {
+        target,
+        color: false,
+        verbose: true,
+        width: Arc::new(move || width.load(Ordering::Relaxed)),
+        nodes,
+    };
     (out.clone(), HumanScreen::new(Box::new(out), opts))
 }
 
