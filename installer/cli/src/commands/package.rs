@@ -42,7 +42,7 @@ pub fn run(command: &Package, global: &Global) -> Result<u8, Error> {
             apply_edit(&edit, "package uninstall", options, *approval, global).await
         }),
         Package::List => block_on(global, async {
-            let releases = ops::list_releases(&load(global)?).await?;
+            let releases = ops::list_releases(&load(global)?, &Terminal::new(global)).await?;
             Ok(show(global, &document("releases", json!({ "items": releases })), |opts| {
                 releases_table(&releases, opts)
             }))

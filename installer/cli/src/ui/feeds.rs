@@ -135,7 +135,7 @@ impl Feeds {
             }
             Topic::Usage => json!(ops::cluster_usage(context).await?),
             Topic::Run => documents::run(context, viewer, None)?,
-            Topic::Software => documents::releases(&ops::list_releases(context).await?),
+            Topic::Software => documents::releases(&ops::list_releases(context, viewer).await?),
             Topic::Alerts => json!(ops::list_alerts(context).await?),
             Topic::Backups => {
                 let list = ops::list_backups(context, None)?;

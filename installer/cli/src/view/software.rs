@@ -124,8 +124,7 @@ pub fn releases_table(releases: &[ReleaseInfo], opts: &Opts) -> String {
             cell(&found.namespace),
             toned(tone, status),
             cell(if desired == 0 { String::new() } else { format!("{ready}/{desired}") }),
-            // An Ingress rule without a host name answers on the address of every public agent.
-            cell(found.urls.join(" ").replace("://*/", "://<public-agent>/")),
+            cell(found.urls.join(" ")),
         ]);
     }
     table.render_or("The blueprint declares no software.", opts)

@@ -14,7 +14,7 @@ use castrum_state::text::clean;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::environment::is_simulated;
-use super::kubernetes::{has_software, kubernetes, release_infos};
+use super::kubernetes::{has_software, kubernetes, release_infos, resolve_urls};
 use crate::error::{Error, ErrorClass};
 use crate::project::context::Context;
 use crate::reconcile::Engine;
@@ -45,7 +45,9 @@ pub(crate) async fn observe_api(
         let nodes = nodes(&cluster.api).await?;
         let releases =
             if has_software(&context.existing_lock()?) { cluster.observe().await? } else { Vec::new() };
-        Ok::<_, Error>(ObservedApi::Answered { nodes, releases: release_infos(context, releases) })
+        let mut releases = release_infos(context, releases);
+        resolve_urls(&mut releases, desired, observed);
+        Ok::<_, Error>(ObservedApi::Answered { nodes, releases })
     };
     match timeout(API_TIMEOUT, Box::pin(read)).await {
         Ok(result) => result.unwrap_or_else(|error| ObservedApi::Failed(error.summary())),

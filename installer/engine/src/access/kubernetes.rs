@@ -5,9 +5,12 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
-use castrum_model::names::Digest;
+use castrum_model::names::{Digest, Role};
+use castrum_model::resource::ResourceSpec;
 use castrum_planner::data_loss::Disk;
+use castrum_planner::desired::Desired;
 use castrum_planner::lock::{Lock, declared_nodes};
+use castrum_planner::observed::Observed;
 use castrum_planner::software::{ObservedRelease, ReleaseInfo};
 use castrum_software::kubernetes::Kubernetes;
 use castrum_software::kubernetes::api::Api;
@@ -124,4 +127,26 @@ pub(crate) fn release_infos(context: &Context, observed: Vec<ObservedRelease>) -
 fn origin(context: &Context) -> String {
     let metadata = context.project.work_dir().metadata().ok();
     Digest::of_json(&metadata.map(|directory| (directory.ino(), directory.created().ok()))).short().to_owned()
+}
+
+/// Gives the URLs of Ingress rules without a host the address of the public agents: that of their load balancer, or else
+/// of the first one.
+pub(crate) fn resolve_urls(releases: &mut [ReleaseInfo], desired: &Desired, observed: &Observed) {
+    // A site's load balancers sort before its machines.
+    let host = desired.resources.iter().find_map(|(path, spec)| match spec {
+        ResourceSpec::LoadBalancer(balancer) if balancer.role == Role::PublicAgent => {
+            observed.resources.get(path)?.address.clone()
+        }
+        ResourceSpec::Machine(spec) if spec.role == Role::PublicAgent => {
+            let machine = observed.machine(path)?;
+            Some(machine.public_address.or(machine.address)?.to_string())
+        }
+        _ => None,
+    });
+    let Some(host) = host else { return };
+    for url in
+        releases.iter_mut().flat_map(|release| &mut release.observed).flat_map(|release| &mut release.urls)
+    {
+        *url = url.replace("://*/", &format!("://{host}/"));
+    }
 }

@@ -15,8 +15,10 @@ use castrum_planner::software::ReleaseInfo;
 use castrum_software::chart::{Chart, parse_document, set_value, value_at};
 use serde_json::{Map, Value, json};
 
-use crate::access::kubernetes::{has_software, installer, release_infos};
+use crate::access::kubernetes::{has_software, installer, release_infos, resolve_urls};
+use crate::access::preview::preview;
 use crate::error::{Error, ErrorClass};
+use crate::notifier::Notifier;
 use crate::project::blueprint_edit::BlueprintEdit;
 use crate::project::context::Context;
 use crate::project::settings_schema::Schema;
@@ -216,12 +218,17 @@ pub async fn release_password(context: &Context, name: &str) -> Result<String, E
 }
 
 /// Lists the releases with their state in the cluster. Reads no chart and no secret.
-pub async fn list_releases(context: &Context) -> Result<Vec<ReleaseInfo>, Error> {
+pub async fn list_releases(context: &Context, notifier: &dyn Notifier) -> Result<Vec<ReleaseInfo>, Error> {
     let is_installed = context.lock()?.is_some_and(|lock| has_software(&lock));
-    Ok(release_infos(
-        context,
-        if is_installed { installer(context).await?.observe().await? } else { Vec::new() },
-    ))
+    let observed = if is_installed { installer(context).await?.observe().await? } else { Vec::new() };
+    let needs_address = observed.iter().flat_map(|release| &release.urls).any(|url| url.contains("://*/"));
+
+    let mut releases = release_infos(context, observed);
+    if needs_address {
+        let cluster = Box::pin(preview(context, notifier, context.lock()?)).await?;
+        resolve_urls(&mut releases, &cluster.desired, &cluster.observed);
+    }
+    Ok(releases)
 }
 
 /// Returns the password that the source `generated:NAME` stands for.
