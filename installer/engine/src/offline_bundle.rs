@@ -25,7 +25,7 @@ use castrum_state::text::{chain, clean};
 use russh::keys::{HashAlg, PublicKey};
 use serde::Serialize;
 
-use crate::access::environment::{cache, is_simulated};
+use crate::access::environment::cache;
 use crate::error::Error;
 use crate::notifier::Notifier;
 use crate::project::context::Context;
@@ -123,7 +123,7 @@ pub(crate) struct OfflineBundle {
 impl OfflineBundle {
     /// Changes nothing but the cache, and that only after the whole file is verified. Does not use the network.
     pub(crate) async fn load(context: &Context, path: &Path) -> Result<Self, Error> {
-        refuse_simulated(context)?;
+        context.require_machines("download nothing, so they have no bundle")?;
         let mut input = open(path)?;
         let (mut index, signer) = file::read_index(&mut input).map_err(unreadable(path))?;
         check_signer(context, &signer)?;
@@ -271,14 +271,6 @@ fn merge_pins(pins: &mut Pins, index: &BundleIndex) -> Vec<String> {
     }
     (pins.agent, pins.components) = (Some(index.agent.clone()), index.components.clone());
     changed
-}
-
-fn refuse_simulated(context: &Context) -> Result<(), Error> {
-    if is_simulated(context) {
-        return Err(Error::usage("a simulated cluster downloads nothing, so it has no bundle")
-            .hint("use a site with another provider"));
-    }
-    Ok(())
 }
 
 fn check_signer(context: &Context, key: &PublicKey) -> Result<(), Error> {

@@ -26,7 +26,7 @@ use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, stream};
 use serde_json::{Map, Value};
 
-use crate::access::environment::{cache, is_simulated};
+use crate::access::environment::cache;
 use crate::access::kubernetes::installer;
 use crate::access::preview::Preview;
 use crate::error::{Error, ErrorClass};
@@ -76,13 +76,11 @@ impl Software {
 
     /// Builds and pins the images that are missing. A simulation builds none.
     pub(crate) async fn pin_images(&mut self, context: &Context, events: &Events) -> Result<(), Error> {
-        if is_simulated(context) {
-            return Ok(());
-        }
+        let Some(cache) = context.environment().artifact_cache()? else { return Ok(()) };
         let (recipes, channel) =
             (self.recipes_of_chosen(context, &BTreeSet::new())?, context.blueprint.stack.channel.as_deref());
         let mirror = context.blueprint.stack.debian_mirror.as_deref();
-        ImageBuilder { cache: &cache()?, channel, mirror, events }.pin(&recipes, &mut self.pins.images).await
+        ImageBuilder { cache: &cache, channel, mirror, events }.pin(&recipes, &mut self.pins.images).await
     }
 
     /// Writes the pins to `pins`. A rollback can no longer return a release to an older chart if the blueprint has moved on.
@@ -171,10 +169,11 @@ async fn plan_for_new_cluster(
     deployments: &BTreeMap<ReleaseName, Deployment>,
 ) -> Result<SoftwarePlan, Error> {
     let mut plan = plan_deployments(deployments, &[]);
-    if plan.changes.is_empty() || is_simulated(context) {
+    if plan.changes.is_empty() {
         return Ok(plan);
     }
-    let program = helm::program(&cache()?, context.blueprint.stack.channel.as_deref()).await?;
+    let Some(cache) = context.environment().artifact_cache()? else { return Ok(plan) };
+    let program = helm::program(&cache, context.blueprint.stack.channel.as_deref()).await?;
     let version = context.stack_version(&context.lock_or_new()?.pins)?;
 
     let reviews = stream::iter(&plan.changes)

@@ -16,7 +16,7 @@ use castrum_transport::{Limits, SshError};
 use futures_util::future::join_all;
 use serde::Serialize;
 
-use super::environment::{is_simulated, real_fleet};
+use super::environment::real_fleet;
 use super::moved_hosts::{member_address, recorded_address};
 use crate::fleet::RealFleet;
 use crate::project::context::Context;
@@ -126,7 +126,7 @@ pub async fn diagnose_nodes(
             _ => {}
         }
     }
-    if suspects.is_empty() || is_simulated(context) {
+    if suspects.is_empty() {
         return found;
     }
     // The caller has already reported a missing or locked keyring.

@@ -9,6 +9,7 @@ use castrum_artifacts::Cache;
 use castrum_config::blueprint::Blueprint;
 use castrum_config::check::check;
 use castrum_config::document::VariableInputs;
+use castrum_model::manifest::Blob;
 use castrum_planner::lock::{Lock, upgrade_pins};
 use castrum_provider::{Clock, Fleet};
 use castrum_state::backup::Snapshots;
@@ -26,13 +27,92 @@ use crate::project::providers::{SIM, ssh_options};
 use crate::project::variables::composed_document;
 use crate::reconcile::{Noop, Sites};
 
-/// Whether any site uses the `sim` provider. Simulated nodes hold no data and accept no SSH logins.
-pub(crate) fn is_simulated(context: &Context) -> bool {
-    has_simulated_site(&context.blueprint)
+/// What the world outside this process offers to a cluster. Operations ask it for what they need.
+pub(crate) trait Environment: Sync {
+    fn runtime(&self) -> std::io::Result<Runtime>;
+
+    /// Whether the provider can follow this environment's clock.
+    fn supports(&self, provider: &str) -> bool;
+
+    /// The cache for the programs that nodes run. `None` if they run none, so that nothing is downloaded.
+    fn artifact_cache(&self) -> Result<Option<Cache>, Error>;
+
+    /// The node agent that `apply` would pin.
+    fn local_agent(&self) -> Option<Blob>;
+
+    /// Whether machines stand behind the nodes' addresses. If not, an address may belong to an unrelated host.
+    fn has_machines(&self) -> bool;
 }
 
-fn has_simulated_site(blueprint: &Blueprint) -> bool {
-    blueprint.sites.values().any(|site| site.provider == SIM)
+struct Real;
+
+impl Environment for Real {
+    fn runtime(&self) -> std::io::Result<Runtime> {
+        Builder::new_multi_thread().worker_threads(2).enable_all().build()
+    }
+
+    fn supports(&self, provider: &str) -> bool {
+        provider != SIM
+    }
+
+    fn artifact_cache(&self) -> Result<Option<Cache>, Error> {
+        cache().map(Some)
+    }
+
+    fn local_agent(&self) -> Option<Blob> {
+        local_agent()
+    }
+
+    fn has_machines(&self) -> bool {
+        true
+    }
+}
+
+struct Simulated;
+
+impl Environment for Simulated {
+    fn runtime(&self) -> std::io::Result<Runtime> {
+        castrum_provider_sim::runtime()
+    }
+
+    fn supports(&self, provider: &str) -> bool {
+        provider == SIM
+    }
+
+    fn artifact_cache(&self) -> Result<Option<Cache>, Error> {
+        Ok(None)
+    }
+
+    fn local_agent(&self) -> Option<Blob> {
+        None
+    }
+
+    fn has_machines(&self) -> bool {
+        false
+    }
+}
+
+fn select<'a>(providers: impl IntoIterator<Item = &'a str>) -> &'static dyn Environment {
+    if providers.into_iter().all(|provider| Real.supports(provider)) { &Real } else { &Simulated }
+}
+
+fn providers(blueprint: &Blueprint) -> impl Iterator<Item = &str> {
+    blueprint.sites.values().map(|site| site.provider.as_str())
+}
+
+impl Context {
+    pub(crate) fn environment(&self) -> &'static dyn Environment {
+        select(providers(&self.blueprint))
+    }
+
+    /// Fails if the nodes have no machines. `limitation` completes the sentence "simulated nodes ...".
+    pub(crate) fn require_machines(&self, limitation: &str) -> Result<(), Error> {
+        if self.environment().has_machines() {
+            return Ok(());
+        }
+        Err(Error::usage(format!("simulated nodes {limitation}"))
+            .hint("use a site with another provider than `sim`"))
+    }
 }
 
 /// Builds the Tokio runtime for the blueprint at `path`. It uses virtual time if a site is simulated.
@@ -40,26 +120,19 @@ pub fn runtime_for_blueprint(path: &Path, inputs: &VariableInputs) -> Result<Run
     // Ignore errors here, because the operation reports them later.
     let bytes = if is_stream(path) { None } else { read_blueprint(path).ok() };
     let checked = bytes.and_then(|bytes| check(&composed_document(path, &bytes, inputs)).ok());
-    runtime(checked.is_some_and(|checked| has_simulated_site(&checked.blueprint)))
+    select(checked.iter().flat_map(|checked| providers(&checked.blueprint)))
+        .runtime()
+        .with_class(ErrorClass::Other)
 }
 
 /// Like [`runtime_for_blueprint`], for a blueprint that is already loaded.
 pub fn runtime_for_context(context: &Context) -> Result<Runtime, Error> {
-    runtime(is_simulated(context))
+    context.environment().runtime().with_class(ErrorClass::Other)
 }
 
 /// Builds the Tokio runtime for an operation without a blueprint. The `sim` provider gets virtual time.
 pub fn runtime_for_provider(provider: Option<&str>) -> Result<Runtime, Error> {
-    runtime(provider == Some(SIM))
-}
-
-fn runtime(simulated: bool) -> Result<Runtime, Error> {
-    let runtime = if simulated {
-        castrum_provider_sim::runtime()
-    } else {
-        Builder::new_multi_thread().worker_threads(2).enable_all().build()
-    };
-    runtime.with_class(ErrorClass::Other)
+    select(provider).runtime().with_class(ErrorClass::Other)
 }
 
 /// The simulator's clock, or the system clock.
@@ -109,6 +182,7 @@ pub(crate) fn real_fleet(context: &Context, lock: &Lock, trust: &Arc<Trust>) -> 
 }
 
 fn fleet_options(context: &Context, lock: &Lock, trust: &Arc<Trust>) -> Result<FleetOptions, Error> {
+    context.require_machines("do not accept SSH logins")?;
     let tls = trust.tls().with_class(ErrorClass::Other)?;
     Ok(FleetOptions {
         cluster: lock.pins.cluster_id.clone(),
@@ -125,9 +199,8 @@ fn fleet_options(context: &Context, lock: &Lock, trust: &Arc<Trust>) -> Result<F
 /// The lock file, with the pins of Castrum's own programs replaced in memory by the local ones that `apply` would pin.
 pub(crate) fn lock_with_local_programs(context: &Context) -> Result<Option<Lock>, Error> {
     let Some(mut lock) = context.lock()? else { return Ok(None) };
-    if !is_simulated(context)
-        && let Some(agent) = &mut lock.pins.agent
-        && let Some(installed) = local_agent()
+    if let Some(agent) = &mut lock.pins.agent
+        && let Some(installed) = context.environment().local_agent()
     {
         *agent = installed;
         pin_programs(&context.bundle_sources(&lock.pins).unwrap_or_default(), &mut lock.pins, None)?;
@@ -146,14 +219,14 @@ pub(crate) async fn pin_artifacts(context: &Context, lock: &mut Lock, events: &E
         lock.pins.previous_version = previous;
     }
     lock.pins.components.extend(changed);
-    if is_simulated(context) {
+    let Some(cache) = context.environment().artifact_cache()? else {
         let images = lock.pins.images.clone();
         *lock = lock_with_placeholders(context, Some(lock.clone()));
         lock.pins.images = images;
         return Ok(());
-    }
+    };
     let mirror = context.blueprint.stack.debian_mirror.as_deref();
-    Ok(pin(&sources, &mut lock.pins, mirror, &cache()?, events).await?)
+    Ok(pin(&sources, &mut lock.pins, mirror, &cache, events).await?)
 }
 
 /// Opens the user's cache of downloaded packages and built bundles.

@@ -13,7 +13,6 @@ use castrum_software::kubernetes::probe::{self, ProbeRequest};
 use castrum_state::text::clean;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::environment::is_simulated;
 use super::kubernetes::{has_software, kubernetes, release_infos, resolve_urls};
 use crate::error::{Error, ErrorClass};
 use crate::project::context::Context;
@@ -33,7 +32,7 @@ pub(crate) async fn observe_api(
     observed: &Observed,
     now: Timestamp,
 ) -> ObservedApi {
-    if is_simulated(context) || context.stack.kubeconfig.is_none() {
+    if !context.environment().has_machines() || context.stack.kubeconfig.is_none() {
         return ObservedApi::Skipped;
     }
     if desired.masters().all(|(name, _)| observed.recent_heartbeat(name, &desired.limits, now).is_none()) {
@@ -63,7 +62,8 @@ pub(crate) async fn repeat_probes(
     desired: &Desired,
     observed: &mut Observed,
 ) -> Result<(), Error> {
-    if is_simulated(context) || !context.stack.components.keys().any(|name| name.as_str() == probe::COMPONENT)
+    if !context.environment().has_machines()
+        || !context.stack.components.keys().any(|name| name.as_str() == probe::COMPONENT)
     {
         return Ok(());
     }

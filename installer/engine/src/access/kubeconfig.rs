@@ -25,7 +25,7 @@ use tokio::time::timeout;
 use zeroize::Zeroizing;
 
 use super::admin_cert::{expiry, issuing_keyring};
-use super::environment::{cache, is_simulated};
+use super::environment::cache;
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::files::write_file;
 use crate::project::context::Context;
@@ -248,7 +248,8 @@ async fn find_server(
             .hint("check the cluster with `castrum status`, or give the API's URL with `--server`"));
     };
     // The addresses of simulated machines may belong to real hosts, so they are never contacted.
-    let reachable = if is_simulated(context) { None } else { first_reachable(&addresses).await };
+    let reachable =
+        if context.environment().has_machines() { first_reachable(&addresses).await } else { None };
     let Some(address) = reachable else { return Ok((first.clone(), false)) };
     if let Err(error) = write_file(&last_server, address.as_bytes(), 0o644) {
         tracing::debug!(%error, "failed to remember the address of the API");

@@ -22,7 +22,7 @@ use tokio::net::{TcpListener, lookup_host};
 use tokio::sync::{Mutex, OnceCell};
 use tokio::task::JoinSet;
 
-use super::environment::{cache, is_simulated};
+use super::environment::cache;
 use super::kubeconfig::{KubeconfigOptions, issue_kubeconfig};
 use super::node::NodeAccess;
 use crate::error::{Error, ErrorClass, WithClass as _};
@@ -37,7 +37,7 @@ pub(crate) const SIMULATED_RELEASES_FILE: &str = "releases.json";
 
 /// Connects to whatever runs the cluster's releases.
 pub(crate) async fn installer(context: &Context) -> Result<Box<dyn Installer>, Error> {
-    if !is_simulated(context) {
+    if context.environment().has_machines() {
         return Ok(Box::new(Box::pin(kubernetes(context)).await?));
     }
     let nodes = declared_nodes(&context.blueprint, &context.existing_lock()?.pins.sites)

@@ -12,7 +12,7 @@ use castrum_provider::{Clock, FailureClass, Provider};
 use castrum_transport::{Session, command_line};
 
 use super::bastions::bastion_failure;
-use super::environment::{clock, is_simulated, real_fleet};
+use super::environment::{clock, real_fleet};
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::project::context::Context;
 use crate::reconcile::{endpoints, reach};
@@ -118,11 +118,7 @@ impl<'a> NodeAccess<'a> {
             return Err(Error::new(ErrorClass::Infrastructure, text)
                 .hint("run `castrum status` to see the cluster's machines"));
         };
-        // Never connect to a simulated node: its address may belong to an unrelated real host.
-        if is_simulated(context) {
-            return Err(Error::other("simulated nodes do not accept SSH logins")
-                .hint(format!("run `castrum status --node {name}` to inspect the node")));
-        }
+        context.require_machines("do not accept SSH logins")?;
         if let Some(failure) = bastion_failure(context.bastions(lock), &reach.site).await {
             return Err(failure.into());
         }

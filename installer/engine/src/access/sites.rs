@@ -15,7 +15,6 @@ use castrum_provider::{Hello, Provider};
 use castrum_provider_sim::World;
 use castrum_provider_ssh::ExistingHosts;
 
-use super::environment::is_simulated;
 use super::site_identity::{refuse_changed_network, verify_identity};
 use crate::error::{Error, ErrorClass};
 use crate::project::context::Context;
@@ -32,7 +31,7 @@ impl Context {
         let mut sites = Sites::default();
         for (name, site) in &self.blueprint.sites {
             // Refuse external providers in a simulation, because another process cannot follow virtual time.
-            if is_simulated(self) && !BUILT_IN.contains(&site.provider.as_str()) {
+            if !self.environment().supports(&site.provider) && !BUILT_IN.contains(&site.provider.as_str()) {
                 let text = format!("sites.{name}: provider `{}` cannot run in simulated time", site.provider);
                 return Err(Error::new(ErrorClass::InvalidBlueprint, text)
                     .hint("a blueprint with a `sim` site cannot also use an external provider executable"));
@@ -60,7 +59,7 @@ impl Context {
         world: &Arc<World>,
     ) -> Result<Arc<dyn Provider>, Error> {
         let provider = &pinned.provider;
-        if is_simulated(self) != (provider == SIM) {
+        if !self.environment().supports(provider) {
             let text =
                 format!("the site `{name}`, which is no longer declared, uses the provider `{provider}`");
             return Err(moved_site_error(text, name).hint("a cluster cannot mix simulated and real nodes"));

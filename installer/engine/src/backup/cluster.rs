@@ -10,7 +10,7 @@ use castrum_state::clock::SystemClock;
 
 use super::BackupContext;
 use super::releases::back_up_releases;
-use crate::access::environment::{is_simulated, real_fleet};
+use crate::access::environment::real_fleet;
 use crate::access::preview::{Preview, preview};
 use crate::error::Error;
 use crate::notifier::Notifier;
@@ -104,10 +104,7 @@ fn readable_backups(store: &BackupStore) -> Result<Vec<Backup>, Error> {
 /// Returns the lock file. Fails if the cluster does not exist, or is simulated and thus has no data.
 pub(crate) fn require_data(context: &Context) -> Result<Lock, Error> {
     let lock = context.existing_lock()?;
-    if is_simulated(context) {
-        return Err(Error::other("simulated nodes have no data to back up")
-            .hint("backup and restore require a cluster with real machines"));
-    }
+    context.require_machines("have no data to back up")?;
     Ok(lock)
 }
 

@@ -29,7 +29,7 @@ use super::report::PlanReport;
 use super::safeguards::{refuse_forbidden, refuse_unapproved_irreversible};
 use crate::access::boot::report_failed_boots;
 use crate::access::diagnose::{Diagnosis, diagnose_nodes};
-use crate::access::environment::{is_simulated, pin_artifacts, run_fleet};
+use crate::access::environment::{pin_artifacts, run_fleet};
 use crate::access::health::{await_health, observe_api, repeat_probes};
 use crate::access::site_identity::pin_identities;
 use crate::access::site_preflight::NewImages;
@@ -306,7 +306,10 @@ async fn back_up_before(
     changes: &[Change],
     deployed: &DeployedVersions,
 ) -> Result<Option<Lock>, Error> {
-    let Some(pinned) = context.lock()?.filter(|_| !is_simulated(context)) else { return Ok(next) };
+    if !context.environment().has_machines() {
+        return Ok(next);
+    }
+    let Some(pinned) = context.lock()? else { return Ok(next) };
     let mut next = next.unwrap_or_else(|| pinned.clone());
     let irreversible = to_back_up(&context.stack, changes, deployed, &next.state);
     if !irreversible.is_empty() {

@@ -13,10 +13,7 @@ use russh::keys::{Algorithm, PrivateKey, decode_secret_key};
 use zeroize::Zeroizing;
 
 use super::file::{self, BundleIndex, ForeignImage, NodeImage};
-use super::{
-    BundleInfo, CASTRUM_VERSION, check_signer, images, node_image_recipe, refuse_simulated,
-    sites_without_image,
-};
+use super::{BundleInfo, CASTRUM_VERSION, check_signer, images, node_image_recipe, sites_without_image};
 use crate::access::environment::{cache, pin_artifacts};
 use crate::error::Error;
 use crate::files::cannot_write;
@@ -34,7 +31,7 @@ pub async fn create_bundle(
     key: &Path,
     out: &Path,
 ) -> Result<BundleInfo, Error> {
-    refuse_simulated(context)?;
+    context.require_machines("download nothing, so they have no bundle")?;
     let key = read_key(key)?;
     check_signer(context, key.public_key())?;
     let dir = atomic::directory_of(out);

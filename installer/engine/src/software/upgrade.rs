@@ -10,7 +10,6 @@ use castrum_state::events::Events;
 
 use super::Software;
 use super::images::ImageBuilder;
-use crate::access::environment::{cache, is_simulated};
 use crate::error::Error;
 use crate::project::context::Context;
 
@@ -29,10 +28,12 @@ pub(crate) async fn upgrade_software(
     unpinned.charts.retain(|name, _| !is_chosen(name));
     let mut software = Software::load(context, unpinned).await?;
     let recipes = software.recipes_of_chosen(context, chosen)?;
-    if !recipes.is_empty() && !is_simulated(context) {
+    if !recipes.is_empty()
+        && let Some(cache) = context.environment().artifact_cache()?
+    {
         let channel = context.blueprint.stack.channel.as_deref();
         let mirror = context.blueprint.stack.debian_mirror.as_deref();
-        let builder = ImageBuilder { cache: &cache()?, channel, mirror, events };
+        let builder = ImageBuilder { cache: &cache, channel, mirror, events };
         builder.resolve_newest(&recipes, &mut software.pins.images).await?;
     }
     let previous = pins.software.replace(software.pins);

@@ -1,6 +1,5 @@
 //! `plan` and `apply`.
 
-use crate::access::environment::is_simulated;
 use crate::access::site_preflight::is_cloud;
 use crate::change::converge;
 use crate::change::execute::ApplyResult;
@@ -29,7 +28,7 @@ pub async fn plan(
     let intent = Intent { options, next, ..Intent::default() };
     let Plan { lock, preview, report, .. } = Box::pin(prepare(context, frontend, intent)).await?;
     warn_about_state(context, frontend, &preview)?;
-    if lock.is_none() && !is_simulated(context) {
+    if lock.is_none() && context.environment().has_machines() {
         for (site, _) in preview.sites.0.iter().filter(|(_, provider)| !is_cloud(provider.as_ref())) {
             frontend.note(&format!(
                 "note: site `{site}` was not contacted, because the cluster does not exist yet; `castrum preflight` checks it\n"

@@ -13,7 +13,7 @@ use castrum_planner::lock::{
 use castrum_planner::software::SoftwarePlan;
 use castrum_state::events::Events;
 
-use crate::access::environment::{cache, is_simulated, pin_artifacts};
+use crate::access::environment::pin_artifacts;
 use crate::access::preview::preview;
 use crate::change::approve::approve;
 use crate::change::converge;
@@ -140,7 +140,7 @@ pub async fn upgrade(
     frontend: &dyn Frontend,
     target: UpgradeTarget<'_>,
 ) -> Result<Option<ApplyResult>, Error> {
-    if matches!(target, UpgradeTarget::Packages(_)) && !is_simulated(context) {
+    if matches!(target, UpgradeTarget::Packages(_)) && context.environment().artifact_cache()?.is_some() {
         let lock = context.lock_or_new()?;
         if lock.pins.components.is_empty() {
             approve(frontend, Confirmation::Implied("This refreshes the cached package lists."))?;
@@ -231,9 +231,9 @@ async fn pin_newest_components(
     }
     let sources = context.bundle_sources(&next.pins)?;
     let mut resolved = changed_archives(&sources, &next.pins);
-    if !is_simulated(context) {
+    if let Some(cache) = context.environment().artifact_cache()? {
         let mirror = context.blueprint.stack.debian_mirror.as_deref();
-        resolved.extend(resolve_newest(sources, chosen, mirror, &cache()?, events).await?);
+        resolved.extend(resolve_newest(sources, chosen, mirror, &cache, events).await?);
     }
     if !upgrade_pins(&mut next.pins, resolved).is_empty() {
         let previous = pinned.filter(|_| pinned != context.pinned_version(&next.pins));

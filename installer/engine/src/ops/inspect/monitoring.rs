@@ -14,7 +14,6 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use crate::access::admin_cert::{issuing_keyring, router_endpoints};
-use crate::access::environment::is_simulated;
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::project::context::Context;
 
@@ -113,9 +112,7 @@ struct AdminRouter {
 impl AdminRouter {
     /// Fails if the cluster does not run all of `components`.
     async fn connect(context: &Context, components: &[&str]) -> Result<Self, Error> {
-        if is_simulated(context) {
-            return Err(Error::usage("simulated nodes have no metrics and no alerts"));
-        }
+        context.require_machines("have no metrics and no alerts")?;
         let runs = |wanted: &str| context.stack.components.keys().any(|name| name.as_str() == wanted);
         if let Some(missing) = components.iter().find(|name| !runs(name)) {
             let stack = &context.stack.name;

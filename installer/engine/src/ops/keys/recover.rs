@@ -25,7 +25,7 @@ use castrum_state::keyring::Seeds;
 use castrum_state::keyring::trust::{Trust, unix_seconds};
 use ring::rand::SystemRandom;
 
-use crate::access::environment::{cache, is_simulated, real_fleet, simulated_fleet};
+use crate::access::environment::{real_fleet, simulated_fleet};
 use crate::access::preview::{Preview, preview};
 use crate::access::state_copy::newer_copy;
 use crate::change::approve::approve;
@@ -108,7 +108,11 @@ impl<'a> Discovery<'a> {
         let mut discovery = Self {
             responses: ProbeResults { answers: BTreeMap::new(), authority },
             identified: IdentifyResults::default(),
-            login: (!is_simulated(context)).then(|| ssh_options(context.base_dir.clone())).transpose()?,
+            login: context
+                .environment()
+                .has_machines()
+                .then(|| ssh_options(context.base_dir.clone()))
+                .transpose()?,
             context,
             lock,
             preview,
@@ -238,8 +242,8 @@ impl<'a> Discovery<'a> {
         let events = operation.start_run(&self.lock.pins.cluster_id, clock)?;
         // Use the local node agent binary, because the installed ones may be too old to switch keyrings.
         let Self { context, mut lock, preview, identified, .. } = self;
-        if !is_simulated(context) {
-            pin_agent(&mut lock.pins, &cache()?)?;
+        if let Some(cache) = context.environment().artifact_cache()? {
+            pin_agent(&mut lock.pins, &cache)?;
         }
         let lock = lock_with_placeholders(context, Some(lock));
         let desired = context.desired(&lock, &preview.sites)?;

@@ -8,7 +8,6 @@ use castrum_model::names::{NodeName, ResourcePath};
 use castrum_provider::{Failure, Provider};
 
 use crate::access::boot::read_log;
-use crate::access::environment::is_simulated;
 use crate::access::node::NodeMachine;
 use crate::error::Error;
 use crate::project::context::Context;
@@ -34,8 +33,8 @@ impl NodeConsole {
             return Err(Error::usage(format!("the provider `{name}` cannot read the console of {node}"))
                 .hint(format!("if the node is reachable, run `castrum node logs {node}`")));
         };
-        if follow && is_simulated(context) {
-            return Err(Error::usage("a simulated console cannot be followed").hint("remove `--follow`"));
+        if follow {
+            context.require_machines("have no console to follow")?;
         }
         let log = read_log(console, &path).await.map_err(|failure| read_error(&path, failure))?;
         Ok(Self { provider, machine: path, log })
