@@ -21,6 +21,7 @@ mod infrastructure;
 mod keys;
 mod kills;
 mod known_failures;
+mod layers;
 mod leftovers;
 mod live_config;
 mod markdown;

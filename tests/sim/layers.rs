@@ -1,0 +1,50 @@
+//! Checks that the engine's imports run one way.
+
+use crate::markdown::{files, read, root};
+
+/// Each module of the engine may import only those before it.
+const LAYERS: [&str; 17] = [
+    "text",
+    "cancel",
+    "client",
+    "notifier",
+    "script",
+    "fleet",
+    "reconcile",
+    "pin",
+    "error",
+    "files",
+    "project",
+    "access",
+    "software",
+    "offline_bundle",
+    "backup",
+    "change",
+    "ops",
+];
+
+#[test]
+fn engine_modules_import_only_lower_layers() {
+    let source = root().join("installer/engine/src");
+    let mut upward = Vec::new();
+    for path in files(&source, "rs", usize::MAX) {
+        let name = path.strip_prefix(&source).expect("a file of the engine").display().to_string();
+        if name == "lib.rs" {
+            continue;
+        }
+        let layer = LAYERS.iter().position(|layer| name.split(['/', '.']).next() == Some(layer));
+        let layer = layer.unwrap_or_else(|| panic!("add the module of {name} to `LAYERS`"));
+
+        let mut forbidden: Vec<_> =
+            LAYERS[layer + 1..].iter().map(|higher| format!("crate::{higher}::")).collect();
+        if name.starts_with("ops/") {
+            forbidden.extend(["crate::ops::", "super::super::"].map(str::to_owned));
+        }
+        for line in read(&path).lines().filter(|line| !line.trim_start().starts_with("//")) {
+            if forbidden.iter().any(|import| line.contains(import)) {
+                upward.push(format!("{name}: {line}"));
+            }
+        }
+    }
+    assert!(upward.is_empty(), "{upward:#?}");
+}
