@@ -261,7 +261,7 @@ test-scenarios-vm: lint agent kube imager
 	CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- --ignored --nocapture --test-threads 1 vm::$(ONLY)
 
 test-soak-sim: lint
-	$(CARGO_TEST) --test sim -- --ignored
+	$(CARGO_TEST) --test sim --test approval -- --ignored
 
 test-soak-mutants:
 	tests/mutants/run.sh $(TARGET)/mutants

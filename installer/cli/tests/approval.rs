@@ -77,6 +77,13 @@ impl Project {
     /// Runs `command`, and returns the data that it deleted. Asserts that its dry run names exactly that data, and that
     /// `--yes` alone deletes none.
     fn change(&self, command: &str) -> Vec<String> {
+        let [named, lost] = self.named_and_lost(command);
+        assert_eq!(lost, named, "{command}");
+        lost.into_iter().collect()
+    }
+
+    /// Runs `command`, and returns the data that its dry run named and the data that it deleted.
+    fn named_and_lost(&self, command: &str) -> [BTreeSet<String>; 2] {
         let before = self.data();
         let plan = self.json(&format!("{command} --dry-run"));
         let losses = plan["data_loss"]["losses"].as_array().expect("a list").iter();
@@ -89,8 +96,7 @@ impl Project {
             self.run(&format!("{command} --yes --allow-data-loss"), 0);
         }
         let lost: BTreeSet<_> = before.difference(&self.data()).map(|(name, _)| name.clone()).collect();
-        assert_eq!(lost, named, "{command}");
-        lost.into_iter().collect()
+        [named, lost]
     }
 }
 
@@ -296,4 +302,53 @@ fn plan_shows_old_and_new_values_except_of_private_files() {
         assert!(plan.contains(line), "{plan}");
     }
     assert!(!String::from_utf8_lossy(&project.read(STATE)).contains("hunter2"));
+}
+
+/// Runs eight commands, each after two edits that follow from `seed`. Returns how much data they deleted.
+fn random_changes_delete_only_named_data(seed: u32) -> usize {
+    let project = Project::applied(&json!([]));
+    let mut draws = 0;
+    let mut draw = |choices: usize| {
+        draws += 1;
+        usize::from_str_radix(&Digest::of_json(&(seed, draws)).as_str()[..4], 16).expect("hex") % choices
+    };
+
+    let mut group = "agents".to_owned();
+    let mut deleted = 0;
+    for _ in 0..8 {
+        for _ in 0..2 {
+            project.edit(|blueprint| match draw(6) {
+                0 => blueprint["groups"][&group]["count"] = json!(1 + draw(3)),
+                1 => blueprint["groups"][&group]["disks"] = [json!([]), one_disk()][draw(2)].take(),
+                2 => blueprint["groups"][&group]["size"] = json!({ "cpus": 2 + draw(2) }),
+                3 => {
+                    blueprint["software"][format!("db{}", draw(3))] =
+                        json!({ "chart": "castrum/postgresql" });
+                }
+                4 => blueprint["software"].as_object_mut().expect("a map").retain(|_, _| draw(2) == 0),
+                _ => {
+                    let nodes = blueprint["groups"][&group].take();
+                    group = format!("workers{}", draw(2));
+                    blueprint["groups"] = json!({ "masters": { "role": "master" }, &group: nodes });
+                }
+            });
+        }
+        let command =
+            ["apply", "apply --delete-volumes", &format!("node replace {group}-1")][draw(3)].to_owned();
+        let [named, lost] = project.named_and_lost(&command);
+        assert!(lost.is_subset(&named), "seed {seed}: `{command}` deleted {lost:?}, but named {named:?}");
+        deleted += lost.len();
+    }
+    deleted
+}
+
+#[test]
+fn random_scenario_deletes_only_named_data() {
+    assert!(random_changes_delete_only_named_data(0) > 0);
+}
+
+#[test]
+#[ignore = "slow: `make test-soak` runs it"]
+fn many_random_scenarios_delete_only_named_data() {
+    assert!((1..=12).map(random_changes_delete_only_named_data).sum::<usize>() > 12);
 }
